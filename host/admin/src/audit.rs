@@ -80,7 +80,7 @@ impl<'a> Audit<'a> {
         self.add(fields);
         let unavailable =
             |error| StoreError::Unavailable(format!("the request was not audited, so nothing changed: {error}"));
-        self.store.save_audit(self.redacted(), self.caller.clone()).await.map_err(unavailable)?;
+        self.store.audit().save(self.redacted(), self.caller.clone()).await.map_err(unavailable)?;
         Ok(())
     }
 
@@ -97,7 +97,7 @@ impl<'a> Audit<'a> {
         let AuditEntry { id, actor, operation, path, status, .. } = &entry;
         let tenant = entry.tenant.as_ref().map(TenantName::as_str);
         tracing::info!(%id, actor, operation, path, tenant, status, "audited request");
-        if let Err(error) = self.store.save_audit(entry, self.caller).await {
+        if let Err(error) = self.store.audit().save(entry, self.caller).await {
             tracing::warn!(%error, "failed to record the status of an audited request");
         }
     }
@@ -109,7 +109,7 @@ impl<'a> Audit<'a> {
         if rows.is_empty() {
             return Ok(None);
         }
-        let mut owners: BTreeSet<_> = self.store.owners(&rows).await?.into_iter().flatten().collect();
+        let mut owners: BTreeSet<_> = self.store.queries().owners(&rows).await?.into_iter().flatten().collect();
         Ok(owners.pop_first().filter(|_| owners.is_empty()))
     }
 
@@ -146,7 +146,7 @@ pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Call
         "revoke_token" | "cancel_message" | "cancel_messages" | "cancel_run" | "cancel_runs" | "set_gate" | "skip_run"
     );
     let limit = if is_remedy { QuotaLevel::Runaway } else { QuotaLevel::Overrun };
-    let is_over = |tenant| deps.store.tenants().level(tenant) >= limit;
+    let is_over = |tenant| deps.store.tenants().directory().level(tenant) >= limit;
     if is_audited(operation, caller) && caller.tenant.as_ref().is_some_and(is_over) {
         return Err(ApiError::QuotaExceeded);
     }

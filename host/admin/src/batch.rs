@@ -55,7 +55,7 @@ impl<Id: Display + Copy> Batch<Id> {
             return Ok(Self { ids, skipped: Vec::new() });
         }
         let rows: Vec<_> = ids.iter().copied().map(row).collect();
-        let owners = deps.store.owners(&rows).await?;
+        let owners = deps.store.queries().owners(&rows).await?;
         let mut batch = Self { ids: Vec::new(), skipped: Vec::new() };
         for ((id, owner), whole) in ids.into_iter().zip(owners).zip(check_wholes(deps, caller, &rows).await?) {
             let is_foreign = caller.tenant.is_some() && owner != caller.tenant;

@@ -54,8 +54,8 @@ impl Checks {
 
     async fn run(&self, deps: &AdminDeps, disclosure: Disclosure) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.probe_store(deps).await);
-        findings.extend(deps.store.failing_operations());
-        findings.extend(deps.store.check_snapshots());
+        findings.extend(deps.store.health().failing_operations());
+        findings.extend(deps.store.health().check_snapshots());
         let stage = deps.stage.borrow().clone();
         match stage {
             Stage::Starting => findings.push(Finding::critical("lifecycle", "the host is starting")),
@@ -73,7 +73,9 @@ impl Checks {
                 if disclosure == Disclosure::Findings {
                     findings.extend(intake.table.check_secrets(&intake.secrets, intake.public_url.as_deref()));
                     findings.extend(intake.apps.check_secrets(&intake.secrets, intake.public_url.as_deref()));
-                    if let Ok(Ok(rewinds)) = tokio::time::timeout(DESTINATIONS_TIMEOUT, deps.store.rewinds()).await {
+                    if let Ok(Ok(rewinds)) =
+                        tokio::time::timeout(DESTINATIONS_TIMEOUT, deps.store.rewinds().list()).await
+                    {
                         findings.extend(rewinds.findings());
                     }
                     let check = destinations.findings(supervisor.declared_destinations());
@@ -95,7 +97,7 @@ impl Checks {
         {
             return result.clone();
         }
-        let result = deps.store.check_reachable().await.err();
+        let result = deps.store.health().check_reachable().await.err();
         *last_probe = Some((clock.monotonic(), result.clone()));
         result
     }

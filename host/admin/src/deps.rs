@@ -88,7 +88,7 @@ impl AdminDeps {
 
     /// Fails for a pack that was never installed, since an empty result could be mistaken for success.
     pub(crate) async fn check_installed(&self, pack: &PackName) -> Result<(), ApiError> {
-        match self.store.list_generations(Some(pack)).await?.is_empty() {
+        match self.store.packs().list_generations(Some(pack)).await?.is_empty() {
             true => Err(ApiError::NotFound(format!("pack `{pack}`"))),
             false => Ok(()),
         }
@@ -96,7 +96,7 @@ impl AdminDeps {
 
     /// Fails if `tenant` is disabled.
     pub(crate) fn check_enabled(&self, tenant: &TenantName) -> Result<(), ApiError> {
-        if self.store.tenants().is_disabled(tenant) { Err(ApiError::TenantDisabled) } else { Ok(()) }
+        if self.store.tenants().directory().is_disabled(tenant) { Err(ApiError::TenantDisabled) } else { Ok(()) }
     }
 
     /// Returns the error for a missing row, which retention may have deleted.

@@ -151,7 +151,7 @@ pub(crate) async fn confine(
         Scope::Run => RowId::WorkItem(parse_first(&path)?),
         Scope::Message => RowId::Message(parse_first(&path)?),
     };
-    let owner = deps.store.owners(&[row]).await?.pop().flatten();
+    let owner = deps.store.queries().owners(&[row]).await?.pop().flatten();
     if caller.tenant.is_some() && caller.tenant != owner {
         return Err(deps.not_found(row));
     }
@@ -178,7 +178,7 @@ pub(crate) async fn check_wholes(
         )),
         (_, Some(pack)) => check_pack(deps, caller, &pack),
     };
-    Ok(rows.iter().zip(deps.store.packs_of(rows).await?).map(check).collect())
+    Ok(rows.iter().zip(deps.store.queries().packs_of(rows).await?).map(check).collect())
 }
 
 /// Fails if the caller's tenant does not have `pack`, which is the operator's and reaches the operator's destinations.
@@ -194,8 +194,8 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
 /// Returns `true` if the run `{id}` of a request came from the API, for a flow that its pack offers there (ACC-15),
 /// or continues such a run.
 pub(crate) async fn is_application_run(deps: &AdminDeps, parts: &mut Parts) -> Result<bool, ApiError> {
-    let id = deps.store.first_predecessor(run_in_path(deps, parts).await?).await?;
-    let run = if deps.store.is_from_api(id).await? { deps.store.work_item(id).await? } else { None };
+    let id = deps.store.runs().first_predecessor(run_in_path(deps, parts).await?).await?;
+    let run = if deps.store.runs().is_from_api(id).await? { deps.store.queries().work_item(id).await? } else { None };
     let Some(run) = run else { return Ok(false) };
     let manifest = deps.services()?.supervisor.active_manifest(&run.pack);
     Ok(manifest.is_some_and(|manifest| manifest.api.flows.contains(&run.route)))

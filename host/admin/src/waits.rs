@@ -72,7 +72,7 @@ impl Waits {
 pub(crate) async fn wait_for_end(deps: &AdminDeps, run: WorkItemId, duration: Duration) -> Result<(), ApiError> {
     let mut stage = deps.stage.clone();
     tokio::select! {
-        ended = timeout(duration, deps.store.wait_for_end(run)) => Ok(ended.unwrap_or(Ok(()))?),
+        ended = timeout(duration, deps.store.runs().wait_for_end(run)) => Ok(ended.unwrap_or(Ok(()))?),
         _ = stage.wait_for(|stage| matches!(stage, Stage::Stopping)) => Ok(()),
     }
 }

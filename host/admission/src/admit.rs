@@ -417,7 +417,7 @@ impl Intake {
         let task = env::spawn("intake enqueue", async move {
             let queued = RequestPermit::wait_for_writer(permit.borrow(), webhook.events.len()).await;
             let _span = tracing::trace_span!("webhook", tenant = %webhook.tenant);
-            let result = store.enqueue(webhook).await;
+            let result = store.work().enqueue(webhook).await;
             drop((queued, permit, unfinished));
             result
         });

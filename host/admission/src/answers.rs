@@ -71,14 +71,14 @@ impl Answers {
         let _caller = self.callers.acquire(tenant, 1).map_err(|_| Fallback::Full)?;
         let run = match accepted.new_run {
             Some(run) => run,
-            None => self.store.original_run(accepted.events[0]).await?.ok_or(Fallback::Ended)?,
+            None => self.store.runs().original_run(accepted.events[0]).await?.ok_or(Fallback::Ended)?,
         };
-        let (step, bytes) = match self.store.wait_for_response(run).await?.ok_or(Fallback::Ended)? {
+        let (step, bytes) = match self.store.runs().wait_for_response(run).await?.ok_or(Fallback::Ended)? {
             RunResponse::Loaded(response) => return Ok(response),
             RunResponse::Large { step, bytes } => (step, bytes),
         };
         let permit = self.bytes.acquire(tenant, bytes as usize).map_err(|_| Fallback::Full)?;
-        match self.store.steps(run, step..step + 1).await?.pop().map(|step| step.operation) {
+        match self.store.journals().steps(run, step..step + 1).await?.pop().map(|step| step.operation) {
             Some(Operation::Respond(StepResponse { status, headers, body, .. })) => {
                 Ok(StepResponse::new(status, headers, Bytes::from_owner(Counted { body, _permit: permit })))
             }

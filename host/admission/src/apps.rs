@@ -208,7 +208,7 @@ impl Apps {
         let _turn = self.handing_over.lock().await;
         let names = Vec::from_iter(routes.entries.iter().map(|entry| entry.route.path.clone()));
         let oldest = PageRequest { after: None, limit: PARKED_PAGE_MAX };
-        let page = self.store.parked_events(&routes.app, account, &names, oldest).await?;
+        let page = self.store.parked().events(&routes.app, account, &names, oldest).await?;
         if page.items.is_empty() {
             return Ok(HandedOver { events: 0, is_complete: page.next.is_none() });
         }
@@ -223,7 +223,7 @@ impl Apps {
             Some((event.ordinal, readmit(entry, tenant.clone(), event, now, derive_entropy(&seed, position))))
         };
         let webhooks = page.items.into_iter().enumerate().filter_map(readmit).collect();
-        let outcomes = self.store.hand_over(webhooks).await?;
+        let outcomes = self.store.parked().hand_over(webhooks).await?;
         let is_taken = |outcome: &&Result<_, _>| {
             matches!(outcome, Ok(EnqueueOutcome::Stored { .. } | EnqueueOutcome::Duplicate { .. }))
         };

@@ -46,7 +46,7 @@ pub(super) async fn run(apps: Apps, stop: CancellationToken) {
 
 /// Hands over what it can, and updates the gauges and findings. `reported` holds the apps that have gauges.
 pub(super) async fn pass(apps: &Apps, reported: &mut BTreeSet<CredentialName>) -> Result<(), StoreError> {
-    let totals = apps.store.parked_apps().await?;
+    let totals = apps.store.parked().apps().await?;
     reported.extend(totals.keys().cloned());
     for app in &*reported {
         let Amount { events, bytes } = totals.get(app).copied().unwrap_or_default();
@@ -71,7 +71,7 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
     let mut failure = None;
     let mut after = None;
     loop {
-        let page = apps.store.list_parked(0, PageRequest { after, limit: PAGE_ROWS_MAX }).await?;
+        let page = apps.store.parked().list(0, PageRequest { after, limit: PAGE_ROWS_MAX }).await?;
         for parked in page.items {
             // One account's failure must not hold up the others.
             if let Err(error) = drain(apps, &parked).await {

@@ -129,13 +129,13 @@ impl SendAdmission {
         let bytes = within(request.bytes(), self.options.bytes_max.min(MESSAGE_BYTES_MAX as usize))?;
         permit.permit.grow_to(bytes).map_err(overload)?;
         let store = self.store.clone();
-        permit.write(request.rows(), async move { store.send(request).await }).await
+        permit.write(request.rows(), async move { store.messages().send(request).await }).await
     }
 
     /// Stores the Event of a flow or a signal. See [`Recipient`](super::Recipient).
     pub async fn enqueue(&self, webhook: Webhook, permit: SendPermit) -> Result<EnqueueOutcome, SendRejection> {
         let store = self.store.clone();
-        permit.write(webhook.events.len(), async move { store.enqueue(webhook).await }).await
+        permit.write(webhook.events.len(), async move { store.work().enqueue(webhook).await }).await
     }
 }
 

@@ -42,19 +42,22 @@ pub trait WorkItemClaims: Send + Sync {
 
     /// Acquires the scheduler lease for `request`, or returns `None` if another owner has it.
     async fn acquire_lease(&self, request: &ClaimRequest, owner: HostId) -> Result<Option<SchedulerLease>, StoreError> {
-        self.repository().acquire_scheduler_lease(&request.pack, owner, request.lease_duration, request.now).await
+        self.repository()
+            .cutover()
+            .acquire_scheduler_lease(&request.pack, owner, request.lease_duration, request.now)
+            .await
     }
 
     /// Renews the scheduler lease for `request`, or returns `false` if it has been lost.
     async fn renew_lease(&self, request: &ClaimRequest, lease: SchedulerLease) -> Result<bool, StoreError> {
-        self.repository().renew_scheduler_lease(lease, request.lease_duration, request.now).await
+        self.repository().cutover().renew_scheduler_lease(lease, request.lease_duration, request.now).await
     }
 
     /// Claims at most the requested rows. A service that cannot make a stale-only claim must return no rows for it.
     async fn claim(&self, request: ClaimRequest, context: ClaimContext) -> Result<Vec<ClaimedWorkItem>, StoreError> {
         match context {
-            ClaimContext::Distributed => self.repository().claim(request).await,
-            ClaimContext::Unmarked(lease) => self.repository().claim_unmarked(request, lease).await,
+            ClaimContext::Distributed => self.repository().leases().claim(request).await,
+            ClaimContext::Unmarked(lease) => self.repository().cutover().claim_unmarked(request, lease).await,
         }
     }
 }

@@ -326,7 +326,7 @@ impl Shared {
     async fn start(self: Arc<Self>, rows: Vec<ClaimedRow>) {
         // A read is the only request that needs no commit first. A handoff has claimed its row in a durable one.
         let may_read = rows.iter().any(|row| row.handoffs == 0 && self.has_readers(&row.item));
-        if may_read && self.deps.service.repository.sync_claims().await.is_err() {
+        if may_read && self.deps.service.repository.leases().sync_claims().await.is_err() {
             return self.release_rows(rows).await;
         }
         let rows = self.start_small(rows).await;

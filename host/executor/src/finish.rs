@@ -130,7 +130,7 @@ impl Recorder {
         let mut maybe_committed = false;
         for _ in 0..ATTEMPTS_MAX {
             finish.admissions = permits.iter().map(StepPermit::admission).collect();
-            let result = store.finish(finish.clone()).await;
+            let result = store.leases().finish(finish.clone()).await;
             maybe_committed |= matches!(result, Err(StoreError::Unknown(_)));
             if let Some(admitted) = self.admitted(&result, maybe_committed, &permits).await {
                 permits.drain(..).for_each(|permit| permit.send_if_in(&admitted));
@@ -179,7 +179,7 @@ impl Recorder {
             Ok(FinishOutcome::LeaseLost) if maybe_committed && !permits.is_empty() => {
                 tracing::trace!("an unconfirmed commit may have admitted steps");
                 let attempts = permits.iter().map(StepPermit::attempt).collect();
-                self.deps.service.repository.admitted_attempts(attempts).await.ok()
+                self.deps.service.repository.journals().admitted_attempts(attempts).await.ok()
             }
             Err(_) if maybe_committed => None,
             Ok(_) | Err(_) => Some(Vec::new()),
@@ -226,7 +226,7 @@ impl Recorder {
 
 /// Returns whether this claim's finish has committed: the attempt is unchanged and the row is no longer processing.
 async fn already_applied(item: &ClaimedWorkItem, store: &Store) -> bool {
-    match store.work_item(item.id).await {
+    match store.queries().work_item(item.id).await {
         Ok(Some(detail)) => detail.attempt == item.attempt && detail.state != WorkState::Processing,
         Ok(None) | Err(_) => false,
     }

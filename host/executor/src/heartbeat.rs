@@ -92,7 +92,7 @@ impl WorkLeaseRenewer {
     async fn renew(&self, renewal: Renewal) -> Option<BTreeSet<WorkItemId>> {
         let rows = renewal.rows.len();
         let time_limit = self.lease_duration / 2;
-        let mut response = pin!(timeout(time_limit, self.store.renew(renewal)));
+        let mut response = pin!(timeout(time_limit, self.store.leases().renew(renewal)));
         let response = loop {
             tokio::select! {
                 response = &mut response => break response,

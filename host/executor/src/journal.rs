@@ -35,12 +35,12 @@ impl StoredJournal {
         let mut numbers = cursor.outstanding_numbers();
         // Few steps of a large join finish between two claims, and a number is much cheaper to read than an entry.
         if numbers.len() > PAGE_STEPS as usize {
-            let outstanding = query_with_retry(|| self.store.outstanding_steps(self.id, numbers[0])).await;
+            let outstanding = query_with_retry(|| self.store.journals().outstanding_steps(self.id, numbers[0])).await;
             let Ok(outstanding) = outstanding else { return false };
             numbers.retain(|number| outstanding.binary_search(number).is_err());
         }
         let end = cursor.started();
-        let entries = query_with_retry(|| self.store.journal_entries(self.id, &numbers, end)).await;
+        let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, end)).await;
         entries.map(|(entries, _)| cursor.add_finished(entries)).is_ok()
     }
 
@@ -48,13 +48,15 @@ impl StoredJournal {
     /// not overtake the ones that have been recorded for its other steps.
     pub(super) async fn read_earlier_outcomes(&self, cursor: &mut Cursor, offered: usize) -> bool {
         let has_other_steps = cursor.outstanding().nth(offered).is_some();
-        !has_other_steps || matches!(self.store.is_waiting(self.id).await, Ok(true)) || self.read_outcomes(cursor).await
+        !has_other_steps
+            || matches!(self.store.journals().is_waiting(self.id).await, Ok(true))
+            || self.read_outcomes(cursor).await
     }
 
     /// Brings the cursor of a resident run up to date. Returns `false` if the run must be replayed instead.
     pub(super) async fn refresh(&self, cursor: &mut Cursor) -> bool {
         let (numbers, start) = cursor.unsettled();
-        let entries = query_with_retry(|| self.store.journal_entries(self.id, &numbers, start)).await;
+        let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, start)).await;
         entries.is_ok_and(|(unsettled, page)| cursor.refresh(unsettled, page))
     }
 }
@@ -62,18 +64,20 @@ impl StoredJournal {
 impl JournalSource for StoredJournal {
     fn page(&self, start: u32) -> BoxFuture<'_, Result<Vec<StepEntry>, Failure>> {
         Box::pin(async move {
-            let (_, mut page) = query_with_retry(|| self.store.journal_entries(self.id, &[], start)).await?;
+            let (_, mut page) = query_with_retry(|| self.store.journals().entries(self.id, &[], start)).await?;
             page.retain(|entry| entry.number < self.end);
             Ok(page)
         })
     }
 
     fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>> {
-        Box::pin(async move { Ok(query_with_retry(|| self.store.steps(self.id, number..number + 1)).await?.pop()) })
+        Box::pin(async move {
+            Ok(query_with_retry(|| self.store.journals().steps(self.id, number..number + 1)).await?.pop())
+        })
     }
 
     fn sent_at(&self, numbers: Vec<u32>) -> BoxFuture<'_, Result<Timestamp, Failure>> {
-        Box::pin(async move { Ok(query_with_retry(|| self.store.sent_at(self.id, &numbers)).await?) })
+        Box::pin(async move { Ok(query_with_retry(|| self.store.journals().sent_at(self.id, &numbers)).await?) })
     }
 }
 

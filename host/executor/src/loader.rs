@@ -45,8 +45,9 @@ impl InputLoader {
         let events = event_ids(items);
         let actions = action_ids(items);
         let store = &self.deps.service.repository;
-        let sizes =
-            query_with_retry(|| async { Ok((store.event_sizes(&events).await?, store.action_sizes(&actions).await?)) });
+        let sizes = query_with_retry(|| async {
+            Ok((store.work().event_sizes(&events).await?, store.messages().action_sizes(&actions).await?))
+        });
         let (events, actions) = sizes.await?;
         let size = |item: &ClaimedWorkItem| {
             let action = actions.get(&item.id).copied().unwrap_or(0);
@@ -57,7 +58,7 @@ impl InputLoader {
 
     /// Returns up to `limit` followers for each head, or an empty list if the query fails.
     pub(super) async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Vec<Vec<Follower>> {
-        let query = AssertUnwindSafe(self.deps.service.repository.followers(heads, limit));
+        let query = AssertUnwindSafe(self.deps.service.repository.work().followers(heads, limit));
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
@@ -80,7 +81,7 @@ impl InputLoader {
         let events =
             if items.is_empty() { Vec::new() } else { service.loader.load(&event_ids(items), body_bytes_max).await? };
         let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
-        let mut actions = service.repository.load_actions(&action_ids(items)).await?;
+        let mut actions = service.repository.messages().load_actions(&action_ids(items)).await?;
         let mut query =
             FlowQuery { timers: actions.values().map(|action| action.id).collect(), ..FlowQuery::default() };
         for item in items {
@@ -95,7 +96,7 @@ impl InputLoader {
         }
         query.sources.sort_unstable();
         query.sources.dedup();
-        let mut flows = service.repository.load_flows(query, env.now()).await?;
+        let mut flows = service.repository.journals().load_flows(query, env.now()).await?;
         let mut inputs = Inputs(HashMap::with_capacity(items.len()));
         for item in items {
             // Cloned because several actions can share one Event.

@@ -322,7 +322,7 @@ impl FlowRunner {
         let store = &self.deps.service.repository;
         let mut seed = RandomSeed::derive(store.random_key(), &input.event, input.action.as_ref());
         if item.replay {
-            seed.redraws = Box::pin(query_with_retry(|| store.redraws(item.id))).await?;
+            seed.redraws = Box::pin(query_with_retry(|| store.journals().redraws(item.id))).await?;
         }
         Ok(seed)
     }

@@ -14,7 +14,7 @@ pub(crate) trait Claims: Send + Sync {
     /// See [`WorkItemService::honors_work_types`].
     fn honors_work_types(&self) -> bool;
 
-    /// Makes a fresh, stale-only or targeted claim, as [`Store::claim`] does.
+    /// Makes a fresh, stale-only or targeted claim, as [`Leases::claim`](forebay_store::handles::Leases::claim) does.
     async fn claim(&self, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, StoreError>;
 }
 
@@ -56,7 +56,7 @@ impl Claims for Store {
     }
 
     async fn claim(&self, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, StoreError> {
-        Store::claim(self, request).await
+        self.leases().claim(request).await
     }
 }
 

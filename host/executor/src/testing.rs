@@ -217,7 +217,7 @@ impl Harness {
         let ids = events.each_ref().map(|event| event.work_item_id);
         let webhook = self.fixture.webhook(events.to_vec());
         let coalescing = Coalescing::LatestBySource;
-        self.store.enqueue(Webhook { generation: self.generation, coalescing, ..webhook }).await.unwrap();
+        self.store.work().enqueue(Webhook { generation: self.generation, coalescing, ..webhook }).await.unwrap();
         ids
     }
 
@@ -251,7 +251,7 @@ impl Harness {
     /// Stores events under the current generation and asserts that the webhook is not a duplicate.
     async fn store_events(&self, events: Vec<NewEvent>) {
         let webhook = Webhook { generation: self.generation, ..self.fixture.webhook(events) };
-        let result = self.store.enqueue(webhook).await.unwrap();
+        let result = self.store.work().enqueue(webhook).await.unwrap();
         assert!(matches!(result, EnqueueOutcome::Stored { .. }), "{result:?}");
     }
 
@@ -280,14 +280,14 @@ impl Harness {
             lease_duration: executors.lease_duration(),
             ..self.fixture.claim_request(rows_max)
         };
-        let claimed = self.store.claim(request).await.unwrap();
+        let claimed = self.store.leases().claim(request).await.unwrap();
         let count = claimed.len();
         executors.dispatch(claimed, slots, ClaimTimes { sent, sent_at: now, completed: sent });
         count
     }
 
     pub async fn detail(&self, id: WorkItemId) -> Run {
-        self.store.work_item(id).await.unwrap().unwrap()
+        self.store.queries().work_item(id).await.unwrap().unwrap()
     }
 }
 

@@ -64,7 +64,7 @@ async fn execution_records_outcome_and_messages() {
     assert_eq!((emitter.status, emitter.note.as_deref()), (RunStatus::Succeeded, Some("sent")));
     let ignored = harness.detail(ignored).await;
     assert_eq!((ignored.status, ignored.note.as_deref()), (RunStatus::Ignored, Some("of no interest")));
-    let messages = harness.store.event(emitter.event_id).await.unwrap().unwrap().messages;
+    let messages = harness.store.queries().event(emitter.event_id).await.unwrap().unwrap().messages;
     assert_eq!(messages.len(), 1);
     assert_eq!(messages[0].state, MessageState::Scheduled);
     assert_eq!(messages[0].due_at, harness.now());
@@ -297,7 +297,7 @@ async fn stale_lease_cannot_finalize() {
     let row = harness.detail(id).await;
     assert_eq!((row.state, row.attempt, row.note.as_deref()), (WorkState::Done, 2, Some("sent")));
     assert_eq!(loser.progress().finishes(), 0);
-    assert_eq!(harness.store.event(row.event_id).await.unwrap().unwrap().messages.len(), 1);
+    assert_eq!(harness.store.queries().event(row.event_id).await.unwrap().unwrap().messages.len(), 1);
 }
 
 // CLM-5
@@ -317,7 +317,7 @@ async fn unconfirmed_finish_is_applied_once() {
 
         let row = harness.detail(first).await;
         assert_eq!((row.state, row.attempt, row.failures), (WorkState::Done, 1, 0), "{fault:?}");
-        assert_eq!(harness.store.event(row.event_id).await.unwrap().unwrap().messages.len(), 1, "{fault:?}");
+        assert_eq!(harness.store.queries().event(row.event_id).await.unwrap().unwrap().messages.len(), 1, "{fault:?}");
         assert_eq!(harness.detail(next).await.state, WorkState::Ready, "{fault:?}");
         assert_eq!(harness.detail(last).await.state, WorkState::Blocked, "{fault:?}: the lane advances only once");
         harness.store.assert_counters_match().await;

@@ -51,7 +51,7 @@ impl Aborts {
                 return;
             }
             // If the store fails, an attempt goes on until the next poll that succeeds.
-            for id in aborts.store.aborted_requests().await.unwrap_or_default() {
+            for id in aborts.store.runs().aborted_requests().await.unwrap_or_default() {
                 if let Some(sender) = aborts.attempts.lock().as_mut().and_then(|attempts| attempts.remove(&id)) {
                     _ = sender.send(());
                 }

@@ -140,7 +140,7 @@ impl Engine {
     /// A claim does not know its run, so this reads the store. If that fails, they all stay postponed.
     async fn connect_steps(&self, mut postponed: Vec<Claim>) -> Vec<Claim> {
         let ids: Vec<MessageId> = postponed.iter().map(|claim| claim.message.id).collect();
-        let entries = self.store.message_entries(&ids).await.unwrap_or_else(|error| {
+        let entries = self.store.messages().entries(&ids).await.unwrap_or_else(|error| {
             tracing::debug!(messages = ids.len(), %error, "failed to look up the runs of postponed messages");
             Vec::new()
         });
@@ -204,7 +204,7 @@ impl Engine {
         let mut unconfirmed = false;
         loop {
             let now = latest.now(&*self.env.clock);
-            let error = match self.store.admit(lease, requests.to_vec(), now).await {
+            let error = match self.store.messages().admit(lease, requests.to_vec(), now).await {
                 Ok(admissions) if !unconfirmed => return Ok(admissions),
                 Ok(admissions) => match self.reconcile(requests, admissions).await {
                     Ok(admissions) => return Ok(admissions),
@@ -240,7 +240,7 @@ impl Engine {
             .filter(|(_, admission)| **admission == Admission::Stale)
             .map(|(request, _)| request.id)
             .collect();
-        let entries = self.store.witnessed_entries(&moved).await?;
+        let entries = self.store.messages().witnessed_entries(&moved).await?;
         let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
         for (request, admission) in requests.iter().zip(&mut admissions) {
             if let Some(entry) = entries.get(&request.id)
@@ -262,7 +262,7 @@ impl Engine {
         }
         let mut retry = StoreRetry::new(lease.shard);
         loop {
-            match self.store.payloads(&ids).await {
+            match self.store.messages().payloads(&ids).await {
                 Ok(payloads) => return payloads.into_iter().map(|payload| (payload.id, payload)).collect(),
                 Err(error) => {
                     if !retry.wait(&error).await {
@@ -397,7 +397,7 @@ impl Engine {
             now: self.env.now(),
         };
         let mut retry = StoreRetry::new(lease.shard);
-        while let Err(error) = self.store.set_gate(change.clone()).await {
+        while let Err(error) = self.store.destinations().set_gate(change.clone()).await {
             if !retry.wait(&error).await {
                 // The next 410 response triggers another try.
                 tracing::warn!(%error, "failed to pause lanes");

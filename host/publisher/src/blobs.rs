@@ -154,7 +154,7 @@ impl fmt::Debug for Blobs {
 impl Blobs {
     /// Opens the location. A bucket is not contacted yet. The error is a message for the operator.
     pub async fn open(options: BlobOptions, store: Store, env: Env) -> Result<Arc<Self>, String> {
-        let identity = store.original_identity().await.map_err(|error| error.to_string())?;
+        let identity = store.blobs().original_identity().await.map_err(|error| error.to_string())?;
         let location = options.location.join(&HEXLOWER.encode(&identity));
         let objects = location.open().map_err(|error| format!("failed to open the object store: {error}"))?;
         let backend = match location {
@@ -164,8 +164,8 @@ impl Blobs {
         Ok(Arc::new(Self {
             objects,
             backend,
-            buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
-            write_response_buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
+            buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants().directory()),
+            write_response_buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants().directory()),
             is_isolated: AtomicBool::new(false),
             last_failure: Mutex::default(),
             failure_log: RateLimitedLog::default(),
@@ -176,7 +176,7 @@ impl Blobs {
 
     /// Returns a blob, or `None` unless it exists and belongs to this tenant and pack.
     pub async fn find(&self, tenant: &TenantName, pack: &PackName, id: BlobId) -> Result<Option<Blob>, Unavailable> {
-        let rows = self.store.blobs(&[id]).await.map_err(|error| self.database_failed(&error))?;
+        let rows = self.store.blobs().find(&[id]).await.map_err(|error| self.database_failed(&error))?;
         Ok(rows.first().and_then(|row| row.usable_by(tenant, pack)))
     }
 

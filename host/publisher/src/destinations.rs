@@ -188,14 +188,14 @@ impl DestinationRegistry {
         let DestinationDeps { configured, store, .. } = &self.shared.deps;
         let configured = configured.values().filter(|_| owner.is_none());
         let mut rows = BTreeMap::from_iter(configured.map(|destination| (destination.name.clone(), None)));
-        rows.extend(store.destinations(owner).await?.into_iter().map(|row| (row.name.clone(), Some(row))));
+        rows.extend(store.destinations().list(owner).await?.into_iter().map(|row| (row.name.clone(), Some(row))));
         Ok(rows.into_iter().map(|(name, row)| self.status(name, row.as_ref())).collect())
     }
 
     /// Runs [`check`] on the shared destinations, and looks for those that packs emit to, which `referenced` lists.
     pub async fn findings(&self, referenced: Vec<(PackName, DeclaredDestination)>) -> Result<Vec<Finding>, StoreError> {
         let DestinationDeps { configured, configured_tenants, in_flight_max, secrets, store, .. } = &self.shared.deps;
-        let stored = store.destinations(None).await?;
+        let stored = store.destinations().list(None).await?;
         let mut findings = check(configured, &stored, *in_flight_max, configured_tenants, secrets);
         let current = self.shared.current.borrow();
         for (pack, declared) in referenced.into_iter().filter(|(_, declared)| current.get(&declared.name).is_none()) {
@@ -259,7 +259,7 @@ impl DestinationRegistry {
         let previous = Arc::clone(&self.shared.current.borrow());
         let mut destinations = match &changed {
             Some(names) if names.iter().all(DestinationName::is_owned) => Destinations::clone(&previous),
-            Some(_) | None => self.merge(store.witnessed_destinations().await?, &mut poll_state.logged_errors),
+            Some(_) | None => self.merge(store.destinations().witnessed().await?, &mut poll_state.logged_errors),
         };
         if changed.is_some() {
             destinations.copy_owned_from(&previous);

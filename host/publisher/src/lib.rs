@@ -316,7 +316,9 @@ impl Publisher {
 }
 
 fn set_partitions(store: &Store, destinations: &Destinations) {
-    store.set_partitions(destinations.shared().map(|destination| (destination.name.clone(), destination.partitions)));
+    store
+        .shards()
+        .set_partitions(destinations.shared().map(|destination| (destination.name.clone(), destination.partitions)));
 }
 
 /// Returns the maximum number of outbound connections: one per in-flight message, plus each destination's idle pool.

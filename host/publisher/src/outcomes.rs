@@ -128,7 +128,7 @@ impl OutcomeRecorder {
             |finished: &FinishedAttempt| Some((finished.claim.message.direct()?, Some(finished.record.clone())));
         let mut retry = StoreRetry::new(lease.shard);
         while let Err(error) =
-            self.store.record_direct_outcomes(lease, batch.iter().filter_map(outcome).collect(), now).await
+            self.store.messages().record_direct_outcomes(lease, batch.iter().filter_map(outcome).collect(), now).await
         {
             if !retry.wait(&error).await {
                 return tracing::warn!(outcomes = batch.len(), %error, "failed to record publish outcomes");
@@ -160,7 +160,7 @@ impl OutcomeRecorder {
         let mut retry = StoreRetry::new(lease.shard);
         let mut unconfirmed = batch.iter().any(|finished| finished.may_be_recorded);
         loop {
-            let result = self.store.record_outcomes(lease, records.clone(), now).await;
+            let result = self.store.messages().record_outcomes(lease, records.clone(), now).await;
             let error = match result {
                 Ok(applied) if !unconfirmed => return Ok(applied),
                 Ok(applied) => match self.reconcile(&records, applied).await {
@@ -182,7 +182,7 @@ impl OutcomeRecorder {
             return Ok(applied);
         }
         let ids: Vec<MessageId> = records.iter().map(|record| record.id).collect();
-        let entries = self.store.witnessed_entries(&ids).await?;
+        let entries = self.store.messages().witnessed_entries(&ids).await?;
         let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
         for (record, applied) in records.iter().zip(&mut applied) {
             let attempt = record.attempt - u32::from(record.refunded);

@@ -67,7 +67,7 @@ impl Fixture {
     async fn with_destinations(destinations: Vec<Destination>, options: PublishOptions) -> Self {
         let shared = testing::Fixture::starting_at(START).await;
         let store = shared.store.clone();
-        let lease = store.acquire_shard(ShardId(0), shared.host_id(), LEASE, START).await.unwrap().unwrap();
+        let lease = store.shards().acquire(ShardId(0), shared.host_id(), LEASE, START).await.unwrap().unwrap();
         let secrets = shared.directory.path().join("secrets");
         std::fs::create_dir(&secrets).unwrap();
         let secrets = Secrets::open(&secrets, shared.env.clone()).unwrap();
@@ -139,7 +139,7 @@ impl Fixture {
     }
 
     async fn stored(&self, id: MessageId) -> StoredMessage {
-        self.store.message(id).await.unwrap().unwrap()
+        self.store.queries().message(id).await.unwrap().unwrap()
     }
 
     async fn state(&self, id: MessageId) -> MessageState {
@@ -184,7 +184,7 @@ async fn admission_is_durable_before_send_and_blocks_cancel() {
     let received = sink.next().await;
     assert_eq!(received.header("webhook-id"), Some(message.id.to_string().as_str()));
     assert_eq!(fixture.state(message.id).await, MessageState::Publishing);
-    let cancelled = fixture.store.cancel(message.id, START).await.unwrap();
+    let cancelled = fixture.store.messages().cancel(message.id, START).await.unwrap();
     assert_eq!(cancelled, CancelOutcome::TooLate(TooLate::NotPending(MessageState::Publishing)));
     assert!(settlements.try_recv().is_err(), "settled before the response");
 
@@ -218,8 +218,8 @@ async fn cancelled_or_rescheduled_message_is_not_sent() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
     let fixture = Fixture::new(&sink).await;
     let batch = fixture.emit(2).await;
-    fixture.store.cancel(batch[0].id, START).await.unwrap();
-    fixture.store.reschedule(batch[1].id, START).await.unwrap();
+    fixture.store.messages().cancel(batch[0].id, START).await.unwrap();
+    fixture.store.messages().reschedule(batch[1].id, START).await.unwrap();
     for result in fixture.publish(batch).await.into_values() {
         assert_eq!(result, ClaimResult::Stale);
     }
@@ -237,7 +237,7 @@ async fn fenced_owner_cannot_send_or_record() {
 
     let successor = HostId::new(START, [2; 10]);
     let later = START + LEASE;
-    fixture.store.acquire_shard(ShardId(0), successor, LEASE, later).await.unwrap().unwrap();
+    fixture.store.shards().acquire(ShardId(0), successor, LEASE, later).await.unwrap().unwrap();
     let mut fenced = fixture.start_publish(vec![batch[1].clone()]);
     assert_eq!(fenced.recv().await.unwrap().result, ClaimResult::Fenced);
 
@@ -373,11 +373,11 @@ async fn run_with_faults(seed: u64) {
         let batch = fixture.emit(BATCH).await;
         channels.push(fixture.start_publish(batch.clone()));
         let victim = batch[rng.random_range(0..BATCH)].id;
-        fixture.store.cancel(victim, START).await.unwrap();
+        fixture.store.messages().cancel(victim, START).await.unwrap();
         if number == takeover {
             let successor = HostId::new(START, [2; 10]);
             let later = START + LEASE;
-            fixture.store.acquire_shard(ShardId(0), successor, LEASE, later).await.unwrap().unwrap();
+            fixture.store.shards().acquire(ShardId(0), successor, LEASE, later).await.unwrap().unwrap();
         }
         messages.extend(batch);
     }

@@ -1,7 +1,7 @@
 //! Claim scheduling. One scheduler per pack decides when to poll the queue and how many rows to claim.
 //!
 //! Invariants:
-//! - [`CentralClaimScheduler`] is the only caller of `Store::claim` for its pack on this host, and has at most one
+//! - [`CentralClaimScheduler`] is the only caller of `Leases::claim` for its pack on this host, and has at most one
 //!   claim outstanding. Adding executors never adds queue scans.
 //! - Every claim follows a limiter grant and a slot reservation, so every claimed row has a slot to run in.
 //! - A claim reserves slots of one shape only. Capacity that is reserved but unused, however briefly, is unavailable to

@@ -402,7 +402,7 @@ impl CentralClaimScheduler {
         if self.options.max_processing_rows.is_some() && may_grant {
             let pack = self.executors.pack();
             let now = self.env.now();
-            match timeout(self.options.timeout, self.store.processing_rows(pack, now)).await {
+            match timeout(self.options.timeout, self.store.leases().processing_rows(pack, now)).await {
                 Ok(Ok(ProcessingRows { rows, stale })) => {
                     let saturate = |rows| u32::try_from(rows).unwrap_or(u32::MAX);
                     pressure.processing_rows = local_rows.max(saturate(rows));

@@ -41,7 +41,7 @@ impl UnconfirmedClaims {
         self.0.retain(|claim| now < claim.expires_at);
         for _ in 0..self.0.len() {
             let Some(claim) = self.0.pop_front() else { return };
-            let rows = store.find_claimed(&claim.request).await.unwrap_or_default();
+            let rows = store.leases().find_claimed(&claim.request).await.unwrap_or_default();
             for &(work_item_id, epoch) in &rows {
                 let finish = Finish {
                     work_item_id,
@@ -55,7 +55,7 @@ impl UnconfirmedClaims {
                     now: env.now(),
                 };
                 // Best effort: if this fails, the row is reclaimed when its lease expires.
-                let _ = store.finish(finish).await;
+                let _ = store.leases().finish(finish).await;
             }
             if rows.is_empty() {
                 self.0.push_back(claim);

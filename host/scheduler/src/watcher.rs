@@ -73,7 +73,7 @@ impl QueueWatcher {
         env::sleep(IDLE_AFTER).await;
         let timer = async {
             let next = self
-                .query(|store, pack| async move { store.next_claimable_at(&pack, polled_at).await })
+                .query(|store, pack| async move { store.leases().next_claimable_at(&pack, polled_at).await })
                 .await
                 .flatten();
             let due_in = next.map_or(Duration::MAX, |next| (next + TIMER_SLACK).since(self.env.now()));
@@ -100,7 +100,7 @@ impl QueueWatcher {
             return std::future::pending().await;
         }
         loop {
-            match self.query(|store, pack| async move { store.queue_mark(&pack).await }).await {
+            match self.query(|store, pack| async move { store.queries().queue_mark(&pack).await }).await {
                 Some(mark) if self.mark != Some(mark) => return mark,
                 Some(_) | None => self.store.pause(SHARED_QUEUE_POLL).await,
             }

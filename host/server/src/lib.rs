@@ -144,7 +144,7 @@ impl Launcher {
         let store = Store::open(options::store(config, &self.directories)?, self.env.clone()).await?;
         if let Some(lost) = lost {
             // This records the rewind even if the witness could not be saved to disk.
-            store.contains(lost).await?;
+            store.rewinds().contains(lost).await?;
         }
         let addresses = [self.intake.addr, self.admin.addr];
         let mut running = RunningApp::new(store, addresses);

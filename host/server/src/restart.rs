@@ -25,7 +25,7 @@ impl RunningApp {
         loop {
             tokio::select! {
                 () = &mut stop => return Some(self),
-                () = self.store().watch_for_rewind() => {}
+                () = self.store().rewinds().watch() => {}
             }
             self = tokio::select! {
                 () = &mut stop => return None,
@@ -36,7 +36,7 @@ impl RunningApp {
 
     async fn restart(mut self) -> Self {
         let launcher = self.launcher.take().expect("a host keeps its launcher until it shuts down");
-        let lost = self.store().subscribe_witness().borrow().clone();
+        let lost = self.store().rewinds().subscribe_witness().borrow().clone();
         self.abandon(launcher.config.shutdown.timeout).await;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         let mut running = loop {

@@ -173,9 +173,9 @@ impl RunningApp {
         let rejections = RejectionLog::default();
         self.start_monitoring(launcher, retention.clone(), rejections.clone());
 
-        store.end_leases_of_previous_host(env.now()).await?;
-        store.allow_for_requests(listener::HEADER_READ_TIMEOUT + config.intake.deadline).await?;
-        checks::log(&store.rewinds().await?.findings());
+        store.watchdog().end_leases_of_previous_host(env.now()).await?;
+        store.rewinds().allow_for_requests(listener::HEADER_READ_TIMEOUT + config.intake.deadline).await?;
+        checks::log(&store.rewinds().list().await?.findings());
         let secrets = Secrets::open(&directories.secrets, env.clone())?;
         let guests = GuestHost::start(options::guest(config, directories), env.clone());
         let guests = guests.map_err(StartError::during("start guest engine"))?;

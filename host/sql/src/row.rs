@@ -381,7 +381,7 @@ fn failure_class(name: &str) -> Option<FailureClass> {
 
 /// Sum of a striped counter, clamped at zero.
 ///
-/// A snapshot can include a transaction but miss the one that it waited for (see `Store::feed`). It then sees
+/// A snapshot can include a transaction but miss the one that it waited for (see `Messages::feed`). It then sees
 /// a decrement without the earlier increment, and the sum is briefly negative. A persistently negative sum means that
 /// the counter is wrong (see the store's `maintenance::counters`), so every occurrence is recorded in a metric.
 pub struct Sum(pub u64);

@@ -47,7 +47,7 @@ const FIRST_COMMIT: u64 = 1;
 
 /// Stands for everything that a store had committed, or read in a write transaction, at some moment.
 ///
-/// Keep it with state that was derived from the database, and pass it to `Store::contains`
+/// Keep it with state that was derived from the database, and pass it to `Rewinds::contains`
 /// before using that state again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Witness {

@@ -14,11 +14,12 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, from_row, query};
 use serde_json::Value;
 
+use crate::handles::Audit;
 use crate::query::scan::{Index, KeyKind, Scan};
 use crate::transaction::Transaction;
-use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
+use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, StoreError};
 
-/// Filter for [`Store::list_audit`].
+/// Filter for [`Audit::list`](crate::handles::Audit::list).
 #[derive(Debug, Clone, Default)]
 pub struct AuditFilter {
     /// Matches entries that concern this tenant.
@@ -54,16 +55,16 @@ const DELETE: &str = "DELETE FROM audit_entry WHERE id IN {batch}";
 static BY_TIME: Index =
     Index { listed: "audit_entry", table: "audit_entry {index:PRIMARY}", key: "audit_entry.id", kind: KeyKind::Id };
 
-impl Store {
+impl Audit<'_> {
     /// Inserts an entry, or updates its path, details and status. `caller` is the tenant whose token made the request.
-    pub async fn save_audit(&self, entry: AuditEntry, caller: Option<TenantName>) -> Result<(), StoreError> {
+    pub async fn save(self, entry: AuditEntry, caller: Option<TenantName>) -> Result<(), StoreError> {
         let payer = caller.filter(|caller| entry.tenant.as_ref() == Some(caller));
-        self.write_rows("save_audit", 1, move |tx| Box::pin(save(tx, entry, payer))).await
+        self.store.write_rows("save_audit", 1, move |tx| Box::pin(save(tx, entry, payer))).await
     }
 
     /// Lists entries, newest first. A short or empty page is not necessarily the last.
-    pub async fn list_audit(
-        &self,
+    pub async fn list(
+        self,
         filter: &AuditFilter,
         page: PageRequest<AuditId>,
     ) -> Result<Page<AuditEntry, AuditId>, StoreError> {
@@ -76,7 +77,7 @@ impl Store {
             filter.operation.as_deref().map(|operation| query!("AND operation = :operation", operation)),
         ];
         let conditions = Vec::from_iter(conditions.into_iter().flatten());
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let next_window = scan.narrow(&mut connection, page.after, &conditions).await?;
         let items: Vec<AuditEntry> = scan.fetch(&mut connection, COLUMNS, "", &conditions, limit.into()).await?;
@@ -84,12 +85,12 @@ impl Store {
     }
 
     /// Deletes up to [`PURGE_PAGE_MAX`] entries that are older than `period`, and returns their number.
-    pub async fn purge_audit(&self, period: Duration, now: Timestamp) -> Result<usize, StoreError> {
-        let before = first_id_at(self.retention_time(now).await? - period);
-        let ids: Vec<AuditId> = self.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?;
+    pub async fn purge(self, period: Duration, now: Timestamp) -> Result<usize, StoreError> {
+        let before = first_id_at(self.store.retention_time(now).await? - period);
+        let ids: Vec<AuditId> = self.store.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?;
         let found = ids.len();
         if found > 0 {
-            self.write_rows("purge_audit", found, move |tx| Box::pin(delete(tx, ids))).await?;
+            self.store.write_rows("purge_audit", found, move |tx| Box::pin(delete(tx, ids))).await?;
         }
         Ok(found)
     }

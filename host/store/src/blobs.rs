@@ -12,7 +12,7 @@
 //! - Only a stored blob is named in a journal. A writer whose blob was discarded cannot complete it.
 //! - A blob belongs to a *family*: an Event with its runs and replays, and the children that these have started, directly
 //!   or not. It is kept until retention has deleted all of them (BLB-5). Deleting a run does nothing for that.
-//!   [`Store::discard_unused_blobs`] finds out afterwards, so runs without blobs pay nothing.
+//!   [`Blobs::discard_unused`](crate::handles::Blobs::discard_unused) finds out afterwards, so runs without blobs pay nothing.
 
 use forebay_core::model::blob::{Blob, BlobState};
 use forebay_core::model::ids::{BlobId, EventId, HostId, MessageId, WorkItemId};
@@ -20,9 +20,10 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
 use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 
+use crate::handles::Blobs;
 use crate::transaction::Transaction;
 use crate::transaction::effects::Ending;
-use crate::{Store, StoreError, UsageByTenant};
+use crate::{StoreError, UsageByTenant};
 
 /// Maximum number of blobs that one statement scans or lists.
 const PAGE_ROWS: usize = 128;
@@ -95,7 +96,7 @@ const ANY_OF_TENANT: &str =
 /// What the object store must hold, according to the database.
 #[derive(Debug)]
 pub struct BlobCatalog {
-    /// See [`Store::original_identity`].
+    /// See [`Blobs::original_identity`](crate::handles::Blobs::original_identity).
     pub prefix: [u8; 16],
     /// The live hosts on a database server. Empty on SQLite.
     pub hosts: Vec<HostId>,
@@ -186,109 +187,108 @@ impl BlobRow {
     }
 }
 
-impl Store {
+impl Blobs<'_> {
     /// Returns the ID that this store had before any `restore`. It prefixes the paths of its blobs.
-    pub async fn original_identity(&self) -> Result<[u8; 16], StoreError> {
-        self.query_one(query!(ORIGINAL_IDENTITY)).await
+    pub async fn original_identity(self) -> Result<[u8; 16], StoreError> {
+        self.store.query_one(query!(ORIGINAL_IDENTITY)).await
     }
 
     /// Returns the catalog, with up to `limit` blobs from each end.
-    pub async fn blob_catalog(&self, limit: u32) -> Result<BlobCatalog, StoreError> {
-        Ok(BlobCatalog::load(&mut self.read_connection().await?.connection(), limit).await?)
+    pub async fn catalog(self, limit: u32) -> Result<BlobCatalog, StoreError> {
+        Ok(BlobCatalog::load(&mut self.store.read_connection().await?.connection(), limit).await?)
     }
 
     /// Records a blob that is about to be written, and reserves room for it. Idempotent.
     ///
     /// The blobs of the step's earlier attempts are discarded first, so that they do not use up the quota.
-    pub async fn begin_blob(
-        &self,
-        id: BlobId,
-        origin: BlobOrigin,
-        room: BlobRoom,
-    ) -> Result<BlobReservation, StoreError> {
-        self.write_rows("reserve_blob", 1, move |tx| {
-            Box::pin(async move {
-                insert(tx, id, origin).await?;
-                reserve(tx, id, room).await
+    pub async fn begin(self, id: BlobId, origin: BlobOrigin, room: BlobRoom) -> Result<BlobReservation, StoreError> {
+        self.store
+            .write_rows("reserve_blob", 1, move |tx| {
+                Box::pin(async move {
+                    insert(tx, id, origin).await?;
+                    reserve(tx, id, room).await
+                })
             })
-        })
-        .await
+            .await
     }
 
     /// Changes the room that is reserved for a blob that is being written.
-    pub async fn reserve_blob(&self, id: BlobId, room: BlobRoom) -> Result<BlobReservation, StoreError> {
-        self.write_rows("reserve_blob", 1, move |tx| Box::pin(reserve(tx, id, room))).await
+    pub async fn reserve(self, id: BlobId, room: BlobRoom) -> Result<BlobReservation, StoreError> {
+        self.store.write_rows("reserve_blob", 1, move |tx| Box::pin(reserve(tx, id, room))).await
     }
 
     /// Returns `true` if a blob is still to be written: it is not discarded, and its run is not cancelled by force.
-    pub async fn is_blob_wanted(&self, id: BlobId) -> Result<bool, StoreError> {
-        Ok(self.query_optional::<BlobId, _>(query!(WANTED, id, cause = Ending::Forced)).await?.is_some())
+    pub async fn is_wanted(self, id: BlobId) -> Result<bool, StoreError> {
+        Ok(self.store.query_optional::<BlobId, _>(query!(WANTED, id, cause = Ending::Forced)).await?.is_some())
     }
 
     /// Records the multipart upload of a blob, so that any host can abort it.
-    pub async fn set_blob_upload(&self, id: BlobId, upload_id: &str) -> Result<(), StoreError> {
-        self.write_queries("set_blob_upload", vec![query!(SET_UPLOAD, id, upload_id)]).await
+    pub async fn set_upload(self, id: BlobId, upload_id: &str) -> Result<(), StoreError> {
+        self.store.write_queries("set_blob_upload", vec![query!(SET_UPLOAD, id, upload_id)]).await
     }
 
     /// Records that a blob's object is durable. Returns `false` if the blob has been discarded. Idempotent.
-    pub async fn complete_blob(&self, blob: Blob) -> Result<bool, StoreError> {
-        self.write_rows("complete_blob", 1, move |tx| {
-            Box::pin(async move {
-                let row = lock(tx, vec![blob.id]).await?.pop().filter(|row| row.state != BlobState::Discarded);
-                Ok(row.map(|row| update(tx, row, BlobState::Stored, blob.size)).is_some())
+    pub async fn complete(self, blob: Blob) -> Result<bool, StoreError> {
+        self.store
+            .write_rows("complete_blob", 1, move |tx| {
+                Box::pin(async move {
+                    let row = lock(tx, vec![blob.id]).await?.pop().filter(|row| row.state != BlobState::Discarded);
+                    Ok(row.map(|row| update(tx, row, BlobState::Stored, blob.size)).is_some())
+                })
             })
-        })
-        .await
+            .await
     }
 
     /// Gives up a blob that no outcome names, and releases its quota.
-    pub async fn discard_blob(&self, id: BlobId) -> Result<(), StoreError> {
-        self.write_rows("discard_blobs", 1, move |tx| Box::pin(discard(tx, vec![id]))).await
+    pub async fn discard(self, id: BlobId) -> Result<(), StoreError> {
+        self.store.write_rows("discard_blobs", 1, move |tx| Box::pin(discard(tx, vec![id]))).await
     }
 
     /// Returns those of the blobs that have a row.
-    pub async fn blobs(&self, ids: &[BlobId]) -> Result<Vec<BlobRow>, StoreError> {
-        self.query_all(ids.iter().map(|&id| query!(BY_ID, id))).await
+    pub async fn find(self, ids: &[BlobId]) -> Result<Vec<BlobRow>, StoreError> {
+        self.store.query_all(ids.iter().map(|&id| query!(BY_ID, id))).await
     }
 
     /// Returns the pack of a run, unless the run does not exist.
-    pub async fn pack_of_run(&self, id: WorkItemId) -> Result<Option<PackName>, StoreError> {
-        self.query_optional(query!("SELECT pack FROM work_item WHERE id = :id", id)).await
+    pub async fn pack_of_run(self, id: WorkItemId) -> Result<Option<PackName>, StoreError> {
+        self.store.query_optional(query!("SELECT pack FROM work_item WHERE id = :id", id)).await
     }
 
     /// Scans a page of blobs, and discards those that nothing can use. Returns the cursor of the next page, if any.
-    pub async fn discard_unused_blobs(&self, after: Option<BlobId>) -> Result<Option<BlobId>, StoreError> {
-        let rows = self.query(query!(SCAN, after = cursor(after), limit = PAGE_ROWS)).await?;
+    pub async fn discard_unused(self, after: Option<BlobId>) -> Result<Option<BlobId>, StoreError> {
+        let rows = self.store.query(query!(SCAN, after = cursor(after), limit = PAGE_ROWS)).await?;
         let page: Vec<(BlobId, BlobState, bool)> = rows.all(columns!(id, state, is_unused))?;
         let next = page.get(PAGE_ROWS - 1).map(|(id, ..)| *id);
         let unused = page.into_iter().filter(|(_, state, is_unused)| *is_unused && *state != BlobState::Discarded);
         let unused = Vec::from_iter(unused.map(|(id, state, _)| (id, state)));
         if !unused.is_empty() {
-            self.write_rows("discard_blobs", unused.len(), move |tx| Box::pin(discard_unchanged(tx, unused))).await?;
+            self.store
+                .write_rows("discard_blobs", unused.len(), move |tx| Box::pin(discard_unchanged(tx, unused)))
+                .await?;
         }
         Ok(next)
     }
 
     /// Returns a page of the blobs whose objects must be deleted, each with its multipart upload, if it had one.
-    pub async fn discarded_blobs(&self, after: Option<BlobId>) -> Result<Vec<(BlobId, Option<String>)>, StoreError> {
-        let rows = self.query(query!(DISCARDED, after = cursor(after), limit = PAGE_ROWS)).await?;
+    pub async fn discarded(self, after: Option<BlobId>) -> Result<Vec<(BlobId, Option<String>)>, StoreError> {
+        let rows = self.store.query(query!(DISCARDED, after = cursor(after), limit = PAGE_ROWS)).await?;
         let page: Vec<_> = rows.all(columns!(id, upload_id))?;
         if !page.is_empty() {
             // A power failure must not bring back a blob whose object is gone.
-            self.writer.wait_durable().await?;
+            self.store.writer.wait_durable().await?;
         }
         Ok(page)
     }
 
     /// Deletes the rows of discarded blobs whose objects are gone.
-    pub async fn forget_blobs(&self, ids: &[BlobId]) -> Result<(), StoreError> {
+    pub async fn forget(self, ids: &[BlobId]) -> Result<(), StoreError> {
         let delete = |&id: &BlobId| query!("DELETE FROM stored_blob WHERE id IN {batch}", id);
-        self.write_queries("forget_blobs", ids.iter().map(delete).collect()).await
+        self.store.write_queries("forget_blobs", ids.iter().map(delete).collect()).await
     }
 
     /// Returns those `tenants` that have a blob in any state.
-    pub(crate) async fn tenants_with_blobs(&self, tenants: Vec<TenantName>) -> Result<Vec<TenantName>, StoreError> {
-        self.query_all(tenants.iter().map(|tenant| query!(ANY_OF_TENANT, tenant))).await
+    pub(crate) async fn tenants_with_blobs(self, tenants: Vec<TenantName>) -> Result<Vec<TenantName>, StoreError> {
+        self.store.query_all(tenants.iter().map(|tenant| query!(ANY_OF_TENANT, tenant))).await
     }
 }
 

@@ -26,10 +26,11 @@ use forebay_sql::{ReadBatch, SqlError, columns, query};
 use self::journal::{Admissions, FinishedStep, HeadReads};
 use self::records::LockedRecords;
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
+use crate::StoreError;
+use crate::handles::Journals;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
-/// Selects what [`Store::load_flows`] reads.
+/// Selects what [`Journals::load_flows`](crate::handles::Journals::load_flows) reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlowQuery {
     /// WorkItems whose journals' heads to load.
@@ -40,7 +41,7 @@ pub struct FlowQuery {
     pub timers: Vec<MessageId>,
 }
 
-/// Result of [`Store::load_flows`].
+/// Result of [`Journals::load_flows`](crate::handles::Journals::load_flows).
 #[derive(Debug, Default)]
 pub struct LoadedFlows {
     /// The heads of the journals that exist.
@@ -51,13 +52,13 @@ pub struct LoadedFlows {
     pub current_timers: HashSet<MessageId>,
 }
 
-impl Store {
+impl Journals<'_> {
     /// Loads journals, state and timers in one round trip, or none if the query is empty.
-    pub async fn load_flows(&self, query: FlowQuery, now: Timestamp) -> Result<LoadedFlows, StoreError> {
+    pub async fn load_flows(self, query: FlowQuery, now: Timestamp) -> Result<LoadedFlows, StoreError> {
         if query == FlowQuery::default() {
             return Ok(LoadedFlows::default());
         }
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
         let journals = HeadReads::push(&mut reads, query.journals);

@@ -14,6 +14,7 @@ use forebay_sql::{Class, horizon, replication, settings};
 use metrics::{counter, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 
+use crate::handles::Health;
 use crate::monitor::wakeups;
 use crate::{Store, StoreError};
 
@@ -41,31 +42,31 @@ pub(crate) fn describe() {
     describe_gauge!(horizon::AGE, "Transactions since the oldest one whose row versions PostgreSQL must keep");
 }
 
-impl Store {
+impl Health<'_> {
     /// Runs [`Store::probe`] with a timeout.
-    pub async fn check_reachable(&self) -> Result<(), Finding> {
-        let reason = match tokio::time::timeout(PROBE_TIMEOUT, self.probe()).await {
+    pub async fn check_reachable(self) -> Result<(), Finding> {
+        let reason = match tokio::time::timeout(PROBE_TIMEOUT, self.store.probe()).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out after {} s", PROBE_TIMEOUT.as_secs()),
         };
-        let reason = self.read_pool.primary().and_then(Primary::problem).unwrap_or(reason);
+        let reason = self.store.read_pool.primary().and_then(Primary::problem).unwrap_or(reason);
         Err(critical(format!("store probe failed: {reason}")))
     }
 
     /// Reports an old snapshot that keeps SQLite's WAL from shrinking, or PostgreSQL from removing old row versions.
-    pub fn check_snapshots(&self) -> Option<Finding> {
-        self.writer.wal_alarm.finding().or_else(|| self.writer.horizon.finding())
+    pub fn check_snapshots(self) -> Option<Finding> {
+        self.store.writer.wal_alarm.finding().or_else(|| self.store.writer.horizon.finding())
     }
 
     /// Describes what a failover of the database server can lose. Returns `None` on SQLite.
-    pub async fn check_replication(&self) -> Result<Option<Finding>, StoreError> {
-        Ok(replication::check(&mut self.read_connection().await?.connection()).await?)
+    pub async fn check_replication(self) -> Result<Option<Finding>, StoreError> {
+        Ok(replication::check(&mut self.store.read_connection().await?.connection()).await?)
     }
 
     /// Reports each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).
-    pub fn failing_operations(&self) -> Vec<Finding> {
-        self.writer.health.failing()
+    pub fn failing_operations(self) -> Vec<Finding> {
+        self.store.writer.health.failing()
     }
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{columns, query};
 
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::History;
 
 /// Counts by series name. A name has at most 63 bytes.
 pub type SeriesCounts = BTreeMap<String, u64>;
@@ -65,13 +66,13 @@ const PRUNE: &str = "DELETE FROM traffic_history WHERE step_seconds = :step_seco
 const SELECT: &str = "
     SELECT started_at, series, total FROM traffic_history WHERE step_seconds = :step_seconds AND started_at >= :oldest";
 
-impl Store {
+impl History<'_> {
     /// Adds `counts` to the intervals that contain `at`, and deletes the intervals that have left their range.
     ///
     /// # Errors
     ///
     /// Retrying after [`StoreError::Unknown`] may add the counts twice.
-    pub async fn add_history(&self, at: Timestamp, counts: SeriesCounts) -> Result<(), StoreError> {
+    pub async fn add(self, at: Timestamp, counts: SeriesCounts) -> Result<(), StoreError> {
         // Write in primary key order, so that hosts do not deadlock.
         let mut queries = Vec::new();
         for range in HistoryRange::ALL {
@@ -81,18 +82,18 @@ impl Store {
                 queries.push(query!(ADD, step_seconds, started_at = range.align(at), series = series.as_str(), total));
             }
         }
-        self.write_queries("add_history", queries).await
+        self.store.write_queries("add_history", queries).await
     }
 
     /// Returns every interval of `range` by start time, including empty ones. The last one contains `now`.
-    pub async fn history(
-        &self,
+    pub async fn read(
+        self,
         range: HistoryRange,
         now: Timestamp,
     ) -> Result<BTreeMap<Timestamp, SeriesCounts>, StoreError> {
         let oldest = range.oldest(now);
         let step = range.step();
-        let rows = self.query(query!(SELECT, step_seconds = step.as_secs(), oldest)).await?;
+        let rows = self.store.query(query!(SELECT, step_seconds = step.as_secs(), oldest)).await?;
         let rows: Vec<(Timestamp, String, u64)> = rows.all(columns!(started_at, series, total))?;
         let mut intervals: BTreeMap<_, _> =
             (0..range.intervals()).map(|index| (oldest + step * index, SeriesCounts::new())).collect();

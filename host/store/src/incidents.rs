@@ -14,11 +14,12 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, query};
 
+use crate::StoreError;
+use crate::handles::Incidents;
 use crate::messages::send::{self, SendOutcome, SendRequest, Sender};
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
 use crate::transaction::incidents::{self, IncidentKey, Occurrences};
-use crate::{Store, StoreError};
 
 /// Maximum number of incidents in one report. Newer ones wait for the next.
 const REPORT_ROWS_MAX: u32 = 10_000;
@@ -38,43 +39,42 @@ const LAST_REPORT: &str = "SELECT value FROM mark WHERE name = 'incident_report'
 
 const SET_LAST_REPORT: &str = "UPDATE mark SET value = :now WHERE name = 'incident_report' AND value = :last";
 
-impl Store {
+impl Incidents<'_> {
     /// Records conditions that hold at `now`, except those that any host has raised within `repeat`, and those of
     /// deleted tenants.
-    pub async fn raise_incidents(
-        &self,
-        keys: Vec<IncidentKey>,
-        repeat: Duration,
-        now: Timestamp,
-    ) -> Result<(), StoreError> {
+    pub async fn raise(self, keys: Vec<IncidentKey>, repeat: Duration, now: Timestamp) -> Result<(), StoreError> {
         if keys.is_empty() {
             return Ok(());
         }
-        self.write("raise_incidents", move |tx| Box::pin(raise(tx, keys, repeat, now))).await
+        self.store.write("raise_incidents", move |tx| Box::pin(raise(tx, keys, repeat, now))).await
     }
 
     /// Returns the oldest unreported incidents.
-    pub async fn pending_incidents(&self) -> Result<PendingIncidents, StoreError> {
-        self.read_with_timeout("pending_incidents", async |connection| {
-            // Read first, so that a report between the two queries makes the result stale.
-            let last_report = connection.query_one(query!(LAST_REPORT)).await?;
-            let rows = connection.query(query!(PENDING, limit = REPORT_ROWS_MAX)).await?;
-            Ok(PendingIncidents { incidents: rows.all(columns!(key, occurrences))?.into_iter().collect(), last_report })
-        })
-        .await
+    pub async fn pending(self) -> Result<PendingIncidents, StoreError> {
+        self.store
+            .read_with_timeout("pending_incidents", async |connection| {
+                // Read first, so that a report between the two queries makes the result stale.
+                let last_report = connection.query_one(query!(LAST_REPORT)).await?;
+                let rows = connection.query(query!(PENDING, limit = REPORT_ROWS_MAX)).await?;
+                Ok(PendingIncidents {
+                    incidents: rows.all(columns!(key, occurrences))?.into_iter().collect(),
+                    last_report,
+                })
+            })
+            .await
     }
 
     /// Atomically stores `messages` and marks `pending` as reported.
     ///
     /// Returns `false` and changes nothing if there was a report within `interval` or since `pending` was read, or if
     /// the messages are refused.
-    pub async fn report_incidents(
-        &self,
+    pub async fn report(
+        self,
         pending: PendingIncidents,
         messages: SendRequest,
         interval: Duration,
     ) -> Result<bool, StoreError> {
-        self.write("report_incidents", move |tx| Box::pin(report(tx, pending, messages, interval))).await
+        self.store.write("report_incidents", move |tx| Box::pin(report(tx, pending, messages, interval))).await
     }
 }
 

@@ -1,5 +1,7 @@
 //! The SQL store: Forebay's source of truth. It reaches the database through `forebay-sql`.
 //!
+//! The reads and writes of each subject are on one of the [`handles`], as in `store.leases().claim(..)`.
+//!
 //! All writes go through the writer, which performs group commit without a timer. It collects the requests that arrived
 //! during the previous transaction, applies them in one transaction and replies once the commit is durable. Standalone
 //! reads use a separate connection pool.
@@ -14,6 +16,7 @@
 mod activity;
 mod body;
 mod error;
+pub mod handles;
 mod health;
 mod monitor;
 
@@ -223,7 +226,7 @@ impl Store {
         };
         let Notifiers { activity, peers, .. } = store.writer.notifiers.clone();
         store.writer.spawn("store-activity", activity.run(peers, clock));
-        store.check_saved_witness().await?;
+        store.rewinds().check_saved_witness().await?;
         Ok(store)
     }
 
@@ -296,7 +299,7 @@ impl Store {
         self.writer.notifiers.work.subscribe()
     }
 
-    /// Subscribes to changes to a shard's feed, and to the results of [`Store::poll_feeds`]. Updates can be
+    /// Subscribes to changes to a shard's feed, and to the results of [`Messages::poll_feeds`](crate::handles::Messages::poll_feeds). Updates can be
     /// lost. Panics if the shard does not exist.
     pub fn subscribe_feed(&self, shard: ShardId) -> broadcast::Receiver<FeedUpdate> {
         self.writer.notifiers.feeds[usize::from(shard.0)].subscribe()

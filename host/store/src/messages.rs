@@ -24,7 +24,8 @@ use forebay_core::model::trace::TraceContext;
 use forebay_sql::{Row, SqlError, from_row, query};
 
 pub use self::attempts::AttemptTrace;
-use crate::{ShardId, Store, StoreError};
+use crate::handles::Messages;
+use crate::{ShardId, StoreError};
 
 /// A request for Publish Admission, decided by compare-and-swap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +109,7 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// Returns what [`Store::payloads`] will return once the WorkItem has stored `message`.
+    /// Returns what [`Messages::payloads`](crate::handles::Messages::payloads) will return once the WorkItem has stored `message`.
     pub fn of_new(tenant: &TenantName, work_item_id: WorkItemId, message: &NewMessage) -> Self {
         Self {
             id: message.id,
@@ -147,7 +148,7 @@ impl OutcomeRecord {
     }
 }
 
-/// Result of [`Store::cancel`].
+/// Result of [`Messages::cancel`](crate::handles::Messages::cancel).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CancelOutcome {
     /// The message will not be published.
@@ -162,7 +163,7 @@ pub enum CancelOutcome {
     NotFound,
 }
 
-/// Result of [`Store::redrive`] for one message.
+/// Result of [`Messages::redrive`](crate::handles::Messages::redrive) for one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RedriveOutcome {
     /// The message is due immediately, with a new generation and the same idempotency key.
@@ -178,7 +179,7 @@ pub enum RedriveOutcome {
     NotFound,
 }
 
-/// Result of [`Store::resolve`].
+/// Result of [`Messages::resolve`](crate::handles::Messages::resolve).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolveOutcome {
     /// The resolution was recorded.
@@ -189,7 +190,7 @@ pub enum ResolveOutcome {
     NotFound,
 }
 
-/// Result of [`Store::reschedule`] and [`Store::delay`].
+/// Result of [`Messages::reschedule`](crate::handles::Messages::reschedule) and [`Messages::delay`](crate::handles::Messages::delay).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RescheduleOutcome {
     /// The message is due at the new time.
@@ -205,78 +206,85 @@ pub enum RescheduleOutcome {
     NotFound,
 }
 
-impl Store {
+impl Messages<'_> {
     /// Returns the current entries for `ids`. Missing messages are omitted.
-    pub async fn message_entries(&self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
-        self.read_durable("message_entries", async |connection| {
-            Ok(connection.query_all(ids.iter().map(|&id| query!(ENTRIES, id))).await?)
-        })
-        .await
+    pub async fn entries(self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
+        self.store
+            .read_durable("message_entries", async |connection| {
+                Ok(connection.query_all(ids.iter().map(|&id| query!(ENTRIES, id))).await?)
+            })
+            .await
     }
 
-    /// Like [`Store::message_entries`], but witnessed, so that an index may be changed to match the result.
-    pub async fn witnessed_entries(&self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
-        self.query_witnessed("message_entries", ids.iter().map(|&id| query!(ENTRIES, id)).collect()).await
+    /// Like [`Messages::entries`](crate::handles::Messages::entries), but witnessed, so that an index may be changed to match the result.
+    pub async fn witnessed_entries(self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
+        self.store.query_witnessed("message_entries", ids.iter().map(|&id| query!(ENTRIES, id)).collect()).await
     }
 
     /// Returns a page of `publishing` entries, ordered by id. Used to recover attempts for which a previous owner
     /// recorded no outcome.
     pub async fn publishing_entries(
-        &self,
+        self,
         shard: ShardId,
         after: Option<MessageId>,
         rows_max: u32,
     ) -> Result<Vec<MessageEntry>, StoreError> {
         let after = after.as_ref().map_or(&[][..], |id| id.as_bytes());
-        self.read_durable("publishing_entries", async |connection| {
-            Ok(connection.query_all(query!(PUBLISHING, shard, after, limit = rows_max)).await?)
-        })
-        .await
+        self.store
+            .read_durable("publishing_entries", async |connection| {
+                Ok(connection.query_all(query!(PUBLISHING, shard, after, limit = rows_max)).await?)
+            })
+            .await
     }
 
     /// Returns the payloads for `ids`. Missing messages are omitted.
-    pub async fn payloads(&self, ids: &[MessageId]) -> Result<Vec<Payload>, StoreError> {
-        self.read_with_timeout("payloads", async |connection| {
-            let mut payloads: Vec<Payload> = connection.query_all(ids.iter().map(|&id| query!(PAYLOADS, id))).await?;
-            for payload in &mut payloads {
-                bodies::complete(connection, payload.id, &mut payload.body).await?;
-            }
-            Ok(payloads)
-        })
-        .await
+    pub async fn payloads(self, ids: &[MessageId]) -> Result<Vec<Payload>, StoreError> {
+        self.store
+            .read_with_timeout("payloads", async |connection| {
+                let mut payloads: Vec<Payload> =
+                    connection.query_all(ids.iter().map(|&id| query!(PAYLOADS, id))).await?;
+                for payload in &mut payloads {
+                    bodies::complete(connection, payload.id, &mut payload.body).await?;
+                }
+                Ok(payloads)
+            })
+            .await
     }
 
     /// Cancels a message, unless it has been admitted, may already have been delivered or is a step's timer.
-    pub async fn cancel(&self, id: MessageId, now: Timestamp) -> Result<CancelOutcome, StoreError> {
-        self.command("cancel", vec![id], move |messages| {
-            if messages.is_step_timer(id) { CancelOutcome::StepTimer } else { messages.cancel(id, now) }
-        })
-        .await
+    pub async fn cancel(self, id: MessageId, now: Timestamp) -> Result<CancelOutcome, StoreError> {
+        self.store
+            .command("cancel", vec![id], move |messages| {
+                if messages.is_step_timer(id) { CancelOutcome::StepTimer } else { messages.cancel(id, now) }
+            })
+            .await
     }
 
-    /// Changes a message's due time, unless [`Store::cancel`] would refuse it.
-    pub async fn reschedule(&self, id: MessageId, due_at: Timestamp) -> Result<RescheduleOutcome, StoreError> {
-        self.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at)).await
+    /// Changes a message's due time, unless [`Messages::cancel`](crate::handles::Messages::cancel) would refuse it.
+    pub async fn reschedule(self, id: MessageId, due_at: Timestamp) -> Result<RescheduleOutcome, StoreError> {
+        self.store.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at)).await
     }
 
-    /// Like [`Store::reschedule`], but relative to the current time: the database's on a shared database, else `now`.
-    pub async fn delay(&self, id: MessageId, delay: Duration, now: Timestamp) -> Result<RescheduleOutcome, StoreError> {
-        self.command("reschedule", vec![id], move |messages| messages.reschedule(id, messages.time(now) + delay)).await
+    /// Like [`Messages::reschedule`](crate::handles::Messages::reschedule), but relative to the current time: the database's on a shared database, else `now`.
+    pub async fn delay(self, id: MessageId, delay: Duration, now: Timestamp) -> Result<RescheduleOutcome, StoreError> {
+        self.store
+            .command("reschedule", vec![id], move |messages| messages.reschedule(id, messages.time(now) + delay))
+            .await
     }
 
     /// Makes dead messages due again. Returns one result per id, in order.
-    pub async fn redrive(&self, ids: Vec<MessageId>, now: Timestamp) -> Result<Vec<RedriveOutcome>, StoreError> {
-        self.command("redrive", ids.clone(), move |messages| messages.redrive(&ids, now)).await
+    pub async fn redrive(self, ids: Vec<MessageId>, now: Timestamp) -> Result<Vec<RedriveOutcome>, StoreError> {
+        self.store.command("redrive", ids.clone(), move |messages| messages.redrive(&ids, now)).await
     }
 
     /// Records an operator's resolution of an uncertain message.
     pub async fn resolve(
-        &self,
+        self,
         id: MessageId,
         resolution: Resolution,
         now: Timestamp,
     ) -> Result<ResolveOutcome, StoreError> {
-        self.command("resolve", vec![id], move |messages| messages.resolve(id, resolution, now)).await
+        self.store.command("resolve", vec![id], move |messages| messages.resolve(id, resolution, now)).await
     }
 }
 

@@ -13,7 +13,8 @@ use forebay_sql::row::Rows;
 use forebay_sql::{SqlError, Sum, columns, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Packs;
 
 /// Maximum number of generations in a listing.
 pub const GENERATIONS_SHOWN_MAX: u32 = 1_000;
@@ -67,7 +68,7 @@ pub struct GenerationStatus {
     pub actions: u64,
 }
 
-/// Result of [`Store::install_pack`].
+/// Result of [`Packs::install`](crate::handles::Packs::install).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InstallOutcome {
     /// Generation number of the pack file.
@@ -85,7 +86,7 @@ pub enum InstallMode {
     Active,
 }
 
-/// Result of [`Store::activate`].
+/// Result of [`Packs::activate`](crate::handles::Packs::activate).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActivateOutcome {
     /// The active generation was changed.
@@ -112,43 +113,40 @@ impl GenerationStatus {
     }
 }
 
-impl Store {
+impl Packs<'_> {
     /// Returns the generations that are active or have unfinished WorkItems or actions, ordered by pack and number.
-    pub async fn serving_generations(&self) -> Result<Vec<ServingGeneration>, StoreError> {
-        self.query_all(query!(SERVING)).await
+    pub async fn serving_generations(self) -> Result<Vec<ServingGeneration>, StoreError> {
+        self.store.query_all(query!(SERVING)).await
     }
 
     /// Looks up a generation by number. The read is witnessed, because a number is reused after a rewind.
-    pub async fn generation(
-        &self,
-        pack: &PackName,
-        number: GenerationNumber,
-    ) -> Result<Option<Generation>, StoreError> {
-        Ok(self.query_witnessed("generation", vec![query!(GENERATION, pack, number)]).await?.pop())
+    pub async fn generation(self, pack: &PackName, number: GenerationNumber) -> Result<Option<Generation>, StoreError> {
+        Ok(self.store.query_witnessed("generation", vec![query!(GENERATION, pack, number)]).await?.pop())
     }
 
     /// Looks up a generation number by the digest of its pack file.
     pub async fn generation_by_digest(
-        &self,
+        self,
         pack: &PackName,
         digest: [u8; 32],
     ) -> Result<Option<GenerationNumber>, StoreError> {
-        self.query_optional(query!(
-            "SELECT number FROM generation WHERE pack = :pack AND digest = :digest",
-            pack,
-            digest
-        ))
-        .await
+        self.store
+            .query_optional(query!(
+                "SELECT number FROM generation WHERE pack = :pack AND digest = :digest",
+                pack,
+                digest
+            ))
+            .await
     }
 
     /// Returns up to [`GENERATIONS_SHOWN_MAX`] generations of `pack`, newest first.
-    pub async fn generations(&self, pack: &PackName) -> Result<Vec<Generation>, StoreError> {
-        self.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await
+    pub async fn generations(self, pack: &PackName) -> Result<Vec<Generation>, StoreError> {
+        self.store.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await
     }
 
     /// Returns up to [`GENERATIONS_SHOWN_MAX`] generations with their outstanding work, by pack and then newest first.
-    pub async fn list_generations(&self, pack: Option<&PackName>) -> Result<Vec<GenerationStatus>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn list_generations(self, pack: Option<&PackName>) -> Result<Vec<GenerationStatus>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let generations: Vec<Generation> =
             connection.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await?;
@@ -167,12 +165,12 @@ impl Store {
     /// # Errors
     ///
     /// [`StoreError::InvalidState`] if the digest does not match.
-    pub async fn component(&self, generation: &Generation) -> Result<Bytes, StoreError> {
+    pub async fn component(self, generation: &Generation) -> Result<Bytes, StoreError> {
         let expected = usize::try_from(generation.component_bytes).unwrap_or(usize::MAX);
         let mut component = BytesMut::new();
         for first in (0_usize..).step_by(CHUNKS_PER_READ) {
             let chunks = query!(CHUNKS, digest = generation.component_digest, first, end = first + CHUNKS_PER_READ);
-            let chunks: Vec<Bytes> = self.query_all(chunks).await?;
+            let chunks: Vec<Bytes> = self.store.query_all(chunks).await?;
             chunks.iter().for_each(|chunk| component.extend_from_slice(chunk));
             if chunks.is_empty() || component.len() >= expected {
                 break;

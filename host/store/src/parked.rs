@@ -20,12 +20,13 @@ use forebay_sql::{ReadBatch, SqlError, columns, from_row, headers, query, row_st
 use sha2::{Digest, Sha256};
 
 use crate::body::{self, BodyTable, EncodedBody, Part};
+use crate::handles::Parked;
 use crate::transaction::Transaction;
 use crate::transaction::authority::Authority;
 use crate::work::contention::OnBusy;
 use crate::work::enqueue::EncodedWebhook;
 use crate::work::materialize;
-use crate::{EnqueueOutcome, NewEvent, PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError, Webhook};
+use crate::{EnqueueOutcome, NewEvent, PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, StoreError, Webhook};
 
 /// Maximum number of events that are read, handed over or discarded at once.
 pub const PARKED_PAGE_MAX: u32 = 256;
@@ -58,7 +59,7 @@ pub struct ParkRequest {
     pub now: Timestamp,
 }
 
-/// Result of [`Store::park`].
+/// Result of [`Parked::park`](crate::handles::Parked::park).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ParkOutcome {
     /// Events that were parked.
@@ -234,44 +235,38 @@ impl ParkRequest {
     }
 }
 
-impl Store {
+impl Parked<'_> {
     /// Parks events durably. The new events of one account are all stored, or none is.
-    pub async fn park(&self, request: ParkRequest) -> Result<ParkOutcome, StoreError> {
+    pub async fn park(self, request: ParkRequest) -> Result<ParkOutcome, StoreError> {
         let rows = request.accounts.iter().map(|(_, account)| account.events.len()).sum();
         let bytes: usize = request.accounts.iter().map(|(_, account)| account.body_bytes()).sum();
         let encoded = body::offload(bytes, move || Arc::new((request.encode(), request))).await?;
-        self.write_rows("park", rows, move |tx| Box::pin(async move { park(tx, &encoded.1, &encoded.0).await })).await
+        self.store
+            .write_rows("park", rows, move |tx| Box::pin(async move { park(tx, &encoded.1, &encoded.0).await }))
+            .await
     }
 
     /// Returns what each app has parked, if anything.
-    pub async fn parked_apps(&self) -> Result<BTreeMap<CredentialName, Amount>, StoreError> {
-        Ok(BTreeMap::from_iter(self.query(query!(APPS)).await?.all(columns!(app, amount))?))
+    pub async fn apps(self) -> Result<BTreeMap<CredentialName, Amount>, StoreError> {
+        Ok(BTreeMap::from_iter(self.store.query(query!(APPS)).await?.all(columns!(app, amount))?))
     }
 
     /// Returns what `accounts` have parked, on any route.
-    pub async fn parked_accounts(
-        &self,
-        app: &CredentialName,
-        accounts: &[&str],
-    ) -> Result<Vec<ParkedAccount>, StoreError> {
-        self.query_all(accounts.iter().map(|&account| query!(ACCOUNTS, app, account))).await
+    pub async fn accounts(self, app: &CredentialName, accounts: &[&str]) -> Result<Vec<ParkedAccount>, StoreError> {
+        self.store.query_all(accounts.iter().map(|&account| query!(ACCOUNTS, app, account))).await
     }
 
     /// Lists the accounts that have at least `events_min` events parked on a route, oldest first.
-    pub async fn list_parked(
-        &self,
-        events_min: u64,
-        page: PageRequest<u64>,
-    ) -> Result<Page<ParkedAccount, u64>, StoreError> {
+    pub async fn list(self, events_min: u64, page: PageRequest<u64>) -> Result<Page<ParkedAccount, u64>, StoreError> {
         let after = page.after.unwrap_or(0);
         let limit = page.limit.clamp(1, PAGE_ROWS_MAX);
-        let items: Vec<ParkedAccount> = self.query_all(query!(LIST_ACCOUNTS, after, events_min, limit)).await?;
+        let items: Vec<ParkedAccount> = self.store.query_all(query!(LIST_ACCOUNTS, after, events_min, limit)).await?;
         Ok(Page { next: items.get(limit as usize - 1).map(|account| account.id), items })
     }
 
     /// Returns the events that an account has parked on `routes`, oldest first. A short page is not necessarily the last.
-    pub async fn parked_events(
-        &self,
+    pub async fn events(
+        self,
         app: &CredentialName,
         account: &str,
         routes: &[RouteName],
@@ -279,7 +274,7 @@ impl Store {
     ) -> Result<Page<ParkedEvent, i64>, StoreError> {
         let after = page.after.unwrap_or(0);
         let limit = page.limit.clamp(1, PARKED_PAGE_MAX) as usize;
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let oldest =
             Vec::from_iter(routes.iter().map(|route| query!(OLDEST, app, account, route, after, limit = limit + 1)));
@@ -310,7 +305,7 @@ impl Store {
     ///
     /// Returns the outcome of each of the others. An event stays parked if its tenant is over its quota or is gone.
     pub async fn hand_over(
-        &self,
+        self,
         webhooks: Vec<(i64, Webhook)>,
     ) -> Result<Vec<Result<EnqueueOutcome, StoreError>>, StoreError> {
         let mut encoded = BTreeMap::new();
@@ -319,38 +314,39 @@ impl Store {
         }
         let rows = encoded.len();
         let encoded = Arc::new(encoded);
-        self.write_rows("hand_over", rows, move |tx| Box::pin(async move { hand_over(tx, &encoded).await })).await
+        self.store.write_rows("hand_over", rows, move |tx| Box::pin(async move { hand_over(tx, &encoded).await })).await
     }
 
     /// Deletes up to [`PARKED_PAGE_MAX`] events of an account, or else of those that arrived while their account was
     /// unknown. Returns their number.
-    pub async fn discard_parked(&self, app: &CredentialName, account: Option<&str>) -> Result<usize, StoreError> {
+    pub async fn discard(self, app: &CredentialName, account: Option<&str>) -> Result<usize, StoreError> {
         let page = match account {
             Some(account) => query!(OF_ACCOUNT, app, account, limit = PARKED_PAGE_MAX),
             None => query!(OF_UNKNOWN_ACCOUNTS, app, limit = PARKED_PAGE_MAX),
         };
-        self.delete_parked(self.query_all(page).await?).await
+        self.delete_parked(self.store.query_all(page).await?).await
     }
 
     /// Deletes up to [`PURGE_PAGE_MAX`] events that arrived for unknown accounts more than `period` ago, and returns
     /// their number.
-    pub async fn purge_parked(&self, period: Duration, now: Timestamp) -> Result<usize, StoreError> {
-        let before = self.retention_time(now).await? - period;
-        self.delete_parked(self.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?).await
+    pub async fn purge(self, period: Duration, now: Timestamp) -> Result<usize, StoreError> {
+        let before = self.store.retention_time(now).await? - period;
+        self.delete_parked(self.store.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?).await
     }
 
-    async fn delete_parked(&self, ordinals: Vec<i64>) -> Result<usize, StoreError> {
+    async fn delete_parked(self, ordinals: Vec<i64>) -> Result<usize, StoreError> {
         if ordinals.is_empty() {
             return Ok(0);
         }
-        self.write("delete_parked", move |tx| {
-            Box::pin(async move {
-                let events = lock(tx, ordinals).await?;
-                delete(tx, &events);
-                Ok(events.len())
+        self.store
+            .write("delete_parked", move |tx| {
+                Box::pin(async move {
+                    let events = lock(tx, ordinals).await?;
+                    delete(tx, &events);
+                    Ok(events.len())
+                })
             })
-        })
-        .await
+            .await
     }
 }
 

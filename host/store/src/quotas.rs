@@ -3,24 +3,25 @@
 use forebay_core::model::names::TenantName;
 use forebay_core::model::tenant::TenantDirectory;
 
-use crate::{Store, StoreError, UsageByTenant};
+use crate::handles::Tenants;
+use crate::{StoreError, UsageByTenant};
 
-impl Store {
+impl Tenants<'_> {
     /// Makes all later writes follow the states and quotas in `tenants`. Until then, no tenant is held or has a quota.
-    pub fn set_tenants(&self, tenants: TenantDirectory) {
-        self.writer.tenants.send_replace(tenants);
+    pub fn set_directory(self, tenants: TenantDirectory) {
+        self.store.writer.tenants.send_replace(tenants);
     }
 
     /// Returns the tenants that writes follow.
-    pub fn tenants(&self) -> TenantDirectory {
-        self.writer.tenants.borrow().clone()
+    pub fn directory(self) -> TenantDirectory {
+        self.store.writer.tenants.borrow().clone()
     }
 
     /// Returns what `tenants` store. The cost does not depend on how much that is.
-    pub async fn usage(&self, tenants: &[TenantName]) -> Result<UsageByTenant, StoreError> {
+    pub async fn usage(self, tenants: &[TenantName]) -> Result<UsageByTenant, StoreError> {
         if tenants.is_empty() {
             return Ok(UsageByTenant::default());
         }
-        Ok(UsageByTenant::load(&mut self.read_connection().await?.connection(), tenants.iter()).await?)
+        Ok(UsageByTenant::load(&mut self.store.read_connection().await?.connection(), tenants.iter()).await?)
     }
 }

@@ -8,8 +8,9 @@ use forebay_core::model::rate_limit::{Bucket, RateLimit};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, from_row, query};
 
+use crate::handles::RateLimits;
 use crate::transaction::{Results, Transaction};
-use crate::{PURGE_PAGE_MAX, Store, StoreError};
+use crate::{PURGE_PAGE_MAX, StoreError};
 
 /// A request to reserve capacity under a rate limit.
 #[derive(Debug, Clone)]
@@ -55,13 +56,13 @@ from_row!(Bucket { debt, updated_at });
 /// Time after which an unused bucket is deleted: seven times the longest period of a limit.
 const UNUSED_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-impl Store {
+impl RateLimits<'_> {
     /// Deletes up to [`PURGE_PAGE_MAX`] buckets that have not been used for a week, and returns their number.
-    pub async fn purge_rate_buckets(&self, now: Timestamp) -> Result<usize, StoreError> {
+    pub async fn purge(self, now: Timestamp) -> Result<usize, StoreError> {
         let ids: Vec<String> =
-            self.query_all(query!(UNUSED, before = now - UNUSED_MAX, limit = PURGE_PAGE_MAX)).await?;
+            self.store.query_all(query!(UNUSED, before = now - UNUSED_MAX, limit = PURGE_PAGE_MAX)).await?;
         let deletes = ids.iter().map(|id| query!(DELETE, id = id.as_str())).collect();
-        self.write_queries("purge_rate_buckets", deletes).await?;
+        self.store.write_queries("purge_rate_buckets", deletes).await?;
         Ok(ids.len())
     }
 }

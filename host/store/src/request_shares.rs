@@ -78,7 +78,7 @@ mod tests {
     async fn batches_do_not_fill_the_write_queue() {
         let fixture = Fixture::with(|_| {}).await;
         let (store, shares, now) = (&fixture.store, RequestShares::new(&fixture.store), fixture.env.now());
-        let cancel = |_| Box::pin(shares.scope(tenant(), store.cancel(MessageId::new(now, [0; 10]), now)));
+        let cancel = |_| Box::pin(shares.scope(tenant(), store.messages().cancel(MessageId::new(now, [0; 10]), now)));
         let mut batch: Vec<_> = (0..1_000).map(cancel).map(maybe_done).collect();
         for request in &mut batch {
             let _ = poll!(request);

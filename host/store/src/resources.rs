@@ -1,6 +1,6 @@
 //! Resources: opaque, versioned documents that hold the configuration managed at run time.
 //!
-//! Hosts follow them with [`Store::resources_since`], which reads one row if nothing has changed.
+//! Hosts follow them with [`Resources::since`](crate::handles::Resources::since), which reads one row if nothing has changed.
 //!
 //! Invariants:
 //! - Versions increase across all resources, in commit order, and are never reused.
@@ -16,8 +16,9 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Column;
 use forebay_sql::{Connection, SqlError, columns, from_row, query, row_struct};
 
+use crate::StoreError;
+use crate::handles::Resources;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 /// Resource kind of tenants. Each tenant has at most one.
 pub const TENANT_KIND: &str = "tenant";
@@ -103,7 +104,7 @@ pub struct ResourceChange {
     pub now: Timestamp,
 }
 
-/// Result of [`Store::change_resource`].
+/// Result of [`Resources::change`](crate::handles::Resources::change).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResourceOutcome {
     /// The change was committed with this version.
@@ -179,37 +180,39 @@ const LOCK_TENANT: &str = "SELECT deleted_at FROM tenant WHERE name = :tenant FO
 const CREATE_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES (:tenant, :now)";
 const DELETE_TENANT: &str = "UPDATE tenant SET deleted_at = :now WHERE name = :tenant";
 
-impl Store {
+impl Resources<'_> {
     /// Changes a resource.
-    pub async fn change_resource(&self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
-        self.write_rows("change_resource", 1, move |tx| Box::pin(apply(tx, change))).await
+    pub async fn change(self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
+        self.store.write_rows("change_resource", 1, move |tx| Box::pin(apply(tx, change))).await
     }
 
     /// Returns the changes after version `after`. With 0, returns all resources. Any change is read witnessed.
     ///
-    /// If the hold has begun or ended, this applies it to [`Store::tenants`].
-    pub async fn resources_since(&self, after: u64) -> Result<ResourceDelta, StoreError> {
+    /// If the hold has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).
+    pub async fn since(self, after: u64) -> Result<ResourceDelta, StoreError> {
         let delta = self.read_delta(after).await?;
-        self.follow_rewinds(&delta.changed)?;
+        self.store.rewinds().follow_rewinds(&delta.changed)?;
         Ok(delta)
     }
 
-    async fn read_delta(&self, after: u64) -> Result<ResourceDelta, StoreError> {
+    async fn read_delta(self, after: u64) -> Result<ResourceDelta, StoreError> {
         let head = self
+            .store
             .read_with_timeout("resources_since", async |connection| Ok(connection.query(query!(HEAD)).await?))
             .await?;
         if after == head.one(|row| row.get::<u64>("version"))? {
             return Ok(ResourceDelta { version: after, ..ResourceDelta::default() });
         }
         // The head is read first, so that the later snapshots contain every change up to it.
-        let head = self.read_witnessed("resources_since", |connection| connection.query(query!(HEAD))).await?;
+        let head = self.store.read_witnessed("resources_since", |connection| connection.query(query!(HEAD))).await?;
         let (version, last_purge): (u64, u64) = head.one(columns!(version, last_purge))?;
         if (1..=version).contains(&after) {
             let changed = self.changed_resources(after).await?;
             let mut purges: Vec<(u64, u64)> = Vec::new();
             if last_purge > after {
-                let rows =
-                    self.read_witnessed("resources_since", move |connection| connection.query(query!(PURGES, after)));
+                let rows = self
+                    .store
+                    .read_witnessed("resources_since", move |connection| connection.query(query!(PURGES, after)));
                 purges = rows.await?.all(columns!(version, resource_id))?;
             }
             // If the log was trimmed beyond `after`, it contains the purge that did so, or a later one.
@@ -221,12 +224,12 @@ impl Store {
         Ok(ResourceDelta { version, changed: self.changed_resources(0).await?, purged: Vec::new(), is_snapshot: true })
     }
 
-    async fn changed_resources(&self, after: u64) -> Result<Vec<Resource>, StoreError> {
+    async fn changed_resources(self, after: u64) -> Result<Vec<Resource>, StoreError> {
         let mut changed = Vec::new();
         let mut cursor = Some(after);
         while let Some(after) = cursor {
             let page: Vec<Resource> =
-                self.query_witnessed("resources_since", vec![query!(CHANGED, after, limit = PAGE_ROWS)]).await?;
+                self.store.query_witnessed("resources_since", vec![query!(CHANGED, after, limit = PAGE_ROWS)]).await?;
             cursor = page.get(PAGE_ROWS as usize - 1).map(|last| last.version);
             changed.extend(page);
         }

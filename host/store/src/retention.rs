@@ -33,8 +33,9 @@ use forebay_core::model::retention::{RetentionCutoffs, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
 pub use status::EXPIRED_COUNT_MAX;
 
+use crate::StoreError;
+use crate::handles::Retention;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 /// Maximum number of Events or messages scanned per page, and thus deleted per transaction.
 pub const PURGE_PAGE_MAX: u32 = 64;
@@ -61,7 +62,7 @@ row_struct! {
     }
 }
 
-/// Result of [`Store::purge`].
+/// Result of [`Retention::purge`](crate::handles::Retention::purge).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgePage {
     /// Number of Events or messages scanned. All of them were past their retention period.
@@ -124,22 +125,22 @@ const MESSAGES_AFTER: &str = "
     SELECT retention_key, ordinal FROM message WHERE retention_key > :low AND retention_key < :high
     ORDER BY retention_key, ordinal LIMIT :limit";
 
-impl Store {
+impl Retention<'_> {
     /// Scans the next page of expired rows in `category` and deletes the unreferenced ones in one transaction.
     ///
     /// On a shared database, expiry is based on the earlier of `now` and the database's time.
     pub async fn purge(
-        &self,
+        self,
         category: RetentionCategory,
         policy: &RetentionPeriods,
         from: Option<RetentionCursor>,
         now: Timestamp,
     ) -> Result<PurgePage, StoreError> {
-        let cutoffs = policy.cutoffs(self.retention_time(now).await?);
+        let cutoffs = policy.cutoffs(self.store.retention_time(now).await?);
         let (page, request) =
-            find_candidates(&mut self.read_connection().await?.connection(), category, cutoffs, from).await?;
+            find_candidates(&mut self.store.read_connection().await?.connection(), category, cutoffs, from).await?;
         let deleted = match request {
-            Some(request) => self.write("purge", move |tx| Box::pin(apply(tx, request))).await?,
+            Some(request) => self.store.write("purge", move |tx| Box::pin(apply(tx, request))).await?,
             None => DeletedRows::default(),
         };
         let is_full = page.len() >= PURGE_PAGE_MAX as usize;

@@ -31,6 +31,7 @@ use tokio::sync::watch;
 
 use self::record::{Record, Tail};
 use crate::activity::ChangeCounts;
+use crate::handles::Rewinds;
 use crate::transaction::Transaction;
 use crate::{DatabaseUrl, Store, StoreError, StoreOptions};
 
@@ -147,25 +148,25 @@ fn overwrite(path: &Path, contents: &[u8]) -> io::Result<()> {
     file.set_len(contents.len() as u64)
 }
 
-impl Store {
+impl Rewinds<'_> {
     /// Subscribes to the witness of this store. It covers every result that the store has returned from a write, or
     /// from a read that is documented as witnessed.
-    pub fn subscribe_witness(&self) -> watch::Receiver<Witness> {
-        self.guard.witness.current.subscribe()
+    pub fn subscribe_witness(self) -> watch::Receiver<Witness> {
+        self.store.guard.witness.current.subscribe()
     }
 
     /// Returns `true` if the database contains the commits of `witness`. From then on, this store's own witness
     /// stands for them too.
     ///
     /// Otherwise whatever was derived from them must be discarded. The rewind is recorded, unless it already is.
-    pub async fn contains(&self, witness: &Witness) -> Result<bool, StoreError> {
-        let own = &self.guard.witness;
+    pub async fn contains(self, witness: &Witness) -> Result<bool, StoreError> {
+        let own = &self.store.guard.witness;
         if witness.writer == own.get().writer {
             return Ok(own.check().map(|()| true)?);
         }
         let witness = witness.clone();
-        let guard = Arc::clone(&self.guard);
-        let verdict = self.write_feed("verify_witness", 1, move |tx| Box::pin(judge(tx, witness, guard))).await?;
+        let guard = Arc::clone(&self.store.guard);
+        let verdict = self.store.write_feed("verify_witness", 1, move |tx| Box::pin(judge(tx, witness, guard))).await?;
         if let Verdict::NewlyLost(rewinds) = &verdict
             && let Some(rewind) = rewinds.items.last()
         {
@@ -182,8 +183,8 @@ impl Store {
     }
 
     /// Checks the witness that the previous store left in the data directory.
-    pub(crate) async fn check_saved_witness(&self) -> Result<(), StoreError> {
-        if let Some(saved) = record::saved_witness(&self.guard.file)
+    pub(crate) async fn check_saved_witness(self) -> Result<(), StoreError> {
+        if let Some(saved) = record::saved_witness(&self.store.guard.file)
             && !self.contains(&saved).await?
         {
             tracing::warn!("the database lacks commits that this host has seen; rebuilding what was derived from them");
@@ -192,23 +193,23 @@ impl Store {
     }
 
     /// Waits until this store has noticed a rewind. From then on, all of its writes fail.
-    pub async fn rewound(&self) {
-        let mut is_rewound = self.guard.witness.is_rewound.subscribe();
+    pub async fn rewound(self) {
+        let mut is_rewound = self.store.guard.witness.is_rewound.subscribe();
         is_rewound.wait_for(|is_rewound| *is_rewound).await.expect("the store holds the sender");
     }
 
     /// Keeps the witness fresh, and returns when the store must be replaced: the database has gone back in time, and no
     /// restore is still in progress. Cancel safe.
-    pub async fn watch_for_rewind(&self) {
+    pub async fn watch(self) {
         tokio::select! {
             () = self.rewound() => {}
             () = self.beat() => {}
         }
         self.save_witness().await;
-        let Some(url) = &self.guard.url else { return };
+        let Some(url) = &self.store.guard.url else { return };
         let log = RateLimitedLog::default();
         loop {
-            let witness = self.guard.witness.get();
+            let witness = self.store.guard.witness.get();
             let reason = match tokio::time::timeout(RESTORE_POLL_TIMEOUT, is_restored(url, &witness)).await {
                 Ok(Ok(true)) => return,
                 Ok(Ok(false)) => {
@@ -217,7 +218,7 @@ impl Store {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "it does not respond".to_owned(),
             };
-            if log.should_log(self.guard.env.clock.monotonic()) {
+            if log.should_log(self.store.guard.env.clock.monotonic()) {
                 tracing::warn!(reason, "waiting for the restore of the database to finish");
             }
             env::sleep(RESTORE_POLL_INTERVAL).await;
@@ -225,9 +226,9 @@ impl Store {
     }
 
     /// Runs forever. Failed writes are tracked by `health`, and the next beat makes up for them.
-    async fn beat(&self) {
+    async fn beat(self) {
         let _ = self.prune_writers().await;
-        let own = &self.guard.witness;
+        let own = &self.store.guard.witness;
         let mut changes = self.subscribe_witness();
         changes.mark_changed();
         loop {
@@ -236,37 +237,39 @@ impl Store {
             }
             env::sleep(SAVE_INTERVAL).await;
             let witness = Arc::clone(own);
-            if self.is_shared()
-                && self.guard.saves_since_beat.fetch_add(1, Ordering::Relaxed) >= BEAT_AFTER_SAVES
-                && let Ok(beat) = self.write_urgent("beat", move |tx| Box::pin(beat(tx, witness))).await
+            if self.store.is_shared()
+                && self.store.guard.saves_since_beat.fetch_add(1, Ordering::Relaxed) >= BEAT_AFTER_SAVES
+                && let Ok(beat) = self.store.write_urgent("beat", move |tx| Box::pin(beat(tx, witness))).await
             {
                 self.record_beat(beat);
                 // A whole interval has yet to pass, whereas a heartbeat ends in the middle of one.
-                self.guard.saves_since_beat.store(1, Ordering::Relaxed);
+                self.store.guard.saves_since_beat.store(1, Ordering::Relaxed);
             }
         }
     }
 
     /// Applies what a committed beat has read.
-    pub(crate) fn record_beat(&self, Beat { rewinds, seen_at, changes }: Beat) {
-        self.guard.saves_since_beat.store(0, Ordering::Relaxed);
-        self.guard.witness.current.send_modify(|current| {
+    pub(crate) fn record_beat(self, Beat { rewinds, seen_at, changes }: Beat) {
+        self.store.guard.saves_since_beat.store(0, Ordering::Relaxed);
+        self.store.guard.witness.current.send_modify(|current| {
             (current.rewinds, current.seen_at) = (current.rewinds.max(rewinds), seen_at);
         });
-        self.writer.notifiers.activity.compare(changes);
+        self.store.writer.notifiers.activity.compare(changes);
     }
 
     /// Deletes the rows of the oldest writers beyond [`WRITERS_MAX`].
-    pub(crate) async fn prune_writers(&self) -> Result<(), StoreError> {
-        self.write("prune_writers", |tx| Box::pin(prune(tx))).await
+    pub(crate) async fn prune_writers(self) -> Result<(), StoreError> {
+        self.store.write("prune_writers", |tx| Box::pin(prune(tx))).await
     }
 
-    async fn save_witness(&self) {
-        let guard = Arc::clone(&self.guard);
+    async fn save_witness(self) {
+        let guard = Arc::clone(&self.store.guard);
         // This fails only while the runtime shuts down.
         let _ = env::spawn_blocking(move || guard.save()).await;
     }
+}
 
+impl Store {
     /// Runs a read whose result the caller keeps, so that the witness must cover it.
     ///
     /// On a server, it may see another host's commit, or an unconfirmed one. It therefore runs in a write transaction,

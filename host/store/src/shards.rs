@@ -21,6 +21,7 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, ReadResults, SqlError, from_row, query};
 
+use crate::handles::Shards;
 use crate::sharding::{Partitions, ShardId, shard_not_found, shard_of};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
@@ -68,15 +69,17 @@ impl Store {
     pub fn shard_of_new(&self, tenant: &TenantName, message: &NewMessage) -> ShardId {
         self.writer.partitions.borrow().shard_of(tenant, message, self.shards)
     }
+}
 
+impl Shards<'_> {
     /// Sets the number of shards over which this host spreads each destination's new messages. The default is one.
-    pub fn set_partitions(&self, partitions: impl Iterator<Item = (DestinationName, u16)>) {
-        self.writer.partitions.send_replace(Partitions::new(partitions));
+    pub fn set_partitions(self, partitions: impl Iterator<Item = (DestinationName, u16)>) {
+        self.store.writer.partitions.send_replace(Partitions::new(partitions));
     }
 
     /// Returns all shards, ordered by id.
-    pub async fn shards(&self) -> Result<Vec<ShardRow>, StoreError> {
-        self.query_all(query!(LOAD)).await
+    pub async fn list(self) -> Result<Vec<ShardRow>, StoreError> {
+        self.store.query_all(query!(LOAD)).await
     }
 }
 

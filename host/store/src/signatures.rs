@@ -7,7 +7,8 @@ use std::time::Duration;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::query;
 
-use crate::{PURGE_PAGE_MAX, Store, StoreError};
+use crate::handles::Signatures;
+use crate::{PURGE_PAGE_MAX, StoreError};
 
 /// Time for which a signature is remembered. It bounds the size of the table.
 const REMEMBERED_FOR: Duration = Duration::from_secs(90 * 86_400);
@@ -19,24 +20,21 @@ const ACCOUNT: &str = "SELECT account FROM used_signature WHERE digest = :digest
 const EXPIRED: &str = "SELECT digest FROM used_signature WHERE used_at < :before LIMIT :limit";
 const DELETE: &str = "DELETE FROM used_signature WHERE digest IN {batch}";
 
-impl Store {
+impl Signatures<'_> {
     /// Durably records that `account` uses the signed message with `digest`. Returns `false` if another one has used it.
-    pub async fn claim_signature(
-        &self,
-        digest: [u8; 32],
-        account: [u8; 32],
-        now: Timestamp,
-    ) -> Result<bool, StoreError> {
-        self.write_queries("claim_signature", vec![query!(INSERT, digest, account, now)]).await?;
-        let first: Option<[u8; 32]> = self.query_optional(query!(ACCOUNT, digest)).await?;
+    pub async fn claim(self, digest: [u8; 32], account: [u8; 32], now: Timestamp) -> Result<bool, StoreError> {
+        self.store.write_queries("claim_signature", vec![query!(INSERT, digest, account, now)]).await?;
+        let first: Option<[u8; 32]> = self.store.query_optional(query!(ACCOUNT, digest)).await?;
         Ok(first == Some(account))
     }
 
     /// Forgets up to [`PURGE_PAGE_MAX`] old signatures, and returns their number.
-    pub async fn purge_signatures(&self, now: Timestamp) -> Result<usize, StoreError> {
-        let before = self.retention_time(now).await? - REMEMBERED_FOR;
-        let digests: Vec<[u8; 32]> = self.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?;
-        self.write_queries("purge_signatures", digests.iter().map(|&digest| query!(DELETE, digest)).collect()).await?;
+    pub async fn purge(self, now: Timestamp) -> Result<usize, StoreError> {
+        let before = self.store.retention_time(now).await? - REMEMBERED_FOR;
+        let digests: Vec<[u8; 32]> = self.store.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?;
+        self.store
+            .write_queries("purge_signatures", digests.iter().map(|&digest| query!(DELETE, digest)).collect())
+            .await?;
         Ok(digests.len())
     }
 }

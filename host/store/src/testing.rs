@@ -153,7 +153,7 @@ impl Fixture {
         let mut options = options(&directory);
         adjust(&mut options);
         let store = Store::open(options.clone(), env.clone()).await.unwrap();
-        store.ensure_tenants(&[tenant()], env.now()).await.unwrap();
+        store.packs().ensure_tenants(&[tenant()], env.now()).await.unwrap();
         let (hosts, ids) = (Arc::new(AtomicU64::new(1)), AtomicU64::new(1));
         let fixture = Self { store, env, clock, directory, options, hosts, ids };
         assert_eq!(fixture.install(1).await, InstallOutcome { number: GENERATION, is_new: true });
@@ -200,7 +200,7 @@ impl Fixture {
     pub async fn install(&self, digest: u8) -> InstallOutcome {
         let component = Bytes::from_static(b"\0asm");
         let (manifest, now) = ("[pack]".to_owned(), self.now());
-        self.store.install_pack(&pack(), [digest; 32], manifest, component, InstallMode::Active, now).await.unwrap()
+        self.store.packs().install(&pack(), [digest; 32], manifest, component, InstallMode::Active, now).await.unwrap()
     }
 
     /// Returns unique bytes for the random part of an id.
@@ -250,7 +250,7 @@ impl Fixture {
     /// Enqueues `events` and asserts that they are new.
     pub async fn enqueue(&self, events: Vec<NewEvent>) {
         let ids: Vec<_> = events.iter().map(|event| event.id).collect();
-        let result = self.store.enqueue(self.webhook(events)).await.unwrap();
+        let result = self.store.work().enqueue(self.webhook(events)).await.unwrap();
         assert!(matches!(&result, EnqueueOutcome::Stored { events, .. } if *events == ids), "{result:?}");
     }
 
@@ -265,11 +265,11 @@ impl Fixture {
     /// Enqueues `count` unordered events for `tenant`, which is created if necessary.
     pub async fn enqueue_for(&self, tenant: &str, queue_class: QueueClass, count: usize) -> Vec<WorkItemId> {
         let tenant = tenant.parse().unwrap();
-        self.store.ensure_tenants(std::slice::from_ref(&tenant), self.now()).await.unwrap();
+        self.store.packs().ensure_tenants(std::slice::from_ref(&tenant), self.now()).await.unwrap();
         let event = |_| NewEvent { queue_class, ..self.event(&format!("{:?}", self.entropy()), None, "{}") };
         let events: Vec<NewEvent> = (0..count).map(event).collect();
         let ids = events.iter().map(|event| event.work_item_id).collect();
-        self.store.enqueue(Webhook { tenant, ..self.webhook(events) }).await.unwrap();
+        self.store.work().enqueue(Webhook { tenant, ..self.webhook(events) }).await.unwrap();
         ids
     }
 
@@ -277,7 +277,8 @@ impl Fixture {
     pub async fn change_tenant(&self, op: ResourceOp) -> ResourceOutcome {
         let key = ResourceKey::new(TENANT_KIND, Some(&tenant()), tenant().as_str());
         self.store
-            .change_resource(ResourceChange { key, op, expected: None, count_max: None, now: self.now() })
+            .resources()
+            .change(ResourceChange { key, op, expected: None, count_max: None, now: self.now() })
             .await
             .unwrap()
     }
@@ -312,7 +313,7 @@ impl Fixture {
     }
 
     pub async fn claim(&self, rows_max: u32) -> Vec<ClaimedWorkItem> {
-        self.store.claim(self.claim_request(rows_max)).await.unwrap()
+        self.store.leases().claim(self.claim_request(rows_max)).await.unwrap()
     }
 
     pub fn finish_request(&self, item: &ClaimedWorkItem, disposition: Disposition) -> Finish {
@@ -330,7 +331,7 @@ impl Fixture {
     }
 
     pub async fn finish(&self, item: &ClaimedWorkItem, disposition: Disposition) -> FinishOutcome {
-        self.store.finish(self.finish_request(item, disposition)).await.unwrap()
+        self.store.leases().finish(self.finish_request(item, disposition)).await.unwrap()
     }
 
     pub fn message(&self, destination: &str, due_at: Timestamp) -> NewMessage {
@@ -375,18 +376,18 @@ impl Store {
     /// Empties the outbox into the feeds, as the shards' owners would.
     pub async fn sequence_all(&self) {
         for shard in (0..self.shard_count()).map(crate::ShardId).filter(|_| self.is_shared()) {
-            self.sequence(shard, u32::MAX).await.unwrap();
+            self.messages().sequence(shard, u32::MAX).await.unwrap();
         }
     }
 
     /// Counts rows with a full table scan.
     pub async fn count_rows(&self) -> Result<crate::Stats, StoreError> {
-        Ok(self.exact_stats(None, START).await?.rows)
+        Ok(self.queries().exact_stats(None, START).await?.rows)
     }
 
     /// Asserts that every counter matches the row count for its scope and state.
     pub async fn assert_counters_match(&self) {
-        assert_eq!(self.counter_mismatches().await.unwrap(), []);
+        assert_eq!(self.health().counter_mismatches().await.unwrap(), []);
     }
 
     /// Returns the number of webhooks in the writer's queue.
@@ -428,11 +429,13 @@ pub struct ReadPoolGuard {
     _held: Vec<ReadConnection>,
 }
 
-/// The parts of [`Store::heartbeat`].
+/// The parts of [`Shards::heartbeat`](crate::handles::Shards::heartbeat).
 impl Store {
     /// Marks `host` as live for `duration`.
     pub async fn list_host(&self, host: HostId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
-        self.heartbeat(Heartbeat { host: Some((host, duration)), leases: vec![], lease_duration: duration, now }).await
+        self.shards()
+            .heartbeat(Heartbeat { host: Some((host, duration)), leases: vec![], lease_duration: duration, now })
+            .await
     }
 
     /// Removes `host` from the membership.
@@ -447,6 +450,7 @@ impl Store {
         lease_duration: Duration,
         now: Timestamp,
     ) -> Result<Option<ShardLease>, StoreError> {
-        Ok(self.heartbeat(Heartbeat { host: None, leases: vec![lease], lease_duration, now }).await?.renewed[0])
+        Ok(self.shards().heartbeat(Heartbeat { host: None, leases: vec![lease], lease_duration, now }).await?.renewed
+            [0])
     }
 }

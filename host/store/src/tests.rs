@@ -83,12 +83,12 @@ fn failure() -> Failure {
 
 impl Fixture {
     async fn state(&self, id: WorkItemId) -> WorkState {
-        self.store.work_item(id).await.unwrap().unwrap().state
+        self.store.queries().work_item(id).await.unwrap().unwrap().state
     }
 
     /// Requests a replay with a fresh child ID.
     async fn replay(&self, id: WorkItemId) -> ReplayOutcome {
-        self.store.replay(vec![self.replay_request(id)]).await.unwrap()[0]
+        self.store.work().replay(vec![self.replay_request(id)]).await.unwrap()[0]
     }
 
     fn replay_request(&self, parent: WorkItemId) -> Replay {
@@ -128,7 +128,7 @@ impl Fixture {
     /// Enqueues a [`Fixture::strict_webhook`].
     async fn deliver_strict(&self, route: &str, key: &str, source: Option<&str>) -> WorkItemId {
         let (id, webhook) = self.strict_webhook(route, key, source);
-        assert!(matches!(self.store.enqueue(webhook).await.unwrap(), EnqueueOutcome::Stored { .. }));
+        assert!(matches!(self.store.work().enqueue(webhook).await.unwrap(), EnqueueOutcome::Stored { .. }));
         id
     }
 
@@ -147,7 +147,7 @@ impl Fixture {
     }
 
     async fn message_state(&self, id: MessageId) -> MessageState {
-        self.store.message(id).await.unwrap().unwrap().entry.state
+        self.store.queries().message(id).await.unwrap().unwrap().entry.state
     }
 
     async fn into_reopened(mut self) -> Self {

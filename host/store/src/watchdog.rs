@@ -15,7 +15,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_sql::{Connection, FromRow, Query, ReadBatch, ReadHandle, ReadResults, SqlError, query};
 
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Watchdog;
 
 /// Matches no row, but fails on a read-only server.
 const REQUIRE_PRIMARY: &str = "UPDATE mark SET value = value WHERE name = ''";
@@ -49,7 +50,7 @@ pub struct Overview {
     pub version: u64,
 }
 
-/// The results of [`Store::read_primary`], in the order of its groups of queries.
+/// The results of [`Watchdog::read_primary`](crate::handles::Watchdog::read_primary), in the order of its groups of queries.
 struct PrimaryReads {
     results: ReadResults,
     handles: std::vec::IntoIter<ReadHandle>,
@@ -70,9 +71,9 @@ impl PrimaryReads {
     }
 }
 
-impl Store {
+impl Watchdog<'_> {
     /// Reads the [`Overview`] from the primary.
-    pub async fn overview(&self, now: Timestamp) -> Result<Overview, StoreError> {
+    pub async fn overview(self, now: Timestamp) -> Result<Overview, StoreError> {
         let leases = vec![query!(LAST_HEARTBEAT), query!(LAST_SHARD_LEASE)];
         let mut reads = self.read_primary(vec![newest_rows(), leases, vec![query!(VERSIONS)]]).await?;
         Ok(Overview {
@@ -84,52 +85,54 @@ impl Store {
     }
 
     /// Returns [`Overview::version`] as a read connection sees it.
-    pub async fn version_for_reads(&self) -> Result<u64, StoreError> {
-        Ok(self.query_all::<u64, _>(query!(VERSIONS)).await?.into_iter().sum())
+    pub async fn version_for_reads(self) -> Result<u64, StoreError> {
+        Ok(self.store.query_all::<u64, _>(query!(VERSIONS)).await?.into_iter().sum())
     }
 
     /// Renews the heartbeats and shard leases that were written while the clock was ahead, so that they expire after
     /// `lease`. Their holders may be alive, so they are not ended at once. Also ends the withdrawals that last longer
     /// than `withdrawal`.
     pub async fn shorten_shard_leases(
-        &self,
+        self,
         lease: Duration,
         withdrawal: Duration,
         now: Timestamp,
     ) -> Result<(), StoreError> {
-        self.write("shorten_shard_leases", move |tx| {
-            let until = tx.time(now) + lease;
-            let latest = until + CLOCK_TOLERANCE;
-            tx.connection.buffer(query!(END_WITHDRAWALS, latest = latest + withdrawal));
-            tx.connection.buffer(query!(SHORTEN_HEARTBEATS, until, latest));
-            tx.connection.buffer(query!(SHORTEN_SHARD_LEASES, until, latest));
-            Box::pin(async { Ok(()) })
-        })
-        .await
+        self.store
+            .write("shorten_shard_leases", move |tx| {
+                let until = tx.time(now) + lease;
+                let latest = until + CLOCK_TOLERANCE;
+                tx.connection.buffer(query!(END_WITHDRAWALS, latest = latest + withdrawal));
+                tx.connection.buffer(query!(SHORTEN_HEARTBEATS, until, latest));
+                tx.connection.buffer(query!(SHORTEN_SHARD_LEASES, until, latest));
+                Box::pin(async { Ok(()) })
+            })
+            .await
     }
 
     /// Ends all leases, unless the store is shared. A host calls this when it starts: it has locked the data directory,
     /// so their holder is gone (CLM-13).
-    pub async fn end_leases_of_previous_host(&self, now: Timestamp) -> Result<(), StoreError> {
-        if self.is_shared() {
+    pub async fn end_leases_of_previous_host(self, now: Timestamp) -> Result<(), StoreError> {
+        if self.store.is_shared() {
             return Ok(());
         }
-        self.write_queries("release_shards", vec![query!(RELEASE_SHARDS)]).await?;
+        self.store.write_queries("release_shards", vec![query!(RELEASE_SHARDS)]).await?;
         self.expire_run_leases(now).await
     }
 
     /// Runs groups of queries on a connection that is known to lead to the primary.
-    async fn read_primary(&self, groups: Vec<Vec<Query>>) -> Result<PrimaryReads, StoreError> {
-        if !self.is_shared() {
-            let mut pooled = self.read_connection().await?;
+    async fn read_primary(self, groups: Vec<Vec<Query>>) -> Result<PrimaryReads, StoreError> {
+        if !self.store.is_shared() {
+            let mut pooled = self.store.read_connection().await?;
             return Ok(PrimaryReads::fetch(&mut pooled.connection(), groups).await?);
         }
-        self.write("watchdog", move |tx| {
-            tx.inspections += 1;
-            tx.connection.buffer(query!(REQUIRE_PRIMARY).upkeep());
-            Box::pin(PrimaryReads::fetch(&mut tx.connection, groups))
-        })
-        .await
+        self.store
+            .write("watchdog", move |tx| {
+                tx.inspections += 1;
+                tx.connection.buffer(query!(REQUIRE_PRIMARY).upkeep());
+                Box::pin(PrimaryReads::fetch(&mut tx.connection, groups))
+            })
+            .await
     }
 }
 

@@ -16,6 +16,7 @@ use forebay_sql::Query;
 use tokio::time::timeout_at;
 
 use crate::flows::direct::DirectOutcome;
+use crate::handles::{Leases, Messages, RateLimits, Shards, Work};
 use crate::messages::sequencer::Sequence;
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::shards::ShardRequest;
@@ -108,23 +109,77 @@ impl Store {
         let command = Command { name, ids, apply: Arc::new(move |messages| Box::new(apply(messages))) };
         self.writer.submit(Request::Command, command).await.map(downcast)
     }
+}
 
+impl Work<'_> {
     /// Stores a webhook durably.
     ///
     /// # Errors
     ///
     /// Fails immediately with [`StoreError::Busy`] if the writer's queue is full.
-    pub async fn enqueue(&self, webhook: Webhook) -> Result<EnqueueOutcome, StoreError> {
-        until_done(EncodedWebhook::encode(webhook).await?, |attempt| self.writer.enqueue(attempt)).await
+    pub async fn enqueue(self, webhook: Webhook) -> Result<EnqueueOutcome, StoreError> {
+        until_done(EncodedWebhook::encode(webhook).await?, |attempt| self.store.writer.enqueue(attempt)).await
     }
+}
 
+impl Messages<'_> {
     /// Stores messages that no flow emitted: all of them, or none. Concurrent calls share a transaction.
     ///
     /// The caller validates the tenant and the messages, and bounds their number and size.
-    pub async fn send(&self, request: SendRequest) -> Result<SendOutcome, StoreError> {
-        self.writer.submit(Request::Send, request).await
+    pub async fn send(self, request: SendRequest) -> Result<SendOutcome, StoreError> {
+        self.store.writer.submit(Request::Send, request).await
     }
 
+    /// Moves up to `rows_max` messages from a shard's outbox to its feed.
+    pub(crate) async fn sequence(self, shard: ShardId, rows_max: u32) -> Result<Option<FeedSegment>, StoreError> {
+        self.store.writer.submit(Request::Sequence, Sequence { shard, rows_max }).await
+    }
+
+    /// Performs Publish Admission, fenced by the shard's epoch. Returns one result per request, in order.
+    pub async fn admit(
+        self,
+        lease: ShardLease,
+        requests: Vec<AdmissionRequest>,
+        now: Timestamp,
+    ) -> Result<Vec<Admission>, StoreError> {
+        self.store.writer.submit(Request::Admit, OwnerRequest { lease, items: requests, now }).await
+    }
+
+    /// Records Publish Outcomes, fenced by the shard's epoch and the attempt number. Returns whether each one was
+    /// applied, in order.
+    pub async fn record_outcomes(
+        self,
+        lease: ShardLease,
+        outcomes: Vec<OutcomeRecord>,
+        now: Timestamp,
+    ) -> Result<Vec<bool>, StoreError> {
+        self.store.writer.submit(Request::Record, OwnerRequest { lease, items: outcomes, now }).await
+    }
+
+    /// Records the outcomes of direct attempts, fenced by the shard's epoch. Idempotent.
+    ///
+    /// A step that has no response becomes a message. If its outcome is lost, that message is left `publishing`.
+    pub async fn record_direct_outcomes(
+        self,
+        lease: ShardLease,
+        outcomes: Vec<DirectOutcome>,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        self.store.writer.submit(Request::RecordDirect, OwnerRequest { lease, items: outcomes, now }).await
+    }
+
+    /// Marks messages as expired unless they are being published. Returns whether each one was expired, in order.
+    pub async fn expire(
+        self,
+        lease: ShardLease,
+        requests: Vec<AdmissionRequest>,
+        now: Timestamp,
+    ) -> Result<Vec<bool>, StoreError> {
+        self.store.writer.submit(Request::Expire, OwnerRequest { lease, items: requests, now }).await
+    }
+}
+
+impl Leases<'_> {
     /// Claims and leases eligible lane heads.
     ///
     /// Rows with an expired lease come first, then ready rows of the preferred classes, then other ready rows. Each
@@ -133,150 +188,107 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// After [`StoreError::Unknown`], rows may have been leased anyway. [`Store::find_claimed`] returns them.
-    pub async fn claim(&self, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, StoreError> {
-        self.writer.submit(Request::Claim, request).await
+    /// After [`StoreError::Unknown`], rows may have been leased anyway. [`Leases::find_claimed`](crate::handles::Leases::find_claimed) returns them.
+    pub async fn claim(self, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, StoreError> {
+        self.store.writer.submit(Request::Claim, request).await
     }
 
     /// Waits until the claims that have returned, and their Events, are durable. A claim on SQLite does not wait for that.
-    pub async fn sync_claims(&self) -> Result<(), StoreError> {
-        if self.is_shared() {
+    pub async fn sync_claims(self) -> Result<(), StoreError> {
+        if self.store.is_shared() {
             return Ok(());
         }
         // Any other write is answered after a sync, which covers all earlier commits.
-        self.write_urgent("sync_claims", |_| Box::pin(async { Ok(()) })).await
+        self.store.write_urgent("sync_claims", |_| Box::pin(async { Ok(()) })).await
     }
 
     /// Extends leases and returns the items that the caller still owns. The caller must stop working on the others.
-    pub async fn renew(&self, renewal: Renewal) -> Result<Vec<WorkItemId>, StoreError> {
-        self.writer.submit(Request::Renew, renewal).await
+    pub async fn renew(self, renewal: Renewal) -> Result<Vec<WorkItemId>, StoreError> {
+        self.store.writer.submit(Request::Renew, renewal).await
     }
 
     /// Finalizes an execution. Concurrent calls share a transaction.
-    pub async fn finish(&self, finish: Finish) -> Result<FinishOutcome, StoreError> {
+    pub async fn finish(self, finish: Finish) -> Result<FinishOutcome, StoreError> {
         let wake_after = finish.changes().filter_map(|changes| changes.journal.as_ref()?.wake_after).min();
-        let outcome = until_done(finish, |attempt| self.writer.submit(Request::Finish, attempt)).await;
+        let outcome = until_done(finish, |attempt| self.store.writer.submit(Request::Finish, attempt)).await;
         if wake_after.is_some_and(|delay| delay < Self::WAKE_POLL_INTERVAL) {
-            self.short_timers.notify_one();
+            self.store.short_timers.notify_one();
         }
         outcome
     }
+}
 
-    /// Moves up to `rows_max` messages from a shard's outbox to its feed.
-    pub(crate) async fn sequence(&self, shard: ShardId, rows_max: u32) -> Result<Option<FeedSegment>, StoreError> {
-        self.writer.submit(Request::Sequence, Sequence { shard, rows_max }).await
-    }
-
-    /// Performs Publish Admission, fenced by the shard's epoch. Returns one result per request, in order.
-    pub async fn admit(
-        &self,
-        lease: ShardLease,
-        requests: Vec<AdmissionRequest>,
-        now: Timestamp,
-    ) -> Result<Vec<Admission>, StoreError> {
-        self.writer.submit(Request::Admit, OwnerRequest { lease, items: requests, now }).await
-    }
-
-    /// Records Publish Outcomes, fenced by the shard's epoch and the attempt number. Returns whether each one was
-    /// applied, in order.
-    pub async fn record_outcomes(
-        &self,
-        lease: ShardLease,
-        outcomes: Vec<OutcomeRecord>,
-        now: Timestamp,
-    ) -> Result<Vec<bool>, StoreError> {
-        self.writer.submit(Request::Record, OwnerRequest { lease, items: outcomes, now }).await
-    }
-
-    /// Records the outcomes of direct attempts, fenced by the shard's epoch. Idempotent.
-    ///
-    /// A step that has no response becomes a message. If its outcome is lost, that message is left `publishing`.
-    pub async fn record_direct_outcomes(
-        &self,
-        lease: ShardLease,
-        outcomes: Vec<DirectOutcome>,
-        now: Timestamp,
-    ) -> Result<(), StoreError> {
-        self.writer.submit(Request::RecordDirect, OwnerRequest { lease, items: outcomes, now }).await
-    }
-
-    /// Marks messages as expired unless they are being published. Returns whether each one was expired, in order.
-    pub async fn expire(
-        &self,
-        lease: ShardLease,
-        requests: Vec<AdmissionRequest>,
-        now: Timestamp,
-    ) -> Result<Vec<bool>, StoreError> {
-        self.writer.submit(Request::Expire, OwnerRequest { lease, items: requests, now }).await
-    }
-
+impl Shards<'_> {
     /// Acquires a shard with a new epoch, even if `host` already owns it. Returns `None` if another host has an
     /// unexpired lease.
-    pub async fn acquire_shard(
-        &self,
+    pub async fn acquire(
+        self,
         shard: ShardId,
         host: HostId,
         lease_duration: Duration,
         now: Timestamp,
     ) -> Result<Option<ShardLease>, StoreError> {
         let request = ShardRequest::Acquire { shard, host, lease_duration, now };
-        self.writer.submit(Request::Shard, request).await
+        self.store.writer.submit(Request::Shard, request).await
     }
 
     /// Releases a shard.
-    pub async fn release_shard(&self, lease: ShardLease) -> Result<(), StoreError> {
-        self.writer.submit(Request::Shard, ShardRequest::Release { lease }).await?;
+    pub async fn release(self, lease: ShardLease) -> Result<(), StoreError> {
+        self.store.writer.submit(Request::Shard, ShardRequest::Release { lease }).await?;
         Ok(())
     }
 
     /// Extends shard leases, and marks the host as live. Returns the membership, including the host.
-    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Membership, StoreError> {
+    pub async fn heartbeat(self, heartbeat: Heartbeat) -> Result<Membership, StoreError> {
         let is_listed = heartbeat.host.is_some_and(|(_, duration)| !duration.is_zero());
-        let request = (heartbeat, Arc::clone(&self.guard.witness));
-        let mut response = pin!(self.writer.submit(Request::Heartbeat, request));
+        let request = (heartbeat, Arc::clone(&self.store.guard.witness));
+        let mut response = pin!(self.store.writer.submit(Request::Heartbeat, request));
         let (membership, beat) = match timeout_at(env::deadline(HEARTBEAT_SLOW), &mut response).await {
             Ok(result) => result?,
             Err(_) => {
-                self.wake_pollers();
+                self.store.wake_pollers();
                 response.await?
             }
         };
-        beat.into_iter().for_each(|beat| self.record_beat(beat));
+        beat.into_iter().for_each(|beat| self.store.rewinds().record_beat(beat));
         let live = &membership.live;
-        self.writer
+        self.store
+            .writer
             .notifiers
             .hosts
             .send_if_modified(|known| is_listed && std::mem::replace(known, live.clone()) != *live);
         Ok(membership)
     }
 
-    /// Subscribes to changes of the live hosts, which [`Store::heartbeat`] observes.
-    pub fn subscribe_hosts(&self) -> tokio::sync::watch::Receiver<Vec<HostId>> {
-        self.writer.notifiers.hosts.subscribe()
+    /// Subscribes to changes of the live hosts, which [`Shards::heartbeat`](crate::handles::Shards::heartbeat) observes.
+    pub fn subscribe_hosts(self) -> tokio::sync::watch::Receiver<Vec<HostId>> {
+        self.store.writer.notifiers.hosts.subscribe()
     }
 
     /// Records a checkpoint and prunes all but the shard's newest `retained_max`.
     ///
     /// Returns the retained checkpoints, newest first, or `None` without making changes if the lease was lost.
     pub async fn record_checkpoint(
-        &self,
+        self,
         lease: ShardLease,
         checkpoint: CheckpointRow,
         retained_max: u32,
     ) -> Result<Option<Vec<CheckpointRow>>, StoreError> {
         let request = CheckpointRequest { lease, checkpoint: Some(checkpoint), retained_max };
-        self.writer.submit(Request::Checkpoint, Box::new(request)).await
+        self.store.writer.submit(Request::Checkpoint, Box::new(request)).await
     }
 
     /// Deletes all checkpoint records of a shard. Returns `false` without making changes if the lease was lost.
-    pub async fn clear_checkpoints(&self, lease: ShardLease) -> Result<bool, StoreError> {
+    pub async fn clear_checkpoints(self, lease: ShardLease) -> Result<bool, StoreError> {
         let request = CheckpointRequest { lease, checkpoint: None, retained_max: 0 };
-        let remaining = self.writer.submit(Request::Checkpoint, Box::new(request)).await?;
+        let remaining = self.store.writer.submit(Request::Checkpoint, Box::new(request)).await?;
         Ok(remaining.is_some())
     }
+}
 
+impl RateLimits<'_> {
     /// Reserves requests under rate limits, and returns how long each reservation must wait before it is used.
-    pub async fn reserve_rates(&self, reservations: Vec<RateReservation>) -> Result<Vec<Duration>, StoreError> {
-        self.writer.submit(Request::ReserveRates, reservations).await
+    pub async fn reserve(self, reservations: Vec<RateReservation>) -> Result<Vec<Duration>, StoreError> {
+        self.store.writer.submit(Request::ReserveRates, reservations).await
     }
 }

@@ -180,14 +180,14 @@ impl ConnectionRunner {
             let _turn = turn().await;
             return self.start(id, phase).await;
         };
-        let ends = try_join_all(runs.iter().map(|run| self.store.wait_for_end(*run)));
+        let ends = try_join_all(runs.iter().map(|run| self.store.runs().wait_for_end(*run)));
         let has_ended = timeout(POLL_INTERVAL, ends).await.ok().transpose()?.is_some();
         let limit = if phase.input.revoked { REVOKED_TIMEOUT } else { FLOW_TIMEOUT };
         if !has_ended && age < limit {
             return Ok(());
         }
         let _turn = turn().await;
-        let found = try_join_all(runs.iter().map(|run| self.store.work_item(*run))).await?;
+        let found = try_join_all(runs.iter().map(|run| self.store.queries().work_item(*run))).await?;
         if has_ended {
             let results = runs.iter().zip(&found).map(|(id, run)| result(*id, run.as_ref()));
             return self.credentials.end_phase(id, &phase.id, results.collect()).await;
@@ -196,7 +196,7 @@ impl ConnectionRunner {
         if age >= FLOW_TIMEOUT || !found.iter().flatten().any(is_busy) {
             tracing::warn!(app = %id.name, tenant = ?id.tenant, "cancelling the unfinished flows of a connection");
             counter!(TIMEOUTS).increment(1);
-            self.store.cancel_runs(runs.clone(), CancelMode::Force, self.env.now()).await?;
+            self.store.runs().cancel(runs.clone(), CancelMode::Force, self.env.now()).await?;
         }
         Ok(())
     }
@@ -211,7 +211,7 @@ impl ConnectionRunner {
         }
         // A forced removal may have overtaken this host. If the phase has ended normally, so have the runs.
         if !self.credentials.record_runs(id, &phase.id, &runs).await? && !runs.is_empty() {
-            self.store.cancel_runs(runs, CancelMode::Force, self.env.now()).await?;
+            self.store.runs().cancel(runs, CancelMode::Force, self.env.now()).await?;
         }
         Ok(())
     }
@@ -223,9 +223,9 @@ impl ConnectionRunner {
         let recipient = Recipient { tenant: tenant.clone(), pack, generation: number };
         let webhook = recipient.connection(name, input.into(), source_key, &phase.id, &self.env);
         let new_run = webhook.events[0].work_item_id;
-        let run = match self.store.enqueue(webhook).await? {
+        let run = match self.store.work().enqueue(webhook).await? {
             EnqueueOutcome::Stored { .. } => Some(new_run),
-            EnqueueOutcome::Duplicate { events, .. } => self.store.original_run(events[0]).await?,
+            EnqueueOutcome::Duplicate { events, .. } => self.store.runs().original_run(events[0]).await?,
             EnqueueOutcome::OverQuota | EnqueueOutcome::Conflict => None,
         };
         run.ok_or_else(|| StoreError::Unavailable("the run of a connection's flow was not found".to_owned()))

@@ -35,14 +35,14 @@ impl DryRunner {
         if request.after.is_none() {
             let target = request.to.map_or(DrainTarget::DeadLetter, DrainTarget::WithoutSteps);
             report.rows = match request.dry_run {
-                true => self.store.count_drainable(pack, from, target).await?,
-                false => self.store.drain_generation(pack, from, target, self.env.now()).await?.rows,
+                true => self.store.work().count_drainable(pack, from, target).await?,
+                false => self.store.work().drain_generation(pack, from, target, self.env.now()).await?.rows,
             };
         }
         if let Some(to) = request.to {
             self.drain_journals(pack, to, request, &mut report).await?;
         }
-        Ok(DrainReport { remaining: self.store.undrained(pack, from).await?, ..report })
+        Ok(DrainReport { remaining: self.store.work().undrained(pack, from).await?, ..report })
     }
 
     async fn drain_journals(
@@ -53,7 +53,7 @@ impl DryRunner {
         report: &mut DrainReport,
     ) -> Result<(), RolloutError> {
         let from = request.generation;
-        let runs = self.store.runs_with_steps(pack, from, request.after, CHECKED_RUNS_MAX).await?;
+        let runs = self.store.work().runs_with_steps(pack, from, request.after, CHECKED_RUNS_MAX).await?;
         report.next = runs.get(CHECKED_RUNS_MAX as usize - 1).map(|run| run.ordinal);
         if runs.is_empty() {
             return Ok(());
@@ -86,7 +86,7 @@ impl DryRunner {
         }
         report.rows += match request.dry_run {
             true => compatible.len() as u64,
-            false => self.store.move_runs(pack, from, to, &compatible, self.env.now()).await?,
+            false => self.store.work().move_runs(pack, from, to, &compatible, self.env.now()).await?,
         };
         Ok(())
     }
@@ -107,7 +107,7 @@ impl DryRunner {
             allows_repeats: request.allow_repeats,
             now,
         };
-        Ok(self.store.replace_run(pack, request.generation, run, replay).await?)
+        Ok(self.store.work().replace_run(pack, request.generation, run, replay).await?)
     }
 }
 

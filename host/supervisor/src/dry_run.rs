@@ -99,10 +99,10 @@ impl<'a> RecentEvents<'a> {
             return Ok(None);
         }
         let request = PageRequest { after: self.after, limit: self.remaining.min(EVENTS_PER_PAGE) };
-        let page = self.runner.store.list_events(&self.filter, request).await?;
+        let page = self.runner.store.queries().list_events(&self.filter, request).await?;
         let mut details = Vec::with_capacity(page.items.len());
         for event in &page.items {
-            details.extend(self.runner.store.event(event.id).await?);
+            details.extend(self.runner.store.queries().event(event.id).await?);
         }
         self.after = page.next;
         self.remaining = if self.after.is_some() { self.remaining.saturating_sub(details.len() as u32) } else { 0 };

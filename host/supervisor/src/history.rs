@@ -70,7 +70,7 @@ impl Recorder {
 
     async fn flush(&mut self) -> Result<(), StoreError> {
         while let Some((minute, counts)) = self.pending.pop_first() {
-            let result = self.store.add_history(minute, counts.clone()).await;
+            let result = self.store.history().add(minute, counts.clone()).await;
             if matches!(result, Err(StoreError::Busy { .. } | StoreError::Unavailable(_))) {
                 self.pending.insert(minute, counts);
             }

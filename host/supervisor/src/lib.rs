@@ -261,7 +261,7 @@ impl Supervisor {
     ) -> Result<Self, SuperviseError> {
         let supervisor = Self::new(options, deps);
         let Shared { options, deps, routes, rollouts, reconciler, tasks, .. } = &*supervisor.shared;
-        deps.store.ensure_tenants(&options.tenants.configured(), deps.env.now()).await?;
+        deps.store.packs().ensure_tenants(&options.tenants.configured(), deps.env.now()).await?;
         let staged = start::install_packs(&deps.store, routes, rollouts, packs, &options.directory).await?;
         supervisor.check_preconditions().await;
         reconciler.reconcile().await?;
@@ -443,7 +443,7 @@ impl Supervisor {
     }
 
     async fn maintain_pools(&self) {
-        let store_error = self.shared.deps.store.check_reachable().await.err();
+        let store_error = self.shared.deps.store.health().check_reachable().await.err();
         let status = if store_error.is_none() { ProbeStatus::Succeeded } else { ProbeStatus::Failed };
         self.record_store_probe(store_error);
         let Shared { deps: SupervisorDeps { store, env, .. }, pools, probes, sweeper, .. } = &*self.shared;
@@ -454,13 +454,13 @@ impl Supervisor {
         self.check_preconditions().await;
         // These are the work items whose lease has expired, and that are waiting to be reclaimed.
         for pack in pools.packs() {
-            if let Some(rows) = probe("count of stale runs", store.processing_rows(&pack, env.now())).await {
+            if let Some(rows) = probe("count of stale runs", store.leases().processing_rows(&pack, env.now())).await {
                 gauge!("forebay_stale_rows", "pack" => pack.to_string()).set(rows.stale as f64);
             }
         }
         probe("lane sweep", sweeper.tick(store)).await;
         for pack in pools.preconditions().legacy_packs() {
-            probe("recording of legacy completions", store.record_legacy_completions(&pack, env)).await;
+            probe("recording of legacy completions", store.cutover().record_legacy_completions(&pack, env)).await;
         }
     }
 
@@ -546,7 +546,7 @@ impl Supervisor {
     /// `/readyz` (RDY-7).
     fn report_stalls(&self) {
         let Shared { pools, deps, .. } = &*self.shared;
-        let findings = [pools.findings(), deps.store.failing_operations()].concat();
+        let findings = [pools.findings(), deps.store.health().failing_operations()].concat();
         let now = deps.env.clock.monotonic();
         let mut state = self.shared.state.lock();
         let findings = state.store_error.iter().chain(&findings).chain(&state.watchdog);

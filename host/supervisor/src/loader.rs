@@ -43,14 +43,14 @@ impl Loader {
         &self,
         (pack, number): &GenerationKey,
     ) -> Result<Arc<LoadedGeneration>, RolloutError> {
-        let Some(generation) = self.store.generation(pack, *number).await.map_err(classify)? else {
+        let Some(generation) = self.store.packs().generation(pack, *number).await.map_err(classify)? else {
             return Err(RolloutError::Rejected("generation not found in the store".to_owned()));
         };
         let manifest = Arc::new(parse_manifest(&generation.manifest)?);
         let is_cached = manifest.forward.is_some() || self.guests.is_compiled(&generation.component_digest);
         let permits = if is_cached { &self.cached_loads } else { &self.compiling_loads };
         let _permit = permits.acquire().await.expect("the semaphore is never closed");
-        let component = self.store.component(&generation).await.map_err(classify)?;
+        let component = self.store.packs().component(&generation).await.map_err(classify)?;
         Ok(self.guests.load(generation.number, manifest, component).await?)
     }
 

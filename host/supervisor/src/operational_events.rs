@@ -63,24 +63,24 @@ impl OperationalEvents {
 
     async fn report(&self) -> Result<(), StoreError> {
         let conditions = [self.stopped_deliveries().await?, self.lost_authorizations().await, self.quotas()].concat();
-        self.store.raise_incidents(conditions, REPEAT_INTERVAL, self.env.now()).await?;
-        let pending = self.store.pending_incidents().await?;
+        self.store.incidents().raise(conditions, REPEAT_INTERVAL, self.env.now()).await?;
+        let pending = self.store.incidents().pending().await?;
         if pending.incidents.is_empty() {
             return Ok(());
         }
-        let rewinds = self.store.rewinds().await?.items;
+        let rewinds = self.store.rewinds().list().await?.items;
         let now = self.env.now();
         let mut incidents: Vec<_> = pending.incidents.iter().filter(|(key, _)| !self.is_own(key)).collect();
         let messages =
             incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, &rewinds, now)).collect();
         let items = vec![SendItem { key: None, messages }];
         let request = SendRequest { tenant: self.options.tenant.clone(), items, now };
-        self.store.report_incidents(pending, request, self.options.interval).await.map(drop)
+        self.store.incidents().report(pending, request, self.options.interval).await.map(drop)
     }
 
     /// Returns the destinations that this host has stopped delivering to, unless an operator asked for that.
     async fn stopped_deliveries(&self) -> Result<Vec<IncidentKey>, StoreError> {
-        let gone = self.store.gates().await?.into_iter().filter(|gate| gate.gone);
+        let gone = self.store.destinations().gates().await?.into_iter().filter(|gate| gate.gone);
         let gone: BTreeSet<_> = gone.filter_map(|gate| Some((gate.tenant?, gate.destination))).collect();
         let mut keys = Vec::new();
         for lane in self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes) {
@@ -114,7 +114,7 @@ impl OperationalEvents {
 
     /// The level is part of the key, so that a tenant that reaches the next one is reported at once.
     fn quotas(&self) -> Vec<IncidentKey> {
-        let levels = self.store.tenants().levels().into_iter();
+        let levels = self.store.tenants().directory().levels().into_iter();
         levels.map(|(tenant, level)| IncidentKey::new(IncidentKind::Quota, tenant, level)).collect()
     }
 

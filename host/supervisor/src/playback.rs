@@ -86,7 +86,7 @@ impl<'a> Playback<'a> {
         let count = recording.step_count as usize;
         let mut endpoints = Vec::with_capacity(count);
         while endpoints.len() < count {
-            let page = store.step_summaries(run, endpoints.len() as u32).await?;
+            let page = store.journals().step_summaries(run, endpoints.len() as u32).await?;
             if page.is_empty() {
                 break;
             }
@@ -99,7 +99,7 @@ impl<'a> Playback<'a> {
         let mut timers = Vec::new();
         let mut held_bytes = 0;
         while steps.len() < endpoints.len() {
-            let (_, page) = store.journal_entries(run, &[], steps.len() as u32).await?;
+            let (_, page) = store.journals().entries(run, &[], steps.len() as u32).await?;
             if page.is_empty() {
                 break;
             }
@@ -217,7 +217,13 @@ impl<'a> Playback<'a> {
             return Ok(Some(StepOutcome::clone(outcome)));
         }
         let number = index as u32;
-        Ok(self.store.steps(self.run, number..number + 1).await?.pop().and_then(|step| Some(step.finished?.0)))
+        Ok(self
+            .store
+            .journals()
+            .steps(self.run, number..number + 1)
+            .await?
+            .pop()
+            .and_then(|step| Some(step.finished?.0)))
     }
 }
 

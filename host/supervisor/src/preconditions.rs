@@ -69,16 +69,16 @@ impl Preconditions {
             self.state.lock().claims = ClaimCheck::Failed(finding.with_remedy("use one that does"));
             return;
         }
-        if let Some(gap) = probe("claim prerequisite check", store.check_claims()).await {
+        if let Some(gap) = probe("claim prerequisite check", store.health().check_claims()).await {
             self.state.lock().claims = gap.map_or(ClaimCheck::Passed, ClaimCheck::Failed);
         }
         let was_failing = std::mem::take(&mut self.state.lock().scan_failed);
-        if let Some(packs) = probe("check for legacy packs", store.legacy_packs()).await {
+        if let Some(packs) = probe("check for legacy packs", store.cutover().legacy_packs()).await {
             self.state.lock().legacy_packs = Some(packs);
         }
         for _ in 0..COVERAGE_SCANS_MAX {
             let scan = self.state.lock().coverage.clone();
-            match timeout(PROBE_TIMEOUT, store.scan_coverage(&scan)).await {
+            match timeout(PROBE_TIMEOUT, store.health().scan_coverage(&scan)).await {
                 Ok(Ok(scan)) => self.state.lock().coverage = scan,
                 Ok(Err(error)) => {
                     if !was_failing {

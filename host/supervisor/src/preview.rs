@@ -108,7 +108,7 @@ impl DryRunner {
             PreviewBaseline::Generation(number) => return Ok(Some(number)),
             PreviewBaseline::Active => {}
         }
-        let serving = self.store.serving_generations().await?;
+        let serving = self.store.packs().serving_generations().await?;
         match serving.into_iter().find(|serving| serving.active && serving.pack == *pack) {
             Some(active) => Ok(Some(active.number)),
             None => Err(RolloutError::Conflict(format!(

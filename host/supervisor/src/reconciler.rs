@@ -84,7 +84,7 @@ impl Reconciler {
     /// Updates routes and loaded generations to match the store. Concurrent calls are serialized.
     pub(super) async fn reconcile(self: &Arc<Self>) -> Result<(), StoreError> {
         let _guard = self.reconcile_lock.lock().await;
-        let serving = self.store.serving_generations().await?;
+        let serving = self.store.packs().serving_generations().await?;
         self.routes.update(&serving).await?;
         let required: BTreeSet<GenerationKey> =
             serving.into_iter().map(|generation| (generation.pack, generation.number)).collect();

@@ -59,26 +59,26 @@ impl Recording {
         let mut timer = None;
         let was_cancelled = item.status == RunStatus::Cancelled;
         if item.work_type == WorkType::WorkflowActionApply {
-            timer = store.load_actions(&[item.id]).await?.remove(&item.id);
+            timer = store.messages().load_actions(&[item.id]).await?.remove(&item.id);
             let is_obsolete = !was_cancelled && item.output_sha256 == Some(hex(RunRecord::empty().output_digest));
             if timer.is_none() || is_obsolete {
                 return Ok(None);
             }
         }
-        let head = store.journal_head(item.id).await?;
+        let head = store.journals().head(item.id).await?;
         let (state, settings) = match head.input.clone() {
             Some(input) => (input.state, input.settings),
             None if matches!(item.state, WorkState::Done | WorkState::Dead) => (None, None),
             None => current_input(store, resources, event, now).await?,
         };
         let reads = if head.readings.is_empty() {
-            store.recorded_reads(item.id).await?
+            store.queries().recorded_reads(item.id).await?
         } else {
             RecordedReads::Retained(head.readings.clone())
         };
         let due_at = timer.as_ref().map_or(event.received_at, |timer| timer.due_at);
         let started_at = head.input.as_ref().filter(|_| item.step_count > 0).map_or(due_at, |input| input.started_at);
-        let redraws = if item.replay_of.is_some() { store.redraws(item.id).await? } else { Vec::new() };
+        let redraws = if item.replay_of.is_some() { store.journals().redraws(item.id).await? } else { Vec::new() };
         let input = RunInput {
             id: item.id,
             seed: RandomSeed { redraws, ..RandomSeed::derive(store.random_key(), event, timer.as_ref()) },
@@ -98,10 +98,10 @@ impl Recording {
     /// Returns the recording of a replay that began now with the steps before `end`, or `None` if the run is gone.
     pub(super) async fn for_replay(self, runner: &DryRunner, end: u32) -> Result<Option<Self>, StoreError> {
         let DryRunner { store, resources, env, .. } = runner;
-        let Some(basis) = store.replay_basis(self.input.id, end).await? else { return Ok(None) };
+        let Some(basis) = store.journals().replay_basis(self.input.id, end).await? else { return Ok(None) };
         let (state, settings) = current_input(store, resources.as_deref(), &self.input.event, env.now()).await?;
         let mut input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
-        input.seed.redraws.push(store.redraw(input.id, env.now(), basis.handled).await?);
+        input.seed.redraws.push(store.journals().redraw(input.id, env.now(), basis.handled).await?);
         let ReplayBasis { handled, last_write, .. } = basis;
         let head = JournalHead { began_at: self.head.began_at, handled, last_write, ..JournalHead::default() };
         Ok(Some(Self { input, head, ..self }))
@@ -123,7 +123,7 @@ impl Recording {
         let mut start = 0;
         let mut bytes = 0;
         while start < self.step_count {
-            let page = store.step_page(self.input.id, start).await?;
+            let page = store.journals().step_page(self.input.id, start).await?;
             start = page.last().ok_or_else(journal_changed)?.number + 1;
             for step in page {
                 base_urls.extend(self.base_url(&step, runner));
@@ -208,7 +208,7 @@ async fn current_input(
     now: Timestamp,
 ) -> Result<(Option<Bytes>, Option<Arc<Settings>>), StoreError> {
     let state = match RecordId::state_of(event) {
-        Some(source) => store.record(&source, now).await?.map(|state| state.value),
+        Some(source) => store.records().get(&source, now).await?.map(|state| state.value),
         None => None,
     };
     let settings = resources.map_or(Ok(None), |resources| resources.settings(&event.tenant, &event.pack));

@@ -70,7 +70,7 @@ impl DryRunner {
         let parents =
             Vec::from_iter(batch.iter().map(|request| (request.parent, request.from_step.unwrap_or(ALL_STEPS))));
         let mut forecasts = Vec::with_capacity(batch.len());
-        for ((id, end), check) in parents.into_iter().zip(self.store.check_replays(batch).await?) {
+        for ((id, end), check) in parents.into_iter().zip(self.store.work().check_replays(batch).await?) {
             forecasts.push(match check {
                 ReplayCheck::Refused(outcome) => ReplayForecast::Decided(outcome),
                 ReplayCheck::Unguarded => ReplayForecast::Clear,
@@ -104,7 +104,9 @@ impl DryRunner {
         id: WorkItemId,
     ) -> Result<DrainForecast, StoreError> {
         let Some(recording) = self.recording(id).await? else { return Ok(DrainForecast::Unknown) };
-        let Some(basis) = self.store.replay_basis(id, ALL_STEPS).await? else { return Ok(DrainForecast::Unknown) };
+        let Some(basis) = self.store.journals().replay_basis(id, ALL_STEPS).await? else {
+            return Ok(DrainForecast::Unknown);
+        };
         Ok(match self.rehearse(flow, recording.clone(), ALL_STEPS).await {
             Rehearsal::Proceeds => DrainForecast::Continues,
             Rehearsal::Unknown => DrainForecast::Unknown,
@@ -145,8 +147,8 @@ impl DryRunner {
     }
 
     async fn recording(&self, id: WorkItemId) -> Result<Option<Recording>, StoreError> {
-        let Some(item) = self.store.work_item(id).await? else { return Ok(None) };
-        let Some(event) = self.store.load_events(&[item.event_id]).await?.pop() else { return Ok(None) };
+        let Some(item) = self.store.queries().work_item(id).await? else { return Ok(None) };
+        let Some(event) = self.store.work().load_events(&[item.event_id]).await?.pop() else { return Ok(None) };
         Recording::load(&self.store, self.resources.as_deref(), &event, &item, self.env.now()).await
     }
 
@@ -203,7 +205,7 @@ async fn conflict(
     what: &str,
     instead: Option<Operation>,
 ) -> Result<StepConflict, StoreError> {
-    let recorded = store.steps(run_id, step..step + 1).await?.pop().map(TracedStep::from);
+    let recorded = store.journals().steps(run_id, step..step + 1).await?.pop().map(TracedStep::from);
     Ok(StepConflict {
         run_id,
         step,

@@ -136,7 +136,7 @@ impl RetentionTask {
 
     /// Processes one page if one is due, and returns the time to wait before the next call.
     pub async fn tick(&self) -> Duration {
-        if self.store.tenants().is_on_hold() {
+        if self.store.tenants().directory().is_on_hold() {
             return RETRY_DELAY;
         }
         let monotonic = self.env.clock.monotonic();
@@ -171,20 +171,20 @@ impl RetentionTask {
         let store = &self.store;
         let now = self.env.now();
         if (category, cursor) == (0, None) {
-            let states = store.purge_states(now).await?;
+            let states = store.records().purge_states(now).await?;
             counter!(REMOVED, "kind" => "states").increment(states as u64);
-            let entries = store.purge_audit(self.options.audit, now).await?;
+            let entries = store.audit().purge(self.options.audit, now).await?;
             counter!(REMOVED, "kind" => "audit_entries").increment(entries as u64);
-            let parked = store.purge_parked(self.policy().events, now).await?;
+            let parked = store.parked().purge(self.policy().events, now).await?;
             counter!(REMOVED, "kind" => "parked_events").increment(parked as u64);
-            let buckets = store.purge_rate_buckets(now).await?;
-            let signatures = store.purge_signatures(now).await?;
+            let buckets = store.rate_limits().purge(now).await?;
+            let signatures = store.signatures().purge(now).await?;
             let is_full = [states, entries, parked, buckets, signatures].contains(&(PURGE_PAGE_MAX as usize));
-            if is_full || store.purge_journals().await? || store.fold_old_counters().await? {
+            if is_full || store.journals().purge().await? || store.health().fold_old_counters().await? {
                 return Ok(None);
             }
         }
-        store.purge(RetentionCategory::ALL[category], self.policy(), cursor, now).await.map(Some)
+        store.retention().purge(RetentionCategory::ALL[category], self.policy(), cursor, now).await.map(Some)
     }
 
     /// Ends a pass by discarding the blobs of the runs that are gone, and those that attempts have left behind.
@@ -193,7 +193,7 @@ impl RetentionTask {
         let mut cursor = None;
         loop {
             let started_at = clock.monotonic();
-            cursor = self.store.discard_unused_blobs(cursor).await?;
+            cursor = self.store.blobs().discard_unused(cursor).await?;
             if cursor.is_none() {
                 return Ok(());
             }
@@ -217,7 +217,7 @@ impl RetentionTask {
 
     /// Returns the policy, the store's backlog and the task's progress.
     pub async fn status(&self) -> Result<Retention, StoreError> {
-        let retained = self.store.retention_stats(self.policy(), self.env.now()).await?;
+        let retained = self.store.retention().stats(self.policy(), self.env.now()).await?;
         let RetentionPeriods { events, messages, failed } = *self.policy();
         let days = |period: Duration| period.as_secs() / DAY.as_secs();
         let days = RetentionDays { events: days(events), messages: days(messages), failed: failed.map(days) };
@@ -282,7 +282,7 @@ impl RetentionTask {
         ];
         for (category, kind) in kinds {
             // On error, leave the gauge for the next pass to update.
-            let Ok(oldest) = self.store.oldest_finished_at(category).await else { continue };
+            let Ok(oldest) = self.store.retention().oldest_finished_at(category).await else { continue };
             let age = oldest.map_or(Duration::ZERO, |oldest| self.env.now().since(oldest));
             gauge!(OLDEST, "kind" => kind).set(age.as_secs_f64());
         }

@@ -87,7 +87,7 @@ impl Rollouts {
         let PackFile { manifest, manifest_text, component, digest } = file;
         let pack = manifest.name.clone();
         let now = self.env.now();
-        let installed = self.store.install_pack(&pack, digest, manifest_text, component, mode, now).await?;
+        let installed = self.store.packs().install(&pack, digest, manifest_text, component, mode, now).await?;
         tracing::info!(generation = %generation_label(&pack, installed.number), new = installed.is_new, "generation installed");
         Ok(InstalledPack { pack, installed, manifest })
     }
@@ -123,13 +123,13 @@ impl Rollouts {
             error => error,
         })?;
         let now = self.env.now();
-        let result = self.store.activate(&pack, Some(number), expected, now).await?;
+        let result = self.store.packs().activate(&pack, Some(number), expected, now).await?;
         self.finish_switch(pack, Some(number), result).await
     }
 
     /// Activates the newest earlier generation that has ever been active.
     pub async fn rollback(&self, pack: &PackName) -> Result<Activation, RolloutError> {
-        let generations = self.store.generations(pack).await?;
+        let generations = self.store.packs().generations(pack).await?;
         if generations.is_empty() {
             return Err(RolloutError::NotFound(format!("pack `{pack}`")));
         }
@@ -152,13 +152,13 @@ impl Rollouts {
     /// Closes a pack's routes. Events that were already admitted are still processed.
     pub async fn deactivate(&self, pack: &PackName) -> Result<Activation, RolloutError> {
         let now = self.env.now();
-        let result = self.store.activate(pack, None, None, now).await?;
+        let result = self.store.packs().activate(pack, None, None, now).await?;
         self.finish_switch(pack.clone(), None, result).await
     }
 
     /// Deactivates a pack during startup, before this host reconciles for the first time.
     pub(super) async fn unconfigure(&self, pack: &PackName) -> Result<(), StoreError> {
-        self.store.activate(pack, None, None, self.env.now()).await.map(drop)
+        self.store.packs().activate(pack, None, None, self.env.now()).await.map(drop)
     }
 
     /// Moves a generation's pending work to another generation of the pack or, if the request names none, dead-letters it.
@@ -220,7 +220,7 @@ impl Rollouts {
     /// Rejects a generation whose routes conflict with those of another active pack.
     async fn check_route_conflicts(&self, generation: &Generation) -> Result<(), RolloutError> {
         let mut generations = vec![to_active_generation(generation)?];
-        for serving in self.store.serving_generations().await? {
+        for serving in self.store.packs().serving_generations().await? {
             if serving.active && serving.pack != generation.pack {
                 generations.push(to_active_generation(
                     &require_generation(&self.store, &serving.pack, serving.number).await?,
@@ -237,7 +237,7 @@ pub(super) async fn require_generation(
     pack: &PackName,
     number: GenerationNumber,
 ) -> Result<Generation, RolloutError> {
-    let generation = store.generation(pack, number).await?;
+    let generation = store.packs().generation(pack, number).await?;
     generation.ok_or_else(|| RolloutError::NotFound(format!("generation {number} of pack `{pack}`")))
 }
 

@@ -48,7 +48,7 @@ impl Routes {
         let mut routable: Vec<ActiveGeneration> = Vec::new();
         let mut route_errors = Vec::new();
         for (pack, number) in &active {
-            let Some(generation) = self.store.generation(pack, *number).await? else { continue };
+            let Some(generation) = self.store.packs().generation(pack, *number).await? else { continue };
             let manifest = match parse_manifest(&generation.manifest) {
                 Ok(manifest) => Arc::new(manifest),
                 Err(error) => {

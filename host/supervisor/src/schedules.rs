@@ -142,12 +142,12 @@ impl ScheduleRunner {
 
     /// Stores the Events before recording their ticks. After a crash in between, the second Event is a duplicate.
     async fn enqueue(&self, ticks: &[Tick]) -> Result<(), StoreError> {
-        let schedules = self.store.schedules(ticks.iter().map(|tick| tick.schedule.clone()).collect()).await?;
+        let schedules = self.store.schedules().list(ticks.iter().map(|tick| tick.schedule.clone()).collect()).await?;
         let mut webhooks = Vec::new();
         let mut recorded = Vec::new();
         for tick in ticks {
             match schedules.get(&tick.schedule) {
-                Some(status) if tick.fires(status) => webhooks.push(self.store.enqueue(self.webhook(tick))),
+                Some(status) if tick.fires(status) => webhooks.push(self.store.work().enqueue(self.webhook(tick))),
                 Some(status) if tick.is_recorded(&status.last, self.env.now()) => continue,
                 // The schedule continues with its next tick. Installing a monthly job must not run it.
                 Some(_) | None => {}
@@ -155,7 +155,7 @@ impl ScheduleRunner {
             recorded.push((tick.schedule.clone(), RecordedTick { at: tick.at, cadence: tick.cadence.clone() }));
         }
         try_join_all(webhooks).await?;
-        if recorded.is_empty() { Ok(()) } else { self.store.record_ticks(recorded).await }
+        if recorded.is_empty() { Ok(()) } else { self.store.schedules().record_ticks(recorded).await }
     }
 
     fn webhook(&self, tick: &Tick) -> Webhook {
@@ -189,11 +189,11 @@ mod tests {
         let manifest = Arc::new(parse_manifest(manifest).unwrap());
         let active = [ActiveGeneration { pack: pack(), number: GenerationNumber(1), manifest }];
         let tenants = TenantDirectory::from_iter(["acme", "other"].map(|name| (name.parse().unwrap(), 1)));
-        fixture.store.ensure_tenants(&tenants.configured(), fixture.now()).await.unwrap();
+        fixture.store.packs().ensure_tenants(&tenants.configured(), fixture.now()).await.unwrap();
         let mut hosts =
             [(); 3].map(|()| ScheduleRunner::new(fixture.store.clone(), fixture.env.clone(), Arc::default()));
         try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &tenants))).await.unwrap();
-        fixture.store.stats().await.unwrap().work_items.values().sum()
+        fixture.store.queries().stats().await.unwrap().work_items.values().sum()
     }
 
     // TMR-3
@@ -228,7 +228,7 @@ mod tests {
         let id = ScheduleId { tenant: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
         assert_eq!(poll_all(&fixture).await, 0);
         let tick = RecordedTick { at: fixture.now(), cadence: "every 1 s".to_owned() };
-        fixture.store.record_ticks(vec![(id, tick)]).await.unwrap();
+        fixture.store.schedules().record_ticks(vec![(id, tick)]).await.unwrap();
         fixture.advance(HOUR);
         assert_eq!(poll_all(&fixture).await, 2);
     }
@@ -239,7 +239,7 @@ mod tests {
         let fixture = Fixture::new().await;
         let id = ScheduleId { tenant: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
         let tick = RecordedTick { at: fixture.now() + 10_000 * HOUR, cadence: "every 3600 s".to_owned() };
-        fixture.store.record_ticks(vec![(id, tick)]).await.unwrap();
+        fixture.store.schedules().record_ticks(vec![(id, tick)]).await.unwrap();
         assert_eq!(poll_all(&fixture).await, 0);
         fixture.advance(HOUR);
         assert_eq!(poll_all(&fixture).await, 2);

@@ -42,7 +42,7 @@ pub(super) async fn install_packs(
     packs: Vec<PackFile>,
     directory: &Path,
 ) -> Result<Vec<Staged>, SuperviseError> {
-    let mut active = store.serving_generations().await?;
+    let mut active = store.packs().serving_generations().await?;
     active.retain(|generation| generation.active);
     let record = directory.join(FORWARDS_FILE);
     let record_error = |error| SuperviseError::File { path: record.clone(), error };
@@ -88,7 +88,7 @@ async fn validate_startup_packs(
         .collect();
     let mut removed = Vec::new();
     for serving in active.iter().filter(|serving| !names.contains(&serving.pack)) {
-        let Some(generation) = store.generation(&serving.pack, serving.number).await? else {
+        let Some(generation) = store.packs().generation(&serving.pack, serving.number).await? else {
             continue;
         };
         // An unparsable manifest opens no routes, so it cannot conflict. Readiness reports it.
@@ -123,7 +123,7 @@ async fn install_if_new(
     let pack = file.manifest.name.clone();
     let serving = active.iter().find(|generation| generation.pack == pack).map(|generation| generation.number);
     let is_configured = is_configured(&file.manifest);
-    if let Some(existing) = store.generation_by_digest(&pack, file.digest).await?
+    if let Some(existing) = store.packs().generation_by_digest(&pack, file.digest).await?
         && (!is_configured || serving == Some(existing))
     {
         if serving != Some(existing) {

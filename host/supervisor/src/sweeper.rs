@@ -22,7 +22,7 @@ impl Sweeper {
     /// Checks and repairs the next batch of lanes.
     pub(super) async fn tick(&self, store: &Store) -> Result<(), StoreError> {
         let cursor = *self.cursor.lock();
-        let sweep = store.sweep_lanes(cursor).await?;
+        let sweep = store.work().sweep_lanes(cursor).await?;
         *self.cursor.lock() = sweep.next;
         self.repairs.increment(sweep.repaired);
         if sweep.repaired > 0 {

@@ -52,7 +52,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
 
 /// Deactivates the harness's placeholder pack, which has no valid component.
 async fn deactivate_placeholder(harness: &Harness) {
-    harness.store.activate(&pack(), None, None, harness.now()).await.unwrap();
+    harness.store.packs().activate(&pack(), None, None, harness.now()).await.unwrap();
 }
 
 /// Returns a pack file with an invalid component.
@@ -73,14 +73,14 @@ fn unloadable_pack(name: &str, route: &str) -> PackFile {
 #[tokio::test]
 async fn route_conflict_fails_startup_before_install() {
     let harness = Harness::new().await;
-    let before = harness.store.serving_generations().await.unwrap().len();
+    let before = harness.store.packs().serving_generations().await.unwrap().len();
     let packs = vec![unloadable_pack("one", "same"), unloadable_pack("other", "same")];
     let error = Supervisor::start(options(), packs, deps(&harness)).await.err().unwrap();
     assert!(
         matches!(&error, SuperviseError::Conflict(conflict) if conflict.to_string().contains("route `same`")),
         "{error}"
     );
-    assert_eq!(harness.store.serving_generations().await.unwrap().len(), before);
+    assert_eq!(harness.store.packs().serving_generations().await.unwrap().len(), before);
 }
 
 #[tokio::test]

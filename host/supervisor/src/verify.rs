@@ -26,7 +26,7 @@ const REPORTED_RUNS_MAX: usize = 100;
 impl DryRunner {
     /// Verifies all runs of an event. Returns `None` if the event does not exist.
     pub async fn verify_event(&self, id: EventId) -> Result<Option<Verification>, RolloutError> {
-        let Some(detail) = self.store.event(id).await? else { return Ok(None) };
+        let Some(detail) = self.store.queries().event(id).await? else { return Ok(None) };
         let mut verification = Verification::default();
         for run in self.verify_detail(detail, &mut GenerationCache::new(self)).await? {
             count(&mut verification, run, true);

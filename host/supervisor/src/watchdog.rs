@@ -125,7 +125,7 @@ impl Watchdog {
     /// Checks every stage, and returns the overdue work.
     async fn round(&mut self) -> Result<Vec<Overdue>, StoreError> {
         let local_time = self.supervisor.shared.deps.env.now();
-        let overview = self.store.overview(local_time).await?;
+        let overview = self.store.watchdog().overview(local_time).await?;
         self.check_clock(&overview, local_time).await?;
         let now = overview.now;
 
@@ -139,7 +139,7 @@ impl Watchdog {
         }
         let mut overdue = shards.overdue;
 
-        let mut queues = self.store.queue_progress(&mut self.waiting).await?;
+        let mut queues = self.store.watchdog().queue_progress(&mut self.waiting).await?;
         self.shorten_run_waits(&queues, now).await?;
         overdue.extend(self.check_queues(&queues, now));
         let steps = self.check_steps(std::mem::take(&mut queues.stuck)).await;
@@ -219,7 +219,7 @@ impl Watchdog {
             self.stuck = found;
         }
         while let Some(&id) = self.stuck.last()
-            && let Ok(is_resumed) = self.store.resume_run(id).await
+            && let Ok(is_resumed) = self.store.watchdog().resume_run(id).await
         {
             self.stuck.pop();
             if is_resumed {
@@ -234,8 +234,11 @@ impl Watchdog {
     /// Measures how long a tick has been due while this host has handled none.
     async fn check_schedules(&mut self, now: Timestamp) -> Result<Duration, StoreError> {
         let active = self.supervisor.shared.routes.scheduled();
-        let page =
-            if active.is_empty() { Vec::new() } else { self.store.last_ticks(self.ticks_after.as_ref()).await? };
+        let page = if active.is_empty() {
+            Vec::new()
+        } else {
+            self.store.watchdog().last_ticks(self.ticks_after.as_ref()).await?
+        };
         let shared = &self.supervisor.shared;
         let is_overdue = |LastTick { schedule, tick }: &&LastTick| {
             let generation = active.iter().find(|generation| generation.pack == schedule.pack);
@@ -253,7 +256,7 @@ impl Watchdog {
     /// Measures how long read connections have missed a change of a gate or resource.
     async fn check_reads(&mut self, overview: &Overview) -> Duration {
         // A busy read pool proves nothing.
-        let version = probe("check of the read connections", self.store.version_for_reads()).await;
+        let version = probe("check of the read connections", self.store.watchdog().version_for_reads()).await;
         self.reads.observe(version.filter(|version| *version < overview.version))
     }
 
@@ -293,7 +296,7 @@ impl Watchdog {
             end.waits_until() > Some(now + longest + CLOCK_TOLERANCE)
         };
         if queues.ends.iter().any(is_too_long)
-            && let runs @ 1.. = self.store.shorten_run_waits(retry_max, lease, now).await?
+            && let runs @ 1.. = self.store.watchdog().shorten_run_waits(retry_max, lease, now).await?
         {
             self.report_clock(format!(
                 "a clock was ahead, or a limit was lowered: shortened {runs} retry delays or leases of runs"

@@ -27,7 +27,7 @@ pub(super) async fn run(store: Store, env: Env) {
         }
         tokio::select! {
             biased;
-            () = store.short_timer_set() => {}
+            () = store.journals().short_timer_set() => {}
             () = store.pause_between(Store::WAKE_POLL_INTERVAL, result.unwrap_or(Store::WAKE_POLL_INTERVAL)) => {}
         }
     }
@@ -36,7 +36,7 @@ pub(super) async fn run(store: Store, env: Env) {
 /// Does a page of each kind of work, and returns the time until there may be more. If there is none, it reads one row of an
 /// index for each.
 async fn advance(store: &Store, env: &Env) -> Result<Duration, StoreError> {
-    let has_more = store.wind_down(env.now()).await?;
-    let next_wake = store.wake_runs(env.now()).await?.unwrap_or(Duration::MAX);
+    let has_more = store.runs().wind_down(env.now()).await?;
+    let next_wake = store.journals().wake_runs(env.now()).await?.unwrap_or(Duration::MAX);
     Ok(if has_more { Duration::ZERO } else { next_wake.max(PAUSE_MIN) })
 }

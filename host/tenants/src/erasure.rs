@@ -37,7 +37,7 @@ impl ResourceCache {
                 let mut due = self.due_erasures(grace);
                 large.lock().retain(|tenant| due.remove(tenant));
                 for batch in Vec::from_iter(due).chunks(BATCH_MAX) {
-                    log_pass(self.store.erase_small(batch, &self.env).await.map(|(erased, found)| {
+                    log_pass(self.store.retention().erase_small(batch, &self.env).await.map(|(erased, found)| {
                         large.lock().extend(found);
                         erased
                     }));
@@ -49,7 +49,7 @@ impl ResourceCache {
             loop {
                 let due = Vec::from_iter(self.due_erasures(grace).intersection(&large.lock()).cloned());
                 for batch in due.chunks(BATCH_MAX) {
-                    log_pass(self.store.erase(batch, &self.env).await);
+                    log_pass(self.store.retention().erase(batch, &self.env).await);
                 }
                 env::sleep(POLL_INTERVAL).await;
             }

@@ -98,7 +98,7 @@ impl ResourceCache {
     async fn measure(&self, names: Vec<TenantName>) -> Result<(), StoreError> {
         let tenants = self.tenants();
         let limited: Vec<_> = names.iter().filter(|name| tenants.quota(name) != StorageQuota::NONE).cloned().collect();
-        let usage = self.store.usage(&limited).await?;
+        let usage = self.store.tenants().usage(&limited).await?;
         for tenant in names {
             let level = tenants.quota(&tenant).level(usage.get(&tenant));
             if tenants.set_level(&tenant, level) {
@@ -113,7 +113,7 @@ impl ResourceCache {
     async fn release_held(&self) -> Result<bool, StoreError> {
         let tenants = self.tenants();
         let mut has_more = false;
-        for (tenant, work_type) in self.store.holds().await? {
+        for (tenant, work_type) in self.store.work().holds().await? {
             let is_deleted = tenants.get(&tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting);
             if is_deleted || tenants.holds_runs(&tenant, work_type) {
                 continue;
@@ -122,7 +122,7 @@ impl ResourceCache {
             self.sync().await?;
             self.measure(vec![tenant.clone()]).await?;
             if !tenants.holds_runs(&tenant, work_type) {
-                has_more |= self.store.release_held(tenant, work_type).await?;
+                has_more |= self.store.work().release_held(tenant, work_type).await?;
             }
         }
         Ok(has_more)

@@ -143,7 +143,7 @@ impl RateLimiter {
     /// Sends the queued reservations until there are none.
     async fn flush(self: Arc<Self>) {
         while let Some((consumers, reservations)) = self.next_batch() {
-            let waits = self.store.reserve_rates(reservations).await;
+            let waits = self.store.rate_limits().reserve(reservations).await;
             if let Err(error) = &waits {
                 tracing::warn!(%error, "failed to reserve rate limit capacity; holding the requests");
                 env::sleep(FAILURE_BACKOFF).await;

@@ -117,7 +117,7 @@ impl Entry {
 impl ResourceCache {
     /// Creates an empty resource cache that keeps `tenants` up to date, and makes the store follow them.
     pub fn new(store: Store, tenants: TenantDirectory, env: Env) -> Self {
-        store.set_tenants(tenants.clone());
+        store.tenants().set_directory(tenants.clone());
         Self {
             store,
             env,
@@ -137,7 +137,7 @@ impl ResourceCache {
             return Ok(());
         }
         let calls = self.calls.load(Ordering::SeqCst);
-        let delta = self.store.resources_since(*version).await.inspect_err(|_| self.record_failure())?;
+        let delta = self.store.resources().since(*version).await.inspect_err(|_| self.record_failure())?;
         let seen_at = self.env.clock.monotonic();
         let state = &mut *self.state.write();
         if delta.is_snapshot {
@@ -275,7 +275,7 @@ impl ResourceCache {
         let now = self.env.now();
         let count_max = key.tenant.as_ref().map(|_| RESOURCES_PER_KIND_MAX);
         let change = ResourceChange { key: key.clone(), op, expected: Some(expected), count_max, now };
-        let outcome = self.store.change_resource(change).await.inspect_err(|_| self.record_failure())?;
+        let outcome = self.store.resources().change(change).await.inspect_err(|_| self.record_failure())?;
         let tenant = || format!("tenant `{}`", key.tenant.as_ref().map_or("", TenantName::as_str));
         match outcome {
             ResourceOutcome::Applied(_) => Ok(true),

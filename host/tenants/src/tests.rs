@@ -86,7 +86,7 @@ impl Cluster {
     }
 
     async fn set(&self, tenant: &str, spec: Value) {
-        self.fixture.store.ensure_tenants(id(tenant).tenant.as_slice(), self.fixture.now()).await.unwrap();
+        self.fixture.store.packs().ensure_tenants(id(tenant).tenant.as_slice(), self.fixture.now()).await.unwrap();
         submit(&self.hosts[0], tenant, spec).await.unwrap();
         self.hosts[1].resources.sync().await.unwrap();
     }
@@ -296,10 +296,10 @@ async fn shared_credential_needs_consent_and_ignores_bindings() {
 async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
     let cluster = Cluster::new().await;
     cluster.set("acme", bearer(TOKEN)).await;
-    let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed.remove(0);
+    let stored = cluster.fixture.store.resources().since(0).await.unwrap().changed.remove(0);
     assert!(!stored.document.contains(TOKEN));
     let stolen = ResourceKey { tenant: "thief".parse().ok(), ..stored.key };
-    cluster.fixture.store.ensure_tenants(stolen.tenant.as_slice(), cluster.fixture.now()).await.unwrap();
+    cluster.fixture.store.packs().ensure_tenants(stolen.tenant.as_slice(), cluster.fixture.now()).await.unwrap();
     cluster.hosts[0].resources.compare_and_swap(&stolen, 0, ResourceOp::Set(stored.document)).await.unwrap();
     cluster.settle().await;
     assert_eq!(cluster.state("thief"), CredentialState::Unreadable);
@@ -350,7 +350,7 @@ async fn encryption_check_follows_keys_and_rows() {
         assert!(report.contains(expected), "{report}");
     }
 
-    let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed.remove(0);
+    let stored = cluster.fixture.store.resources().since(0).await.unwrap().changed.remove(0);
     let corrupt = ResourceOp::Set(stored.document.replace(r#""data":""#, r#""data":"AAAA"#));
     host.resources.update(&stored.key, |_| Ok(Some(corrupt.clone()))).await.unwrap();
     assert!(report().await.contains("(credential `api` of tenant `acme`), because they are damaged"));
@@ -565,7 +565,7 @@ async fn rekey_covers_secrets_and_tolerates_a_concurrent_removal() {
     cluster.fixture.advance(RECHECK_AFTER);
     let secrets = cluster.hosts[1].overlay(Secrets::empty(cluster.fixture.env.clone()).unwrap());
     assert_eq!(secrets.get(&tenant(), &name).unwrap()[0].expose(), TOKEN.as_bytes());
-    let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed;
+    let stored = cluster.fixture.store.resources().since(0).await.unwrap().changed;
     assert!(stored.len() == 1 && !stored[0].document.contains(TOKEN));
 }
 

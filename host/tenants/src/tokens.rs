@@ -80,7 +80,7 @@ impl ResourceCache {
             count_max: Some(TOKENS_MAX),
             now: token.created_at,
         };
-        let conflict = match self.store.change_resource(change).await? {
+        let conflict = match self.store.resources().change(change).await? {
             ResourceOutcome::Applied(_) => return Ok(bearer),
             ResourceOutcome::NotFound | ResourceOutcome::NoTenant => {
                 return Err(TenantError::NotFound("tenant".to_owned()));

@@ -236,8 +236,12 @@ impl Checkpoints {
             digest,
             created_at: self.env.now(),
         };
-        let retained =
-            self.store.record_checkpoint(lease, row.clone(), self.retained).await?.ok_or(CheckpointError::Fenced)?;
+        let retained = self
+            .store
+            .shards()
+            .record_checkpoint(lease, row.clone(), self.retained)
+            .await?
+            .ok_or(CheckpointError::Fenced)?;
         env::threaded(self.clean_up(&lease, &retained, &existing)).await;
         Ok(CreatedCheckpoint { row, uploaded_bytes })
     }
@@ -248,7 +252,7 @@ impl Checkpoints {
         lease: &ShardLease,
         existing: &HashMap<ObjectPath, u64>,
     ) -> Result<HashMap<String, u64>, CheckpointError> {
-        let Some(newest) = self.store.shard_checkpoints(lease.shard).await?.into_iter().next() else {
+        let Some(newest) = self.store.shards().shard_checkpoints(lease.shard).await?.into_iter().next() else {
             return Ok(HashMap::new());
         };
         // Nothing can be reused if the manifest is unreadable or in another host's directory.

@@ -77,7 +77,7 @@ impl ServiceEvidence {
         if windows.is_empty() {
             return;
         }
-        match self.store.record_service_windows(windows.clone()).await {
+        match self.store.shards().record_service_windows(windows.clone()).await {
             Ok(()) => self.unstored.lock().retain(|window| !windows.contains(window)),
             Err(error) => tracing::warn!(windows = windows.len(), %error, "failed to record service gaps"),
         }
@@ -117,7 +117,7 @@ mod tests {
         }
         evidence.flush().await;
         assert_eq!(evidence.pressure(), PressureLevel::Normal);
-        let windows = fixture.store.service_windows(START, u32::MAX).await.unwrap();
+        let windows = fixture.store.shards().service_windows(START, u32::MAX).await.unwrap();
         assert_eq!(windows.len(), 1_024);
         assert_eq!(windows[0], ServiceWindow { ended_at: START + WINDOW, claims: 3, ..turn(0, START, 900, "starved") });
     }

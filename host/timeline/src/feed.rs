@@ -113,7 +113,7 @@ impl FeedReader {
             None => {
                 // The read covers all updates so far.
                 *updates = updates.resubscribe();
-                self.store.feed(self.shard, self.cursor, rebuilding, PAGE_ROWS_MAX).await?
+                self.store.messages().feed(self.shard, self.cursor, rebuilding, PAGE_ROWS_MAX).await?
             }
         };
         rows.truncate(PAGE_ROWS_MAX as usize);
@@ -123,7 +123,8 @@ impl FeedReader {
         let read_through = rows.last().filter(|_| is_full).map_or(end.max(self.cursor), |row| row.seq);
         let through = if rebuilding { read_through.min(self.rebuild_through) } else { read_through };
         rows.retain(|row| row.seq <= through);
-        let unsequenced = if is_full && self.store.is_shared() { self.store.outbox_len(self.shard).await? } else { 0 };
+        let unsequenced =
+            if is_full && self.store.is_shared() { self.store.messages().outbox_len(self.shard).await? } else { 0 };
         self.cursor = through;
         // A rebuild starts from an empty index, so deleted rows cannot leave stale entries.
         Ok(Page { rows, through, lag: end.saturating_sub(through), unsequenced, has_gap: has_gap && !rebuilding })
@@ -140,7 +141,7 @@ pub(super) async fn poll(store: Store, interval: Duration, mut wake: watch::Rece
             Ok(()) = wake.changed() => {}
             () = stop.cancelled() => return,
         }
-        delay = interval.min(match store.poll_feeds().await {
+        delay = interval.min(match store.messages().poll_feeds().await {
             Ok(true) => BUSY_POLL,
             Ok(false) => delay * 2,
             Err(error) => {

@@ -84,11 +84,11 @@ async fn refresh(
     gates: &watch::Sender<Option<Arc<Gates>>>,
     published: &mut Option<(u64, u64)>,
 ) -> Result<(), StoreError> {
-    let mut version = store.gates_version().await?;
+    let mut version = store.destinations().gates_version().await?;
     let revision = tenants.revision();
     if published.is_none_or(|(published, _)| published != version) {
         let rows;
-        (version, rows) = store.witnessed_gates().await?;
+        (version, rows) = store.destinations().witnessed_gates().await?;
         gates.send_replace(Some(Arc::new(rows.into_iter().collect())));
     } else {
         gates.send_if_modified(|_| *published != Some((version, revision)));

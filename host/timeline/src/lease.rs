@@ -38,7 +38,7 @@ pub(super) async fn acquire(
             }
         }
         let requested_at = ctx.env.clock.monotonic();
-        match ctx.store.acquire_shard(shard, ctx.host_id, ctx.options.lease, ctx.env.now()).await {
+        match ctx.store.shards().acquire(shard, ctx.host_id, ctx.options.lease, ctx.env.now()).await {
             Ok(Some(lease)) => {
                 status.set_remote(false);
                 return Some(HeldLease::new(lease, ctx.options.lease, requested_at));

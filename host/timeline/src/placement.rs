@@ -130,7 +130,13 @@ impl HostHeartbeat {
             let Some(resource) = std::mem::replace(&mut previous, current).and(current) else { continue };
             let withdraw = |shard| {
                 let reason = format!("resource `{resource}` is exhausted");
-                self.store.withdraw(ShardId(shard), self.host_id, 3 * WITHDRAWAL_INTERVAL, reason, self.env.now())
+                self.store.shards().withdraw(
+                    ShardId(shard),
+                    self.host_id,
+                    3 * WITHDRAWAL_INTERVAL,
+                    reason,
+                    self.env.now(),
+                )
             };
             if let Err(error) = try_join_all((0..self.store.shard_count()).map(withdraw)).await {
                 tracing::warn!(%error, "failed to record shard withdrawals");
@@ -151,7 +157,10 @@ impl HostHeartbeat {
             let result = if host.is_none() && leases.is_empty() {
                 Ok(Membership::default())
             } else {
-                self.store.heartbeat(Heartbeat { host, leases, lease_duration: self.ttl, now: self.env.now() }).await
+                self.store
+                    .shards()
+                    .heartbeat(Heartbeat { host, leases, lease_duration: self.ttl, now: self.env.now() })
+                    .await
             };
             let was_failing = std::mem::replace(&mut is_failing, result.is_err());
             let now = self.env.clock.monotonic();

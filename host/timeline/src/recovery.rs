@@ -42,7 +42,7 @@ pub(super) async fn recover_attempts(
     }
     let outcomes: Vec<_> = uncertain.iter().map(|row| outcome(row, destinations, now.latest)).collect();
     let transitions: Vec<_> = outcomes.iter().map(|outcome| outcome.after).collect();
-    let recorded = store.record_outcomes(lease, outcomes, now.latest).await?;
+    let recorded = store.messages().record_outcomes(lease, outcomes, now.latest).await?;
     for ((row, transition), recorded) in uncertain.into_iter().zip(transitions).zip(recorded) {
         if recorded {
             row.state = transition.state();

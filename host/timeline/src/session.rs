@@ -183,7 +183,7 @@ impl<'s> Session<'s> {
         }
         let mut cursor = None;
         loop {
-            let rows = self.ctx.store.publishing_entries(lease.shard, cursor, recovery::ROWS_MAX).await?;
+            let rows = self.ctx.store.messages().publishing_entries(lease.shard, cursor, recovery::ROWS_MAX).await?;
             let Some(last) = rows.last() else { break };
             cursor = Some(last.id);
             tracing::info!(
@@ -652,7 +652,7 @@ impl<'s> Session<'s> {
                 received = self.inbox.recv_settlements() => received,
                 () = &mut deadline => break,
                 // No outcome can be recorded any more.
-                () = self.ctx.store.rewound() => break,
+                () = self.ctx.store.rewinds().rewound() => break,
             };
             remaining = remaining.saturating_sub(received);
             if matches!(end, SessionEnd::Index(_)) {

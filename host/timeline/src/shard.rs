@@ -155,7 +155,7 @@ impl Shard {
     }
 
     pub(super) async fn release(&self, lease: ShardLease) {
-        if let Err(error) = self.ctx.store.release_shard(lease).await {
+        if let Err(error) = self.ctx.store.shards().release(lease).await {
             tracing::warn!(shard = self.id.0, %error, "failed to release shard lease; it will expire");
         }
     }
@@ -165,7 +165,9 @@ impl Shard {
     /// Returns `false` if the withdrawal could not be recorded.
     pub(super) async fn withdraw(&self, lease: Option<ShardLease>, reason: &str) -> bool {
         let ShardContext { host_id, store, env, placement, renewals, stop, .. } = &*self.ctx;
-        if let Err(error) = store.withdraw(self.id, *host_id, WITHDRAWAL_TTL, reason.to_owned(), env.now()).await {
+        if let Err(error) =
+            store.shards().withdraw(self.id, *host_id, WITHDRAWAL_TTL, reason.to_owned(), env.now()).await
+        {
             tracing::warn!(shard = self.id.0, %error, "failed to record shard withdrawal");
             return false;
         }
@@ -233,8 +235,8 @@ impl Shard {
         stop: &CancellationToken,
     ) -> Result<SessionEnd, SessionEnd> {
         let ShardContext { store, checkpoints, options, env, .. } = &*self.ctx;
-        let feed_end = store.feed_end(self.id).await?;
-        let trimmed = store.feed_trimmed(self.id).await?;
+        let feed_end = store.messages().feed_end(self.id).await?;
+        let trimmed = store.messages().feed_trimmed(self.id).await?;
         let feed = FeedBounds { trimmed, end: feed_end };
         // Use one snapshot of the destinations both to validate the index and to run the session.
         let config = LiveConfig::new(self.subscriptions.clone());
@@ -243,11 +245,11 @@ impl Shard {
             restored = self.open_index(lease, destinations, feed) => restored?,
             () = stop.cancelled() => return Err(SessionEnd::Stopped),
         };
-        restored.index.follow(store.subscribe_witness());
+        restored.index.follow(store.rewinds().subscribe_witness());
         let restored_from = restored.source;
         let is_consistent = restored_from == RestoredFrom::Store || restored.index.is_clean();
         let cursor = restored.index.applied();
-        let newest = store.shard_checkpoints(self.id).await?.into_iter().next();
+        let newest = store.shards().shard_checkpoints(self.id).await?.into_iter().next();
         let checkpointer = Checkpointer::new(
             Arc::clone(checkpoints),
             self.path.with_extension(STAGING_EXTENSION),
@@ -353,7 +355,7 @@ impl Shard {
             Err(_) => None,
         };
         let Some(witness) = witness else { return Ok(local) };
-        let is_valid = self.ctx.store.contains(&witness).await?;
+        let is_valid = self.ctx.store.rewinds().contains(&witness).await?;
         Ok(if is_valid { local } else { Err(RebuildReason::Rewound) })
     }
 
@@ -362,7 +364,7 @@ impl Shard {
         if index.is_from_previous_epoch(owner.epoch) {
             return Ok(true);
         }
-        let newest = self.ctx.store.shard_checkpoints(self.id).await?.into_iter().next();
+        let newest = self.ctx.store.shards().shard_checkpoints(self.id).await?.into_iter().next();
         Ok(newest.is_none_or(|row| row.applied <= index.applied()))
     }
 
@@ -373,7 +375,7 @@ impl Shard {
         destinations: &Destinations,
         feed: FeedBounds,
     ) -> Result<Option<Index>, SessionEnd> {
-        let rows = self.ctx.store.shard_checkpoints(self.id).await?;
+        let rows = self.ctx.store.shards().shard_checkpoints(self.id).await?;
         for row in rows.iter().take(CHECKPOINT_ATTEMPTS_MAX) {
             let result = if row.applied < feed.trimmed {
                 // Skip the download, since the index would fail validation.
@@ -408,7 +410,7 @@ impl Shard {
     }
 
     async fn clear_checkpoints(&self, lease: ShardLease) {
-        if let Err(error) = self.ctx.store.clear_checkpoints(lease).await {
+        if let Err(error) = self.ctx.store.shards().clear_checkpoints(lease).await {
             tracing::warn!(shard = self.id.0, %error, "failed to invalidate checkpoints of unusable shard index");
         }
     }

@@ -151,9 +151,10 @@ impl Harness {
     /// Simulates another host that attempts a message and records an uncertain outcome.
     async fn attempt_on_other_host(&self, id: MessageId) {
         let host_id = self.fixture.host_id();
-        let lease = self.store.acquire_shard(checkpoints::SHARD, host_id, SECOND, self.now()).await.unwrap().unwrap();
+        let lease =
+            self.store.shards().acquire(checkpoints::SHARD, host_id, SECOND, self.now()).await.unwrap().unwrap();
         let request = AdmissionRequest { id, generation: 1 };
-        let admitted = self.store.admit(lease, vec![request], self.now()).await.unwrap();
+        let admitted = self.store.messages().admit(lease, vec![request], self.now()).await.unwrap();
         assert_eq!(admitted, [Admission::Admitted { attempt: 1 }]);
         let outcome = OutcomeRecord {
             id,
@@ -168,8 +169,8 @@ impl Harness {
             step_outcome: None,
             ended_at: START,
         };
-        assert_eq!(self.store.record_outcomes(lease, vec![outcome], self.now()).await.unwrap(), [true]);
-        self.store.release_shard(lease).await.unwrap();
+        assert_eq!(self.store.messages().record_outcomes(lease, vec![outcome], self.now()).await.unwrap(), [true]);
+        self.store.shards().release(lease).await.unwrap();
     }
 
     fn now(&self) -> Timestamp {
@@ -264,12 +265,13 @@ impl Harness {
 
     /// Advances the clock by a quarter of the lease, after waiting for a renewal that is due.
     async fn advance_within_lease(&self, host: &TestHost) {
-        wait_until(async || self.store.shards().await.unwrap()[0].lease_until >= self.now() + LEASE * 3 / 5).await;
+        wait_until(async || self.store.shards().list().await.unwrap()[0].lease_until >= self.now() + LEASE * 3 / 5)
+            .await;
         host.advance(LEASE / 4);
     }
 
     async fn entry(&self, id: MessageId) -> MessageEntry {
-        self.store.message_entries(&[id]).await.unwrap().pop().unwrap()
+        self.store.messages().entries(&[id]).await.unwrap().pop().unwrap()
     }
 
     async fn wait_for_state(&self, id: MessageId, state: MessageState) {

@@ -126,7 +126,7 @@ impl ShardWatchdog {
     /// Runs one round. `now` is the store's time.
     pub async fn round(&mut self, now: Timestamp) -> Result<ShardRound, StoreError> {
         let scans = self.scans();
-        let (shards, pages) = self.store.shard_progress(&scans).await?;
+        let (shards, pages) = self.store.watchdog().shard_progress(&scans).await?;
         let mut rows = vec![Vec::new(); self.watches.len()];
         for (scan, page) in scans.iter().zip(pages) {
             let index = usize::from(scan.shard.0);
@@ -176,7 +176,7 @@ impl ShardWatchdog {
         let lease = self.timeline.lease;
         let is_ahead = overview.leased_until > Some(overview.now + lease + CLOCK_TOLERANCE);
         if is_ahead {
-            self.store.shorten_shard_leases(lease, WITHDRAWAL_TTL, overview.now).await?;
+            self.store.watchdog().shorten_shard_leases(lease, WITHDRAWAL_TTL, overview.now).await?;
         }
         Ok(is_ahead)
     }
@@ -205,7 +205,7 @@ impl Check<'_> {
         };
         let early = rows.iter().filter(|row| waits_for_wrong_clock(row, self.now)).map(|row| row.entry.clone());
         let early: Vec<MessageEntry> = early.collect();
-        self.round.corrected = self.store.requeue_messages(early, self.now).await?;
+        self.round.corrected = self.store.watchdog().requeue_messages(early, self.now).await?;
         let pending = rows.iter().filter(|row| row.entry.state.is_pending()).map(|row| row.entry.eligible_at);
         self.round.next_due = pending.filter(|due_at| *due_at > self.now).min();
         let mut seen = HashSet::new();
@@ -343,7 +343,7 @@ impl Check<'_> {
     async fn confirm(&self, mut suspects: Vec<Suspect>) -> Result<Vec<Suspect>, StoreError> {
         let ids: HashSet<MessageId> =
             suspects.iter().flat_map(|Suspect { row, head }| [Some(row.entry.id), *head]).flatten().collect();
-        let current = self.store.watched_messages(Vec::from_iter(ids)).await?;
+        let current = self.store.watchdog().watched_messages(Vec::from_iter(ids)).await?;
         let current: HashMap<MessageId, WatchedMessage> = current.into_iter().map(|row| (row.entry.id, row)).collect();
         let is_unfinished = |id: MessageId| current.get(&id).is_some_and(|row| !row.entry.state.is_terminal());
         suspects.retain(|Suspect { row, head }| {
@@ -360,7 +360,7 @@ impl Check<'_> {
         let aged = watch.suspects.iter().filter(|suspects| suspects.age >= STALL_AFTER);
         let unsequenced = aged.flat_map(|suspects| &suspects.messages).filter(|suspect| suspect.row.cursor < 0);
         let unsequenced: Vec<MessageEntry> = unsequenced.map(|suspect| suspect.row.entry.clone()).collect();
-        self.store.requeue_messages(unsequenced, self.now).await?;
+        self.store.watchdog().requeue_messages(unsequenced, self.now).await?;
         self.status.request_repair(repair);
         self.round.repairs.push(stage);
         Ok(())

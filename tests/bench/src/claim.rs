@@ -181,7 +181,7 @@ async fn measure(shape: Shape, rows: u64, queue: &Queue, rounds: u32) -> anyhow:
 
 async fn renew(queue: &Queue, items: &[ClaimedWorkItem]) -> anyhow::Result<()> {
     let rows = items.iter().map(|item| (item.id, item.lease, item.epoch)).collect();
-    let renewed = queue.store.renew(Renewal { rows, lease_duration: LEASE, now: queue.env.now() }).await?;
+    let renewed = queue.store.leases().renew(Renewal { rows, lease_duration: LEASE, now: queue.env.now() }).await?;
     anyhow::ensure!(renewed.len() == items.len(), "{} of {} leases were renewed", renewed.len(), items.len());
     Ok(())
 }

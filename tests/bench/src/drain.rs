@@ -109,7 +109,7 @@ async fn drain(queue: &Queue, args: &Arguments) -> anyhow::Result<(Duration, u64
     let mut last_report = start;
     let elapsed = loop {
         env::sleep(POLL_INTERVAL).await;
-        let done = queue.store.stats().await?.work_items[&WorkState::Done];
+        let done = queue.store.queries().stats().await?.work_items[&WorkState::Done];
         let now = queue.env.clock.monotonic();
         if done >= args.items {
             break now - start;

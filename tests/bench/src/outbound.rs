@@ -208,7 +208,8 @@ impl TimelineHarness {
                 })
                 .collect();
             let start = env.clock.monotonic();
-            let finished = try_join_all(finishes.into_iter().map(|finish| self.queue.store.finish(finish))).await?;
+            let finished =
+                try_join_all(finishes.into_iter().map(|finish| self.queue.store.leases().finish(finish))).await?;
             elapsed += env.clock.monotonic() - start;
             ensure!(finished.iter().all(|finished| *finished == FinishOutcome::Applied), "finish was not applied");
             if env.clock.monotonic() - last_report >= PROGRESS_INTERVAL {

@@ -309,7 +309,7 @@ mod tests {
     #[tokio::test]
     #[ignore = "needs node"]
     async fn measures_and_verifies_forebay_without_the_peers() -> anyhow::Result<()> {
-needs::declared("node");
+        needs::declared("node");
         let pack = forebay_authoring::testing::pack("steps");
         let args = Arguments {
             packs: pack.with_file_name(""),

@@ -93,10 +93,11 @@ impl Queue {
         };
         let store = Store::open(options, env.clone()).await?;
         let (tenant, pack, route) = ("bench".parse()?, "bench".parse()?, "bench".parse()?);
-        store.ensure_tenants(&[TenantName::clone(&tenant)], env.now()).await?;
+        store.packs().ensure_tenants(&[TenantName::clone(&tenant)], env.now()).await?;
         let component = Bytes::from_static(b"\0asm");
         let installed = store
-            .install_pack(&pack, [1; 32], String::new(), component, InstallMode::Active, env.now())
+            .packs()
+            .install(&pack, [1; 32], String::new(), component, InstallMode::Active, env.now())
             .await
             .context("failed to install the benchmark pack")?;
         Ok(Self { store, env: env.clone(), pack, generation: installed.number, route, tenant, directory })
@@ -122,7 +123,7 @@ impl Queue {
                 let numbers = *offset..rows.min(offset + DELIVERY_EVENTS);
                 self.delivery(numbers.map(|n| self.event(&format!("{name}-{n}"), class, source(n))).collect())
             });
-            for result in try_join_all(deliveries.map(|delivery| self.store.enqueue(delivery))).await? {
+            for result in try_join_all(deliveries.map(|delivery| self.store.work().enqueue(delivery))).await? {
                 ensure!(matches!(result, EnqueueOutcome::Stored { .. }), "enqueue failed: {result:?}");
             }
             let stored = rows.min(group[group.len() - 1] + DELIVERY_EVENTS);
@@ -138,7 +139,7 @@ impl Queue {
     pub(super) async fn enqueue_for(&self, tenant: &TenantName, key: &str) -> anyhow::Result<WorkItemId> {
         let event = self.event(key, QueueClass::Default, None);
         let id = event.work_item_id;
-        self.store.enqueue(Webhook { tenant: tenant.clone(), ..self.delivery(vec![event]) }).await?;
+        self.store.work().enqueue(Webhook { tenant: tenant.clone(), ..self.delivery(vec![event]) }).await?;
         Ok(id)
     }
 
@@ -195,13 +196,13 @@ impl Queue {
             lease_duration: LEASE,
             now,
         };
-        Ok(self.store.claim(request).await?)
+        Ok(self.store.leases().claim(request).await?)
     }
 
     /// Finishes `items` concurrently.
     pub(super) async fn finish(&self, items: &[ClaimedWorkItem], disposition: &Disposition) -> anyhow::Result<()> {
         let finishes = items.iter().map(|item| {
-            self.store.finish(Finish {
+            self.store.leases().finish(Finish {
                 work_item_id: item.id,
                 lease: item.lease,
                 epoch: item.epoch,

@@ -97,7 +97,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
 async fn measure(queue: &Queue, backlog: u64, duration: Duration, runtime: Handle) -> anyhow::Result<Run> {
     let (store, env) = (&queue.store, &queue.env);
     let quiet: TenantName = "quiet".parse()?;
-    store.ensure_tenants(std::slice::from_ref(&quiet), env.now()).await?;
+    store.packs().ensure_tenants(std::slice::from_ref(&quiet), env.now()).await?;
     queue.fill("backlog", backlog, QueueClass::Default, |_| None).await?;
     let generations = Generations::default();
     let flow = BusyFlow { manifest: Arc::new(manifest(queue)), duration, env: env.clone() };
@@ -120,12 +120,12 @@ async fn measure(queue: &Queue, backlog: u64, duration: Duration, runtime: Handl
     for sample in 0..SAMPLES {
         let start = env.clock.monotonic();
         let id = queue.enqueue_for(&quiet, &format!("quiet-{sample}")).await?;
-        while store.work_item(id).await?.context("the work item was not stored")?.state != WorkState::Done {
+        while store.queries().work_item(id).await?.context("the work item was not stored")?.state != WorkState::Done {
             env::sleep(POLL_INTERVAL).await;
         }
         latencies.push((env.clock.monotonic() - start).as_secs_f64() * 1_000.0);
     }
-    let remaining = store.stats().await?.work_items[&WorkState::Ready];
+    let remaining = store.queries().stats().await?.work_items[&WorkState::Ready];
     pool.drain(SHUTDOWN_TIMEOUT).await;
     latencies.sort_by(f64::total_cmp);
     Ok(Run { backlog, remaining, median_ms: latencies[SAMPLES / 2], max_ms: latencies[SAMPLES - 1] })

@@ -159,7 +159,7 @@ impl Bench {
         ensure!(self.now() < due_at, "scheduling exceeded its lead time");
         let store = self.outbound.queue.store.clone();
         let published = async || {
-            let stats = store.stats().await.ok();
+            let stats = store.queries().stats().await.ok();
             stats.map_or(0, |stats| usize::try_from(stats.messages[&MessageState::Published] - before).unwrap_or(0))
         };
         self.outbound.wait_until("due and published", expected, published).await?;
@@ -203,7 +203,7 @@ impl Bench {
     }
 
     async fn published(&self) -> anyhow::Result<u64> {
-        Ok(self.outbound.queue.store.stats().await?.messages[&MessageState::Published])
+        Ok(self.outbound.queue.store.queries().stats().await?.messages[&MessageState::Published])
     }
 
     fn message(&self, number: usize, due_at: Timestamp) -> NewMessage {

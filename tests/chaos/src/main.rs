@@ -141,8 +141,11 @@ async fn run_all(mut options: RunOptions, mut script: Script) -> anyhow::Result<
     }
     ensure!(options.engines.iter().all(|engine| possible.contains(engine)), "this command runs only on {possible:?}");
     for engine in options.engines.extract_if(.., |engine| !engine.is_installed()) {
-        ensure!(std::env::var_os("TESTS").is_none_or(|tests| tests != "all"), "the programs for {engine:?} are not installed");
-eprintln!("*** SKIPPED: the programs for {engine:?} are not installed");
+        ensure!(
+            std::env::var_os("TESTS").is_none_or(|tests| tests != "all"),
+            "the programs for {engine:?} are not installed"
+        );
+        eprintln!("*** SKIPPED: the programs for {engine:?} are not installed");
     }
     ensure!(!options.engines.is_empty(), "no engine can be tested");
     // Two cores can keep up with only one group at a time. Under load, Galera's nodes need most of both.

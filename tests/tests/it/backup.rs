@@ -6,11 +6,11 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use forebay_testkit::needs;
 use forebay_testkit::deployment::TENANT;
 use forebay_testkit::http::post;
+use forebay_testkit::needs;
 use forebay_tests::harness::{Harness, event_ids};
-use forebay_tests::programs::{run};
+use forebay_tests::programs::run;
 use forebay_tests::{paths, wait};
 use serde_json::{Value, json};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection};

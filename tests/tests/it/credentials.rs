@@ -75,8 +75,8 @@ struct Provider {
 
 impl Provider {
     async fn start() -> anyhow::Result<Self> {
-let dir = paths::root().join("tests/oauth-provider");
-needs::file("oauth", dir.join("node_modules"))?;
+        let dir = paths::root().join("tests/oauth-provider");
+        needs::file("oauth", dir.join("node_modules"))?;
         let (address, intake) = (free_address()?, free_address()?);
         let redirect_uri = format!("http://{intake}/connect/demo.api/callback");
         let mut command = Command::new("node");

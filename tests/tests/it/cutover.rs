@@ -178,8 +178,8 @@ async fn send_batches(intake: SocketAddr, batches: Range<usize>) -> anyhow::Resu
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs legacy_worker"]
 async fn each_event_is_finalized_by_one_side_under_faults() -> anyhow::Result<()> {
-needs::declared("legacy_worker");
-let python = find_python().context("psycopg2 or PyMySQL is not installed: run `.ci/setup legacy_worker`")?;
+    needs::declared("legacy_worker");
+    let python = find_python().context("psycopg2 or PyMySQL is not installed: run `.ci/setup legacy_worker`")?;
     let events: usize = std::env::var("FOREBAY_CUTOVER_EVENTS").map_or(Ok(700), |text| text.parse())?;
     let (batches, seed) = (events.div_ceil(BATCH_EVENTS), seed());
     println!("FOREBAY_SEED={seed}");

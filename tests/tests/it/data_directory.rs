@@ -42,8 +42,10 @@ async fn commands_of_root_leave_only_files_of_the_directorys_owner() -> anyhow::
     let (data, backup) = (harness.deployment.path().join("owned"), harness.deployment.path().join("backup"));
     std::fs::create_dir(&data)?;
     std::fs::copy(harness.deployment.host.data.join("forebay.sqlite"), data.join("forebay.sqlite"))?;
-needs::declared("root");
-for path in [&data.join("forebay.sqlite"), &data] { chown(path, Some(NOBODY), None)?; }
+    needs::declared("root");
+    for path in [&data.join("forebay.sqlite"), &data] {
+        chown(path, Some(NOBODY), None)?;
+    }
     let backup = backup.to_str().unwrap();
     for arguments in
         [&["doctor"][..], &["migrate"], &["shard", "resize", "3"], &["backup", backup], &["restore", backup]]

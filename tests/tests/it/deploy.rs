@@ -132,7 +132,6 @@ impl Sandbox {
     }
 }
 
-
 #[tokio::test]
 async fn host_starts_with_the_image_defaults() -> anyhow::Result<()> {
     let file = fs::read_to_string(artifact("Containerfile"))?;
@@ -172,7 +171,7 @@ async fn host_starts_from_the_unit_with_all_example_settings() -> anyhow::Result
 #[ignore = "needs deployment postgres programs"]
 async fn host_starts_from_the_compose_file() -> anyhow::Result<()> {
     let compose = deployment_tool("docker-compose")?;
-let database = Backend::Postgres.create_database();
+    let database = Backend::Postgres.create_database();
     let mut config = Command::new(compose);
     config.current_dir(artifact("")).args(["--env-file", "/dev/null", "config", "--format", "json"]);
     assert!(run(&mut config).await.is_err(), "passwords must have no defaults");

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use forebay_testkit::needs;
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, destination};
 use forebay_testkit::http::{Connection, post};
+use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use forebay_testkit::receiver::Reply;
 use forebay_testkit::sink::Sink;
@@ -157,7 +157,7 @@ fn is_running(pid: u32) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
 async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> anyhow::Result<()> {
-needs::declared("node");
+    needs::declared("node");
     let temporary = tempfile::tempdir()?;
     let dir = temporary.path();
     forebay(dir, &["pack", "new", "orders"]);

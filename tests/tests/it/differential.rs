@@ -19,7 +19,7 @@ const API_SETTINGS: &str = "in_flight_messages = 256\ndeadline_ms = 300_000";
 
 /// Returns the command for a script.
 fn script(name: &str) -> Command {
-paths::pack(PACK);
+    paths::pack(PACK);
     let mut command = Command::new("node");
     command.arg(paths::root().join("tests/packs").join(PACK).join("compare").join(name)).kill_on_drop(true);
     command
@@ -31,7 +31,10 @@ paths::pack(PACK);
 async fn fixtures_agree_with_node() -> anyhow::Result<()> {
     let mut script = script("fixtures.js");
     let dir = tempfile::tempdir()?;
-    script.arg(paths::binary()).arg(dir.path()).env("FOREBAY_GUEST_TARGET_DIR", paths::target_directory().join("guests"));
+    script
+        .arg(paths::binary())
+        .arg(dir.path())
+        .env("FOREBAY_GUEST_TARGET_DIR", paths::target_directory().join("guests"));
     ensure!(script.status().await?.success(), "programs differ");
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use anyhow::Context;
 use forebay_testkit::needs;
 use forebay_tests::paths;
-use forebay_tests::programs::{run};
+use forebay_tests::programs::run;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -50,7 +50,7 @@ async fn compile_stand_in(dir: &Path, flags: &str) -> anyhow::Result<()> {
 #[ignore = "needs node"]
 async fn binary_that_other_systems_cannot_run_is_refused() -> anyhow::Result<()> {
     needs::program("node", "node")?;
-let dir = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     compile_stand_in(dir.path(), "").await?;
     assert_fails(dir.path(), "GLIBC_MAX=2.1 package stand-in dist", "but GLIBC_MAX is 2.1").await;
     compile_stand_in(dir.path(), "-Wl,--no-as-needed -lstdc++").await?;
@@ -63,7 +63,7 @@ let dir = tempfile::tempdir()?;
 #[ignore = "needs node programs"]
 async fn packages_are_reproducible_and_work() -> anyhow::Result<()> {
     needs::program("node", "npm")?;
-let dir = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let dir = dir.path();
     compile_stand_in(dir, "").await?;
     bash(dir, "package stand-in dist; umask 077; package stand-in again; diff --recursive dist again").await?;

@@ -43,7 +43,7 @@ impl Gitea {
     /// Starts the server.
     async fn start() -> anyhow::Result<Self> {
         let binary = needs::configurable_program("vendors", "GITEA", "gitea/bin/gitea")
-.or_else(|_| needs::program("vendors", "gitea"))?;
+            .or_else(|_| needs::program("vendors", "gitea"))?;
         let (dir, address) = (TempDir::new()?, free_address()?);
         let (config, log) = (dir.path().join("app.ini"), dir.path().join("gitea.log"));
         // CI containers often run as root.

@@ -55,7 +55,7 @@ async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
 #[test]
 #[ignore = "needs node"]
 fn new_typescript_pack_passes_its_tests() -> anyhow::Result<()> {
-needs::declared("node");
+    needs::declared("node");
     let dir = tempfile::tempdir()?;
     let output = forebay(dir.path(), &["pack", "new", "orders"]);
     assert!(output.status.success(), "{output:?}");
@@ -138,13 +138,13 @@ const VENDORS_EXAMPLE: &str = "refund-bot";
 #[ignore = "needs node"]
 fn vendors_clients_run_unmodified() -> anyhow::Result<()> {
     needs::declared("node");
-test_example(VENDORS_EXAMPLE)
+    test_example(VENDORS_EXAMPLE)
 }
 
 #[test]
 #[ignore = "needs node"]
 fn other_typescript_examples_pass_their_fixtures() -> anyhow::Result<()> {
-needs::declared("node");
+    needs::declared("node");
     examples_with("src/pack.ts")?.iter().filter(|name| *name != VENDORS_EXAMPLE).try_for_each(|name| test_example(name))
 }
 

@@ -18,7 +18,7 @@ use forebay_testkit::deployment::destination;
 use forebay_testkit::needs;
 use forebay_testkit::sink::Sink;
 use forebay_tests::harness::Harness;
-use forebay_tests::programs::{run};
+use forebay_tests::programs::run;
 use forebay_tests::{paths, wait};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -269,9 +269,9 @@ async fn running_host_survives_a_dump_that_is_loaded_into_the_same_database() ->
         let arguments = format!("--no-defaults -h127.0.0.1 -P{port} -u{user} -p{password} {}", &url.path()[1..]);
         ("mariadb-dump", "mariadb", arguments.split(' ').map(str::to_owned).collect())
     };
-let group = if dump == "pg_dump" { "postgres" } else { "mariadb" };
-let dump_program = needs::program(group, dump)?;
-let load_program = needs::program(group, load)?;
+    let group = if dump == "pg_dump" { "postgres" } else { "mariadb" };
+    let dump_program = needs::program(group, dump)?;
+    let load_program = needs::program(group, load)?;
     let (dump_options, load_options): (&[&str], &[&str]) = match dump {
         "pg_dump" => (&["--clean"], &["--set=ON_ERROR_STOP=1"]),
         _ => (&["--single-transaction", "--hex-blob"], &[]),

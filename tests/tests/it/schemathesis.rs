@@ -15,7 +15,7 @@ const SHORT_FORM: &str = "--phases coverage,fuzzing --max-examples 5 --no-shrink
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs schemathesis"]
 async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {
-let program = needs::configurable_program("schemathesis", "SCHEMATHESIS", "schemathesis/bin/schemathesis")?;
+    let program = needs::configurable_program("schemathesis", "SCHEMATHESIS", "schemathesis/bin/schemathesis")?;
     // Schemathesis takes IDs from the lists, and so gets to check real responses.
     let mut harness = Harness::start(&["github", "hostile"]).await?;
     for case in cases::github() {

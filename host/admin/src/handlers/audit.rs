@@ -35,5 +35,5 @@ async fn list(
 ) -> Result<Paged<api::AuditEntry>, ApiError> {
     let (since, until) = period.bounds()?;
     let filter = AuditFilter { tenant, actor, operation, since, until };
-    Ok(Paged(deps.store.list_audit(&filter, page.into()).await?.into()))
+    Ok(Paged(deps.store.audit().list(&filter, page.into()).await?.into()))
 }

@@ -62,7 +62,7 @@ async fn bind(
     }
     let check_destination = async || {
         let exists = services.destinations.is_configured(&name)
-            || deps.store.destinations(None).await?.iter().any(|row| row.name == name);
+            || deps.store.destinations().list(None).await?.iter().any(|row| row.name == name);
         exists.then_some(()).ok_or_else(|| super::destinations::not_found(&name))
     };
     check_destination().await?;

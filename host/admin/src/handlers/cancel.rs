@@ -75,10 +75,10 @@ async fn cancel_batch(
 }
 
 async fn submit(deps: &AdminDeps, ids: Vec<WorkItemId>, mode: CancelMode) -> Result<Vec<CancelRunOutcome>, ApiError> {
-    let outcomes = deps.store.cancel_runs(ids, mode, deps.env.now()).await?;
+    let outcomes = deps.store.runs().cancel(ids, mode, deps.env.now()).await?;
     for _ in 0..WIND_DOWN_PAGES_MAX {
         // The cancellation is durable, so a failure here is not the request's.
-        if !deps.store.wind_down(deps.env.now()).await.unwrap_or(false) {
+        if !deps.store.runs().wind_down(deps.env.now()).await.unwrap_or(false) {
             break;
         }
     }

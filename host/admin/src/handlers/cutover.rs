@@ -50,7 +50,7 @@ pub(super) fn operations() -> Vec<Operation> {
 
 async fn status(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<api::Cutover> {
     deps.check_installed(&pack).await?;
-    Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?))
+    Ok(Json(deps.store.cutover().status(&pack, deps.env.now()).await?))
 }
 
 async fn step(
@@ -63,9 +63,9 @@ async fn step(
         return Err(ApiError::invalid("the lease must be between 1 second and 1 day"));
     }
     deps.check_installed(&pack).await?;
-    let mode = deps.store.cut_over(&pack, step, lease_ms.map(Duration::from_millis), &deps.env).await?;
+    let mode = deps.store.cutover().cut_over(&pack, step, lease_ms.map(Duration::from_millis), &deps.env).await?;
     tracing::info!(%pack, %step, %mode, "cutover step applied");
-    Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?))
+    Ok(Json(deps.store.cutover().status(&pack, deps.env.now()).await?))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -83,7 +83,7 @@ struct Filter {
 async fn list(State(deps): Deps, Path(pack): Path<PackName>, Query(filter): Query<Filter>) -> Reply<api::LegacyEvents> {
     let scan = if filter.claimable { LegacyScan::Peek } else { LegacyScan::List };
     deps.check_installed(&pack).await?;
-    let items = deps.store.legacy_events(&pack, scan, filter.limit.0, deps.env.now()).await?;
+    let items = deps.store.cutover().legacy_events(&pack, scan, filter.limit.0, deps.env.now()).await?;
     Ok(Json(api::LegacyEvents { items }))
 }
 
@@ -97,7 +97,7 @@ async fn claim(
         return Err(ApiError::Unprocessable("`worker` must be 1 to 255 bytes long".to_owned()));
     }
     deps.check_installed(&pack).await?;
-    let claimed = deps.store.legacy_claim(&pack, &worker, event, deps.env.now()).await?;
+    let claimed = deps.store.cutover().legacy_claim(&pack, &worker, event, deps.env.now()).await?;
     Ok(Json(api::LegacyClaim { claimed }))
 }
 
@@ -107,5 +107,5 @@ async fn update(
     JsonBody(request): JsonBody<api::LegacyUpdate>,
 ) -> Reply<api::LegacyClaim> {
     let lease_lost = || ApiError::new(codes::LEASE_LOST, "this worker does not hold the event: stop working on it");
-    deps.store.legacy_update(event, request, deps.env.now()).await?.map(Json).ok_or_else(lease_lost)
+    deps.store.cutover().legacy_update(event, request, deps.env.now()).await?.map(Json).ok_or_else(lease_lost)
 }

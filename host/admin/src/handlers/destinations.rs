@@ -99,7 +99,7 @@ async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply
 
 async fn show(State(deps): Deps, Path(name): Path<DestinationName>) -> Reply<api::DestinationStatus> {
     let status = find(&deps.services()?.destinations, &name).await?;
-    let pending = deps.store.count_pending(&name).await?;
+    let pending = deps.store.destinations().count_pending(&name).await?;
     Ok(Json(api::DestinationStatus { pending: Some(pending), ..status }))
 }
 
@@ -175,7 +175,7 @@ async fn set(
         && !reorder
         && registry.ordering(row) != destination.ordering
     {
-        let pending = deps.store.count_pending(&name).await?;
+        let pending = deps.store.destinations().count_pending(&name).await?;
         if pending.messages > 0 || pending.has_more {
             let advice = ", and changing `ordering` would affect their delivery order: wait for them to finish, or \
                           pass reorder=true (--reorder) to rebuild the indexes of their shards";
@@ -225,7 +225,7 @@ async fn remove(
     let configured = registry.is_configured(&name);
     let row = find_row(&deps, &name).await?;
     let row = row.ok_or_else(|| if configured { read_only(&name) } else { not_found(&name) })?;
-    let pending = deps.store.count_pending(&name).await?;
+    let pending = deps.store.destinations().count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
     let has_pending = !configured && (pending.messages > 0 || pending.has_more);
     let operation = match (has_pending, row.removed) {
@@ -247,6 +247,7 @@ async fn remove(
         let origin = GateOrigin::Operator;
         let now = deps.env.now();
         deps.store
+            .destinations()
             .set_gate(GateChange { destination, tenant: None, gate: Gate::Open, reason: None, origin, now })
             .await?;
     }
@@ -260,7 +261,7 @@ async fn find(registry: &DestinationRegistry, name: &DestinationName) -> Result<
 
 /// Returns the destination's database row, if it has one.
 async fn find_row(deps: &AdminDeps, name: &DestinationName) -> Result<Option<DestinationRow>, ApiError> {
-    Ok(deps.store.destinations(name.owner().as_ref()).await?.into_iter().find(|row| row.name == *name))
+    Ok(deps.store.destinations().list(name.owner().as_ref()).await?.into_iter().find(|row| row.name == *name))
 }
 
 async fn change(
@@ -270,7 +271,7 @@ async fn change(
     expected: u64,
 ) -> Result<u64, ApiError> {
     let change = DestinationChange { name: name.clone(), op: operation, expected: Some(expected), now: deps.env.now() };
-    match deps.store.change_destination(change).await? {
+    match deps.store.destinations().change(change).await? {
         ResourceOutcome::Applied(version) => {
             // The next message that this host fans out must see the change.
             deps.synced_services().await?;

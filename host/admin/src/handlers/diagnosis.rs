@@ -119,7 +119,7 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
         });
     }
     // This host does not own the shard, so only its ownership in the store is available.
-    let row = deps.store.shards().await?.into_iter().find(|row| row.shard == shard);
+    let row = deps.store.shards().list().await?.into_iter().find(|row| row.shard == shard);
     let owner = row.and_then(|row| row.owner);
     Ok(match owner {
         Some(owner) => Diagnosis {
@@ -140,7 +140,7 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
 
 /// Diagnoses a hold on all work, on the tenant or on its timers.
 fn diagnose_hold(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
-    if deps.store.tenants().is_on_hold() {
+    if deps.store.tenants().directory().is_on_hold() {
         let explanation = "Delivery is held on all hosts.".to_owned();
         let advice = Some("To resume it: forebay rewind --release".to_owned());
         return Some(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
@@ -170,7 +170,7 @@ fn diagnose_hold(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
 
 /// Diagnoses a gate that is not open. One for the whole destination comes first, since opening the lane would not help.
 async fn diagnose_gates(deps: &AdminDeps, entry: &MessageEntry) -> Result<Option<Diagnosis>, ApiError> {
-    let mut gates = deps.store.gates().await?;
+    let mut gates = deps.store.destinations().gates().await?;
     gates.retain(|gate| {
         gate.destination == entry.destination && gate.tenant.as_ref().is_none_or(|tenant| *tenant == entry.tenant)
     });

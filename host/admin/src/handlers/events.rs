@@ -100,7 +100,7 @@ async fn list(
         parent,
         signal,
     };
-    let mut page = deps.store.list_events(&filter, page.into()).await?;
+    let mut page = deps.store.queries().list_events(&filter, page.into()).await?;
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
     Ok(Paged(page.into()))
 }
@@ -113,7 +113,7 @@ async fn show(State(deps): Deps, caller: Caller, Path(id): Path<EventId>) -> Rep
 }
 
 async fn find(deps: &AdminDeps, id: EventId) -> Result<EventDetail, ApiError> {
-    deps.store.event(id).await?.ok_or_else(|| deps.not_found(RowId::Event(id)))
+    deps.store.queries().event(id).await?.ok_or_else(|| deps.not_found(RowId::Event(id)))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -163,7 +163,7 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ru
     if target.state.is_terminal() || target.state == WorkState::Blocked {
         return Err(not_claimable(&target, &obstacle(&target)));
     }
-    if deps.store.tenants().holds_runs(&target.tenant, target.work_type) {
+    if deps.store.tenants().directory().holds_runs(&target.tenant, target.work_type) {
         let reason = "all work is on hold, or its tenant is disabled or far over its storage quota";
         return Err(not_claimable(&target, reason));
     }

@@ -87,18 +87,18 @@ async fn readyz(
 
 /// Renders the Prometheus metrics, first refreshing the per-state gauges if the store is available.
 async fn metrics(State(deps): Deps) -> Response {
-    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.cheap_stats(None, deps.env.now())).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.queries().cheap_stats(None, deps.env.now())).await {
         Ok(Ok(stats)) => record_stats(&stats),
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
-    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.oldest_uncertain()).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.queries().oldest_uncertain()).await {
         Ok(Ok(since)) => {
             let age = since.map_or(Duration::ZERO, |since| deps.env.now().since(since));
             gauge!(OLDEST_UNCERTAIN).set(age.as_secs_f64());
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
-    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.rewinds()).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.rewinds().list()).await {
         Ok(Ok(rewinds)) => {
             let (since, until) = api::Rewind::span(rewinds.open()).unwrap_or_default();
             gauge!(REWIND_SINCE).set(since.as_millis() as f64 / 1e3);

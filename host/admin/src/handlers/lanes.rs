@@ -65,7 +65,7 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
     lanes.sort_by(|a, b| (&a.tenant, &a.destination, &a.lane).cmp(&(&b.tenant, &b.destination, &b.lane)));
     let has_more = lanes.len() > api::LANES_LISTED_MAX;
     lanes.truncate(api::LANES_LISTED_MAX);
-    let gates = deps.store.gates().await?.into_iter().filter(|gate| {
+    let gates = deps.store.destinations().gates().await?.into_iter().filter(|gate| {
         destination.as_ref().is_none_or(|destination| *destination == gate.destination)
             && tenant.as_ref().is_none_or(|tenant| {
                 gate.destination.is_usable_by(tenant) && gate.tenant.as_ref().is_none_or(|own| own == tenant)
@@ -101,7 +101,7 @@ async fn set_gate(
     let reason = request.reason.clone().map(failure::truncate_message);
     let now = deps.env.now();
     let change = GateChange { destination, tenant, gate, reason, origin: GateOrigin::Operator, now };
-    deps.store.set_gate(change).await?;
+    deps.store.destinations().set_gate(change).await?;
     Ok(Json(request))
 }
 
@@ -117,7 +117,7 @@ async fn check_target(
 ) -> Result<(), ApiError> {
     let Ok(services) = deps.services() else { return Ok(()) };
     let has_pending = async || {
-        let pending = deps.store.count_pending(destination).await?;
+        let pending = deps.store.destinations().count_pending(destination).await?;
         Ok::<bool, ApiError>(pending.messages > 0 || pending.has_more)
     };
     let missing_resource = if !services.timeline.can_deliver_to(destination) && !has_pending().await? {
@@ -129,7 +129,7 @@ async fn check_target(
     };
     let matches_target =
         |row: &GateStatus| row.destination == *destination && (tenant.is_none() || row.tenant.as_ref() == tenant);
-    if gate == Gate::Open && deps.store.gates().await?.iter().any(matches_target) {
+    if gate == Gate::Open && deps.store.destinations().gates().await?.iter().any(matches_target) {
         return Ok(());
     }
     Err(ApiError::NotFound(missing_resource))

@@ -112,7 +112,7 @@ async fn list(
     let failure = failure.map(|text| text.parse()).transpose();
     let failure = failure.map_err(|reason| ApiError::Invalid(format!("parameter `failure`: {reason}")))?;
     let filter = MessageFilter { tenant, destination, event_id, since, until, event_type, key, kind, state, failure };
-    Ok(Paged(deps.store.list_messages(&filter, page.into()).await?.into()))
+    Ok(Paged(deps.store.queries().list_messages(&filter, page.into()).await?.into()))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -135,7 +135,7 @@ async fn show(
 }
 
 async fn cancel(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
-    let outcome = deps.store.cancel(id, deps.env.now()).await?;
+    let outcome = deps.store.messages().cancel(id, deps.env.now()).await?;
     check_cancel(&deps, id, outcome)?;
     Ok(Json(redact::message(&caller, find(&deps, id).await?.detail)))
 }
@@ -147,7 +147,7 @@ async fn cancel_batch(
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
     // Concurrent requests share a commit.
-    let outcomes = try_join_all(batch.ids.iter().map(|id| deps.store.cancel(*id, deps.env.now()))).await?;
+    let outcomes = try_join_all(batch.ids.iter().map(|id| deps.store.messages().cancel(*id, deps.env.now()))).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| check_cancel(&deps, id, outcome))))
 }
 
@@ -182,8 +182,8 @@ async fn reschedule(
     let api::Reschedule { due_at, delay_ms } = request;
     let due = parse_due(due_at, delay_ms, now).map_err(ApiError::Unprocessable)?;
     let result = match due.ok_or_else(|| ApiError::Unprocessable(ONE_DUE_TIME.to_owned()))? {
-        Due::At(due_at) => deps.store.reschedule(id, due_at).await?,
-        Due::After(delay) => deps.store.delay(id, delay, now).await?,
+        Due::At(due_at) => deps.store.messages().reschedule(id, due_at).await?,
+        Due::After(delay) => deps.store.messages().delay(id, delay, now).await?,
     };
     match result {
         RescheduleOutcome::Rescheduled { .. } => {}
@@ -200,7 +200,7 @@ async fn redrive(
     JsonBody(ids): JsonBody<Ids<MessageId>>,
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
-    let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
+    let outcomes = deps.store.messages().redrive(batch.ids.clone(), deps.env.now()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
         RedriveOutcome::NotDead(state) => {
@@ -220,7 +220,7 @@ async fn resolve(
     Path(id): Path<MessageId>,
     JsonBody(request): JsonBody<api::Resolve>,
 ) -> Reply<api::MessageDetail> {
-    match deps.store.resolve(id, request.resolution, deps.env.now()).await? {
+    match deps.store.messages().resolve(id, request.resolution, deps.env.now()).await? {
         ResolveOutcome::Resolved => {}
         ResolveOutcome::NotUncertain(state) => {
             let message = format!("the message is {state} and has no uncertain attempt to resolve");
@@ -262,5 +262,5 @@ pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, S
 }
 
 async fn find(deps: &AdminDeps, id: MessageId) -> Result<StoredMessage, ApiError> {
-    deps.store.message(id).await?.ok_or_else(|| deps.not_found(RowId::Message(id)))
+    deps.store.queries().message(id).await?.ok_or_else(|| deps.not_found(RowId::Message(id)))
 }

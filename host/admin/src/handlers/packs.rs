@@ -66,7 +66,7 @@ struct Filter {
 }
 
 async fn list(State(deps): Deps, Query(Filter { pack }): Query<Filter>) -> Reply<api::Packs> {
-    let generations = deps.store.list_generations(pack.as_ref()).await?;
+    let generations = deps.store.packs().list_generations(pack.as_ref()).await?;
     Ok(Json(api::Packs { items: generations.into_iter().map(|status| describe(&deps, status)).collect() }))
 }
 
@@ -143,7 +143,7 @@ async fn peek(State(deps): Deps, Path(pack): Path<PackName>, Query(options): Que
     let loaded = deps.services().map(|services| services.supervisor.loaded_generations(&pack)).unwrap_or_default();
     let work_types = SERVED_WORK_TYPES.to_vec();
     let request = PeekRequest { pack, work_types, loaded, rows_max: options.limit.0, now: deps.env.now() };
-    Ok(Json(deps.store.peek(&request).await?))
+    Ok(Json(deps.store.queries().peek(&request).await?))
 }
 
 fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {

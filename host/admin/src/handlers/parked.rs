@@ -44,7 +44,7 @@ async fn list_accounts(
     Query(page): Query<Page<u64>>,
 ) -> Result<Paged<api::ParkedAccount>, ApiError> {
     let services = deps.synced_services().await?;
-    let page = deps.store.list_parked(min_events.unwrap_or(0).into(), page.into()).await?;
+    let page = deps.store.parked().list(min_events.unwrap_or(0).into(), page.into()).await?;
     let items = page.items.into_iter().map(|parked| services.intake.apps.describe(parked)).collect();
     Ok(Paged(api::List { items, next: page.next.map(|id| id.to_string()) }))
 }
@@ -64,9 +64,9 @@ async fn list_events(
     Query(Account { app, account }): Query<Account>,
     Query(page): Query<Page<i64>>,
 ) -> Result<Paged<api::ParkedEvent>, ApiError> {
-    let parked = deps.store.parked_accounts(&app, &[&account]).await?;
+    let parked = deps.store.parked().accounts(&app, &[&account]).await?;
     let routes = Vec::from_iter(parked.into_iter().map(|parked| parked.route));
-    let page = deps.store.parked_events(&app, &account, &routes, page.into()).await?;
+    let page = deps.store.parked().events(&app, &account, &routes, page.into()).await?;
     let describe = |ParkedEvent { route, received_at, dedup_key, anomalies, headers, body, .. }| api::ParkedEvent {
         route,
         received_at,
@@ -98,7 +98,7 @@ async fn discard(
     let account = (!all_unknown).then_some(account);
     let mut result = api::DiscardedEvents { discarded: 0, more: true };
     for _ in 0..DISCARD_PAGES_MAX {
-        let discarded = deps.store.discard_parked(&app, account.as_deref()).await?;
+        let discarded = deps.store.parked().discard(&app, account.as_deref()).await?;
         result.discarded += discarded as u64;
         result.more = discarded > 0;
         if !result.more {

@@ -74,7 +74,7 @@ async fn list(
     Query(page): Query<Page<String>>,
 ) -> Result<Paged<api::RecordSummary>, ApiError> {
     deps.check_installed(&owner.pack).await?;
-    Ok(Paged(deps.store.list_records(&owner.id(prefix), page.into(), deps.env.now()).await?.into()))
+    Ok(Paged(deps.store.records().list(&owner.id(prefix), page.into(), deps.env.now()).await?.into()))
 }
 
 async fn show(
@@ -92,12 +92,12 @@ async fn remove(
 ) -> Reply<api::RecordDetail> {
     let id = owner.id(key);
     let deleted = find(&deps, id.clone()).await?;
-    deps.store.delete_record(id).await?;
+    deps.store.records().delete(id).await?;
     Ok(deleted)
 }
 
 async fn find(deps: &AdminDeps, id: RecordId) -> Reply<api::RecordDetail> {
-    let Some(record) = deps.store.record(&id, deps.env.now()).await? else {
+    let Some(record) = deps.store.records().get(&id, deps.env.now()).await? else {
         let noun = if id.kind == RecordKind::State { "state" } else { "record" };
         return Err(ApiError::NotFound(format!("{noun} of pack `{}` for this key in tenant `{}`", id.pack, id.tenant)));
     };

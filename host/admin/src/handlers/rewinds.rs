@@ -22,7 +22,7 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 async fn update(State(deps): Deps, JsonBody(request): JsonBody<api::RewindsUpdate>) -> Reply<api::Rewinds> {
-    let rewinds = deps.store.update_rewinds(request, deps.env.now()).await?;
+    let rewinds = deps.store.rewinds().update(request, deps.env.now()).await?;
     let rewinds = rewinds.ok_or_else(|| ApiError::NotFound("rewind".to_owned()))?;
     if let Ok(services) = deps.services() {
         services.resources().sync().await?;

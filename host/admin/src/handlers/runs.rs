@@ -84,7 +84,7 @@ async fn show(
     let detail = detail(&deps, &caller, run, &options).await?;
     // The run may have ended just after the wait.
     if has_waited && detail.run.status.is_terminal() {
-        deps.store.wait_durable().await?;
+        deps.store.runs().wait_durable().await?;
     }
     Ok(Json(detail))
 }
@@ -105,20 +105,20 @@ async fn detail(
     let id = run.id;
     let mut last_successor = None;
     if has_continued(&run) {
-        last_successor = Some(store.last_successor(id).await?).filter(|last| *last != id);
+        last_successor = Some(store.runs().last_successor(id).await?).filter(|last| *last != id);
     }
     // Read after the run, so that one that has ended is never shown without its last lines.
-    let logs = store.logs(id).await?;
+    let logs = store.journals().logs(id).await?;
     if let Some(start) = options.from_step {
-        run.steps = store.step_summaries(id, start).await?;
+        run.steps = store.journals().step_summaries(id, start).await?;
     }
     let (children, next_child) = match run.child_count {
         0 => Default::default(),
-        _ => store.children(id, options.from_child.unwrap_or(0)).await?,
+        _ => store.journals().children(id, options.from_child.unwrap_or(0)).await?,
     };
     let mut response = None;
     if let Some(number) = run.response_step
-        && let Some(step) = store.steps(id, number..number + 1).await?.pop()
+        && let Some(step) = store.journals().steps(id, number..number + 1).await?.pop()
         && let step::Operation::Respond(given) = &step.operation
     {
         response = Some(given.into());
@@ -127,8 +127,8 @@ async fn detail(
     if options.journal {
         // A journal has the settings and the state that the run saw.
         check_pack(deps, caller, &run.pack)?;
-        let steps = store.step_page(id, options.from_step.unwrap_or(0)).await?;
-        journal = Some(api::Journal::new(store.journal_head(id).await?.input, steps, run.step_count));
+        let steps = store.journals().step_page(id, options.from_step.unwrap_or(0)).await?;
+        journal = Some(api::Journal::new(store.journals().head(id).await?.input, steps, run.step_count));
     }
     let mut detail = api::RunDetail { run, last_successor, response, children, next_child, logs, journal };
     redact::run_detail(deps, caller, &mut detail);
@@ -136,7 +136,7 @@ async fn detail(
 }
 
 async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
-    let skipped = deps.store.skip_dead(id).await?;
+    let skipped = deps.store.work().skip_dead(id).await?;
     let mut item = find(&deps, id).await?;
     if !skipped {
         let status = item.status.as_str();
@@ -265,7 +265,7 @@ async fn conflicts(
 }
 
 async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<ReplayOutcome>, ApiError> {
-    let outcomes = deps.store.replay(requests).await?;
+    let outcomes = deps.store.work().replay(requests).await?;
     // A named generation may have retired. One request suffices, because it triggers a full reconciliation.
     let created = outcomes.iter().find(|outcome| matches!(outcome, ReplayOutcome::Replayed(_)));
     if let (Ok(services), Some(ReplayOutcome::Replayed(child))) = (deps.services(), created) {
@@ -276,7 +276,7 @@ async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<R
 }
 
 pub(super) async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
-    deps.store.work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
+    deps.store.queries().work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
 }
 
 /// Finds the last run that `id` has continued as, or else `id` itself (CHD-4).
@@ -284,7 +284,7 @@ async fn find_last(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiErro
     let mut run = find(deps, id).await?;
     // A successor may continue between the two reads.
     while has_continued(&run) {
-        let last = deps.store.last_successor(run.id).await?;
+        let last = deps.store.runs().last_successor(run.id).await?;
         if last == run.id {
             break;
         }

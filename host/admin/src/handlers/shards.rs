@@ -46,11 +46,11 @@ async fn list(State(deps): Deps, Query(options): Query<ListOptions>) -> Reply<ap
     let mut faults: BTreeMap<_, _> = faults.into_iter().map(|fault| (fault.shard, fault)).collect();
     let mut local_views: BTreeMap<_, _> = snapshots.into_iter().map(|(view, _)| (view.shard, view)).collect();
     let mut latest_checkpoints = BTreeMap::new();
-    for row in deps.store.checkpoints().await? {
+    for row in deps.store.shards().checkpoints().await? {
         latest_checkpoints.entry(row.shard).or_insert(row);
     }
-    let withdrawals = deps.store.withdrawals().await?;
-    let shards = deps.store.shards().await?.into_iter().map(|row| {
+    let withdrawals = deps.store.shards().withdrawals().await?;
+    let shards = deps.store.shards().list().await?.into_iter().map(|row| {
         let shard_withdrawals = withdrawals.iter().filter(|withdrawal| withdrawal.shard == row.shard).cloned();
         api::Shard {
             shard: row.shard,
@@ -66,7 +66,9 @@ async fn list(State(deps): Deps, Query(options): Query<ListOptions>) -> Reply<ap
     });
     let items = shards.collect();
     let gaps = match options.gap_hours.map(|hours| deps.env.now() - Duration::from_hours(hours.into())) {
-        Some(since) => Some(api::ServiceGaps { items: deps.store.service_windows(since, GAPS_LISTED_MAX).await? }),
+        Some(since) => {
+            Some(api::ServiceGaps { items: deps.store.shards().service_windows(since, GAPS_LISTED_MAX).await? })
+        }
         None => None,
     };
     Ok(Json(api::Shards { items, gaps }))

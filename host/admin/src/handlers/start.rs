@@ -110,14 +110,14 @@ async fn start(
     let mut status = StatusCode::ACCEPTED;
     if wait.is_some() && detail.run.status.is_terminal() {
         reauthenticate(&deps, &caller, &headers)?;
-        deps.store.wait_durable().await?;
+        deps.store.runs().wait_durable().await?;
         status = StatusCode::OK;
     }
     Ok((status, Extension(audit), Json(api::StartedRun { detail, duplicate: new_run.is_none() })).into_response())
 }
 
 async fn original_run(deps: AdminDeps, event: EventId) -> Result<WorkItemId, ApiError> {
-    deps.store.original_run(event).await?.ok_or_else(|| deps.not_found(RowId::Event(event)))
+    deps.store.runs().original_run(event).await?.ok_or_else(|| deps.not_found(RowId::Event(event)))
 }
 
 async fn signal(

@@ -59,8 +59,8 @@ async fn stats(State(deps): Deps, Query(options): Query<StatsOptions>) -> Reply<
         deps.check_installed(pack).await?;
     }
     let stats = match options.exact {
-        true => deps.store.exact_stats(pack, now).await?.into(),
-        false => deps.store.cheap_stats(pack, now).await?,
+        true => deps.store.queries().exact_stats(pack, now).await?.into(),
+        false => deps.store.queries().cheap_stats(pack, now).await?,
     };
     let range = options.history.map(|range| match range {
         Range::Hour => HistoryRange::Hour,
@@ -68,11 +68,11 @@ async fn stats(State(deps): Deps, Query(options): Query<StatsOptions>) -> Reply<
         Range::Week => HistoryRange::Week,
     });
     let history = match range {
-        Some(range) => Some(summarize(range, &deps.store.history(range, now).await?)),
+        Some(range) => Some(summarize(range, &deps.store.history().read(range, now).await?)),
         None => None,
     };
     let retention = if options.retention { Some(deps.retention.status().await?) } else { None };
-    let rewinds = deps.store.rewinds().await?;
+    let rewinds = deps.store.rewinds().list().await?;
     Ok(Json(api::StatsReport { stats, rewinds, history, retention }))
 }
 

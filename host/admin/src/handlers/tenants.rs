@@ -42,8 +42,8 @@ pub(super) fn operations() -> Vec<Operation> {
 async fn describe(deps: &AdminDeps, services: &Services, names: Vec<TenantName>) -> Result<Vec<api::Tenant>, ApiError> {
     let directory = services.resources().tenants();
     let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, directory.get(name)?))).collect();
-    let mut erasures = deps.store.erasures(&names).await?;
-    let usage = deps.store.usage(&names).await?;
+    let mut erasures = deps.store.retention().erasures(&names).await?;
+    let usage = deps.store.tenants().usage(&names).await?;
     let describe = |(name, Tenant { state, weight, packs, .. }): (&TenantName, Tenant)| api::Tenant {
         name: name.clone(),
         state,
@@ -115,7 +115,7 @@ async fn set(
 ) -> Reply<api::Tenant> {
     // A mistyped pack would make intake refuse the tenant's webhooks.
     for pack in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
-        if deps.store.generation(pack, GenerationNumber(1)).await?.is_none() {
+        if deps.store.packs().generation(pack, GenerationNumber(1)).await?.is_none() {
             return Err(ApiError::Unprocessable(format!("`packs`: pack `{pack}` is not installed")));
         }
     }

@@ -23,7 +23,7 @@ impl TestServer {
         let mut delivery = self.fixture.webhook(vec![self.fixture.event(key, Some("repository-1"), body)]);
         let credential = Header { name: "authorization".to_owned(), value: Bytes::from_static(b"Bearer hunter2") };
         delivery.headers.push(credential);
-        match self.store.enqueue(delivery).await.unwrap() {
+        match self.store.work().enqueue(delivery).await.unwrap() {
             EnqueueOutcome::Stored { events, .. } => events[0],
             other => panic!("{other:?}"),
         }
@@ -54,9 +54,9 @@ impl TestServer {
 
     /// Performs Publish Admission for a message.
     async fn admit(&self, id: MessageId) {
-        let lease = self.store.acquire_shard(ShardId(0), self.fixture.host_id(), LEASE, NOW).await.unwrap().unwrap();
-        let generation = self.store.message_entries(&[id]).await.unwrap()[0].generation;
-        self.store.admit(lease, vec![AdmissionRequest { id, generation }], NOW).await.unwrap();
+        let lease = self.store.shards().acquire(ShardId(0), self.fixture.host_id(), LEASE, NOW).await.unwrap().unwrap();
+        let generation = self.store.messages().entries(&[id]).await.unwrap()[0].generation;
+        self.store.messages().admit(lease, vec![AdmissionRequest { id, generation }], NOW).await.unwrap();
     }
 }
 

@@ -22,5 +22,5 @@ async fn destination_requests_are_validated_before_serving() {
     assert!(put("/api/v1/destinations/crm", &large).await.starts_with("413"));
     let response = server.request("DELETE", "/api/v1/destinations/crm?pending=lose", &[], "").await;
     assert!(format_response(&response).contains("expected `wait`"), "{}", format_response(&response));
-    assert!(server.store.destinations(None).await.unwrap().is_empty());
+    assert!(server.store.destinations().list(None).await.unwrap().is_empty());
 }

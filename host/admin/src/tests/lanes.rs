@@ -35,8 +35,8 @@ impl TestServer {
     }
 
     async fn record_outcome(&self, id: MessageId, after: AfterAttempt, uncertain: bool) {
-        let lease = self.store.acquire_shard(ShardId(0), self.fixture.host_id(), LEASE, NOW).await.unwrap().unwrap();
-        self.store.admit(lease, vec![AdmissionRequest { id, generation: 1 }], NOW).await.unwrap();
+        let lease = self.store.shards().acquire(ShardId(0), self.fixture.host_id(), LEASE, NOW).await.unwrap().unwrap();
+        self.store.messages().admit(lease, vec![AdmissionRequest { id, generation: 1 }], NOW).await.unwrap();
         let error = Some("HTTP 400".to_owned());
         let (attempt, refunded, status) = (1, false, Some(400));
         let record = OutcomeRecord {
@@ -52,8 +52,8 @@ impl TestServer {
             step_outcome: None,
             ended_at: forebay_store::testing::START,
         };
-        assert_eq!(self.store.record_outcomes(lease, vec![record], NOW).await.unwrap(), [true]);
-        self.store.release_shard(lease).await.unwrap();
+        assert_eq!(self.store.messages().record_outcomes(lease, vec![record], NOW).await.unwrap(), [true]);
+        self.store.shards().release(lease).await.unwrap();
     }
 
     async fn diagnosis(&self, id: MessageId) -> Value {
@@ -66,7 +66,7 @@ impl TestServer {
 async fn gate_is_listed_and_reported_as_block_reason() {
     let server = TestServer::start(None).await;
     let id = server.emit_due().await;
-    let tenant = server.store.message_entries(&[id]).await.unwrap()[0].tenant.clone();
+    let tenant = server.store.messages().entries(&[id]).await.unwrap()[0].tenant.clone();
     let diagnosis = server.diagnosis(id).await;
     assert_eq!((&diagnosis["reason"], &diagnosis["state"]), (&json!("recovering"), &json!("scheduled")));
     let pause = json!({"destination": "crm", "gate": "paused", "reason": "maintenance"});
@@ -179,7 +179,7 @@ async fn uncertain_attempt_blocks_cancel_and_reschedule() {
 async fn shard_list_includes_owner() {
     let server = TestServer::start(None).await;
     let host = server.fixture.host_id();
-    server.store.acquire_shard(ShardId(0), host, LEASE, NOW).await.unwrap().unwrap();
+    server.store.shards().acquire(ShardId(0), host, LEASE, NOW).await.unwrap().unwrap();
     let shards = server.json("/api/v1/shards").await["items"].take();
     assert_eq!(shards[0]["owner"], json!(host.to_string()));
     assert_eq!((&shards[0]["shard"], &shards[0]["epoch"], &shards[0]["local"]), (&json!(0), &json!(1), &Value::Null));
@@ -207,11 +207,11 @@ fn shard_fault_describes_recovery_state() {
 async fn shard_list_includes_checkpoint_and_withdrawals() {
     let server = TestServer::start(None).await;
     let host = server.fixture.host_id();
-    let lease = server.store.acquire_shard(ShardId(0), host, LEASE, NOW).await.unwrap().unwrap();
+    let lease = server.store.shards().acquire(ShardId(0), host, LEASE, NOW).await.unwrap().unwrap();
     let (shard, epoch, digest) = (lease.shard, lease.epoch, [7; 32]);
     let row = CheckpointRow { shard, epoch, number: 1, applied: 70, bytes: 4_096, digest, created_at: NOW };
-    server.store.record_checkpoint(lease, row, 1).await.unwrap().unwrap();
-    server.store.withdraw(ShardId(0), host, LEASE, "the disk is broken".to_owned(), NOW).await.unwrap();
+    server.store.shards().record_checkpoint(lease, row, 1).await.unwrap().unwrap();
+    server.store.shards().withdraw(ShardId(0), host, LEASE, "the disk is broken".to_owned(), NOW).await.unwrap();
     let shards = server.json("/api/v1/shards").await["items"].take();
     assert_eq!((&shards[0]["checkpoint"]["applied"], &shards[0]["checkpoint"]["bytes"]), (&json!(70), &json!(4_096)));
     assert_eq!(shards[0]["withdrawals"][0]["host"], json!(host.to_string()));

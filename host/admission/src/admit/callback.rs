@@ -71,7 +71,7 @@ impl Intake {
             turn = self.lookups.acquire() => turn,
             () = connection.evicted() => return Err(Rejection::ConnectionsFull),
         };
-        let callback = self.store.callback(token).await.map_err(|_| Rejection::StoreUnavailable)?;
+        let callback = self.store.runs().callback(token).await.map_err(|_| Rejection::StoreUnavailable)?;
         let Callback { tenant, pack, generation, state, is_used } = callback.ok_or(Rejection::CallbackUnknown)?;
         if !self.options.tenants.grants(&tenant, &pack, false) {
             return Err(Rejection::CallbackUnknown);
@@ -97,7 +97,7 @@ impl Intake {
         {
             return Some(active.manifest.limits.response_bytes);
         }
-        let stored = self.store.generation(pack, *generation).await.ok()??;
+        let stored = self.store.packs().generation(pack, *generation).await.ok()??;
         Some((self.parse_manifest)(&stored.manifest)?.limits.response_bytes)
     }
 }

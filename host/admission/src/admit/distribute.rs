@@ -121,7 +121,7 @@ impl Intake {
     ) -> Result<bool, Rejection> {
         let claim = async {
             let _turn = self.claiming.acquire().await;
-            self.store.claim_signature(signed, accounts, self.env.now()).await
+            self.store.signatures().claim(signed, accounts, self.env.now()).await
         };
         let result = timeout_at(deadline, claim).await.map_err(|_| Rejection::StoreBusy)?;
         result.map_err(|error| self.store_rejection(&error))
@@ -186,7 +186,7 @@ impl Intake {
             return Ok(());
         }
         let accounts = Vec::from_iter(admitted.iter().map(|admitted| admitted.events.account.as_str()));
-        let reads = async { tokio::try_join!(self.apps.sync(), self.store.parked_accounts(&routes.app, &accounts)) };
+        let reads = async { tokio::try_join!(self.apps.sync(), self.store.parked().accounts(&routes.app, &accounts)) };
         let reads = timeout_at(request.deadline, reads).await.map_err(|_| Rejection::StoreBusy)?;
         let ((), mut parked) = reads.map_err(|error| self.store_rejection(&error))?;
         parked.retain(|parked| routes.get(&parked.route).is_some());
@@ -272,7 +272,7 @@ impl Intake {
         let store = self.store.clone();
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake park", async move {
-            let result = store.park(parking).await;
+            let result = store.parked().park(parking).await;
             drop((turn, permits, unfinished));
             result
         });

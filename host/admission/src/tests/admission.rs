@@ -165,7 +165,7 @@ async fn body_key_deduplicates_replay_with_forged_headers() {
     let signature = signature(b"{}");
     let forged = [("x-github-delivery", "d-2"), ("x-github-event", "delete"), ("x-hub-signature-256", &signature)];
     assert_eq!(harness.send(&request("POST", "/in/acme/github", &forged, b"{}")).await.json()["duplicate"], true);
-    let detail = harness.store.event(harness.events().await[0].id).await.unwrap().unwrap();
+    let detail = harness.store.queries().event(harness.events().await[0].id).await.unwrap().unwrap();
     assert_eq!(detail.event.event_type.as_deref(), Some("push"));
     assert_eq!(detail.variants[0].event_type.as_deref(), Some("delete"));
     assert_eq!(harness.metric(r#"forebay_intake_duplicates_total{kind="variant"}"#), 1.0);

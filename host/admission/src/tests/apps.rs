@@ -51,7 +51,7 @@ impl Hosts {
         let options = IntakeOptions { tenants: directory.clone(), ..options() };
         let harness = Harness::start(Setup { routes, options, ..Setup::default() }).await;
         let (store, env) = (harness.store.clone(), harness.fixture.env.clone());
-        store.ensure_tenants(&directory.configured(), NOW).await.unwrap();
+        store.packs().ensure_tenants(&directory.configured(), NOW).await.unwrap();
         let secrets = Secrets::open(&harness.fixture.directory.path().join("secrets"), env.clone()).unwrap();
         let other = Tenants::new(store, directory.clone(), secrets, Client::allowing(&[]).into(), env);
         let hosts = Self { harness, directory, other };
@@ -105,7 +105,7 @@ impl Hosts {
     }
 
     async fn parked(&self) -> Vec<(u64, ParkedReason)> {
-        let page = self.harness.store.list_parked(0, PageRequest { after: None, limit: 10 }).await.unwrap();
+        let page = self.harness.store.parked().list(0, PageRequest { after: None, limit: 10 }).await.unwrap();
         let described = page.items.into_iter().map(|parked| self.harness.intake.apps.describe(parked));
         described.map(|parked| (parked.events, parked.reason)).collect()
     }

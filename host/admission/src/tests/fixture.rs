@@ -143,7 +143,7 @@ impl Harness {
     pub(super) async fn claim_class(&self, class: QueueClass) -> usize {
         let request =
             ClaimRequest { classes: QueueClasses::from_slice(&[class]), ..self.fixture.claim_request(CLAIM_ROWS_MAX) };
-        self.store.claim(request).await.unwrap().len()
+        self.store.leases().claim(request).await.unwrap().len()
     }
 
     pub(super) async fn start(setup: Setup) -> Self {
@@ -204,10 +204,11 @@ impl Harness {
 
     /// Returns all stored events, newest first.
     pub(super) async fn events(&self) -> Vec<Event> {
-        let page = self.store.list_events(&EventFilter::default(), PageRequest { after: None, limit: 1_000 }).await;
+        let page =
+            self.store.queries().list_events(&EventFilter::default(), PageRequest { after: None, limit: 1_000 }).await;
         let mut events = Vec::new();
         for summary in page.unwrap().items {
-            events.push(self.store.event(summary.id).await.unwrap().unwrap().event);
+            events.push(self.store.queries().event(summary.id).await.unwrap().unwrap().event);
         }
         events
     }

@@ -123,10 +123,11 @@ impl Provider {
     /// Returns all events, oldest first.
     async fn events(&self) -> Vec<EventDetail> {
         let store = &self.harness.store;
-        let page = store.list_events(&EventFilter::default(), PageRequest { after: None, limit: 1_000 }).await;
+        let page =
+            store.queries().list_events(&EventFilter::default(), PageRequest { after: None, limit: 1_000 }).await;
         let mut events = Vec::new();
         for summary in page.unwrap().items.iter().rev() {
-            events.push(store.event(summary.id).await.unwrap().unwrap());
+            events.push(store.queries().event(summary.id).await.unwrap().unwrap());
         }
         events
     }

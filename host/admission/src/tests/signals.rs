@@ -27,7 +27,8 @@ async fn post(harness: &Harness, token: &CallbackToken, body: &[u8]) -> Reply {
 
 /// Returns the name and the key of each signal that is kept, newest first.
 async fn signals(harness: &Harness) -> Vec<(String, Option<String>)> {
-    let page = harness.store.list_events(&EventFilter::default(), PageRequest { after: None, limit: 100 }).await;
+    let page =
+        harness.store.queries().list_events(&EventFilter::default(), PageRequest { after: None, limit: 100 }).await;
     let signals = page.unwrap().items.into_iter().filter_map(|event| Some((event.signal?, event.source_key)));
     let kept = signals.filter(|(signal, _)| signal.state == SignalState::Kept);
     kept.map(|(signal, key)| (signal.name.to_string(), key)).collect()
@@ -124,7 +125,7 @@ async fn refused_requests_do_not_use_up_a_callback() {
 #[tokio::test]
 async fn callback_of_a_run_that_is_done_is_gone() {
     let (harness, token) = start(options()).await;
-    harness.store.cancel_runs(vec![token.run], CancelMode::Force, harness.fixture.now()).await.unwrap();
+    harness.store.runs().cancel(vec![token.run], CancelMode::Force, harness.fixture.now()).await.unwrap();
     let reply = post(&harness, &token, b"{}").await;
     assert_eq!((reply.status, reply.code().as_str()), (410, "callback_gone"));
     assert!(signals(&harness).await.is_empty());
@@ -143,6 +144,6 @@ async fn idempotency_keys_collide_with_neither_webhooks_nor_signals() {
     let imitation = request("POST", "/in/acme/export", &[("x-id", &start.events[0].dedup_key)], b"3");
     assert_eq!(harness.send(&imitation).await.status, 202);
     for webhook in [start, signal] {
-        assert!(matches!(harness.store.enqueue(webhook).await, Ok(EnqueueOutcome::Stored { .. })));
+        assert!(matches!(harness.store.work().enqueue(webhook).await, Ok(EnqueueOutcome::Stored { .. })));
     }
 }

@@ -211,7 +211,7 @@ export default connector({
     #[test]
     #[ignore = "needs node"]
     fn types_describe_the_sandbox_and_follow_the_packs_options() {
-needs::declared("node");
+        needs::declared("node");
         expect![[r#"
             src/pack.ts(4,24): error TS2307: Cannot find module '@/answer' or its corresponding type declarations.
             src/pack.ts(10,15): error TS2345: Argument of type 'string' is not assignable to parameter of type 'Due'.

@@ -454,10 +454,10 @@ async fn readings_and_output_digest_are_recorded() {
     let provider = MockProvider::with_all_records();
     let (harness, items) =
         run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["a", "", "ignore"]).await;
-    let item = harness.store.event(items[0].event_id).await.unwrap().unwrap().work_items.remove(0);
+    let item = harness.store.queries().event(items[0].event_id).await.unwrap().unwrap().work_items.remove(0);
     let reading =
         Reading { reader: "records".parse().unwrap(), key: "a".to_owned(), value: Some(Bytes::from_static(b"of a")) };
-    assert_eq!(harness.store.recorded_reads(item.id).await.unwrap(), RecordedReads::Retained(vec![reading]));
+    assert_eq!(harness.store.queries().recorded_reads(item.id).await.unwrap(), RecordedReads::Retained(vec![reading]));
     let output = FlowOutput { note: Some("a=of a".to_owned()), ..FlowOutput::EMPTY };
     assert_eq!(item.output_sha256, Some(hex(output.digest())));
     assert_eq!(items[1].reads, None);
@@ -467,7 +467,7 @@ async fn readings_and_output_digest_are_recorded() {
     let large = "x".repeat(300 * 1_024);
     let provider = MockProvider::new(move |keys| Reply::Respond(200, format!("{}={large}", keys[0])));
     let (harness, items) = run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["a"]).await;
-    let reads = harness.store.recorded_reads(items[0].id).await.unwrap();
+    let reads = harness.store.queries().recorded_reads(items[0].id).await.unwrap();
     assert!(matches!(reads, RecordedReads::TooLarge { count: 1, bytes: 307_200.. }), "{:?}", items[0].state);
 }
 
@@ -494,7 +494,7 @@ async fn resumed_flow_gets_its_recorded_reads() {
     let provider = MockProvider::with_all_records();
     let (harness, items) = run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["step"]).await;
     assert_eq!(items[0].state, WorkState::Waiting);
-    harness.store.cancel(items[0].steps[0].message_id.unwrap(), harness.now()).await.unwrap();
+    harness.store.messages().cancel(items[0].steps[0].message_id.unwrap(), harness.now()).await.unwrap();
     // These executors cannot reach the provider.
     let executors = harness.executors(1);
     assert_eq!(harness.claim_into(&executors, 1).await, 1);

@@ -104,7 +104,7 @@ impl TestEnv {
         harness.generations.insert(probe.manifest.name.clone(), harness.generation, Arc::<Probe>::clone(&probe));
         let [id] = harness.enqueue([first_steps]).await;
         let shard = harness.store.shard_of(&harness.detail(id).await.tenant, &"sink".parse().unwrap());
-        let lease = harness.store.acquire_shard(shard, HostId::from_bytes([1; 16]), LEASE, harness.now());
+        let lease = harness.store.shards().acquire(shard, HostId::from_bytes([1; 16]), LEASE, harness.now());
         Self { lease: lease.await.unwrap().unwrap(), harness, probe, id }
     }
 
@@ -118,8 +118,12 @@ impl TestEnv {
     /// Admits a step, and returns the outcome of an attempt that gets `body`.
     async fn attempt(&self, number: u32, body: &'static str) -> OutcomeRecord {
         let store = &self.harness.store;
-        let id = store.steps(self.id, number..number + 1).await.unwrap()[0].message;
-        store.admit(self.lease, vec![AdmissionRequest { id, generation: 1 }], self.harness.now()).await.unwrap();
+        let id = store.journals().steps(self.id, number..number + 1).await.unwrap()[0].message;
+        store
+            .messages()
+            .admit(self.lease, vec![AdmissionRequest { id, generation: 1 }], self.harness.now())
+            .await
+            .unwrap();
         self.harness.clock.advance(SHORT_DELAY);
         let response = StepResponse::new(200, Vec::new(), body);
         OutcomeRecord {
@@ -138,7 +142,7 @@ impl TestEnv {
     }
 
     async fn record(&self, record: OutcomeRecord) {
-        let applied = self.harness.store.record_outcomes(self.lease, vec![record], self.harness.now()).await;
+        let applied = self.harness.store.messages().record_outcomes(self.lease, vec![record], self.harness.now()).await;
         assert_eq!(applied.unwrap(), [true]);
     }
 

@@ -112,7 +112,7 @@ impl TestEnv {
         let [id] = harness.enqueue(["event"]).await;
         let shard = harness.store.shard_of(&tenant(), &"sink".parse().unwrap());
         let lease =
-            harness.store.acquire_shard(shard, HostId::from_bytes([1; 16]), LEASE, START).await.unwrap().unwrap();
+            harness.store.shards().acquire(shard, HostId::from_bytes([1; 16]), LEASE, START).await.unwrap().unwrap();
         let env = Self { harness, executors, residents, starts: Arc::default(), clocks: Arc::default(), lease, id };
         env.load(script);
         env
@@ -141,8 +141,12 @@ impl TestEnv {
     /// Begins the attempt of a request, unless it is in flight.
     async fn admit(&self, number: u32) -> MessageId {
         let store = &self.harness.store;
-        let id = store.steps(self.id, number..number + 1).await.unwrap()[0].message;
-        store.admit(self.lease, vec![AdmissionRequest { id, generation: 1 }], self.harness.now()).await.unwrap();
+        let id = store.journals().steps(self.id, number..number + 1).await.unwrap()[0].message;
+        store
+            .messages()
+            .admit(self.lease, vec![AdmissionRequest { id, generation: 1 }], self.harness.now())
+            .await
+            .unwrap();
         id
     }
 
@@ -168,13 +172,13 @@ impl TestEnv {
             step_outcome: Some(Ok(StepResponse::ok(""))),
             ended_at: now,
         };
-        assert_eq!(self.harness.store.record_outcomes(self.lease, vec![record], now).await.unwrap(), [true]);
+        assert_eq!(self.harness.store.messages().record_outcomes(self.lease, vec![record], now).await.unwrap(), [true]);
         self.harness.clock.advance(queued);
         self.settle().await;
     }
 
     async fn cancel(&self) {
-        self.harness.store.cancel_runs(vec![self.id], CancelMode::Compensate, self.harness.now()).await.unwrap();
+        self.harness.store.runs().cancel(vec![self.id], CancelMode::Compensate, self.harness.now()).await.unwrap();
         self.settle().await;
     }
 
@@ -184,7 +188,7 @@ impl TestEnv {
         self.id = WorkItemId::new(now, self.harness.env.id_entropy());
         let generation = Some(self.harness.generation);
         let replay = Replay { parent, child: self.id, generation, from_step: None, allows_repeats, now };
-        assert_eq!(self.harness.store.replay(vec![replay]).await.unwrap(), [ReplayOutcome::Replayed(self.id)]);
+        assert_eq!(self.harness.store.work().replay(vec![replay]).await.unwrap(), [ReplayOutcome::Replayed(self.id)]);
         self.load(script);
         self.settle().await;
     }
@@ -296,7 +300,7 @@ async fn parent_of_many_children_is_never_replayed() {
 #[tokio::test]
 async fn callback_urls_are_fresh_and_public() {
     let env = TestEnv::sequence(vec![Operation::Callback, Operation::Callback], output()).await;
-    for step in env.harness.store.steps(env.id, 0..2).await.unwrap() {
+    for step in env.harness.store.journals().steps(env.id, 0..2).await.unwrap() {
         let url = str::from_utf8(&step.response().unwrap().body).unwrap();
         let token = CallbackToken::from_url(url).unwrap();
         assert!(url.starts_with("https://hooks.example/callbacks/"), "{url}");
@@ -316,8 +320,8 @@ async fn sleep_cannot_outlast_the_flow() {
 async fn watchdog_cannot_take_a_sleep_for_a_backoff() {
     let env = TestEnv::sequence(vec![sleep(HOUR)], output()).await;
     let store = &env.harness.store;
-    let timer = store.steps(env.id, 0..1).await.unwrap()[0].message;
-    assert_eq!(store.watched_messages(vec![timer]).await.unwrap()[0].queued_at, None);
+    let timer = store.journals().steps(env.id, 0..1).await.unwrap()[0].message;
+    assert_eq!(store.watchdog().watched_messages(vec![timer]).await.unwrap()[0].queued_at, None);
 }
 
 // STP-12
@@ -363,11 +367,11 @@ async fn abort_is_stored_however_the_flow_ends_and_an_attempt_in_flight_delays_t
                 let message = env.admit(0).await;
                 env.respond(1).await;
                 assert_eq!(env.state().await, WorkState::Waiting);
-                assert_eq!(store.aborted_requests().await.unwrap(), [message]);
+                assert_eq!(store.runs().aborted_requests().await.unwrap(), [message]);
                 env.respond(0).await;
             } else {
                 env.respond(1).await;
-                let (outcome, _) = store.steps(env.id, 0..1).await.unwrap().remove(0).finished.unwrap();
+                let (outcome, _) = store.journals().steps(env.id, 0..1).await.unwrap().remove(0).finished.unwrap();
                 assert_eq!(outcome.unwrap_err().kind, StepErrorKind::Withdrawn);
             }
             assert_eq!(env.state().await, state);
@@ -401,8 +405,8 @@ async fn operator_can_override_the_retries_of_a_pack() {
         env.settle().await;
         let store = &env.harness.store;
         let message = [env.admit(0).await];
-        assert_eq!(store.payloads(&message).await.unwrap().remove(0).step.unwrap().options.retries, retries);
-        assert_eq!(store.message_entries(&message).await.unwrap()[0].expire_at, Some(START + time));
+        assert_eq!(store.messages().payloads(&message).await.unwrap().remove(0).step.unwrap().options.retries, retries);
+        assert_eq!(store.messages().entries(&message).await.unwrap()[0].expire_at, Some(START + time));
     }
 }
 

@@ -51,7 +51,7 @@ impl Blobs {
         attachments: &[Attachment],
     ) -> Result<SplicedBody, AttachError> {
         let ids = Vec::from_iter(BTreeSet::from_iter(attachments.iter().map(|attachment| attachment.blob)));
-        let (pack, rows) = tokio::try_join!(self.store.pack_of_run(run), self.store.blobs(&ids))
+        let (pack, rows) = tokio::try_join!(self.store.blobs().pack_of_run(run), self.store.blobs().find(&ids))
             .map_err(|error| self.database_failed(&error))?;
         let usable = rows.iter().filter_map(|row| row.usable_by(tenant, pack.as_ref()?));
         let usable: HashMap<_, _> = usable.map(|blob| (blob.id, blob)).collect();

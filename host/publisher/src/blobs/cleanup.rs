@@ -42,7 +42,7 @@ impl Blobs {
         let orphans = async {
             env::sleep(ORPHAN_SEARCH_DELAY).await;
             loop {
-                if !self.store.tenants().is_on_hold() {
+                if !self.store.tenants().directory().is_on_hold() {
                     let _ = self.delete_orphans().await;
                 }
                 env::sleep(DAY).await;
@@ -58,7 +58,7 @@ impl Blobs {
             return;
         }
         let mut cursor = None;
-        while let Ok(page) = self.store.discarded_blobs(cursor).await
+        while let Ok(page) = self.store.blobs().discarded(cursor).await
             && let Some((last, _)) = page.last()
         {
             cursor = Some(*last);
@@ -68,7 +68,7 @@ impl Blobs {
                     deleted.push(id);
                 }
             }
-            if self.store.forget_blobs(&deleted).await.is_ok() {
+            if self.store.blobs().forget(&deleted).await.is_ok() {
                 counter!(BLOBS, "event" => "deleted").increment(deleted.len() as u64);
             }
         }
@@ -90,7 +90,7 @@ impl Blobs {
                     let _ = timeout_at(env::deadline(OPERATION_TIMEOUT), self.objects.delete(&object.location)).await;
                 }
             }
-            let rows = self.store.blobs(&ids).await.map_err(|error| self.database_failed(&error))?;
+            let rows = self.store.blobs().find(&ids).await.map_err(|error| self.database_failed(&error))?;
             let known: HashSet<BlobId> = rows.iter().map(BlobRow::id).collect();
             ids.retain(|id| !known.contains(id));
             for id in ids {

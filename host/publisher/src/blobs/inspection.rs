@@ -60,7 +60,7 @@ impl Blobs {
         {
             return Ok(vec![unusable(&format!("failed to write: {error}"))]);
         }
-        let load = || self.store.blob_catalog(SAMPLE_BLOBS);
+        let load = || self.store.blobs().catalog(SAMPLE_BLOBS);
         let catalog = load().await?;
         Ok(match find_absent(&*self.objects, &catalog, load).await {
             Ok(absent) => {

@@ -52,9 +52,9 @@ impl Harness {
     /// Deletes what is discarded, and returns the number of objects and the bytes that count towards the quota.
     async fn remaining(&self) -> (usize, i64) {
         self.blobs.delete_discarded().await;
-        assert_eq!((self.fixture.store.discarded_blobs(None).await.unwrap(), self.blobs.buffers.held()), (vec![], 0));
-        assert_eq!(self.fixture.store.counter_mismatches().await.unwrap(), []);
-        let usage = self.fixture.store.usage(&[tenant()]).await.unwrap().get(&tenant());
+        assert_eq!((self.fixture.store.blobs().discarded(None).await.unwrap(), self.blobs.buffers.held()), (vec![], 0));
+        assert_eq!(self.fixture.store.health().counter_mismatches().await.unwrap(), []);
+        let usage = self.fixture.store.tenants().usage(&[tenant()]).await.unwrap().get(&tenant());
         (self.blobs.objects.list(None).count().await, usage.blob_bytes)
     }
 }
@@ -99,7 +99,7 @@ async fn check_life_cycle(endpoint: Option<String>) {
     let expected = [&b"["[..], &bytes[3..], b",mal]"].concat();
     assert!(harness.splice("[,]", &attachments).await.unwrap() == expected);
     for blob in [large, small, empty] {
-        harness.fixture.store.discard_blob(blob.id).await.unwrap();
+        harness.fixture.store.blobs().discard(blob.id).await.unwrap();
     }
     assert_eq!((harness.remaining().await, blobs.check()), ((0, 0), None));
 }
@@ -121,7 +121,7 @@ async fn life_cycle_in_a_bucket() {
 #[ignore = "needs s3"]
 async fn life_cycle_in_moto() {
     let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
-        check_life_cycle(Some(moto.endpoint())).await;
+    check_life_cycle(Some(moto.endpoint())).await;
 }
 
 // MOV-1
@@ -132,7 +132,7 @@ async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
     let bytes = content(BUCKET_PART_BYTES + 1);
     let blob = harness.write(&bytes).await.unwrap();
     let lost = Blob { id: BlobId::from_bytes([1; 16]), size: 1 };
-    let prefix = HEXLOWER.encode(&store.original_identity().await.unwrap());
+    let prefix = HEXLOWER.encode(&store.blobs().original_identity().await.unwrap());
     let stored = forebay_store::StoredBlobs { prefix, blobs: vec![blob, lost] };
     let bucket = ObjectLocation::S3(fake_s3::location(format!("http://{}", fake_s3::start().await)));
     // The second time, only the bucket has the blob.
@@ -174,7 +174,7 @@ async fn share_of_the_disk_covers_blobs_that_began_later() {
     let later = async {
         let needed = 4 * env::disk(harness.fixture.directory.path()).unwrap().total;
         let (id, room) = (BlobId::from_bytes([7; 16]), BlobRoom { needed, spare: 0 });
-        let reservation = harness.fixture.store.begin_blob(id, new.origin, room).await.unwrap();
+        let reservation = harness.fixture.store.blobs().begin(id, new.origin, room).await.unwrap();
         assert_eq!(reservation, BlobReservation::Granted { bytes: needed, other_bytes: 1_000 });
     };
     assert_eq!(harness.blobs.write(new, after(later, &bytes)).await, Err(Unavailable::Disk.into()));
@@ -189,7 +189,11 @@ async fn writer_stops_when_its_blob_is_discarded() {
         let harness = Harness::open(endpoint, 0).await;
         let discard = async {
             let (store, id) = (&harness.fixture.store, BlobId::from_bytes([7; 16]));
-            store.begin_blob(id, harness.new_blob(&tenant, 1).origin, BlobRoom { needed: 0, spare: 0 }).await.unwrap();
+            store
+                .blobs()
+                .begin(id, harness.new_blob(&tenant, 1).origin, BlobRoom { needed: 0, spare: 0 })
+                .await
+                .unwrap();
             harness.blobs.delete_discarded().await;
         };
         let new = NewBlob { expected_bytes: Some(20 << 20), ..harness.new_blob(&tenant, 0) };
@@ -290,7 +294,7 @@ async fn isolated_host_stores_only_what_cannot_be_fetched_again() {
     let tenant = tenant();
     let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
     let blob = blobs.write(response_to_write, chunks(&body)).await.unwrap();
-    harness.fixture.store.discard_blob(blob.id).await.unwrap();
+    harness.fixture.store.blobs().discard(blob.id).await.unwrap();
     blobs.delete_discarded().await;
-    assert_eq!(harness.fixture.store.discarded_blobs(None).await.unwrap().len(), 1, "another host must delete it");
+    assert_eq!(harness.fixture.store.blobs().discarded(None).await.unwrap().len(), 1, "another host must delete it");
 }

@@ -159,7 +159,7 @@ impl Writer<'_> {
         self.prepare(part.len(), true).await?;
         self.finish(part).await?;
         let blob = Blob { id: self.id, size: self.written };
-        let is_stored = self.record(|| blobs.store.complete_blob(blob)).await?;
+        let is_stored = self.record(|| blobs.store.blobs().complete(blob)).await?;
         if is_stored { Ok(blob) } else { Err(Unavailable::Abandoned.into()) }
     }
 
@@ -176,7 +176,7 @@ impl Writer<'_> {
             Backend::Bucket(bucket) if self.written == 0 && !is_last => {
                 let upload = blobs.attempt(id, bucket.create_multipart(&object_path(id))).await?;
                 self.upload = Some((upload.clone(), Vec::new()));
-                self.record(|| blobs.store.set_blob_upload(id, &upload)).await?;
+                self.record(|| blobs.store.blobs().set_upload(id, &upload)).await?;
             }
             Backend::Directory { .. } | Backend::Bucket(_) => {}
         }
@@ -192,7 +192,8 @@ impl Writer<'_> {
     async fn confirm(&mut self) -> Result<(), Unavailable> {
         let store = &self.blobs.store;
         let tenant = self.new.tenant;
-        let (is_wanted, usage) = tokio::join!(store.is_blob_wanted(self.id), store.usage(std::slice::from_ref(tenant)));
+        let (is_wanted, usage) =
+            tokio::join!(store.blobs().is_wanted(self.id), store.tenants().usage(std::slice::from_ref(tenant)));
         if let Ok(usage) = usage {
             let held = u64::try_from(usage.get(tenant).blob_bytes).unwrap_or(0);
             self.other_bytes = held.saturating_sub(self.reserved.unwrap_or(0));
@@ -212,8 +213,8 @@ impl Writer<'_> {
             let spare = if expected_bytes == Some(size) { 0 } else { SPARE_BYTES_MIN.max(size / 4) };
             let room = BlobRoom { needed: size, spare };
             let reservation = match self.reserved.replace(0) {
-                None => self.record(|| blobs.store.begin_blob(id, origin, room)).await?,
-                Some(_) => self.record(|| blobs.store.reserve_blob(id, room)).await?,
+                None => self.record(|| blobs.store.blobs().begin(id, origin, room)).await?,
+                Some(_) => self.record(|| blobs.store.blobs().reserve(id, room)).await?,
             };
             (self.reserved, self.other_bytes) = match reservation {
                 BlobReservation::Granted { bytes, other_bytes } => (Some(bytes), other_bytes),
@@ -234,7 +235,7 @@ impl Writer<'_> {
         let Some(disk) = env::disk(path) else { return Ok(()) };
         let spare = disk.free.checked_sub(reserve_bytes.saturating_add(size - self.written));
         let held = self.other_bytes + size;
-        let weight = blobs.store.tenants().weight(tenant);
+        let weight = blobs.store.tenants().directory().weight(tenant);
         if spare.is_some_and(|spare| leaves_spare_capacity(held, weight, spare)) {
             return Ok(());
         }
@@ -313,7 +314,7 @@ impl Writer<'_> {
     async fn abandon(self) {
         let Self { blobs, id, reserved, written, file, upload, .. } = self;
         if reserved.is_some() {
-            let _ = blobs.store.discard_blob(id).await;
+            let _ = blobs.store.blobs().discard(id).await;
         }
         // A sweep may have deleted the row already, and then nobody else knows of the object.
         if written > 0 || file.is_some() || upload.is_some() {

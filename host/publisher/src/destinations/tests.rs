@@ -61,7 +61,7 @@ impl Harness {
     async fn write(&self, name: &str, operation: ResourceOp) {
         let change =
             DestinationChange { name: name.parse().unwrap(), op: operation, expected: None, now: self.fixture.now() };
-        let result = self.fixture.store.change_destination(change).await.unwrap();
+        let result = self.fixture.store.destinations().change(change).await.unwrap();
         assert!(matches!(result, ResourceOutcome::Applied(_)), "{result:?}");
     }
 

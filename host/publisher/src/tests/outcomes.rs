@@ -38,7 +38,11 @@ async fn unconfirmed_outcome_is_recorded_once() {
             assert_eq!(entry.eligible_at, at, "{loss:?}");
         }
         assert!(sink.received.try_recv().is_err(), "{loss:?}: sent twice");
-        assert_eq!(fixture.store.count_rows().await.unwrap(), fixture.store.stats().await.unwrap(), "{loss:?}");
+        assert_eq!(
+            fixture.store.count_rows().await.unwrap(),
+            fixture.store.queries().stats().await.unwrap(),
+            "{loss:?}"
+        );
     }
 }
 
@@ -198,7 +202,7 @@ async fn admitted_attempt_survives_a_change_of_host() {
     let message = fixture.emit(1).await.remove(0);
     let route = fixture.publisher.engine.routes.get(&message.destination).unwrap();
     fixture.publisher.set_destinations(&[destination(&sink)].into_iter().collect());
-    let payload = fixture.store.payloads(&[message.id]).await.unwrap().pop();
+    let payload = fixture.store.messages().payloads(&[message.id]).await.unwrap().pop();
     let report =
         route.adapter.attempt(&message, &forebay_tenants::Access::default(), payload, &fixture.no_deadline()).await;
     assert_eq!(report.result.status(), Some(200));

@@ -53,7 +53,7 @@ impl Fixture {
 
     /// Returns the status or the kind of error with which a step has ended.
     async fn ending(&self, run: WorkItemId, number: u32) -> Option<Result<u16, StepErrorKind>> {
-        let (outcome, _) = self.store.steps(run, number..number + 1).await.unwrap().remove(0).finished?;
+        let (outcome, _) = self.store.journals().steps(run, number..number + 1).await.unwrap().remove(0).finished?;
         Some(outcome.map(|response| response.status).map_err(|error| error.kind))
     }
 }

@@ -25,7 +25,7 @@ async fn execution_order(weight_of_b: u32, duration_of_a: Duration) -> String {
     let mut order = String::new();
     while scheduler.tick(harness.now()).await == (Tick::Full { rows: 1 }) {
         executors.idle().await;
-        let events = harness.store.load_events(&[starts.recv().await.unwrap()]).await.unwrap();
+        let events = harness.store.work().load_events(&[starts.recv().await.unwrap()]).await.unwrap();
         order.push_str(events[0].tenant.as_str());
     }
     order
@@ -57,7 +57,7 @@ async fn assert_quiet_tenant_runs(options: ExecuteOptions, started: [usize; 6]) 
         harness.enqueue_for(tenant, 100).await;
         for _ in 0..count {
             let id = tokio::time::timeout(Duration::from_secs(60), starts.recv()).await.expect(tenant).unwrap();
-            assert_eq!(harness.store.load_events(&[id]).await.unwrap()[0].tenant.as_str(), tenant);
+            assert_eq!(harness.store.work().load_events(&[id]).await.unwrap()[0].tenant.as_str(), tenant);
         }
     }
 }

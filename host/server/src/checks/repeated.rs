@@ -81,7 +81,7 @@ async fn keys(results: &watch::Sender<Results>, tenants: &Tenants) {
 async fn replication(results: &watch::Sender<Results>, store: &Store) {
     loop {
         // The probe of `/readyz` reports an unavailable database.
-        if let Ok(finding) = store.check_replication().await {
+        if let Ok(finding) = store.health().check_replication().await {
             report(results, "replication", Vec::from_iter(finding));
         }
         env::sleep(REPLICATION_INTERVAL).await;
@@ -89,7 +89,7 @@ async fn replication(results: &watch::Sender<Results>, store: &Store) {
 }
 
 async fn objects(results: &watch::Sender<Results>, store: &Store, blobs: &Blobs, host: HostId) {
-    let mut hosts = store.subscribe_hosts();
+    let mut hosts = store.shards().subscribe_hosts();
     let mut retry_delay = RETRY_DELAY_MIN;
     loop {
         let findings = blobs.inspect(host).await;

@@ -9,11 +9,12 @@ use forebay_platform::env::Env;
 use forebay_sql::{Row, SqlError, corrupt, query};
 
 use super::ownership::{self, Finished, SET_MIRROR};
+use crate::StoreError;
+use crate::handles::Cutover;
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{PlannedWorkItem, store_work_items};
 use crate::work::ordinal::{WORK_TYPE, item_ordinal};
-use crate::{Store, StoreError};
 
 /// Maximum number of Events per transaction.
 pub(super) const BATCH_EVENTS: u32 = 256;
@@ -45,18 +46,18 @@ struct Mirror {
     item: PlannedWorkItem,
 }
 
-impl Store {
+impl Cutover<'_> {
     /// Gives a finished WorkItem to a few thousand Events that legacy workers have completed, so that retention deletes
     /// them and the backfill stays short. Dead Events are left for the legacy worker's operator to retry.
-    pub async fn record_legacy_completions(&self, pack: &PackName, env: &Env) -> Result<(), StoreError> {
+    pub async fn record_legacy_completions(self, pack: &PackName, env: &Env) -> Result<(), StoreError> {
         for _ in 0..BATCHES_MAX {
             let completed = query!(COMPLETED, pack, limit = BATCH_EVENTS);
-            let ordinals: Vec<i64> = self.query_all(completed).await?;
+            let ordinals: Vec<i64> = self.store.query_all(completed).await?;
             let count = ordinals.len();
             if count > 0 {
                 let pack = pack.clone();
                 let env = env.clone();
-                self.write("backfill", move |tx| Box::pin(create(tx, pack, ordinals, env))).await?;
+                self.store.write("backfill", move |tx| Box::pin(create(tx, pack, ordinals, env))).await?;
             }
             if count < BATCH_EVENTS as usize {
                 break;

@@ -11,8 +11,9 @@ use forebay_platform::env::Env;
 use forebay_sql::{Connection, Engine, Query, SqlError, Sum, columns, database_now, query, row_struct};
 
 use super::backfill::{self, BATCH_EVENTS, BATCHES_MAX};
+use crate::StoreError;
+use crate::handles::Cutover;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 /// Default duration of a legacy worker's lease.
 const LEGACY_LEASE_MS_DEFAULT: u64 = 300_000;
@@ -119,19 +120,19 @@ async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(E
     Ok(row.unwrap_or((ExecutionMode::Native, LEGACY_LEASE_MS_DEFAULT)))
 }
 
-impl Store {
+impl Cutover<'_> {
     /// Returns the status of a pack's cutover. Reads every retained Event that was offered to legacy workers.
-    pub async fn cutover_status(&self, pack: &PackName, now: Timestamp) -> Result<Cutover, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn status(self, pack: &PackName, now: Timestamp) -> Result<Cutover, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
+        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now);
         Ok(status(&mut connection, pack, query!(EVENTS, pack), now).await?)
     }
 
     /// Returns the packs in `legacy` mode, whose executor pools must not run.
-    pub async fn legacy_packs(&self) -> Result<Vec<PackName>, StoreError> {
+    pub async fn legacy_packs(self) -> Result<Vec<PackName>, StoreError> {
         let packs = query!("SELECT pack FROM cutover WHERE mode = 'legacy'");
-        self.query_all(packs).await
+        self.store.query_all(packs).await
     }
 
     /// Takes a step of a cutover and returns the resulting mode. `lease` changes the duration of legacy leases.
@@ -142,7 +143,7 @@ impl Store {
     ///
     /// [`StoreError::Rejected`] if the mode does not allow the step, or the step is [blocked](Cutover::blockers).
     pub async fn cut_over(
-        &self,
+        self,
         pack: &PackName,
         step: CutoverStep,
         lease: Option<Duration>,
@@ -151,7 +152,7 @@ impl Store {
         let request = Request { pack: pack.clone(), step, lease, env: env.clone() };
         for _ in 0..BATCHES_MAX {
             let request = request.clone();
-            match self.write("cutover", move |tx| Box::pin(apply(tx, request))).await? {
+            match self.store.write("cutover", move |tx| Box::pin(apply(tx, request))).await? {
                 Progress::Complete => return Ok(step.target()),
                 Progress::Partial => {}
                 Progress::Refused(reason) => {

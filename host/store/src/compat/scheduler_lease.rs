@@ -1,6 +1,6 @@
 //! One lease per pack, for claimers that expect to be the only one (OWN-9).
 //!
-//! [`Store::claim`] is *distributed*: the row's compare-and-swap decides, and this lease is never read.
+//! [`Leases::claim`](crate::handles::Leases::claim) is *distributed*: the row's compare-and-swap decides, and this lease is never read.
 
 use std::time::Duration;
 
@@ -10,9 +10,10 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_sql::{SqlError, query};
 
+use crate::handles::Cutover;
 use crate::transaction::Transaction;
 use crate::work::claiming;
-use crate::{ClaimRequest, Store, StoreError};
+use crate::{ClaimRequest, StoreError};
 
 const CREATE: &str = "
     INSERT INTO scheduler_lease (pack, owner, fence, lease_until) VALUES (:pack, :owner, 0, 0)
@@ -40,36 +41,36 @@ pub struct SchedulerLease {
     pub fence: u64,
 }
 
-impl Store {
+impl Cutover<'_> {
     /// Acquires the pack's lease with a new fence. Returns `None` if another owner's lease is live.
     pub async fn acquire_scheduler_lease(
-        &self,
+        self,
         pack: &PackName,
         owner: HostId,
         duration: Duration,
         now: Timestamp,
     ) -> Result<Option<SchedulerLease>, StoreError> {
         let pack = pack.clone();
-        self.write("scheduler_lease", move |tx| Box::pin(acquire(tx, pack, owner, duration, now))).await
+        self.store.write("scheduler_lease", move |tx| Box::pin(acquire(tx, pack, owner, duration, now))).await
     }
 
     /// Makes the lease expire after `duration`, so zero releases it. Returns `false` if it has been lost.
     pub async fn renew_scheduler_lease(
-        &self,
+        self,
         lease: SchedulerLease,
         duration: Duration,
         now: Timestamp,
     ) -> Result<bool, StoreError> {
-        self.write("scheduler_lease", move |tx| Box::pin(touch(tx, lease, Some(duration), now))).await
+        self.store.write("scheduler_lease", move |tx| Box::pin(touch(tx, lease, Some(duration), now))).await
     }
 
-    /// Like [`Store::claim`], but claims nothing unless `lease` is live. The lease stays locked until the claim commits.
+    /// Like [`Leases::claim`](crate::handles::Leases::claim), but claims nothing unless `lease` is live. The lease stays locked until the claim commits.
     pub async fn claim_unmarked(
-        &self,
+        self,
         request: ClaimRequest,
         lease: SchedulerLease,
     ) -> Result<Vec<ClaimedWorkItem>, StoreError> {
-        self.write("scheduler_claim", move |tx| Box::pin(claim(tx, request, lease))).await
+        self.store.write("scheduler_claim", move |tx| Box::pin(claim(tx, request, lease))).await
     }
 }
 

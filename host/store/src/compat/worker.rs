@@ -17,8 +17,9 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, SqlError, columns, database_now, from_row, query};
 
 use super::guard::{self, SchemaStage};
+use crate::StoreError;
+use crate::handles::Cutover;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 /// Maximum number of Events that a claim tries, in case other workers are taking the first ones.
 const CANDIDATES_MAX: u32 = 8;
@@ -70,7 +71,7 @@ const SUPERSEDE: &str = "
     UPDATE legacy_event SET status = 'skipped'
     WHERE ordinal = :ordinal AND attempts = :attempts AND execution_owner = 'event'";
 
-/// Which Events [`Store::legacy_events`] returns.
+/// Which Events [`Cutover::legacy_events`](crate::handles::Cutover::legacy_events) returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LegacyScan {
     /// All unfinished Events that pass the guard.
@@ -87,19 +88,19 @@ struct Claimer {
     now: Timestamp,
 }
 
-impl Store {
+impl Cutover<'_> {
     /// Returns the oldest Events of `pack` that pass the guard.
     pub async fn legacy_events(
-        &self,
+        self,
         pack: &PackName,
         scan: LegacyScan,
         limit: u32,
         now: Timestamp,
     ) -> Result<Vec<LegacyEvent>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let stage = SchemaStage::detect(&mut connection).await?;
-        let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
+        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now);
         let mut select = query!(UNFINISHED, pack).then(stage.guard());
         if stage != SchemaStage::NoWorkItems {
             // The guard already implies this. Stating it lets the planner use an index that is in arrival order.
@@ -114,14 +115,14 @@ impl Store {
 
     /// Claims the oldest claimable Event of `pack` for a legacy worker, or `only` that Event.
     pub async fn legacy_claim(
-        &self,
+        self,
         pack: &PackName,
         worker: &str,
         only: Option<EventId>,
         now: Timestamp,
     ) -> Result<Option<ClaimedEvent>, StoreError> {
         let candidates = match only {
-            _ if self.tenants().is_on_hold() => return Ok(None),
+            _ if self.store.tenants().directory().is_on_hold() => return Ok(None),
             Some(id) => vec![id],
             None => {
                 let next = self.legacy_events(pack, LegacyScan::Peek, CANDIDATES_MAX, now).await?;
@@ -133,24 +134,24 @@ impl Store {
         }
         let claimer = self.claimer(worker, now).await?;
         let pack = pack.clone();
-        self.write("legacy_claim", move |tx| Box::pin(claimer.claim(tx, pack, candidates))).await
+        self.store.write("legacy_claim", move |tx| Box::pin(claimer.claim(tx, pack, candidates))).await
     }
 
     /// Applies `update` to an Event, and returns the successor that a handoff has claimed, if any.
     ///
     /// Returns `None` without making changes if the worker does not hold the Event.
     pub async fn legacy_update(
-        &self,
+        self,
         id: EventId,
         update: LegacyUpdate,
         now: Timestamp,
     ) -> Result<Option<LegacyClaim>, StoreError> {
         let claimer = self.claimer(&update.worker, now).await?;
-        self.write("legacy_update", move |tx| Box::pin(claimer.update(tx, id, update))).await
+        self.store.write("legacy_update", move |tx| Box::pin(claimer.update(tx, id, update))).await
     }
 
-    async fn claimer(&self, worker: &str, now: Timestamp) -> Result<Claimer, StoreError> {
-        let stage = SchemaStage::detect(&mut self.read_connection().await?.connection()).await?;
+    async fn claimer(self, worker: &str, now: Timestamp) -> Result<Claimer, StoreError> {
+        let stage = SchemaStage::detect(&mut self.store.read_connection().await?.connection()).await?;
         Ok(Claimer { worker: worker.to_owned(), stage, now })
     }
 }

@@ -17,13 +17,14 @@ use forebay_sql::{ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, co
 
 use super::journal::FinishedStep;
 use super::resume::OpenSteps;
+use crate::StoreError;
+use crate::handles::Journals;
 use crate::messages::transitions::OwnerRequest;
 use crate::messages::{OutcomeRecord, outbox};
 use crate::sharding::ShardId;
 use crate::shards::{ShardLease, ShardSet};
 use crate::transaction::Transaction;
 use crate::transaction::emitted::EmittedMessage;
-use crate::{Store, StoreError};
 
 const SELECT: &str = "
     SELECT work_item_id AS run, number, message_id AS id, shard
@@ -82,28 +83,30 @@ impl InFlight {
     }
 }
 
-impl Store {
+impl Journals<'_> {
     /// Returns the direct attempts of a shard that have no outcome. The limits on in-flight messages bound their number.
-    pub async fn direct_attempts(&self, shard: ShardId) -> Result<Vec<DirectAttempt>, StoreError> {
-        self.read_with_timeout("direct_attempts", async |connection| {
-            Ok(connection.query_all(query!(OF_SHARD, shard)).await?)
-        })
-        .await
+    pub async fn direct_attempts(self, shard: ShardId) -> Result<Vec<DirectAttempt>, StoreError> {
+        self.store
+            .read_with_timeout("direct_attempts", async |connection| {
+                Ok(connection.query_all(query!(OF_SHARD, shard)).await?)
+            })
+            .await
     }
 
     /// Returns those of `attempts` that are durably admitted and have no outcome. The read is witnessed.
-    pub async fn admitted_attempts(&self, attempts: Vec<DirectAttempt>) -> Result<Vec<MessageId>, StoreError> {
-        self.read_witnessed("admitted_attempts", move |connection| {
-            let attempts = attempts.clone();
-            Box::pin(async move {
-                let mut reads = ReadBatch::default();
-                let handle = InFlight::read(&mut reads, attempts.iter().copied());
-                let InFlight(shards) = InFlight::receive(&reads.fetch(connection).await?, handle)?;
-                let admitted = attempts.iter().filter(|attempt| shards.get(attempt).is_some_and(Option::is_some));
-                Ok(admitted.map(|attempt| attempt.id).collect())
+    pub async fn admitted_attempts(self, attempts: Vec<DirectAttempt>) -> Result<Vec<MessageId>, StoreError> {
+        self.store
+            .read_witnessed("admitted_attempts", move |connection| {
+                let attempts = attempts.clone();
+                Box::pin(async move {
+                    let mut reads = ReadBatch::default();
+                    let handle = InFlight::read(&mut reads, attempts.iter().copied());
+                    let InFlight(shards) = InFlight::receive(&reads.fetch(connection).await?, handle)?;
+                    let admitted = attempts.iter().filter(|attempt| shards.get(attempt).is_some_and(Option::is_some));
+                    Ok(admitted.map(|attempt| attempt.id).collect())
+                })
             })
-        })
-        .await
+            .await
     }
 }
 

@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 use forebay_core::model::ids::WorkItemId;
 use forebay_sql::{SqlError, columns, query};
 
+use crate::StoreError;
+use crate::handles::Journals;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 /// Number of steps that one transaction deletes.
 const PAGE_ROWS: usize = 1_024;
@@ -37,11 +38,11 @@ const SIZES: &str = "
 
 const DELETE_PAGE: &str = "DELETE FROM step WHERE work_item_id = :id AND number <= :last";
 
-impl Store {
+impl Journals<'_> {
     /// Deletes a page of the steps that have outlived their WorkItems. Returns `false` if there were none.
-    pub async fn purge_journals(&self) -> Result<bool, StoreError> {
-        let Some(id) = self.query_optional(query!(NEXT_DELETED)).await? else { return Ok(false) };
-        self.write_rows("purge_journals", PAGE_ROWS, move |tx| Box::pin(delete_page(tx, id))).await?;
+    pub async fn purge(self) -> Result<bool, StoreError> {
+        let Some(id) = self.store.query_optional(query!(NEXT_DELETED)).await? else { return Ok(false) };
+        self.store.write_rows("purge_journals", PAGE_ROWS, move |tx| Box::pin(delete_page(tx, id))).await?;
         Ok(true)
     }
 }

@@ -27,9 +27,10 @@ use forebay_core::model::storage::Usage;
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query};
 
+use crate::StoreError;
+use crate::handles::Journals;
 use crate::sharding::ShardId;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 const STEPS: &str = "
     SELECT number, retries, inherited, started_after, completion, received_at, elapsed_ms, message_id, idempotency_key,
@@ -158,15 +159,15 @@ from_row!(|row| ReplayBasis {
     is_settled: !row.get::<bool>("has_open_request")? && row.get::<Cancellation>("cancellation")? == Cancellation::None,
 });
 
-impl Store {
+impl Journals<'_> {
     /// Returns what a WorkItem would pass on to a replay of its steps before `end`, or `None` if it does not exist.
-    pub async fn replay_basis(&self, id: WorkItemId, end: u32) -> Result<Option<ReplayBasis>, StoreError> {
-        self.query_optional(query!(REPLAY_BASIS, id, end)).await
+    pub async fn replay_basis(self, id: WorkItemId, end: u32) -> Result<Option<ReplayBasis>, StoreError> {
+        self.store.query_optional(query!(REPLAY_BASIS, id, end)).await
     }
 
     /// Returns the head of a WorkItem's journal, which is empty if the item recorded nothing or does not exist.
-    pub async fn journal_head(&self, id: WorkItemId) -> Result<JournalHead, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn head(self, id: WorkItemId) -> Result<JournalHead, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
         let heads = HeadReads::push(&mut reads, vec![id]);
@@ -174,13 +175,13 @@ impl Store {
     }
 
     /// Returns the entries of the steps `numbers`, and the page that begins at step `start`. Takes one round trip.
-    pub async fn journal_entries(
-        &self,
+    pub async fn entries(
+        self,
         id: WorkItemId,
         numbers: &[u32],
         start: u32,
     ) -> Result<(Vec<StepEntry>, Vec<StepEntry>), StoreError> {
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
         // These can be many, so only the first ones include their outcomes.
@@ -196,8 +197,8 @@ impl Store {
     }
 
     /// Returns the numbers of the steps from `start` on that have no outcome, in order.
-    pub async fn outstanding_steps(&self, id: WorkItemId, start: u32) -> Result<Vec<u32>, StoreError> {
-        self.query_all(query!(OUTSTANDING, id, start)).await
+    pub async fn outstanding_steps(self, id: WorkItemId, start: u32) -> Result<Vec<u32>, StoreError> {
+        self.store.query_all(query!(OUTSTANDING, id, start)).await
     }
 
     /// Returns the latest start of the attempts of a run's requests `numbers`, or [`HELD`] if any is not in flight.
@@ -205,24 +206,24 @@ impl Store {
     /// An attempt that is older than this process has probably died with the previous one, and is not in flight.
     /// Just after the database has failed, any attempt may have ended without being recorded yet. Holding the timer is
     /// then safe, because the recorded times still decide whether it precedes the response.
-    pub async fn sent_at(&self, id: WorkItemId, numbers: &[u32]) -> Result<Timestamp, StoreError> {
+    pub async fn sent_at(self, id: WorkItemId, numbers: &[u32]) -> Result<Timestamp, StoreError> {
         let lookups = Vec::from_iter(numbers.iter().map(|&number| query!(ATTEMPTS, id, number)));
-        let attempts: Vec<Option<Timestamp>> = self.query_all(lookups).await?;
-        if self.writer.health.is_recovering() {
+        let attempts: Vec<Option<Timestamp>> = self.store.query_all(lookups).await?;
+        if self.store.writer.health.is_recovering() {
             return Ok(HELD);
         }
-        let in_flight = attempts.into_iter().map(|sent_at| sent_at.filter(|sent_at| *sent_at >= self.opened_at));
+        let in_flight = attempts.into_iter().map(|sent_at| sent_at.filter(|sent_at| *sent_at >= self.store.opened_at));
         Ok(in_flight.map(|sent_at| sent_at.unwrap_or(HELD)).max().unwrap_or(HELD))
     }
 
     /// Returns `true` if a WorkItem is `waiting`, so that no outcome has been recorded since it last suspended.
-    pub async fn is_waiting(&self, id: WorkItemId) -> Result<bool, StoreError> {
-        Ok(self.query_optional::<WorkItemId, _>(query!(WAITING, id)).await?.is_some())
+    pub async fn is_waiting(self, id: WorkItemId) -> Result<bool, StoreError> {
+        Ok(self.store.query_optional::<WorkItemId, _>(query!(WAITING, id)).await?.is_some())
     }
 
     /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have several megabytes.
-    pub async fn steps(&self, id: WorkItemId, numbers: Range<u32>) -> Result<Vec<Step>, StoreError> {
-        self.query_all(query!(STEPS, id, start = numbers.start, end = numbers.end)).await
+    pub async fn steps(self, id: WorkItemId, numbers: Range<u32>) -> Result<Vec<Step>, StoreError> {
+        self.store.query_all(query!(STEPS, id, start = numbers.start, end = numbers.end)).await
     }
 }
 

@@ -11,8 +11,9 @@ use forebay_core::model::run_log::{RunLog, SEGMENTS_MAX};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, query, row_struct};
 
+use crate::StoreError;
+use crate::handles::Journals;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 const SELECT: &str = "SELECT segment, logged_at, entries FROM run_log WHERE work_item_id = :id ORDER BY segment";
 
@@ -43,10 +44,10 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Journals<'_> {
     /// Returns the stored log of a WorkItem.
-    pub async fn logs(&self, id: WorkItemId) -> Result<Logs, StoreError> {
-        let segments: Vec<StoredSegment> = self.query_all(query!(SELECT, id)).await?;
+    pub async fn logs(self, id: WorkItemId) -> Result<Logs, StoreError> {
+        let segments: Vec<StoredSegment> = self.store.query_all(query!(SELECT, id)).await?;
         let excess = segments.len().saturating_sub(SEGMENTS_MAX);
         let mut lines = Vec::new();
         for StoredSegment { segment, logged_at, entries } in segments.into_iter().skip(excess) {

@@ -15,8 +15,9 @@ use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, from_row, query};
 
+use crate::handles::Records;
 use crate::transaction::Transaction;
-use crate::{PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
+use crate::{PURGE_PAGE_MAX, Page, PageRequest, StoreError};
 
 const SELECT: &str = "
     SELECT tenant, pack, kind, record_key, version, document, updated_at, expire_at
@@ -50,21 +51,22 @@ from_row!(|row| RecordId { tenant, pack, kind, key: row.get("record_key")? });
 from_row!(|row| Record { value: row.get("document")?, version, updated_at, expire_at });
 from_row!(|row| RecordSummary { key: row.get("record_key")?, version, bytes, updated_at, expire_at });
 
-impl Store {
+impl Records<'_> {
     /// Returns a record, unless it has expired at `now`.
-    pub async fn record(&self, id: &RecordId, now: Timestamp) -> Result<Option<Record>, StoreError> {
-        let record: Option<Record> = self.query_optional(select(id)).await?;
+    pub async fn get(self, id: &RecordId, now: Timestamp) -> Result<Option<Record>, StoreError> {
+        let record: Option<Record> = self.store.query_optional(select(id)).await?;
         Ok(record.filter(|record| record.expire_at.is_none_or(|expire_at| now < expire_at)))
     }
 
     /// Lists the records whose keys start with that of `prefix`, ordered by key. Expired ones make a page shorter.
-    pub async fn list_records(
-        &self,
+    pub async fn list(
+        self,
         prefix: &RecordId,
         page: PageRequest<String>,
         now: Timestamp,
     ) -> Result<Page<RecordSummary, String>, StoreError> {
-        let mut items: Vec<RecordSummary> = self.query_all(list(prefix, page.after.as_deref(), page.limit)).await?;
+        let mut items: Vec<RecordSummary> =
+            self.store.query_all(list(prefix, page.after.as_deref(), page.limit)).await?;
         items.retain(|record| record.key.starts_with(&prefix.key));
         let next = items.last().filter(|_| items.len() == page.limit as usize).map(|last| last.key.clone());
         items.retain(|record| record.expire_at.is_none_or(|expire_at| now < expire_at));
@@ -72,18 +74,18 @@ impl Store {
     }
 
     /// Deletes a record. A flow that has already read it may still write it again.
-    pub async fn delete_record(&self, id: RecordId) -> Result<(), StoreError> {
-        self.write_rows("delete_record", 1, move |tx| Box::pin(delete(tx, vec![id], |_| true))).await
+    pub async fn delete(self, id: RecordId) -> Result<(), StoreError> {
+        self.store.write_rows("delete_record", 1, move |tx| Box::pin(delete(tx, vec![id], |_| true))).await
     }
 
     /// Deletes up to [`PURGE_PAGE_MAX`] expired states and returns how many it found.
-    pub async fn purge_states(&self, now: Timestamp) -> Result<usize, StoreError> {
-        let now = self.retention_time(now).await?;
-        let expired: Vec<RecordId> = self.query_all(query!(EXPIRED, now, limit = PURGE_PAGE_MAX)).await?;
+    pub async fn purge_states(self, now: Timestamp) -> Result<usize, StoreError> {
+        let now = self.store.retention_time(now).await?;
+        let expired: Vec<RecordId> = self.store.query_all(query!(EXPIRED, now, limit = PURGE_PAGE_MAX)).await?;
         let found = expired.len();
         if found > 0 {
             let is_expired = move |state: &RecordSummary| state.expire_at.is_some_and(|expire_at| expire_at <= now);
-            self.write_rows("purge_states", found, move |tx| Box::pin(delete(tx, expired, is_expired))).await?;
+            self.store.write_rows("purge_states", found, move |tx| Box::pin(delete(tx, expired, is_expired))).await?;
         }
         Ok(found)
     }

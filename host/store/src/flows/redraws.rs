@@ -9,7 +9,8 @@ use forebay_core::model::redraw::Redraw;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{columns, query, row_struct};
 
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Journals;
 
 const PREDECESSOR: &str = "
     SELECT replay_of AS id, created_at AS replayed_at,
@@ -37,11 +38,11 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Journals<'_> {
     /// Returns one entry for each replay that leads from the original run to the run `id`, in order.
-    pub async fn redraws(&self, mut id: WorkItemId) -> Result<Vec<Redraw>, StoreError> {
+    pub async fn redraws(self, mut id: WorkItemId) -> Result<Vec<Redraw>, StoreError> {
         let mut redraws = Vec::new();
-        while let Some(predecessor) = self.query_optional(query!(PREDECESSOR, id)).await? {
+        while let Some(predecessor) = self.store.query_optional(query!(PREDECESSOR, id)).await? {
             let Predecessor { replayed_at, handled, .. } = predecessor;
             id = predecessor.id;
             redraws.push(self.redraw(id, replayed_at, handled.unwrap_or(0)).await?);
@@ -52,9 +53,9 @@ impl Store {
 
     /// Returns what a replay of the run `id` draws anew, if it is created at `replayed_at` and takes over `handled`
     /// completions even if they are failures.
-    pub async fn redraw(&self, id: WorkItemId, replayed_at: Timestamp, handled: u32) -> Result<Redraw, StoreError> {
+    pub async fn redraw(self, id: WorkItemId, replayed_at: Timestamp, handled: u32) -> Result<Redraw, StoreError> {
         let refused: Vec<(u32, u16)> =
-            self.query(query!(REFUSED, id, replayed_at, handled)).await?.all(columns!(number, status))?;
+            self.store.query(query!(REFUSED, id, replayed_at, handled)).await?.all(columns!(number, status))?;
         let rejected = refused.into_iter().filter(|(_, status)| spends_key(*status));
         let rejected = Vec::from_iter(rejected.map(|(number, _)| number));
         let mut redraw = Redraw::default();

@@ -24,8 +24,9 @@ use forebay_core::model::work_item::WorkState;
 use forebay_sql::{ReadBatch, SqlError, columns, database_now, query, row_struct};
 
 use super::journal::FinishedStep;
+use crate::StoreError;
+use crate::handles::Journals;
 use crate::transaction::{Scope, Transaction};
-use crate::{Store, StoreError};
 
 /// A run and the number of one of its steps.
 pub(crate) type StepKey = (WorkItemId, u32);
@@ -86,25 +87,27 @@ pub(crate) struct OpenSteps {
     steps: HashMap<StepKey, OpenStep>,
 }
 
-impl Store {
+impl Journals<'_> {
     /// Every host must call [`Self::wake_runs`] at least this often, unless the store is quiet.
     pub const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Wakes a page of the runs whose timers may have run out. Returns the time until that is due again, if any waits.
-    pub async fn wake_runs(&self, now: Timestamp) -> Result<Option<Duration>, StoreError> {
-        let Some(wake_at) = self.query_optional::<Timestamp, _>(query!(NEXT_WAKE)).await? else { return Ok(None) };
-        let mut pooled = self.read_connection().await?;
-        let delay = wake_at.since(database_now(&mut pooled.connection(), self.lease_clock).await?.unwrap_or(now));
+    pub async fn wake_runs(self, now: Timestamp) -> Result<Option<Duration>, StoreError> {
+        let Some(wake_at) = self.store.query_optional::<Timestamp, _>(query!(NEXT_WAKE)).await? else {
+            return Ok(None);
+        };
+        let mut pooled = self.store.read_connection().await?;
+        let delay = wake_at.since(database_now(&mut pooled.connection(), self.store.lease_clock).await?.unwrap_or(now));
         drop(pooled);
         if delay.is_zero() {
-            self.write_rows("wake_runs", WAKE_PAGE_RUNS, move |tx| Box::pin(wake_due(tx, now))).await?;
+            self.store.write_rows("wake_runs", WAKE_PAGE_RUNS, move |tx| Box::pin(wake_due(tx, now))).await?;
         }
         Ok(Some(delay))
     }
 
     /// Waits until this host has suspended a run whose timer cannot wait for the next call of [`Self::wake_runs`].
-    pub async fn short_timer_set(&self) {
-        self.short_timers.notified().await;
+    pub async fn short_timer_set(self) {
+        self.store.short_timers.notified().await;
     }
 }
 

@@ -9,9 +9,10 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, from_row, query};
 
+use crate::StoreError;
+use crate::handles::Schedules;
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
-use crate::{Store, StoreError};
 
 /// Identifies a pack's schedule in one tenant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -64,17 +65,18 @@ from_row!(ScheduleId { tenant, pack, name });
 from_row!(|row| RecordedTick { at: row.get("tick")?, cadence });
 from_row!(ScheduleStatus { last, activated_at, has_blocked_tick });
 
-impl Store {
+impl Schedules<'_> {
     /// Returns the status of each schedule that has a recorded tick.
-    pub async fn schedules(&self, ids: Vec<ScheduleId>) -> Result<HashMap<ScheduleId, ScheduleStatus>, StoreError> {
-        let rows = self.query(ids.iter().map(|ScheduleId { tenant, pack, name }| query!(SELECT, tenant, pack, name)));
+    pub async fn list(self, ids: Vec<ScheduleId>) -> Result<HashMap<ScheduleId, ScheduleStatus>, StoreError> {
+        let rows =
+            self.store.query(ids.iter().map(|ScheduleId { tenant, pack, name }| query!(SELECT, tenant, pack, name)));
         Ok(rows.await?.all(columns!(id, status))?.into_iter().collect())
     }
 
     /// Records the last tick of distinct schedules.
-    pub async fn record_ticks(&self, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), StoreError> {
+    pub async fn record_ticks(self, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), StoreError> {
         ticks.sort_unstable();
-        self.write("record_ticks", move |tx| Box::pin(record(tx, ticks))).await
+        self.store.write("record_ticks", move |tx| Box::pin(record(tx, ticks))).await
     }
 }
 

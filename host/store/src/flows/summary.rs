@@ -13,8 +13,9 @@ use forebay_core::model::url::elide_query;
 use forebay_sql::{Connection, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
 
 use super::journal::{decode_blob, decode_error};
+use crate::handles::Journals;
 use crate::messages::outbox;
-use crate::{SCAN_ROWS_MAX, Store, StoreError};
+use crate::{SCAN_ROWS_MAX, StoreError};
 
 /// Maximum number of steps in a page.
 const PAGE_STEPS_MAX: u32 = 100;
@@ -107,17 +108,17 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Journals<'_> {
     /// Returns up to 100 steps of a WorkItem from step `start` on, without their bodies.
-    pub async fn step_summaries(&self, id: WorkItemId, start: u32) -> Result<Vec<Step>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn step_summaries(self, id: WorkItemId, start: u32) -> Result<Vec<Step>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let steps = load(&mut pooled.connection(), vec![select(id, start, u32::MAX, Only::All)]).await?;
         Ok(steps.into_iter().map(|(_, step)| step).collect())
     }
 
     /// Returns up to 100 children of a WorkItem from step `start` on, and the `start` of the next page if there may be one.
-    pub async fn children(&self, id: WorkItemId, start: u32) -> Result<(Vec<Child>, Option<u32>), StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn children(self, id: WorkItemId, start: u32) -> Result<(Vec<Child>, Option<u32>), StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let steps = load(&mut connection, vec![select(id, start, u32::MAX, Only::Children)]).await?;
         let next = steps.get(PAGE_STEPS_MAX as usize - 1).map(|(_, step)| step.number + 1);
@@ -126,9 +127,9 @@ impl Store {
 
     /// Returns up to 100 complete steps of a WorkItem from step `start` on, and fewer if they exceed 4 MiB. The result
     /// is empty only if there is no such step.
-    pub async fn step_page(&self, id: WorkItemId, start: u32) -> Result<Vec<journal::Step>, StoreError> {
+    pub async fn step_page(self, id: WorkItemId, start: u32) -> Result<Vec<journal::Step>, StoreError> {
         let sizes: Vec<u64> =
-            self.query_all(query!(SIZES, id, start, end = start.saturating_add(PAGE_STEPS_MAX))).await?;
+            self.store.query_all(query!(SIZES, id, start, end = start.saturating_add(PAGE_STEPS_MAX))).await?;
         let mut end = start;
         let mut bytes = 0;
         for size in sizes {

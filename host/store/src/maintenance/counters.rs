@@ -15,9 +15,10 @@ use forebay_sql::sequences::Sequences;
 use forebay_sql::{Connection, Query, Row, SqlError, query};
 
 use super::transaction::in_transaction;
+use crate::StoreError;
+use crate::handles::Health;
 use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction, usage};
 use crate::work::duplicates::EXACT;
-use crate::{Store, StoreError};
 
 /// Number of consecutive samples that must show a mismatch. A snapshot of a live database can miss one of two
 /// concurrent commits.
@@ -115,10 +116,10 @@ const USAGE: &str = "
 const LOCK_REPAIRS: &str =
     "INSERT INTO sequence (name, last) VALUES ('recount', 1) ON CONFLICT (name) DO UPDATE SET last = sequence.last + 1";
 
-impl Store {
+impl Health<'_> {
     /// Returns the counters that differ from the row counts in a single snapshot. Scans the full tables.
-    pub async fn counter_mismatches(&self) -> Result<Vec<CounterMismatch>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn counter_mismatches(self) -> Result<Vec<CounterMismatch>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         Ok(sample(&mut pooled.connection()).await?)
     }
 }

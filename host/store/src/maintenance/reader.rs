@@ -24,7 +24,7 @@ impl Reader {
         Ok(resources::load_all(&mut self.0.lock().await.connection()).await?)
     }
 
-    /// Like [`Store::blob_catalog`](crate::Store::blob_catalog).
+    /// Like [`Blobs::catalog`](crate::handles::Blobs::catalog).
     pub async fn blob_catalog(&self, limit: u32) -> Result<BlobCatalog, StoreError> {
         Ok(BlobCatalog::load(&mut self.0.lock().await.connection(), limit).await?)
     }

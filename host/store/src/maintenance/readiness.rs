@@ -13,7 +13,8 @@ use forebay_sql::{Engine, Query, SqlError, query};
 
 use super::coverage::{self, UncoveredEvent};
 use super::doctor::check_schema;
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Health;
 
 /// Maximum number of Event ordinals per scan step. Startup repeats steps until the scan is complete.
 const STEP_ORDINALS_MAX: i64 = 20_000;
@@ -164,10 +165,10 @@ const WRITES: [&str; 5] = [
 const SELECT_WATERMARK: &str = "SELECT value FROM mark WHERE name = 'coverage'";
 const SAVE_WATERMARK: &str = "UPDATE mark SET value = :watermark WHERE name = 'coverage'";
 
-impl Store {
+impl Health<'_> {
     /// Checks the schema and the privileges that claims need. Returns `None` if there is no problem.
-    pub async fn check_claims(&self) -> Result<Option<Finding>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn check_claims(self) -> Result<Option<Finding>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         // On SQLite, write access to the file was verified when the store was opened.
         let writes = if connection.engine() == Engine::Sqlite { &WRITES[..0] } else { &WRITES[..] };
@@ -184,18 +185,18 @@ impl Store {
     }
 
     /// Runs one bounded step of the coverage scan and rechecks known gaps. Returns the updated scan state.
-    pub async fn scan_coverage(&self, scan: &CoverageScan) -> Result<CoverageScan, StoreError> {
+    pub async fn scan_coverage(self, scan: &CoverageScan) -> Result<CoverageScan, StoreError> {
         let (scan, watermark) = self.advance_coverage_scan(scan).await?;
         if let Some(watermark) = watermark {
-            self.write_queries("mark_covered", vec![query!(SAVE_WATERMARK, watermark)]).await?;
+            self.store.write_queries("mark_covered", vec![query!(SAVE_WATERMARK, watermark)]).await?;
         }
         Ok(scan)
     }
 
     /// Scans the next range. Also returns the new watermark if the caller must persist one.
-    async fn advance_coverage_scan(&self, scan: &CoverageScan) -> Result<(CoverageScan, Option<i64>), StoreError> {
+    async fn advance_coverage_scan(self, scan: &CoverageScan) -> Result<(CoverageScan, Option<i64>), StoreError> {
         let mut scan = scan.clone();
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let events = scan.gaps.values().flat_map(|gap| gap.events.keys().copied()).collect();
         let uncovered = coverage::load_uncovered(&mut connection, events).await?;

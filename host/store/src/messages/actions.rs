@@ -21,11 +21,12 @@ use forebay_sql::{SqlError, columns, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
 use super::bodies;
+use crate::StoreError;
+use crate::handles::Messages;
 use crate::transaction::{Scope, Transaction, check_row_count};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{ActionRef, PlannedWorkItem, store_work_items};
 use crate::work::replay;
-use crate::{Store, StoreError};
 
 row_struct! {
     /// The action columns needed to create its WorkItem.
@@ -68,13 +69,13 @@ const SIZES: &str = "
 
 from_row!(|row| DueAction { id, name, body: bodies::first_part(row)?, due_at });
 
-impl Store {
+impl Messages<'_> {
     /// Loads the action that each WorkItem applies. Missing actions are omitted.
-    pub async fn load_actions(&self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, DueAction>, StoreError> {
+    pub async fn load_actions(self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, DueAction>, StoreError> {
         if ids.is_empty() {
             return Ok(HashMap::new());
         }
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let rows = pooled.connection().query(ids.iter().map(|&id| query!(INPUTS, id))).await?;
         let mut actions: Vec<(WorkItemId, DueAction)> = rows.all(columns!(work_item_id, action))?;
         for (_, action) in &mut actions {
@@ -84,8 +85,8 @@ impl Store {
     }
 
     /// Returns the size in bytes of each WorkItem's action without reading its body. Missing actions are omitted.
-    pub async fn action_sizes(&self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, u64>, StoreError> {
-        let rows = self.query(ids.iter().map(|&id| query!(SIZES, id))).await?;
+    pub async fn action_sizes(self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, u64>, StoreError> {
+        let rows = self.store.query(ids.iter().map(|&id| query!(SIZES, id))).await?;
         Ok(rows.all(columns!(id, bytes))?.into_iter().collect())
     }
 }

@@ -6,9 +6,10 @@
 use forebay_core::model::message::MessageEntry;
 use forebay_sql::{Engine, ReadBatch, columns, query};
 
+use crate::handles::Messages;
 use crate::sharding::shard_not_found;
 use crate::transaction::feeds::FeedUpdate;
-use crate::{ShardId, Store, StoreError};
+use crate::{ShardId, StoreError};
 
 /// A page of a shard's feed.
 #[derive(Debug)]
@@ -45,27 +46,27 @@ const POSITIONS: &str = "
 const OUTBOX_LEN: &str = "
     SELECT count(*) FROM (SELECT 1 FROM message_outbox WHERE shard = :shard LIMIT 10000) AS pending";
 
-impl Store {
+impl Messages<'_> {
     /// Returns the page of a shard's feed that follows sequence number `after`. An index rebuild starts at 0 with
     /// `nonterminal_only`.
     ///
     /// On a server, this first moves up to `rows_max` messages from the outbox to the end of the feed. If more remain,
     /// subscribers are notified. The read is witnessed.
     pub async fn feed(
-        &self,
+        self,
         shard: ShardId,
         after: u64,
         nonterminal_only: bool,
         rows_max: u32,
     ) -> Result<FeedPage, StoreError> {
-        if self.is_shared()
+        if self.store.is_shared()
             && let Some(segment) = self.sequence(shard, rows_max).await?
             && segment.after == after
             && !nonterminal_only
         {
             return Ok(FeedPage { entries: segment.entries, end: segment.end, has_gap: false });
         }
-        let page = self.read_witnessed("feed", move |connection| {
+        let page = self.store.read_witnessed("feed", move |connection| {
             Box::pin(async move {
                 let engine = connection.engine();
                 let page = match (nonterminal_only, engine) {
@@ -95,38 +96,42 @@ impl Store {
     /// Tells the subscribers of every feed where it ends, with a single query. This reveals the commits of other hosts.
     ///
     /// Returns `true` if a shard that has a subscriber has messages in the outbox.
-    pub async fn poll_feeds(&self) -> Result<bool, StoreError> {
-        let rows =
-            self.read_with_timeout("poll_feeds", async |connection| Ok(connection.query(query!(POSITIONS)).await?));
+    pub async fn poll_feeds(self) -> Result<bool, StoreError> {
+        let rows = self
+            .store
+            .read_with_timeout("poll_feeds", async |connection| Ok(connection.query(query!(POSITIONS)).await?));
         let mut has_work = false;
         for (shard, end, has_outbox) in rows.await?.all(columns!(id, last_seq, has_outbox))? {
             let update = if has_outbox { FeedUpdate::Changed } else { FeedUpdate::ends_at(end) };
-            has_work |= self.writer.notifiers.notify_feed(shard, update) && has_outbox;
+            has_work |= self.store.writer.notifiers.notify_feed(shard, update) && has_outbox;
         }
         Ok(has_work)
     }
 
     /// Returns the number of changes, up to 10,000, that await their place in a shard's feed.
-    pub async fn outbox_len(&self, shard: ShardId) -> Result<u64, StoreError> {
-        self.read_with_timeout("outbox_len", async |connection| {
-            Ok(connection.query_one(query!(OUTBOX_LEN, shard)).await?)
-        })
-        .await
+    pub async fn outbox_len(self, shard: ShardId) -> Result<u64, StoreError> {
+        self.store
+            .read_with_timeout("outbox_len", async |connection| {
+                Ok(connection.query_one(query!(OUTBOX_LEN, shard)).await?)
+            })
+            .await
     }
 
     /// Returns the last sequence number allocated in a shard.
-    pub async fn feed_end(&self, shard: ShardId) -> Result<u64, StoreError> {
-        let end =
-            self.read_durable("feed_end", async |connection| Ok(connection.query_optional(query!(END, shard)).await?));
+    pub async fn feed_end(self, shard: ShardId) -> Result<u64, StoreError> {
+        let end = self
+            .store
+            .read_durable("feed_end", async |connection| Ok(connection.query_optional(query!(END, shard)).await?));
         end.await?.ok_or_else(|| shard_not_found(shard))
     }
 
     /// Returns the highest sequence number deleted from a shard's feed, or 0 if there is none. An index that is behind
     /// it may still contain terminal messages.
-    pub async fn feed_trimmed(&self, shard: ShardId) -> Result<u64, StoreError> {
-        self.read_with_timeout("feed_trimmed", async |connection| {
-            Ok(connection.query_optional(query!(TRIMMED, shard)).await?.unwrap_or(0))
-        })
-        .await
+    pub async fn feed_trimmed(self, shard: ShardId) -> Result<u64, StoreError> {
+        self.store
+            .read_with_timeout("feed_trimmed", async |connection| {
+                Ok(connection.query_optional(query!(TRIMMED, shard)).await?.unwrap_or(0))
+            })
+            .await
     }
 }

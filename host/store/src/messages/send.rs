@@ -20,7 +20,7 @@ use crate::transaction::emitted::{EmittedMessage, SendKey};
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Results, Transaction};
 
-/// A request to [`Store::send`](crate::Store::send).
+/// A request to [`Messages::send`](crate::handles::Messages::send).
 #[derive(Debug, Clone)]
 pub struct SendRequest {
     /// Tenant that owns the messages.
@@ -40,7 +40,7 @@ pub struct SendItem {
     pub messages: Vec<NewMessage>,
 }
 
-/// Result of [`Store::send`](crate::Store::send).
+/// Result of [`Messages::send`](crate::handles::Messages::send).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SendOutcome {
     /// All items are durable. Contains one result per item, in order.

@@ -14,8 +14,9 @@ use forebay_sql::{SqlError, columns, query};
 use sha2::{Digest, Sha256};
 
 use super::{ActivateOutcome, InstallMode, InstallOutcome};
+use crate::StoreError;
+use crate::handles::Packs;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 /// Maximum chunk size, well below the packet and row size limits of all supported servers.
 const CHUNK_BYTES_MAX: usize = 1024 * 1024;
@@ -70,19 +71,19 @@ const SET_ACTIVE: &str = "UPDATE pack SET active_generation = :number WHERE name
 
 const SET_ACTIVATED_AT: &str = "UPDATE generation SET activated_at = :now WHERE pack = :pack AND number = :number";
 
-impl Store {
+impl Packs<'_> {
     /// Creates the tenants that do not exist yet.
-    pub async fn ensure_tenants(&self, names: &[TenantName], now: Timestamp) -> Result<(), StoreError> {
+    pub async fn ensure_tenants(self, names: &[TenantName], now: Timestamp) -> Result<(), StoreError> {
         let inserts = names.iter().map(|name| query!(INSERT_TENANT, name, created_at = now)).collect();
-        self.write_queries("ensure_tenants", inserts).await
+        self.store.write_queries("ensure_tenants", inserts).await
     }
 
     /// Installs a pack by storing its component, one chunk per transaction, and then the generation. Reinstalling the
     /// same digest returns the existing generation.
     ///
     /// A crash can leave orphaned chunks. A retry reuses them, or a later installation of any pack deletes them.
-    pub async fn install_pack(
-        &self,
+    pub async fn install(
+        self,
         pack: &PackName,
         digest: [u8; 32],
         manifest: String,
@@ -95,34 +96,34 @@ impl Store {
         let component_bytes = component.len() as u64;
         let pack = pack.clone();
         let installation = Installation { pack, digest, manifest, component_digest, component_bytes, mode, now };
-        self.write("install", move |tx| Box::pin(install(tx, installation))).await?
+        self.store.write("install", move |tx| Box::pin(install(tx, installation))).await?
     }
 
     /// Sets the generation that new events of `pack` use, or deactivates the pack if `number` is `None`.
     ///
     /// If `expected` is set, the change only applies while that generation is active.
     pub async fn activate(
-        &self,
+        self,
         pack: &PackName,
         number: Option<GenerationNumber>,
         expected: Option<GenerationNumber>,
         now: Timestamp,
     ) -> Result<ActivateOutcome, StoreError> {
         let pack = pack.clone();
-        self.write("activate", move |tx| Box::pin(activate(tx, pack, number, expected, now))).await
+        self.store.write("activate", move |tx| Box::pin(activate(tx, pack, number, expected, now))).await
     }
 
     /// Deletes expired orphans, and stores the chunks of `component`.
     pub(crate) async fn store_component(
-        &self,
+        self,
         digest: [u8; 32],
         component: &[u8],
         now: Timestamp,
     ) -> Result<(), StoreError> {
-        self.write_queries("store_component", vec![query!(REMOVE_ORPHANS, before = now - ORPHAN_TTL)]).await?;
+        self.store.write_queries("store_component", vec![query!(REMOVE_ORPHANS, before = now - ORPHAN_TTL)]).await?;
         for (position, bytes) in component.chunks(CHUNK_BYTES_MAX).enumerate() {
             let chunk = query!(STORE_CHUNK, digest, position, stored_at = now, bytes);
-            self.write("store_component", move |tx| tx.connection.modify(chunk)).await?;
+            self.store.write("store_component", move |tx| tx.connection.modify(chunk)).await?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
 
-/// Filter for [`Store::list_events`](crate::Store::list_events).
+/// Filter for [`Queries::list_events`](crate::handles::Queries::list_events).
 #[derive(Debug, Clone, Default)]
 pub struct EventFilter {
     /// Matches events in this tenant.
@@ -46,7 +46,7 @@ impl EventFilter {
     }
 }
 
-/// Filter for [`Store::list_messages`](crate::Store::list_messages).
+/// Filter for [`Queries::list_messages`](crate::handles::Queries::list_messages).
 #[derive(Debug, Clone, Default)]
 pub struct MessageFilter {
     /// Matches messages in this tenant.

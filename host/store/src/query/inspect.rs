@@ -20,17 +20,18 @@ use forebay_core::model::step::StepTag;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Query, Row, SqlError, columns, from_row, query, row_struct};
 
+use crate::StoreError;
 use crate::body::PART_BYTES;
 use crate::flows::summary;
+use crate::handles::Queries;
 use crate::messages::{attempts, bodies, feed_position};
 use crate::work::holds::is_held;
 use crate::work::{duplicates, events};
-use crate::{Store, StoreError};
 
 /// Maximum page size.
 pub const PAGE_ROWS_MAX: u32 = 1_000;
 
-/// Maximum number of messages in an [`EventDetail`]. Use [`Store::list_messages`] to get all of them.
+/// Maximum number of messages in an [`EventDetail`]. Use [`Queries::list_messages`](crate::handles::Queries::list_messages) to get all of them.
 const EVENT_MESSAGES_MAX: u32 = PAGE_ROWS_MAX;
 
 /// Maximum number of replays in an [`EventDetail`].
@@ -91,10 +92,10 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Queries<'_> {
     /// Looks up an event with its WorkItems and messages.
-    pub async fn event(&self, id: EventId) -> Result<Option<EventDetail>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn event(self, id: EventId) -> Result<Option<EventDetail>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let Some(event) = events::load(&mut connection, &[id], u32::MAX).await?.pop() else {
             return Ok(None);
@@ -128,8 +129,8 @@ impl Store {
     }
 
     /// Looks up a WorkItem by id.
-    pub async fn work_item(&self, id: WorkItemId) -> Result<Option<Run>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn work_item(self, id: WorkItemId) -> Result<Option<Run>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut item = connection.query_optional(runs(u32::MAX, query!(WORK_ITEM, id))).await?;
         summary::attach(&mut connection, item.as_mut_slice()).await?;
@@ -137,13 +138,13 @@ impl Store {
     }
 
     /// Returns the reads that a WorkItem recorded when it finished.
-    pub async fn recorded_reads(&self, id: WorkItemId) -> Result<RecordedReads, StoreError> {
-        Ok(self.query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
+    pub async fn recorded_reads(self, id: WorkItemId) -> Result<RecordedReads, StoreError> {
+        Ok(self.store.query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
     }
 
     /// Looks up a message by id.
-    pub async fn message(&self, id: MessageId) -> Result<Option<StoredMessage>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn message(self, id: MessageId) -> Result<Option<StoredMessage>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut message: Option<StoredMessage> = connection.query_optional(query!(MESSAGE, id)).await?;
         if let Some(message) = &mut message {

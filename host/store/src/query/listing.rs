@@ -14,34 +14,35 @@ use forebay_sql::{Connection, Engine, Query, SqlError, from_row, query};
 use super::filter::{AttemptFailure, EventFilter, MessageFilter};
 use super::inspect::{PAGE_ROWS_MAX, Page, PageRequest, queue_reason, signals};
 use super::scan::{Index, KeyKind, SCAN_ROWS_MAX, Scan};
+use crate::StoreError;
 use crate::flows::summary;
-use crate::{Store, StoreError};
+use crate::handles::Queries;
 
-impl Store {
+impl Queries<'_> {
     /// Lists events, newest first. A short or empty page is not necessarily the last; check [`Page::next`].
     ///
     /// # Errors
     ///
     /// [`StoreError::Rejected`] if the search cannot continue because the cursor's row was deleted.
     pub async fn list_events(
-        &self,
+        self,
         filter: &EventFilter,
         page: PageRequest<EventId>,
     ) -> Result<Page<EventSummary, EventId>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut page = events(&mut connection, filter, page).await?;
         describe(&mut connection, &mut page.items).await?;
         Ok(page)
     }
 
-    /// Like [`Store::list_events`], for messages.
+    /// Like [`Queries::list_events`](crate::handles::Queries::list_events), for messages.
     pub async fn list_messages(
-        &self,
+        self,
         filter: &MessageFilter,
         page: PageRequest<MessageId>,
     ) -> Result<Page<MessageSummary, MessageId>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         messages(&mut pooled.connection(), filter, page).await
     }
 }

@@ -10,7 +10,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Query, SqlError, database_now, query};
 
 use super::stats::{ExactStats, Precision};
-use crate::{Store, StoreError, compat};
+use crate::handles::Queries;
+use crate::{StoreError, compat};
 
 /// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
 ///
@@ -78,29 +79,29 @@ const CHEAP_RANGE: &str = "
             AND work_item.state IN ({claimable}) AND work_item.state = scope.state
             AND work_item.queue_class = scope.code AND work_item.ready_tenant = ''";
 
-impl Store {
+impl Queries<'_> {
     /// Computes exact statistics as of `now`, or as of the database's time if leases use its clock.
     ///
     /// `pack` restricts all counts except those of messages, which do not belong to a pack.
-    pub async fn exact_stats(&self, pack: Option<&PackName>, now: Timestamp) -> Result<ExactStats, StoreError> {
+    pub async fn exact_stats(self, pack: Option<&PackName>, now: Timestamp) -> Result<ExactStats, StoreError> {
         self.live_stats(pack, Precision::Exact, now).await
     }
 
-    /// Like [`Store::exact_stats`], but from the counters. The counts of due, stale and held WorkItems stop at 10,000.
-    pub async fn cheap_stats(&self, pack: Option<&PackName>, now: Timestamp) -> Result<api::Stats, StoreError> {
+    /// Like [`Queries::exact_stats`](crate::handles::Queries::exact_stats), but from the counters. The counts of due, stale and held WorkItems stop at 10,000.
+    pub async fn cheap_stats(self, pack: Option<&PackName>, now: Timestamp) -> Result<api::Stats, StoreError> {
         let ExactStats { counters, claimable, held, .. } = self.live_stats(pack, Precision::Cheap, now).await?;
         Ok(counters.report(held, claimable))
     }
 
     async fn live_stats(
-        &self,
+        self,
         pack: Option<&PackName>,
         precision: Precision,
         now: Timestamp,
     ) -> Result<ExactStats, StoreError> {
-        let mut pooled = self.read_connection().await?;
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
+        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now);
         Ok(read(&mut connection, pack, precision, now).await?)
     }
 }

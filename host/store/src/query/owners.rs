@@ -4,7 +4,8 @@ use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_sql::{ReadBatch, query};
 
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Queries;
 
 const EVENT_PACK: &str =
     "SELECT pack FROM event {join} receipt ON receipt.ordinal = event.receipt WHERE event.id = :id";
@@ -26,10 +27,10 @@ pub enum RowId {
     Message(MessageId),
 }
 
-impl Store {
+impl Queries<'_> {
     /// Returns the tenant of each row, or `None` if the row does not exist.
-    pub async fn owners(&self, rows: &[RowId]) -> Result<Vec<Option<TenantName>>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn owners(self, rows: &[RowId]) -> Result<Vec<Option<TenantName>>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
         let handles = Vec::from_iter(rows.iter().map(|row| match *row {
@@ -42,8 +43,8 @@ impl Store {
     }
 
     /// Returns the pack of each row: that of an Event or a WorkItem, or the one that emitted a message, if any did.
-    pub async fn packs_of(&self, rows: &[RowId]) -> Result<Vec<Option<PackName>>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn packs_of(self, rows: &[RowId]) -> Result<Vec<Option<PackName>>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut reads = ReadBatch::default();
         let handles = Vec::from_iter(rows.iter().map(|row| match *row {
             RowId::Event(id) => reads.add(query!(EVENT_PACK, id)),

@@ -8,14 +8,15 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_sql::{Row, SqlError, Sum, columns, database_now, query};
 
+use crate::StoreError;
+use crate::handles::Queries;
 use crate::work::claim::lease_expired;
 use crate::work::holds::is_held;
-use crate::{Store, StoreError};
 
 /// Maximum number of rows returned by a peek.
 pub const PEEK_ROWS_MAX: u32 = 1_000;
 
-/// Parameters of [`Store::peek`].
+/// Parameters of [`Queries::peek`](crate::handles::Queries::peek).
 #[derive(Debug, Clone)]
 pub struct PeekRequest {
     /// Pack whose queue is read.
@@ -50,17 +51,17 @@ const BLOCKED: &str = "
     SELECT coalesce(sum(count), 0) FROM work_item_counter
     WHERE pack = :pack AND work_type = :work_type AND state = {blocked}";
 
-impl Store {
+impl Queries<'_> {
     /// Returns the next WorkItems in claim order. Reads at most `rows_max` rows per generation, state and class,
     /// regardless of the backlog.
     ///
     /// Class preference is ignored, and claimable items come before delayed and leased ones. Ready items are grouped by
     /// tenant, because each host decides for itself which tenant is next. On a shared database, times are on the
     /// database's clock.
-    pub async fn peek(&self, request: &PeekRequest) -> Result<Queue, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn peek(self, request: &PeekRequest) -> Result<Queue, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(request.now);
+        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(request.now);
         let limit = request.rows_max.min(PEEK_ROWS_MAX);
         let pack = &request.pack;
         let scopes = connection.query(query!(SCOPES, pack)).await?;

@@ -3,7 +3,8 @@
 use forebay_core::model::names::PackName;
 use forebay_sql::{Sum, columns, query};
 
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Queries;
 
 /// Fingerprint of a pack's queue. The total row count changes on enqueue and retention, and the ready count changes
 /// when a lane advances or a row is claimed. The count of delays and leases tells an idle host to set its timer, so that
@@ -20,11 +21,11 @@ const MARK: &str = "
         coalesce(sum(CASE WHEN state IN ({delayed}, {processing}) THEN count ELSE 0 END), 0) AS timed
     FROM work_item_counter WHERE pack = :pack";
 
-impl Store {
+impl Queries<'_> {
     /// Returns the fingerprint of a pack's queue. A change means that there may be new work.
-    pub async fn queue_mark(&self, pack: &PackName) -> Result<QueueMark, StoreError> {
+    pub async fn queue_mark(self, pack: &PackName) -> Result<QueueMark, StoreError> {
         let (Sum(total), Sum(ready), Sum(timed)) =
-            self.query(query!(MARK, pack)).await?.one(columns!(total, ready, timed))?;
+            self.store.query(query!(MARK, pack)).await?.one(columns!(total, ready, timed))?;
         Ok(QueueMark { total, ready, timed })
     }
 }

@@ -11,7 +11,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{Row, SqlError, Sum, corrupt, query};
 
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Queries;
 
 /// Row counts by state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -141,11 +142,11 @@ impl Stats {
     }
 }
 
-impl Store {
+impl Queries<'_> {
     /// Returns the current counter values.
-    pub async fn stats(&self) -> Result<Stats, StoreError> {
+    pub async fn stats(self) -> Result<Stats, StoreError> {
         let mut stats = Stats::default();
-        self.query(query!(COUNTERS)).await?.all(|row| match row.get("is_message")? {
+        self.store.query(query!(COUNTERS)).await?.all(|row| match row.get("is_message")? {
             true => stats.add_message_row(row),
             false => stats.add_work_item_row(row),
         })?;
@@ -153,9 +154,10 @@ impl Store {
     }
 
     /// Returns the admission time of the oldest uncertain attempt.
-    pub async fn oldest_uncertain(&self) -> Result<Option<Timestamp>, StoreError> {
-        let query = self.read_pool.engine().unless_mysql(query!(OLDEST_UNCERTAIN), query!(OLDEST_UNCERTAIN_MYSQL));
-        self.query_one(query).await
+    pub async fn oldest_uncertain(self) -> Result<Option<Timestamp>, StoreError> {
+        let query =
+            self.store.read_pool.engine().unless_mysql(query!(OLDEST_UNCERTAIN), query!(OLDEST_UNCERTAIN_MYSQL));
+        self.store.query_one(query).await
     }
 }
 

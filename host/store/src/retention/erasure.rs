@@ -29,13 +29,14 @@ use forebay_sql::{Connection, Lock, SqlError, columns, database_now, from_row, q
 
 use super::{events, messages};
 use crate::flows::records;
+use crate::handles::Retention;
 use crate::shards::gates;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError, blobs, parked, resources};
+use crate::{StoreError, blobs, parked, resources};
 
 /// Maximum number of Events, messages, lanes, states or tenants per transaction.
 const PAGE_ROWS: usize = 128;
-/// Number of rows that [`Store::erase_small`] erases of one tenant.
+/// Number of rows that [`Retention::erase_small`](crate::handles::Retention::erase_small) erases of one tenant.
 const SMALL_ROWS_MAX: usize = 8 * PAGE_ROWS;
 /// Messages per page of the scan. An index by tenant would slow down every message for the sake of a rare operation.
 const SCAN_ROWS: u32 = 4_096;
@@ -115,24 +116,24 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Retention<'_> {
     /// Returns the progress of those `tenants` that are being erased.
-    pub async fn erasures(&self, tenants: &[TenantName]) -> Result<BTreeMap<TenantName, Erasure>, StoreError> {
-        Ok(load(&mut self.read_connection().await?.connection(), tenants, Lock::None).await?)
+    pub async fn erasures(self, tenants: &[TenantName]) -> Result<BTreeMap<TenantName, Erasure>, StoreError> {
+        Ok(load(&mut self.store.read_connection().await?.connection(), tenants, Lock::None).await?)
     }
 
     /// Makes one pass over those `tenants` that are deleted, and returns the ones that are now gone. The others need
     /// another pass in a few seconds. Cancel safe.
     ///
     /// On a server, the caller must first let all transactions end that began before the deletion.
-    pub async fn erase(&self, tenants: &[TenantName], env: &Env) -> Result<Vec<TenantName>, StoreError> {
+    pub async fn erase(self, tenants: &[TenantName], env: &Env) -> Result<Vec<TenantName>, StoreError> {
         self.erase_within(tenants, &mut Allowance::new(usize::MAX), env).await
     }
 
     /// Like [`Self::erase`], but gives up on each tenant that turns out to be large, so that the others do not wait for
     /// it. Returns the tenants that are gone, and the large ones.
     pub async fn erase_small(
-        &self,
+        self,
         tenants: &[TenantName],
         env: &Env,
     ) -> Result<(Vec<TenantName>, BTreeSet<TenantName>), StoreError> {
@@ -141,7 +142,7 @@ impl Store {
     }
 
     async fn erase_within(
-        &self,
+        self,
         tenants: &[TenantName],
         allowance: &mut Allowance,
         env: &Env,
@@ -152,23 +153,23 @@ impl Store {
         }
         let unfinished = self.erase_messages(&deletions, allowance, env).await?;
         deletions.retain(|name, _| !unfinished.contains(name) && !allowance.large.contains(name));
-        while !deletions.is_empty() && paced(env, self.purge_journals()).await? {}
+        while !deletions.is_empty() && paced(env, self.store.journals().purge()).await? {}
         let mut erased = Vec::new();
         for mut batch in batches(&deletions) {
             self.erase_stage(batch.clone(), Stage::Sources, allowance, env).await?;
-            let with_blobs = self.tenants_with_blobs(batch.keys().cloned().collect()).await?;
+            let with_blobs = self.store.blobs().tenants_with_blobs(batch.keys().cloned().collect()).await?;
             batch.retain(|name, _| !allowance.large.contains(name) && !with_blobs.contains(name));
-            erased.extend(paced(env, self.write("erase_tenants", move |tx| Box::pin(finish(tx, batch)))).await?);
+            erased.extend(paced(env, self.store.write("erase_tenants", move |tx| Box::pin(finish(tx, batch)))).await?);
         }
         Ok(erased)
     }
 
-    async fn deletions(&self, tenants: &[TenantName]) -> Result<Deletions, StoreError> {
+    async fn deletions(self, tenants: &[TenantName]) -> Result<Deletions, StoreError> {
         Ok(self.erasures(tenants).await?.into_iter().map(|(name, erasure)| (name, erasure.started_at)).collect())
     }
 
     async fn erase_stage(
-        &self,
+        self,
         mut batch: Deletions,
         stage: Stage,
         allowance: &mut Allowance,
@@ -176,7 +177,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         while !batch.is_empty() {
             let rows = PAGE_ROWS / batch.len();
-            let page = self.write("erase_page", move |tx| Box::pin(delete_page(tx, batch, stage)));
+            let page = self.store.write("erase_page", move |tx| Box::pin(delete_page(tx, batch, stage)));
             batch = paced(env, page).await?;
             batch.retain(|name, _| allowance.spend(name, rows));
         }
@@ -185,7 +186,7 @@ impl Store {
 
     /// Scans all messages once, and returns the tenants that may still have some.
     async fn erase_messages(
-        &self,
+        self,
         deletions: &Deletions,
         allowance: &mut Allowance,
         env: &Env,
@@ -206,7 +207,7 @@ impl Store {
             for rows in settled.chunks(PAGE_ROWS) {
                 let batch = rows.iter().map(|row| (row.tenant.clone(), deletions[&row.tenant])).collect();
                 let ordinals = rows.iter().map(|row| row.ordinal).collect();
-                let page = self.write("erase_messages", move |tx| Box::pin(delete_messages(tx, batch, ordinals)));
+                let page = self.store.write("erase_messages", move |tx| Box::pin(delete_messages(tx, batch, ordinals)));
                 if !paced(env, page).await? {
                     unfinished.extend(rows.iter().map(|row| row.tenant.clone()));
                 }
@@ -216,16 +217,16 @@ impl Store {
     }
 
     /// Returns a page of all tenants' messages, and the time on the store's clock.
-    async fn scan_messages(&self, before: i64, now: Timestamp) -> Result<(Vec<MessageRow>, Timestamp), StoreError> {
-        let mut pooled = self.read_connection().await?;
+    async fn scan_messages(self, before: i64, now: Timestamp) -> Result<(Vec<MessageRow>, Timestamp), StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let rows = connection.query_all(query!(MESSAGES, before, limit = SCAN_ROWS)).await?;
-        Ok((rows, database_now(&mut connection, self.lease_clock).await?.unwrap_or(now)))
+        Ok((rows, database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now)))
     }
 
     /// Cancels live messages. A tenant's name can be reused once it is erased, so this first confirms that the deletion
     /// seen before the scan is still in progress.
-    async fn discard_live(&self, deletions: &Deletions, rows: &[MessageRow], now: Timestamp) -> Result<(), StoreError> {
+    async fn discard_live(self, deletions: &Deletions, rows: &[MessageRow], now: Timestamp) -> Result<(), StoreError> {
         let names: Vec<_> = rows.iter().map(|row| row.tenant.clone()).collect();
         let current = self.deletions(&names).await?;
         let is_current = |row: &&MessageRow| current.get(&row.tenant) == deletions.get(&row.tenant);
@@ -234,7 +235,7 @@ impl Store {
             return Ok(());
         }
         let ids = messages.iter().map(|(_, id)| *id).collect();
-        self.command("discard", ids, move |set| set.discard(&messages, now)).await
+        self.store.command("discard", ids, move |set| set.discard(&messages, now)).await
     }
 }
 

@@ -6,7 +6,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::query;
 
 use super::RetentionCategory;
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Retention;
 
 /// Cap on the number of expired rows counted per category.
 pub const EXPIRED_COUNT_MAX: u32 = 100_000;
@@ -21,14 +22,10 @@ const EXPIRED_MESSAGES: &str = "
         SELECT ordinal FROM message WHERE retention_key > :low AND retention_key < :high LIMIT :limit
     ) AS expired";
 
-impl Store {
+impl Retention<'_> {
     /// Returns the retention status of every category.
-    pub async fn retention_stats(
-        &self,
-        policy: &RetentionPeriods,
-        now: Timestamp,
-    ) -> Result<RetentionCategories, StoreError> {
-        let cutoffs = policy.cutoffs(self.retention_time(now).await?);
+    pub async fn stats(self, policy: &RetentionPeriods, now: Timestamp) -> Result<RetentionCategories, StoreError> {
+        let cutoffs = policy.cutoffs(self.store.retention_time(now).await?);
         Ok(RetentionCategories {
             messages: self.category_stats(RetentionCategory::Messages, &cutoffs).await?,
             failed_messages: self.category_stats(RetentionCategory::DeadMessages, &cutoffs).await?,
@@ -38,23 +35,23 @@ impl Store {
     }
 
     async fn category_stats(
-        &self,
+        self,
         category: RetentionCategory,
         cutoffs: &RetentionCutoffs,
     ) -> Result<RetentionCategoryStatus, StoreError> {
         let limit = EXPIRED_COUNT_MAX;
         let overdue = match category.key_range(cutoffs) {
             Some((low, high)) if category.is_message() => {
-                self.query_one(query!(EXPIRED_MESSAGES, low, high, limit)).await?
+                self.store.query_one(query!(EXPIRED_MESSAGES, low, high, limit)).await?
             }
-            Some((low, high)) => self.query_one(query!(EXPIRED_EVENTS, low, high, limit)).await?,
+            Some((low, high)) => self.store.query_one(query!(EXPIRED_EVENTS, low, high, limit)).await?,
             None => 0,
         };
         Ok(RetentionCategoryStatus { overdue, oldest: self.oldest_finished_at(category).await? })
     }
 
     /// Returns the finish time of the oldest row in `category`.
-    pub async fn oldest_finished_at(&self, category: RetentionCategory) -> Result<Option<Timestamp>, StoreError> {
+    pub async fn oldest_finished_at(self, category: RetentionCategory) -> Result<Option<Timestamp>, StoreError> {
         // Dead rows have negated keys, so their oldest has the largest negative key.
         let query = match category {
             RetentionCategory::Messages => {
@@ -70,7 +67,7 @@ impl Store {
                 query!("SELECT (SELECT {max}(retention_key) FROM work_item WHERE retention_key < 0)")
             }
         };
-        let key: Option<i64> = self.query_one(query).await?;
+        let key: Option<i64> = self.store.query_one(query).await?;
         Ok(key.map(|key| Timestamp::from_millis(key.abs())))
     }
 }

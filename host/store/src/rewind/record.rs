@@ -17,10 +17,11 @@ use forebay_sql::backup::BACKUP_WRITER;
 use forebay_sql::witness::{REWINDS, Witness};
 use forebay_sql::{Connection, SqlError, columns, corrupt, query};
 
+use crate::handles::Rewinds;
 use crate::resources::{self, Resource, ResourceChange, ResourceKey, ResourceOp};
 use crate::transaction::Transaction;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
-use crate::{Store, StoreError, watchdog};
+use crate::{StoreError, watchdog};
 
 const KIND: &str = "rewinds";
 
@@ -149,42 +150,42 @@ impl Record {
     }
 }
 
-impl Store {
+impl Rewinds<'_> {
     /// Returns the latest rewinds, and whether work is held.
-    pub async fn rewinds(&self) -> Result<Rewinds, StoreError> {
-        Ok(load(&mut self.read_connection().await?.connection()).await?)
+    pub async fn list(self) -> Result<Rewinds, StoreError> {
+        Ok(load(&mut self.store.read_connection().await?.connection()).await?)
     }
 
     /// Acknowledges a rewind, or changes the hold. Returns `None` and changes nothing if the rewind is not listed.
     ///
-    /// A host applies the hold when it next calls [`Store::resources_since`].
-    pub async fn update_rewinds(&self, update: RewindsUpdate, now: Timestamp) -> Result<Option<Rewinds>, StoreError> {
-        self.write_rows("update_rewinds", 1, move |tx| Box::pin(apply(tx, update, now))).await
+    /// A host applies the hold when it next calls [`Resources::since`](crate::handles::Resources::since).
+    pub async fn update(self, update: RewindsUpdate, now: Timestamp) -> Result<Option<Rewinds>, StoreError> {
+        self.store.write_rows("update_rewinds", 1, move |tx| Box::pin(apply(tx, update, now))).await
     }
 
     /// Makes the intervals of later rewinds allow for requests that take up to `time` to be stored.
-    pub async fn allow_for_requests(&self, time: Duration) -> Result<(), StoreError> {
+    pub async fn allow_for_requests(self, time: Duration) -> Result<(), StoreError> {
         let millis = time.as_millis() as u64;
-        let stored: u64 = self.query_one(query!(REQUEST_MS)).await?;
+        let stored: u64 = self.store.query_one(query!(REQUEST_MS)).await?;
         let raise = (stored < millis).then(|| query!(RAISE_REQUEST_MS, millis));
-        self.write_queries("allow_for_requests", Vec::from_iter(raise)).await
+        self.store.write_queries("allow_for_requests", Vec::from_iter(raise)).await
     }
 
     /// Applies the record to the witness and the tenants, if it is among the resources that have `changed`.
-    pub(crate) fn follow_rewinds(&self, changed: &[Resource]) -> Result<(), StoreError> {
+    pub(crate) fn follow_rewinds(self, changed: &[Resource]) -> Result<(), StoreError> {
         if let Some(resource) = changed.iter().rfind(|resource| resource.key.kind == KIND) {
             let rewinds = parse(&resource.document)?;
             self.remember(&rewinds);
-            self.tenants().set_hold(rewinds.held);
+            self.store.tenants().directory().set_hold(rewinds.held);
         }
         Ok(())
     }
 
     /// Copies to the witness what must outlast the loss of the record.
-    pub(super) fn remember(&self, rewinds: &Rewinds) {
+    pub(super) fn remember(self, rewinds: &Rewinds) {
         // The latest one counts even if it is acknowledged, because what was resent for it can be lost again.
         let span = Rewind::span(rewinds.open().chain(rewinds.items.last()));
-        self.guard.witness.current.send_modify(|witness| {
+        self.store.guard.witness.current.send_modify(|witness| {
             witness.rewinds = witness.rewinds.max(rewinds.items.last().map_or(0, |rewind| rewind.number));
             witness.lost_since = span.map_or(Timestamp::MAX, |(since, _)| since);
             witness.is_held = rewinds.held;

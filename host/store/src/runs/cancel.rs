@@ -14,13 +14,14 @@ use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
 use super::children::follow_successors;
+use crate::StoreError;
 use crate::compat::ownership;
+use crate::handles::Runs;
 use crate::transaction::effects::{Ending, WindDown};
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::LaneIds;
 use crate::work::promotion;
-use crate::{Store, StoreError};
 
 const LOCK: &str = "
     SELECT id, ordinal, pack, work_type, generation, state, route_lane_id, source_lane_id, epoch, cancellation,
@@ -62,7 +63,7 @@ impl CancelMode {
     }
 }
 
-/// Result of [`Store::cancel_runs`].
+/// Result of [`Runs::cancel`](crate::handles::Runs::cancel).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CancelRunOutcome {
     /// The run has ended as cancelled, now or earlier.
@@ -91,17 +92,18 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Runs<'_> {
     /// Cancels up to a few hundred runs, and begins to end their steps and to cancel their children.
-    /// [`Store::wind_down`] does the rest. The results are in the order of `ids`. A run that has continued as another
+    /// [`Runs::wind_down`](crate::handles::Runs::wind_down) does the rest. The results are in the order of `ids`. A run that has continued as another
     /// stands for that one.
-    pub async fn cancel_runs(
-        &self,
+    pub async fn cancel(
+        self,
         ids: Vec<WorkItemId>,
         mode: CancelMode,
         now: Timestamp,
     ) -> Result<Vec<CancelRunOutcome>, StoreError> {
-        self.write_rows("cancel_runs", WindDown::PAGE_STEPS, move |tx| Box::pin(apply_to_last(tx, ids, mode, now)))
+        self.store
+            .write_rows("cancel_runs", WindDown::PAGE_STEPS, move |tx| Box::pin(apply_to_last(tx, ids, mode, now)))
             .await
     }
 }

@@ -19,10 +19,11 @@ use forebay_sql::{Query, SqlError, columns, query, row_struct};
 
 use super::{RunEvent, Source, store_events};
 use crate::flows::resume::{StepKey, finish_steps};
+use crate::handles::Runs;
 use crate::transaction::Transaction;
 use crate::work::lane::LaneIds;
 use crate::work::replay;
-use crate::{Replay, ReplayOutcome, Store, StoreError, WebhookKind};
+use crate::{Replay, ReplayOutcome, StoreError, WebhookKind};
 
 /// A child's first run has the ID of its Event, and names the family. Any other Event is the origin of its own.
 const LINEAGES: &str = "
@@ -249,10 +250,10 @@ pub(super) async fn succeed(
     Ok(())
 }
 
-impl Store {
+impl Runs<'_> {
     /// Returns the last of the runs that `run` has continued as, or `run` itself if it has not.
-    pub async fn last_successor(&self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
-        let found = self.query(query!(LAST_SUCCESSOR, id = run)).await?.optional(|row| row.get("id"))?;
+    pub async fn last_successor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
+        let found = self.store.query(query!(LAST_SUCCESSOR, id = run)).await?.optional(|row| row.get("id"))?;
         Ok(found.unwrap_or(run))
     }
 }

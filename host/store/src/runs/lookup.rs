@@ -9,7 +9,8 @@ use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{columns, query, row_struct};
 
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Runs;
 
 const ORIGINAL_RUN: &str = "
     SELECT work_item.id FROM event {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
@@ -50,28 +51,29 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Runs<'_> {
     /// Returns the run that was created together with an Event, as opposed to its replays and timers.
-    pub async fn original_run(&self, event: EventId) -> Result<Option<WorkItemId>, StoreError> {
-        self.query_optional(query!(ORIGINAL_RUN, event)).await
+    pub async fn original_run(self, event: EventId) -> Result<Option<WorkItemId>, StoreError> {
+        self.store.query_optional(query!(ORIGINAL_RUN, event)).await
     }
 
     /// Returns the first of the runs that have continued as `run`, or `run` itself if it is no successor.
-    pub async fn first_predecessor(&self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
-        Ok(self.query_optional(query!(ORIGIN, run)).await?.unwrap_or(run))
+    pub async fn first_predecessor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
+        Ok(self.store.query_optional(query!(ORIGIN, run)).await?.unwrap_or(run))
     }
 
     /// Returns `true` if the run exists, and its Event came from the API.
-    pub async fn is_from_api(&self, run: WorkItemId) -> Result<bool, StoreError> {
-        let key: Option<String> = self.query_optional(query!(DEDUP_KEY, run)).await?;
+    pub async fn is_from_api(self, run: WorkItemId) -> Result<bool, StoreError> {
+        let key: Option<String> = self.store.query_optional(query!(DEDUP_KEY, run)).await?;
         Ok(key.is_some_and(|key| key.starts_with(API_KEY_PREFIX) && !key.starts_with(CONNECTION_KEY_PREFIX)))
     }
 
     /// Checks a token against the step that it names. Returns `None` if it is forged, or its run has been deleted.
-    pub async fn callback(&self, token: &CallbackToken) -> Result<Option<Callback>, StoreError> {
+    pub async fn callback(self, token: &CallbackToken) -> Result<Option<Callback>, StoreError> {
         let SignalAddress { name, key } = SignalAddress::for_callback(token);
         let query = query!(CALLBACK, run = token.run, number = token.step, route = name.as_str(), dedup_key = key);
-        let row: Option<(Callback, Option<Bytes>)> = self.query(query).await?.optional(columns!(callback, url))?;
+        let row: Option<(Callback, Option<Bytes>)> =
+            self.store.query(query).await?.optional(columns!(callback, url))?;
         let Some((mut callback, Some(url))) = row else { return Ok(None) };
         if !CallbackToken::from_url(&String::from_utf8_lossy(&url)).is_ok_and(|issued| issued.matches(token)) {
             return Ok(None);
@@ -79,11 +81,12 @@ impl Store {
         // The replay of a dead run inherits its URLs, unless it has been allowed to create new ones.
         let mut run = token.run;
         while callback.state == WorkState::Dead
-            && let Some(replay) = self.query(query!(REPLAY, run)).await?.optional(columns!(id, state, generation))?
+            && let Some(replay) =
+                self.store.query(query!(REPLAY, run)).await?.optional(columns!(id, state, generation))?
         {
             (run, callback.state, callback.generation) = replay;
         }
-        if run != token.run && !self.query_one::<bool, _>(query!(HAS_URL, run, number = token.step, url)).await? {
+        if run != token.run && !self.store.query_one::<bool, _>(query!(HAS_URL, run, number = token.step, url)).await? {
             callback.state = WorkState::Done;
         }
         Ok(Some(callback))

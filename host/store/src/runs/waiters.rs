@@ -23,8 +23,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout_at;
 
+use crate::StoreError;
+use crate::handles::Runs;
 use crate::transaction::milestone::Milestone;
-use crate::{Store, StoreError};
 
 /// Number of waiters that share a read.
 const BATCH_WAITERS: usize = 256;
@@ -47,7 +48,7 @@ const PROGRESS: &str = "
 pub enum RunResponse {
     /// The whole response.
     Loaded(StepResponse),
-    /// A response that the caller must load with [`Store::steps`], once it has found the memory.
+    /// A response that the caller must load with [`Journals::steps`](crate::handles::Journals::steps), once it has found the memory.
     Large {
         /// The number of the step that gave it.
         step: u32,
@@ -105,7 +106,7 @@ struct Registration<'a> {
     key: Key,
 }
 
-impl Store {
+impl Runs<'_> {
     /// Waits until a run has responded. Returns `None` if it has ended without doing so, or does not exist.
     ///
     /// The caller must limit the time and the number of waiters. Failed reads are retried.
@@ -113,13 +114,13 @@ impl Store {
     /// # Errors
     ///
     /// Fails if the response could not be made durable.
-    pub async fn wait_for_response(&self, run: WorkItemId) -> Result<Option<RunResponse>, StoreError> {
+    pub async fn wait_for_response(self, run: WorkItemId) -> Result<Option<RunResponse>, StoreError> {
         self.wait_for(run, Milestone::Responded).await
     }
 
-    /// Like [`Store::wait_for_response`], but waits until the run is done or dead, unless it does not exist. If it has
+    /// Like [`Runs::wait_for_response`](crate::handles::Runs::wait_for_response), but waits until the run is done or dead, unless it does not exist. If it has
     /// continued as another run, this waits for that one.
-    pub async fn wait_for_end(&self, mut run: WorkItemId) -> Result<(), StoreError> {
+    pub async fn wait_for_end(self, mut run: WorkItemId) -> Result<(), StoreError> {
         loop {
             self.wait_for(run, Milestone::Ended).await?;
             let last = self.last_successor(run).await?;
@@ -130,15 +131,15 @@ impl Store {
     }
 
     /// Waits until every commit that an earlier read may have seen is durable.
-    pub async fn wait_durable(&self) -> Result<(), StoreError> {
-        self.writer.wait_durable().await
+    pub async fn wait_durable(self) -> Result<(), StoreError> {
+        self.store.writer.wait_durable().await
     }
 
-    async fn wait_for(&self, run: WorkItemId, milestone: Milestone) -> Result<Option<RunResponse>, StoreError> {
-        let waiters = &self.writer.notifiers.runs;
-        waiters
-            .task
-            .call_once(|| self.writer.spawn("run waiters", Arc::clone(waiters).run(Arc::clone(&self.read_pool))));
+    async fn wait_for(self, run: WorkItemId, milestone: Milestone) -> Result<Option<RunResponse>, StoreError> {
+        let waiters = &self.store.writer.notifiers.runs;
+        waiters.task.call_once(|| {
+            self.store.writer.spawn("run waiters", Arc::clone(waiters).run(Arc::clone(&self.store.read_pool)))
+        });
         let (found_tx, found) = oneshot::channel();
         let (committed_tx, committed) = oneshot::channel();
         let since = waiters.clock.monotonic();

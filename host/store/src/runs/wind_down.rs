@@ -31,10 +31,11 @@ use forebay_sql::{Lock, ReadBatch, SqlError, columns, from_row, query, row_struc
 use super::cancel::{self, CancelMode};
 use super::children;
 use super::signals::Rendezvous;
+use crate::StoreError;
 use crate::flows::resume::{OpenSteps, StepKey};
+use crate::handles::Runs;
 use crate::transaction::Transaction;
 use crate::transaction::effects::{Ending, WindDown};
-use crate::{Store, StoreError};
 
 /// Number of runs that one transaction takes from the table.
 const PAGE_RUNS: usize = 256;
@@ -109,20 +110,20 @@ struct Plan {
     forced_children: Vec<(WorkItemId, WorkItemId)>,
 }
 
-impl Store {
+impl Runs<'_> {
     /// Ends a page of the steps that ended and cancelled runs have left behind. Returns `false` if none were due.
-    pub async fn wind_down(&self, now: Timestamp) -> Result<bool, StoreError> {
-        if self.query_optional::<WorkItemId, _>(query!(ANY)).await?.is_none() {
+    pub async fn wind_down(self, now: Timestamp) -> Result<bool, StoreError> {
+        if self.store.query_optional::<WorkItemId, _>(query!(ANY)).await?.is_none() {
             return Ok(false);
         }
         // A row may become due without another commit.
-        self.wake_pollers();
-        self.write_rows("wind_down", WindDown::PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
+        self.store.wake_pollers();
+        self.store.write_rows("wind_down", WindDown::PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
     }
 
     /// Returns the messages of the aborted requests that have not ended, which includes all that are in flight.
-    pub async fn aborted_requests(&self) -> Result<Vec<MessageId>, StoreError> {
-        self.query_all(query!(ABORTED, cause = Ending::Aborted)).await
+    pub async fn aborted_requests(self) -> Result<Vec<MessageId>, StoreError> {
+        self.store.query_all(query!(ABORTED, cause = Ending::Aborted)).await
     }
 }
 

@@ -8,6 +8,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, from_row, query};
 
 use super::{ShardId, ShardLease, ShardSet};
+use crate::handles::Shards;
 use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
 
@@ -48,15 +49,17 @@ impl Store {
     pub async fn identity(&self) -> Result<[u8; 16], StoreError> {
         self.query_one(query!("SELECT id FROM store_identity")).await
     }
+}
 
+impl Shards<'_> {
     /// Returns a shard's checkpoints, newest first.
-    pub async fn shard_checkpoints(&self, shard: ShardId) -> Result<Vec<CheckpointRow>, StoreError> {
-        self.query_all(query!(BY_SHARD, shard, limit = LISTED_MAX)).await
+    pub async fn shard_checkpoints(self, shard: ShardId) -> Result<Vec<CheckpointRow>, StoreError> {
+        self.store.query_all(query!(BY_SHARD, shard, limit = LISTED_MAX)).await
     }
 
     /// Returns all checkpoints, by shard and then newest first.
-    pub async fn checkpoints(&self) -> Result<Vec<CheckpointRow>, StoreError> {
-        self.query_all(query!(ALL, limit = LISTED_MAX)).await
+    pub async fn checkpoints(self) -> Result<Vec<CheckpointRow>, StoreError> {
+        self.store.query_all(query!(ALL, limit = LISTED_MAX)).await
     }
 }
 

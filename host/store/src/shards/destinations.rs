@@ -6,14 +6,15 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Engine, Row, SqlError, columns, corrupt, from_row, query};
 
+use crate::handles::Destinations;
 use crate::resources::OptionalTenant;
 use crate::sharding::ShardId;
-use crate::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError};
+use crate::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, StoreError};
 
 /// Resource kind of destinations.
 pub const DESTINATION_KIND: &str = "destination";
 
-/// Count at which [`Store::count_pending`] stops scanning.
+/// Count at which [`Destinations::count_pending`](crate::handles::Destinations::count_pending) stops scanning.
 pub const PENDING_COUNT_MAX: u64 = 100_000;
 
 const SCAN_PAGE_ROWS: u32 = 10_000;
@@ -51,35 +52,35 @@ pub struct DestinationChange {
     pub now: Timestamp,
 }
 
-impl Store {
+impl Destinations<'_> {
     /// Changes a destination. Other hosts see the change within a second.
-    pub async fn change_destination(&self, change: DestinationChange) -> Result<ResourceOutcome, StoreError> {
+    pub async fn change(self, change: DestinationChange) -> Result<ResourceOutcome, StoreError> {
         let DestinationChange { name, op, expected, now } = change;
         let key = ResourceKey::new(DESTINATION_KIND, name.owner().as_ref(), name.local_name());
         let count_max = Some(if name.is_owned() { OWNED_DESTINATIONS_MAX } else { API_DESTINATIONS_MAX });
-        self.change_resource(ResourceChange { key, op, expected, count_max, now }).await
+        self.store.resources().change(ResourceChange { key, op, expected, count_max, now }).await
     }
 
     /// Returns the destinations of `owner`, or the shared ones, including tombstones.
-    pub async fn destinations(&self, owner: Option<&TenantName>) -> Result<Vec<DestinationRow>, StoreError> {
+    pub async fn list(self, owner: Option<&TenantName>) -> Result<Vec<DestinationRow>, StoreError> {
         // These settings cause external side effects, so they must be durable before they are used.
-        self.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
+        self.store.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
     }
 
-    /// Like [`Store::destinations`] for the shared ones, but witnessed.
-    pub async fn witnessed_destinations(&self) -> Result<Vec<DestinationRow>, StoreError> {
-        self.read_witnessed("destinations", |connection| Box::pin(load_all(connection, None))).await
+    /// Like [`Destinations::list`](crate::handles::Destinations::list) for the shared ones, but witnessed.
+    pub async fn witnessed(self) -> Result<Vec<DestinationRow>, StoreError> {
+        self.store.read_witnessed("destinations", |connection| Box::pin(load_all(connection, None))).await
     }
 
     /// Counts a destination's direct attempts and non-terminal messages. There is no index by destination, so this scans
     /// all non-terminal messages of the shards that it can use, up to a limit.
-    pub async fn count_pending(&self, destination: &DestinationName) -> Result<PendingMessages, StoreError> {
+    pub async fn count_pending(self, destination: &DestinationName) -> Result<PendingMessages, StoreError> {
         // An attempt that becomes a message in between is then counted twice, rather than not at all.
-        let attempts = self.query_one(query!(DIRECT_ATTEMPTS, destination)).await?;
+        let attempts = self.store.query_one(query!(DIRECT_ATTEMPTS, destination)).await?;
         let mut pending = PendingMessages { messages: attempts, has_more: false };
         let mut scanned = 0;
-        let only = destination.owner().map(|owner| self.shard_of(&owner, destination));
-        for shard in (0..self.shard_count()).map(ShardId).filter(|shard| only.is_none_or(|only| only == *shard)) {
+        let only = destination.owner().map(|owner| self.store.shard_of(&owner, destination));
+        for shard in (0..self.store.shard_count()).map(ShardId).filter(|shard| only.is_none_or(|only| only == *shard)) {
             // Messages in the outbox have negative numbers.
             let mut after = i64::MIN;
             loop {
@@ -100,12 +101,12 @@ impl Store {
     }
 
     /// Returns the sequence number and destination for a page of non-terminal messages.
-    async fn scan_open(&self, shard: ShardId, after: i64) -> Result<Vec<(i64, String)>, StoreError> {
-        let page = match self.read_pool.engine() {
+    async fn scan_open(self, shard: ShardId, after: i64) -> Result<Vec<(i64, String)>, StoreError> {
+        let page = match self.store.read_pool.engine() {
             Engine::MySql { .. } => query!(OPEN_MYSQL, shard, after, limit = SCAN_PAGE_ROWS),
             Engine::Sqlite | Engine::Postgres => query!(OPEN, shard, after, limit = SCAN_PAGE_ROWS),
         };
-        Ok(self.query(page).await?.all(columns!(seq, destination))?)
+        Ok(self.store.query(page).await?.all(columns!(seq, destination))?)
     }
 }
 

@@ -6,10 +6,11 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, from_row, query};
 
+use crate::StoreError;
+use crate::handles::Destinations;
 use crate::resources::OptionalTenant;
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
-use crate::{Store, StoreError};
 
 /// Row limit when reading gates. Exceeds the number of tenant and destination pairs.
 const GATES_MAX: u32 = 1 << 20;
@@ -40,34 +41,36 @@ pub struct GateChange {
     pub now: Timestamp,
 }
 
-impl Store {
+impl Destinations<'_> {
     /// Returns a number that changes whenever a gate does.
-    pub async fn gates_version(&self) -> Result<u64, StoreError> {
-        self.read_with_timeout("gates", async |connection| Ok(connection.query_one(query!(VERSION)).await?)).await
+    pub async fn gates_version(self) -> Result<u64, StoreError> {
+        self.store.read_with_timeout("gates", async |connection| Ok(connection.query_one(query!(VERSION)).await?)).await
     }
 
     /// Returns all paused and closed gates.
-    pub async fn gates(&self) -> Result<Vec<GateStatus>, StoreError> {
-        self.read_with_timeout("gates", async |connection| {
-            Ok(connection.query_all(query!(GATES, limit = GATES_MAX)).await?)
-        })
-        .await
+    pub async fn gates(self) -> Result<Vec<GateStatus>, StoreError> {
+        self.store
+            .read_with_timeout("gates", async |connection| {
+                Ok(connection.query_all(query!(GATES, limit = GATES_MAX)).await?)
+            })
+            .await
     }
 
-    /// Like [`Store::gates`], but witnessed, and with a version that is not newer than the gates.
-    pub async fn witnessed_gates(&self) -> Result<(u64, Vec<GateStatus>), StoreError> {
-        self.read_witnessed("gates", |connection| {
-            Box::pin(async {
-                let version = connection.query_one(query!(VERSION)).await?;
-                Ok((version, connection.query_all(query!(GATES, limit = GATES_MAX)).await?))
+    /// Like [`Destinations::gates`](crate::handles::Destinations::gates), but witnessed, and with a version that is not newer than the gates.
+    pub async fn witnessed_gates(self) -> Result<(u64, Vec<GateStatus>), StoreError> {
+        self.store
+            .read_witnessed("gates", |connection| {
+                Box::pin(async {
+                    let version = connection.query_one(query!(VERSION)).await?;
+                    Ok((version, connection.query_all(query!(GATES, limit = GATES_MAX)).await?))
+                })
             })
-        })
-        .await
+            .await
     }
 
     /// Sets a gate. Other hosts see the change within a second.
-    pub async fn set_gate(&self, change: GateChange) -> Result<(), StoreError> {
-        self.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await
+    pub async fn set_gate(self, change: GateChange) -> Result<(), StoreError> {
+        self.store.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await
     }
 }
 

@@ -6,9 +6,10 @@ use forebay_api::ServiceWindow;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, from_row, query};
 
+use crate::StoreError;
+use crate::handles::Shards;
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
-use crate::{Store, StoreError};
 
 /// Age, relative to a shard's newest window, at which a window is deleted.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -26,15 +27,15 @@ const WORST: &str = "
 
 from_row!(ServiceWindow { shard, started_at, ended_at, claims, gap_max_ms, tenant, destination });
 
-impl Store {
+impl Shards<'_> {
     /// Returns the windows that ended at or after `since`, longest service gap first.
-    pub async fn service_windows(&self, since: Timestamp, rows_max: u32) -> Result<Vec<ServiceWindow>, StoreError> {
-        self.query_all(query!(WORST, since, limit = rows_max)).await
+    pub async fn service_windows(self, since: Timestamp, rows_max: u32) -> Result<Vec<ServiceWindow>, StoreError> {
+        self.store.query_all(query!(WORST, since, limit = rows_max)).await
     }
 
     /// Stores service windows, and deletes those of the same shards that are a week older.
-    pub async fn record_service_windows(&self, windows: Vec<ServiceWindow>) -> Result<(), StoreError> {
-        self.write("record_service_windows", move |tx| Box::pin(record(tx, windows))).await
+    pub async fn record_service_windows(self, windows: Vec<ServiceWindow>) -> Result<(), StoreError> {
+        self.store.write("record_service_windows", move |tx| Box::pin(record(tx, windows))).await
     }
 }
 

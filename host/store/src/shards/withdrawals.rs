@@ -11,21 +11,22 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, from_row, query};
 
 use super::ShardId;
+use crate::StoreError;
+use crate::handles::Shards;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 /// Row limit when reading withdrawals. Exceeds the number of shards times the plausible number of faulty hosts.
 const WITHDRAWALS_MAX: u32 = 4_096;
 
-impl Store {
+impl Shards<'_> {
     /// Returns all withdrawals, including expired ones that have not been deleted yet.
-    pub async fn withdrawals(&self) -> Result<Vec<Withdrawal>, StoreError> {
-        self.query_all(query!(SELECT_ALL, limit = WITHDRAWALS_MAX)).await
+    pub async fn withdrawals(self) -> Result<Vec<Withdrawal>, StoreError> {
+        self.store.query_all(query!(SELECT_ALL, limit = WITHDRAWALS_MAX)).await
     }
 
     /// Excludes `host` from the placement of `shard` for `duration`.
     pub async fn withdraw(
-        &self,
+        self,
         shard: ShardId,
         host: HostId,
         duration: Duration,
@@ -33,12 +34,13 @@ impl Store {
         now: Timestamp,
     ) -> Result<(), StoreError> {
         let reason = failure::truncate_message(reason);
-        self.write("withdraw", move |tx| {
-            let until_time = tx.time(now) + duration;
-            tx.connection.buffer(query!(UPSERT, shard, host, until_time, reason));
-            Box::pin(async { Ok(()) })
-        })
-        .await
+        self.store
+            .write("withdraw", move |tx| {
+                let until_time = tx.time(now) + duration;
+                tx.connection.buffer(query!(UPSERT, shard, host, until_time, reason));
+                Box::pin(async { Ok(()) })
+            })
+            .await
     }
 }
 

@@ -18,7 +18,7 @@ async fn upkeep_is_not_a_change() {
     let host = fixture.host_id();
     let mut raw = RawConnection::open(&fixture).await;
     let mut changes = async || raw.count("SELECT sum(change_count) FROM commit_witness").await;
-    let lease = store.acquire_shard(ShardId(0), host, LEASE, START).await.unwrap().unwrap();
+    let lease = store.shards().acquire(ShardId(0), host, LEASE, START).await.unwrap().unwrap();
     let before_joining = changes().await;
     store.list_host(host, LEASE, START).await.unwrap();
     let idle = changes().await;
@@ -27,15 +27,15 @@ async fn upkeep_is_not_a_change() {
     store.list_host(host, 2 * LEASE, START).await.unwrap();
     store.renew_shard(lease, 2 * LEASE, START).await.unwrap().unwrap();
     store.probe().await.unwrap();
-    store.overview(START).await.unwrap();
-    store.witnessed_gates().await.unwrap();
-    store.feed(ShardId(0), 0, false, 16).await.unwrap();
+    store.watchdog().overview(START).await.unwrap();
+    store.destinations().witnessed_gates().await.unwrap();
+    store.messages().feed(ShardId(0), 0, false, 16).await.unwrap();
     assert!(fixture.claim(1).await.is_empty());
     assert_eq!(changes().await, idle);
 
     fixture.deliver("d-1", None).await;
     assert_eq!(fixture.claim(1).await.len(), 1);
-    store.release_shard(lease).await.unwrap();
+    store.shards().release(lease).await.unwrap();
     store.leave(host, START).await.unwrap();
     assert_eq!(changes().await, idle + 4);
 }

@@ -154,11 +154,11 @@ async fn reconnect_replaces_every_connection() {
     let (proxy, url) = Proxy::for_url(&create_database_url()).unwrap();
     let fixture = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
     fixture.emit(vec![fixture.message("sink", START)]).await;
-    fixture.store.stats().await.unwrap();
+    fixture.store.queries().stats().await.unwrap();
     proxy.freeze_existing();
     fixture.store.reconnect();
     let requests = async {
-        fixture.store.stats().await.unwrap();
+        fixture.store.queries().stats().await.unwrap();
         fixture.emit(vec![fixture.message("sink", START)]).await;
     };
     // A request on a frozen connection would take at least 30 s.
@@ -178,7 +178,7 @@ async fn silent_connections_are_given_up_together() {
     .await;
     fixture.emit(vec![fixture.message("sink", START)]).await;
     fixture.store.probe().await.unwrap();
-    fixture.store.stats().await.unwrap();
+    fixture.store.queries().stats().await.unwrap();
     proxy.freeze_existing();
     let sessions = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
     let is_direct = Backend::current() == Backend::Postgres;
@@ -187,7 +187,7 @@ async fn silent_connections_are_given_up_together() {
 
     // Without the failure of the write, the read would fail when it times out.
     let write = || fixture.store.write_urgent("test", |_| Box::pin(async { Ok(()) }));
-    let (read, written) = tokio::join!(fixture.store.stats(), write());
+    let (read, written) = tokio::join!(fixture.store.queries().stats(), write());
     assert!(read.is_ok() && written.is_err());
     assert_eq!(fixture.emit(vec![fixture.message("sink", START)]).await.len(), 1, "no other write should time out");
     write().await.unwrap();

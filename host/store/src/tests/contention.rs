@@ -87,9 +87,12 @@ impl Worker {
 
     async fn round(&mut self, round: u32) {
         let store = self.host.store.clone();
-        let claim = store.claim(self.host.claim_request(16));
-        let (stored, strict, claimed) =
-            tokio::join!(store.enqueue(self.webhook(round)), store.enqueue(self.strict_webhook(round)), claim);
+        let claim = store.leases().claim(self.host.claim_request(16));
+        let (stored, strict, claimed) = tokio::join!(
+            store.work().enqueue(self.webhook(round)),
+            store.work().enqueue(self.strict_webhook(round)),
+            claim
+        );
         for (stored, events) in [(stored, 12), (strict, 2)] {
             if let Some(EnqueueOutcome::Stored { .. }) = self.tally.count("webhook", stored) {
                 self.tally.stored += events;
@@ -98,12 +101,12 @@ impl Worker {
         let items = self.tally.count("claim", claimed).unwrap_or_default();
         let rows = items.iter().map(|item| (item.id, item.lease, item.epoch)).collect();
         let renewal = Renewal { rows, lease_duration: LEASE, now: self.host.now() };
-        let renewed = store.renew(renewal).await;
+        let renewed = store.leases().renew(renewal).await;
         if let Some(renewed) = self.tally.count("renewal", renewed) {
             assert_eq!(renewed.len(), items.len(), "no lease should expire");
         }
         let finishes: Vec<Finish> = items.iter().map(|item| self.finish(item)).collect();
-        let results = join_all(finishes.iter().map(|finish| store.finish(finish.clone()))).await;
+        let results = join_all(finishes.iter().map(|finish| store.leases().finish(finish.clone()))).await;
         for (finish, result) in finishes.into_iter().zip(results) {
             if let Some(finished) = self.tally.count("finish", result) {
                 assert_eq!(finished, FinishOutcome::Applied, "the lease should be valid");
@@ -113,7 +116,7 @@ impl Worker {
         }
         self.replay_dead().await;
         if round.is_multiple_of(SWEEP_ROUNDS) {
-            let swept = store.sweep_lanes(SweepCursor::default()).await;
+            let swept = store.work().sweep_lanes(SweepCursor::default()).await;
             if let Some(sweep) = self.tally.count("sweep", swept) {
                 assert_eq!(sweep.repaired, 0, "a head promotion was lost");
             }
@@ -155,7 +158,7 @@ impl Worker {
         let store = self.host.store.clone();
         for id in std::mem::take(&mut self.dead) {
             let batch = vec![self.host.replay_request(id)];
-            let (skipped, replayed) = tokio::join!(store.skip_dead(id), store.replay(batch));
+            let (skipped, replayed) = tokio::join!(store.work().skip_dead(id), store.work().replay(batch));
             self.tally.count("skip", skipped);
             let replayed = self.tally.count("replay", replayed.map(|outcomes| outcomes[0]));
             self.tally.replays += usize::from(matches!(replayed, Some(ReplayOutcome::Replayed(_))));
@@ -173,12 +176,12 @@ async fn tail_feed(host: &Fixture, shard: ShardId, writers_done: &CancellationTo
     let mut after = 0;
     loop {
         let is_done = writers_done.is_cancelled();
-        let page = host.store.feed(shard, after, false, FEED_PAGE_ROWS).await.unwrap();
+        let page = host.store.messages().feed(shard, after, false, FEED_PAGE_ROWS).await.unwrap();
         let is_full = page.entries.len() as u64 == u64::from(FEED_PAGE_ROWS);
         after = page.entries.last().filter(|_| is_full).map_or(page.end, |entry| entry.seq);
         seen.extend(page.entries.iter().map(|entry| entry.id));
-        host.store.stats().await.unwrap();
-        host.store.list_generations(None).await.unwrap();
+        host.store.queries().stats().await.unwrap();
+        host.store.packs().list_generations(None).await.unwrap();
         if is_done && page.entries.is_empty() {
             return seen;
         }
@@ -230,13 +233,13 @@ async fn contending_writers_never_fail() {
         assert!(retries > 0, "the workload caused no conflicts");
     }
 
-    let scheduled = first.store.stats().await.unwrap().messages[&MessageState::Scheduled];
+    let scheduled = first.store.queries().stats().await.unwrap().messages[&MessageState::Scheduled];
     let followed: usize = followed.iter().map(BTreeSet::len).sum();
     assert_eq!(followed as u64, scheduled, "a feed consumer skipped a message");
 
     let drained = first.drain().await.len();
     assert_eq!(tally.finished + drained, tally.stored + tally.replays, "each WorkItem should finish once");
-    let stats = first.store.stats().await.unwrap();
+    let stats = first.store.queries().stats().await.unwrap();
     first.assert_counters_match().await;
     let finished = stats.work_items[&WorkState::Done] + stats.work_items[&WorkState::Dead];
     assert_eq!(stats.work_items.values().sum::<u64>(), finished, "a lane was left without a head");

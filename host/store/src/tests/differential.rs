@@ -163,5 +163,5 @@ async fn histories_cover_every_outcome() {
             }
         }
     }
-    panic!("no step produced {missing:?}: {:?}", runner.fixture.store.stats().await.unwrap());
+    panic!("no step produced {missing:?}: {:?}", runner.fixture.store.queries().stats().await.unwrap());
 }

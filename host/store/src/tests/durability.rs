@@ -26,10 +26,10 @@ async fn wait_until_visible(fixture: &Fixture, events: u64) {
 async fn commit_is_not_acknowledged_before_sync() {
     let fixture = Fixture::new().await;
     let disk = fixture.store.pause_sync().await;
-    let mut first = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-1")));
+    let mut first = std::pin::pin!(fixture.store.work().enqueue(new_webhook(&fixture, "d-1")));
     assert!(poll!(&mut first).is_pending());
     wait_until_visible(&fixture, 1).await;
-    let mut second = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-2")));
+    let mut second = std::pin::pin!(fixture.store.work().enqueue(new_webhook(&fixture, "d-2")));
     assert!(poll!(&mut second).is_pending());
     wait_until_visible(&fixture, 2).await;
 
@@ -45,7 +45,7 @@ async fn work_starts_before_sync_but_its_result_waits() {
     let fixture = Fixture::new().await;
     let mut work = fixture.store.subscribe_work();
     let disk = fixture.store.pause_sync().await;
-    let mut webhook = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-1")));
+    let mut webhook = std::pin::pin!(fixture.store.work().enqueue(new_webhook(&fixture, "d-1")));
     assert!(poll!(&mut webhook).is_pending());
     work.changed().await.unwrap();
     let item = fixture.claim(1).await.remove(0);
@@ -77,9 +77,9 @@ async fn feed_reads_wait_for_sync() {
     }
 
     let reads = async {
-        let page = fixture.store.feed(shard, 0, false, 10).await.unwrap();
-        let end = fixture.store.feed_end(shard).await.unwrap();
-        let entries = fixture.store.message_entries(&[message.id]).await.unwrap();
+        let page = fixture.store.messages().feed(shard, 0, false, 10).await.unwrap();
+        let end = fixture.store.messages().feed_end(shard).await.unwrap();
+        let entries = fixture.store.messages().entries(&[message.id]).await.unwrap();
         (page.entries.len(), end, entries.len())
     };
     let mut reads = std::pin::pin!(reads);
@@ -99,10 +99,10 @@ async fn sync_failure_poisons_store_until_reopen() {
     let fixture = Fixture::new().await;
     fixture.deliver("d-1", None).await;
     fixture.store.fail_sync();
-    let unconfirmed = fixture.store.enqueue(new_webhook(&fixture, "d-2")).await;
+    let unconfirmed = fixture.store.work().enqueue(new_webhook(&fixture, "d-2")).await;
     assert!(matches!(&unconfirmed, Err(StoreError::Unknown(reason)) if reason.contains("restart")), "{unconfirmed:?}");
     for key in ["d-3", "d-4"] {
-        let rejected = fixture.store.enqueue(new_webhook(&fixture, key)).await;
+        let rejected = fixture.store.work().enqueue(new_webhook(&fixture, key)).await;
         assert!(
             matches!(&rejected, Err(StoreError::Unavailable(reason)) if reason.contains("restart")),
             "{rejected:?}"
@@ -110,13 +110,13 @@ async fn sync_failure_poisons_store_until_reopen() {
     }
     assert!(matches!(fixture.store.probe().await, Err(StoreError::Unavailable(_))), "the probe should fail");
     let shard = fixture.store.shard_of(&tenant(), &"sink".parse().unwrap());
-    assert!(fixture.store.feed(shard, 0, false, 1).await.is_err(), "feed reads should fail");
+    assert!(fixture.store.messages().feed(shard, 0, false, 1).await.is_err(), "feed reads should fail");
 
     fixture.store.close().await;
     let store = Store::open(options(&fixture.directory), fixture.env.clone()).await.unwrap();
     assert_eq!(ready_count(&store).await, 2, "expected the acknowledged and the unconfirmed webhook");
-    assert!(matches!(store.enqueue(new_webhook(&fixture, "d-2")).await, Ok(EnqueueOutcome::Duplicate { .. })));
-    assert!(matches!(store.enqueue(new_webhook(&fixture, "d-3")).await, Ok(EnqueueOutcome::Stored { .. })));
+    assert!(matches!(store.work().enqueue(new_webhook(&fixture, "d-2")).await, Ok(EnqueueOutcome::Duplicate { .. })));
+    assert!(matches!(store.work().enqueue(new_webhook(&fixture, "d-3")).await, Ok(EnqueueOutcome::Stored { .. })));
 }
 
 // ADM-3
@@ -124,7 +124,7 @@ async fn sync_failure_poisons_store_until_reopen() {
 async fn close_waits_for_pending_sync() {
     let fixture = Fixture::new().await;
     let disk = fixture.store.pause_sync().await;
-    let mut webhook = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-1")));
+    let mut webhook = std::pin::pin!(fixture.store.work().enqueue(new_webhook(&fixture, "d-1")));
     assert!(poll!(&mut webhook).is_pending());
     let mut close = std::pin::pin!(fixture.store.close());
     assert!(poll!(&mut close).is_pending());
@@ -143,6 +143,9 @@ async fn sync_that_fails_inside_sqlite_disables_writes_too() {
     observe(13);
     fixture.deliver("d-1", None).await;
     observe(1034);
-    assert!(matches!(fixture.store.enqueue(new_webhook(&fixture, "d-2")).await, Err(StoreError::Unknown(_))));
-    assert!(matches!(fixture.store.enqueue(new_webhook(&fixture, "d-3")).await, Err(StoreError::Unavailable(_))));
+    assert!(matches!(fixture.store.work().enqueue(new_webhook(&fixture, "d-2")).await, Err(StoreError::Unknown(_))));
+    assert!(matches!(
+        fixture.store.work().enqueue(new_webhook(&fixture, "d-3")).await,
+        Err(StoreError::Unavailable(_))
+    ));
 }

@@ -122,7 +122,7 @@ async fn enqueue_races_finish_on_same_lane() {
         let item = first.claim(1).await.pop().unwrap();
         let event = second.event("d-2", Some("repo"), "d-2");
         let next = event.work_item_id;
-        let enqueue = second.store.enqueue(second.webhook(vec![event]));
+        let enqueue = second.store.work().enqueue(second.webhook(vec![event]));
         let finish = first.finish(&item, done(vec![]));
         let query = "SELECT id FROM lane";
         let finished = if enqueue_first {
@@ -169,7 +169,7 @@ async fn finish_races_reclaim() {
         // A claim only waits for a locked row if it names that row.
         let request = ClaimRequest { only: Some(head), ..second.claim_request(1) };
         let (finish, reclaim) =
-            (first.finish(&item, done(vec![])), async { second.store.claim(request).await.unwrap() });
+            (first.finish(&item, done(vec![])), async { second.store.leases().claim(request).await.unwrap() });
         let (finished, claimed) = if finish_first {
             run_in_order(&first, query, finish, reclaim).await
         } else {
@@ -201,8 +201,13 @@ async fn claims_sharing_a_token_have_one_winner() {
     let query = "SELECT ordinal FROM work_item";
     let [first_request, second_request] =
         [&first, &second].map(|host| ClaimRequest { lease, only: Some(id), ..host.claim_request(1) });
-    let (winner, loser) =
-        run_in_order(&first, query, first.store.claim(first_request), second.store.claim(second_request)).await;
+    let (winner, loser) = run_in_order(
+        &first,
+        query,
+        first.store.leases().claim(first_request),
+        second.store.leases().claim(second_request),
+    )
+    .await;
     assert_eq!((winner.unwrap().len(), loser.unwrap().len()), (1, 0));
     first.assert_counters_match().await;
 }
@@ -216,7 +221,8 @@ async fn claims_sharing_a_token_get_different_rows() {
         first.deliver(key, None).await;
     }
     let lease = first.claim_request(1).lease;
-    let [left, right] = [&first, &second].map(|host| host.store.claim(ClaimRequest { lease, ..host.claim_request(1) }));
+    let [left, right] =
+        [&first, &second].map(|host| host.store.leases().claim(ClaimRequest { lease, ..host.claim_request(1) }));
     let (left, right) = join(left, right).await;
     let claimed = [left.unwrap(), right.unwrap(), second.claim(2).await].concat();
     assert!(claimed.len() == 2 && claimed[0].id != claimed[1].id, "{claimed:?}");
@@ -233,7 +239,7 @@ async fn racing_enqueues_produce_one_head() {
     let deliver = |host: &Fixture, key: &str| {
         let webhook = host.webhook(vec![host.event(key, Some("repo"), key)]);
         let store = host.store.clone();
-        async move { store.enqueue(webhook).await.unwrap() }
+        async move { store.work().enqueue(webhook).await.unwrap() }
     };
     run_in_order(&first, "SELECT id FROM lane", deliver(&first, "d-1"), deliver(&second, "d-2")).await;
     let claimed = first.claim(10).await;
@@ -253,7 +259,7 @@ fn projected_webhook(fixture: &Fixture, key: &str) -> (WorkItemId, Webhook) {
 }
 
 async fn projection(fixture: &Fixture, id: WorkItemId) -> ProjectionStatus {
-    fixture.store.work_item(id).await.unwrap().unwrap().projection.unwrap()
+    fixture.store.queries().work_item(id).await.unwrap().unwrap().projection.unwrap()
 }
 
 // COA-3: guards against a lost wakeup, where the enqueue sees an active generation and the finish sees none queued.
@@ -264,16 +270,16 @@ async fn projection_enqueue_races_finish() {
         for queued_before in [true, false] {
             let (first, second) = two_hosts().await;
             let (active, webhook) = projected_webhook(&first, "d-1");
-            first.store.enqueue(webhook).await.unwrap();
+            first.store.work().enqueue(webhook).await.unwrap();
             let item = first.claim(1).await.pop().unwrap();
             let mut queued = None;
             if queued_before {
                 let (id, webhook) = projected_webhook(&first, "d-2");
-                first.store.enqueue(webhook).await.unwrap();
+                first.store.work().enqueue(webhook).await.unwrap();
                 queued = Some(id);
             }
             let (last, webhook) = projected_webhook(&second, "d-3");
-            let (enqueue, finish) = (second.store.enqueue(webhook), first.finish(&item, done(vec![])));
+            let (enqueue, finish) = (second.store.work().enqueue(webhook), first.finish(&item, done(vec![])));
             let query = "SELECT id FROM lane";
             let finished = if enqueue_first {
                 run_in_order(&first, query, enqueue, finish).await.1
@@ -301,14 +307,14 @@ async fn projection_enqueue_races_finish() {
 async fn timed_out_projection_enqueue_retries_after_finish() {
     let (first, second) = two_hosts_with(Duration::from_secs(1)).await;
     let (active, webhook) = projected_webhook(&first, "d-1");
-    first.store.enqueue(webhook).await.unwrap();
+    first.store.work().enqueue(webhook).await.unwrap();
     let item = first.claim(1).await.pop().unwrap();
     let (queued, webhook) = projected_webhook(&first, "d-2");
-    first.store.enqueue(webhook).await.unwrap();
+    first.store.work().enqueue(webhook).await.unwrap();
     let (last, webhook) = projected_webhook(&second, "d-3");
     let mut holder = RawConnection::open(&first).await;
     lock_rows(&mut holder, "SELECT id FROM lane").await;
-    let both = join(second.store.enqueue(webhook), first.finish(&item, done(vec![])));
+    let both = join(second.store.work().enqueue(webhook), first.finish(&item, done(vec![])));
     let unlock_after_timeouts = async {
         // By the second timeout, the finish is certain to be waiting for the lock.
         while second.store.attempts_and_conflicts().1 < 2 {
@@ -331,10 +337,11 @@ async fn webhooks_use_repeatable_read() {
     let (first, second) = two_hosts().await;
     let (_, head) = first.deliver("d-1", Some("repo")).await;
     let webhook = second.webhook(vec![second.event("d-2", Some("repo"), "d-2")]);
-    let (stored, isolation) = assert_blocks_on(&first, "SELECT id FROM lane", second.store.enqueue(webhook)).await;
+    let (stored, isolation) =
+        assert_blocks_on(&first, "SELECT id FROM lane", second.store.work().enqueue(webhook)).await;
     assert!(stored.is_ok(), "{stored:?}");
     assert_eq!(isolation, "REPEATABLE READ");
-    let claim = second.store.claim(ClaimRequest { only: Some(head), ..second.claim_request(1) });
+    let claim = second.store.leases().claim(ClaimRequest { only: Some(head), ..second.claim_request(1) });
     let (claimed, isolation) = assert_blocks_on(&first, "SELECT ordinal FROM work_item", claim).await;
     assert_eq!((claimed.unwrap().len(), isolation.as_str()), (1, "READ COMMITTED"));
 }
@@ -347,14 +354,14 @@ async fn projection_enqueues_race() {
     for idle in [true, false] {
         let (first, second) = two_hosts().await;
         let (earlier, webhook) = projected_webhook(&first, "d-0");
-        first.store.enqueue(webhook).await.unwrap();
+        first.store.work().enqueue(webhook).await.unwrap();
         let item = first.claim(1).await.pop().unwrap();
         if idle {
             first.finish(&item, done(vec![])).await;
         }
         let ((first_id, left), (second_id, right)) =
             (projected_webhook(&first, "d-1"), projected_webhook(&second, "d-2"));
-        let enqueues = (first.store.enqueue(left), second.store.enqueue(right));
+        let enqueues = (first.store.work().enqueue(left), second.store.work().enqueue(right));
         let stored = run_in_order(&first, "SELECT id FROM lane", enqueues.0, enqueues.1).await;
         assert!(stored.0.is_ok() && stored.1.is_ok(), "{stored:?}");
         if idle {
@@ -381,7 +388,7 @@ async fn skip_races_replay_on_dead_head() {
         let next = first.deliver_strict("strict", "d-2", Some("repo")).await;
         first.finish_next(Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
         let query = "SELECT ordinal FROM work_item WHERE state = 5";
-        let (skip, replay) = (first.store.skip_dead(head), second.replay_first(head));
+        let (skip, replay) = (first.store.work().skip_dead(head), second.replay_first(head));
         let child = if skip_first {
             run_in_order(&first, query, skip, replay).await.1
         } else {

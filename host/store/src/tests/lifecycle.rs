@@ -64,11 +64,11 @@ async fn acknowledged_writes_survive_crash() {
         .unwrap();
     assert!(copied.success());
     let store = open(&crashed_dir).await.unwrap();
-    assert_eq!(store.work_item(first).await.unwrap().unwrap().state, WorkState::Done);
-    assert_eq!(store.work_item(second).await.unwrap().unwrap().state, WorkState::Ready);
-    assert_eq!(store.payloads(&[message.id]).await.unwrap()[0].body, message.body);
+    assert_eq!(store.queries().work_item(first).await.unwrap().unwrap().state, WorkState::Done);
+    assert_eq!(store.queries().work_item(second).await.unwrap().unwrap().state, WorkState::Ready);
+    assert_eq!(store.messages().payloads(&[message.id]).await.unwrap()[0].body, message.body);
     store.assert_counters_match().await;
-    let resent = store.enqueue(fixture.webhook(vec![fixture.event("d-1", Some("repo"), "d-1")])).await.unwrap();
+    let resent = store.work().enqueue(fixture.webhook(vec![fixture.event("d-1", Some("repo"), "d-1")])).await.unwrap();
     assert!(matches!(resent, EnqueueOutcome::Duplicate { .. }));
 }
 
@@ -80,8 +80,8 @@ async fn closed_store_rejects_calls_and_reopens() {
     let store = fixture.store.clone();
     store.close().await;
     store.close().await;
-    assert!(matches!(store.enqueue(late).await, Err(StoreError::Unavailable(_))));
-    assert!(store.stats().await.is_err());
+    assert!(matches!(store.work().enqueue(late).await, Err(StoreError::Unavailable(_))));
+    assert!(store.queries().stats().await.is_err());
     assert!(store.probe().await.is_err());
     assert_eq!(
         std::fs::metadata(database_path(&fixture.directory).with_extension("sqlite-wal")).map_or(0, |log| log.len()),
@@ -98,7 +98,8 @@ async fn close_flushes_queued_writes() {
     let fixture = Fixture::new().await;
     let webhooks: Vec<_> =
         (0..100).map(|n| fixture.webhook(vec![fixture.event(&format!("d-{n}"), None, "body")])).collect();
-    let calls = futures_util::future::join_all(webhooks.into_iter().map(|webhook| fixture.store.enqueue(webhook)));
+    let calls =
+        futures_util::future::join_all(webhooks.into_iter().map(|webhook| fixture.store.work().enqueue(webhook)));
     let (results, ()) = futures_util::future::join(calls, fixture.store.close()).await;
     assert!(results.iter().all(|result| matches!(result, Ok(EnqueueOutcome::Stored { .. }))));
     let fixture = fixture.into_reopened().await;
@@ -266,7 +267,7 @@ async fn locked_database_is_unavailable_until_unlocked() {
     fixture.deliver("d-1", None).await;
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("BEGIN IMMEDIATE").await;
-    let result = fixture.store.enqueue(fixture.webhook(vec![fixture.event("d-2", None, "body")])).await;
+    let result = fixture.store.work().enqueue(fixture.webhook(vec![fixture.event("d-2", None, "body")])).await;
     assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
     raw.execute("ROLLBACK").await;
     fixture.deliver("d-2", None).await;
@@ -280,7 +281,7 @@ async fn moved_database_is_unavailable_until_restored() {
     let path = database_path(&fixture.directory);
     let moved_path = path.with_extension("away");
     std::fs::rename(&path, &moved_path).unwrap();
-    let result = fixture.store.enqueue(fixture.webhook(vec![fixture.event("d-2", None, "body")])).await;
+    let result = fixture.store.work().enqueue(fixture.webhook(vec![fixture.event("d-2", None, "body")])).await;
     assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
     assert!(!path.exists(), "the store must not create an empty database");
     std::fs::rename(&moved_path, &path).unwrap();
@@ -295,7 +296,7 @@ async fn generation_serves_while_active_or_referenced() {
     let fixture = Fixture::new().await;
     fixture.deliver("d-1", None).await;
     let serving = async || {
-        let generations = fixture.store.serving_generations().await.unwrap();
+        let generations = fixture.store.packs().serving_generations().await.unwrap();
         generations.iter().map(|generation| (generation.number.0, generation.active)).collect::<Vec<_>>()
     };
     assert_eq!(fixture.install(2).await, InstallOutcome { number: GenerationNumber(2), is_new: true });
@@ -306,7 +307,7 @@ async fn generation_serves_while_active_or_referenced() {
     // A rollback is an activation.
     assert_eq!(fixture.install(1).await, InstallOutcome { number: GenerationNumber(1), is_new: false });
     assert_eq!(serving().await, [(1, true)]);
-    let stored = fixture.store.generation(&pack(), GenerationNumber(1)).await.unwrap().unwrap();
+    let stored = fixture.store.packs().generation(&pack(), GenerationNumber(1)).await.unwrap().unwrap();
     assert_eq!((stored.digest, stored.manifest.as_str()), ([1; 32], "[pack]"));
-    assert_eq!(fixture.store.component(&stored).await.unwrap(), &b"\0asm"[..]);
+    assert_eq!(fixture.store.packs().component(&stored).await.unwrap(), &b"\0asm"[..]);
 }

@@ -28,9 +28,9 @@ async fn finish_locks_route_lanes_before_source_lanes() {
         ..fixture.webhook(vec![fixture.event(key, Some("repo"), key)])
     };
     fixture.deliver_strict("strict", "s-1", None).await;
-    fixture.store.enqueue(coalescing("c-1")).await.unwrap();
+    fixture.store.work().enqueue(coalescing("c-1")).await.unwrap();
     let items = fixture.claim(2).await;
-    fixture.store.enqueue(coalescing("c-2")).await.unwrap();
+    fixture.store.work().enqueue(coalescing("c-2")).await.unwrap();
     let mut holder = RawConnection::open(&fixture).await;
     let (route, source) = (holder.count(ROUTE_LANE_ID).await, holder.count(SOURCE_LANE_ID).await);
 

@@ -169,7 +169,7 @@ async fn schema_of_another_build_is_refused() {
     let mut raw = RawConnection::open(&fixture).await;
     let reason = "differs between the database (checksum other)";
     raw.execute("UPDATE schema_migration SET checksum = 'other'").await;
-    let blocker = fixture.store.check_claims().await.unwrap().unwrap();
+    let blocker = fixture.store.health().check_claims().await.unwrap().unwrap();
     assert!(blocker.detail.contains(reason), "{blocker:?}");
     raw.close().await;
     fixture.store.close().await;
@@ -194,7 +194,7 @@ async fn tables_without_a_history_are_refused() {
 async fn host_survives_expansion_and_notices_contraction() {
     let fixture = start().await;
     fixture.emit(vec![fixture.message("sink", START)]).await;
-    assert_eq!(fixture.store.check_claims().await.unwrap(), None);
+    assert_eq!(fixture.store.health().check_claims().await.unwrap(), None);
     let expand = "ALTER TABLE work_item ADD COLUMN later INTEGER;\nALTER TABLE event ADD COLUMN later INTEGER;\n";
     let generated = Migration {
         sqlite: "ALTER TABLE event ADD COLUMN derived INTEGER AS (ordinal + 1) VIRTUAL;\n",
@@ -205,13 +205,13 @@ async fn host_survives_expansion_and_notices_contraction() {
     upgrade(&fixture, &expansions).await.unwrap();
     // These use statements that were prepared before the change.
     fixture.emit(vec![fixture.message("sink", START)]).await;
-    assert_eq!(fixture.store.check_claims().await.unwrap(), None);
+    assert_eq!(fixture.store.health().check_claims().await.unwrap(), None);
     let fixture = fixture.into_reopened().await;
-    assert_eq!(fixture.store.check_claims().await.unwrap(), None);
+    assert_eq!(fixture.store.health().check_claims().await.unwrap(), None);
 
     let contract = migration(102, "ALTER TABLE event DROP COLUMN later;\n");
     upgrade(&fixture, &[expansions[0], expansions[1], Migration { compatible_from: 100, ..contract }]).await.unwrap();
-    let blocker = fixture.store.check_claims().await.unwrap().unwrap();
+    let blocker = fixture.store.health().check_claims().await.unwrap().unwrap();
     assert!(blocker.detail.contains("schema version 100 or later"), "{blocker:?}");
     fixture.store.close().await;
     let error = Store::open(fixture.options.clone(), fixture.env.clone()).await.err().unwrap();

@@ -27,7 +27,7 @@ async fn two_hosts_never_claim_same_row() {
     let first = Arc::new(start_host(LeaseClock::Host).await);
     let second = Arc::new(first.peer(7).await);
     let events = (0..300).map(|n| first.event(&format!("d-{n}"), None, "body")).collect();
-    first.store.enqueue(first.webhook(events)).await.unwrap();
+    first.store.work().enqueue(first.webhook(events)).await.unwrap();
     let claims = (0..40).map(|n| {
         let host = if n % 2 == 0 { Arc::clone(&first) } else { Arc::clone(&second) };
         async move { host.claim(10).await }
@@ -55,7 +55,7 @@ async fn webhooks_are_deduplicated_across_hosts() {
         let event = host.event(&format!("d-{}", n % 30), Some(&format!("repo-{}", n % 30 % 7)), format!("{}", n % 30));
         let webhook = host.webhook(vec![event]);
         let store = host.store.clone();
-        async move { store.enqueue(webhook).await.unwrap() }
+        async move { store.work().enqueue(webhook).await.unwrap() }
     };
     let calls = (0..240).map(|n| deliver(if n % 2 == 0 { &first } else { &second }, n / 2));
     let results = join_all(calls).await;
@@ -63,7 +63,7 @@ async fn webhooks_are_deduplicated_across_hosts() {
     assert_eq!((stored, results.len()), (30, 240));
     let counted = "SELECT sum(count) FROM event_duplicate";
     assert_eq!(RawConnection::open(&first).await.count(counted).await, 210);
-    let stats = first.store.stats().await.unwrap();
+    let stats = first.store.queries().stats().await.unwrap();
     first.assert_counters_match().await;
     assert_eq!(stats.work_items.values().sum::<u64>(), 30);
     assert_eq!(stats.work_items[&WorkState::Ready], 7, "one head per lane");
@@ -90,7 +90,7 @@ async fn replays_from_two_hosts_create_one_child() {
         second.finish(&item, done(vec![])).await;
     }
     first.store.assert_counters_match().await;
-    assert_eq!(first.store.stats().await.unwrap().work_items[&WorkState::Done], 20);
+    assert_eq!(first.store.queries().stats().await.unwrap().work_items[&WorkState::Done], 20);
 }
 
 // RET-5: the passes contend on events, messages and shared receipts while webhooks arrive.
@@ -102,7 +102,7 @@ async fn concurrent_retention_deletes_each_row_once() {
     let second = first.peer(0).await;
     for receipt in 0..EVENTS / 8 {
         let event = |n| first.event(&format!("d-{receipt}-{n}"), None, "body");
-        first.store.enqueue(first.webhook((0..8).map(event).collect())).await.unwrap();
+        first.store.work().enqueue(first.webhook((0..8).map(event).collect())).await.unwrap();
     }
     let mut messages = 0;
     while let Some(item) = first.claim(1).await.pop() {
@@ -110,7 +110,7 @@ async fn concurrent_retention_deletes_each_row_once() {
         messages += 1;
         let id = message.id;
         assert_eq!(first.finish(&item, done(vec![message])).await, FinishOutcome::Applied);
-        assert_eq!(first.store.cancel(id, first.now()).await.unwrap(), CancelOutcome::Cancelled);
+        assert_eq!(first.store.messages().cancel(id, first.now()).await.unwrap(), CancelOutcome::Cancelled);
     }
     first.emit(vec![first.message("sink", first.now())]).await;
     let policy = RetentionPeriods::from_days(30, 30, None);
@@ -122,7 +122,7 @@ async fn concurrent_retention_deletes_each_row_once() {
         for category in RetentionCategory::ALL {
             let mut cursor = None;
             loop {
-                let page = host.store.purge(category, &policy, cursor, host.now()).await.unwrap();
+                let page = host.store.retention().purge(category, &policy, cursor, host.now()).await.unwrap();
                 removed += page.deleted;
                 cursor = page.next;
                 if cursor.is_none() {
@@ -166,9 +166,9 @@ async fn clock_skew_cannot_steal_lease() {
         assert!(contender.claim(10).await.is_empty());
     }
     let shard = ShardId(0);
-    let lease = slow.store.acquire_shard(shard, slow.host_id(), LEASE, slow.now()).await.unwrap().unwrap();
+    let lease = slow.store.shards().acquire(shard, slow.host_id(), LEASE, slow.now()).await.unwrap().unwrap();
     assert_eq!(lease.until, slow.now() + LEASE);
-    assert!(fast.store.acquire_shard(shard, fast.host_id(), LEASE, fast.now()).await.unwrap().is_none());
+    assert!(fast.store.shards().acquire(shard, fast.host_id(), LEASE, fast.now()).await.unwrap().is_none());
     assert_eq!(slow.finish(&claimed[0], done(vec![])).await, FinishOutcome::Applied);
 }
 
@@ -183,7 +183,7 @@ async fn position_gives_source_order_across_hosts() {
         expected.push(host.deliver(&format!("d-{n}"), Some("repo")).await.0);
     }
     let page = PageRequest { after: None, limit: 10 };
-    let mut events = first.store.list_events(&EventFilter::default(), page).await.unwrap().items;
+    let mut events = first.store.queries().list_events(&EventFilter::default(), page).await.unwrap().items;
     events.sort_by_key(|event| event.position);
     assert_eq!(events.iter().map(|event| event.id).collect::<Vec<_>>(), expected);
 }
@@ -203,7 +203,7 @@ async fn pagination_skips_ordinal_gaps() {
         let (mut found, mut after) = (Vec::new(), None);
         for page in 0.. {
             assert!(page < 4, "pagination did not terminate");
-            let listed = first.store.list_events(&filter, PageRequest { after, limit: 1 }).await.unwrap();
+            let listed = first.store.queries().list_events(&filter, PageRequest { after, limit: 1 }).await.unwrap();
             found.extend(listed.items.iter().map(|item| item.id));
             after = listed.next;
             if after.is_none() {
@@ -263,12 +263,12 @@ async fn revoked_privilege_is_a_capability_gap() {
     }
     let restricted = database::with_user(&url, &user, "Secret-1").parse().unwrap();
     let host = owner.peer_with(0, |options| options.database_url = Some(restricted)).await;
-    assert_eq!(host.store.check_claims().await.unwrap(), None);
+    assert_eq!(host.store.health().check_claims().await.unwrap(), None);
     execute(&format!("REVOKE UPDATE ON work_item FROM {user}"));
-    let blocker = host.store.check_claims().await.unwrap().unwrap();
+    let blocker = host.store.health().check_claims().await.unwrap().unwrap();
     assert_eq!(blocker.name, "capability", "{blocker:?}");
     execute(&format!("GRANT UPDATE ON work_item TO {user}"));
-    assert_eq!(host.store.check_claims().await.unwrap(), None);
+    assert_eq!(host.store.health().check_claims().await.unwrap(), None);
     host.store.close().await;
     execute(&drop_user);
 }
@@ -285,7 +285,7 @@ async fn repair_racing_resent_webhooks_creates_one_item_each() {
     raw.delete_work_items().await;
     let resent = join_all((0..200).rev().map(|n| {
         let webhook = host.webhook(vec![event(&host, n)]);
-        host.store.enqueue(webhook)
+        host.store.work().enqueue(webhook)
     }));
     let env = Env::system();
     let data = host.directory.path();
@@ -294,7 +294,7 @@ async fn repair_racing_resent_webhooks_creates_one_item_each() {
     assert!(results.iter().all(|result| matches!(result, Ok(EnqueueOutcome::Duplicate { .. }))), "{results:?}");
     assert_eq!(repair.unwrap().coverage.skipped, 0);
     host.assert_counters_match().await;
-    let stats = host.store.stats().await.unwrap();
+    let stats = host.store.queries().stats().await.unwrap();
     assert_eq!((stats.work_items[&WorkState::Ready], stats.work_items[&WorkState::Blocked]), (5, 195));
 }
 
@@ -340,11 +340,11 @@ async fn admission_checks_due_time_against_database_clock() {
     let host = start_with(|options| (options.shards, options.lease_clock) = (Some(1), LeaseClock::Database)).await;
     let now = Env::system().now();
     let ids = host.emit(vec![host.message("sink", now + DAY), host.message("sink", now)]).await;
-    let lease = host.store.acquire_shard(ShardId(0), host.host_id(), LEASE, now).await.unwrap().unwrap();
-    let generation = host.store.message_entries(&ids).await.unwrap()[0].generation;
+    let lease = host.store.shards().acquire(ShardId(0), host.host_id(), LEASE, now).await.unwrap().unwrap();
+    let generation = host.store.messages().entries(&ids).await.unwrap()[0].generation;
     let requests = ids.iter().map(|&id| AdmissionRequest { id, generation }).collect();
     // The owner has not yet noticed that the clock was set back by a day.
-    let admissions = host.store.admit(lease, requests, now + DAY).await.unwrap();
+    let admissions = host.store.messages().admit(lease, requests, now + DAY).await.unwrap();
     assert_eq!(admissions, [Admission::NotDue, Admission::Admitted { attempt: 1 }]);
 }
 
@@ -363,24 +363,26 @@ async fn relative_due_times_use_database_clock() {
     let delayed = NewMessage { due_after: Some(HOUR), ..host.message("sink", host.now() + HOUR) };
     let absolute = NewMessage { due_after: None, ..host.message("sink", before) };
     let ids = host.emit(vec![delayed, absolute]).await;
-    let entry = async |id| host.store.message_entries(&[id]).await.unwrap().remove(0);
+    let entry = async |id| host.store.messages().entries(&[id]).await.unwrap().remove(0);
     let stored = entry(ids[0]).await;
     assert_recent(stored.due_at - HOUR, before);
     assert_eq!((stored.eligible_at, entry(ids[1]).await.due_at), (stored.due_at, before));
 
     let before = wall.now();
-    host.store.delay(ids[0], 2 * HOUR, host.now()).await.unwrap();
+    host.store.messages().delay(ids[0], 2 * HOUR, host.now()).await.unwrap();
     assert_recent(entry(ids[0]).await.due_at - 2 * HOUR, before);
-    host.store.delay(ids[0], Duration::ZERO, host.now()).await.unwrap();
+    host.store.messages().delay(ids[0], Duration::ZERO, host.now()).await.unwrap();
 
     for (after, message) in [(AfterAttempt::Uncertain, ids[0]), (AfterAttempt::Dead, ids[1])] {
         let generation = entry(message).await.generation;
         let mut admitted = 0;
         for shard in [ShardId(0), ShardId(1)] {
             let owner = host.host_id();
-            let lease = host.store.acquire_shard(shard, owner, LEASE, host.now()).await.unwrap().unwrap();
+            let lease = host.store.shards().acquire(shard, owner, LEASE, host.now()).await.unwrap().unwrap();
             let request = vec![AdmissionRequest { id: message, generation }];
-            if let [Admission::Admitted { attempt }] = host.store.admit(lease, request, before).await.unwrap()[..] {
+            if let [Admission::Admitted { attempt }] =
+                host.store.messages().admit(lease, request, before).await.unwrap()[..]
+            {
                 let (uncertain, refunded, status, error) = (false, false, None, None);
                 let outcome = OutcomeRecord {
                     id: message,
@@ -395,17 +397,17 @@ async fn relative_due_times_use_database_clock() {
                     step_outcome: None,
                     ended_at: START,
                 };
-                assert_eq!(host.store.record_outcomes(lease, vec![outcome], before).await.unwrap(), [true]);
+                assert_eq!(host.store.messages().record_outcomes(lease, vec![outcome], before).await.unwrap(), [true]);
                 admitted += 1;
             }
-            host.store.release_shard(lease).await.unwrap();
+            host.store.shards().release(lease).await.unwrap();
         }
         assert_eq!(admitted, 1, "only the message's shard should admit it");
     }
     let before = wall.now();
-    host.store.resolve(ids[0], Resolution::Retry, host.now()).await.unwrap();
+    host.store.messages().resolve(ids[0], Resolution::Retry, host.now()).await.unwrap();
     assert_recent(entry(ids[0]).await.eligible_at, before);
-    host.store.redrive(vec![ids[1]], host.now()).await.unwrap();
+    host.store.messages().redrive(vec![ids[1]], host.now()).await.unwrap();
     assert_recent(entry(ids[1]).await.eligible_at, before);
 }
 

@@ -41,7 +41,7 @@ async fn server_sees_no_values_in_statements_or_its_log() {
         let key = format!("secret-{round}");
         let webhook = |host: &Fixture| host.webhook(vec![host.event(&key, Some(&key), "secret")]);
         let (first, second) =
-            tokio::join!(fixture.store.enqueue(webhook(&fixture)), peer.store.enqueue(webhook(&peer)));
+            tokio::join!(fixture.store.work().enqueue(webhook(&fixture)), peer.store.work().enqueue(webhook(&peer)));
         assert!(first.is_ok() && second.is_ok());
     }
     let (mut holder, mut loser) = (RawConnection::open(&fixture).await, RawConnection::open(&fixture).await);
@@ -220,7 +220,7 @@ async fn commits_wake_other_hosts() {
     work.mark_unchanged();
     wait_until(async || {
         // Wakeups are lost until both hosts have reconnected.
-        let _ = host.store.enqueue(host.webhook(vec![host.event(&host.host_id().to_string(), None, "")])).await;
+        let _ = host.store.work().enqueue(host.webhook(vec![host.event(&host.host_id().to_string(), None, "")])).await;
         work.has_changed().unwrap()
     })
     .await;
@@ -259,15 +259,15 @@ async fn holder_of_an_old_horizon_is_named() {
     age();
     wait_until(async || {
         fixture.advance(REPORT_AFTER);
-        fixture.store.check_snapshots().is_some()
+        fixture.store.health().check_snapshots().is_some()
     })
     .await;
-    for report in [fixture.store.check_snapshots().unwrap().to_string(), inspection(&fixture.options).await] {
+    for report in [fixture.store.health().check_snapshots().unwrap().to_string(), inspection(&fixture.options).await] {
         assert!(report.contains(&format!("the snapshot of process {pid} (user forebay")), "{report}");
         assert!(report.contains(&format!("pg_terminate_backend({pid})")), "{report}");
     }
     raw.close().await;
-    wait_until(async || fixture.store.check_snapshots().is_none()).await;
+    wait_until(async || fixture.store.health().check_snapshots().is_none()).await;
 
     database::execute(&url, "BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'forgotten'").unwrap();
     age();

@@ -87,8 +87,8 @@ async fn similar_keys_stay_distinct() {
     let fixture = start().await;
     let keys = ["a", "A", "á", "a\0", "a\x01", "a\x01\x01", "a\x01\x02", "a'", "a\\", "🦀", "🦞"];
     let webhook = || fixture.webhook(keys.map(|key| fixture.event(key, Some(key), key)).into());
-    assert!(matches!(fixture.store.enqueue(webhook()).await.unwrap(), EnqueueOutcome::Stored { .. }));
-    assert!(matches!(fixture.store.enqueue(webhook()).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
+    assert!(matches!(fixture.store.work().enqueue(webhook()).await.unwrap(), EnqueueOutcome::Stored { .. }));
+    assert!(matches!(fixture.store.work().enqueue(webhook()).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
     assert_eq!(fixture.claim(100).await.len(), keys.len(), "each key has its own lane");
 }
 
@@ -165,9 +165,9 @@ async fn errors_do_not_quote_values() {
 async fn read_is_repeated_if_its_connection_was_closed() {
     let (proxy, url) = Proxy::for_url(&create_database_url()).unwrap();
     let fixture = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
-    fixture.store.stats().await.unwrap();
+    fixture.store.queries().stats().await.unwrap();
     proxy.drop_connections();
-    fixture.store.stats().await.unwrap();
+    fixture.store.queries().stats().await.unwrap();
 }
 
 // SQL-2: error numbers from TiDB's reference, raised by a stand-in.
@@ -235,7 +235,7 @@ async fn body_larger_than_a_packet_is_stored() {
     StdRng::seed_from_u64(14).fill(&mut part[..]);
     let body = Bytes::from(part.repeat(17));
     let webhook = fixture.webhook(vec![NewEvent { body: body.clone(), ..fixture.event("d-1", None, "") }]);
-    fixture.store.enqueue(webhook).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
     let item = fixture.claim(1).await.pop().unwrap();
-    assert!(fixture.store.event(item.event_id).await.unwrap().unwrap().event.body == body);
+    assert!(fixture.store.queries().event(item.event_id).await.unwrap().unwrap().event.body == body);
 }

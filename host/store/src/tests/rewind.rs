@@ -11,7 +11,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const MARGIN: Duration = Duration::from_secs(60);
 
 fn witness(fixture: &Fixture) -> Witness {
-    fixture.store.subscribe_witness().borrow().clone()
+    fixture.store.rewinds().subscribe_witness().borrow().clone()
 }
 
 /// Loses the latest commit of each of the store's connections that matches `condition`.
@@ -22,16 +22,16 @@ async fn lose_commits(fixture: &Fixture, condition: &str) {
 }
 
 async fn recorded_rewinds(fixture: &Fixture) -> i64 {
-    let pending = fixture.store.pending_incidents().await.unwrap().incidents;
+    let pending = fixture.store.incidents().pending().await.unwrap().incidents;
     pending.iter().filter(|(key, _)| key.kind == IncidentKind::Rewind).map(|(_, occurrences)| occurrences.count).sum()
 }
 
 fn is_rewound(fixture: &Fixture) -> bool {
-    fixture.store.rewound().now_or_never().is_some()
+    fixture.store.rewinds().rewound().now_or_never().is_some()
 }
 
 async fn assert_refuses_webhooks(fixture: &Fixture) {
-    let result = fixture.store.enqueue(fixture.webhook(vec![fixture.event("refused", None, "{}")])).await;
+    let result = fixture.store.work().enqueue(fixture.webhook(vec![fixture.event("refused", None, "{}")])).await;
     assert!(matches!(&result, Err(StoreError::Unavailable(reason)) if reason.contains("back in time")), "{result:?}");
     assert!(is_rewound(fixture));
 }
@@ -42,7 +42,7 @@ async fn assert_refuses_webhooks(fixture: &Fixture) {
 async fn one_lost_commit_of_another_connection_stops_all_writes() {
     let fixture = start().await;
     fixture.deliver("kept", None).await;
-    fixture.store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, fixture.now()).await.unwrap().unwrap();
+    fixture.store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, fixture.now()).await.unwrap().unwrap();
     lose_commits(&fixture, "slot = 0").await;
     assert_refuses_webhooks(&fixture).await;
     assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM event").await, 1);
@@ -71,17 +71,17 @@ async fn what_is_cached_of_another_host_is_witnessed() {
     let reader = fixture.peer(0).await;
     let ids = fixture.emit(vec![fixture.message("sink", START)]).await;
     fixture.change_tenant(ResourceOp::Remove).await;
-    let (store, mut changes) = (&reader.store, reader.store.subscribe_witness());
+    let (store, mut changes) = (&reader.store, reader.store.rewinds().subscribe_witness());
     let mut has_advanced = || changes.borrow_and_update().has_changed();
-    let version = store.resources_since(u64::MAX).await.unwrap().version;
+    let version = store.resources().since(u64::MAX).await.unwrap().version;
     assert!(has_advanced());
-    store.resources_since(version).await.unwrap();
+    store.resources().since(version).await.unwrap();
     assert!(!has_advanced(), "a poll that finds nothing should not write");
-    store.witnessed_gates().await.unwrap();
+    store.destinations().witnessed_gates().await.unwrap();
     assert!(has_advanced());
-    store.generation(&pack(), GenerationNumber(1)).await.unwrap().unwrap();
+    store.packs().generation(&pack(), GenerationNumber(1)).await.unwrap().unwrap();
     assert!(has_advanced());
-    store.witnessed_entries(&ids).await.unwrap();
+    store.messages().witnessed_entries(&ids).await.unwrap();
     assert!(has_advanced());
 }
 
@@ -93,13 +93,13 @@ async fn unconfirmed_commit_is_not_a_rewind() {
     let host = fixture.host_id();
     for fault in CommitFault::ALL {
         fixture.store.inject_fault(fault);
-        fixture.store.acquire_shard(ShardId(0), host, LEASE, fixture.now()).await.unwrap_err();
-        fixture.store.acquire_shard(ShardId(0), host, LEASE, fixture.now()).await.unwrap().unwrap();
+        fixture.store.shards().acquire(ShardId(0), host, LEASE, fixture.now()).await.unwrap_err();
+        fixture.store.shards().acquire(ShardId(0), host, LEASE, fixture.now()).await.unwrap().unwrap();
     }
     let previous = witness(&fixture);
     fixture.store.close().await;
     fixture.reopen().await;
-    assert!(fixture.store.contains(&previous).await.unwrap());
+    assert!(fixture.store.rewinds().contains(&previous).await.unwrap());
     assert_eq!(recorded_rewinds(&fixture).await, 0);
 }
 
@@ -115,7 +115,7 @@ async fn each_rewind_is_recorded_once() {
         lose_commits(&fixture, "slot >= 0").await;
         fixture.reopen().await;
         assert_eq!(recorded_rewinds(&fixture).await, rewinds, "the saved witness should reveal it");
-        assert!(!fixture.store.contains(&previous).await.unwrap());
+        assert!(!fixture.store.rewinds().contains(&previous).await.unwrap());
         assert_eq!(recorded_rewinds(&fixture).await, rewinds);
         assert!(!is_rewound(&fixture));
     }
@@ -134,9 +134,9 @@ async fn state_of_a_forgotten_writer_is_discarded_without_an_event() {
     raw.execute(&format!("INSERT INTO writer (id, beat, seen_at) VALUES {}", rows.join(","))).await;
     fixture.advance(HOUR);
     fixture.reopen().await;
-    fixture.store.prune_writers().await.unwrap();
+    fixture.store.rewinds().prune_writers().await.unwrap();
     assert_eq!(raw.count("SELECT count(*) FROM writer").await, i64::from(WRITERS_MAX));
-    assert!(!fixture.store.contains(&previous).await.unwrap());
+    assert!(!fixture.store.rewinds().contains(&previous).await.unwrap());
     assert_eq!(recorded_rewinds(&fixture).await, 0);
 }
 
@@ -183,7 +183,7 @@ fn assert_starts(since: Timestamp, margin: Duration, survived_at: Timestamp) {
 #[tokio::test]
 async fn interval_starts_before_the_last_surviving_commit_and_counts_its_runs() {
     let mut fixture = start_ago(2 * HOUR).await;
-    fixture.store.allow_for_requests(10 * MARGIN).await.unwrap();
+    fixture.store.rewinds().allow_for_requests(10 * MARGIN).await.unwrap();
     fixture.deliver("ended before", None).await;
     fixture.finish_next(done(vec![])).await;
     let (unfinished, _) = fixture.deliver("unfinished", None).await;
@@ -196,11 +196,12 @@ async fn interval_starts_before_the_last_surviving_commit_and_counts_its_runs() 
     fixture.advance(HOUR);
     rewind_to(&mut fixture, survived_at).await;
 
-    let [rewind] = &fixture.store.rewinds().await.unwrap().items[..] else { panic!("expected one rewind") };
+    let [rewind] = &fixture.store.rewinds().list().await.unwrap().items[..] else { panic!("expected one rewind") };
     assert_starts(rewind.since, 10 * MARGIN + MARGIN / 2, survived_at);
     assert!(rewind.until > fixture.now() && rewind.runs == 2, "{rewind:?}");
     let filter = EventFilter { active_since: Some(rewind.since), until: Some(rewind.noticed_at), ..Default::default() };
-    let active = fixture.store.list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap().items;
+    let active =
+        fixture.store.queries().list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap().items;
     assert_eq!(Vec::from_iter(active.iter().map(|event| event.id)), [ended, unfinished]);
 }
 
@@ -214,23 +215,23 @@ async fn rewind_that_loses_the_record_of_another_takes_over_its_start_and_its_ho
     fixture.advance(HOUR);
     rewind_to(&mut fixture, first).await;
     let hold = RewindsUpdate { held: Some(true), acknowledge: None };
-    fixture.store.update_rewinds(hold, fixture.now()).await.unwrap().unwrap();
-    fixture.store.resources_since(0).await.unwrap();
-    assert!(fixture.store.tenants().holds_runs(&"new".parse().unwrap(), WorkType::ConnectorEvent));
+    fixture.store.rewinds().update(hold, fixture.now()).await.unwrap().unwrap();
+    fixture.store.resources().since(0).await.unwrap();
+    assert!(fixture.store.tenants().directory().holds_runs(&"new".parse().unwrap(), WorkType::ConnectorEvent));
 
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("DELETE FROM resource WHERE kind = 'rewinds'").await;
     raw.execute("UPDATE mark SET value = 0 WHERE name = 'rewinds'").await;
     let second = fixture.now();
     rewind_to(&mut fixture, second).await;
-    let rewinds = fixture.store.rewinds().await.unwrap();
+    let rewinds = fixture.store.rewinds().list().await.unwrap();
     assert!(rewinds.held && rewinds.items.len() == 1 && rewinds.items[0].number == 2, "{rewinds:?}");
     assert_starts(rewinds.items[0].since, MARGIN, first);
 
     // One that keeps the record has an interval, and needs an acknowledgement, of its own.
     rewind_to(&mut fixture, second).await;
     let acknowledge = RewindsUpdate { held: None, acknowledge: Some(2) };
-    let rewinds = fixture.store.update_rewinds(acknowledge, fixture.now()).await.unwrap().unwrap();
+    let rewinds = fixture.store.rewinds().update(acknowledge, fixture.now()).await.unwrap().unwrap();
     let [open] = Vec::from_iter(rewinds.open())[..] else { panic!("{rewinds:?}") };
     assert_starts(open.since, MARGIN, second);
 }
@@ -251,7 +252,7 @@ async fn commits_after_the_rewind_do_not_move_the_start() {
         raw.execute(&format!("INSERT INTO writer (id, beat, seen_at) VALUES ({id}, 0, {})", seen_at.as_millis())).await;
     }
     fixture.reopen().await;
-    assert_starts(fixture.store.rewinds().await.unwrap().items[0].since, MARGIN, survived_at);
+    assert_starts(fixture.store.rewinds().list().await.unwrap().items[0].since, MARGIN, survived_at);
 }
 
 // REW-7

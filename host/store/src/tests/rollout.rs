@@ -7,26 +7,26 @@ use super::*;
 impl Fixture {
     pub(super) async fn stage(&self, digest: u8, component: Bytes) -> InstallOutcome {
         let (manifest, now) = ("[pack]".to_owned(), self.now());
-        self.store.install_pack(&pack(), [digest; 32], manifest, component, InstallMode::Staged, now).await.unwrap()
+        self.store.packs().install(&pack(), [digest; 32], manifest, component, InstallMode::Staged, now).await.unwrap()
     }
 
     pub(super) async fn activate(&self, number: GenerationNumber) -> ActivateOutcome {
-        self.store.activate(&pack(), Some(number), None, self.now()).await.unwrap()
+        self.store.packs().activate(&pack(), Some(number), None, self.now()).await.unwrap()
     }
 
     pub(super) async fn stages(&self) -> Vec<(u32, &'static str, u64)> {
-        let statuses = self.store.list_generations(Some(&pack())).await.unwrap();
+        let statuses = self.store.packs().list_generations(Some(&pack())).await.unwrap();
         let row = |status: GenerationStatus| (status.generation.number.0, status.stage().as_str(), status.unfinished);
         statuses.into_iter().map(row).collect()
     }
 
     pub(super) async fn drain_generation(&self, from: GenerationNumber, target: DrainTarget) -> (u64, u64) {
-        let drained = self.store.drain_generation(&pack(), from, target, self.now()).await.unwrap();
+        let drained = self.store.work().drain_generation(&pack(), from, target, self.now()).await.unwrap();
         (drained.rows, drained.remaining)
     }
 
     pub(super) async fn claim_on(&self, number: GenerationNumber) -> Vec<ClaimedWorkItem> {
-        self.store.claim(ClaimRequest { generations: vec![number], ..self.claim_request(10) }).await.unwrap()
+        self.store.leases().claim(ClaimRequest { generations: vec![number], ..self.claim_request(10) }).await.unwrap()
     }
 }
 

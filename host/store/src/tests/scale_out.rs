@@ -41,18 +41,18 @@ async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
         let followers = events.iter().skip(2).step_by(2).map(|event| (event.work_item_id, done(vec![]))).collect();
         fixture.enqueue(events).await;
         marks.push(url.round_trips());
-        let heads = fixture.store.claim(ClaimRequest { budget, ..fixture.claim_request(64) }).await.unwrap();
+        let heads = fixture.store.leases().claim(ClaimRequest { budget, ..fixture.claim_request(64) }).await.unwrap();
         marks.push(url.round_trips());
-        fixture.store.load_events(&[heads[0].event_id]).await.unwrap();
-        fixture.store.load_flows(FlowQuery::default(), START).await.unwrap();
+        fixture.store.work().load_events(&[heads[0].event_id]).await.unwrap();
+        fixture.store.journals().load_flows(FlowQuery::default(), START).await.unwrap();
         marks.push(url.round_trips());
         let finish = fixture.finish_request(&heads[0], done(vec![fixture.message("sink", START)]));
-        fixture.store.finish(Finish { followers, ..finish }).await.unwrap();
+        fixture.store.leases().finish(Finish { followers, ..finish }).await.unwrap();
         marks.push(url.round_trips());
         let trips: Vec<_> = marks.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert!(round == 0 || trips == [3, 2, 1, 3], "round {round}: enqueue, claim, load and finish took {trips:?}");
     }
-    assert_eq!(fixture.store.stats().await.unwrap().work_items[&WorkState::Done], 102);
+    assert_eq!(fixture.store.queries().stats().await.unwrap().work_items[&WorkState::Done], 102);
 }
 
 // CLM-12
@@ -70,10 +70,10 @@ async fn concurrent_claims_take_consecutive_rows() {
     assert_eq!(ids(&held), queue[..100]);
     assert_eq!(ids(&fixture.claim(100).await), queue[100..]);
     let request = fixture.claim_request(100);
-    assert_eq!(fixture.store.claim(request.clone()).await.unwrap(), []);
+    assert_eq!(fixture.store.leases().claim(request.clone()).await.unwrap(), []);
     assert!(request.shares.was_contended(), "the peer may still roll back");
     commit(tx).await;
-    assert_eq!(fixture.store.claim(request.clone()).await.unwrap(), []);
+    assert_eq!(fixture.store.leases().claim(request.clone()).await.unwrap(), []);
     assert!(!request.shares.was_contended());
     fixture.assert_counters_match().await;
 }
@@ -151,7 +151,7 @@ async fn stale_snapshot_converges_after_concurrent_repair() {
     let mut tx = begin(&mut waiter).await;
     tx.connection.execute_raw("SELECT count(*) FROM work_item").await.unwrap();
     let event = |n| winner.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 5)), format!("d-{n}"));
-    let repaired = winner.store.enqueue(winner.webhook(vec![event(45)])).await.unwrap();
+    let repaired = winner.store.work().enqueue(winner.webhook(vec![event(45)])).await.unwrap();
     assert!(matches!(repaired, EnqueueOutcome::Duplicate { .. }));
 
     let webhook = winner.webhook((0..89).map(event).collect());
@@ -172,9 +172,9 @@ async fn webhook_that_commits_after_an_activation_is_served() {
     let webhook = fixture.webhook(vec![fixture.event("d-1", Some("repo"), "{}")]);
     materialize::enqueue(&mut tx, vec![attempt(webhook)]).await.unwrap();
     fixture.install(2).await;
-    assert_eq!(fixture.store.serving_generations().await.unwrap().len(), 1);
+    assert_eq!(fixture.store.packs().serving_generations().await.unwrap().len(), 1);
     commit(tx).await;
-    assert_eq!(fixture.store.serving_generations().await.unwrap().len(), 2);
+    assert_eq!(fixture.store.packs().serving_generations().await.unwrap().len(), 2);
     assert_eq!(fixture.drain().await.len(), 1);
 }
 

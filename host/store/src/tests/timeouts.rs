@@ -31,7 +31,7 @@ async fn locked_lanes_do_not_block_lease_renewal() {
 
     let finishes = stuck.iter().map(|item| async {
         loop {
-            match fixture.store.finish(fixture.finish_request(item, done(vec![]))).await {
+            match fixture.store.leases().finish(fixture.finish_request(item, done(vec![]))).await {
                 Err(StoreError::Unavailable(_)) => {}
                 result => break result.unwrap(),
             }
@@ -41,7 +41,11 @@ async fn locked_lanes_do_not_block_lease_renewal() {
         for _ in 0..4 {
             let rows = vec![(other.id, other.lease, other.epoch)];
             let renewal = Renewal { rows, lease_duration: LEASE, now: fixture.now() };
-            assert_eq!(fixture.store.renew(renewal).await.unwrap(), [other.id], "renewal should not wait for lanes");
+            assert_eq!(
+                fixture.store.leases().renew(renewal).await.unwrap(),
+                [other.id],
+                "renewal should not wait for lanes"
+            );
         }
         holder.unlock().await;
     };
@@ -87,7 +91,7 @@ async fn unresponsive_server_times_out_and_recovers() {
     let webhook = |key: &str| fixture.webhook(vec![fixture.event(key, None, key)]);
     let enqueue_with_retry = async |key: &str| {
         loop {
-            match store.enqueue(webhook(key)).await {
+            match store.work().enqueue(webhook(key)).await {
                 Err(StoreError::Unavailable(_)) => tokio::task::yield_now().await,
                 result => break result.unwrap(),
             }
@@ -96,11 +100,12 @@ async fn unresponsive_server_times_out_and_recovers() {
     fixture.deliver("d-1", None).await;
 
     proxy.freeze();
-    let (stored, claimed) = tokio::join!(store.enqueue(webhook("d-2")), store.claim(fixture.claim_request(1)));
+    let (stored, claimed) =
+        tokio::join!(store.work().enqueue(webhook("d-2")), store.leases().claim(fixture.claim_request(1)));
     assert!(matches!(&stored, Err(StoreError::Unavailable(_))), "{stored:?}");
     assert!(matches!(&claimed, Err(StoreError::Unavailable(_))), "{claimed:?}");
     // Reconnecting fails too, which must not be reported as a full queue.
-    let stored = store.enqueue(webhook("d-2")).await;
+    let stored = store.work().enqueue(webhook("d-2")).await;
     assert!(matches!(&stored, Err(StoreError::Unavailable(_))), "{stored:?}");
     proxy.thaw();
     assert!(
@@ -109,7 +114,7 @@ async fn unresponsive_server_times_out_and_recovers() {
     );
 
     proxy.freeze_after(b"COMMIT;");
-    let stored = store.enqueue(webhook("d-3")).await;
+    let stored = store.work().enqueue(webhook("d-3")).await;
     assert!(matches!(&stored, Err(StoreError::Unknown(_))), "{stored:?}");
     proxy.thaw();
     assert!(
@@ -178,7 +183,7 @@ async fn work_of_peer_frozen_in_a_finish_is_taken_over() {
     host.deliver("d-2", Some("repo")).await;
     let item = peer.claim(1).await.pop().unwrap();
     proxy.freeze_after(b"work_item");
-    let finish = peer.store.finish(peer.finish_request(&item, done(vec![peer.message("sink", START)])));
+    let finish = peer.store.leases().finish(peer.finish_request(&item, done(vec![peer.message("sink", START)])));
     let take_over = async {
         proxy.wait_until_frozen().await;
         host.advance(2 * LEASE);

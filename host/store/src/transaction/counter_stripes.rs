@@ -14,7 +14,8 @@ use forebay_platform::env::Env;
 use forebay_sql::{Connection, SqlError, columns, query};
 
 use super::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Transaction, usage};
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Health;
 
 /// Maximum number of rows of each table that one transaction folds.
 const FOLDED_ROWS_MAX: u32 = 1_024;
@@ -50,10 +51,12 @@ pub(crate) fn random(env: &Env) -> i64 {
     env.id_entropy().into_iter().take(7).fold(0, |stripe, byte| stripe << 8 | i64::from(byte))
 }
 
-impl Store {
+impl Health<'_> {
     /// Folds a page of the counters of inactive generations. Returns `true` if more may remain.
-    pub async fn fold_old_counters(&self) -> Result<bool, StoreError> {
-        self.write("fold_counters", |tx| Box::pin(fold_work_items(&mut tx.connection, Generations::Inactive))).await
+    pub async fn fold_old_counters(self) -> Result<bool, StoreError> {
+        self.store
+            .write("fold_counters", |tx| Box::pin(fold_work_items(&mut tx.connection, Generations::Inactive)))
+            .await
     }
 }
 

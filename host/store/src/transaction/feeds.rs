@@ -23,7 +23,7 @@ pub struct FeedSegment {
 pub enum FeedUpdate {
     /// A subscriber whose cursor is at the start of the segment can use it instead of reading the feed.
     Appended(Arc<FeedSegment>),
-    /// [`Store::feed`](crate::Store::feed) has more to return.
+    /// [`Messages::feed`](crate::handles::Messages::feed) has more to return.
     Changed,
 }
 

@@ -5,7 +5,8 @@ use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Engine, from_row, query, row_struct};
 
-use crate::{ShardId, ShardRow, Store, StoreError};
+use crate::handles::Watchdog;
+use crate::{ShardId, ShardRow, StoreError};
 
 const SHARD: &str = "
     SELECT id AS shard, owner, epoch, lease_until, last_seq,
@@ -69,16 +70,17 @@ pub struct WatchedMessage {
 
 from_row!(|row| WatchedMessage { entry, cursor: row.get("seq")?, admitted_at, queued_at });
 
-impl Store {
+impl Watchdog<'_> {
     /// Reads all shards from the primary, and then one page of messages for each of `scans`.
     pub async fn shard_progress(
-        &self,
+        self,
         scans: &[MessageScan],
     ) -> Result<(Vec<ShardProgress>, Vec<Vec<WatchedMessage>>), StoreError> {
-        let mut groups = vec![Vec::from_iter((0..self.shard_count()).map(|id| query!(SHARD, shard = ShardId(id))))];
+        let mut groups =
+            vec![Vec::from_iter((0..self.store.shard_count()).map(|id| query!(SHARD, shard = ShardId(id))))];
         for &MessageScan { shard, after, rows_max: limit } in scans {
             let after = after.unwrap_or(-i64::MAX);
-            groups.push(vec![match self.read_pool.engine() {
+            groups.push(vec![match self.store.read_pool.engine() {
                 Engine::MySql { .. } => query!(OPEN_MYSQL, shard, after, limit),
                 _ => query!(OPEN, shard, after, limit),
             }]);
@@ -90,7 +92,7 @@ impl Store {
     }
 
     /// Reads messages in any state from the primary. Missing ones are omitted.
-    pub async fn watched_messages(&self, ids: Vec<MessageId>) -> Result<Vec<WatchedMessage>, StoreError> {
+    pub async fn watched_messages(self, ids: Vec<MessageId>) -> Result<Vec<WatchedMessage>, StoreError> {
         if ids.is_empty() {
             return Ok(Vec::new());
         }
@@ -100,14 +102,15 @@ impl Store {
 
     /// Makes pending messages due and appends them to their feeds again, unless they have changed since they were read.
     /// They keep their places in ordered lanes. Returns their number.
-    pub async fn requeue_messages(&self, entries: Vec<MessageEntry>, now: Timestamp) -> Result<u64, StoreError> {
+    pub async fn requeue_messages(self, entries: Vec<MessageEntry>, now: Timestamp) -> Result<u64, StoreError> {
         if entries.is_empty() {
             return Ok(0);
         }
         let ids = entries.iter().map(|entry| entry.id).collect();
-        self.command("requeue_messages", ids, move |messages| {
-            entries.iter().map(|entry| u64::from(messages.requeue(entry, now))).sum::<u64>()
-        })
-        .await
+        self.store
+            .command("requeue_messages", ids, move |messages| {
+                entries.iter().map(|entry| u64::from(messages.requeue(entry, now))).sum::<u64>()
+            })
+            .await
     }
 }

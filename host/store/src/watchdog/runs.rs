@@ -13,8 +13,9 @@ use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_sql::codes::HELD_FROM;
 use forebay_sql::{Query, SqlError, columns, query, row_struct};
 
+use crate::handles::Watchdog;
 use crate::transaction::{Scope, Transaction};
-use crate::{ScheduleId, Store, StoreError};
+use crate::{ScheduleId, StoreError};
 
 /// Number of waiting runs that one call checks per generation and queue class.
 const WAITING_ROWS_MAX: usize = 32;
@@ -135,7 +136,7 @@ pub struct QueueProgress {
     pub stuck: Vec<WorkItemId>,
 }
 
-/// Where [`Store::queue_progress`] continues its cycle through the waiting runs.
+/// Where [`Watchdog::queue_progress`](crate::handles::Watchdog::queue_progress) continues its cycle through the waiting runs.
 #[derive(Debug, Default)]
 pub struct WaitingCursor(BTreeMap<(Scope, QueueClass), i64>);
 
@@ -169,9 +170,9 @@ fn last_rows(counts: &[RunCount], state: WorkState, after: Timestamp, limit: usi
     ranges(counts).into_iter().map(select).collect()
 }
 
-impl Store {
+impl Watchdog<'_> {
     /// Reads the ends of all queues from the primary, and checks the next few waiting runs.
-    pub async fn queue_progress(&self, cursor: &mut WaitingCursor) -> Result<QueueProgress, StoreError> {
+    pub async fn queue_progress(self, cursor: &mut WaitingCursor) -> Result<QueueProgress, StoreError> {
         let counts: Vec<RunCount> = self.read_primary(vec![vec![query!(COUNTS)]]).await?.take()?;
         let mut ends = Vec::new();
         for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
@@ -206,35 +207,36 @@ impl Store {
     }
 
     /// Makes a waiting run ready if all its steps have finished. Returns whether it did.
-    pub async fn resume_run(&self, id: WorkItemId) -> Result<bool, StoreError> {
-        self.write("resume_run", move |tx| Box::pin(resume(tx, id))).await
+    pub async fn resume_run(self, id: WorkItemId) -> Result<bool, StoreError> {
+        self.store.write("resume_run", move |tx| Box::pin(resume(tx, id))).await
     }
 
     /// Makes retries due that wait for longer than `retry_max`, and renews leases that last longer than `lease`. Both
     /// were written while the clock was ahead. Returns their number, which is limited per call.
     pub async fn shorten_run_waits(
-        &self,
+        self,
         retry_max: Duration,
         lease: Duration,
         now: Timestamp,
     ) -> Result<u64, StoreError> {
-        self.write("shorten_run_waits", move |tx| {
-            Box::pin(async move {
-                let now = tx.time(now);
-                let latest = now + CLOCK_TOLERANCE;
-                let retries = shorten(tx, WorkState::Delayed, latest + retry_max, now).await?;
-                Ok(retries + shorten(tx, WorkState::Processing, latest + lease, now + lease).await?)
+        self.store
+            .write("shorten_run_waits", move |tx| {
+                Box::pin(async move {
+                    let now = tx.time(now);
+                    let latest = now + CLOCK_TOLERANCE;
+                    let retries = shorten(tx, WorkState::Delayed, latest + retry_max, now).await?;
+                    Ok(retries + shorten(tx, WorkState::Processing, latest + lease, now + lease).await?)
+                })
             })
-        })
-        .await
+            .await
     }
 
     /// Lets all leases of runs expire.
-    pub(super) async fn expire_run_leases(&self, now: Timestamp) -> Result<(), StoreError> {
+    pub(super) async fn expire_run_leases(self, now: Timestamp) -> Result<(), StoreError> {
         let past = now - Duration::from_millis(1);
         loop {
             let expired =
-                self.write("expire_leases", move |tx| Box::pin(shorten(tx, WorkState::Processing, past, past)));
+                self.store.write("expire_leases", move |tx| Box::pin(shorten(tx, WorkState::Processing, past, past)));
             if expired.await? == 0 {
                 return Ok(());
             }
@@ -242,7 +244,7 @@ impl Store {
     }
 
     /// Reads a page of recorded ticks from the primary, for the tenants that sort after `after`.
-    pub async fn last_ticks(&self, after: Option<&TenantName>) -> Result<Vec<LastTick>, StoreError> {
+    pub async fn last_ticks(self, after: Option<&TenantName>) -> Result<Vec<LastTick>, StoreError> {
         let page = query!(TICKS, after = after.map_or("", TenantName::as_str), limit = TICKS_MAX);
         Ok(self.read_primary(vec![vec![page]]).await?.take()?)
     }

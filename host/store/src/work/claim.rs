@@ -12,13 +12,14 @@ use forebay_core::model::work_item::WorkType;
 use forebay_sql::{Sum, columns, database_now, query};
 
 use super::shares::TenantShares;
+use crate::StoreError;
+use crate::handles::Leases;
 use crate::transaction::Scope;
-use crate::{Store, StoreError};
 
 /// Maximum number of rows per claim.
 pub const CLAIM_ROWS_MAX: u32 = 128;
 
-/// Parameters of [`Store::claim`].
+/// Parameters of [`Leases::claim`](crate::handles::Leases::claim).
 #[derive(Debug, Clone)]
 pub struct ClaimRequest {
     /// Pack to claim work for.
@@ -82,22 +83,22 @@ pub(crate) const fn lease_expired(until: i64, now: i64) -> bool {
     until < now
 }
 
-impl Store {
+impl Leases<'_> {
     /// Returns the id and epoch of the rows leased with the request's token. Used to recover from a claim with an
     /// unknown outcome.
-    pub async fn find_claimed(&self, request: &ClaimRequest) -> Result<Vec<(WorkItemId, u32)>, StoreError> {
+    pub async fn find_claimed(self, request: &ClaimRequest) -> Result<Vec<(WorkItemId, u32)>, StoreError> {
         let queries = scopes(request).into_iter().map(|Scope { pack, work_type, generation }| {
             query!(BY_LEASE_TOKEN, pack = &pack, work_type, generation, lease = request.lease)
         });
-        Ok(self.query(queries).await?.all(columns!(id, epoch))?)
+        Ok(self.store.query(queries).await?.all(columns!(id, epoch))?)
     }
 
     /// Counts the processing rows of `pack` across all hosts, and those whose lease has expired at `now`. The cost is
     /// constant, plus one row read per expired lease.
-    pub async fn processing_rows(&self, pack: &PackName, now: Timestamp) -> Result<ProcessingRows, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn processing_rows(self, pack: &PackName, now: Timestamp) -> Result<ProcessingRows, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
+        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now);
         let (Sum(rows), stale) =
             connection.query(query!(PROCESSING_ROWS, pack, now)).await?.one(columns!(total, stale))?;
         Ok(ProcessingRows { rows, stale })
@@ -108,10 +109,10 @@ impl Store {
     /// Rows that are already claimable are ignored: this host may be unable to run them, and they would mask later
     /// ones. `from` should be close to the current time, because it is used to convert the database's clock to the
     /// caller's.
-    pub async fn next_claimable_at(&self, pack: &PackName, from: Timestamp) -> Result<Option<Timestamp>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn next_claimable_at(self, pack: &PackName, from: Timestamp) -> Result<Option<Timestamp>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let database_now = database_now(&mut connection, self.lease_clock).await?;
+        let database_now = database_now(&mut connection, self.store.lease_clock).await?;
         let offset_ms = database_now.map_or(0, |now| now.as_millis() - from.as_millis());
         let from = from.as_millis() + offset_ms;
         let at: Option<Timestamp> = connection.query_one(query!(NEXT_CLAIMABLE, pack, from)).await?;

@@ -6,8 +6,9 @@ use forebay_core::model::work_item::WorkState;
 use forebay_sql::{SqlError, query, row_struct};
 
 use super::promotion;
+use crate::StoreError;
+use crate::handles::Work;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError};
 
 const LOCK: &str = "
     SELECT ordinal, state, route_lane_id, source_lane_id
@@ -25,10 +26,10 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Work<'_> {
     /// Unblocks the lanes of a dead head (failed-head policy `block`). Returns `false` if the item is not such a head.
-    pub async fn skip_dead(&self, id: WorkItemId) -> Result<bool, StoreError> {
-        self.write("skip_dead", move |tx| Box::pin(skip(tx, id))).await
+    pub async fn skip_dead(self, id: WorkItemId) -> Result<bool, StoreError> {
+        self.store.write("skip_dead", move |tx| Box::pin(skip(tx, id))).await
     }
 }
 

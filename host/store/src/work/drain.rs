@@ -23,13 +23,14 @@ use super::claim::lease_expired;
 use super::lane::LaneIds;
 use super::promotion;
 use super::replay::{self, Replay, ReplayOutcome};
+use crate::StoreError;
 use crate::compat::ownership;
+use crate::handles::Work;
 use crate::runs::children;
 use crate::transaction::effects::Ending;
 use crate::transaction::milestone::Milestone;
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Scope, Transaction};
-use crate::{Store, StoreError};
 
 /// Maximum number of rows drained per call, which takes a few seconds. The result reports how many remain.
 pub const DRAIN_ROWS_MAX: u64 = 20_000;
@@ -92,10 +93,10 @@ impl Drain {
     }
 }
 
-impl Store {
+impl Work<'_> {
     /// Drains the pending work of generation `from` to `target`.
     pub async fn drain_generation(
-        &self,
+        self,
         pack: &PackName,
         from: GenerationNumber,
         target: DrainTarget,
@@ -108,27 +109,27 @@ impl Store {
             let Some(last) = rows.last() else { break };
             after = *last;
             let drain = Drain { pack: pack.clone(), from, target, rows, version: None, now };
-            progress.rows += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
+            progress.rows += self.store.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
         }
         self.drain_actions(pack, from, target, now, &mut progress).await?;
         Ok(DrainOutcome { remaining: self.undrained(pack, from).await?, ..progress })
     }
 
     /// Returns the number of a generation's unfinished WorkItems and pending actions.
-    pub async fn undrained(&self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
-        let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation)).await?;
-        Ok(unfinished + self.query_one::<u64, _>(query!(ACTIONS, pack, generation)).await?)
+    pub async fn undrained(self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
+        let Sum(unfinished) = self.store.query_one(query!(UNFINISHED, pack, generation)).await?;
+        Ok(unfinished + self.store.query_one::<u64, _>(query!(ACTIONS, pack, generation)).await?)
     }
 
     /// Returns the number of rows that [`Self::drain_generation`] would drain if none of them were executing.
     pub async fn count_drainable(
-        &self,
+        self,
         pack: &PackName,
         generation: GenerationNumber,
         target: DrainTarget,
     ) -> Result<u64, StoreError> {
         let left: u64 = match target {
-            DrainTarget::WithoutSteps(_) => self.query_one(query!(COUNT_WITH_STEPS, pack, generation)).await?,
+            DrainTarget::WithoutSteps(_) => self.store.query_one(query!(COUNT_WITH_STEPS, pack, generation)).await?,
             DrainTarget::Generation(_) | DrainTarget::DeadLetter => 0,
         };
         Ok(self.undrained(pack, generation).await?.saturating_sub(left))
@@ -136,13 +137,13 @@ impl Store {
 
     /// Returns up to `limit` unfinished runs of a generation that have steps, by ordinal.
     pub async fn runs_with_steps(
-        &self,
+        self,
         pack: &PackName,
         generation: GenerationNumber,
         after: Option<i64>,
         limit: u32,
     ) -> Result<Vec<RunVersion>, StoreError> {
-        self.query_all(query!(WITH_STEPS, pack, generation, after = after.unwrap_or(i64::MIN), limit)).await
+        self.store.query_all(query!(WITH_STEPS, pack, generation, after = after.unwrap_or(i64::MIN), limit)).await
     }
 
     /// Moves those of `runs` that are not executing, and returns their number.
@@ -150,7 +151,7 @@ impl Store {
     /// They may have made further steps since they were checked. That repeats nothing, because a run that differs from
     /// its own journal fails.
     pub async fn move_runs(
-        &self,
+        self,
         pack: &PackName,
         from: GenerationNumber,
         to: GenerationNumber,
@@ -162,7 +163,7 @@ impl Store {
             let rows = batch.iter().map(|run| run.ordinal).collect();
             let drain =
                 Drain { pack: pack.clone(), from, target: DrainTarget::Generation(to), rows, version: None, now };
-            moved += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
+            moved += self.store.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
         }
         Ok(moved)
     }
@@ -171,7 +172,7 @@ impl Store {
     ///
     /// Returns `false` if there is no replay: the run has changed or is executing, or its tenant has reached its quota.
     pub async fn replace_run(
-        &self,
+        self,
         pack: &PackName,
         from: GenerationNumber,
         run: RunVersion,
@@ -180,11 +181,11 @@ impl Store {
         let target = DrainTarget::DeadLetter;
         let rows = vec![run.ordinal];
         let drain = Drain { pack: pack.clone(), from, target, rows, version: Some(run), now: replay.now };
-        self.write("replace_run", move |tx| Box::pin(replace(tx, drain, replay))).await
+        self.store.write("replace_run", move |tx| Box::pin(replace(tx, drain, replay))).await
     }
 
     async fn drain_actions(
-        &self,
+        self,
         pack: &PackName,
         from: GenerationNumber,
         target: DrainTarget,
@@ -194,11 +195,12 @@ impl Store {
         let mut after = i64::MIN;
         while progress.rows < DRAIN_ROWS_MAX {
             let page = query!(PENDING_ACTIONS, pack, generation = from, after, limit = BATCH_ROWS);
-            let actions: Vec<(i64, MessageId)> = self.query(page).await?.all(columns!(ordinal, id))?;
+            let actions: Vec<(i64, MessageId)> = self.store.query(page).await?.all(columns!(ordinal, id))?;
             let Some((last, _)) = actions.last() else { break };
             after = *last;
             let ids: Vec<_> = actions.into_iter().map(|(_, id)| id).collect();
             progress.rows += self
+                .store
                 .command("drain_actions", ids.clone(), move |messages| {
                     messages.drain(&ids, from, target.generation(), now)
                 })
@@ -209,13 +211,13 @@ impl Store {
 
     /// Returns the next batch of a generation's non-terminal rows. Paging by ordinal makes the drain a single table
     /// scan.
-    async fn pending_after(&self, pack: &PackName, from: GenerationNumber, after: i64) -> Result<Vec<i64>, StoreError> {
-        let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation = from)).await?;
+    async fn pending_after(self, pack: &PackName, from: GenerationNumber, after: i64) -> Result<Vec<i64>, StoreError> {
+        let Sum(unfinished) = self.store.query_one(query!(UNFINISHED, pack, generation = from)).await?;
         // Check the claim index too, in case the counters are wrong.
-        if unfinished == 0 && !self.query_one::<bool, _>(query!(HAS_CLAIMABLE, pack, generation = from)).await? {
+        if unfinished == 0 && !self.store.query_one::<bool, _>(query!(HAS_CLAIMABLE, pack, generation = from)).await? {
             return Ok(Vec::new());
         }
-        self.query_all(query!(PENDING, pack, generation = from, after, limit = BATCH_ROWS)).await
+        self.store.query_all(query!(PENDING, pack, generation = from, after, limit = BATCH_ROWS)).await
     }
 }
 

@@ -89,7 +89,7 @@ pub struct NewEvent {
     pub body: Bytes,
 }
 
-/// Result of [`Store::enqueue`](crate::Store::enqueue).
+/// Result of [`Work::enqueue`](crate::handles::Work::enqueue).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnqueueOutcome {
     /// The webhook was stored durably.

@@ -6,8 +6,9 @@ use forebay_core::model::event::Event;
 use forebay_core::model::ids::EventId;
 use forebay_sql::{Connection, SqlError, columns, from_row, query};
 
+use crate::StoreError;
 use crate::body::{BodyTable, Part};
-use crate::{Store, StoreError};
+use crate::handles::Work;
 
 const EVENTS: &str = "
     SELECT event.ordinal, event.body_bytes, event.id, receipt.id AS receipt_id, tenant, pack, generation, route,
@@ -20,23 +21,23 @@ const EVENTS: &str = "
 
 const SIZES: &str = "SELECT id, body_bytes FROM {batch} {join} event ON id = :id";
 
-impl Store {
+impl Work<'_> {
     /// Loads Events in the order of `ids`. Missing Events are omitted.
-    pub async fn load_events(&self, ids: &[EventId]) -> Result<Vec<Event>, StoreError> {
+    pub async fn load_events(self, ids: &[EventId]) -> Result<Vec<Event>, StoreError> {
         let events = self.load_small_events(ids, u32::MAX).await?;
         let mut events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
         Ok(ids.iter().filter_map(|id| events.remove(id)).collect())
     }
 
     /// Loads the Events whose body is at most `body_bytes_max` bytes, in unspecified order. Larger bodies are not read.
-    pub async fn load_small_events(&self, ids: &[EventId], body_bytes_max: u32) -> Result<Vec<Event>, StoreError> {
-        let mut pooled = self.read_connection().await?;
+    pub async fn load_small_events(self, ids: &[EventId], body_bytes_max: u32) -> Result<Vec<Event>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         Ok(load(&mut pooled.connection(), ids, body_bytes_max).await?)
     }
 
     /// Returns each Event's body size in bytes without reading the body. Missing Events are omitted.
-    pub async fn event_sizes(&self, ids: &[EventId]) -> Result<HashMap<EventId, u64>, StoreError> {
-        let sizes = self.query(ids.iter().map(|&id| query!(SIZES, id))).await?;
+    pub async fn event_sizes(self, ids: &[EventId]) -> Result<HashMap<EventId, u64>, StoreError> {
+        let sizes = self.store.query(ids.iter().map(|&id| query!(SIZES, id))).await?;
         Ok(sizes.all(columns!(id, body_bytes))?.into_iter().collect())
     }
 }

@@ -126,7 +126,7 @@ pub enum Disposition {
     Release,
 }
 
-/// Result of [`Store::finish`](crate::Store::finish).
+/// Result of [`Leases::finish`](crate::handles::Leases::finish).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FinishOutcome {
     /// The result was committed.

@@ -15,7 +15,8 @@ use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_sql::{query, row_struct};
 
 use super::ordinal::is_replay;
-use crate::{Store, StoreError};
+use crate::StoreError;
+use crate::handles::Work;
 
 /// Selects the first blocked items of a route lane.
 pub(crate) const IN_ROUTE_LANE: &str = "
@@ -64,9 +65,9 @@ row_struct! {
     }
 }
 
-impl Store {
+impl Work<'_> {
     /// Returns up to `limit` followers for each of `heads`, in lane order.
-    pub async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Result<Vec<Vec<Follower>>, StoreError> {
+    pub async fn followers(self, heads: &[&ClaimedWorkItem], limit: u32) -> Result<Vec<Vec<Follower>>, StoreError> {
         let mut route = Vec::new();
         let mut source = Vec::new();
         for lanes in heads.iter().filter_map(|head| head.backlog) {
@@ -76,7 +77,7 @@ impl Store {
             }
         }
         let mut queues: HashMap<i64, Vec<WaitingItem>> = HashMap::new();
-        for item in self.query_all::<WaitingItem, _>(route.into_iter().chain(source)).await? {
+        for item in self.store.query_all::<WaitingItem, _>(route.into_iter().chain(source)).await? {
             queues.entry(item.lane_id).or_default().push(item);
         }
         Ok(heads.iter().map(|head| select(head, &mut queues).unwrap_or_default()).collect())

@@ -16,8 +16,9 @@ use forebay_sql::codes::HELD_FROM;
 use forebay_sql::{SqlError, columns, query};
 
 use super::candidate::{Candidate, Range, make_ready};
+use crate::StoreError;
+use crate::handles::Work;
 use crate::transaction::{Scope, Transaction};
-use crate::{Store, StoreError};
 
 /// Number of a tenant's items that one transaction holds in each range of the claim index, or releases.
 const PAGE_ROWS: usize = 256;
@@ -45,15 +46,19 @@ const HELD: &str = "
         AND ready_tenant = '' AND sort_key = :held_key AND tenant = :tenant
     LIMIT :limit";
 
-impl Store {
+impl Work<'_> {
     /// Returns the tenants that may have held WorkItems, with the type of those.
-    pub async fn holds(&self) -> Result<Vec<(TenantName, WorkType)>, StoreError> {
-        Ok(self.query(query!("SELECT tenant, work_type FROM work_hold")).await?.all(columns!(tenant, work_type))?)
+    pub async fn holds(self) -> Result<Vec<(TenantName, WorkType)>, StoreError> {
+        Ok(self
+            .store
+            .query(query!("SELECT tenant, work_type FROM work_hold"))
+            .await?
+            .all(columns!(tenant, work_type))?)
     }
 
     /// Makes a page of held WorkItems ready. Returns `true` if more may remain.
-    pub async fn release_held(&self, tenant: TenantName, work_type: WorkType) -> Result<bool, StoreError> {
-        self.write("release_held", move |tx| Box::pin(release(tx, tenant, work_type))).await
+    pub async fn release_held(self, tenant: TenantName, work_type: WorkType) -> Result<bool, StoreError> {
+        self.store.write("release_held", move |tx| Box::pin(release(tx, tenant, work_type))).await
     }
 }
 

@@ -23,12 +23,13 @@ use super::dead_heads;
 use super::lane::{LaneIds, Lanes};
 use super::materialize::{ActionRef, PlannedWorkItem, store_work_items};
 use super::ordinal::item_ordinal;
+use crate::StoreError;
 use crate::flows::journal::{self, Inheritance};
+use crate::handles::Work;
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Scope, Transaction};
-use crate::{Store, StoreError};
 
-/// Result of [`Store::replay`].
+/// Result of [`Work::replay`](crate::handles::Work::replay).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplayOutcome {
     /// A child with this id was created.
@@ -51,7 +52,7 @@ pub enum ReplayOutcome {
     NotFound,
 }
 
-/// Result of [`Store::check_replays`].
+/// Result of [`Work::check_replays`](crate::handles::Work::check_replays).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplayCheck {
     /// A child would be created that has no writes to repeat, or may repeat them.
@@ -194,29 +195,29 @@ struct Plan {
     dead_heads: Vec<(i64, LaneIds)>,
 }
 
-impl Store {
+impl Work<'_> {
     /// Replays finished WorkItems that have no child yet. The children join their lanes in the order of `batch`, which
     /// is also the order of the results. This takes one transaction, unless the journals to copy are large.
     ///
     /// If a parent is a dead head, it is removed from its lanes. Otherwise it would block the child forever.
-    pub async fn replay(&self, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, StoreError> {
+    pub async fn replay(self, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, StoreError> {
         let mut outcomes = Vec::with_capacity(batch.len());
         for part in self.split_by_journals(batch).await? {
-            outcomes.extend(self.write_rows("replay", part.len(), move |tx| Box::pin(apply(tx, part))).await?);
+            outcomes.extend(self.store.write_rows("replay", part.len(), move |tx| Box::pin(apply(tx, part))).await?);
         }
         Ok(outcomes)
     }
 
     /// Returns what [`Self::replay`] would do with `batch`, without changing anything.
-    pub async fn check_replays(&self, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, StoreError> {
-        self.write_rows("check_replays", batch.len(), move |tx| Box::pin(check(tx, batch))).await
+    pub async fn check_replays(self, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, StoreError> {
+        self.store.write_rows("check_replays", batch.len(), move |tx| Box::pin(check(tx, batch))).await
     }
 
     /// Splits `batch` into parts that end once they copy [`COPY_STEPS_MAX`] steps or [`COPY_BYTES_MAX`] bytes.
-    async fn split_by_journals(&self, batch: Vec<Replay>) -> Result<Vec<Vec<Replay>>, StoreError> {
+    async fn split_by_journals(self, batch: Vec<Replay>) -> Result<Vec<Vec<Replay>>, StoreError> {
         let inheriting = batch.iter().filter(|request| request.from_step != Some(0));
         let lookups = Vec::from_iter(inheriting.map(|request| query!(JOURNAL_SIZES, id = request.parent)));
-        let rows = self.read_connection().await?.connection().query(lookups).await?;
+        let rows = self.store.read_connection().await?.connection().query(lookups).await?;
         let sizes: Vec<(WorkItemId, Option<u64>, u64)> = rows.all(columns!(id, last_step, journal_bytes))?;
         let sizes: HashMap<_, _> =
             sizes.into_iter().map(|(id, last, bytes)| (id, (last.unwrap_or(0), bytes))).collect();

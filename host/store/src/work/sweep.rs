@@ -11,8 +11,9 @@ use forebay_sql::{Connection, Row, SqlError, query};
 use super::contention::OnBusy;
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes, Waiting};
+use crate::StoreError;
+use crate::handles::Work;
 use crate::transaction::{Scope, Transaction};
-use crate::{Store, StoreError};
 
 /// Maximum number of lanes of each kind checked per sweep.
 const SWEEP_LANES_MAX: usize = 32;
@@ -35,20 +36,20 @@ pub struct Sweep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SweepCursor([i64; KINDS.len()]);
 
-impl Store {
+impl Work<'_> {
     /// Checks the next few lanes that have blocked items and repairs the stuck ones. The cursor wraps around at the
     /// end.
-    pub async fn sweep_lanes(&self, from: SweepCursor) -> Result<Sweep, StoreError> {
+    pub async fn sweep_lanes(self, from: SweepCursor) -> Result<Sweep, StoreError> {
         let (mut sweep, suspects) = self.find_suspect_lanes(from).await?;
         if !suspects.is_empty() {
-            sweep.repaired = self.write("sweep", move |tx| Box::pin(repair_all(tx, suspects))).await?;
+            sweep.repaired = self.store.write("sweep", move |tx| Box::pin(repair_all(tx, suspects))).await?;
         }
         Ok(sweep)
     }
 
     /// Scans a page of blocked lanes and returns those that appear to need repair.
-    async fn find_suspect_lanes(&self, from: SweepCursor) -> Result<(Sweep, Vec<Suspect>), StoreError> {
-        let mut pooled = self.read_connection().await?;
+    async fn find_suspect_lanes(self, from: SweepCursor) -> Result<(Sweep, Vec<Suspect>), StoreError> {
+        let mut pooled = self.store.read_connection().await?;
         let mut sweep = Sweep { next: from, ..Sweep::default() };
         let mut suspects = Vec::new();
         for (kind, cursor) in KINDS.into_iter().zip(&mut sweep.next.0) {

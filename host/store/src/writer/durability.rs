@@ -11,7 +11,7 @@
 //!   prefix of the WAL, so all earlier commits are durable too.
 //! - The exception is the start of work. It is announced and claimed without waiting, so that a guest runs while its
 //!   Event is being synced. Whatever the guest causes needs a later commit, whose sync covers both. For batch reads,
-//!   that is `Store::sync_claims`.
+//!   that is `Leases::sync_claims`.
 //! - After a failed sync, the page cache may differ from the disk. All writes then fail until the store is reopened.
 
 use std::fs::File;

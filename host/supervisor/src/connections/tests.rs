@@ -26,7 +26,7 @@ impl Cluster {
         for (digest, name, app) in [(11, "github", "crm"), (12, "b", "crm"), (13, "unused", "crm"), (14, "c", "chat")] {
             let text = format!("name='{name}'\nversion='1'\nconnections=[{{app='{app}',on_disconnect='leave'}}]");
             let (pack, component) = (name.parse().unwrap(), Bytes::from_static(b"\0asm"));
-            store.install_pack(&pack, [digest; 32], text, component, InstallMode::Active, env.now()).await.unwrap();
+            store.packs().install(&pack, [digest; 32], text, component, InstallMode::Active, env.now()).await.unwrap();
         }
         let mut hosts = Vec::new();
         for public_url in [None, Some("https://hooks.example".to_owned())] {
@@ -34,7 +34,7 @@ impl Cluster {
             let clients = Client::allowing(&[]).into();
             let tenants = Tenants::new(store.clone(), directory.clone(), secrets.unwrap(), clients, env.clone());
             let routes = Arc::new(Routes::new(store.clone(), RouteTable::empty(), directory.clone()));
-            routes.update(&store.serving_generations().await.unwrap()).await.unwrap();
+            routes.update(&store.packs().serving_generations().await.unwrap()).await.unwrap();
             let credentials = Arc::clone(tenants.credentials());
             let runner = ConnectionRunner::new(store.clone(), env.clone(), credentials, routes, directory, public_url);
             hosts.push((tenants, runner));
@@ -73,8 +73,8 @@ impl Cluster {
     /// Returns the statuses of all runs.
     async fn statuses(&self, runs: &[WorkItemId]) -> Vec<RunStatus> {
         let store = &self.fixture.store;
-        assert_eq!(store.stats().await.unwrap().work_items.values().sum::<u64>(), runs.len() as u64);
-        let runs = try_join_all(runs.iter().map(|run| store.work_item(*run))).await.unwrap();
+        assert_eq!(store.queries().stats().await.unwrap().work_items.values().sum::<u64>(), runs.len() as u64);
+        let runs = try_join_all(runs.iter().map(|run| store.queries().work_item(*run))).await.unwrap();
         runs.into_iter().map(|run| run.unwrap().status).collect()
     }
 }
@@ -92,10 +92,10 @@ async fn hosts_start_each_flow_once_and_cancel_it_if_it_never_ends() {
     let started = cluster.phase().await.unwrap();
     let runs = started.runs.clone().unwrap();
     assert_eq!((runs[0], cluster.statuses(&runs).await), (first, vec![RunStatus::Queued; 2]));
-    assert!(!fixture.store.is_from_api(first).await.unwrap(), "the `send` role could cancel the run");
+    assert!(!fixture.store.runs().is_from_api(first).await.unwrap(), "the `send` role could cancel the run");
 
     let request = ClaimRequest { generations: vec![GenerationNumber(2)], ..fixture.claim_request(1) };
-    let claimed = fixture.store.claim(request).await.unwrap().remove(0);
+    let claimed = fixture.store.leases().claim(request).await.unwrap().remove(0);
     fixture.finish(&claimed, done(Vec::new())).await;
     let revoked = PendingPhase { input: ConnectionInput { revoked: true, ..started.input.clone() }, ..started.clone() };
     cluster.advance(&revoked, REVOKED_TIMEOUT).await;
@@ -116,10 +116,10 @@ async fn host_that_a_forced_removal_overtakes_cancels_its_runs() {
     let phase = cluster.phase().await.unwrap();
     cluster.hosts[0].0.credentials().remove(&cluster.id, Removal::Forced).await.unwrap();
     cluster.advance(&phase, Duration::ZERO).await;
-    let counts = cluster.fixture.store.stats().await.unwrap().work_items;
+    let counts = cluster.fixture.store.queries().stats().await.unwrap().work_items;
     assert_eq!(Vec::from_iter(counts.into_values().filter(|count| *count > 0)), [2]);
     let request = ClaimRequest { generations: vec![GenerationNumber(2)], ..cluster.fixture.claim_request(1) };
-    assert!(cluster.fixture.store.claim(request).await.unwrap().is_empty());
+    assert!(cluster.fixture.store.leases().claim(request).await.unwrap().is_empty());
 }
 
 // APP-12, APP-13

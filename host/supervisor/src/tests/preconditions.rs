@@ -148,12 +148,12 @@ async fn nothing_is_claimed_before_checks_pass() {
 async fn legacy_mode_stops_the_pool_but_keeps_the_host_ready() {
     let harness = Harness::new().await;
     let supervisor = start_supervisor(&harness).await;
-    harness.store.cut_over(&pack(), CutoverStep::Start, None, &harness.env).await.unwrap();
+    harness.store.cutover().cut_over(&pack(), CutoverStep::Start, None, &harness.env).await.unwrap();
     harness.enqueue(["for a legacy worker"]).await;
     supervisor.tick().await;
     assert!(supervisor.shared.pools.packs().is_empty());
     assert!(critical(&supervisor).is_empty(), "{:?}", supervisor.findings());
-    harness.store.cut_over(&pack(), CutoverStep::Backfill, None, &harness.env).await.unwrap();
+    harness.store.cutover().cut_over(&pack(), CutoverStep::Backfill, None, &harness.env).await.unwrap();
     tick_until(&supervisor, "the pool to restart", |supervisor| supervisor.shared.pools.packs().len() == 1).await;
     process_event(&harness, "after").await;
     supervisor.drain().await;

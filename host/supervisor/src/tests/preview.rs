@@ -19,7 +19,7 @@ async fn host_with_events() -> TestHost {
 #[tokio::test(flavor = "multi_thread")]
 async fn identical_generation_has_no_differences_or_side_effects() {
     let host = host_with_events().await;
-    let before = host.fixture.store.stats().await.unwrap();
+    let before = host.fixture.store.queries().stats().await.unwrap();
     let permit = host.supervisor.rollouts().acquire_upload().await.unwrap();
     for against in
         [PreviewBaseline::Active, PreviewBaseline::Recorded, PreviewBaseline::Generation(GenerationNumber(1))]
@@ -31,8 +31,8 @@ async fn identical_generation_has_no_differences_or_side_effects() {
     let limited =
         host.supervisor.dry_runner().preview_file(version(2), PreviewBaseline::Active, 3, &permit).await.unwrap();
     assert_eq!(limited.events, 3);
-    assert_eq!(host.fixture.store.stats().await.unwrap(), before);
-    assert_eq!(host.fixture.store.list_generations(Some(&hostile())).await.unwrap().len(), 1);
+    assert_eq!(host.fixture.store.queries().stats().await.unwrap(), before);
+    assert_eq!(host.fixture.store.packs().list_generations(Some(&hostile())).await.unwrap().len(), 1);
     assert!(host.supervisor.rollouts().acquire_upload().now_or_never().is_none(), "only one upload permit exists");
     host.supervisor.drain().await;
 }

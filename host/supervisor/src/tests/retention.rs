@@ -70,12 +70,12 @@ async fn hold_pauses_deletion() {
     finish_events(&fixture, 3).await;
     let retention_task = retention_task(&fixture);
     retention_task.tick().await;
-    fixture.store.tenants().set_hold(true);
+    fixture.store.tenants().directory().set_hold(true);
     for _ in 0..10 {
         fixture.advance(31 * DAY);
         retention_task.tick().await;
     }
-    fixture.store.tenants().set_hold(false);
+    fixture.store.tenants().directory().set_hold(false);
     assert_eq!(retention_task.progress().removed, events(0));
     assert_eq!(run_pass(&retention_task).await.removed, events(2));
 }
@@ -101,7 +101,7 @@ async fn clock_jump_pauses_deletion() {
     assert_eq!(retention_task.tick().await, START_AFTER);
     fixture.advance(START_AFTER);
     assert_eq!(run_pass(&retention_task).await.removed, events(0));
-    assert_eq!(fixture.store.stats().await.unwrap().work_items.values().sum::<u64>(), 3);
+    assert_eq!(fixture.store.queries().stats().await.unwrap().work_items.values().sum::<u64>(), 3);
 }
 
 // RET-5

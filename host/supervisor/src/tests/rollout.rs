@@ -39,7 +39,7 @@ impl TestHost {
     }
 
     async fn start_with(fixture: Fixture, packs: Vec<PackFile>) -> Self {
-        fixture.store.activate(&pack(), None, None, fixture.now()).await.unwrap();
+        fixture.store.packs().activate(&pack(), None, None, fixture.now()).await.unwrap();
         let guests = GuestOptions {
             cache_dir: forebay_authoring::testing::shared_cache(),
             instances_max: 4,
@@ -77,7 +77,7 @@ impl TestHost {
     }
 
     async fn active(&self) -> Option<u32> {
-        let serving = self.fixture.store.serving_generations().await.unwrap();
+        let serving = self.fixture.store.packs().serving_generations().await.unwrap();
         serving.into_iter().find(|serving| serving.active && serving.pack == hostile()).map(|serving| serving.number.0)
     }
 
@@ -95,7 +95,7 @@ impl TestHost {
         let event = self.fixture.event(key, None, body);
         let id = event.work_item_id;
         self.deliver(generation, event).await;
-        while self.fixture.store.work_item(id).await.unwrap().unwrap().state != state {
+        while self.fixture.store.queries().work_item(id).await.unwrap().unwrap().state != state {
             tokio::task::yield_now().await;
         }
     }
@@ -107,7 +107,7 @@ impl TestHost {
             route: "hostile".parse().unwrap(),
             ..self.fixture.webhook(vec![event])
         };
-        let result = self.fixture.store.enqueue(webhook).await;
+        let result = self.fixture.store.work().enqueue(webhook).await;
         assert!(matches!(result, Ok(EnqueueOutcome::Stored { .. })), "{result:?}");
     }
 
@@ -185,7 +185,11 @@ async fn invalid_pack_is_rejected_and_old_generation_serves() {
         let error = host.install(file).await.unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
-    assert_eq!(host.fixture.store.list_generations(Some(&hostile())).await.unwrap().len(), 1, "nothing is stored");
+    assert_eq!(
+        host.fixture.store.packs().list_generations(Some(&hostile())).await.unwrap().len(),
+        1,
+        "nothing is stored"
+    );
 
     // Simulate an install by a host with higher limits. This host cannot load the generation, so it must not activate
     // it.
@@ -265,7 +269,7 @@ async fn drain_requires_target_with_same_routes() {
     assert_eq!((counted.rows, counted.remaining), (1, 1));
     let drained = drain(to(3)).await.unwrap();
     assert_eq!((drained.rows, drained.remaining), (1, 0));
-    while host.fixture.store.work_item(id).await.unwrap().unwrap().state != WorkState::Done {
+    while host.fixture.store.queries().work_item(id).await.unwrap().unwrap().state != WorkState::Done {
         tokio::task::yield_now().await;
     }
     host.supervisor.drain().await;

@@ -14,7 +14,7 @@ async fn start_host() -> TestHost {
 
 async fn newest_event(host: &TestHost) -> EventId {
     let page = forebay_store::PageRequest { after: None, limit: 1 };
-    host.fixture.store.list_events(&Default::default(), page).await.unwrap().items[0].id
+    host.fixture.store.queries().list_events(&Default::default(), page).await.unwrap().items[0].id
 }
 
 fn counts(verification: &Verification) -> [u64; 3] {
@@ -31,7 +31,7 @@ async fn completed_runs_reproduce_on_original_generation() {
     // Each run is verified on the generation that executed it, even after that generation has been replaced.
     host.roll_out(version(2)).await;
     host.deliver_until_done(2, "later").await;
-    let before = host.fixture.store.stats().await.unwrap();
+    let before = host.fixture.store.queries().stats().await.unwrap();
     let permit = host.supervisor.rollouts().acquire_upload().await.unwrap();
     let all = host.supervisor.dry_runner().verify_last(Some(hostile()), 100, &permit).await.unwrap();
     assert_eq!((counts(&all), all.runs.len(), all.timed_out), ([4, 0, 0], 0, false));
@@ -40,7 +40,7 @@ async fn completed_runs_reproduce_on_original_generation() {
     let single = host.supervisor.dry_runner().verify_event(newest_event(&host).await).await.unwrap().unwrap();
     assert_eq!((counts(&single), single.runs[0].generation), ([1, 0, 0], GenerationNumber(2)));
     assert!(matches!(single.runs[0].result, RunComparison::Same));
-    assert_eq!(host.fixture.store.stats().await.unwrap(), before, "verification has no side effects");
+    assert_eq!(host.fixture.store.queries().stats().await.unwrap(), before, "verification has no side effects");
     assert!(host.supervisor.dry_runner().verify_event(EventId::from_bytes([9; 16])).await.unwrap().is_none());
     host.supervisor.drain().await;
 }

@@ -461,7 +461,7 @@ impl Credentials {
     async fn revoke_and_purge(&self, key: &ResourceKey, mut document: Document) -> Result<(), TenantError> {
         let Some(Phase { id, runs, .. }) = document.phase.take() else { return Ok(()) };
         if let Some(runs) = runs {
-            self.resources.store.cancel_runs(runs, CancelMode::Force, self.env.now()).await?;
+            self.resources.store.runs().cancel(runs, CancelMode::Force, self.env.now()).await?;
         }
         if document.session.phase == refresh::Phase::Refreshing
             && let Ok(Some(session)) = timeout(REVOKE_TIMEOUT, self.refreshed_session(key, &id)).await

@@ -100,7 +100,7 @@ impl Harness {
     }
 
     async fn rows(&self) -> Vec<CheckpointRow> {
-        self.fixture.store.shard_checkpoints(SHARD).await.unwrap()
+        self.fixture.store.shards().shard_checkpoints(SHARD).await.unwrap()
     }
 
     async fn fetch(&self, row: &CheckpointRow) -> Result<(), CheckpointRejection> {
@@ -131,7 +131,7 @@ impl Harness {
 
 async fn acquire(fixture: &Fixture) -> ShardLease {
     let host_id = fixture.host_id();
-    fixture.store.acquire_shard(SHARD, host_id, LEASE, fixture.now()).await.unwrap().expect("shard is unowned")
+    fixture.store.shards().acquire(SHARD, host_id, LEASE, fixture.now()).await.unwrap().expect("shard is unowned")
 }
 
 fn owner(lease: &ShardLease) -> Owner {
@@ -329,9 +329,9 @@ async fn invalidating_checkpoints_requires_current_lease() {
     let harness = Harness::new().await;
     harness.create(1).await;
     let stale = ShardLease { epoch: harness.lease.epoch + 1, ..harness.lease };
-    assert!(!harness.fixture.store.clear_checkpoints(stale).await.unwrap());
+    assert!(!harness.fixture.store.shards().clear_checkpoints(stale).await.unwrap());
     assert_eq!(harness.rows().await.len(), 1);
-    assert!(harness.fixture.store.clear_checkpoints(harness.lease).await.unwrap());
+    assert!(harness.fixture.store.shards().clear_checkpoints(harness.lease).await.unwrap());
     assert_eq!(harness.rows().await, []);
 }
 
@@ -364,7 +364,7 @@ async fn s3_multipart_upload_and_cleanup() {
 #[ignore = "needs s3"]
 async fn moto_multipart_upload_and_cleanup() {
     let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
-        check_upload_and_cleanup(moto.endpoint()).await;
+    check_upload_and_cleanup(moto.endpoint()).await;
 }
 
 async fn check_upload_and_cleanup(endpoint: String) {

@@ -42,7 +42,7 @@ impl<'s> Expirer<'s> {
         lease: ShardLease,
         now: Interval,
     ) -> Result<usize, IndexError> {
-        if self.store.tenants().is_on_hold() {
+        if self.store.tenants().directory().is_on_hold() {
             self.schedule_retry(clock.monotonic());
             return Ok(0);
         }
@@ -102,11 +102,11 @@ impl<'s> Expirer<'s> {
     ) -> Result<HashMap<MessageId, MessageEntry>, StoreError> {
         let request = |entry: &Entry| AdmissionRequest { id: entry.id, generation: entry.generation };
         let store = self.store;
-        let expired = store.expire(lease, entries.iter().map(request).collect(), now.earliest).await?;
+        let expired = store.messages().expire(lease, entries.iter().map(request).collect(), now.earliest).await?;
         self.metrics.record_expired(expired.iter().filter(|expired| **expired).count() as u64);
         let rejected = entries.iter().zip(&expired).filter(|(_, expired)| !**expired);
         let rejected: Vec<MessageId> = rejected.map(|(entry, _)| entry.id).collect();
-        let rows = if rejected.is_empty() { Vec::new() } else { store.witnessed_entries(&rejected).await? };
+        let rows = if rejected.is_empty() { Vec::new() } else { store.messages().witnessed_entries(&rejected).await? };
         Ok(rows.into_iter().map(|row| (row.id, row)).collect())
     }
 

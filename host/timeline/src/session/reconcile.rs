@@ -110,7 +110,7 @@ impl<'s> Reconciler<'s> {
             pages.push(page);
         }
         let ids: Vec<MessageId> = pages.iter().flat_map(|page| &page.entries).map(|entry| entry.id).collect();
-        let rows = match with_timeout(self.store.witnessed_entries(&ids)).await {
+        let rows = match with_timeout(self.store.messages().witnessed_entries(&ids)).await {
             Ok(rows) => rows,
             Err(error) => {
                 tracing::warn!(%error, "failed to reconcile shard index with the store");

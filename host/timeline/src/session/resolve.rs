@@ -72,13 +72,13 @@ impl<'s> Resolver<'s> {
     /// A claim lasts from before the admission until after the outcome. An attempt that has none after the read is
     /// therefore an orphan, or has ended since, and then the store ignores it.
     async fn adopt_orphans(&self, claims: &Claims, lease: ShardLease, now: Interval) -> Result<usize, StoreError> {
-        let attempts = self.store.direct_attempts(lease.shard).await?;
+        let attempts = self.store.journals().direct_attempts(lease.shard).await?;
         let orphans = attempts.into_iter().filter(|attempt| !claims.has_direct(attempt.id));
         let orphans: Vec<_> = orphans.take(recovery::ROWS_MAX as usize).map(|attempt| (attempt, None)).collect();
         let count = orphans.len();
         if count > 0 {
             tracing::info!(shard = lease.shard.0, steps = count, "recovering direct attempts without an outcome");
-            self.store.record_direct_outcomes(lease, orphans, now.latest).await?;
+            self.store.messages().record_direct_outcomes(lease, orphans, now.latest).await?;
         }
         Ok(count)
     }
@@ -95,7 +95,7 @@ impl<'s> Resolver<'s> {
         let keys = queues.claims.next_unresolved(recovery::ROWS_MAX as usize);
         let ids = Vec::from_iter(keys.iter().map(|key| key.id).collect::<BTreeSet<_>>());
         let request = async {
-            let rows = self.store.witnessed_entries(&ids).await?;
+            let rows = self.store.messages().witnessed_entries(&ids).await?;
             recovery::recover_attempts(self.store, lease, destinations, rows, now).await
         };
         let rows = match with_timeout(request).await {

@@ -9,7 +9,7 @@ use super::*;
 impl Harness {
     /// Returns the number of WorkItems created for an action.
     async fn work_items(&self, id: MessageId) -> usize {
-        let event = self.store.event(self.entry(id).await.event_id.unwrap()).await.unwrap().unwrap();
+        let event = self.store.queries().event(self.entry(id).await.event_id.unwrap()).await.unwrap().unwrap();
         event.work_items.iter().filter(|item| item.action == Some(id)).count()
     }
 
@@ -48,7 +48,7 @@ async fn action_is_handed_off_when_due_unless_paused() {
     harness.set_gate("timer:github", None, Gate::Open).await;
     harness.wait_for_handoff(&host, delayed_id).await;
     assert_eq!(harness.work_items(delayed_id).await, 1);
-    let cancelled = harness.store.cancel(delayed_id, harness.now()).await.unwrap();
+    let cancelled = harness.store.messages().cancel(delayed_id, harness.now()).await.unwrap();
     assert_eq!(cancelled, CancelOutcome::TooLate(TooLate::NotPending(MessageState::HandedOff)));
     host.stop().await;
 }
@@ -62,12 +62,13 @@ async fn action_is_handed_off_once_after_owner_crash() {
     harness.emit(vec![action]).await;
     let crashed_lease = harness
         .store
-        .acquire_shard(ShardId(0), harness.fixture.host_id(), LEASE, harness.now())
+        .shards()
+        .acquire(ShardId(0), harness.fixture.host_id(), LEASE, harness.now())
         .await
         .unwrap()
         .unwrap();
     let request = AdmissionRequest { id, generation: 1 };
-    let admitted = harness.store.admit(crashed_lease, vec![request], harness.now()).await.unwrap();
+    let admitted = harness.store.messages().admit(crashed_lease, vec![request], harness.now()).await.unwrap();
     assert_eq!(admitted, [Admission::Admitted { attempt: 1 }]);
     let host = harness.start().await;
     harness.wait_for_handoff(&host, id).await;

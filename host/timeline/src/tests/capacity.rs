@@ -55,15 +55,15 @@ async fn descriptor_exhaustion_suspends_only_delivery() {
     let entry = harness.entry(due).await;
     assert_eq!(host.timeline.block_reason(ShardId(0), entry).await, Some(BlockReason::Capacity));
 
-    let epoch = harness.store.shards().await.unwrap()[0].epoch;
-    assert_eq!(harness.store.cancel(to_cancel, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
+    let epoch = harness.store.shards().list().await.unwrap()[0].epoch;
+    assert_eq!(harness.store.messages().cancel(to_cancel, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
     harness.set_gate("fail", None, Gate::Paused).await;
     wait_for_view(&host, |view| view.pending == 1).await;
     for _ in 0..24 {
         harness.advance_within_lease(&host).await;
         host.wait_until_active().await;
     }
-    assert_eq!(harness.store.shards().await.unwrap()[0].epoch, epoch, "lease should be renewed");
+    assert_eq!(harness.store.shards().list().await.unwrap()[0].epoch, epoch, "lease should be renewed");
     assert_eq!(harness.entry(due).await.attempt, 0, "due message should not be attempted");
     host.stop().await;
 
@@ -122,7 +122,7 @@ async fn unresolved_attempts_stop_claims_at_half_the_limit() {
         host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(5)).await;
         let ids: Vec<_> = first.iter().chain(&second).copied().collect();
-        let entries = harness.store.message_entries(&ids).await.unwrap();
+        let entries = harness.store.messages().entries(&ids).await.unwrap();
         entries.iter().all(|entry| entry.state == MessageState::Published)
     })
     .await;

@@ -61,7 +61,7 @@ async fn restore_from_checkpoint_reads_only_later_rows() {
     // After the checkpoint, add messages and cancel one that it contains.
     ids.extend(emit_indexed(&mut harness, 20).await);
     let cancelled = ids.swap_remove(7);
-    harness.store.cancel(cancelled, harness.now()).await.unwrap();
+    harness.store.messages().cancel(cancelled, harness.now()).await.unwrap();
     host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
 
@@ -87,7 +87,7 @@ async fn terminal_rows_keep_index_and_checkpoint_reusable() {
     // The first feed page holds two keys with only cancelled messages and one with a live message.
     let cancelled = harness.emit(vec![keyed_message("a", due_at), keyed_message("b", due_at)]).await;
     for id in cancelled {
-        assert_eq!(harness.store.cancel(id, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
+        assert_eq!(harness.store.messages().cancel(id, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
     }
     let live = harness.emit(vec![keyed_message("c", due_at)]).await;
     for delete_index in [false, true, false] {
@@ -187,10 +187,11 @@ async fn prepare(harness: &mut Harness) -> Scenario {
 async fn run_other_owner(harness: &Harness, scenario: &Scenario) {
     harness.clock.advance(2 * LEASE);
     let host_id = harness.fixture.host_id();
-    let lease: ShardLease = harness.store.acquire_shard(SHARD, host_id, SECOND, harness.now()).await.unwrap().unwrap();
+    let lease: ShardLease =
+        harness.store.shards().acquire(SHARD, host_id, SECOND, harness.now()).await.unwrap().unwrap();
     let ids = [scenario.published, scenario.retried, scenario.ordered_ids[0]];
     let requests = ids.iter().map(|id| AdmissionRequest { id: *id, generation: 1 }).collect();
-    let admissions = harness.store.admit(lease, requests, harness.now()).await.unwrap();
+    let admissions = harness.store.messages().admit(lease, requests, harness.now()).await.unwrap();
     assert!(admissions.iter().all(|admission| *admission == Admission::Admitted { attempt: 1 }), "{admissions:?}");
     let transitions = [AfterAttempt::Published, AfterAttempt::RetryAt(harness.now() + HOUR), AfterAttempt::Uncertain];
     let outcomes = ids.into_iter().zip(transitions).map(|(id, after)| OutcomeRecord {
@@ -206,9 +207,9 @@ async fn run_other_owner(harness: &Harness, scenario: &Scenario) {
         step_outcome: None,
         ended_at: START,
     });
-    let recorded = harness.store.record_outcomes(lease, outcomes.collect(), harness.now()).await.unwrap();
+    let recorded = harness.store.messages().record_outcomes(lease, outcomes.collect(), harness.now()).await.unwrap();
     assert_eq!(recorded, [true; 3]);
-    harness.store.release_shard(lease).await.unwrap();
+    harness.store.shards().release(lease).await.unwrap();
 }
 
 // TL-2, TL-4, LAN-4
@@ -242,6 +243,7 @@ async fn assert_scenario_completes(harness: &mut Harness, host: &TestHost, scena
     harness.barrier().await;
     harness
         .store
+        .messages()
         .resolve(scenario.ordered_ids[0], forebay_core::model::message::Resolution::Published, harness.now())
         .await
         .unwrap();
@@ -308,6 +310,7 @@ async fn crash_while_restoring(batches: usize, phase: WritePhase) -> bool {
     assert_eq!(harness.entry(scenario.published).await.attempt, 1, "{context}");
     harness
         .store
+        .messages()
         .resolve(scenario.ordered_ids[0], forebay_core::model::message::Resolution::Published, harness.now())
         .await
         .unwrap();
@@ -340,11 +343,11 @@ async fn periodic_checkpoints_skip_unchanged_index() {
     // Wait for the barrier's outcome, so that the index stops changing.
     let is_settled = async || view(&host).await.in_flight == 0;
     wait_until(is_settled).await;
-    assert_eq!(harness.store.shard_checkpoints(SHARD).await.unwrap(), []);
+    assert_eq!(harness.store.shards().shard_checkpoints(SHARD).await.unwrap(), []);
     let count = async |count: usize| {
         wait_until(async || {
             host.timeline.wake();
-            harness.store.shard_checkpoints(SHARD).await.unwrap().len() == count
+            harness.store.shards().shard_checkpoints(SHARD).await.unwrap().len() == count
         })
         .await;
     };
@@ -362,10 +365,14 @@ async fn periodic_checkpoints_skip_unchanged_index() {
     host.advance(60 * SECOND);
     wait_until(async || {
         host.timeline.wake();
-        harness.store.shard_checkpoints(SHARD).await.unwrap()[0].number == 3
+        harness.store.shards().shard_checkpoints(SHARD).await.unwrap()[0].number == 3
     })
     .await;
-    assert_eq!(harness.store.shard_checkpoints(SHARD).await.unwrap().len(), 2, "only two checkpoints are retained");
+    assert_eq!(
+        harness.store.shards().shard_checkpoints(SHARD).await.unwrap().len(),
+        2,
+        "only two checkpoints are retained"
+    );
     host.stop().await;
 }
 
@@ -423,7 +430,7 @@ async fn index_file_corruption_causes_no_loss_or_early_send() {
 /// Simulates a host that acquires the lease but never opens the index.
 async fn acquire_and_crash(harness: &Harness) {
     let host_id = harness.fixture.host_id();
-    let lease = harness.store.acquire_shard(SHARD, host_id, SECOND, harness.now()).await.unwrap();
+    let lease = harness.store.shards().acquire(SHARD, host_id, SECOND, harness.now()).await.unwrap();
     assert!(lease.is_some());
     harness.clock.advance(2 * LEASE);
 }

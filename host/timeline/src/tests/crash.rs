@@ -25,7 +25,7 @@ async fn schedule(harness: &Harness) -> Workload {
     let ordered_ids = harness.emit(vec![ordered("one"), ordered("one")]).await;
     let expiring = NewMessage { expire_at: Some(later), ..harness.message("ok", later) };
     let expired = harness.emit(vec![expiring]).await[0];
-    assert_eq!(harness.store.cancel(cancelled, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
+    assert_eq!(harness.store.messages().cancel(cancelled, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
     Workload { sent: [due_now, due_later, ordered_ids[0], ordered_ids[1]], cancelled, expired }
 }
 
@@ -35,7 +35,7 @@ async fn wait_until_terminal(harness: &Harness, host: &TestHost, workload: &Work
         env::sleep(Duration::from_millis(2)).await;
         let mut ids = workload.sent.to_vec();
         ids.extend([workload.cancelled, workload.expired]);
-        harness.store.message_entries(&ids).await.unwrap().iter().all(|entry| entry.state.is_terminal())
+        harness.store.messages().entries(&ids).await.unwrap().iter().all(|entry| entry.state.is_terminal())
     })
     .await;
 }

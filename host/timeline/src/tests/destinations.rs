@@ -10,7 +10,7 @@ use super::*;
 impl Harness {
     async fn change_destination(&self, name: &str, request: ResourceOp) {
         let change = DestinationChange { name: name.parse().unwrap(), op: request, expected: None, now: self.now() };
-        let result = self.store.change_destination(change).await.unwrap();
+        let result = self.store.destinations().change(change).await.unwrap();
         assert!(matches!(result, ResourceOutcome::Applied(_)), "{result:?}");
     }
 
@@ -189,7 +189,7 @@ async fn hanging_destination_does_not_block_others_in_wind_down() {
     harness.receiver.wait_for_hanging(1).await;
     let ordered_ids = harness.emit(["a", "a"].map(|key| harness.keyed("ordered", key)).into()).await;
     harness.wait_for_block_reason(&host, ordered_ids[0], BlockReason::Capability).await;
-    let epoch = harness.store.shards().await.unwrap()[0].epoch;
+    let epoch = harness.store.shards().list().await.unwrap()[0].epoch;
     harness.set_destination("ordered", "ok", json!({"ordering": "exact"})).await;
     wait_until(async || host.timeline.can_deliver_to(&"ordered".parse().unwrap())).await;
     // During wind-down, only the reordered and the hanging destination are blocked.
@@ -209,7 +209,7 @@ async fn hanging_destination_does_not_block_others_in_wind_down() {
         (Some(1), 0),
         "message should wait for the next session"
     );
-    assert_eq!(harness.store.shards().await.unwrap()[0].epoch, epoch);
+    assert_eq!(harness.store.shards().list().await.unwrap()[0].epoch, epoch);
     harness.receiver.release();
     let mut arrived = Vec::new();
     while arrived.len() < 4 {
@@ -234,11 +234,11 @@ async fn unrelated_ordering_change_does_not_force_a_rebuild() {
         .emit(vec![NewMessage { due_at: harness.now() + 60 * SECOND, ..harness.keyed("ordered", "a") }])
         .await[0];
     wait_until(async || host.lanes_to("ordered").await.len() == 1).await;
-    let epoch = harness.store.shards().await.unwrap()[0].epoch;
+    let epoch = harness.store.shards().list().await.unwrap()[0].epoch;
     harness.set_destination("other", "ok", json!({"ordering": "exact"})).await;
     wait_until(async || host.timeline.can_deliver_to(&"other".parse().unwrap())).await;
     harness.barrier().await;
-    assert_eq!(harness.store.shards().await.unwrap()[0].epoch, epoch, "session should not restart");
+    assert_eq!(harness.store.shards().list().await.unwrap()[0].epoch, epoch, "session should not restart");
     super::checkpoints::create_checkpoint(&host).await;
     host.stop().await;
 

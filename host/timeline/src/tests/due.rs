@@ -52,8 +52,8 @@ async fn cancel_and_reschedule_apply_before_due_time() {
     let host = harness.start().await;
     let due_at = harness.now() + HOUR;
     let ids = harness.emit((0..3).map(|_| harness.message("ok", due_at)).collect()).await;
-    assert_eq!(harness.store.cancel(ids[0], harness.now()).await.unwrap(), CancelOutcome::Cancelled);
-    let result = harness.store.reschedule(ids[1], due_at + HOUR).await.unwrap();
+    assert_eq!(harness.store.messages().cancel(ids[0], harness.now()).await.unwrap(), CancelOutcome::Cancelled);
+    let result = harness.store.messages().reschedule(ids[1], due_at + HOUR).await.unwrap();
     assert_eq!(result, RescheduleOutcome::Rescheduled { generation: 2 });
     host.advance(HOUR);
     assert_eq!(harness.receiver.next().await, ids[2]);
@@ -90,12 +90,14 @@ async fn acknowledged_cancel_always_prevents_delivery() {
     for id in ids {
         host.advance(Duration::from_millis(rng.random_range(0..4)));
         match rng.random_range(0..3) {
-            0 if harness.store.cancel(id, harness.now()).await.unwrap() == CancelOutcome::Cancelled => {
+            0 if harness.store.messages().cancel(id, harness.now()).await.unwrap() == CancelOutcome::Cancelled => {
                 expected.remove(&id);
             }
             1 => {
                 let due_at = harness.now() + Duration::from_millis(rng.random_range(0..300));
-                if let RescheduleOutcome::Rescheduled { .. } = harness.store.reschedule(id, due_at).await.unwrap() {
+                if let RescheduleOutcome::Rescheduled { .. } =
+                    harness.store.messages().reschedule(id, due_at).await.unwrap()
+                {
                     expected.insert(id, due_at);
                 }
             }

@@ -42,7 +42,7 @@ async fn uncertain_head_blocks_lane_past_expiry_in_stale_index() {
         host.timeline.block_reason(SHARD, harness.entry(ordered_ids[1]).await).await == Some(BlockReason::OrderingHead)
     })
     .await;
-    harness.store.resolve(ordered_ids[0], Resolution::Published, harness.now()).await.unwrap();
+    harness.store.messages().resolve(ordered_ids[0], Resolution::Published, harness.now()).await.unwrap();
     assert_eq!(harness.receiver.next().await, ordered_ids[1]);
     host.stop().await;
 }

@@ -16,7 +16,7 @@ impl Harness {
             origin: GateOrigin::Operator,
             now: self.now(),
         };
-        self.store.set_gate(change).await.unwrap();
+        self.store.destinations().set_gate(change).await.unwrap();
     }
 
     /// Sends probe messages until one is not delivered, which shows that the shard has applied the gate.
@@ -26,7 +26,7 @@ impl Harness {
             let barrier = self.emit_one("ok", self.now()).await;
             let first = self.receiver.next().await;
             if first == barrier && self.entry(probe).await.attempt == 0 {
-                assert_eq!(self.store.cancel(probe, self.now()).await.unwrap(), CancelOutcome::Cancelled);
+                assert_eq!(self.store.messages().cancel(probe, self.now()).await.unwrap(), CancelOutcome::Cancelled);
                 return;
             }
             let second = self.receiver.next().await;
@@ -110,10 +110,10 @@ async fn gone_response_pauses_lane_without_losing_messages() {
     });
     let host = harness.start().await;
     let ids = harness.emit((0..5).map(|_| harness.message("gone", harness.now())).collect()).await;
-    wait_until(async || !harness.store.gates().await.unwrap().is_empty()).await;
+    wait_until(async || !harness.store.destinations().gates().await.unwrap().is_empty()).await;
     host.advance(10 * SECOND);
     harness.barrier().await;
-    let gate = harness.store.gates().await.unwrap().remove(0);
+    let gate = harness.store.destinations().gates().await.unwrap().remove(0);
     assert_eq!((gate.destination.as_str(), gate.gate), ("gone", Gate::Paused));
     assert!(gate.tenant.is_some() && gate.reason.unwrap().contains("410"));
     for id in &ids {
@@ -140,7 +140,7 @@ async fn lane_can_be_resumed_despite_late_gone_responses() {
     harness.add_destination("gone", "gone", |destination| destination.limits.messages = 8);
     let host = harness.start().await;
     let ids = harness.emit((0..8).map(|_| harness.message("gone", harness.now())).collect()).await;
-    wait_until(async || !harness.store.gates().await.unwrap().is_empty()).await;
+    wait_until(async || !harness.store.destinations().gates().await.unwrap().is_empty()).await;
     // Late responses may pause the gate again, so keep reopening it. The stored gate is authoritative.
     harness.receiver.recover();
     for id in ids {
@@ -170,7 +170,7 @@ async fn ordered_lane_keeps_order_across_failures_and_restart() {
     let ids = harness.emit(messages).await;
     harness.wait_for_state(ids[0], MessageState::RetryWait).await;
     harness.barrier().await;
-    let attempted = harness.store.message_entries(&ids).await.unwrap().into_iter().filter(|entry| entry.attempt > 0);
+    let attempted = harness.store.messages().entries(&ids).await.unwrap().into_iter().filter(|entry| entry.attempt > 0);
     assert!(attempted.count() <= 3, "only the head of each key should be attempted");
     host.stop().await;
     harness.receiver.recover();
@@ -217,10 +217,10 @@ async fn uncertain_head_blocks_lane_until_resolved() {
         (lane.blocked_by, lane.eligible_from, lane.pending),
         (Some(forebay_core::lanes::BlockReason::OrderingHead), None, 2)
     );
-    let resolved = harness.store.resolve(ids[0], Resolution::Retry, harness.now()).await.unwrap();
+    let resolved = harness.store.messages().resolve(ids[0], Resolution::Retry, harness.now()).await.unwrap();
     assert_eq!(resolved, ResolveOutcome::Resolved);
     assert_eq!([harness.receiver.next().await, harness.receiver.next().await], [ids[0], ids[1]]);
-    let resolved = harness.store.resolve(ids[0], Resolution::Dead, harness.now()).await.unwrap();
+    let resolved = harness.store.messages().resolve(ids[0], Resolution::Dead, harness.now()).await.unwrap();
     assert!(matches!(resolved, ResolveOutcome::NotUncertain(_)));
     host.stop().await;
 }
@@ -246,7 +246,7 @@ async fn rebuild_keeps_order_when_head_is_last_in_feed() {
     }
     // Resolving moves the head to the end of the feed, but keeps its queue position.
     assert_eq!(
-        harness.store.resolve(ids[0], Resolution::Retry, harness.now()).await.unwrap(),
+        harness.store.messages().resolve(ids[0], Resolution::Retry, harness.now()).await.unwrap(),
         ResolveOutcome::Resolved
     );
     harness.receiver.recover();
@@ -265,11 +265,17 @@ async fn possibly_delivered_message_can_be_resolved_not_cancelled() {
     for id in &ids {
         harness.wait_for_state(*id, MessageState::RetryWait).await;
         let too_late = TooLate::MayHaveArrived(MessageState::RetryWait);
-        assert_eq!(harness.store.cancel(*id, harness.now()).await.unwrap(), CancelOutcome::TooLate(too_late));
+        assert_eq!(
+            harness.store.messages().cancel(*id, harness.now()).await.unwrap(),
+            CancelOutcome::TooLate(too_late)
+        );
     }
     harness.receiver.recover();
     for (id, resolution) in ids.iter().zip([Resolution::Published, Resolution::Dead, Resolution::Retry]) {
-        assert_eq!(harness.store.resolve(*id, resolution, harness.now()).await.unwrap(), ResolveOutcome::Resolved);
+        assert_eq!(
+            harness.store.messages().resolve(*id, resolution, harness.now()).await.unwrap(),
+            ResolveOutcome::Resolved
+        );
     }
     harness.wait_for_state(ids[2], MessageState::Published).await;
     assert_eq!(harness.receiver.next().await, ids[2]);
@@ -294,7 +300,7 @@ async fn redriven_message_is_sent_in_new_generation() {
     harness.wait_for_state(id, MessageState::Dead).await;
     harness.receiver.recover();
     assert_eq!(
-        harness.store.redrive(vec![id], harness.now()).await.unwrap(),
+        harness.store.messages().redrive(vec![id], harness.now()).await.unwrap(),
         [RedriveOutcome::Redriven { generation: 2 }]
     );
     assert_eq!(harness.receiver.next().await, id);

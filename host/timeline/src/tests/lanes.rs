@@ -81,11 +81,11 @@ async fn circuit_opens_and_recovers_without_loss() {
     let host = harness.start().await;
     let ids = harness.emit((0..MESSAGES).map(|_| harness.message("fail", harness.now())).collect()).await;
     let count_unattempted = async |harness: &Harness| {
-        let entries = harness.store.message_entries(&ids).await.unwrap();
+        let entries = harness.store.messages().entries(&ids).await.unwrap();
         entries.iter().filter(|entry| entry.attempt == 0).count()
     };
     wait_until(async || {
-        let entries = harness.store.message_entries(&ids).await.unwrap();
+        let entries = harness.store.messages().entries(&ids).await.unwrap();
         entries.iter().filter(|entry| entry.state == MessageState::RetryWait).count() >= 10
             && !entries.iter().any(|entry| entry.state == MessageState::Publishing)
     })

@@ -20,7 +20,7 @@ impl Harness {
     /// Advances the clock in small steps until all messages satisfy `condition`. Panics if one of them dies.
     async fn run_until(&self, host: &TestHost, ids: &[MessageId], condition: impl Fn(&MessageEntry) -> bool) {
         wait_until(async || {
-            let entries = self.store.message_entries(ids).await.unwrap();
+            let entries = self.store.messages().entries(ids).await.unwrap();
             assert!(entries.iter().all(|entry| entry.state != MessageState::Dead), "{entries:?}");
             if entries.iter().all(|entry| entry.state != MessageState::Publishing) {
                 host.advance(SECOND / 2);
@@ -87,7 +87,7 @@ async fn retries_of_poison_messages_leave_the_circuit_closed() {
     for attempt in 1..=5 {
         // The clock stands still meanwhile, so an open circuit would block the round.
         let has_failed = |entry: &MessageEntry| (entry.state, entry.attempt) == (MessageState::RetryWait, attempt);
-        wait_until(async || harness.store.message_entries(&ids).await.unwrap().iter().all(has_failed)).await;
+        wait_until(async || harness.store.messages().entries(&ids).await.unwrap().iter().all(has_failed)).await;
         host.advance(SECOND + SECOND / 4);
     }
     host.stop().await;

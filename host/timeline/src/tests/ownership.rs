@@ -55,7 +55,7 @@ async fn clock_jump_does_not_cost_standalone_host_its_lease() {
     let host = harness.start().await;
     harness.emit_one("hold", harness.now()).await;
     harness.receiver.wait_for_hanging(1).await;
-    let epoch = harness.store.shards().await.unwrap()[0].epoch;
+    let epoch = harness.store.shards().list().await.unwrap()[0].epoch;
     harness.clock.jump_to(harness.now() + 360 * LEASE);
     let id = harness.emit_one("ok", harness.now()).await;
     // The clock stabilizes before the next lease renewal.
@@ -65,7 +65,7 @@ async fn clock_jump_does_not_cost_standalone_host_its_lease() {
             () = env::sleep(Duration::from_millis(20)) => host.advance(SECOND / 20),
         }
     };
-    assert_eq!((arrived, harness.store.shards().await.unwrap()[0].epoch), (id, epoch));
+    assert_eq!((arrived, harness.store.shards().list().await.unwrap()[0].epoch), (id, epoch));
     harness.receiver.release();
     host.stop().await;
 }
@@ -80,7 +80,7 @@ async fn owner_that_saw_the_attempt_of_its_successor_continues_the_lane() {
     // The clock stands still, so the host does not notice that it loses its lease.
     let host = harness.start().await;
     let (other, later) = (harness.fixture.host_id(), harness.now() + 2 * LEASE);
-    let lease = harness.store.acquire_shard(checkpoints::SHARD, other, SECOND, later).await.unwrap().unwrap();
+    let lease = harness.store.shards().acquire(checkpoints::SHARD, other, SECOND, later).await.unwrap().unwrap();
     let mut database = RawConnection::open(&harness.fixture).await;
     database.execute("UPDATE message SET state = 1, attempt = 1, seq = 3, lane_seq = 1 WHERE seq = 1").await;
     database.execute("UPDATE shard SET last_seq = 3").await;
@@ -89,7 +89,7 @@ async fn owner_that_saw_the_attempt_of_its_successor_continues_the_lane() {
     host.stop().await;
 
     database.execute("UPDATE message SET state = 4, finished_at = 1 WHERE seq = 3").await;
-    harness.store.release_shard(lease).await.unwrap();
+    harness.store.shards().release(lease).await.unwrap();
     let host = harness.start().await;
     harness.wait_for_state(ids[1], MessageState::Published).await;
     host.stop().await;

@@ -11,7 +11,7 @@ fn index_path(harness: &Harness) -> PathBuf {
 }
 
 async fn epoch(harness: &Harness) -> u64 {
-    harness.store.shards().await.unwrap()[0].epoch
+    harness.store.shards().list().await.unwrap()[0].epoch
 }
 
 /// Advances the clock until a shard fault satisfies `predicate`.
@@ -84,7 +84,7 @@ async fn restart_waits_for_in_flight_attempts() {
         both
     });
     harness.wait_for_state(hanging, MessageState::Published).await;
-    let message = harness.store.message(hanging).await.unwrap().unwrap();
+    let message = harness.store.queries().message(hanging).await.unwrap().unwrap();
     assert_eq!((message.entry.attempt, message.detail.uncertain_attempts), (1, 0), "outcome should be recorded");
     host.stop().await;
 }
@@ -101,7 +101,7 @@ async fn repeated_panics_disable_the_shard() {
     host.timeline.stopped().await;
     assert!(!host.timeline.all_shards_owned());
     assert_eq!(host.timeline.active_faults(), [fault]);
-    assert_eq!(harness.store.shards().await.unwrap()[0].owner, None, "lease should be released");
+    assert_eq!(harness.store.shards().list().await.unwrap()[0].owner, None, "lease should be released");
     host.stop().await;
 
     // Restarting the host clears the fault and delivers the backlog.
@@ -134,7 +134,7 @@ async fn repeated_panics_move_shard_to_another_host() {
     let is_published = async || harness.entry(message).await.state == MessageState::Published;
     super::placement::advance_until(&harness, [&first, &second], is_published).await;
     assert_eq!(peer.receiver.next().await, message);
-    let withdrawals = harness.store.withdrawals().await.unwrap();
+    let withdrawals = harness.store.shards().withdrawals().await.unwrap();
     assert!(withdrawals.iter().any(|withdrawal| withdrawal.reason.contains("shard actor panicked")), "{withdrawals:?}");
     failpoint::disarm(&index_path(&harness));
     first.stop().await;

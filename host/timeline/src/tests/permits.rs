@@ -8,7 +8,7 @@ use super::*;
 impl Harness {
     /// Returns the total attempt count of the given messages.
     async fn attempts(&self, ids: &[MessageId]) -> u32 {
-        self.store.message_entries(ids).await.unwrap().iter().map(|entry| entry.attempt).sum()
+        self.store.messages().entries(ids).await.unwrap().iter().map(|entry| entry.attempt).sum()
     }
 }
 
@@ -43,7 +43,7 @@ async fn pause_stops_messages_waiting_for_permits() {
     harness.receiver.next_sorted(4).await;
     harness.barrier().await;
     host.advance(6 * SECOND);
-    let sent = harness.store.message_entries(&ids).await.unwrap().into_iter().filter(|entry| entry.attempt > 0);
+    let sent = harness.store.messages().entries(&ids).await.unwrap().into_iter().filter(|entry| entry.attempt > 0);
     let sent: Vec<MessageId> = sent.map(|entry| entry.id).collect();
     for id in ids.iter().filter(|id| !sent.contains(id)) {
         harness.wait_for_state(*id, MessageState::Expired).await;

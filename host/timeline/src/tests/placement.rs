@@ -110,10 +110,10 @@ async fn host_withdraws_from_shard_it_cannot_open() {
     let second = peer.start_with("timeline", Arc::clone(&peer.clock), 16).await;
     // The second host may also serve both shards before it learns of the first, so wait for a withdrawal first.
     let hosts = [&first, &second];
-    advance_until(&harness, hosts, async || !harness.store.withdrawals().await.unwrap().is_empty()).await;
+    advance_until(&harness, hosts, async || !harness.store.shards().withdrawals().await.unwrap().is_empty()).await;
     wait_for_placement(&harness, hosts, [0, 2]).await;
 
-    let withdrawals = harness.store.withdrawals().await.unwrap();
+    let withdrawals = harness.store.shards().withdrawals().await.unwrap();
     // After its first withdrawal, the host may be assigned the other shard and withdraw from that too.
     assert!((1..=2).contains(&withdrawals.len()), "{withdrawals:?}");
     assert!(
@@ -141,7 +141,7 @@ async fn host_that_cannot_deliver_hands_over_its_shards() {
     let first = harness.start().await;
     peer.clock.jump_to(harness.clock.now());
     let second = peer.start_with("timeline", Arc::clone(&peer.clock), 16).await;
-    wait_until(async || harness.store.withdrawals().await.unwrap().len() == 2).await;
+    wait_until(async || harness.store.shards().withdrawals().await.unwrap().len() == 2).await;
     wait_for_placement(&harness, [&first, &second], [0, 2]).await;
     first.stop().await;
     second.stop().await;

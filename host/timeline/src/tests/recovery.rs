@@ -82,7 +82,7 @@ async fn restart_resumes_from_applied_position() {
     let host = harness.start().await;
     let ids = emit_indexed(&mut harness, &host, 100).await;
     host.stop().await;
-    harness.store.cancel(ids[0], harness.now()).await.unwrap();
+    harness.store.messages().cancel(ids[0], harness.now()).await.unwrap();
     let extra = harness.emit_one("ok", harness.now() + 3_600 * SECOND).await;
     let host = harness.start().await;
     host.advance(3_601 * SECOND);
@@ -97,9 +97,9 @@ async fn restart_resumes_from_applied_position() {
 async fn admit_and_crash(harness: &Harness, ids: &[MessageId]) {
     let host_id = harness.fixture.host_id();
     let lease: ShardLease =
-        harness.store.acquire_shard(ShardId(0), host_id, SECOND, harness.now()).await.unwrap().unwrap();
+        harness.store.shards().acquire(ShardId(0), host_id, SECOND, harness.now()).await.unwrap().unwrap();
     let requests = ids.iter().map(|id| AdmissionRequest { id: *id, generation: 1 }).collect();
-    let admissions = harness.store.admit(lease, requests, harness.now()).await.unwrap();
+    let admissions = harness.store.messages().admit(lease, requests, harness.now()).await.unwrap();
     assert!(admissions.iter().all(|admission| *admission == Admission::Admitted { attempt: 1 }));
 }
 
@@ -164,7 +164,7 @@ async fn shutdown_drains_and_releases_lease() {
     host.stop().await;
     assert_eq!(harness.entry(id).await.state, MessageState::Published);
     let other = harness.fixture.host_id();
-    let lease = harness.store.acquire_shard(ShardId(0), other, SECOND, harness.now()).await.unwrap();
+    let lease = harness.store.shards().acquire(ShardId(0), other, SECOND, harness.now()).await.unwrap();
     assert!(lease.is_some(), "lease should be available immediately");
 }
 
@@ -181,7 +181,7 @@ async fn expiry_recovers_unacknowledged_admission() {
     // Simulate an admission that commits after the shard has treated it as failed.
     let lease = ShardLease { shard: ShardId(0), epoch: 1, until: harness.now() };
     let requests = vec![AdmissionRequest { id: ids[0], generation: 1 }];
-    let admitted = harness.store.admit(lease, requests, harness.now()).await.unwrap();
+    let admitted = harness.store.messages().admit(lease, requests, harness.now()).await.unwrap();
     assert_eq!(admitted, [Admission::Admitted { attempt: 1 }]);
     host.advance(6 * SECOND);
     harness.wait_for_state(ids[0], MessageState::Expired).await;

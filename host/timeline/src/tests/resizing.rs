@@ -36,6 +36,6 @@ async fn resized_shards_rebuild_and_deliver_in_order() {
     }
     host.wait_for_lanes("ordered", |lane| (lane.pending_bytes, lane.in_flight_bytes) == (0, 0)).await;
     host.stop().await;
-    let windows = harness.store.service_windows(START, 10).await.unwrap();
+    let windows = harness.store.shards().service_windows(START, 10).await.unwrap();
     assert_eq!(windows.iter().map(|window| window.claims).sum::<u64>(), 3);
 }

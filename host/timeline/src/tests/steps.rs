@@ -73,7 +73,7 @@ impl Harness {
         let changes = Box::new(FlowChanges { journal, ..FlowChanges::default() });
         let wait = Disposition::Wait { messages: vec![step.clone()], reads: RecordedReads::NONE, changes };
         let finish = Finish { continuation, admissions, ..self.fixture.finish_request(run, wait) };
-        match self.store.finish(finish).await.unwrap() {
+        match self.store.leases().finish(finish).await.unwrap() {
             FinishOutcome::Admitted(admitted) => admitted,
             FinishOutcome::Applied => Vec::new(),
             other => panic!("{other:?}"),
@@ -188,8 +188,8 @@ async fn sequential_steps_touch_neither_the_feed_nor_the_index() {
     // The publisher records a response that the run declines.
     let last = answered.take().unwrap().number;
     executor.wait_for_claims(0).await;
-    assert!(executor.harness.store.steps(run.id, last..last + 1).await.unwrap()[0].response().is_some());
-    assert_eq!(executor.harness.store.feed_end(ShardId(0)).await.unwrap(), 1, "only the barrier");
+    assert!(executor.harness.store.journals().steps(run.id, last..last + 1).await.unwrap()[0].response().is_some());
+    assert_eq!(executor.harness.store.messages().feed_end(ShardId(0)).await.unwrap(), 1, "only the barrier");
     assert!(failpoint::disarm(&index), "the index was written");
     executor.stop().await.store.assert_counters_match().await;
 }
@@ -426,7 +426,7 @@ async fn next_owner_recovers_direct_attempts_even_after_a_resize() {
             harness.add_destination(destination, "ok", |_| {});
             let (run, step) = (harness.run_of("acme").await, harness.step(destination));
             let shard = harness.store.shard_of_new(&tenant(), &step);
-            let lease = harness.store.acquire_shard(shard, harness.fixture.host_id(), SECOND, harness.now()).await;
+            let lease = harness.store.shards().acquire(shard, harness.fixture.host_id(), SECOND, harness.now()).await;
             ids.extend(harness.suspend(&run, &step, None, vec![(step.id, lease.unwrap().unwrap())]).await);
             harness.clock.advance(2 * SECOND);
         }
@@ -436,7 +436,8 @@ async fn next_owner_recovers_direct_attempts_even_after_a_resize() {
             wait_until(async || {
                 harness
                     .store
-                    .message_entries(&[id])
+                    .messages()
+                    .entries(&[id])
                     .await
                     .unwrap()
                     .iter()
@@ -526,7 +527,7 @@ async fn outcome_of_an_unconfirmed_commit_settles_its_claim() {
     executor.wait_for_claims(0).await;
     assert_eq!(executor.harness.receiver.next().await, id);
     let harness = executor.stop().await;
-    assert_eq!(harness.store.message_entries(&[id]).await.unwrap(), []);
+    assert_eq!(harness.store.messages().entries(&[id]).await.unwrap(), []);
     assert!(harness.receiver.received.is_empty());
     harness.store.assert_counters_match().await;
 }
@@ -540,6 +541,6 @@ async fn watchdog_accounts_for_a_direct_attempt() {
     for _ in 0..20 {
         assert_eq!(watchdog.round(executor.harness.now()).await.unwrap().overdue, []);
     }
-    assert_eq!(executor.harness.store.direct_attempts(ShardId(0)).await.unwrap().len(), 1);
+    assert_eq!(executor.harness.store.journals().direct_attempts(ShardId(0)).await.unwrap().len(), 1);
     executor.stop().await;
 }

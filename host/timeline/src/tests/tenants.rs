@@ -49,11 +49,11 @@ async fn erasure_clears_the_index_and_its_lanes_are_reused() {
         harness.emit(vec![later("ok"), later("acme.hooks"), later("acme.removed")]).await;
         wait_for_lanes(&host, 3).await;
         harness.fixture.change_tenant(ResourceOp::Remove).await;
-        assert_eq!(harness.store.erase(&[tenant()], &harness.fixture.env).await.unwrap(), []);
+        assert_eq!(harness.store.retention().erase(&[tenant()], &harness.fixture.env).await.unwrap(), []);
         wait_for_lanes(&host, 0).await;
         host.stop().await;
         harness.clock.advance(10 * SECOND);
-        assert_eq!(harness.store.erase(&[tenant()], &harness.fixture.env).await.unwrap(), [tenant()]);
+        assert_eq!(harness.store.retention().erase(&[tenant()], &harness.fixture.env).await.unwrap(), [tenant()]);
 
         let records = index_records(&harness);
         for (family, record) in &records {

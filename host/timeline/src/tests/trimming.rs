@@ -22,7 +22,14 @@ async fn restored_from(host: &TestHost) -> RestoredFrom {
 
 /// Deletes messages that have been terminal for over 30 days, and returns the count.
 async fn run_retention(harness: &Harness) -> u64 {
-    harness.store.purge(RetentionCategory::Messages, &RETENTION, None, harness.now()).await.unwrap().deleted.messages
+    harness
+        .store
+        .retention()
+        .purge(RetentionCategory::Messages, &RETENTION, None, harness.now())
+        .await
+        .unwrap()
+        .deleted
+        .messages
 }
 
 /// Emits two messages with the same ordering key and waits until they are indexed.
@@ -38,13 +45,13 @@ async fn emit_ordered_pair(harness: &mut Harness) -> Vec<MessageId> {
 
 /// Resolves a message as published and runs retention before any owner can apply the change.
 async fn resolve_and_delete(harness: &Harness, id: MessageId) {
-    let resolved = harness.store.resolve(id, Resolution::Published, harness.now()).await.unwrap();
+    let resolved = harness.store.messages().resolve(id, Resolution::Published, harness.now()).await.unwrap();
     assert_eq!(resolved, ResolveOutcome::Resolved);
     // Retention never deletes the newest message, so add a newer one.
     harness.emit_one("ok", harness.now() + 400 * DAY).await;
     harness.clock.advance(31 * DAY);
     assert!(run_retention(harness).await >= 1);
-    assert!(harness.store.message_entries(&[id]).await.unwrap().is_empty());
+    assert!(harness.store.messages().entries(&[id]).await.unwrap().is_empty());
 }
 
 // RET-4, TL-2
@@ -84,7 +91,7 @@ async fn checkpoint_behind_trim_point_is_rejected() {
     harness.barrier().await;
     assert!(matches!(host.timeline.checkpoint(SHARD).await, CheckpointOutcome::Created(_)));
     host.stop().await;
-    harness.store.cancel(ids[0], harness.now()).await.unwrap();
+    harness.store.messages().cancel(ids[0], harness.now()).await.unwrap();
     harness.emit_one("ok", due_at).await;
     harness.clock.advance(31 * DAY);
     assert!(run_retention(&harness).await >= 1);
@@ -103,7 +110,7 @@ async fn feed_gap_restarts_shard_without_loss() {
     let host = harness.start().await;
     let later = harness.emit_one("ok", harness.now() + 3_600 * SECOND).await;
     harness.barrier().await;
-    let end = harness.store.feed_end(SHARD).await.unwrap();
+    let end = harness.store.messages().feed_end(SHARD).await.unwrap();
     let mut tampering = RawConnection::open_dir(&harness.fixture.directory.path().join("data")).await;
     tampering.execute(&format!("INSERT INTO shard_trim (shard, seq) VALUES (0, {})", end + 1)).await;
     let next = harness.emit_one("ok", harness.now()).await;

@@ -196,7 +196,7 @@ async fn messages_with_a_reason_to_wait_raise_no_alarm() {
     watched.harness.barrier().await;
     for head in &heads[..19] {
         // Each round finds a head that has finished in SQL, but possibly not yet in the index.
-        watched.harness.store.cancel(*head, START).await.unwrap();
+        watched.harness.store.messages().cancel(*head, START).await.unwrap();
         let round = watched.round().await;
         assert!(round.repairs.is_empty() && !round.overdue.iter().any(|overdue| overdue.is_stall()), "{round:?}");
     }
@@ -243,7 +243,7 @@ async fn recovery_and_redrive_under_a_clock_that_is_ahead_do_not_wait_for_it() {
     watched.harness.wait_for_state(recovered, MessageState::RetryWait).await;
     watched.host.stop().await;
     let harness = watched.harness;
-    harness.store.redrive(vec![redriven], harness.now()).await.unwrap();
+    harness.store.messages().redrive(vec![redriven], harness.now()).await.unwrap();
     harness.receiver.recover();
     harness.clock.jump_to(START);
 

@@ -23,7 +23,7 @@ async fn control_work_progresses_during_flood() {
     }
     let host = harness.start_with("timeline", Arc::clone(&harness.clock), CLAIMED_MAX).await;
     host.wait_until_active().await;
-    let epoch = harness.store.shards().await.unwrap()[0].epoch;
+    let epoch = harness.store.shards().list().await.unwrap()[0].epoch;
     let later = harness.now() + 6 * LEASE;
     // Commands for these messages arrive through the feed and must take effect during the flood.
     let mut to_reschedule = harness.emit((0..RESCHEDULED).map(|_| harness.message("ok", later)).collect()).await;
@@ -44,10 +44,10 @@ async fn control_work_progresses_during_flood() {
         });
         // Interleave operator commands, and advance the clock far enough to require lease renewals.
         if let Some(id) = to_reschedule.pop() {
-            let rescheduled = harness.store.reschedule(id, harness.now()).await.unwrap();
+            let rescheduled = harness.store.messages().reschedule(id, harness.now()).await.unwrap();
             assert!(matches!(rescheduled, RescheduleOutcome::Rescheduled { .. }), "{rescheduled:?}");
         } else if let Some(id) = cancelled.next() {
-            assert_eq!(harness.store.cancel(*id, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
+            assert_eq!(harness.store.messages().cancel(*id, harness.now()).await.unwrap(), CancelOutcome::Cancelled);
         } else if arrived.len().is_multiple_of(400) {
             harness.advance_within_lease(&host).await;
         }
@@ -72,7 +72,7 @@ async fn control_work_progresses_during_flood() {
     for id in &to_cancel {
         assert_eq!(harness.entry(*id).await.state, MessageState::Cancelled);
     }
-    assert_eq!(harness.store.shards().await.unwrap()[0].epoch, epoch, "lease should never be lost");
+    assert_eq!(harness.store.shards().list().await.unwrap()[0].epoch, epoch, "lease should never be lost");
     let (view, _) = host.timeline.inspect().await.pop().unwrap();
     for wait in view.waits {
         assert!(wait.longest <= wait.bound, "{wait:?}");

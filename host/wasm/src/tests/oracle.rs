@@ -52,7 +52,7 @@ async fn run_in_pack(generation: &LoadedGeneration, subject: &str) -> Results {
 #[tokio::test]
 #[ignore = "needs node"]
 async fn packs_compute_what_node_computes() {
-needs::declared("node");
+    needs::declared("node");
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/packs/ts-oracle");
     install_packages(&dir);
     let (pack, log) = build(&dir);
@@ -77,7 +77,7 @@ needs::declared("node");
 #[test]
 #[ignore = "needs node"]
 fn unavailable_node_module_fails_the_build() {
-needs::declared("node");
+    needs::declared("node");
     let directory = tempfile::tempdir().unwrap();
     let manifest = include_str!("../../../../tests/packs/ts-oracle/pack.toml");
     fs::create_dir(directory.path().join("src")).unwrap();

@@ -87,7 +87,7 @@ pub(super) async fn inspect(seed: u64) -> anyhow::Result<Summary> {
 }
 
 async fn compile_packs() -> anyhow::Result<()> {
-paths::build_packs();
+    paths::build_packs();
     std::fs::create_dir_all(paths::compiled_packs())?;
     // Two hosts with the same seed would write to the same temporary file in the cache.
     let lock = File::create(paths::output().join("compiling.lock"))?;

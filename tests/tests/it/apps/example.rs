@@ -20,7 +20,6 @@ struct Crm {
 }
 
 impl Crm {
-
     async fn start(host: &Host) -> anyhow::Result<Self> {
         let address = free_address_on(2)?;
         let mut command = Command::new("node");
@@ -78,7 +77,7 @@ struct Example {
 
 impl Example {
     async fn start() -> anyhow::Result<Self> {
-needs::file("oauth", paths::root().join("tests/oauth-provider/node_modules"))?;
+        needs::file("oauth", paths::root().join("tests/oauth-provider/node_modules"))?;
         let browser = Browser::start().await?;
         let host = Host::start(&["crm-app"]).await?;
         let (crm, application) = (Crm::start(&host).await?, Application::start(&host, "crm").await?);

@@ -1,8 +1,8 @@
 //! The JWTs that the host signs, verified by `jose` and `oidc-provider`, and installation tokens against a stub.
 
 use forebay_core::model::url;
-use forebay_testkit::needs;
 use forebay_testkit::http::{Connection, HttpResponse};
+use forebay_testkit::needs;
 use http::Request;
 
 use super::*;
@@ -18,8 +18,8 @@ struct Setup {
 
 impl Setup {
     async fn start() -> anyhow::Result<Self> {
-let dir = paths::root().join("tests/oauth-provider");
-needs::file("oauth", dir.join("node_modules"))?;
+        let dir = paths::root().join("tests/oauth-provider");
+        needs::file("oauth", dir.join("node_modules"))?;
         let address = free_address()?;
         let issuer = format!("http://{address}");
         let mut command = Command::new("node");

@@ -57,7 +57,7 @@ pub(super) struct ContactSync {
 impl ContactSync {
     /// Starts a host, or returns `None` if the pack is not built.
     pub(super) async fn start(people: usize, prepare: impl FnOnce(&mut Apis)) -> anyhow::Result<Self> {
-let path = paths::pack("contact-sync");
+        let path = paths::pack("contact-sync");
         let seed = seed();
         println!("FOREBAY_SEED={seed}");
         let mut rng = StdRng::seed_from_u64(seed);

@@ -106,7 +106,7 @@ impl Host {
     }
 
     async fn start_typescript() -> anyhow::Result<Self> {
-let file = paths::pack("ts-scripted");
+        let file = paths::pack("ts-scripted");
         let pack = PackFile::parse(&std::fs::read(file)?)?;
         let manifest =
             pack.manifest_text.replace("ts-ordered", "ordered").replace(r#"["api"]"#, "['api', 'sink']") + ROUTES;

@@ -47,7 +47,9 @@ impl Servers {
         let (scripts, tools) = (paths::root().join("tests/api-servers"), paths::target_directory().join("api-servers"));
         let (python, description) = (tools.join("localstripe/bin/python"), tools.join("openai.com.json"));
         let files = [tools.join("localstripe/bin/localstripe"), description.clone(), scripts.join("node_modules")];
-for file in files { needs::file("vendors", file)?; }
+        for file in files {
+            needs::file("vendors", file)?;
+        }
         let gitea = Gitea::start().await?;
         let (stripe, openai) = (free_address()?, free_address()?);
         let mut commands = [Command::new(python), Command::new("node")];

@@ -49,7 +49,7 @@ fn dashboard_queries() -> anyhow::Result<Vec<String>> {
 #[ignore = "needs monitoring"]
 async fn alerts_and_dashboard_find_their_metrics() -> anyhow::Result<()> {
     let prometheus = tool("usr/bin/prometheus")?;
-let promtool = tool("usr/bin/promtool")?;
+    let promtool = tool("usr/bin/promtool")?;
     let mut host = Harness::prepare(&["scripted"], "").await?;
     let (intake, admin, address) = (host.deployment.host.intake, host.deployment.host.admin, free_address()?);
     let [cert, key] = ["localhost.pem", "localhost.key"].map(|name| json!(ca_file().with_file_name(name)));

@@ -97,7 +97,8 @@ pub(super) async fn record_database(release: &Path, product: Option<Product>) ->
     files.retain(|name, _| !name.contains("/LOG"));
 
     let home = std::env::home_dir().context("there is no home directory")?;
-    let mut local = vec![home.join(".cargo"), home.join(".cache"), paths::root().join("sdk"), paths::target_directory()];
+    let mut local =
+        vec![home.join(".cargo"), home.join(".cache"), paths::root().join("sdk"), paths::target_directory()];
     local.push(site.deployment.path().to_owned());
     local.extend(std::env::var_os("FOREBAY_GUEST_TARGET_DIR").map(Into::into));
     for (name, contents) in &files {

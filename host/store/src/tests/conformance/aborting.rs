@@ -54,7 +54,7 @@ async fn request_in_flight_keeps_its_run_open_and_gets_no_further_attempt() {
         admit(&fixture, lease, message, 1).await;
         abort(&fixture, id).await.suspend().await;
         wind_down_later(&fixture).await;
-        assert_eq!(fixture.store.aborted_requests().await.unwrap(), [message]);
+        assert_eq!(fixture.store.runs().aborted_requests().await.unwrap(), [message]);
         assert_eq!(fixture.state(id).await, WorkState::Waiting);
 
         let attempt = match ending {
@@ -62,7 +62,10 @@ async fn request_in_flight_keeps_its_run_open_and_gets_no_further_attempt() {
             "answered" => answer(message),
             _ => outcome(message, 1, 1, AfterAttempt::RetryAt(START)),
         };
-        assert_eq!(fixture.store.record_outcomes(lease, vec![attempt], fixture.now()).await.unwrap(), [true]);
+        assert_eq!(
+            fixture.store.messages().record_outcomes(lease, vec![attempt], fixture.now()).await.unwrap(),
+            [true]
+        );
         match ending {
             "admitted again" => assert_eq!(admit(&fixture, lease, message, 1).await, Admission::Stale),
             "left for later" => wind_down_later(&fixture).await,
@@ -89,7 +92,7 @@ async fn abort_leaves_a_response_and_other_requests_alone() {
     run.suspend().await;
     wind_down_later(&fixture).await;
     assert_eq!(outcomes(&fixture, id).await, ["response", "", OPEN, "withdrawn"]);
-    assert_eq!(fixture.store.aborted_requests().await.unwrap(), []);
+    assert_eq!(fixture.store.runs().aborted_requests().await.unwrap(), []);
     assert!(respond(&fixture, lease, steps(&fixture, id).await[2].message).await);
     assert_settled(&fixture).await;
 }

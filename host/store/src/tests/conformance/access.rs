@@ -17,7 +17,7 @@ async fn owners_are_returned_in_order() {
     let missing = MessageId::from_bytes([0; 16]);
     let rows = [RowId::Event(event), RowId::Message(missing), RowId::WorkItem(foreign), RowId::Message(message)];
     let expected = [Some(tenant()), None, "umbrella".parse().ok(), Some(tenant())];
-    assert_eq!(fixture.store.owners(&rows).await.unwrap(), expected);
+    assert_eq!(fixture.store.queries().owners(&rows).await.unwrap(), expected);
 }
 
 // ACC-5
@@ -38,12 +38,12 @@ async fn audit_entries_are_updated_listed_and_purged() {
         status: None,
     });
     for entry in &entries {
-        store.save_audit(entry.clone(), None).await.unwrap();
+        store.audit().save(entry.clone(), None).await.unwrap();
     }
     entries[1].status = Some(200);
-    store.save_audit(entries[1].clone(), None).await.unwrap();
+    store.audit().save(entries[1].clone(), None).await.unwrap();
 
-    let list = async |filter, after| store.list_audit(&filter, PageRequest { after, limit: 2 }).await.unwrap();
+    let list = async |filter, after| store.audit().list(&filter, PageRequest { after, limit: 2 }).await.unwrap();
     let all = AuditFilter::default;
     let first = list(all(), None).await;
     assert_eq!([first.items, list(all(), first.next).await.items].concat(), entries);
@@ -55,6 +55,6 @@ async fn audit_entries_are_updated_listed_and_purged() {
     ] {
         assert_eq!(list(filter, None).await.items, entries[1..2]);
     }
-    assert_eq!(store.purge_audit(LEASE, START + LEASE * 3).await.unwrap(), 2);
+    assert_eq!(store.audit().purge(LEASE, START + LEASE * 3).await.unwrap(), 2);
     assert_eq!(list(all(), None).await.items, entries[..1]);
 }

@@ -17,38 +17,38 @@ use crate::{BlobOrigin, BlobReservation, BlobRoom, CancelMode};
 
 /// Returns the first attempt of the first step of `run`.
 pub(super) async fn origin(fixture: &Fixture, run: WorkItemId) -> BlobOrigin {
-    let message = fixture.store.steps(run, 0..1).await.unwrap()[0].message;
+    let message = fixture.store.journals().steps(run, 0..1).await.unwrap()[0].message;
     BlobOrigin { run, step: 0, message, failed_attempts: 0 }
 }
 
 async fn begin(fixture: &Fixture, origin: BlobOrigin, needed: u64) -> (BlobId, BlobReservation) {
     let id = BlobId::new(fixture.now(), fixture.entropy());
-    (id, fixture.store.begin_blob(id, origin, BlobRoom { needed, spare: 0 }).await.unwrap())
+    (id, fixture.store.blobs().begin(id, origin, BlobRoom { needed, spare: 0 }).await.unwrap())
 }
 
 pub(super) async fn store_blob(fixture: &Fixture, origin: BlobOrigin, size: u64) -> Blob {
     let blob = Blob { id: begin(fixture, origin, size).await.0, size };
-    assert!(fixture.store.complete_blob(blob).await.unwrap());
+    assert!(fixture.store.blobs().complete(blob).await.unwrap());
     blob
 }
 
 /// Does what a host does with the discarded blobs, and returns them.
 pub(super) async fn delete_discarded(fixture: &Fixture) -> Vec<BlobId> {
-    let ids = Vec::from_iter(fixture.store.discarded_blobs(None).await.unwrap().into_iter().map(|(id, _)| id));
-    fixture.store.forget_blobs(&ids).await.unwrap();
+    let ids = Vec::from_iter(fixture.store.blobs().discarded(None).await.unwrap().into_iter().map(|(id, _)| id));
+    fixture.store.blobs().forget(&ids).await.unwrap();
     fixture.assert_counters_match().await;
     ids
 }
 
 async fn sweep(fixture: &Fixture) -> Vec<BlobId> {
-    assert_eq!(fixture.store.discard_unused_blobs(None).await.unwrap(), None);
+    assert_eq!(fixture.store.blobs().discard_unused(None).await.unwrap(), None);
     delete_discarded(fixture).await
 }
 
 async fn record(fixture: &Fixture, lease: ShardLease, message: MessageId, blob: Blob) {
     let step_outcome = Some(Ok(StepResponse { blob: Some(blob), ..StepResponse::ok("") }));
     let outcomes = vec![OutcomeRecord { step_outcome, ..answer(message) }];
-    assert_eq!(fixture.store.record_outcomes(lease, outcomes, START).await.unwrap(), [true]);
+    assert_eq!(fixture.store.messages().record_outcomes(lease, outcomes, START).await.unwrap(), [true]);
 }
 
 /// Lets retention delete all that has finished, and returns the blobs that become unused.
@@ -59,7 +59,12 @@ async fn purge(fixture: &Fixture) -> Vec<BlobId> {
     fixture.store.sequence_all().await;
     fixture.advance(100 * DAY);
     for category in RetentionCategory::ALL {
-        fixture.store.purge(category, &RetentionPeriods::from_days(7, 7, None), None, fixture.now()).await.unwrap();
+        fixture
+            .store
+            .retention()
+            .purge(category, &RetentionPeriods::from_days(7, 7, None), None, fixture.now())
+            .await
+            .unwrap();
     }
     sweep(fixture).await
 }
@@ -78,15 +83,18 @@ async fn blob_counts_towards_the_quota_of_its_owner() {
     let (id, reservation) = begin(&fixture, origin, 100).await;
     assert_eq!(reservation, granted(100, 0));
     let room = BlobRoom { needed: 200, spare: 5_000 };
-    assert_eq!(store.begin_blob(id, origin, room).await.unwrap(), granted(600, 0));
-    assert_eq!(store.reserve_blob(id, BlobRoom { needed: 1_001, ..room }).await.unwrap(), BlobReservation::OverQuota);
-    assert_eq!(store.blobs(&[id]).await.unwrap()[0].usable_by(&tenant(), &pack()), None);
+    assert_eq!(store.blobs().begin(id, origin, room).await.unwrap(), granted(600, 0));
+    assert_eq!(
+        store.blobs().reserve(id, BlobRoom { needed: 1_001, ..room }).await.unwrap(),
+        BlobReservation::OverQuota
+    );
+    assert_eq!(store.blobs().find(&[id]).await.unwrap()[0].usable_by(&tenant(), &pack()), None);
 
     let blob = Blob { id, size: 300 };
-    assert!(store.complete_blob(blob).await.unwrap() && store.complete_blob(blob).await.unwrap());
+    assert!(store.blobs().complete(blob).await.unwrap() && store.blobs().complete(blob).await.unwrap());
     let after = usage(&fixture).await;
     assert_eq!((after.rows - before.rows, after.bytes - before.bytes, after.blob_bytes), (1, 300, 300));
-    let row = store.blobs(&[id]).await.unwrap().remove(0);
+    let row = store.blobs().find(&[id]).await.unwrap().remove(0);
     assert_eq!(row.usable_by(&tenant(), &pack()), Some(blob));
     assert_eq!(row.usable_by(&"other".parse().unwrap(), &pack()), None);
     assert_eq!(row.usable_by(&tenant(), &"other".parse().unwrap()), None);
@@ -104,13 +112,13 @@ async fn abandoned_attempts_leave_nothing_behind() {
     let (store, first) = (&fixture.store, origin(&fixture, run_with(&fixture, [request().into()]).await).await);
     admit(&fixture, lease, first.message, 1).await;
     let (partial, _) = begin(&fixture, first, 10).await;
-    store.set_blob_upload(partial, "upload").await.unwrap();
+    store.blobs().set_upload(partial, "upload").await.unwrap();
     assert_eq!(sweep(&fixture).await, [], "the attempt is still in progress");
 
     // The next attempt discards it, but a host that is behind discards nothing.
     let kept = store_blob(&fixture, BlobOrigin { failed_attempts: 1, ..first }, 20).await;
-    assert_eq!(store.discarded_blobs(None).await.unwrap(), [(partial, Some("upload".to_owned()))]);
-    assert!(!store.complete_blob(Blob { id: partial, size: 10 }).await.unwrap());
+    assert_eq!(store.blobs().discarded(None).await.unwrap(), [(partial, Some("upload".to_owned()))]);
+    assert!(!store.blobs().complete(Blob { id: partial, size: 10 }).await.unwrap());
     let unrecorded = store_blob(&fixture, first, 40).await;
     assert_eq!(sweep(&fixture).await, [partial]);
     record(&fixture, lease, first.message, kept).await;
@@ -119,7 +127,11 @@ async fn abandoned_attempts_leave_nothing_behind() {
     let last = origin(&fixture, run_with(&fixture, [request().into()]).await).await;
     admit(&fixture, lease, last.message, 1).await;
     let (partial, _) = begin(&fixture, last, 80).await;
-    store.record_outcomes(lease, vec![outcome(last.message, 1, 1, AfterAttempt::Uncertain)], START).await.unwrap();
+    store
+        .messages()
+        .record_outcomes(lease, vec![outcome(last.message, 1, 1, AfterAttempt::Uncertain)], START)
+        .await
+        .unwrap();
     assert_eq!(sweep(&fixture).await, [partial]);
     assert_eq!(usage(&fixture).await.blob_bytes, 20);
 }
@@ -133,8 +145,8 @@ async fn blob_is_not_wanted_once_its_run_is_cancelled_by_force() {
     admit(&fixture, lease, origin.message, 1).await;
     let (id, _) = begin(&fixture, origin, 10).await;
     for (mode, is_wanted) in [(CancelMode::Compensate, true), (CancelMode::Force, false)] {
-        store.cancel_runs(vec![origin.run], mode, fixture.now()).await.unwrap();
-        assert_eq!(store.is_blob_wanted(id).await.unwrap(), is_wanted);
+        store.runs().cancel(vec![origin.run], mode, fixture.now()).await.unwrap();
+        assert_eq!(store.blobs().is_wanted(id).await.unwrap(), is_wanted);
     }
 }
 
@@ -167,7 +179,7 @@ async fn blob_is_kept_until_its_whole_family_is_deleted() {
 
     assert_eq!(purge(&fixture).await, []);
     for run in [parent, child, replay] {
-        assert_eq!(fixture.store.pack_of_run(run).await.unwrap(), None);
+        assert_eq!(fixture.store.blobs().pack_of_run(run).await.unwrap(), None);
     }
     Execution::claim(&fixture, grandchild).await.complete("1").await;
     ids.sort_unstable();
@@ -190,7 +202,7 @@ async fn blob_is_kept_for_the_successors_of_its_run() {
         let ended = Execution::resume(&fixture, run).await.start([successor(None)]).complete("null").await;
         run = children(&fixture, ended).await[0];
         assert_eq!(purge(&fixture).await, []);
-        assert_eq!(fixture.store.pack_of_run(ended).await.unwrap(), None);
+        assert_eq!(fixture.store.blobs().pack_of_run(ended).await.unwrap(), None);
     }
     Execution::claim(&fixture, run).await.complete("1").await;
     assert_eq!(purge(&fixture).await, [blob.id]);

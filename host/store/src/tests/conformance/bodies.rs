@@ -21,8 +21,8 @@ async fn bodies_round_trip_in_compressed_parts_and_are_deleted_with_their_events
     let headers = vec![Header { name: "x-long".to_owned(), value: vec![b'x'; 4_000].into() }];
     let webhook = Webhook { headers: headers.clone(), ..fixture.webhook(bodies.iter().map(event).collect()) };
     let ids: Vec<_> = webhook.events.iter().map(|event| event.id).collect();
-    fixture.store.enqueue(webhook).await.unwrap();
-    let events = fixture.store.load_events(&ids).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
+    let events = fixture.store.work().load_events(&ids).await.unwrap();
     assert!(events.iter().map(|event| &event.body).eq(&bodies) && events[0].headers == headers);
 
     let mut raw = RawConnection::open(&fixture).await;
@@ -34,18 +34,19 @@ async fn bodies_round_trip_in_compressed_parts_and_are_deleted_with_their_events
         let variant = NewEvent { body: bodies[3].clone().into(), ..fixture.event("0", None, "other") };
         fixture
             .store
+            .work()
             .enqueue(Webhook { reused_key: ReusedKey::Variant, ..fixture.webhook(vec![variant]) })
             .await
             .unwrap();
     }
-    let detail = fixture.store.event(ids[0]).await.unwrap().unwrap();
+    let detail = fixture.store.queries().event(ids[0]).await.unwrap().unwrap();
     assert_eq!((detail.duplicates, detail.variants.len(), detail.variants[0].body.bytes), (2, 1, 7 << 20));
     assert!(detail.variants[0].body.eq(&Body::from_bytes(&bodies[3])));
 
     fixture.drain().await;
     fixture.deliver("newest", None).await;
     let (policy, later) = (RetentionPeriods::from_days(30, 30, None), START + 31 * DAY);
-    fixture.store.purge(RetentionCategory::Events, &policy, None, later).await.unwrap();
+    fixture.store.retention().purge(RetentionCategory::Events, &policy, None, later).await.unwrap();
     assert_eq!(raw.count("SELECT count(*) FROM event_body").await, 1);
     assert_eq!(raw.count("SELECT count(*) FROM event_duplicate").await, 0);
 }
@@ -57,6 +58,9 @@ async fn damaged_body_is_an_error() {
         let event = NewEvent { body: vec![0; MIB + 1].into(), ..fixture.event("d-1", None, "") };
         fixture.enqueue(vec![event.clone()]).await;
         RawConnection::open(&fixture).await.execute(damage).await;
-        assert!(matches!(fixture.store.load_events(&[event.id]).await, Err(StoreError::InvalidState(_))), "{damage}");
+        assert!(
+            matches!(fixture.store.work().load_events(&[event.id]).await, Err(StoreError::InvalidState(_))),
+            "{damage}"
+        );
     }
 }

@@ -40,7 +40,7 @@ async fn run_without_steps_ends_at_once_and_its_lanes_advance() {
         let batch = vec![lane[4], unknown, lane[3], lane[3], lane[0]];
         let mut expected = [CancelRunOutcome::Cancelled; 5];
         expected[1] = CancelRunOutcome::NotFound;
-        assert_eq!(fixture.store.cancel_runs(batch, mode, START).await.unwrap(), expected);
+        assert_eq!(fixture.store.runs().cancel(batch, mode, START).await.unwrap(), expected);
         assert_eq!(fixture.drain().await, [lane[5]]);
         assert_eq!(cancel(&fixture, lane[5], mode).await, CancelRunOutcome::TooLate);
         assert_settled(&fixture).await;
@@ -69,7 +69,7 @@ async fn run_with_steps_is_cancelled_in_any_state() {
             let outcome = cancel(&fixture, id, mode).await;
             assert_eq!(cancel(&fixture, id, mode).await, outcome);
             if let Some(stale) = stale {
-                assert_eq!(fixture.store.finish(stale.suspension()).await.unwrap(), FinishOutcome::LeaseLost);
+                assert_eq!(fixture.store.leases().finish(stale.suspension()).await.unwrap(), FinishOutcome::LeaseLost);
             }
             if mode == CancelMode::Force {
                 assert_eq!((outcome, &*outcomes(&fixture, id).await[1]), (CancelRunOutcome::Cancelled, "withdrawn"));
@@ -112,7 +112,7 @@ async fn requests_in_flight_end_first_and_the_compensation_is_sent() {
     assert_eq!(run.receive(), None);
     run.suspend().await;
 
-    assert_eq!(fixture.store.record_outcomes(lease, vec![answer(answered)], START).await.unwrap(), [true]);
+    assert_eq!(fixture.store.messages().record_outcomes(lease, vec![answer(answered)], START).await.unwrap(), [true]);
     record(&fixture, lease, refused, 1, AfterAttempt::RetryAt(START + DAY)).await;
     assert_eq!(wind_down(&fixture).await, 0, "a request in flight must not keep the store busy");
     wind_down_later(&fixture).await;

@@ -22,23 +22,23 @@ async fn checkpoints_are_pruned_and_fenced_by_lease() {
     let store = &fixture.store;
     let (old, other) = (acquire(&fixture, 0).await, acquire(&fixture, 1).await);
     for number in 1..=3 {
-        store.record_checkpoint(old, checkpoint(&old, number), 2).await.unwrap().unwrap();
+        store.shards().record_checkpoint(old, checkpoint(&old, number), 2).await.unwrap().unwrap();
     }
-    assert_eq!(keys(&store.shard_checkpoints(old.shard).await.unwrap()), [(1, 3), (1, 2)]);
-    let repeated = store.record_checkpoint(old, checkpoint(&old, 3), 2).await.unwrap().unwrap();
+    assert_eq!(keys(&store.shards().shard_checkpoints(old.shard).await.unwrap()), [(1, 3), (1, 2)]);
+    let repeated = store.shards().record_checkpoint(old, checkpoint(&old, 3), 2).await.unwrap().unwrap();
     assert_eq!(keys(&repeated), [(1, 3), (1, 2)], "recording a checkpoint is idempotent");
-    store.record_checkpoint(other, checkpoint(&other, 1), 2).await.unwrap().unwrap();
+    store.shards().record_checkpoint(other, checkpoint(&other, 1), 2).await.unwrap().unwrap();
 
     fixture.advance(LEASE);
     let new = acquire(&fixture, 0).await;
-    assert_eq!(store.record_checkpoint(old, checkpoint(&old, 4), 2).await.unwrap(), None);
-    let retained = store.record_checkpoint(new, checkpoint(&new, 1), 2).await.unwrap().unwrap();
+    assert_eq!(store.shards().record_checkpoint(old, checkpoint(&old, 4), 2).await.unwrap(), None);
+    let retained = store.shards().record_checkpoint(new, checkpoint(&new, 1), 2).await.unwrap().unwrap();
     assert_eq!(keys(&retained), [(2, 1), (1, 3)]);
     assert_eq!(retained[0], checkpoint(&new, 1), "the checkpoint should round-trip");
 
-    assert!(!store.clear_checkpoints(old).await.unwrap());
-    assert!(store.clear_checkpoints(new).await.unwrap());
-    let remaining: Vec<ShardId> = store.checkpoints().await.unwrap().iter().map(|row| row.shard).collect();
+    assert!(!store.shards().clear_checkpoints(old).await.unwrap());
+    assert!(store.shards().clear_checkpoints(new).await.unwrap());
+    let remaining: Vec<ShardId> = store.shards().checkpoints().await.unwrap().iter().map(|row| row.shard).collect();
     assert_eq!(remaining, [other.shard]);
 }
 
@@ -72,16 +72,16 @@ async fn random_key_survives_a_restart() {
 async fn uncertain_attempts_accumulate_across_generations() {
     let fixture = start().await;
     let (id, lease) = schedule_message(&fixture).await;
-    let count = async || fixture.store.message(id).await.unwrap().unwrap().detail.uncertain_attempts;
+    let count = async || fixture.store.queries().message(id).await.unwrap().unwrap().detail.uncertain_attempts;
     admit(&fixture, lease, id, 1).await;
     record(&fixture, lease, id, 1, AfterAttempt::RetryAt(START)).await;
     assert_eq!(count().await, 0);
     admit(&fixture, lease, id, 1).await;
     record(&fixture, lease, id, 2, AfterAttempt::Uncertain).await;
     assert_eq!(count().await, 1);
-    fixture.store.resolve(id, Resolution::Retry, START).await.unwrap();
+    fixture.store.messages().resolve(id, Resolution::Retry, START).await.unwrap();
     admit(&fixture, lease, id, 1).await;
     record(&fixture, lease, id, 3, AfterAttempt::Dead).await;
-    fixture.store.redrive(vec![id], START).await.unwrap();
+    fixture.store.messages().redrive(vec![id], START).await.unwrap();
     assert_eq!(count().await, 1, "redrive preserves the count");
 }

@@ -13,7 +13,7 @@ use crate::work::claiming;
 async fn concurrent_claims_do_not_overlap() {
     let fixture = Arc::new(start().await);
     let events = (0..300).map(|n| fixture.event(&format!("d-{n}"), None, "body")).collect();
-    fixture.store.enqueue(fixture.webhook(events)).await.unwrap();
+    fixture.store.work().enqueue(fixture.webhook(events)).await.unwrap();
     let calls: Vec<_> = (0..40)
         .map(|_| {
             let fixture = Arc::clone(&fixture);
@@ -42,17 +42,17 @@ async fn claim_filters_by_pack_and_generation() {
     let mut webhook = fixture.webhook(vec![fixture.event("d-2", None, "body")]);
     webhook.generation = second;
     let new = webhook.events[0].work_item_id;
-    fixture.store.enqueue(webhook).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
 
     let mut other_pack = fixture.claim_request(10);
     other_pack.pack = "gitlab".parse().unwrap();
-    assert!(fixture.store.claim(other_pack).await.unwrap().is_empty());
+    assert!(fixture.store.leases().claim(other_pack).await.unwrap().is_empty());
     let mut no_generations = fixture.claim_request(10);
     no_generations.generations.clear();
-    assert!(fixture.store.claim(no_generations).await.unwrap().is_empty());
+    assert!(fixture.store.leases().claim(no_generations).await.unwrap().is_empty());
     let mut newer = fixture.claim_request(10);
     newer.generations = vec![second];
-    assert_eq!(ids(&fixture.store.claim(newer).await.unwrap()), [new]);
+    assert_eq!(ids(&fixture.store.leases().claim(newer).await.unwrap()), [new]);
     assert_eq!(ids(&fixture.claim(10).await), [old]);
 }
 
@@ -64,7 +64,7 @@ async fn claim_filters_by_work_type() {
     fixture.deliver("d-1", None).await;
     let mut other = fixture.claim_request(10);
     other.work_types = vec![WorkType::WorkflowActionApply];
-    assert!(fixture.store.claim(other).await.unwrap().is_empty());
+    assert!(fixture.store.leases().claim(other).await.unwrap().is_empty());
     assert_eq!(fixture.claim(10).await.len(), 1);
 }
 
@@ -77,7 +77,7 @@ async fn claim_by_id_applies_normal_eligibility_rules() {
     let (_, head) = fixture.deliver("d-1", Some("repo")).await;
     let (_, blocked) = fixture.deliver("d-2", Some("repo")).await;
     let only = |id| ClaimRequest { only: Some(id), ..fixture.claim_request(1) };
-    let claim = async |request: ClaimRequest| fixture.store.claim(request).await.unwrap();
+    let claim = async |request: ClaimRequest| fixture.store.leases().claim(request).await.unwrap();
     assert!(claim(only(blocked)).await.is_empty(), "not the lane head");
     let mut mismatches =
         vec![ClaimRequest { stale_only: true, ..only(head) }, ClaimRequest { generations: vec![], ..only(head) }];
@@ -176,7 +176,7 @@ async fn delayed_item_keeps_its_position_once_due() {
     fixture.advance(Duration::from_millis(4_999));
     assert!(fixture.claim(10).await.is_empty(), "not due yet");
     let (_, later) = fixture.deliver("d-2", None).await;
-    assert_eq!(fixture.store.next_claimable_at(&pack(), fixture.now()).await.unwrap(), Some(run_after));
+    assert_eq!(fixture.store.leases().next_claimable_at(&pack(), fixture.now()).await.unwrap(), Some(run_after));
     fixture.advance(Duration::from_millis(1));
     assert_eq!(ids(&fixture.claim(10).await), [delayed, later]);
 }
@@ -189,7 +189,7 @@ async fn reclaim_fences_previous_owner() {
     let (_, id) = fixture.deliver("d-1", Some("repo")).await;
     fixture.deliver("d-2", Some("repo")).await;
     let loser = fixture.claim(1).await.pop().unwrap();
-    assert_eq!(fixture.store.next_claimable_at(&pack(), START).await.unwrap(), Some(loser.lease_until));
+    assert_eq!(fixture.store.leases().next_claimable_at(&pack(), START).await.unwrap(), Some(loser.lease_until));
     fixture.advance(LEASE);
     assert!(fixture.claim(1).await.is_empty(), "the lease deadline is inclusive");
     fixture.advance(Duration::from_millis(1));
@@ -197,7 +197,7 @@ async fn reclaim_fences_previous_owner() {
     assert_eq!((winner.id, winner.reclaimed, winner.attempt, winner.epoch), (id, true, 2, 2));
 
     let renewal = Renewal { rows: vec![(id, loser.lease, loser.epoch)], lease_duration: LEASE, now: fixture.now() };
-    assert!(fixture.store.renew(renewal).await.unwrap().is_empty());
+    assert!(fixture.store.leases().renew(renewal).await.unwrap().is_empty());
     let run_after = fixture.now();
     for disposition in [
         done(vec![fixture.message("sink", START)]),
@@ -207,7 +207,7 @@ async fn reclaim_fences_previous_owner() {
     ] {
         assert_eq!(fixture.finish(&loser, disposition).await, FinishOutcome::LeaseLost);
     }
-    let row = fixture.store.work_item(id).await.unwrap().unwrap();
+    let row = fixture.store.queries().work_item(id).await.unwrap().unwrap();
     assert_eq!((row.state, row.attempt, row.lease_until), (WorkState::Processing, 2, Some(winner.lease_until)));
     assert_eq!(fixture.finish(&winner, done(vec![])).await, FinishOutcome::Applied);
 }
@@ -224,10 +224,10 @@ async fn next_claimable_at_ignores_earlier_deadlines() {
     webhook.generation = fixture.install(2).await.number;
     let mut newer = fixture.claim_request(1);
     newer.generations = vec![webhook.generation];
-    fixture.store.enqueue(webhook).await.unwrap();
-    let leased = fixture.store.claim(newer).await.unwrap().pop().unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
+    let leased = fixture.store.leases().claim(newer).await.unwrap().pop().unwrap();
 
-    let next = async |from| fixture.store.next_claimable_at(&pack(), from).await.unwrap();
+    let next = async |from| fixture.store.leases().next_claimable_at(&pack(), from).await.unwrap();
     assert_eq!(next(START).await, Some(abandoned.lease_until));
     assert_eq!(next(fixture.now()).await, Some(leased.lease_until), "the overdue row should be skipped");
     assert_eq!(next(leased.lease_until).await, Some(leased.lease_until));
@@ -245,7 +245,7 @@ async fn stale_only_skips_fresh_rows() {
     fixture.advance(LEASE * 2);
     let mut request = fixture.claim_request(10);
     request.stale_only = true;
-    assert_eq!(ids(&fixture.store.claim(request).await.unwrap()), [stale]);
+    assert_eq!(ids(&fixture.store.leases().claim(request).await.unwrap()), [stale]);
     assert_eq!(ids(&fixture.claim(10).await), [fresh]);
 }
 
@@ -317,7 +317,7 @@ async fn ties_are_ordered_by_due_time_then_creation_time_then_id() {
         raw.execute(&format!("UPDATE work_item SET {set} WHERE sort_key = {sort_key}")).await;
     }
     let expected = [queue[2], queue[3], queue[1], queue[0]];
-    let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap().items;
+    let peeked = fixture.store.queries().peek(&fixture.peek_request()).await.unwrap().items;
     assert!(peeked.iter().map(|item| item.id).eq(expected));
     assert_eq!(fixture.drain().await, expected);
 }
@@ -334,9 +334,9 @@ async fn promotion_and_peek_ignore_foreign_work_types() {
     let columns = "pack, work_type, generation, state, stripe, count";
     raw.execute(&format!("INSERT INTO work_item_counter ({columns}) VALUES ('github', 9, 1, 1, 0, 1)")).await;
     let (_, last) = fixture.deliver("d-2", Some("repo")).await;
-    assert_eq!(fixture.store.peek(&fixture.peek_request()).await.unwrap().items.len(), 1);
+    assert_eq!(fixture.store.queries().peek(&fixture.peek_request()).await.unwrap().items.len(), 1);
     assert_eq!(fixture.drain().await, [head, last]);
-    assert_eq!(fixture.store.sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
+    assert_eq!(fixture.store.work().sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
     assert_eq!(raw.count("SELECT state FROM work_item WHERE work_type = 9").await, 0);
 }
 
@@ -347,7 +347,7 @@ async fn budget_counts_claims_of_the_same_transaction() {
     let fixture = start().await;
     let queue = fixture.enqueue_for("acme", QueueClass::Default, 20).await;
     let request = || ClaimRequest { budget: Some(7), ..fixture.claim_request(2) };
-    let claims = futures_util::future::join_all((0..10).map(|_| fixture.store.claim(request()))).await;
+    let claims = futures_util::future::join_all((0..10).map(|_| fixture.store.leases().claim(request()))).await;
     assert_eq!(claims.into_iter().map(|claim| claim.unwrap().len()).sum::<usize>(), 7);
-    assert_eq!(fixture.store.claim(ClaimRequest { only: Some(queue[19]), ..request() }).await.unwrap(), []);
+    assert_eq!(fixture.store.leases().claim(ClaimRequest { only: Some(queue[19]), ..request() }).await.unwrap(), []);
 }

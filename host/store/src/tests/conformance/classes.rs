@@ -18,7 +18,7 @@ async fn claim(
 ) -> Vec<ClaimedWorkItem> {
     let (classes, preference) = (QueueClasses::from_slice(classes), QueueClasses::from_slice(preference));
     let request = ClaimRequest { classes, preference, ..fixture.claim_request(rows_max) };
-    fixture.store.claim(request).await.unwrap()
+    fixture.store.leases().claim(request).await.unwrap()
 }
 
 const ALL: &[QueueClass] = &QueueClass::ALL;
@@ -117,7 +117,8 @@ async fn stale_reclaim_ignores_preference() {
 async fn processing_count_includes_stale_rows() {
     let fixture = start().await;
     let count = async || {
-        let ProcessingRows { rows, stale } = fixture.store.processing_rows(&pack(), fixture.now()).await.unwrap();
+        let ProcessingRows { rows, stale } =
+            fixture.store.leases().processing_rows(&pack(), fixture.now()).await.unwrap();
         (rows, stale)
     };
     assert_eq!(count().await, (0, 0));
@@ -131,6 +132,6 @@ async fn processing_count_includes_stale_rows() {
     assert_eq!(fixture.claim(10).await.len(), 3);
     assert_eq!(count().await, (3, 0));
     assert_eq!(fixture.finish(&claimed[0], done(vec![])).await, FinishOutcome::LeaseLost);
-    let other = fixture.store.processing_rows(&"gitlab".parse().unwrap(), fixture.now()).await.unwrap();
+    let other = fixture.store.leases().processing_rows(&"gitlab".parse().unwrap(), fixture.now()).await.unwrap();
     assert_eq!((other.rows, other.stale), (0, 0));
 }

@@ -13,7 +13,7 @@ async fn deliver_as(fixture: &Fixture, key: &str, queue_class: QueueClass) -> Wo
     let event = NewEvent { queue_class, ..fixture.event(key, Some("repo"), key) };
     let id = event.work_item_id;
     let webhook = Webhook { coalescing: Coalescing::LatestBySource, ..fixture.webhook(vec![event]) };
-    fixture.store.enqueue(webhook).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
     id
 }
 
@@ -21,7 +21,7 @@ async fn deliver_as(fixture: &Fixture, key: &str, queue_class: QueueClass) -> Wo
 pub(super) async fn finish_with_successor(fixture: &Fixture, item: &ClaimedWorkItem) -> FinishOutcome {
     let lease = LeaseToken::new(fixture.now(), fixture.entropy());
     let successor = Some(SuccessorLease { lease, lease_duration: LEASE });
-    fixture.store.finish(Finish { successor, ..fixture.finish_request(item, done(vec![])) }).await.unwrap()
+    fixture.store.leases().finish(Finish { successor, ..fixture.finish_request(item, done(vec![])) }).await.unwrap()
 }
 
 // COA-1
@@ -41,7 +41,7 @@ async fn finish_claims_latest_and_supersedes_the_rest() {
     assert_eq!((next.id, next.attempt, next.epoch, next.reclaimed), (latest, 1, 1, false));
     assert_eq!(fixture.state(first).await, WorkState::Done);
     for superseded in [second, third] {
-        let row = fixture.store.work_item(superseded).await.unwrap().unwrap();
+        let row = fixture.store.queries().work_item(superseded).await.unwrap().unwrap();
         assert_eq!((row.status, row.attempt), (RunStatus::Ignored, 0));
         assert_eq!(row.note, Some(format!("superseded by {latest}")));
     }
@@ -49,7 +49,7 @@ async fn finish_claims_latest_and_supersedes_the_rest() {
 
     // The successor has an ordinary lease.
     let renewal = Renewal { rows: vec![(next.id, next.lease, next.epoch)], lease_duration: LEASE, now: fixture.now() };
-    assert_eq!(fixture.store.renew(renewal).await.unwrap(), [latest]);
+    assert_eq!(fixture.store.leases().renew(renewal).await.unwrap(), [latest]);
     assert_eq!(finish_with_successor(&fixture, &item).await, FinishOutcome::LeaseLost, "already finished");
     assert_eq!(finish_with_successor(&fixture, &next).await, FinishOutcome::Applied, "the lane is empty");
     assert_eq!(fixture.state(latest).await, WorkState::Done);
@@ -91,15 +91,17 @@ async fn failed_successor_claim_rolls_back_finish() {
     let lease = LeaseToken::new(fixture.now(), fixture.entropy());
     let successor = Some(SuccessorLease { lease, lease_duration: LEASE });
     let finish = Finish { successor, ..fixture.finish_request(&item, done(vec![fixture.message("sink", START)])) };
-    assert!(fixture.store.finish(finish.clone()).await.is_err());
+    assert!(fixture.store.leases().finish(finish.clone()).await.is_err());
     assert_eq!(fixture.state(first).await, WorkState::Processing);
     for waiting in [second, third] {
         assert_eq!(fixture.state(waiting).await, WorkState::Blocked);
     }
-    assert_eq!(fixture.store.stats().await.unwrap().messages[&MessageState::Scheduled], 0);
+    assert_eq!(fixture.store.queries().stats().await.unwrap().messages[&MessageState::Scheduled], 0);
     raw.execute("UPDATE work_item SET blockers = 1 WHERE state = 0").await;
     raw.close().await;
-    assert!(matches!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::Continued(next) if next.id == third));
+    assert!(
+        matches!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Continued(next) if next.id == third)
+    );
     fixture.assert_counters_match().await;
 }
 
@@ -116,7 +118,7 @@ async fn failure_does_not_supersede() {
     let successor = Some(SuccessorLease { lease, lease_duration: LEASE });
     let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
     let finish = Finish { successor, ..fixture.finish_request(&item, dead) };
-    assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::Applied);
+    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Applied);
     assert_eq!(fixture.state(third).await, WorkState::Blocked);
     assert_eq!(ids(&fixture.claim(10).await), [second]);
 }
@@ -153,7 +155,7 @@ async fn event_from_other_route_is_not_superseded() {
     let other = event.work_item_id;
     let webhook = fixture.webhook(vec![event]);
     let (route, coalescing) = ("other".parse().unwrap(), Coalescing::LatestBySource);
-    fixture.store.enqueue(Webhook { route, coalescing, ..webhook }).await.unwrap();
+    fixture.store.work().enqueue(Webhook { route, coalescing, ..webhook }).await.unwrap();
     let last = deliver(&fixture, "d-3").await;
     assert_eq!(finish_with_successor(&fixture, &item).await, FinishOutcome::Applied);
     assert_eq!(fixture.drain().await, [other, last]);
@@ -189,7 +191,7 @@ async fn strict_order_coalesces_only_up_to_another_source() {
     let mut items = Vec::new();
     for (key, source) in ["a", "a", "a", "b", "a"].into_iter().enumerate() {
         let (id, webhook) = fixture.strict_webhook("strict", &key.to_string(), Some(source));
-        fixture.store.enqueue(Webhook { coalescing: Coalescing::LatestBySource, ..webhook }).await.unwrap();
+        fixture.store.work().enqueue(Webhook { coalescing: Coalescing::LatestBySource, ..webhook }).await.unwrap();
         items.push(id);
     }
     let first = fixture.claim(9).await.pop().unwrap();

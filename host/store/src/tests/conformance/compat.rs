@@ -36,7 +36,7 @@ impl Cutover {
     }
 
     async fn step(&self, step: CutoverStep) -> Result<ExecutionMode, StoreError> {
-        self.fixture.store.cut_over(&pack(), step, Some(LEASE), &self.fixture.env).await
+        self.fixture.store.cutover().cut_over(&pack(), step, Some(LEASE), &self.fixture.env).await
     }
 
     async fn assert_refuses(&self, step: CutoverStep, reason: &str) {
@@ -47,13 +47,18 @@ impl Cutover {
     }
 
     async fn status(&self) -> forebay_api::Cutover {
-        self.fixture.store.cutover_status(&pack(), self.fixture.now()).await.unwrap()
+        self.fixture.store.cutover().status(&pack(), self.fixture.now()).await.unwrap()
     }
 
     /// Delivers events of one source.
     async fn deliver<const N: usize>(&self, coalescing: Coalescing, keys: [&str; N]) -> [WorkItemId; N] {
         let events = keys.map(|key| self.fixture.event(key, Some("repo"), key));
-        self.fixture.store.enqueue(Webhook { coalescing, ..self.fixture.webhook(events.to_vec()) }).await.unwrap();
+        self.fixture
+            .store
+            .work()
+            .enqueue(Webhook { coalescing, ..self.fixture.webhook(events.to_vec()) })
+            .await
+            .unwrap();
         events.map(|event| event.work_item_id)
     }
 
@@ -67,12 +72,12 @@ impl Cutover {
     }
 
     async fn scan(&self, scan: LegacyScan) -> Vec<String> {
-        let events = self.fixture.store.legacy_events(&pack(), scan, 10, self.fixture.now()).await.unwrap();
+        let events = self.fixture.store.cutover().legacy_events(&pack(), scan, 10, self.fixture.now()).await.unwrap();
         events.into_iter().map(|event| event.dedup_key).collect()
     }
 
     async fn claim(&self, only: Option<EventId>) -> Option<ClaimedEvent> {
-        self.fixture.store.legacy_claim(&pack(), "guarded", only, self.fixture.now()).await.unwrap()
+        self.fixture.store.cutover().legacy_claim(&pack(), "guarded", only, self.fixture.now()).await.unwrap()
     }
 
     /// A retry is delayed by a second. Returns `None` if the lease was lost.
@@ -80,13 +85,13 @@ impl Cutover {
         let error = Some("broken".to_owned());
         let update =
             LegacyUpdate { worker: "guarded".to_owned(), attempts: event.attempts, action, error, delay_ms: 1_000 };
-        self.fixture.store.legacy_update(event.id.parse().unwrap(), update, self.fixture.now()).await.unwrap()
+        self.fixture.store.cutover().legacy_update(event.id.parse().unwrap(), update, self.fixture.now()).await.unwrap()
     }
 
     /// Returns the nonzero counts, on which both kinds of statistics must agree, and then their claimable totals.
     async fn stats(&self) -> String {
-        let exact = self.fixture.store.exact_stats(Some(&pack()), self.fixture.now()).await.unwrap();
-        let cheap = self.fixture.store.cheap_stats(None, self.fixture.now()).await.unwrap();
+        let exact = self.fixture.store.queries().exact_stats(Some(&pack()), self.fixture.now()).await.unwrap();
+        let cheap = self.fixture.store.queries().cheap_stats(None, self.fixture.now()).await.unwrap();
         assert_eq!((&exact.rows, exact.uncovered), (&exact.counters, 0));
         super::statuses::assert_same_counts(&cheap, &exact);
         let counts: BTreeMap<_, _> = exact.rows.work_items.into_iter().filter(|(_, count)| *count > 0).collect();
@@ -170,7 +175,7 @@ async fn legacy_outcomes_converge_and_advance_the_lane() {
     test.sql.execute("DELETE FROM legacy_event WHERE dedup_key = 'd'").await;
     for (id, state) in [(a, WorkState::Done), (b, WorkState::Done), (c, WorkState::Dead), (d, WorkState::Dead)] {
         assert_eq!(test.fixture.claim(9).await, []);
-        let item = test.fixture.store.work_item(id).await.unwrap().unwrap();
+        let item = test.fixture.store.queries().work_item(id).await.unwrap().unwrap();
         assert_eq!((item.state, item.attempt, item.status == RunStatus::Ignored), (state, 0, id == b));
     }
     let replay = test.fixture.replay_first(c).await;
@@ -211,7 +216,8 @@ async fn handoff_and_dead_lettering_take_only_transferable_events() {
     assert_eq!((next.id, test.count(FENCED).await), (c, 3));
     assert_eq!(finish_with_successor(&test.fixture, &next).await, FinishOutcome::Applied);
     let (store, now) = (&test.fixture.store, test.fixture.now());
-    let drained = store.drain_generation(&pack(), GenerationNumber(1), DrainTarget::DeadLetter, now).await.unwrap();
+    let drained =
+        store.work().drain_generation(&pack(), GenerationNumber(1), DrainTarget::DeadLetter, now).await.unwrap();
     assert_eq!((drained.rows, test.count(FENCED).await, test.fixture.state(held).await), (1, 4, WorkState::Ready));
     test.fixture.assert_counters_match().await;
 }
@@ -276,7 +282,12 @@ async fn guard_and_statistics_follow_the_schema_stage() {
     let mut test = Cutover::mixed().await;
     let project = async |test: &Cutover, key: &str, source: &str| {
         let webhook = test.fixture.webhook(vec![test.fixture.event(key, Some(source), key)]);
-        test.fixture.store.enqueue(Webhook { coalescing: Coalescing::SourceProjection, ..webhook }).await.unwrap();
+        test.fixture
+            .store
+            .work()
+            .enqueue(Webhook { coalescing: Coalescing::SourceProjection, ..webhook })
+            .await
+            .unwrap();
     };
     project(&test, "finished", "x").await;
     test.fixture.drain().await;
@@ -298,7 +309,7 @@ async fn guard_and_statistics_follow_the_schema_stage() {
     test.sql.execute("ALTER TABLE work_item RENAME COLUMN absent TO projection_key").await;
     assert_eq!(test.scan(LegacyScan::List).await, ["free"]);
     test.sql.execute("ALTER TABLE legacy_event RENAME TO absent").await;
-    assert_eq!(test.fixture.store.check_claims().await.unwrap().unwrap().name, "schema");
+    assert_eq!(test.fixture.store.health().check_claims().await.unwrap().unwrap().name, "schema");
 }
 
 // OWN-9
@@ -308,12 +319,14 @@ async fn only_unmarked_claims_need_the_scheduler_lease() {
     let fixture = start().await;
     fixture.enqueue_for("acme", QueueClass::Default, 9).await;
     let store = &fixture.store;
-    let acquire =
-        async || store.acquire_scheduler_lease(&pack(), fixture.host_id(), LEASE, fixture.now()).await.unwrap();
-    let renew =
-        async |lease: &SchedulerLease| store.renew_scheduler_lease(lease.clone(), LEASE, fixture.now()).await.unwrap();
+    let acquire = async || {
+        store.cutover().acquire_scheduler_lease(&pack(), fixture.host_id(), LEASE, fixture.now()).await.unwrap()
+    };
+    let renew = async |lease: &SchedulerLease| {
+        store.cutover().renew_scheduler_lease(lease.clone(), LEASE, fixture.now()).await.unwrap()
+    };
     let claim = async |lease: &SchedulerLease| {
-        store.claim_unmarked(fixture.claim_request(1), lease.clone()).await.unwrap().len()
+        store.cutover().claim_unmarked(fixture.claim_request(1), lease.clone()).await.unwrap().len()
     };
     let first = acquire().await.unwrap();
     fixture.advance(LEASE);
@@ -347,6 +360,7 @@ async fn wrong_and_blocked_steps_change_nothing() {
     assert_eq!(test.fixture.claim(1).await, []);
     test.fixture
         .store
+        .cutover()
         .acquire_scheduler_lease(&pack(), test.fixture.host_id(), LEASE, test.fixture.now())
         .await
         .unwrap();
@@ -367,10 +381,10 @@ async fn backfill_keeps_arrival_order_under_traffic() {
     let fixture = &test.fixture;
     let events: Vec<_> = (0..300).map(|key| fixture.event(&key.to_string(), Some("repo"), "{}")).collect();
     fixture.enqueue(events.clone()).await;
-    fixture.store.enqueue(fixture.webhook(events[299..].to_vec())).await.unwrap();
+    fixture.store.work().enqueue(fixture.webhook(events[299..].to_vec())).await.unwrap();
     assert_eq!(test.sql.count("SELECT count(*) FROM work_item").await, 0, "not even for a duplicate");
     assert_eq!(test.status().await.uncovered, 300);
-    assert_eq!(fixture.store.scan_coverage(&CoverageScan::default()).await.unwrap().gap(&pack()), None);
+    assert_eq!(fixture.store.health().scan_coverage(&CoverageScan::default()).await.unwrap().gap(&pack()), None);
     let traffic = async {
         for key in 300..330 {
             fixture.deliver(&key.to_string(), Some("repo")).await;
@@ -390,7 +404,7 @@ async fn events_that_legacy_workers_completed_expire() {
     test.deliver(Coalescing::None, ["a", "b", "c", "d"]).await;
     test.set("b", "processed").await;
     test.set("c", "dead").await;
-    test.fixture.store.record_legacy_completions(&pack(), &test.fixture.env).await.unwrap();
+    test.fixture.store.cutover().record_legacy_completions(&pack(), &test.fixture.env).await.unwrap();
     test.fixture.advance(31 * DAY);
     assert_eq!(run_retention(&test.fixture, &POLICY).await.events, 1);
     assert_eq!((test.count("1 = 1").await, test.count("dedup_key = 'b'").await), (3, 0));
@@ -400,7 +414,7 @@ async fn events_that_legacy_workers_completed_expire() {
 async fn ticks_are_not_offered_to_legacy_workers() {
     let mut test = Cutover::legacy().await;
     let tick = test.fixture.webhook(vec![test.fixture.event("tick", None, "{}")]);
-    test.fixture.store.enqueue(Webhook { kind: WebhookKind::Tick, ..tick }).await.unwrap();
+    test.fixture.store.work().enqueue(Webhook { kind: WebhookKind::Tick, ..tick }).await.unwrap();
     assert_eq!(test.count("1 = 1").await, 0);
     assert_eq!(test.stats().await, "{Ready: 1}, exact 1, cheap 1");
 }

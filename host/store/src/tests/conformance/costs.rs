@@ -16,7 +16,7 @@ async fn fill(fixture: &Fixture, name: &str, rows: usize, source: impl Fn(usize)
     for first in (0..rows).step_by(1_000) {
         let last = (first + 1_000).min(rows);
         let events = (first..last).map(|n| fixture.event(&format!("{name}-{n}"), source(n).as_deref(), "{}")).collect();
-        fixture.store.enqueue(fixture.webhook(events)).await.unwrap();
+        fixture.store.work().enqueue(fixture.webhook(events)).await.unwrap();
     }
 }
 
@@ -78,7 +78,7 @@ async fn fill_class(fixture: &Fixture, queue_class: QueueClass, rows: usize) {
     let event = |n| NewEvent { queue_class, ..fixture.event(&format!("{}-{n}", queue_class.as_str()), None, "{}") };
     for first in (0..rows).step_by(1_000) {
         let events = (first..(first + 1_000).min(rows)).map(event).collect();
-        fixture.store.enqueue(fixture.webhook(events)).await.unwrap();
+        fixture.store.work().enqueue(fixture.webhook(events)).await.unwrap();
     }
 }
 

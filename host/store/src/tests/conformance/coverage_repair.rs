@@ -52,7 +52,7 @@ async fn repair_creates_only_missing_work_items() {
     assert_eq!(repair(&fixture).await, CoverageRepair::default(), "repair is idempotent");
     assert_eq!(gap(&fixture).await, CoverageGap::default());
     fixture.assert_counters_match().await;
-    let stats = fixture.store.stats().await.unwrap();
+    let stats = fixture.store.queries().stats().await.unwrap();
     assert_eq!((stats.work_items[&WorkState::Ready], stats.work_items[&WorkState::Blocked]), (3, 1_198));
 
     // Repaired items join their lanes in webhook order, behind existing items.
@@ -81,7 +81,7 @@ async fn repair_applies_route_rules() {
     for route in ["projected", "latest"] {
         let ordering = if route == "projected" { Ordering::None } else { Ordering::Source };
         let webhook = Webhook { route: route.parse().unwrap(), ordering, ..fixture.webhook(events(route)) };
-        fixture.store.enqueue(webhook).await.unwrap();
+        fixture.store.work().enqueue(webhook).await.unwrap();
     }
     let mut raw = RawConnection::open(&fixture).await;
     raw.delete_work_items().await;

@@ -25,7 +25,7 @@ async fn gates(fixture: &Fixture) -> Vec<(String, Option<String>, Gate, Option<S
     let to_tuple = |row: GateStatus| {
         (row.destination.to_string(), row.tenant.map(|tenant| tenant.to_string()), row.gate, row.reason)
     };
-    fixture.store.gates().await.unwrap().into_iter().map(to_tuple).collect()
+    fixture.store.destinations().gates().await.unwrap().into_iter().map(to_tuple).collect()
 }
 
 // LAN-3
@@ -33,10 +33,10 @@ async fn gates(fixture: &Fixture) -> Vec<(String, Option<String>, Gate, Option<S
 #[tokio::test]
 async fn gate_persists_until_opened() {
     let fixture = start().await;
-    fixture.store.ensure_tenants(&["umbrella".parse().unwrap()], NOW).await.unwrap();
+    fixture.store.packs().ensure_tenants(&["umbrella".parse().unwrap()], NOW).await.unwrap();
     let mut changes = fixture.store.subscribe_gates();
     let set = async |destination, tenant, gate, origin| {
-        fixture.store.set_gate(change(destination, tenant, gate, origin)).await.unwrap();
+        fixture.store.destinations().set_gate(change(destination, tenant, gate, origin)).await.unwrap();
     };
     let row = |tenant: Option<&str>, gate, origin: &str| {
         ("sink".to_owned(), tenant.map(str::to_owned), gate, Some(origin.to_owned()))
@@ -71,17 +71,17 @@ async fn gate_persists_until_opened() {
 async fn redrive_bumps_generation_and_keeps_idempotency_key() {
     let fixture = start().await;
     let (id, lease) = schedule_message(&fixture).await;
-    let key = fixture.store.message(id).await.unwrap().unwrap().detail.idempotency_key;
-    let redrive = async |id| fixture.store.redrive(vec![id], fixture.now()).await.unwrap().remove(0);
+    let key = fixture.store.queries().message(id).await.unwrap().unwrap().detail.idempotency_key;
+    let redrive = async |id| fixture.store.messages().redrive(vec![id], fixture.now()).await.unwrap().remove(0);
     assert_eq!(redrive(id).await, RedriveOutcome::NotDead(MessageState::Scheduled));
     assert_eq!(redrive(MessageId::from_bytes([9; 16])).await, RedriveOutcome::NotFound);
     admit(&fixture, lease, id, 1).await;
     record(&fixture, lease, id, 1, AfterAttempt::Dead).await;
-    let end = fixture.store.feed_end(lease.shard).await.unwrap();
+    let end = fixture.store.messages().feed_end(lease.shard).await.unwrap();
     assert_eq!(redrive(id).await, RedriveOutcome::Redriven { generation: 2 });
     fixture.store.sequence_all().await;
 
-    let message = fixture.store.message(id).await.unwrap().unwrap();
+    let message = fixture.store.queries().message(id).await.unwrap().unwrap();
     let entry = &message.entry;
     assert_eq!((entry.state, entry.generation, entry.attempt), (MessageState::Scheduled, 2, 0));
     assert_eq!((entry.seq, entry.position, message.detail.summary.finished_at), (end + 1, end + 1, None));
@@ -103,7 +103,7 @@ async fn expired_dead_message_is_not_redriven() {
     record(&fixture, lease, message.id, 1, AfterAttempt::Dead).await;
     fixture.advance(Duration::from_secs(1));
     assert_eq!(
-        fixture.store.redrive(vec![message.id], fixture.now()).await.unwrap(),
+        fixture.store.messages().redrive(vec![message.id], fixture.now()).await.unwrap(),
         [RedriveOutcome::Expired(expiry)]
     );
 }
@@ -119,14 +119,14 @@ async fn resolving_uncertain_message_keeps_its_position() {
     ] {
         let fixture = start().await;
         let (id, lease) = schedule_message(&fixture).await;
-        let position = fixture.store.message_entries(&[id]).await.unwrap()[0].position;
-        let resolve = async || fixture.store.resolve(id, resolution, fixture.now()).await.unwrap();
+        let position = fixture.store.messages().entries(&[id]).await.unwrap()[0].position;
+        let resolve = async || fixture.store.messages().resolve(id, resolution, fixture.now()).await.unwrap();
         assert_eq!(resolve().await, ResolveOutcome::NotUncertain(MessageState::Scheduled));
         admit(&fixture, lease, id, 1).await;
         record(&fixture, lease, id, 1, AfterAttempt::Uncertain).await;
         assert_eq!(resolve().await, ResolveOutcome::Resolved);
         fixture.store.sequence_all().await;
-        let entry = fixture.store.message_entries(&[id]).await.unwrap().remove(0);
+        let entry = fixture.store.messages().entries(&[id]).await.unwrap().remove(0);
         assert_eq!((entry.state, entry.generation, entry.attempt, entry.position), (state, 1, 1, position));
         assert!(entry.seq > position, "the resolution should appear in the feed");
         fixture.store.assert_counters_match().await;

@@ -8,7 +8,7 @@ use crate::{DestinationChange, DestinationRow, RateReservation, ResourceOp, Reso
 
 async fn change(fixture: &Fixture, name: &str, operation: ResourceOp, expected: Option<u64>) -> ResourceOutcome {
     let change = DestinationChange { name: name.parse().unwrap(), op: operation, expected, now: fixture.now() };
-    fixture.store.change_destination(change).await.unwrap()
+    fixture.store.destinations().change(change).await.unwrap()
 }
 
 fn set(document: &str) -> ResourceOp {
@@ -16,7 +16,7 @@ fn set(document: &str) -> ResourceOp {
 }
 
 async fn row(fixture: &Fixture, name: &str) -> Option<DestinationRow> {
-    fixture.store.destinations(None).await.unwrap().into_iter().find(|row| row.name.as_str() == name)
+    fixture.store.destinations().list(None).await.unwrap().into_iter().find(|row| row.name.as_str() == name)
 }
 
 // LAN-6
@@ -25,7 +25,7 @@ async fn row(fixture: &Fixture, name: &str) -> Option<DestinationRow> {
 async fn destination_versions_are_checked_and_never_reused() {
     let fixture = start().await;
     let mut changes = fixture.store.subscribe_resources();
-    assert_eq!(fixture.store.resources_since(0).await.unwrap().version, 0);
+    assert_eq!(fixture.store.resources().since(0).await.unwrap().version, 0);
     assert_eq!(change(&fixture, "crm", set("{}"), Some(3)).await, ResourceOutcome::Stale(0));
     assert_eq!(change(&fixture, "crm", ResourceOp::Remove, None).await, ResourceOutcome::NotFound);
     assert!(!changes.has_changed().unwrap(), "rejected changes must not notify");
@@ -50,7 +50,7 @@ async fn destination_versions_are_checked_and_never_reused() {
     assert_eq!(change(&fixture, "crm", ResourceOp::Purge, None).await, ResourceOutcome::Applied(6));
     assert_eq!(row(&fixture, "crm").await, None);
     assert_eq!(change(&fixture, "crm", set("{}"), Some(0)).await, ResourceOutcome::Applied(7));
-    assert_eq!(fixture.store.resources_since(0).await.unwrap().version, 7);
+    assert_eq!(fixture.store.resources().since(0).await.unwrap().version, 7);
 }
 
 // LAN-6
@@ -64,7 +64,7 @@ async fn destination_count_is_limited() {
     }
     assert_eq!(change(&fixture, "one-more", set("{}"), None).await, ResourceOutcome::TooMany);
     assert!(matches!(change(&fixture, "to-7", set("{}"), None).await, ResourceOutcome::Applied(_)));
-    assert_eq!(fixture.store.destinations(None).await.unwrap().len(), API_DESTINATIONS_MAX);
+    assert_eq!(fixture.store.destinations().list(None).await.unwrap().len(), API_DESTINATIONS_MAX);
 }
 
 // LAN-6
@@ -74,9 +74,9 @@ async fn pending_count_excludes_terminal_messages() {
     let fixture = start().await;
     let message_to = |name: &str| fixture.message(name, START);
     let ids = fixture.emit(vec![message_to("crm"), message_to("erp"), message_to("crm"), message_to("crm")]).await;
-    let pending = async |name: &str| fixture.store.count_pending(&name.parse().unwrap()).await.unwrap();
+    let pending = async |name: &str| fixture.store.destinations().count_pending(&name.parse().unwrap()).await.unwrap();
     assert_eq!(pending("crm").await, PendingMessages { messages: 3, has_more: false });
-    fixture.store.cancel(ids[0], fixture.now()).await.unwrap();
+    fixture.store.messages().cancel(ids[0], fixture.now()).await.unwrap();
     assert_eq!(pending("crm").await, PendingMessages { messages: 2, has_more: false });
     assert_eq!(pending("erp").await, PendingMessages { messages: 1, has_more: false });
     assert_eq!(pending("none").await, PendingMessages { messages: 0, has_more: false });
@@ -88,7 +88,7 @@ async fn pending_count_excludes_terminal_messages() {
 async fn resource_deltas_contain_only_changes() {
     let fixture = start().await;
     let since = async |version| {
-        let delta = fixture.store.resources_since(version).await.unwrap();
+        let delta = fixture.store.resources().since(version).await.unwrap();
         let names: Vec<String> = delta.changed.into_iter().map(|resource| resource.key.name).collect();
         (delta.version, names.concat(), (!delta.is_snapshot).then_some(delta.purged))
     };
@@ -119,10 +119,10 @@ async fn purge_takes_dependent_resources_along() {
     for (kind, name) in [("binding", "crm"), ("binding", "erp"), ("secret", "crm")] {
         let key = crate::ResourceKey::new(kind, Some(&tenant()), name);
         let change = crate::ResourceChange { key, op: set("{}"), expected: None, count_max: None, now: START };
-        fixture.store.change_resource(change).await.unwrap();
+        fixture.store.resources().change(change).await.unwrap();
     }
     change(&fixture, "crm", ResourceOp::PurgeWith("binding"), None).await;
-    let delta = fixture.store.resources_since(1).await.unwrap();
+    let delta = fixture.store.resources().since(1).await.unwrap();
     assert_eq!((delta.changed.iter().map(|resource| resource.id).collect(), delta.purged.len()), (vec![3, 4], 2));
 }
 
@@ -142,7 +142,7 @@ async fn unique_key_has_one_holder_until_it_is_released() {
     let (holder, other) = if first { ("a", "b") } else { ("b", "a") };
     assert!(is_applied(holder, claim("k")).await && is_applied(other, claim("l")).await);
     assert!(!is_applied(other, claim("k")).await);
-    let stored = fixture.store.resources_since(0).await.unwrap().changed;
+    let stored = fixture.store.resources().since(0).await.unwrap().changed;
     assert_eq!(Vec::from_iter(stored.iter().map(|resource| resource.unique_key.as_deref())), [Some("k"), Some("l")]);
 
     assert!(is_applied(holder, set("{}")).await && is_applied(other, claim("k")).await);
@@ -162,7 +162,7 @@ async fn rate_reservations_queue_per_bucket() {
         now: fixture.now(),
     };
     for expected in [[0, 0, 1, 0], [2, 1, 3, 1]] {
-        let waits = fixture.store.reserve_rates(["a", "b", "a", ""].map(reservation).into()).await.unwrap();
+        let waits = fixture.store.rate_limits().reserve(["a", "b", "a", ""].map(reservation).into()).await.unwrap();
         assert_eq!(waits, expected.map(std::time::Duration::from_secs));
     }
 }

@@ -69,7 +69,12 @@ impl Resident {
 
     /// Records the outcome of a direct attempt, as the publisher does if the run does not.
     async fn record(&self, fixture: &Fixture, number: u32, record: Option<OutcomeRecord>) {
-        fixture.store.record_direct_outcomes(self.lease, vec![(self.attempt(number), record)], START).await.unwrap();
+        fixture
+            .store
+            .messages()
+            .record_direct_outcomes(self.lease, vec![(self.attempt(number), record)], START)
+            .await
+            .unwrap();
     }
 
     async fn respond(&self, fixture: &Fixture, number: u32) {
@@ -78,7 +83,7 @@ impl Resident {
 
     /// Returns the numbers of the steps that are being attempted directly.
     async fn in_flight(&self, fixture: &Fixture) -> Vec<u32> {
-        let attempts = fixture.store.direct_attempts(self.lease.shard).await.unwrap();
+        let attempts = fixture.store.journals().direct_attempts(self.lease.shard).await.unwrap();
         let mut numbers = Vec::from_iter(attempts.iter().map(|attempt| attempt.number));
         numbers.sort_unstable();
         numbers
@@ -111,16 +116,16 @@ impl Resident {
 
     pub(super) async fn commit(&mut self, fixture: &Fixture, finish: Finish) -> FinishOutcome {
         self.cursor.confirm(&std::mem::take(&mut self.update));
-        fixture.store.finish(finish).await.unwrap()
+        fixture.store.leases().finish(finish).await.unwrap()
     }
 
     /// Returns the stored position of each step.
     async fn positions(&self, fixture: &Fixture) -> Vec<Option<u32>> {
-        fixture.store.journal_head(self.item.id).await.unwrap().steps.iter().map(|step| step.position()).collect()
+        fixture.store.journals().head(self.item.id).await.unwrap().steps.iter().map(|step| step.position()).collect()
     }
 
     async fn feed(&self, fixture: &Fixture) -> Vec<(MessageId, MessageState)> {
-        let page = fixture.store.feed(self.lease.shard, 0, false, 100).await.unwrap();
+        let page = fixture.store.messages().feed(self.lease.shard, 0, false, 100).await.unwrap();
         assert!(page.entries.iter().all(|entry| entry.position <= entry.seq || entry.state.is_terminal()));
         page.entries.iter().map(|entry| (entry.id, entry.state)).collect()
     }
@@ -157,7 +162,7 @@ async fn sequential_step_takes_one_transaction() {
     }
     assert_eq!(run.positions(&fixture).await, [0, 1, 2, 3].map(Some));
     assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM message").await, 0);
-    let detail = fixture.store.work_item(run.item.id).await.unwrap().unwrap();
+    let detail = fixture.store.queries().work_item(run.item.id).await.unwrap().unwrap();
     assert_eq!((detail.state, detail.attempt, fixture.claim(8).await.len()), (WorkState::Done, 1, 1));
 }
 
@@ -167,7 +172,7 @@ async fn direct_attempts_are_pending_for_their_destination() {
     let fixture = Fixture::new().await;
     Resident::waiting(&fixture, 2).await;
     for (name, expected) in [(request().destination.unwrap(), 2), ("other".parse().unwrap(), 0)] {
-        assert_eq!(fixture.store.count_pending(&name).await.unwrap().messages, expected);
+        assert_eq!(fixture.store.destinations().count_pending(&name).await.unwrap().messages, expected);
     }
 }
 
@@ -186,7 +191,7 @@ async fn timer_that_does_not_fire_adds_no_statement() {
         let finish = run.suspension(&fixture, &[number], 1);
         counts.push(commit_group(&fixture, vec![finish], Vec::new()).await.len());
         run.cursor.confirm(&run.update);
-        assert_eq!(fixture.store.wake_runs(START).await.unwrap(), timer);
+        assert_eq!(fixture.store.journals().wake_runs(START).await.unwrap(), timer);
     }
     assert_eq!(counts, [counts[0]; TIMERS.len()]);
 }
@@ -261,14 +266,14 @@ async fn continuation_applies_only_with_all_of_its_outcomes() {
         let mut continuation = finish.continuation.take().unwrap();
         fault(&mut finish, &mut continuation);
         finish.continuation = Some(continuation);
-        assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "fault {index}");
+        assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "fault {index}");
         assert_eq!(errors(&fixture, run.item.id).await, []);
     }
     let admitted = FinishOutcome::Admitted(vec![run.steps[2]]);
     let twice = fixture.try_finish_group(vec![finish.clone(), finish.clone()]).await;
     assert_eq!(twice, [admitted.clone(), FinishOutcome::LeaseLost]);
     assert_eq!(run.commit(&fixture, finish.clone()).await, admitted);
-    assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
+    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
     assert_eq!(run.positions(&fixture).await, [Some(1), Some(0), None]);
     fixture.assert_counters_match().await;
 }
@@ -283,7 +288,7 @@ async fn overtaken_continuation_changes_nothing() {
     let mut next = 0;
     let mut assert_overtaken = async |run: &mut Resident, expected: WorkState| {
         let finish = run.suspension(&fixture, &[next], 1);
-        assert_eq!(store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "step {next}");
+        assert_eq!(store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "step {next}");
         assert!(run.in_flight(&fixture).await.contains(&next));
         run.respond(&fixture, next).await;
         next += 1;
@@ -294,9 +299,9 @@ async fn overtaken_continuation_changes_nothing() {
 
     let (tenants, quota) = (TenantDirectory::new([]), StorageQuota::default());
     tenants.set(&tenant(), Some(Tenant { id: 1, state: TenantState::Disabled, weight: 1, packs: None, quota }));
-    store.set_tenants(tenants);
+    store.tenants().set_directory(tenants);
     assert_overtaken(&mut run, WorkState::Ready).await;
-    store.set_tenants(TenantDirectory::default());
+    store.tenants().set_directory(TenantDirectory::default());
 
     let claimed = fixture.claim(1).await.remove(0);
     assert_overtaken(&mut run, WorkState::Processing).await;
@@ -308,14 +313,14 @@ async fn overtaken_continuation_changes_nothing() {
 
     run.item = fixture.finish_next(idle()).await;
     let second = fixture.install(2).await.number;
-    store.drain_generation(&pack(), GENERATION, DrainTarget::Generation(second), START).await.unwrap();
+    store.work().drain_generation(&pack(), GENERATION, DrainTarget::Generation(second), START).await.unwrap();
     assert_overtaken(&mut run, WorkState::Ready).await;
-    store.drain_generation(&pack(), second, DrainTarget::Generation(GENERATION), START).await.unwrap();
+    store.work().drain_generation(&pack(), second, DrainTarget::Generation(GENERATION), START).await.unwrap();
 
     let retry = Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false, changes: None };
     run.item = fixture.finish_next(retry).await;
     assert_overtaken(&mut run, WorkState::Delayed).await;
-    store.drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
+    store.work().drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
     assert_overtaken(&mut run, WorkState::Dead).await;
     assert_eq!(run.in_flight(&fixture).await, [6]);
 }
@@ -333,7 +338,7 @@ async fn outcome_that_a_run_has_not_seen_keeps_it_ready() {
 
     run.item = fixture.claim(1).await.remove(0);
     let (numbers, start) = run.cursor.unsettled();
-    let (entries, page) = fixture.store.journal_entries(run.item.id, &numbers, start).await.unwrap();
+    let (entries, page) = fixture.store.journals().entries(run.item.id, &numbers, start).await.unwrap();
     assert!(run.cursor.refresh(entries, page));
     assert!(matches!(run.cursor.next(&LIMITS, None, START), Next::Completion(completion) if completion.number == 0));
     run.respond(&fixture, 1).await;
@@ -352,7 +357,7 @@ async fn position_is_never_stored_without_its_outcome() {
     let mut run = Resident::waiting(&fixture, 2).await;
     let mut finish = run.suspension(&fixture, &[0, 1], 1);
     finish.continuation.as_mut().unwrap().outcomes.remove(0);
-    assert!(fixture.store.finish(finish).await.is_err());
+    assert!(fixture.store.leases().finish(finish).await.is_err());
     assert_eq!(run.positions(&fixture).await, [None, None]);
 }
 
@@ -379,8 +384,8 @@ async fn step_becomes_a_message_unless_its_attempt_completes_it() {
     assert_eq!(fixture.message_state(retried).await, MessageState::Publishing, "the attempt is no longer direct");
     assert!(record(&fixture, run.lease, retried, 2, retry).await);
     assert_eq!(run.feed(&fixture).await, queued, "a later attempt keeps its place");
-    assert_eq!(store.cancel(cancelled, START).await.unwrap(), CancelOutcome::Cancelled);
-    assert_eq!(store.resolve(uncertain, Resolution::Dead, START).await.unwrap(), ResolveOutcome::Resolved);
+    assert_eq!(store.messages().cancel(cancelled, START).await.unwrap(), CancelOutcome::Cancelled);
+    assert_eq!(store.messages().resolve(uncertain, Resolution::Dead, START).await.unwrap(), ResolveOutcome::Resolved);
     let expected = [StepErrorKind::Failed, StepErrorKind::Expired, StepErrorKind::Cancelled];
     assert_eq!(errors(&fixture, run.item.id).await, expected.map(Some));
 
@@ -388,7 +393,7 @@ async fn step_becomes_a_message_unless_its_attempt_completes_it() {
     let next_lease = acquire(&fixture, run.lease.shard.0).await;
     run.respond(&fixture, 4).await;
     assert_eq!(run.in_flight(&fixture).await, [4], "the former owner is fenced");
-    assert_eq!(store.admitted_attempts(vec![run.attempt(0), run.attempt(4)]).await.unwrap(), [orphan]);
+    assert_eq!(store.journals().admitted_attempts(vec![run.attempt(0), run.attempt(4)]).await.unwrap(), [orphan]);
     run.lease = next_lease;
     run.record(&fixture, 4, None).await;
     assert_eq!(run.in_flight(&fixture).await, [0; 0]);
@@ -411,8 +416,8 @@ async fn retry_sends_what_the_direct_attempt_has_sent() {
     assert!(sent.trace.is_some());
     run.commit(&fixture, finish).await;
     run.record(&fixture, 0, None).await;
-    assert_eq!(fixture.store.payloads(&run.steps).await.unwrap(), [sent]);
-    assert_eq!(fixture.store.message_entries(&run.steps).await.unwrap()[0].expire_at, expire_at);
+    assert_eq!(fixture.store.messages().payloads(&run.steps).await.unwrap(), [sent]);
+    assert_eq!(fixture.store.messages().entries(&run.steps).await.unwrap()[0].expire_at, expire_at);
 }
 
 // STP-3, STP-10
@@ -426,7 +431,7 @@ async fn continuation_records_the_responses_to_direct_and_queued_steps() {
     run.commit(&fixture, finish).await;
     admit(&fixture, run.lease, run.steps[1], 1).await;
     let mut finish = run.completion(&fixture, &[1, 0]);
-    assert_eq!(fixture.store.finish(finish.clone()).await.unwrap(), FinishOutcome::LeaseLost);
+    assert_eq!(fixture.store.leases().finish(finish.clone()).await.unwrap(), FinishOutcome::LeaseLost);
     finish.continuation.as_mut().unwrap().outcomes[0].direct = None;
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Applied);
     assert_eq!(run.feed(&fixture).await, [(run.steps[1], MessageState::Published)]);
@@ -444,7 +449,7 @@ async fn direct_attempt_counts_as_sent_only_after_the_wait_for_its_lane() {
     fixture.advance(Duration::from_secs(1));
     let outcome = run.commit(&fixture, Finish { now: fixture.now(), ..finish }).await;
     assert_eq!(outcome, FinishOutcome::Admitted(run.steps.clone()));
-    assert_eq!(fixture.store.sent_at(run.item.id, &[0]).await.unwrap(), fixture.now());
+    assert_eq!(fixture.store.journals().sent_at(run.item.id, &[0]).await.unwrap(), fixture.now());
 }
 
 // STP-15, SLP-2
@@ -453,12 +458,12 @@ async fn direct_attempt_counts_as_sent_only_after_the_wait_for_its_lane() {
 async fn aborted_direct_attempt_ends_with_its_outcome() {
     let fixture = start().await;
     let mut run = Resident::waiting(&fixture, 5).await;
-    assert_eq!(fixture.store.sent_at(run.item.id, &[0, 4]).await.unwrap(), START);
+    assert_eq!(fixture.store.journals().sent_at(run.item.id, &[0, 4]).await.unwrap(), START);
     assert!((0..4).all(|number| run.cursor.withdraw(number)));
     let finish = run.suspension(&fixture, &[4], 0);
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Applied);
     wind_down_later(&fixture).await;
-    let aborted = fixture.store.aborted_requests().await.unwrap();
+    let aborted = fixture.store.runs().aborted_requests().await.unwrap();
     assert_eq!(BTreeSet::from_iter(&aborted), BTreeSet::from_iter(&run.steps[..4]));
     assert_eq!((fixture.state(run.item.id).await, run.in_flight(&fixture).await.len()), (WorkState::Waiting, 4));
 
@@ -505,7 +510,7 @@ async fn erasure_ends_a_resident_run() {
     fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
     let mut run = Resident::waiting(&fixture, 70).await;
     fixture.change_tenant(ResourceOp::Remove).await;
-    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
+    assert_eq!(fixture.store.retention().erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
     let finish = run.suspension(&fixture, &[0], 1);
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::LeaseLost);
     run.record(&fixture, 1, None).await;

@@ -50,7 +50,7 @@ fn send_request(fixture: &Fixture, tenant: &TenantName, messages: Vec<NewMessage
 async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
     let (store, now, destination) = (&fixture.store, fixture.now(), || "api".parse().unwrap());
     let schedule = ScheduleId { tenant: tenant.clone(), pack: pack(), name: "poll".parse().unwrap() };
-    store.record_ticks(vec![(schedule, RecordedTick { at: now, cadence: String::new() })]).await.unwrap();
+    store.schedules().record_ticks(vec![(schedule, RecordedTick { at: now, cadence: String::new() })]).await.unwrap();
     let window = ServiceWindow {
         shard: ShardId(0),
         started_at: now,
@@ -60,11 +60,12 @@ async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
         tenant: tenant.clone(),
         destination: destination(),
     };
-    store.record_service_windows(vec![window]).await.unwrap();
+    store.shards().record_service_windows(vec![window]).await.unwrap();
     let incident = crate::IncidentKey::new(crate::IncidentKind::OpenCircuit, tenant, "api");
-    store.raise_incidents(vec![incident], DAY, now).await.unwrap();
+    store.incidents().raise(vec![incident], DAY, now).await.unwrap();
     let (gate, origin) = (Gate::Paused, GateOrigin::Destination);
     store
+        .destinations()
         .set_gate(GateChange {
             destination: destination(),
             tenant: Some(tenant.clone()),
@@ -76,24 +77,24 @@ async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
         .await
         .unwrap();
     let (name, op) = (format!("{tenant}.hooks").parse().unwrap(), ResourceOp::Set("{}".to_owned()));
-    store.change_destination(DestinationChange { name, op, expected: None, now }).await.unwrap();
+    store.destinations().change(DestinationChange { name, op, expected: None, now }).await.unwrap();
 }
 
 async fn use_rate_limit(fixture: &Fixture, tenant: &TenantName) {
     let (destination, limit) = ("api".parse().unwrap(), "1/s".parse().unwrap());
     let reservation =
         RateReservation { destination, tenant: Some(tenant.clone()), limit, requests: 1, now: fixture.now() };
-    fixture.store.reserve_rates(vec![reservation]).await.unwrap();
+    fixture.store.rate_limits().reserve(vec![reservation]).await.unwrap();
 }
 
 /// Gives `tenant` rows in every table and in many states. Returns a WorkItem that is still running.
 pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> ClaimedWorkItem {
     fixture.advance(Duration::from_secs(1));
     let (store, now) = (&fixture.store, fixture.now());
-    store.ensure_tenants(std::slice::from_ref(tenant), now).await.unwrap();
+    store.packs().ensure_tenants(std::slice::from_ref(tenant), now).await.unwrap();
     for (key, source) in [("a", "a"), ("a", "a"), ("b", "b"), ("c", "c"), ("blocked", "c")] {
         let events = vec![fixture.event(key, Some(source), key)];
-        store.enqueue(Webhook { tenant: tenant.clone(), ..fixture.webhook(events) }).await.unwrap();
+        store.work().enqueue(Webhook { tenant: tenant.clone(), ..fixture.webhook(events) }).await.unwrap();
     }
     let [finished, waiting, running] = <[_; 3]>::try_from(fixture.claim(3).await).unwrap();
     fixture.finish(&waiting, next_step(fixture, &waiting).await.0).await;
@@ -101,9 +102,9 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
 
     let events = vec![fixture.event("waits", None, "")];
     let waits = events[0].work_item_id;
-    store.enqueue(Webhook { tenant: tenant.clone(), ..fixture.webhook(events) }).await.unwrap();
+    store.work().enqueue(Webhook { tenant: tenant.clone(), ..fixture.webhook(events) }).await.unwrap();
     Execution::claim(fixture, waits).await.start([wait_for("a")]).suspend().await;
-    store.enqueue(Webhook { tenant: tenant.clone(), ..signal(fixture, "b", "1") }).await.unwrap();
+    store.work().enqueue(Webhook { tenant: tenant.clone(), ..signal(fixture, "b", "1") }).await.unwrap();
 
     let large = NewMessage { body: vec![0; (1 << 20) + 1].into(), ..fixture.message("api", now) };
     let messages = vec![fixture.action("timer", now), fixture.message("api", now), large];
@@ -121,18 +122,19 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
         admit(fixture, lease, *id, 1).await;
     }
     let outcomes = vec![outcome(ids[0], 1, 1, AfterAttempt::HandedOff), outcome(ids[1], 1, 1, AfterAttempt::Uncertain)];
-    assert_eq!(store.record_outcomes(lease, outcomes, now).await.unwrap(), [true, true]);
+    assert_eq!(store.messages().record_outcomes(lease, outcomes, now).await.unwrap(), [true, true]);
     fixture.replay(finished.id).await;
     // The next tenant must not claim the replay.
     fixture.claim(1).await;
     store
+        .messages()
         .send(send_request(fixture, tenant, (0..150).map(|_| fixture.message("api", now + DAY)).collect()))
         .await
         .unwrap();
     write_stragglers(fixture, tenant).await;
     use_rate_limit(fixture, tenant).await;
     let parked = parking(fixture, Some(tenant.clone()), "1", vec![fixture.event("parked", None, "")]);
-    store.park(crate::ParkRequest { app: tenant.as_str().parse().unwrap(), ..parked }).await.unwrap();
+    store.parked().park(crate::ParkRequest { app: tenant.as_str().parse().unwrap(), ..parked }).await.unwrap();
 
     let mut raw = RawConnection::open(fixture).await;
     for insert in [
@@ -155,7 +157,7 @@ async fn create(fixture: &Fixture) -> ResourceOutcome {
 }
 
 async fn erase(fixture: &Fixture) -> bool {
-    let erased = fixture.store.erase(&[tenant(), "acme-2".parse().unwrap()], &fixture.env).await.unwrap();
+    let erased = fixture.store.retention().erase(&[tenant(), "acme-2".parse().unwrap()], &fixture.env).await.unwrap();
     fixture.store.sequence_all().await;
     fixture.assert_counters_match().await;
     erased == [tenant()]
@@ -166,7 +168,7 @@ async fn erase(fixture: &Fixture) -> bool {
 #[tokio::test]
 async fn erasure_covers_every_table_and_resumes_after_a_restart() {
     let fixture = start_with(|options| options.shards = Some(1)).await;
-    let lease = fixture.store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap().unwrap();
+    let lease = fixture.store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap().unwrap();
     for neighbour in ["acme-2", "acme0"] {
         populate(&fixture, &neighbour.parse().unwrap(), lease).await;
     }
@@ -184,16 +186,16 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
 
     fixture.change_tenant(ResourceOp::Remove).await;
     assert!(!erase(&fixture).await, "live messages must first leave the index");
-    assert_eq!(fixture.store.erasures(&[tenant()]).await.unwrap()[&tenant()].events, 306);
+    assert_eq!(fixture.store.retention().erasures(&[tenant()]).await.unwrap()[&tenant()].events, 306);
     assert_eq!(fixture.finish(&running, done(vec![fixture.message("api", START)])).await, FinishOutcome::LeaseLost);
     assert_eq!(create(&fixture).await, ResourceOutcome::NoTenant);
     let fixture = fixture.into_reopened().await;
     fixture.advance(LEASE);
     assert!(!erase(&fixture).await, "the objects of its blobs must be deleted first");
     assert_eq!(delete_discarded(&fixture).await.len(), 1);
-    let gates_version = fixture.store.gates_version().await.unwrap();
+    let gates_version = fixture.store.destinations().gates_version().await.unwrap();
     assert!(erase(&fixture).await);
-    assert!((1..fixture.store.gates_version().await.unwrap()).contains(&gates_version));
+    assert!((1..fixture.store.destinations().gates_version().await.unwrap()).contains(&gates_version));
     write_stragglers(&fixture, &tenant()).await;
     assert_eq!(row_counts(&fixture).await, before);
 
@@ -210,7 +212,7 @@ async fn wind_down_does_not_outlast_an_erased_run() {
     let (fixture, lease) = super::execution::start_with_shard().await;
     create(&fixture).await;
     let id = run_with(&fixture, [request().into(), SLEEP]).await;
-    admit(&fixture, lease, fixture.store.steps(id, 0..1).await.unwrap()[0].message, 1).await;
+    admit(&fixture, lease, fixture.store.journals().steps(id, 0..1).await.unwrap()[0].message, 1).await;
     cancel(&fixture, id, CancelMode::Compensate).await;
     fixture.change_tenant(ResourceOp::Remove).await;
     assert!(!erase(&fixture).await);
@@ -228,24 +230,24 @@ async fn small_tenants_share_the_transactions_of_their_erasure() {
     let create_and_delete = async |name: &TenantName| {
         let key = crate::ResourceKey::new(crate::TENANT_KIND, Some(name), name.as_str());
         let change = |op| crate::ResourceChange { key: key.clone(), op, expected: None, count_max: None, now: START };
-        store.change_resource(change(ResourceOp::Set("{}".to_owned()))).await.unwrap();
+        store.resources().change(change(ResourceOp::Set("{}".to_owned()))).await.unwrap();
         let events = ["a", "b"].map(|key| fixture.event(key, Some(key), "")).into();
-        store.enqueue(Webhook { tenant: name.clone(), ..fixture.webhook(events) }).await.unwrap();
-        store.send(send_request(&fixture, name, vec![fixture.message("api", START + DAY)])).await.unwrap();
-        store.change_resource(change(ResourceOp::Remove)).await.unwrap();
+        store.work().enqueue(Webhook { tenant: name.clone(), ..fixture.webhook(events) }).await.unwrap();
+        store.messages().send(send_request(&fixture, name, vec![fixture.message("api", START + DAY)])).await.unwrap();
+        store.resources().change(change(ResourceOp::Remove)).await.unwrap();
     };
     for batch in names.chunks(16) {
         futures_util::future::join_all(batch.iter().map(&create_and_delete)).await;
     }
     let round_trips = || fixture.options.database_url.as_ref().map_or(0, crate::DatabaseUrl::round_trips);
     let mark = round_trips();
-    assert_eq!(store.erase(&names, &fixture.env).await.unwrap(), []);
-    assert!(store.erasures(&names).await.unwrap().values().all(|erasure| erasure.events == 2));
+    assert_eq!(store.retention().erase(&names, &fixture.env).await.unwrap(), []);
+    assert!(store.retention().erasures(&names).await.unwrap().values().all(|erasure| erasure.events == 2));
     let mut spent = round_trips() - mark;
     store.sequence_all().await;
     fixture.advance(LEASE);
     let mark = round_trips();
-    assert_eq!(store.erase(&names, &fixture.env).await.unwrap().len(), names.len());
+    assert_eq!(store.retention().erase(&names, &fixture.env).await.unwrap().len(), names.len());
     spent += round_trips() - mark;
     assert!(spent < 2 * names.len() as u64, "{spent} round trips");
     assert_eq!(row_counts(&fixture).await, before);
@@ -261,19 +263,19 @@ async fn small_tenant_does_not_wait_for_large_ones() {
     for (name, (events, messages)) in names.iter().zip([(1_200, 0), (1, 1_200), (1, 0)]) {
         let key = crate::ResourceKey::new(crate::TENANT_KIND, Some(name), name.as_str());
         let change = |op| crate::ResourceChange { key: key.clone(), op, expected: None, count_max: None, now: START };
-        store.change_resource(change(ResourceOp::Set("{}".to_owned()))).await.unwrap();
+        store.resources().change(change(ResourceOp::Set("{}".to_owned()))).await.unwrap();
         let events = (0..events).map(|number: u32| fixture.event(&number.to_string(), None, "")).collect();
-        store.enqueue(Webhook { tenant: name.clone(), ..fixture.webhook(events) }).await.unwrap();
+        store.work().enqueue(Webhook { tenant: name.clone(), ..fixture.webhook(events) }).await.unwrap();
         if messages > 0 {
             let messages = (0..messages).map(|_| fixture.message("api", START + DAY)).collect();
-            store.send(send_request(&fixture, name, messages)).await.unwrap();
+            store.messages().send(send_request(&fixture, name, messages)).await.unwrap();
         }
-        store.change_resource(change(ResourceOp::Remove)).await.unwrap();
+        store.resources().change(change(ResourceOp::Remove)).await.unwrap();
     }
-    let (erased, large) = store.erase_small(&names, &fixture.env).await.unwrap();
+    let (erased, large) = store.retention().erase_small(&names, &fixture.env).await.unwrap();
     assert_eq!((&erased[..], &Vec::from_iter(large)[..]), (&names[2..], &names[..2]));
-    assert!(store.erasures(&names).await.unwrap()[&names[0]].events < 1_200);
-    assert_eq!(store.erase(&names[..1], &fixture.env).await.unwrap(), names[..1]);
+    assert!(store.retention().erasures(&names).await.unwrap()[&names[0]].events < 1_200);
+    assert_eq!(store.retention().erase(&names[..1], &fixture.env).await.unwrap(), names[..1]);
 }
 
 // TEN-5
@@ -286,10 +288,10 @@ async fn deleted_tenant_refuses_hosts_that_have_not_noticed() {
     create(&fixture).await;
     host.deliver("before", None).await;
     fixture.change_tenant(ResourceOp::Remove).await;
-    host.store.ensure_tenants(&[tenant()], START).await.unwrap();
-    let enqueued = host.store.enqueue(host.webhook(vec![host.event("after", None, "")])).await;
+    host.store.packs().ensure_tenants(&[tenant()], START).await.unwrap();
+    let enqueued = host.store.work().enqueue(host.webhook(vec![host.event("after", None, "")])).await;
     assert!(matches!(enqueued, Err(StoreError::Rejected(_))), "{enqueued:?}");
-    let sent = host.store.send(send_request(host, &tenant(), vec![host.message("api", START)])).await;
+    let sent = host.store.messages().send(send_request(host, &tenant(), vec![host.message("api", START)])).await;
     assert!(matches!(sent, Err(StoreError::Rejected(_))), "{sent:?}");
 }
 
@@ -300,6 +302,6 @@ async fn unused_rate_buckets_are_deleted() {
     let fixture = start().await;
     use_rate_limit(&fixture, &tenant()).await;
     for (days, purged) in [(6, 0), (8, 1), (9, 0)] {
-        assert_eq!(fixture.store.purge_rate_buckets(START + days * DAY).await.unwrap(), purged);
+        assert_eq!(fixture.store.rate_limits().purge(START + days * DAY).await.unwrap(), purged);
     }
 }

@@ -45,8 +45,8 @@ impl<'f> Execution<'f> {
 
     pub(super) async fn try_claim(fixture: &'f Fixture, id: WorkItemId, now: Timestamp) -> Option<Self> {
         let request = ClaimRequest { only: Some(id), now, ..fixture.claim_request(1) };
-        let item = fixture.store.claim(request).await.unwrap().pop()?;
-        let head = fixture.store.journal_head(id).await.unwrap();
+        let item = fixture.store.leases().claim(request).await.unwrap().pop()?;
+        let head = fixture.store.journals().head(id).await.unwrap();
         let origin = if head.input.is_some() || head.steps.is_empty() {
             Origin::Own
         } else {
@@ -80,7 +80,8 @@ impl<'f> Execution<'f> {
         loop {
             match self.cursor.next(&self.limits, Some(delay), self.fixture.now()) {
                 Next::CheckAttempts(numbers) => {
-                    self.cursor.set_sent_at(self.fixture.store.sent_at(self.item.id, &numbers).await.unwrap());
+                    self.cursor
+                        .set_sent_at(self.fixture.store.journals().sent_at(self.item.id, &numbers).await.unwrap());
                 }
                 Next::Completion(completion) => return Some(completion),
                 Next::Suspend => return None,
@@ -134,7 +135,7 @@ impl<'f> Execution<'f> {
     }
 
     async fn commit(&self, finish: Finish) -> WorkItemId {
-        assert_eq!(self.fixture.store.finish(finish).await.unwrap(), FinishOutcome::Applied);
+        assert_eq!(self.fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Applied);
         self.item.id
     }
 }
@@ -183,12 +184,12 @@ pub(super) fn signal(fixture: &Fixture, key: &str, body: &str) -> Webhook {
 }
 
 pub(super) async fn send_signal(fixture: &Fixture, key: &str, body: &str) {
-    let outcome = fixture.store.enqueue(signal(fixture, key, body)).await.unwrap();
+    let outcome = fixture.store.work().enqueue(signal(fixture, key, body)).await.unwrap();
     assert!(matches!(outcome, EnqueueOutcome::Stored { .. }), "{outcome:?}");
 }
 
 pub(super) async fn steps(fixture: &Fixture, id: WorkItemId) -> Vec<Step> {
-    fixture.store.steps(id, 0..u32::MAX).await.unwrap()
+    fixture.store.journals().steps(id, 0..u32::MAX).await.unwrap()
 }
 
 pub(super) async fn error_message(fixture: &Fixture, id: WorkItemId, number: usize) -> String {
@@ -214,7 +215,7 @@ fn describe(outcome: StepOutcome) -> String {
 
 /// Fires the timer of a step as the timeline would, if it has one that is pending.
 pub(super) async fn fire(fixture: &Fixture, lease: ShardLease, id: WorkItemId, number: u32) {
-    if let Some(step) = fixture.store.steps(id, number..number + 1).await.unwrap().pop()
+    if let Some(step) = fixture.store.journals().steps(id, number..number + 1).await.unwrap().pop()
         && admit(fixture, lease, step.message, 1).await == (Admission::Admitted { attempt: 1 })
     {
         assert!(record(fixture, lease, step.message, 1, AfterAttempt::HandedOff).await);
@@ -222,13 +223,13 @@ pub(super) async fn fire(fixture: &Fixture, lease: ShardLease, id: WorkItemId, n
 }
 
 pub(super) async fn cancel(fixture: &Fixture, id: WorkItemId, mode: CancelMode) -> CancelRunOutcome {
-    fixture.store.cancel_runs(vec![id], mode, fixture.now()).await.unwrap()[0]
+    fixture.store.runs().cancel(vec![id], mode, fixture.now()).await.unwrap()[0]
 }
 
 /// Continues the wind-downs until none is due. Returns the number of pages.
 pub(super) async fn wind_down(fixture: &Fixture) -> usize {
     let mut pages = 0;
-    while fixture.store.wind_down(fixture.now()).await.unwrap() {
+    while fixture.store.runs().wind_down(fixture.now()).await.unwrap() {
         pages += 1;
     }
     pages

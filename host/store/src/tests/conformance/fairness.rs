@@ -14,7 +14,12 @@ fn name(text: &str) -> TenantName {
 }
 
 async fn claim(fixture: &Fixture, shares: &TenantShares, rows_max: u32) -> Vec<ClaimedWorkItem> {
-    fixture.store.claim(ClaimRequest { shares: shares.clone(), ..fixture.claim_request(rows_max) }).await.unwrap()
+    fixture
+        .store
+        .leases()
+        .claim(ClaimRequest { shares: shares.clone(), ..fixture.claim_request(rows_max) })
+        .await
+        .unwrap()
 }
 
 fn count(items: &[ClaimedWorkItem], tenant: &str) -> usize {
@@ -103,7 +108,7 @@ async fn random_claims_are_full_and_ordered_within_each_tenant() {
         let ((classes, preference), rows_max) = (*shapes.choose(rng).unwrap(), *[1, 3, 8, 40].choose(rng).unwrap());
         let shares = claimers.choose(rng).unwrap().clone();
         let request = ClaimRequest { classes, preference, shares, ..fixture.claim_request(rows_max) };
-        let claimed = fixture.store.claim(request).await.unwrap();
+        let claimed = fixture.store.leases().claim(request).await.unwrap();
         let eligible = ready.iter().filter(|(_, class, _)| classes.contains(*class)).count();
         assert_eq!(claimed.len(), eligible.min(rows_max as usize), "step {step}");
         for item in claimed {

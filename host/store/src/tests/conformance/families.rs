@@ -20,16 +20,16 @@ async fn child_starts_once_with_its_step() {
     let (id, finish) = (parent.item.id, parent.suspension());
     for fault in CommitFault::ALL {
         fixture.store.inject_fault(fault);
-        fixture.store.finish(finish.clone()).await.unwrap_err();
+        fixture.store.leases().finish(finish.clone()).await.unwrap_err();
     }
-    assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
+    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
     let [called, second, successor] = children(&fixture, id).await[..] else { panic!("expected three children") };
     assert_eq!(outcomes(&fixture, id).await, [OPEN.to_owned(), second.to_string(), successor.to_string()]);
     Execution::resume(&fixture, id).await.suspend().await;
     assert_eq!([fixture.state(second).await, fixture.state(successor).await], [WorkState::Blocked; 2]);
 
     let child = Execution::claim(&fixture, called).await;
-    let event = fixture.store.load_events(&[child.item.event_id]).await.unwrap().remove(0);
+    let event = fixture.store.work().load_events(&[child.item.event_id]).await.unwrap().remove(0);
     assert_eq!((event.route.as_str(), event.source_key.as_deref(), &event.body[..]), ("job", Some("c"), &b"[1]"[..]));
     child.complete("42").await;
     assert_eq!(outcomes(&fixture, id).await[0], "42");
@@ -60,7 +60,7 @@ async fn parent_learns_of_every_ending() {
     let mut child = Execution::resume(&fixture, compensating).await;
     child.receive();
     child.complete("undone").await;
-    fixture.store.drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
+    fixture.store.work().drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
     assert_eq!(outcomes(&fixture, id).await, ["1", "failed", "cancelled", "cancelled", "cancelled", "failed"]);
     assert!(error_message(&fixture, id, 1).await.contains("unreachable"));
     assert!(error_message(&fixture, id, 5).await.contains(&drained.to_string()));
@@ -209,7 +209,7 @@ async fn replay_does_not_start_over_after_a_write_unless_allowed() {
         }
         Execution::resume(&fixture, id).await
     };
-    let replay = async |request| fixture.store.replay(vec![request]).await.unwrap()[0];
+    let replay = async |request| fixture.store.work().replay(vec![request]).await.unwrap()[0];
     for harmless in [get(), SLEEP] {
         fixture.replay_first(answered(harmless).await.complete("1").await).await;
     }
@@ -225,7 +225,7 @@ async fn replay_does_not_start_over_after_a_write_unless_allowed() {
             assert_eq!(replay(from_start).await, ReplayOutcome::WouldRepeat(1));
             let request = Replay { allows_repeats, ..fixture.replay_request(dead) };
             assert_eq!(replay(request.clone()).await, ReplayOutcome::Replayed(request.child));
-            assert_eq!(fixture.store.journal_head(request.child).await.unwrap().last_write, last_write);
+            assert_eq!(fixture.store.journals().head(request.child).await.unwrap().last_write, last_write);
         }
     }
     assert_settled(&fixture).await;
@@ -240,13 +240,13 @@ async fn consumed_signal_guards_every_later_replay() {
     send_signal(&fixture, "a", "approved").await;
     Execution::resume(&fixture, dead).await.fail().await;
     let replay = fixture.replay_first(dead).await;
-    assert_eq!(fixture.store.journal_head(replay).await.unwrap().last_write, Some(0));
+    assert_eq!(fixture.store.journals().head(replay).await.unwrap().last_write, Some(0));
 
     // The replay ends without coming to the step, and so no longer has it.
     Execution::claim(&fixture, replay).await.complete("1").await;
     for from_step in [None, Some(0), Some(1)] {
         let request = Replay { from_step, ..fixture.replay_request(replay) };
-        assert_eq!(fixture.store.replay(vec![request]).await.unwrap(), [ReplayOutcome::WouldRepeat(0)]);
+        assert_eq!(fixture.store.work().replay(vec![request]).await.unwrap(), [ReplayOutcome::WouldRepeat(0)]);
     }
 }
 
@@ -262,10 +262,10 @@ async fn permission_to_repeat_writes_extends_to_replayed_children() {
         Execution::resume(&fixture, id).await.fail().await;
     }
     let request = Replay { allows_repeats: true, ..fixture.replay_request(parent) };
-    fixture.store.replay(vec![request.clone()]).await.unwrap();
+    fixture.store.work().replay(vec![request.clone()]).await.unwrap();
     Execution::claim(&fixture, request.child).await.start([call(None)]).suspend().await;
     let ReplayOutcome::AlreadyReplayed(replay) = fixture.replay(child).await else { panic!("expected a replay") };
-    assert_eq!(fixture.store.journal_head(replay).await.unwrap().last_write, None);
+    assert_eq!(fixture.store.journals().head(replay).await.unwrap().last_write, None);
 }
 
 // STP-7, RPL-6, GST-5
@@ -289,12 +289,16 @@ async fn replay_from_a_step_keeps_the_earlier_ones_and_their_clock() {
             let repeats = from_step <= 1;
             let guarded = Replay { from_step: Some(from_step), ..fixture.replay_request(id) };
             if repeats {
-                assert_eq!(fixture.store.replay(vec![guarded.clone()]).await.unwrap(), [ReplayOutcome::WouldRepeat(1)]);
+                assert_eq!(
+                    fixture.store.work().replay(vec![guarded.clone()]).await.unwrap(),
+                    [ReplayOutcome::WouldRepeat(1)]
+                );
             }
             let replay = guarded.child;
-            let outcome = fixture.store.replay(vec![Replay { allows_repeats: repeats, ..guarded }]).await.unwrap();
+            let outcome =
+                fixture.store.work().replay(vec![Replay { allows_repeats: repeats, ..guarded }]).await.unwrap();
             assert_eq!(outcome, [ReplayOutcome::Replayed(replay)]);
-            let head = fixture.store.journal_head(replay).await.unwrap();
+            let head = fixture.store.journals().head(replay).await.unwrap();
             assert_eq!(head.began_at, (from_step > 0).then_some(began_at));
 
             Execution::claim(&fixture, replay).await.start(operations.clone()).suspend().await;

@@ -19,7 +19,7 @@ async fn finish_applies_once_and_requires_lease() {
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::LeaseLost);
     assert_eq!(fixture.state(id).await, WorkState::Done);
-    assert_eq!(fixture.store.stats().await.unwrap().messages[&MessageState::Scheduled], 0);
+    assert_eq!(fixture.store.queries().stats().await.unwrap().messages[&MessageState::Scheduled], 0);
 }
 
 // CLM-5
@@ -79,7 +79,7 @@ async fn only_failures_consume_retry_budget() {
     let (_, id) = fixture.deliver("d-1", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
     fixture.finish(&item, Disposition::Release).await;
-    let released = fixture.store.work_item(id).await.unwrap().unwrap();
+    let released = fixture.store.queries().work_item(id).await.unwrap().unwrap();
     assert_eq!((released.state, released.attempt, released.failures), (WorkState::Ready, 0, 0));
 
     let item = fixture.claim(1).await.pop().unwrap();
@@ -88,7 +88,7 @@ async fn only_failures_consume_retry_budget() {
     fixture
         .finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None })
         .await;
-    let retrying = fixture.store.work_item(id).await.unwrap().unwrap();
+    let retrying = fixture.store.queries().work_item(id).await.unwrap().unwrap();
     assert_eq!((retrying.state, retrying.attempt, retrying.failures), (WorkState::Delayed, 1, 1));
     assert_eq!((retrying.run_after, retrying.failure), (run_after, Some(failure())));
 
@@ -96,7 +96,7 @@ async fn only_failures_consume_retry_budget() {
     let item = fixture.claim(1).await.pop().unwrap();
     assert_eq!((item.attempt, item.failures), (2, 1));
     fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true, changes: None }).await;
-    let dead = fixture.store.work_item(id).await.unwrap().unwrap();
+    let dead = fixture.store.queries().work_item(id).await.unwrap().unwrap();
     assert_eq!((dead.state, dead.failures, dead.finished_at), (WorkState::Dead, 2, Some(fixture.now())));
 }
 
@@ -137,14 +137,14 @@ async fn dead_head_blocks_lane_until_skipped() {
     let (_, head) = fixture.deliver("d-1", Some("repo")).await;
     let (_, next) = fixture.deliver("d-2", Some("repo")).await;
     let item = fixture.claim(1).await.pop().unwrap();
-    assert!(!fixture.store.skip_dead(head).await.unwrap(), "not dead yet");
+    assert!(!fixture.store.work().skip_dead(head).await.unwrap(), "not dead yet");
     fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
     assert!(fixture.claim(10).await.is_empty());
     let (_, late) = fixture.deliver("d-3", Some("repo")).await;
     assert_eq!(fixture.state(late).await, WorkState::Blocked);
 
-    assert!(fixture.store.skip_dead(head).await.unwrap());
-    assert!(!fixture.store.skip_dead(head).await.unwrap(), "already skipped");
+    assert!(fixture.store.work().skip_dead(head).await.unwrap());
+    assert!(!fixture.store.work().skip_dead(head).await.unwrap(), "already skipped");
     assert_eq!(ids(&fixture.claim(10).await), [next]);
 }
 
@@ -168,10 +168,10 @@ async fn duplicate_messages_are_stored_once() {
     let message = fixture.message("sink", START);
     fixture.emit(vec![message.clone(), message.clone()]).await;
     fixture.emit(vec![message.clone(), fixture.message("sink", START)]).await;
-    assert_eq!(fixture.store.stats().await.unwrap().messages[&MessageState::Scheduled], 2);
+    assert_eq!(fixture.store.queries().stats().await.unwrap().messages[&MessageState::Scheduled], 2);
     fixture.store.assert_counters_match().await;
 
-    let payloads = fixture.store.payloads(&[message.id]).await.unwrap();
+    let payloads = fixture.store.messages().payloads(&[message.id]).await.unwrap();
     let [payload] = payloads.as_slice() else { panic!("{payloads:?}") };
     assert_eq!(payload.idempotency_key, message.id.to_string());
     assert_eq!((&payload.headers, &payload.body), (&message.headers, &message.body));
@@ -195,7 +195,7 @@ async fn renewal_returns_rows_still_owned() {
         lease_duration: LEASE,
         now: fixture.now(),
     };
-    assert_eq!(fixture.store.renew(renewal).await.unwrap(), [items[1].id]);
+    assert_eq!(fixture.store.leases().renew(renewal).await.unwrap(), [items[1].id]);
 
     // Only the lease that was not renewed expires.
     fixture.advance(Duration::from_secs(20));

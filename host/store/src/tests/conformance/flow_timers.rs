@@ -25,8 +25,8 @@ async fn timed_run(fixture: &Fixture, delay: Duration) -> WorkItemId {
 /// Advances the clock, wakes the runs that are due, and returns the time until that is due again.
 async fn wake_after(fixture: &Fixture, delay: Duration) -> Option<Duration> {
     fixture.advance(delay);
-    while fixture.store.wake_runs(fixture.now()).await.unwrap() == Some(Duration::ZERO) {}
-    fixture.store.wake_runs(fixture.now()).await.unwrap()
+    while fixture.store.journals().wake_runs(fixture.now()).await.unwrap() == Some(Duration::ZERO) {}
+    fixture.store.journals().wake_runs(fixture.now()).await.unwrap()
 }
 
 // SLP-2
@@ -67,7 +67,7 @@ async fn request_counts_as_sent_only_during_an_attempt_of_this_process() {
     let id = run_with(&fixture, vec![Operation::from(request()); 2]).await;
     let messages = Vec::from_iter(steps(&fixture, id).await.iter().map(|step| step.message));
     let [first, second] = messages[..] else { panic!("expected two steps") };
-    let sent_at = async |numbers: &[u32]| fixture.store.sent_at(id, numbers).await.unwrap();
+    let sent_at = async |numbers: &[u32]| fixture.store.journals().sent_at(id, numbers).await.unwrap();
     admit(&fixture, lease, first, 1).await;
     assert_eq!([sent_at(&[0]).await, sent_at(&[1]).await, sent_at(&[1, 0]).await], [START, HELD, HELD]);
     fixture.advance(SECOND);
@@ -82,9 +82,9 @@ async fn request_counts_as_sent_only_during_an_attempt_of_this_process() {
     fixture.advance(SECOND);
     let trace = Some(AttemptTrace { duration_ms: 2_000, response: Default::default() });
     let response = OutcomeRecord { trace, ended_at: fixture.now(), ..answer(second) };
-    fixture.store.record_outcomes(lease, vec![response], fixture.now()).await.unwrap();
+    fixture.store.messages().record_outcomes(lease, vec![response], fixture.now()).await.unwrap();
     assert_eq!(steps(&fixture, id).await[1].sent_at, Some(START + SECOND));
-    assert_eq!(fixture.into_reopened().await.store.sent_at(id, &[0]).await.unwrap(), HELD);
+    assert_eq!(fixture.into_reopened().await.store.journals().sent_at(id, &[0]).await.unwrap(), HELD);
 }
 
 // SLP-2
@@ -98,7 +98,8 @@ async fn timer_waits_for_a_response_that_the_database_has_failed_to_record() {
         admit(&fixture, lease, message, 1).await;
         let trace = Some(AttemptTrace { duration_ms: duration.as_millis() as u64, response: Default::default() });
         let response = OutcomeRecord { trace, ended_at: START + duration, ..answer(message) };
-        let record = async || fixture.store.record_outcomes(lease, vec![response.clone()], fixture.now()).await;
+        let record =
+            async || fixture.store.messages().record_outcomes(lease, vec![response.clone()], fixture.now()).await;
         wake_after(&fixture, 2 * TIMEOUT).await;
         fixture.store.inject_fault(CommitFault::BeforeCommit);
         record().await.unwrap_err();
@@ -107,7 +108,7 @@ async fn timer_waits_for_a_response_that_the_database_has_failed_to_record() {
         run.suspend().await;
 
         fixture.advance(RECOVERY);
-        assert_eq!(fixture.store.sent_at(id, &[0]).await.unwrap(), START);
+        assert_eq!(fixture.store.journals().sent_at(id, &[0]).await.unwrap(), START);
         record().await.unwrap();
         let mut run = Execution::resume(&fixture, id).await;
         assert_eq!(run.receive_within(TIMEOUT).await.unwrap().number, winner);
@@ -144,8 +145,8 @@ async fn runs_are_woken_on_the_clock_of_the_database() {
     let later = timed_run(&fixture, 100 * SECOND).await;
     let due = timed_run(&fixture, Duration::from_millis(1)).await;
     while fixture.state(due).await == WorkState::Waiting {
-        fixture.store.wake_runs(START).await.unwrap();
+        fixture.store.journals().wake_runs(START).await.unwrap();
     }
-    assert!(fixture.store.wake_runs(Timestamp::MAX).await.unwrap() > Some(Duration::ZERO));
+    assert!(fixture.store.journals().wake_runs(Timestamp::MAX).await.unwrap() > Some(Duration::ZERO));
     assert_eq!(fixture.state(later).await, WorkState::Waiting);
 }

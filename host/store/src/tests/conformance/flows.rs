@@ -61,7 +61,7 @@ pub(super) fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disp
 
 /// Returns a disposition that suspends `item` on one more step, and that step's message.
 pub(super) async fn next_step(fixture: &Fixture, item: &ClaimedWorkItem) -> (Disposition, MessageId) {
-    let mut cursor = Cursor::new(Origin::Own, fixture.store.journal_head(item.id).await.unwrap().steps, START);
+    let mut cursor = Cursor::new(Origin::Own, fixture.store.journals().head(item.id).await.unwrap().steps, START);
     loop {
         cursor.start(&request().into(), &LIMITS).unwrap();
         if cursor.unsent().next().is_some() {
@@ -108,14 +108,14 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     let wait = wait(Some(input()), update, messages);
     assert_eq!(fixture.finish(&item, wait.clone()).await, FinishOutcome::Applied);
     assert_eq!(fixture.finish(&item, wait).await, FinishOutcome::LeaseLost);
-    assert_eq!(fixture.store.payloads(&steps[..1]).await.unwrap()[0].step, call);
+    assert_eq!(fixture.store.messages().payloads(&steps[..1]).await.unwrap()[0].step, call);
     let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination.unwrap()).0).await;
     WaitingFlow { item, successor, steps, lease }
 }
 
 pub(super) async fn respond(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
     admit(fixture, lease, id, 1).await;
-    fixture.store.record_outcomes(lease, vec![answer(id)], START).await.unwrap()[0]
+    fixture.store.messages().record_outcomes(lease, vec![answer(id)], START).await.unwrap()[0]
 }
 
 /// Returns the outcome of a first attempt that received [`response`].
@@ -126,7 +126,7 @@ pub(super) fn answer(id: MessageId) -> OutcomeRecord {
 
 /// Returns the error, if any, of each finished step.
 pub(super) async fn errors(fixture: &Fixture, id: WorkItemId) -> Vec<Option<StepErrorKind>> {
-    let steps = fixture.store.steps(id, 0..u32::MAX).await.unwrap();
+    let steps = fixture.store.journals().steps(id, 0..u32::MAX).await.unwrap();
     steps.into_iter().filter_map(|step| Some(step.finished?.0.err().map(|error| error.kind))).collect()
 }
 
@@ -135,7 +135,12 @@ pub(super) async fn purge_everything(fixture: &Fixture) {
     fixture.emit(vec![fixture.message("sink", START)]).await;
     fixture.advance(100 * DAY);
     for category in RetentionCategory::ALL {
-        fixture.store.purge(category, &RetentionPeriods::from_days(7, 7, None), None, fixture.now()).await.unwrap();
+        fixture
+            .store
+            .retention()
+            .purge(category, &RetentionPeriods::from_days(7, 7, None), None, fixture.now())
+            .await
+            .unwrap();
     }
     fixture.assert_counters_match().await;
 }
@@ -149,13 +154,13 @@ async fn flow_resumes_when_any_step_ends() {
     assert!(fixture.claim(8).await.is_empty());
     assert!(respond(&fixture, lease, steps[3]).await);
     assert!(!respond(&fixture, lease, steps[3]).await, "an outcome must count once");
-    assert_eq!(fixture.store.cancel(steps[2], START).await.unwrap(), CancelOutcome::Cancelled);
+    assert_eq!(fixture.store.messages().cancel(steps[2], START).await.unwrap(), CancelOutcome::Cancelled);
     admit(&fixture, lease, steps[1], 1).await;
     assert!(record(&fixture, lease, steps[1], 1, AfterAttempt::Dead).await);
-    let redriven = fixture.store.redrive(vec![steps[1]], START).await.unwrap();
+    let redriven = fixture.store.messages().redrive(vec![steps[1]], START).await.unwrap();
     assert_eq!(redriven, [RedriveOutcome::NotDead(MessageState::HandedOff)]);
 
-    let detail = fixture.store.work_item(item.id).await.unwrap().unwrap();
+    let detail = fixture.store.queries().work_item(item.id).await.unwrap().unwrap();
     assert_eq!((detail.state, fixture.state(successor).await), (WorkState::Ready, WorkState::Blocked));
     assert_eq!(
         (detail.steps[0].waiting.as_ref().map(|waiting| waiting.state), detail.steps[3].status),
@@ -164,16 +169,16 @@ async fn flow_resumes_when_any_step_ends() {
     fixture.assert_counters_match().await;
 
     let expiry = vec![AdmissionRequest { id: steps[0], generation: 1 }];
-    assert_eq!(fixture.store.expire(lease, expiry, START + FLOW_AGE).await.unwrap(), [true]);
+    assert_eq!(fixture.store.messages().expire(lease, expiry, START + FLOW_AGE).await.unwrap(), [true]);
     let resumed = fixture.claim(8).await.remove(0);
     assert_eq!((resumed.id, resumed.attempt, resumed.failures), (item.id, 1, 0));
     assert_eq!(resumed.journal_bytes as usize, 4 * "PUT/a?brequest".len() + "response".len());
     let expected = [Some(StepErrorKind::Expired), Some(StepErrorKind::Failed), Some(StepErrorKind::Cancelled), None];
     assert_eq!(errors(&fixture, item.id).await, expected);
-    let steps = fixture.store.steps(item.id, 0..4).await.unwrap();
+    let steps = fixture.store.journals().steps(item.id, 0..4).await.unwrap();
     assert_eq!((steps[3].operation.request(), steps[3].response()), (Some(&request()), Some(&response())));
     let query = FlowQuery { journals: vec![item.id], ..FlowQuery::default() };
-    let head = fixture.store.load_flows(query, START).await.unwrap().journals.remove(&item.id).unwrap();
+    let head = fixture.store.journals().load_flows(query, START).await.unwrap().journals.remove(&item.id).unwrap();
     assert_eq!((head.input, head.steps), (Some(input()), steps.iter().map(|step| step.entry()).collect()));
     fixture.assert_counters_match().await;
 }
@@ -188,7 +193,7 @@ async fn joined_steps_may_end_on_different_hosts() {
     for pair in steps.chunks(2) {
         admit(&fixture, lease, pair[0], 1).await;
         let failed = record(&fixture, lease, pair[0], 1, AfterAttempt::Dead);
-        let (is_recorded, cancelled) = tokio::join!(failed, peer.store.cancel(pair[1], START));
+        let (is_recorded, cancelled) = tokio::join!(failed, peer.store.messages().cancel(pair[1], START));
         assert!(is_recorded && cancelled.unwrap() == CancelOutcome::Cancelled);
     }
     assert_eq!((fixture.state(item.id).await, errors(&fixture, item.id).await.len()), (WorkState::Ready, 40));
@@ -203,20 +208,20 @@ async fn drained_flow_keeps_its_journal_for_a_replay() {
     let fixture = start().await;
     let WaitingFlow { item, steps, lease, .. } = suspend(&fixture, 2).await;
     let second = fixture.install(2).await.number;
-    assert_eq!(fixture.store.serving_generations().await.unwrap().len(), 2);
+    assert_eq!(fixture.store.packs().serving_generations().await.unwrap().len(), 2);
     admit(&fixture, lease, steps[0], 1).await;
     for (from, target) in [(GENERATION, DrainTarget::Generation(second)), (second, DrainTarget::DeadLetter)] {
         assert_eq!(fixture.state(item.id).await, WorkState::Waiting);
-        let progress = fixture.store.drain_generation(&pack(), from, target, START).await.unwrap();
+        let progress = fixture.store.work().drain_generation(&pack(), from, target, START).await.unwrap();
         assert_eq!(progress, DrainOutcome { rows: 2, remaining: 0 });
     }
     assert!(respond(&fixture, lease, steps[0]).await);
     assert_eq!(fixture.state(item.id).await, WorkState::Dead);
     let child = fixture.replay_first(item.id).await;
     assert_eq!(errors(&fixture, child).await, [None, Some(StepErrorKind::Cancelled)]);
-    let head = fixture.store.journal_head(child).await.unwrap();
+    let head = fixture.store.journals().head(child).await.unwrap();
     assert_eq!((head.input, head.handled, head.steps.len()), (None, 0, 2));
-    assert!(fixture.store.work_item(child).await.unwrap().unwrap().steps[0].reused);
+    assert!(fixture.store.queries().work_item(child).await.unwrap().unwrap().steps[0].reused);
     fixture.assert_counters_match().await;
 }
 
@@ -230,13 +235,13 @@ async fn journal_is_retained_as_long_as_its_work_item() {
     record(&fixture, lease, steps[0], 1, AfterAttempt::Dead).await;
     fixture.finish_next(wait(None, JournalUpdate::default(), Vec::new())).await;
     purge_everything(&fixture).await;
-    assert!(fixture.store.message(steps[0]).await.unwrap().is_none());
+    assert!(fixture.store.queries().message(steps[0]).await.unwrap().is_none());
     assert_eq!(errors(&fixture, item.id).await, [Some(StepErrorKind::Failed)]);
 
-    fixture.store.cancel(steps[1], START).await.unwrap();
+    fixture.store.messages().cancel(steps[1], START).await.unwrap();
     assert_eq!(fixture.drain().await.len(), 2);
     purge_everything(&fixture).await;
-    assert_eq!(fixture.store.journal_head(item.id).await.unwrap(), JournalHead::default());
+    assert_eq!(fixture.store.journals().head(item.id).await.unwrap(), JournalHead::default());
 }
 
 // STT-1, STT-3
@@ -257,13 +262,16 @@ async fn state_is_fenced_and_expires() {
         fixture.deliver(value, Some("s")).await;
         let item = fixture.finish_next(set(value)).await;
         assert_eq!(fixture.finish(&item, set("stale")).await, FinishOutcome::LeaseLost);
-        assert_eq!(store.record(&source(), START).await.unwrap(), Some(state(value)));
+        assert_eq!(store.records().get(&source(), START).await.unwrap(), Some(state(value)));
     }
-    let listed = store.list_records(&source(), PageRequest { after: None, limit: 1 }, START).await.unwrap();
+    let listed = store.records().list(&source(), PageRequest { after: None, limit: 1 }, START).await.unwrap();
     assert_eq!((listed.items[0].bytes, listed.next.as_deref()), (3, Some("s")));
-    assert_eq!(store.record(&source(), START + DAY).await.unwrap(), None);
-    assert_eq!((store.purge_states(START).await.unwrap(), store.purge_states(START + DAY).await.unwrap()), (0, 1));
-    assert_eq!(store.record(&source(), START).await.unwrap(), None);
+    assert_eq!(store.records().get(&source(), START + DAY).await.unwrap(), None);
+    assert_eq!(
+        (store.records().purge_states(START).await.unwrap(), store.records().purge_states(START + DAY).await.unwrap()),
+        (0, 1)
+    );
+    assert_eq!(store.records().get(&source(), START).await.unwrap(), None);
 }
 
 // TMR-1, TMR-2
@@ -280,7 +288,7 @@ async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
     let lease = acquire(&fixture, fixture.store.shard_of(&tenant(), &actions[0].destination).0).await;
     let current = async || {
         let query = FlowQuery { timers: vec![first, second], ..FlowQuery::default() };
-        Vec::from_iter(fixture.store.load_flows(query, START).await.unwrap().current_timers)
+        Vec::from_iter(fixture.store.journals().load_flows(query, START).await.unwrap().current_timers)
     };
     for key in ["set", "replace", "cancel"] {
         fixture.deliver(key, Some("s")).await;
@@ -291,7 +299,7 @@ async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
     assert_eq!(admit(&fixture, lease, first, 1).await, Admission::Stale);
     admit(&fixture, lease, second, 1).await;
     assert!(record(&fixture, lease, second, 1, AfterAttempt::HandedOff).await);
-    let fired = fixture.store.message(second).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
+    let fired = fixture.store.queries().message(second).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
     assert_eq!((fixture.state(fired).await, current().await), (WorkState::Blocked, vec![second]));
     fixture.finish_next(change(None)).await;
     assert_eq!((fixture.state(fired).await, current().await), (WorkState::Ready, vec![]));
@@ -316,9 +324,9 @@ async fn actions_handed_off_together_join_their_lane_in_due_order() {
         admit(&fixture, lease, id, 1).await;
         outcomes.push(outcome(id, 1, 1, AfterAttempt::HandedOff));
     }
-    assert_eq!(fixture.store.record_outcomes(lease, outcomes, fixture.now()).await.unwrap(), [true, true]);
+    assert_eq!(fixture.store.messages().record_outcomes(lease, outcomes, fixture.now()).await.unwrap(), [true, true]);
     for (id, expected) in [(early, WorkState::Ready), (late, WorkState::Blocked)] {
-        let fired = fixture.store.message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
+        let fired = fixture.store.queries().message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
         assert_eq!(fixture.state(fired).await, expected);
     }
 }
@@ -331,7 +339,7 @@ async fn last_tick_is_recorded() {
     let id = ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() };
     for (at, cadence) in [(START, "hourly"), (START + DAY, "daily")] {
         let tick = crate::RecordedTick { at, cadence: cadence.to_owned() };
-        fixture.store.record_ticks(vec![(id.clone(), tick.clone())]).await.unwrap();
-        assert_eq!(fixture.store.schedules(vec![id.clone()]).await.unwrap()[&id].last, tick);
+        fixture.store.schedules().record_ticks(vec![(id.clone(), tick.clone())]).await.unwrap();
+        assert_eq!(fixture.store.schedules().list(vec![id.clone()]).await.unwrap()[&id].last, tick);
     }
 }

@@ -18,9 +18,9 @@ async fn chunked_component_round_trips() {
     for (digest, bytes) in [(2, 0), (3, 1), (4, 1024 * 1024), (5, 5 * 1024 * 1024 + 17)] {
         let component = patterned_bytes(bytes);
         let installed = fixture.stage(digest, component.clone()).await;
-        let stored = fixture.store.generation(&pack(), installed.number).await.unwrap().unwrap();
+        let stored = fixture.store.packs().generation(&pack(), installed.number).await.unwrap().unwrap();
         assert_eq!(stored.component_bytes, u64::from(bytes));
-        assert!(fixture.store.component(&stored).await.unwrap() == component, "{bytes}");
+        assert!(fixture.store.packs().component(&stored).await.unwrap() == component, "{bytes}");
     }
 }
 
@@ -51,12 +51,12 @@ async fn activation_checks_target_and_expected_generation() {
     assert_eq!(fixture.activate(GenerationNumber(9)).await, ActivateOutcome::NotFound);
     let now = fixture.now();
     let unknown: PackName = "unknown".parse().unwrap();
-    assert_eq!(fixture.store.activate(&unknown, None, None, now).await.unwrap(), ActivateOutcome::NotFound);
-    let conflict = fixture.store.activate(&pack(), Some(SECOND), Some(SECOND), now).await.unwrap();
+    assert_eq!(fixture.store.packs().activate(&unknown, None, None, now).await.unwrap(), ActivateOutcome::NotFound);
+    let conflict = fixture.store.packs().activate(&pack(), Some(SECOND), Some(SECOND), now).await.unwrap();
     assert_eq!(conflict, ActivateOutcome::Conflict { active: Some(FIRST) });
-    let deactivated = fixture.store.activate(&pack(), None, None, now).await.unwrap();
+    let deactivated = fixture.store.packs().activate(&pack(), None, None, now).await.unwrap();
     assert_eq!(deactivated, ActivateOutcome::Activated { previous: Some(FIRST) });
-    assert!(fixture.store.serving_generations().await.unwrap().is_empty());
+    assert!(fixture.store.packs().serving_generations().await.unwrap().is_empty());
     assert_eq!(fixture.activate(FIRST).await, ActivateOutcome::Activated { previous: None });
 }
 
@@ -70,7 +70,7 @@ async fn concurrent_activations_lose_no_webhooks() {
         let event = fixture.event(&format!("d-{number}"), Some("s"), "body");
         let generation = GenerationNumber(1 + number % 2);
         let webhook = Webhook { generation, ..fixture.webhook(vec![event]) };
-        fixture.store.enqueue(webhook)
+        fixture.store.work().enqueue(webhook)
     });
     let activations = (0..20).map(|number| fixture.activate(GenerationNumber(1 + number % 2)));
     let (stored, activated) =
@@ -140,7 +140,7 @@ async fn dead_letter_drain_unblocks_both_lanes() {
     // Head of its source lane, but second in the route lane.
     fixture.deliver_strict("strict", "s-2", Some("b")).await;
     let (fresh, webhook) = fixture.strict_webhook("strict", "s-3", Some("b"));
-    fixture.store.enqueue(Webhook { generation: SECOND, ..webhook }).await.unwrap();
+    fixture.store.work().enqueue(Webhook { generation: SECOND, ..webhook }).await.unwrap();
 
     assert_eq!(fixture.drain_generation(FIRST, DrainTarget::DeadLetter).await, (2, 0));
     assert_eq!(ids(&fixture.claim_on(SECOND).await), [fresh]);
@@ -160,12 +160,12 @@ async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
     let event = fixture.event("a-4", Some("a"), "body");
     let fresh = event.work_item_id;
     let webhook = Webhook { generation: SECOND, ..fixture.webhook(vec![event]) };
-    fixture.store.enqueue(webhook).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
 
     assert_eq!(fixture.drain_generation(FIRST, DrainTarget::DeadLetter).await, (3, 0));
     fixture.assert_counters_match().await;
     for id in &old {
-        let detail = fixture.store.work_item(*id).await.unwrap().unwrap();
+        let detail = fixture.store.queries().work_item(*id).await.unwrap().unwrap();
         assert_eq!((detail.state, detail.failures), (WorkState::Dead, 0));
         assert!(detail.failure.unwrap().message.contains("drained generation 1"));
     }
@@ -179,7 +179,7 @@ async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
 #[tokio::test]
 async fn orphaned_chunks_are_removed_after_grace_period() {
     let fixture = start().await;
-    fixture.store.store_component([9; 32], &patterned_bytes(10), fixture.now()).await.unwrap();
+    fixture.store.packs().store_component([9; 32], &patterned_bytes(10), fixture.now()).await.unwrap();
     let orphans = async || {
         let count = query!("SELECT count(*) FROM component_chunk WHERE digest = :digest", digest = [9_u8; 32]);
         fixture.store.query_optional::<i64, _>(count).await.unwrap().unwrap()
@@ -189,8 +189,8 @@ async fn orphaned_chunks_are_removed_after_grace_period() {
     fixture.advance(Duration::from_secs(2 * 24 * 60 * 60));
     fixture.stage(3, patterned_bytes(11)).await;
     assert_eq!(orphans().await, 0);
-    let first = fixture.store.generation(&pack(), FIRST).await.unwrap().unwrap();
-    fixture.store.component(&first).await.unwrap();
+    let first = fixture.store.packs().generation(&pack(), FIRST).await.unwrap().unwrap();
+    fixture.store.packs().component(&first).await.unwrap();
     assert_eq!(GenerationStage::new(first.active, true, 0), GenerationStage::Active);
 }
 
@@ -220,9 +220,9 @@ async fn counter_drift_does_not_block_work() {
     raw.execute("UPDATE pack SET active_generation = 2").await;
     raw.execute("UPDATE work_item_counter SET count = count - 1").await;
     raw.execute("INSERT INTO message_counter (state, stripe, count) VALUES (7, 3, 5)").await;
-    let serving = fixture.store.serving_generations().await.unwrap();
+    let serving = fixture.store.packs().serving_generations().await.unwrap();
     assert_eq!(serving.iter().map(|serving| serving.number.0).collect::<Vec<_>>(), [1, 2]);
-    assert_eq!(fixture.store.counter_mismatches().await.unwrap().len(), 2);
+    assert_eq!(fixture.store.health().counter_mismatches().await.unwrap().len(), 2);
 
     let drift = counters::counter_mismatches(&mut raw.connection()).await.unwrap();
     let recounted = counters::recount(&mut raw.connection()).await.unwrap();
@@ -248,17 +248,17 @@ async fn counters_of_inactive_generations_are_folded() {
     fixture.finish_next(done(vec![])).await;
     let mut raw = RawConnection::open(&fixture).await;
     let while_active = raw.count(ROWS).await;
-    assert!(!fixture.store.fold_old_counters().await.unwrap());
+    assert!(!fixture.store.health().fold_old_counters().await.unwrap());
     assert_eq!(raw.count(ROWS).await, while_active);
 
     fixture.stage(2, patterned_bytes(10)).await;
     fixture.activate(SECOND).await;
-    assert!(!fixture.store.fold_old_counters().await.unwrap());
+    assert!(!fixture.store.health().fold_old_counters().await.unwrap());
     assert_eq!(raw.count(ROWS).await, 2, "only `ready` and `done` are not zero");
 
     let item = fixture.claim_on(FIRST).await.pop().unwrap();
     fixture.finish(&item, done(vec![])).await;
-    assert!(!fixture.store.fold_old_counters().await.unwrap());
+    assert!(!fixture.store.health().fold_old_counters().await.unwrap());
     assert_eq!(raw.count(ROWS).await, 1);
     fixture.assert_counters_match().await;
 }

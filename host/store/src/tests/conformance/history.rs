@@ -7,11 +7,12 @@ use crate::HistoryRange::{Day, Hour, Week};
 #[tokio::test]
 async fn history_is_summed_per_interval_and_pruned() {
     let fixture = start().await;
-    let add = async |at, count| fixture.store.add_history(at, [("sent".to_owned(), count)].into()).await.unwrap();
+    let add = async |at, count| fixture.store.history().add(at, [("sent".to_owned(), count)].into()).await.unwrap();
     let sent = async |range, now| -> Vec<u64> {
         fixture
             .store
-            .history(range, now)
+            .history()
+            .read(range, now)
             .await
             .unwrap()
             .values()

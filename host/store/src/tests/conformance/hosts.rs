@@ -35,14 +35,14 @@ async fn withdrawal_is_reported_until_it_expires() {
     let store = &fixture.store;
     let [first, second] = [fixture.host_id(), fixture.host_id()];
     let shard = ShardId(1);
-    store.withdraw(shard, first, LEASE, "the disk is broken".to_owned(), START).await.unwrap();
+    store.shards().withdraw(shard, first, LEASE, "the disk is broken".to_owned(), START).await.unwrap();
     assert_eq!(store.list_host(second, LEASE, START).await.unwrap().withdrawn, [(shard, first)]);
-    let [withdrawal] = store.withdrawals().await.unwrap().try_into().unwrap();
+    let [withdrawal] = store.shards().withdrawals().await.unwrap().try_into().unwrap();
     assert_eq!((withdrawal.shard, withdrawal.host, withdrawal.until), (shard, first, START + LEASE));
     assert_eq!(withdrawal.reason, "the disk is broken");
     // Withdrawing again extends the deadline.
-    store.withdraw(shard, first, LEASE * 2, "still".to_owned(), START).await.unwrap();
+    store.shards().withdraw(shard, first, LEASE * 2, "still".to_owned(), START).await.unwrap();
     assert_eq!(store.list_host(second, LEASE, START + LEASE).await.unwrap().withdrawn, [(shard, first)]);
     assert_eq!(store.list_host(second, LEASE, START + LEASE * 2).await.unwrap().withdrawn, []);
-    assert_eq!(store.withdrawals().await.unwrap(), []);
+    assert_eq!(store.shards().withdrawals().await.unwrap(), []);
 }

@@ -13,7 +13,7 @@ async fn fail_item(fixture: &Fixture, key: &str) {
 
 /// Returns the pending incidents after checking their counts.
 async fn pending(fixture: &Fixture, expected: &[i64]) -> PendingIncidents {
-    let pending = fixture.store.pending_incidents().await.unwrap();
+    let pending = fixture.store.incidents().pending().await.unwrap();
     assert_eq!(pending.incidents.values().map(|occurrences| occurrences.count).collect::<Vec<_>>(), expected);
     pending
 }
@@ -22,8 +22,8 @@ async fn report(fixture: &Fixture, pending: PendingIncidents) -> bool {
     let (message, now) = (fixture.message("ops", START), fixture.now());
     let (id, items) = (message.id, vec![SendItem { key: None, messages: vec![message] }]);
     let request = SendRequest { tenant: tenant(), items, now };
-    let is_reported = fixture.store.report_incidents(pending, request, INTERVAL).await.unwrap();
-    assert_eq!(fixture.store.message(id).await.unwrap().is_some(), is_reported);
+    let is_reported = fixture.store.incidents().report(pending, request, INTERVAL).await.unwrap();
+    assert_eq!(fixture.store.queries().message(id).await.unwrap().is_some(), is_reported);
     is_reported
 }
 
@@ -51,7 +51,7 @@ async fn each_failure_is_reported_once() {
 async fn lasting_condition_is_repeated_after_a_pause() {
     let fixture = start().await;
     let keys = vec![IncidentKey::new(IncidentKind::OpenCircuit, tenant(), "sink"); 2];
-    let raise = async || fixture.store.raise_incidents(keys.clone(), 2 * INTERVAL, fixture.now()).await.unwrap();
+    let raise = async || fixture.store.incidents().raise(keys.clone(), 2 * INTERVAL, fixture.now()).await.unwrap();
     for _ in 0..2 {
         raise().await;
         raise().await;

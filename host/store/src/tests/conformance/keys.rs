@@ -35,14 +35,18 @@ async fn keys_are_compared_and_sorted_as_bytes() {
     let (store, mut after) = (&fixture.store, None);
     for key in KEYS {
         let all = RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: String::new() };
-        let page = store.list_records(&all, PageRequest { after, limit: 1 }, START).await.unwrap();
+        let page = store.records().list(&all, PageRequest { after, limit: 1 }, START).await.unwrap();
         assert_eq!(page.items[0].key, key);
         after = page.next;
         for (key, event_type) in [(Some(key.to_owned()), None), (None, Some(key.to_owned()))] {
             let events = EventFilter { key: key.clone(), event_type: event_type.clone(), ..EventFilter::default() };
-            assert_eq!(store.list_events(&events, first_page()).await.unwrap().items.len(), 1, "{events:?}");
+            assert_eq!(store.queries().list_events(&events, first_page()).await.unwrap().items.len(), 1, "{events:?}");
             let messages = MessageFilter { key, event_type, ..MessageFilter::default() };
-            assert_eq!(store.list_messages(&messages, first_page()).await.unwrap().items.len(), 1, "{messages:?}");
+            assert_eq!(
+                store.queries().list_messages(&messages, first_page()).await.unwrap().items.len(),
+                1,
+                "{messages:?}"
+            );
         }
     }
 }

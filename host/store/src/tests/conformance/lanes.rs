@@ -90,10 +90,10 @@ async fn failed_head_blocks_both_lanes_or_neither() {
         fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
         if !leaves_lane {
             assert!(fixture.claim(10).await.is_empty());
-            assert!(fixture.store.skip_dead(head).await.unwrap());
+            assert!(fixture.store.work().skip_dead(head).await.unwrap());
             assert_eq!(fixture.drain().await, [route_item, source_item]);
         }
-        assert!(!fixture.store.skip_dead(head).await.unwrap(), "the item has already left its lanes");
+        assert!(!fixture.store.work().skip_dead(head).await.unwrap(), "the item has already left its lanes");
         fixture.assert_counters_match().await;
     }
 }
@@ -144,6 +144,6 @@ async fn route_lane_preserves_payload_order() {
         (0..20).map(|n| fixture.event(&format!("d-{n}"), Some(&format!("repo-{}", n % 3)), "{}")).collect();
     let expected: Vec<_> = events.iter().map(|event| event.work_item_id).collect();
     let webhook = Webhook { ordering: Ordering::Route, ..fixture.webhook(events) };
-    fixture.store.enqueue(webhook).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
     assert_eq!(fixture.drain().await, expected);
 }

@@ -9,7 +9,7 @@ async fn all_events(fixture: &Fixture, filter: &EventFilter, limit: u32) -> Vec<
     let mut items = Vec::new();
     let mut after = None;
     loop {
-        let page = fixture.store.list_events(filter, PageRequest { after, limit }).await.unwrap();
+        let page = fixture.store.queries().list_events(filter, PageRequest { after, limit }).await.unwrap();
         assert!(page.items.len() <= limit as usize);
         items.extend(page.items);
         after = page.next;
@@ -23,7 +23,7 @@ async fn all_messages(fixture: &Fixture, filter: &MessageFilter, limit: u32) -> 
     let mut items = Vec::new();
     let mut after = None;
     loop {
-        let page = fixture.store.list_messages(filter, PageRequest { after, limit }).await.unwrap();
+        let page = fixture.store.queries().list_messages(filter, PageRequest { after, limit }).await.unwrap();
         items.extend(page.items.iter().map(|summary| summary.id));
         after = page.next;
         if after.is_none() {
@@ -57,7 +57,7 @@ async fn events_are_paginated_newest_first() {
 #[tokio::test]
 async fn events_filter_by_tenant_pack_route_and_status() {
     let fixture = start().await;
-    fixture.store.ensure_tenants(&["umbrella".parse().unwrap()], START).await.unwrap();
+    fixture.store.packs().ensure_tenants(&["umbrella".parse().unwrap()], START).await.unwrap();
     let (dead, _) = fixture.deliver("dead", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
     fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: true, changes: None }).await;
@@ -66,7 +66,7 @@ async fn events_filter_by_tenant_pack_route_and_status() {
     other.tenant = "umbrella".parse().unwrap();
     other.route = "issues".parse().unwrap();
     let other_id = other.events[0].id;
-    fixture.store.enqueue(other).await.unwrap();
+    fixture.store.work().enqueue(other).await.unwrap();
 
     let umbrella = EventFilter { tenant: Some("umbrella".parse().unwrap()), ..EventFilter::default() };
     let route = EventFilter { route: Some("push".parse().unwrap()), ..EventFilter::default() };
@@ -97,7 +97,7 @@ async fn event_with_many_dead_actions_is_listed_once() {
     let (mut events, mut messages) = (Vec::new(), Vec::new());
     for _ in 0..3 {
         let ids = fixture.emit((0..3).map(|_| fixture.action("remind", START)).collect()).await;
-        let first = fixture.store.message(ids[0]).await.unwrap().unwrap().entry;
+        let first = fixture.store.queries().message(ids[0]).await.unwrap().unwrap().entry;
         let shard = fixture.store.shard_of(&first.tenant, &first.destination);
         let lease = super::publishing::acquire(&fixture, shard.0).await;
         for id in &ids {
@@ -105,12 +105,12 @@ async fn event_with_many_dead_actions_is_listed_once() {
             super::publishing::record(&fixture, lease, *id, 1, forebay_core::model::message::AfterAttempt::HandedOff)
                 .await;
         }
-        fixture.store.release_shard(lease).await.unwrap();
+        fixture.store.shards().release(lease).await.unwrap();
         events.insert(0, first.event_id.unwrap());
         messages.extend(ids);
     }
     let work_types = vec![WorkType::WorkflowActionApply];
-    let claimed = fixture.store.claim(ClaimRequest { work_types, ..fixture.claim_request(16) }).await.unwrap();
+    let claimed = fixture.store.leases().claim(ClaimRequest { work_types, ..fixture.claim_request(16) }).await.unwrap();
     assert_eq!(claimed.len(), messages.len());
     for item in &claimed {
         let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
@@ -161,7 +161,10 @@ async fn events_filter_by_time_type_key_and_failure() {
         }
     }
     let deleted = PageRequest { after: Some(EventId::from_bytes([9; 16])), limit: 1 };
-    assert!(matches!(fixture.store.list_events(&EventFilter::default(), deleted).await, Err(StoreError::Rejected(_))));
+    assert!(matches!(
+        fixture.store.queries().list_events(&EventFilter::default(), deleted).await,
+        Err(StoreError::Rejected(_))
+    ));
 }
 
 // RPL-5
@@ -272,7 +275,7 @@ async fn event_detail_includes_work_items_and_messages() {
     };
     fixture.finish(&item, disposition).await;
 
-    let detail = fixture.store.event(id).await.unwrap().unwrap();
+    let detail = fixture.store.queries().event(id).await.unwrap().unwrap();
     assert_eq!(detail.event.id, id);
     let [work_item] = detail.work_items.as_slice() else { panic!("{detail:?}") };
     assert_eq!((work_item.id, work_item.state), (work_item_id, WorkState::Done));
@@ -280,9 +283,9 @@ async fn event_detail_includes_work_items_and_messages() {
     assert_eq!(work_item.finished_at, Some(START));
     assert_eq!(detail.messages.iter().map(|message| message.id).collect::<Vec<_>>(), emitted);
     assert_eq!(detail.messages[0].bytes, 2 + 6 + 8, "body + header name + header value");
-    assert!(fixture.store.event(EventId::from_bytes([9; 16])).await.unwrap().is_none());
-    assert!(fixture.store.work_item(WorkItemId::from_bytes([9; 16])).await.unwrap().is_none());
-    assert!(fixture.store.message(MessageId::from_bytes([9; 16])).await.unwrap().is_none());
+    assert!(fixture.store.queries().event(EventId::from_bytes([9; 16])).await.unwrap().is_none());
+    assert!(fixture.store.queries().work_item(WorkItemId::from_bytes([9; 16])).await.unwrap().is_none());
+    assert!(fixture.store.queries().message(MessageId::from_bytes([9; 16])).await.unwrap().is_none());
 }
 
 #[apply(all_engines)]
@@ -293,8 +296,8 @@ async fn messages_are_filtered_and_paginated() {
     let mut newest_first: Vec<_> = messages.iter().map(|message| message.id).collect();
     newest_first.reverse();
     fixture.emit(messages).await;
-    fixture.store.cancel(newest_first[3], START).await.unwrap();
-    let event_id = fixture.store.message(newest_first[0]).await.unwrap().unwrap().entry.event_id.unwrap();
+    fixture.store.messages().cancel(newest_first[3], START).await.unwrap();
+    let event_id = fixture.store.queries().message(newest_first[0]).await.unwrap().unwrap().entry.event_id.unwrap();
 
     let every = |step: usize, first: usize| newest_first.iter().copied().skip(first).step_by(step).collect::<Vec<_>>();
     for (filter, expected) in [

@@ -39,7 +39,7 @@ async fn store_run(fixture: &Fixture, key: &str, steps: Vec<Step>) -> WorkItemId
 }
 
 async fn mark_dead(fixture: &Fixture) {
-    fixture.store.drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
+    fixture.store.work().drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
 }
 
 // STP-13
@@ -53,11 +53,11 @@ async fn journal_is_read_in_pages_without_large_outcomes() {
     let mut entries = Vec::from_iter(steps.iter().map(Step::entry));
     entries.iter_mut().skip(1).step_by(100).for_each(|entry| entry.finished.as_mut().unwrap().outcome = None);
     let (first, second) = entries.split_at(PAGE_STEPS as usize);
-    let head = fixture.store.journal_head(id).await.unwrap();
+    let head = fixture.store.journals().head(id).await.unwrap();
     assert_eq!((&head.steps[..], head.handled), (first, PAGE_STEPS + 1));
-    let selected = fixture.store.journal_entries(id, &[101, 9_999], PAGE_STEPS).await.unwrap();
+    let selected = fixture.store.journals().entries(id, &[101, 9_999], PAGE_STEPS).await.unwrap();
     assert_eq!(selected, (vec![entries[101].clone()], second.to_vec()));
-    assert_eq!(fixture.store.steps(id, 101..102).await.unwrap(), steps[101..102]);
+    assert_eq!(fixture.store.journals().steps(id, 101..102).await.unwrap(), steps[101..102]);
 }
 
 // STP-13
@@ -116,7 +116,7 @@ async fn long_journals_are_copied_one_at_a_time_and_deleted_in_pages() {
     mark_dead(&fixture).await;
     let before = fixture.store.attempts_and_conflicts().0;
     let children = Vec::from_iter(replays.iter().map(|replay| ReplayOutcome::Replayed(replay.child)));
-    assert_eq!(fixture.store.replay(replays).await.unwrap(), children);
+    assert_eq!(fixture.store.work().replay(replays).await.unwrap(), children);
     assert_eq!(fixture.store.attempts_and_conflicts().0 - before, 2);
     // The newest replay is never deleted.
     let (_, newest) = fixture.deliver("newest", None).await;
@@ -128,7 +128,7 @@ async fn long_journals_are_copied_one_at_a_time_and_deleted_in_pages() {
     let mut raw = RawConnection::open(&fixture).await;
     let mut left = raw.count("SELECT count(*) FROM step").await;
     assert_eq!(left, 2 * 1_102);
-    while fixture.store.purge_journals().await.unwrap() {
+    while fixture.store.journals().purge().await.unwrap() {
         let before = std::mem::replace(&mut left, raw.count("SELECT count(*) FROM step").await);
         assert!(before - left <= 1_024);
     }

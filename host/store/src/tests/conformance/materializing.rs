@@ -9,7 +9,7 @@ use super::*;
 use crate::EnqueueCounts;
 
 async fn enqueue(fixture: &Fixture, events: Vec<NewEvent>) -> EnqueueOutcome {
-    fixture.store.enqueue(fixture.webhook(events)).await.unwrap()
+    fixture.store.work().enqueue(fixture.webhook(events)).await.unwrap()
 }
 
 fn event_ids(outcome: EnqueueOutcome) -> Vec<EventId> {
@@ -20,7 +20,7 @@ fn event_ids(outcome: EnqueueOutcome) -> Vec<EventId> {
 }
 
 async fn counts(fixture: &Fixture) -> (u64, u64) {
-    let events = fixture.store.list_events(&EventFilter::default(), page(1_000)).await.unwrap().items.len();
+    let events = fixture.store.queries().list_events(&EventFilter::default(), page(1_000)).await.unwrap().items.len();
     let work_items = fixture.store.count_rows().await.unwrap().work_items.values().sum();
     (events as u64, work_items)
 }
@@ -39,9 +39,9 @@ async fn webhook_round_trips() {
     let webhook = fixture.webhook(vec![event]);
     let receipt_id = webhook.receipt_id;
     let headers = webhook.headers.clone();
-    fixture.store.enqueue(webhook).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
 
-    let events = fixture.store.load_events(&[id]).await.unwrap();
+    let events = fixture.store.work().load_events(&[id]).await.unwrap();
     let [stored] = events.as_slice() else { panic!("{events:?}") };
     assert_eq!(stored.id, id);
     assert_eq!(stored.receipt_id, receipt_id);
@@ -54,7 +54,7 @@ async fn webhook_round_trips() {
     assert_eq!(&stored.body[..], b"{\"n\":1.5}");
     assert_eq!(stored.received_at, START);
 
-    let work_item = fixture.store.work_item(work_item_id).await.unwrap().unwrap();
+    let work_item = fixture.store.queries().work_item(work_item_id).await.unwrap().unwrap();
     assert_eq!(work_item.event_id, id);
     assert_eq!((work_item.state, work_item.attempt, work_item.failures), (WorkState::Ready, 0, 0));
     assert_eq!(work_item.source_key.as_deref(), Some("repo-1"));
@@ -67,13 +67,13 @@ async fn duplicate_webhook_stores_one_event() {
     let fixture = start().await;
     let webhook = fixture.webhook(vec![fixture.event("d-1", None, "body")]);
     let (receipt_id, events) = (webhook.receipt_id, vec![webhook.events[0].id]);
-    fixture.store.enqueue(webhook).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
     for _ in 0..2 {
         let resent = enqueue(&fixture, vec![fixture.event("d-1", None, "body")]).await;
         let counts = EnqueueCounts { duplicates: 1, ..EnqueueCounts::default() };
         assert_eq!(resent, EnqueueOutcome::Duplicate { receipt_id, events: events.clone(), counts });
     }
-    let detail = fixture.store.event(events[0]).await.unwrap().unwrap();
+    let detail = fixture.store.queries().event(events[0]).await.unwrap().unwrap();
     assert_eq!((detail.duplicates, detail.variants.len()), (2, 0));
     assert_eq!(counts(&fixture).await, (1, 1));
 }
@@ -86,7 +86,7 @@ async fn event_sizes_returns_body_lengths() {
     let ids = events.each_ref().map(|event| event.id);
     enqueue(&fixture, events.to_vec()).await;
     let unknown = EventId::new(START, [9; 10]);
-    let sizes = fixture.store.event_sizes(&[ids[0], ids[1], ids[2], unknown]).await.unwrap();
+    let sizes = fixture.store.work().event_sizes(&[ids[0], ids[1], ids[2], unknown]).await.unwrap();
     assert_eq!(sizes, [(ids[0], 0), (ids[1], 4), (ids[2], 100_000)].into());
 }
 
@@ -105,7 +105,7 @@ async fn reused_key_creates_event_whose_retries_are_duplicates() {
         assert_eq!(send(&["three"]).await, [third]);
         assert_eq!(send(&["two", "one"]).await, [ids[1], ids[0]]);
         for (id, body, duplicates) in [(ids[0], "one", 1), (ids[1], "two", 2), (third, "three", 1)] {
-            let detail = fixture.store.event(id).await.unwrap().unwrap();
+            let detail = fixture.store.queries().event(id).await.unwrap().unwrap();
             assert_eq!((&detail.event.body[..], detail.duplicates), (body.as_bytes(), duplicates));
             assert_eq!(detail.anomalies.iter().next(), (body != "one").then_some(Anomaly::DedupKeyReused));
         }
@@ -123,9 +123,9 @@ async fn variants_are_kept_on_first_event() {
         fixture.advance(Duration::from_secs(1));
         let event = NewEvent { event_type: event_type.map(str::to_owned), ..fixture.event("d-1", None, body) };
         let webhook = Webhook { reused_key: ReusedKey::Variant, ..fixture.webhook(vec![event]) };
-        assert_eq!(event_ids(fixture.store.enqueue(webhook).await.unwrap()), [id]);
+        assert_eq!(event_ids(fixture.store.work().enqueue(webhook).await.unwrap()), [id]);
     }
-    let detail = fixture.store.event(id).await.unwrap().unwrap();
+    let detail = fixture.store.queries().event(id).await.unwrap().unwrap();
     assert_eq!((&detail.event.body[..], detail.duplicates), (&b"d-1"[..], 5));
     let variants: Vec<_> = detail
         .variants
@@ -145,7 +145,7 @@ async fn resent_webhook_after_upgrade_is_duplicate() {
     let upgraded = fixture.install(2).await;
     let mut resent = fixture.webhook(vec![fixture.event("d-1", Some("repo-by-new-rules"), "d-1")]);
     resent.generation = upgraded.number;
-    let result = fixture.store.enqueue(resent).await.unwrap();
+    let result = fixture.store.work().enqueue(resent).await.unwrap();
     assert!(matches!(result, EnqueueOutcome::Duplicate { events, .. } if events == [event_id]));
 }
 
@@ -182,7 +182,9 @@ async fn concurrent_duplicates_store_one_event() {
     for _ in 0..64 {
         let fixture = Arc::clone(&fixture);
         let webhook = fixture.webhook(vec![fixture.event("d-1", Some("repo"), "body")]);
-        calls.push(forebay_platform::env::spawn("test", async move { fixture.store.enqueue(webhook).await.unwrap() }));
+        calls.push(forebay_platform::env::spawn("test", async move {
+            fixture.store.work().enqueue(webhook).await.unwrap()
+        }));
     }
     let mut stored = Vec::new();
     let mut duplicates = Vec::new();
@@ -236,7 +238,7 @@ async fn resent_webhook_repairs_missing_work_item() {
     let claimed = fixture.claim(1).await;
     assert_eq!(ids(&claimed), [repaired]);
     assert_eq!(claimed[0].event_id, event_id);
-    assert!(fixture.store.work_item(lost).await.unwrap().is_none());
+    assert!(fixture.store.queries().work_item(lost).await.unwrap().is_none());
 }
 
 // MAT-2
@@ -248,7 +250,7 @@ async fn unknown_tenant_or_generation_is_rejected() {
     let unknown_tenant = Webhook { tenant: "nobody".parse().unwrap(), ..webhook() };
     let unknown = Webhook { generation: GenerationNumber(7), ..webhook() };
     for webhook in [unknown_tenant, unknown] {
-        assert!(matches!(fixture.store.enqueue(webhook).await, Err(StoreError::Rejected(_))));
+        assert!(matches!(fixture.store.work().enqueue(webhook).await, Err(StoreError::Rejected(_))));
     }
     assert_eq!(counts(&fixture).await, (0, 0));
 }
@@ -273,13 +275,13 @@ async fn rejected_webhook_does_not_fail_its_group() {
     raw.block_webhooks().await;
     // This webhook blocks the writer, so that the others queue up as one group.
     let (store, first) = (fixture.store.clone(), fixture.webhook(vec![fixture.event("first", None, "body")]));
-    let first = forebay_platform::env::spawn("test", async move { store.enqueue(first).await });
+    let first = forebay_platform::env::spawn("test", async move { store.work().enqueue(first).await });
     fixture.store.wait_for_attempt_after(before).await;
     let calls: Vec<_> = webhooks
         .into_iter()
         .map(|webhook| {
             let fixture = Arc::clone(&fixture);
-            forebay_platform::env::spawn("test", async move { fixture.store.enqueue(webhook).await })
+            forebay_platform::env::spawn("test", async move { fixture.store.work().enqueue(webhook).await })
         })
         .collect();
     while fixture.store.queued_webhooks() < 32 {
@@ -312,7 +314,7 @@ async fn fill_queue(fixture: &Fixture, length: usize) -> &'static str {
     loop {
         let key = format!("{length}-{}", waiting.len());
         let webhook = fixture.webhook(vec![fixture.event(&key, None, &body)]);
-        let mut call = Box::pin(fixture.store.enqueue(webhook));
+        let mut call = Box::pin(fixture.store.work().enqueue(webhook));
         match poll_once(&mut call).await {
             Poll::Pending => waiting.push(call),
             Poll::Ready(Err(StoreError::Busy { queue })) => return queue,
@@ -344,13 +346,13 @@ async fn finish_is_accepted_while_webhook_queue_is_full() {
     let mut waiting = Vec::new();
     loop {
         let webhook = fixture.webhook(vec![fixture.event(&waiting.len().to_string(), None, "body")]);
-        let mut call = Box::pin(fixture.store.enqueue(webhook));
+        let mut call = Box::pin(fixture.store.work().enqueue(webhook));
         match poll_once(&mut call).await {
             Poll::Pending => waiting.push(call),
             Poll::Ready(rejected) => break assert!(matches!(rejected, Err(StoreError::Busy { .. })), "{rejected:?}"),
         }
     }
-    let finish = || fixture.store.finish(fixture.finish_request(&item, done(vec![message.clone()])));
+    let finish = || fixture.store.leases().finish(fixture.finish_request(&item, done(vec![message.clone()])));
     let mut finished = Box::pin(finish());
     assert!(poll_once(&mut finished).await.is_pending(), "the finish should be queued");
     raw.unlock().await;
@@ -360,7 +362,7 @@ async fn finish_is_accepted_while_webhook_queue_is_full() {
         result = finish().await;
     }
     assert_eq!(result.unwrap(), FinishOutcome::Applied);
-    assert_eq!(fixture.store.cancel(message.id, START).await.unwrap(), CancelOutcome::Cancelled);
+    assert_eq!(fixture.store.messages().cancel(message.id, START).await.unwrap(), CancelOutcome::Cancelled);
 }
 
 // ADM-2
@@ -369,7 +371,7 @@ async fn finish_is_accepted_while_webhook_queue_is_full() {
 async fn empty_queue_accepts_oversized_webhook() {
     let fixture = start_with(|options| options.queue_bytes_max = 1_000).await;
     let event = fixture.event("d-1", None, "y".repeat(2_000));
-    let result = fixture.store.enqueue(fixture.webhook(vec![event])).await.unwrap();
+    let result = fixture.store.work().enqueue(fixture.webhook(vec![event])).await.unwrap();
     assert!(matches!(result, EnqueueOutcome::Stored { .. }));
 }
 
@@ -380,9 +382,9 @@ async fn same_key_for_another_pack_is_new_event() {
     let fixture = start().await;
     let (first, _) = fixture.deliver("d-1", None).await;
     let (pack, manifest) = ("other".parse().unwrap(), "[pack]".to_owned());
-    fixture.store.install_pack(&pack, [9; 32], manifest, "wasm".into(), InstallMode::Active, START).await.unwrap();
+    fixture.store.packs().install(&pack, [9; 32], manifest, "wasm".into(), InstallMode::Active, START).await.unwrap();
     let webhook = Webhook { pack, ..fixture.webhook(vec![fixture.event("d-1", None, "d-1")]) };
-    let stored = fixture.store.enqueue(webhook.clone()).await.unwrap();
+    let stored = fixture.store.work().enqueue(webhook.clone()).await.unwrap();
     assert!(matches!(stored, EnqueueOutcome::Stored { events, .. } if events != [first]));
-    assert!(matches!(fixture.store.enqueue(webhook).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
+    assert!(matches!(fixture.store.work().enqueue(webhook).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
 }

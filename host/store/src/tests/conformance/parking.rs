@@ -27,13 +27,13 @@ pub(super) fn parking(
 async fn park(fixture: &Fixture, tenant: Option<TenantName>, account: &str, keys: &[&str]) -> [usize; 3] {
     let events = keys.iter().map(|key| fixture.event(key, None, "body")).collect();
     let ParkOutcome { parked, duplicates, dropped, refused } =
-        fixture.store.park(parking(fixture, tenant, account, events)).await.unwrap();
+        fixture.store.parked().park(parking(fixture, tenant, account, events)).await.unwrap();
     [parked, duplicates, dropped + refused]
 }
 
 async fn parked(fixture: &Fixture, account: &str) -> Vec<ParkedEvent> {
     let (routes, page) = ([crate::testing::ROUTE.parse().unwrap()], PageRequest { after: None, limit: 10 });
-    fixture.store.parked_events(&app(), account, &routes, page).await.unwrap().items
+    fixture.store.parked().events(&app(), account, &routes, page).await.unwrap().items
 }
 
 // APP-17, APP-19
@@ -45,7 +45,7 @@ async fn parked_events_are_handed_over_once_and_in_order() {
     assert_eq!(park(&fixture, None, account, &["b", "a", "b"]).await, [2, 1, 0]);
     let large = vec![7; (1 << 20) + 1];
     let retry = vec![fixture.event("a", None, "body"), fixture.event("c", None, &large)];
-    assert_eq!(store.park(parking(&fixture, None, account, retry)).await.unwrap().parked, 1);
+    assert_eq!(store.parked().park(parking(&fixture, None, account, retry)).await.unwrap().parked, 1);
     assert_eq!(park(&fixture, None, &format!("{account} "), &["a"]).await, [1, 0, 0]);
     let events = parked(&fixture, account).await;
     assert_eq!(Vec::from_iter(events.iter().map(|event| event.dedup_key.as_str())), ["b", "a", "c"]);
@@ -56,16 +56,16 @@ async fn parked_events_are_handed_over_once_and_in_order() {
             tenant: tenant.clone(),
             ..fixture.webhook(vec![fixture.event(&event.dedup_key, Some("source"), &event.body)])
         };
-        store.hand_over(events.iter().map(|event| (event.ordinal, webhook(event))).collect())
+        store.parked().hand_over(events.iter().map(|event| (event.ordinal, webhook(event))).collect())
     };
     assert!(hand_over("gone".parse().unwrap()).await.unwrap().iter().all(Result::is_err));
     let (first, second) = tokio::join!(hand_over(tenant()), hand_over(tenant()));
     assert_eq!(first.unwrap().len() + second.unwrap().len(), 3);
     let head = fixture.claim(10).await;
     assert_eq!(head.len(), 1);
-    assert_eq!(store.event(head[0].event_id).await.unwrap().unwrap().event.dedup_key, "b");
-    assert_eq!(store.parked_accounts(&app(), &[account]).await.unwrap(), []);
-    assert_eq!(store.parked_apps().await.unwrap()[&app()], Amount { events: 1, bytes: 4 });
+    assert_eq!(store.queries().event(head[0].event_id).await.unwrap().unwrap().event.dedup_key, "b");
+    assert_eq!(store.parked().accounts(&app(), &[account]).await.unwrap(), []);
+    assert_eq!(store.parked().apps().await.unwrap()[&app()], Amount { events: 1, bytes: 4 });
     fixture.assert_counters_match().await;
 }
 
@@ -76,17 +76,22 @@ async fn another_payload_is_parked_and_becomes_a_variant() {
     let fixture = start().await;
     for (body, expected) in [("first", 1), ("second", 1), ("second", 0)] {
         let request = parking(&fixture, None, "account", vec![fixture.event("a", None, body)]);
-        assert_eq!(fixture.store.park(request).await.unwrap().parked, expected);
+        assert_eq!(fixture.store.parked().park(request).await.unwrap().parked, expected);
     }
     let webhook = |event: ParkedEvent| {
         let webhook = fixture.webhook(vec![fixture.event(&event.dedup_key, None, &event.body)]);
         (event.ordinal, Webhook { reused_key: ReusedKey::Variant, ..webhook })
     };
-    fixture.store.hand_over(parked(&fixture, "account").await.into_iter().map(webhook).collect()).await.unwrap();
+    fixture
+        .store
+        .parked()
+        .hand_over(parked(&fixture, "account").await.into_iter().map(webhook).collect())
+        .await
+        .unwrap();
     assert_eq!(parked(&fixture, "account").await, []);
     let [item] = &fixture.claim(10).await[..] else { panic!("only the first payload runs") };
-    assert_eq!(fixture.store.load_events(&[item.event_id]).await.unwrap()[0].body, "first");
-    let variants = fixture.store.event(item.event_id).await.unwrap().unwrap().variants;
+    assert_eq!(fixture.store.work().load_events(&[item.event_id]).await.unwrap()[0].body, "first");
+    let variants = fixture.store.queries().event(item.event_id).await.unwrap().unwrap().variants;
     assert_eq!(Vec::from_iter(variants.iter().map(|variant| variant.body.data.as_str())), ["second"]);
     fixture.assert_counters_match().await;
 }
@@ -111,16 +116,16 @@ async fn unknown_accounts_leave_room_for_tenants_and_only_their_events_expire() 
     assert_eq!(park(&fixture, Some(tenant()), "known", &["b"]).await, [1, 0, 0]);
     raw.execute(&format!("UPDATE parked_account SET event_count = event_count - {}", ACCOUNT_MAX.events)).await;
 
-    let listed = store.list_parked(2, PageRequest { after: None, limit: 10 }).await.unwrap().items;
+    let listed = store.parked().list(2, PageRequest { after: None, limit: 10 }).await.unwrap().items;
     assert_eq!(
         Vec::from_iter(listed.iter().map(|parked| (parked.account.as_str(), parked.amount.events))),
         [("new", 2), ("known", 2)]
     );
-    assert_eq!(store.purge_parked(DAY / 2, fixture.now()).await.unwrap(), 1);
-    assert_eq!(store.discard_parked(&app(), None).await.unwrap(), 2);
+    assert_eq!(store.parked().purge(DAY / 2, fixture.now()).await.unwrap(), 1);
+    assert_eq!(store.parked().discard(&app(), None).await.unwrap(), 2);
     fixture.advance(DAY);
-    assert_eq!(store.purge_parked(DAY / 2, fixture.now()).await.unwrap(), 0);
-    assert_eq!(store.discard_parked(&app(), Some("known")).await.unwrap(), 2);
+    assert_eq!(store.parked().purge(DAY / 2, fixture.now()).await.unwrap(), 0);
+    assert_eq!(store.parked().discard(&app(), Some("known")).await.unwrap(), 2);
     for table in ["parked_event", "parked_body", "parked_account", "parked_app"] {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, 0, "{table}");
     }
@@ -131,10 +136,10 @@ async fn unknown_accounts_leave_room_for_tenants_and_only_their_events_expire() 
 #[tokio::test]
 async fn signature_belongs_to_its_first_account_until_it_expires() {
     let fixture = start().await;
-    let claim = async |account| fixture.store.claim_signature([1; 32], [account; 32], fixture.now()).await.unwrap();
+    let claim = async |account| fixture.store.signatures().claim([1; 32], [account; 32], fixture.now()).await.unwrap();
     assert_eq!([claim(1).await, claim(2).await, claim(1).await], [true, false, true]);
-    assert_eq!(fixture.store.purge_signatures(fixture.now()).await.unwrap(), 0);
+    assert_eq!(fixture.store.signatures().purge(fixture.now()).await.unwrap(), 0);
     fixture.advance(DAY * 91);
     park(&fixture, None, "a later write", &["a"]).await;
-    assert_eq!(fixture.store.purge_signatures(fixture.now()).await.unwrap(), 1);
+    assert_eq!(fixture.store.signatures().purge(fixture.now()).await.unwrap(), 1);
 }

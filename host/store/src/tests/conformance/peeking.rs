@@ -20,19 +20,19 @@ async fn peek_shows_claim_order_and_status() {
     fixture.deliver("head", Some("repo")).await;
     fixture.deliver("blocked", Some("repo")).await;
     fixture.advance(Duration::from_secs(2));
-    let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap();
+    let peeked = fixture.store.queries().peek(&fixture.peek_request()).await.unwrap();
     let claimable: Vec<WorkItemId> = peeked.items.iter().filter(|item| item.is_claimable).map(|item| item.id).collect();
     let statuses: Vec<&str> = peeked.items.iter().map(|item| item.status.as_str()).collect();
     assert_eq!((statuses, peeked.blocked), (vec!["running", "retrying", "queued", "retrying"], 1));
-    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
+    let exact = fixture.store.queries().exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!(exact.claimable.total(), claimable.len() as u64);
     assert_eq!(exact.rows, exact.counters);
     let claimed = fixture.claim(10).await;
     assert_eq!(ids(&claimed), claimable, "the claim should match the peek");
-    let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap();
+    let peeked = fixture.store.queries().peek(&fixture.peek_request()).await.unwrap();
     let statuses: Vec<&str> = peeked.items.iter().map(|item| item.status.as_str()).collect();
     assert_eq!(statuses, ["retrying", "running", "running", "running"]);
-    let limited = fixture.store.peek(&PeekRequest { rows_max: 1, ..fixture.peek_request() }).await.unwrap();
+    let limited = fixture.store.queries().peek(&PeekRequest { rows_max: 1, ..fixture.peek_request() }).await.unwrap();
     assert_eq!(limited.items, peeked.items[..1]);
 }
 
@@ -46,7 +46,7 @@ async fn peek_filters_by_work_type() {
     let sql = "UPDATE work_item_counter SET work_type = 2";
     raw.execute(sql).await;
     raw.close().await;
-    let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap();
+    let peeked = fixture.store.queries().peek(&fixture.peek_request()).await.unwrap();
     assert_eq!(peeked, forebay_api::Queue { items: Vec::new(), blocked: 0 });
 }
 
@@ -54,14 +54,14 @@ async fn peek_filters_by_work_type() {
 #[tokio::test]
 async fn new_work_changes_queue_mark() {
     let fixture = start().await;
-    let empty = fixture.store.queue_mark(&pack()).await.unwrap();
-    assert_eq!(fixture.store.queue_mark(&pack()).await.unwrap(), empty);
+    let empty = fixture.store.queries().queue_mark(&pack()).await.unwrap();
+    assert_eq!(fixture.store.queries().queue_mark(&pack()).await.unwrap(), empty);
     fixture.deliver("d-1", Some("repo")).await;
-    let stored = fixture.store.queue_mark(&pack()).await.unwrap();
+    let stored = fixture.store.queries().queue_mark(&pack()).await.unwrap();
     assert_ne!(stored, empty);
     fixture.deliver("d-2", Some("repo")).await;
     let item = fixture.claim(1).await.pop().unwrap();
-    let claimed = fixture.store.queue_mark(&pack()).await.unwrap();
+    let claimed = fixture.store.queries().queue_mark(&pack()).await.unwrap();
     fixture.finish(&item, done(vec![])).await;
-    assert_ne!(fixture.store.queue_mark(&pack()).await.unwrap(), claimed, "a successor became the head");
+    assert_ne!(fixture.store.queries().queue_mark(&pack()).await.unwrap(), claimed, "a successor became the head");
 }

@@ -18,12 +18,12 @@ fn webhook(fixture: &Fixture, keys: &[&str]) -> (Vec<WorkItemId>, Webhook) {
 
 async fn deliver(fixture: &Fixture, key: &str) -> WorkItemId {
     let (ids, webhook) = webhook(fixture, &[key]);
-    assert!(matches!(fixture.store.enqueue(webhook).await.unwrap(), EnqueueOutcome::Stored { .. }));
+    assert!(matches!(fixture.store.work().enqueue(webhook).await.unwrap(), EnqueueOutcome::Stored { .. }));
     ids[0]
 }
 
 async fn projection_state(fixture: &Fixture, id: WorkItemId) -> (WorkState, ProjectionStatus) {
-    let row = fixture.store.work_item(id).await.unwrap().unwrap();
+    let row = fixture.store.queries().work_item(id).await.unwrap().unwrap();
     (row.state, row.projection.unwrap())
 }
 
@@ -68,18 +68,18 @@ async fn queued_generation_waits_for_active_one() {
 async fn burst_keeps_only_latest_generation_queued() {
     let fixture = start().await;
     let (first, webhook) = webhook(&fixture, &["d-1", "d-2", "d-3"]);
-    fixture.store.enqueue(webhook).await.unwrap();
+    fixture.store.work().enqueue(webhook).await.unwrap();
     let mut superseded = vec![first[1]];
     let mut last = first[2];
     for key in ["d-4", "d-5"] {
         superseded.push(last);
         last = deliver(&fixture, key).await;
-        let row = fixture.store.work_item(superseded[superseded.len() - 1]).await.unwrap().unwrap();
+        let row = fixture.store.queries().work_item(superseded[superseded.len() - 1]).await.unwrap().unwrap();
         assert_eq!((row.status, row.attempt), (RunStatus::Ignored, 0));
         assert_eq!(row.note, Some(format!("superseded by {last}")));
         assert_eq!(row.finished_at, Some(fixture.now()));
     }
-    let stats = fixture.store.stats().await.unwrap();
+    let stats = fixture.store.queries().stats().await.unwrap();
     let counts = [WorkState::Ready, WorkState::Blocked, WorkState::Done].map(|state| stats.work_items[&state]);
     assert_eq!(counts, [1, 1, 3]);
     assert_eq!(projection_state(&fixture, superseded[0]).await, FINISHED);
@@ -100,10 +100,10 @@ async fn queued_generation_blocks_no_other_route_or_source() {
     let event = fixture.event("d-5", Some("other"), "d-5");
     let other = event.work_item_id;
     let (_, webhook) = webhook(&fixture, &[]);
-    fixture.store.enqueue(Webhook { events: vec![event], ..webhook }).await.unwrap();
+    fixture.store.work().enqueue(Webhook { events: vec![event], ..webhook }).await.unwrap();
     assert_eq!(fixture.drain().await, [ordered, strict, other]);
     assert_eq!(projection_state(&fixture, queued).await, QUEUED);
-    assert_eq!(fixture.store.exact_stats(None, fixture.now()).await.unwrap().claimable.total(), 0);
+    assert_eq!(fixture.store.queries().exact_stats(None, fixture.now()).await.unwrap().claimable.total(), 0);
     fixture.assert_counters_match().await;
 }
 
@@ -115,9 +115,9 @@ async fn event_without_source_is_not_projected() {
     let events = vec![fixture.event("d-1", None, "1"), fixture.event("d-2", None, "2")];
     let ids: Vec<_> = events.iter().map(|event| event.work_item_id).collect();
     let (_, webhook) = webhook(&fixture, &[]);
-    fixture.store.enqueue(Webhook { events, ..webhook }).await.unwrap();
+    fixture.store.work().enqueue(Webhook { events, ..webhook }).await.unwrap();
     assert_eq!(fixture.drain().await, ids);
-    assert_eq!(fixture.store.work_item(ids[0]).await.unwrap().unwrap().projection, None);
+    assert_eq!(fixture.store.queries().work_item(ids[0]).await.unwrap().unwrap().projection, None);
 }
 
 // COA-3, CLM-8
@@ -135,7 +135,7 @@ async fn dead_generation_is_active_until_it_leaves_lane() {
     fixture.finish_next(dead(false)).await;
     assert_eq!(projection_state(&fixture, second).await, (WorkState::Dead, ProjectionStatus::Active));
     assert_eq!(projection_state(&fixture, third).await, QUEUED);
-    assert!(fixture.store.skip_dead(second).await.unwrap());
+    assert!(fixture.store.work().skip_dead(second).await.unwrap());
     assert_eq!(projection_state(&fixture, second).await, (WorkState::Dead, ProjectionStatus::Finished));
     assert_eq!(fixture.drain().await, [third]);
     fixture.assert_counters_match().await;
@@ -170,7 +170,7 @@ async fn claim_skips_inactive_generation() {
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("UPDATE work_item SET projection_active_key = NULL").await;
     assert!(fixture.claim(10).await.is_empty());
-    assert_eq!(fixture.store.exact_stats(None, fixture.now()).await.unwrap().claimable.total(), 0);
+    assert_eq!(fixture.store.queries().exact_stats(None, fixture.now()).await.unwrap().claimable.total(), 0);
     raw.execute("UPDATE work_item SET projection_active_key = projection_key").await;
     raw.close().await;
     assert_eq!(ids(&fixture.claim(10).await), [active]);
@@ -187,7 +187,7 @@ async fn finish_and_successor_activation_are_atomic() {
         let item = fixture.claim(1).await.pop().unwrap();
         let finish = fixture.finish_request(&item, done(vec![]));
         fixture.store.inject_fault(fault);
-        assert!(fixture.store.finish(finish.clone()).await.is_err());
+        assert!(fixture.store.leases().finish(finish.clone()).await.is_err());
         let expected = match fault {
             CommitFault::BeforeCommit | CommitFault::Panic => {
                 ((WorkState::Processing, ProjectionStatus::Active), QUEUED)
@@ -199,7 +199,7 @@ async fn finish_and_successor_activation_are_atomic() {
             expected,
             "{fault:?}"
         );
-        let retried = fixture.store.finish(finish).await.unwrap();
+        let retried = fixture.store.leases().finish(finish).await.unwrap();
         assert_eq!(retried == FinishOutcome::Applied, fault == CommitFault::BeforeCommit, "{fault:?}");
         assert_eq!(fixture.drain().await, [second]);
         fixture.assert_counters_match().await;
@@ -238,7 +238,7 @@ async fn sweep_activates_stranded_successor() {
     raw.execute("UPDATE work_item_counter SET state = 4 WHERE state = 1").await;
     raw.close().await;
     assert_eq!(projection_state(&fixture, first).await, FINISHED);
-    let sweep = fixture.store.sweep_lanes(SweepCursor::default()).await.unwrap();
+    let sweep = fixture.store.work().sweep_lanes(SweepCursor::default()).await.unwrap();
     assert_eq!((sweep.lanes, sweep.repaired), (1, 1));
     assert_eq!(projection_state(&fixture, queued).await, READY);
     assert_eq!(fixture.drain().await, [queued]);

@@ -7,7 +7,7 @@ use super::*;
 const NOW: Timestamp = START;
 
 pub(super) async fn acquire(fixture: &Fixture, shard: u16) -> ShardLease {
-    let lease = fixture.store.acquire_shard(ShardId(shard), fixture.host_id(), LEASE, fixture.now()).await.unwrap();
+    let lease = fixture.store.shards().acquire(ShardId(shard), fixture.host_id(), LEASE, fixture.now()).await.unwrap();
     lease.expect("the shard should be unowned")
 }
 
@@ -25,7 +25,7 @@ pub(super) fn shard(fixture: &Fixture) -> u16 {
 
 pub(super) async fn admit(fixture: &Fixture, lease: ShardLease, id: MessageId, generation: u32) -> Admission {
     let request = AdmissionRequest { id, generation };
-    fixture.store.admit(lease, vec![request], fixture.now()).await.unwrap()[0]
+    fixture.store.messages().admit(lease, vec![request], fixture.now()).await.unwrap()[0]
 }
 
 /// Records the outcome of an attempt in the message's first generation. Returns whether it was applied.
@@ -40,7 +40,7 @@ pub(super) async fn record(
 }
 
 async fn record_outcome(fixture: &Fixture, lease: ShardLease, outcome: OutcomeRecord) -> bool {
-    fixture.store.record_outcomes(lease, vec![outcome], fixture.now()).await.unwrap()[0]
+    fixture.store.messages().record_outcomes(lease, vec![outcome], fixture.now()).await.unwrap()[0]
 }
 
 pub(super) fn outcome(id: MessageId, generation: u32, attempt: u32, after: AfterAttempt) -> OutcomeRecord {
@@ -80,17 +80,17 @@ async fn feed_lists_commands_in_commit_order() {
     fixture.emit(messages).await;
     let shard = ShardId(shard(&fixture));
     let feed = async |after, nonterminal_only| {
-        let page = fixture.store.feed(shard, after, nonterminal_only, 100).await.unwrap();
+        let page = fixture.store.messages().feed(shard, after, nonterminal_only, 100).await.unwrap();
         page.entries.iter().map(|entry| (entry.seq, entry.id)).collect::<Vec<_>>()
     };
     let expected: Vec<_> = (1..).zip(message_ids.clone()).collect();
     assert_eq!(feed(0, false).await, expected);
-    assert_eq!(fixture.store.feed_end(shard).await.unwrap(), 6);
+    assert_eq!(fixture.store.messages().feed_end(shard).await.unwrap(), 6);
 
-    fixture.store.cancel(message_ids[1], NOW).await.unwrap();
-    fixture.store.reschedule(message_ids[0], NOW + LEASE).await.unwrap();
+    fixture.store.messages().cancel(message_ids[1], NOW).await.unwrap();
+    fixture.store.messages().reschedule(message_ids[0], NOW + LEASE).await.unwrap();
     assert_eq!(feed(6, false).await, [(7, message_ids[1]), (8, message_ids[0])]);
-    assert_eq!(fixture.store.feed_end(shard).await.unwrap(), 8);
+    assert_eq!(fixture.store.messages().feed_end(shard).await.unwrap(), 8);
 
     let lease = acquire(&fixture, shard.0).await;
     admit(&fixture, lease, message_ids[2], 1).await;
@@ -100,9 +100,9 @@ async fn feed_lists_commands_in_commit_order() {
         feed(0, true).await,
         [(4, message_ids[3]), (5, message_ids[4]), (6, message_ids[5]), (8, message_ids[0])]
     );
-    let page = fixture.store.feed(shard, 4, true, 2).await.unwrap();
+    let page = fixture.store.messages().feed(shard, 4, true, 2).await.unwrap();
     assert_eq!(page.entries.iter().map(|entry| entry.seq).collect::<Vec<_>>(), [5, 6]);
-    assert!(fixture.store.feed(ShardId(1 - shard.0), 0, false, 100).await.unwrap().entries.is_empty());
+    assert!(fixture.store.messages().feed(ShardId(1 - shard.0), 0, false, 100).await.unwrap().entries.is_empty());
 }
 
 // TL-2: a snapshot can include a transaction but miss an earlier one that it waited for. Reading past the shard's
@@ -115,7 +115,7 @@ async fn feed_page_stops_at_recorded_end() {
     let shard = ShardId(shard(&fixture));
     let mut raw = RawConnection::open(&fixture).await;
     let read_seqs = async |end: u64, nonterminal_only| {
-        let page = fixture.store.feed(shard, 0, nonterminal_only, 100).await.unwrap();
+        let page = fixture.store.messages().feed(shard, 0, nonterminal_only, 100).await.unwrap();
         assert_eq!(page.end, end);
         page.entries.iter().map(|entry| entry.seq).collect::<Vec<_>>()
     };
@@ -142,14 +142,14 @@ async fn admission_starts_attempt_and_outcome_finishes_it() {
     let retry_at = NOW + Duration::from_secs(60);
     assert!(record(&fixture, lease, id, 1, AfterAttempt::RetryAt(retry_at)).await);
     assert!(!record(&fixture, lease, id, 1, AfterAttempt::Published).await, "already recorded");
-    let waiting = fixture.store.message(id).await.unwrap().unwrap();
+    let waiting = fixture.store.queries().message(id).await.unwrap().unwrap();
     assert_eq!(waiting.entry.state, MessageState::RetryWait);
     assert_eq!((waiting.entry.eligible_at, waiting.entry.due_at), (retry_at, NOW));
     assert_eq!((waiting.detail.status, waiting.detail.error.as_deref()), (Some(503), Some("refused")));
 
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 2 });
     assert!(record(&fixture, lease, id, 2, AfterAttempt::Published).await);
-    let entry = fixture.store.message_entries(&[id]).await.unwrap().remove(0);
+    let entry = fixture.store.messages().entries(&[id]).await.unwrap().remove(0);
     assert_eq!((entry.state, entry.attempt), (MessageState::Published, 2));
     fixture.store.assert_counters_match().await;
 }
@@ -162,7 +162,7 @@ async fn outcome_from_previous_generation_is_ignored() {
     let (id, lease) = schedule_message(&fixture).await;
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });
     assert!(record(&fixture, lease, id, 1, AfterAttempt::RetryAt(NOW)).await);
-    let rescheduled = fixture.store.reschedule(id, NOW).await.unwrap();
+    let rescheduled = fixture.store.messages().reschedule(id, NOW).await.unwrap();
     assert_eq!(rescheduled, RescheduleOutcome::Rescheduled { generation: 2 });
     assert_eq!(admit(&fixture, lease, id, 2).await, Admission::Admitted { attempt: 1 });
 
@@ -178,10 +178,10 @@ async fn outcome_from_previous_generation_is_ignored() {
 async fn cancelled_message_is_not_admitted() {
     let fixture = start().await;
     let (id, lease) = schedule_message(&fixture).await;
-    assert_eq!(fixture.store.cancel(id, NOW).await.unwrap(), CancelOutcome::Cancelled);
-    assert_eq!(fixture.store.cancel(id, NOW).await.unwrap(), CancelOutcome::AlreadyCancelled);
+    assert_eq!(fixture.store.messages().cancel(id, NOW).await.unwrap(), CancelOutcome::Cancelled);
+    assert_eq!(fixture.store.messages().cancel(id, NOW).await.unwrap(), CancelOutcome::AlreadyCancelled);
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Stale);
-    let reschedule = fixture.store.reschedule(id, NOW).await.unwrap();
+    let reschedule = fixture.store.messages().reschedule(id, NOW).await.unwrap();
     assert_eq!(reschedule, RescheduleOutcome::TooLate(TooLate::NotPending(MessageState::Cancelled)));
 }
 
@@ -193,14 +193,17 @@ async fn commands_after_admission_are_too_late() {
     let (id, lease) = schedule_message(&fixture).await;
     admit(&fixture, lease, id, 1).await;
     let too_late = MessageState::Publishing;
-    assert_eq!(fixture.store.cancel(id, NOW).await.unwrap(), CancelOutcome::TooLate(TooLate::NotPending(too_late)));
     assert_eq!(
-        fixture.store.reschedule(id, NOW).await.unwrap(),
+        fixture.store.messages().cancel(id, NOW).await.unwrap(),
+        CancelOutcome::TooLate(TooLate::NotPending(too_late))
+    );
+    assert_eq!(
+        fixture.store.messages().reschedule(id, NOW).await.unwrap(),
         RescheduleOutcome::TooLate(TooLate::NotPending(too_late))
     );
     assert!(record(&fixture, lease, id, 1, AfterAttempt::Uncertain).await);
     assert_eq!(
-        fixture.store.cancel(id, NOW).await.unwrap(),
+        fixture.store.messages().cancel(id, NOW).await.unwrap(),
         CancelOutcome::TooLate(TooLate::NotPending(MessageState::Uncertain))
     );
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Stale, "an operator must resolve it first");
@@ -223,20 +226,23 @@ async fn uncertain_attempt_prevents_cancel_and_reschedule() {
     let fixture = start().await;
     let (id, lease) = uncertain_retry(&fixture).await;
     let may_have_arrived = TooLate::MayHaveArrived(MessageState::RetryWait);
-    let before = fixture.store.message_entries(&[id]).await.unwrap();
-    assert_eq!(fixture.store.cancel(id, NOW).await.unwrap(), CancelOutcome::TooLate(may_have_arrived));
-    assert_eq!(fixture.store.reschedule(id, NOW).await.unwrap(), RescheduleOutcome::TooLate(may_have_arrived));
-    assert_eq!(fixture.store.message_entries(&[id]).await.unwrap(), before, "the message should be unchanged");
+    let before = fixture.store.messages().entries(&[id]).await.unwrap();
+    assert_eq!(fixture.store.messages().cancel(id, NOW).await.unwrap(), CancelOutcome::TooLate(may_have_arrived));
+    assert_eq!(
+        fixture.store.messages().reschedule(id, NOW).await.unwrap(),
+        RescheduleOutcome::TooLate(may_have_arrived)
+    );
+    assert_eq!(fixture.store.messages().entries(&[id]).await.unwrap(), before, "the message should be unchanged");
     // Retries continue, but a later definite failure does not clear the uncertainty.
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 2 });
     assert!(record(&fixture, lease, id, 2, AfterAttempt::RetryAt(NOW)).await);
-    assert_eq!(fixture.store.cancel(id, NOW).await.unwrap(), CancelOutcome::TooLate(may_have_arrived));
+    assert_eq!(fixture.store.messages().cancel(id, NOW).await.unwrap(), CancelOutcome::TooLate(may_have_arrived));
     // Neither does a new generation.
     admit(&fixture, lease, id, 1).await;
     assert!(record(&fixture, lease, id, 3, AfterAttempt::Dead).await);
-    fixture.store.redrive(vec![id], NOW).await.unwrap();
+    fixture.store.messages().redrive(vec![id], NOW).await.unwrap();
     let may_have_arrived = TooLate::MayHaveArrived(MessageState::Scheduled);
-    assert_eq!(fixture.store.cancel(id, NOW).await.unwrap(), CancelOutcome::TooLate(may_have_arrived));
+    assert_eq!(fixture.store.messages().cancel(id, NOW).await.unwrap(), CancelOutcome::TooLate(may_have_arrived));
 }
 
 // TL-6, LAN-4
@@ -250,24 +256,27 @@ async fn resolving_uncertain_retry_keeps_its_position() {
     ] {
         let fixture = start().await;
         let (id, lease) = uncertain_retry(&fixture).await;
-        let position = fixture.store.message_entries(&[id]).await.unwrap()[0].position;
-        assert_eq!(fixture.store.resolve(id, resolution, fixture.now()).await.unwrap(), ResolveOutcome::Resolved);
+        let position = fixture.store.messages().entries(&[id]).await.unwrap()[0].position;
+        assert_eq!(
+            fixture.store.messages().resolve(id, resolution, fixture.now()).await.unwrap(),
+            ResolveOutcome::Resolved
+        );
         // The acknowledged resolution invalidates any earlier claim.
         assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Stale, "{resolution:?}");
         fixture.store.sequence_all().await;
-        let entry = fixture.store.message_entries(&[id]).await.unwrap().remove(0);
+        let entry = fixture.store.messages().entries(&[id]).await.unwrap().remove(0);
         let (generation, attempt) = if resolution == Resolution::Retry { (2, 0) } else { (1, 1) };
         assert_eq!(
             (entry.state, entry.generation, entry.attempt, entry.position),
             (state, generation, attempt, position)
         );
         assert!(entry.seq > position, "the resolution should appear in the feed");
-        assert_eq!(fixture.store.count_rows().await.unwrap(), fixture.store.stats().await.unwrap());
-        let uncertain = fixture.store.message(id).await.unwrap().unwrap().detail.uncertain_attempts;
+        assert_eq!(fixture.store.count_rows().await.unwrap(), fixture.store.queries().stats().await.unwrap());
+        let uncertain = fixture.store.queries().message(id).await.unwrap().unwrap().detail.uncertain_attempts;
         assert_eq!(uncertain, u32::from(resolution != Resolution::Dead), "only `Dead` clears the uncertainty");
         if resolution == Resolution::Dead {
-            fixture.store.redrive(vec![id], NOW).await.unwrap();
-            assert_eq!(fixture.store.cancel(id, NOW).await.unwrap(), CancelOutcome::Cancelled);
+            fixture.store.messages().redrive(vec![id], NOW).await.unwrap();
+            assert_eq!(fixture.store.messages().cancel(id, NOW).await.unwrap(), CancelOutcome::Cancelled);
         }
     }
 }
@@ -285,13 +294,13 @@ async fn cancel_and_admission_race_has_one_winner() {
         // Alternate which side is delayed, so that each wins some rounds.
         let pause = async |reads: usize| {
             for _ in 0..reads {
-                fixture.store.feed_end(lease.shard).await.unwrap();
+                fixture.store.messages().feed_end(lease.shard).await.unwrap();
             }
         };
         let (cancel_delay, admission_delay) = if round % 2 == 0 { (0, round / 4) } else { (round / 4, 0) };
         let cancel = async {
             pause(cancel_delay).await;
-            fixture.store.cancel(message.id, NOW).await.unwrap()
+            fixture.store.messages().cancel(message.id, NOW).await.unwrap()
         };
         let admission = async {
             pause(admission_delay).await;
@@ -308,7 +317,7 @@ async fn cancel_and_admission_race_has_one_winner() {
 
 async fn reacquire(fixture: &Fixture) -> ShardLease {
     let host = HostId::from_bytes([5; 16]);
-    fixture.store.acquire_shard(ShardId(shard(fixture)), host, LEASE, NOW).await.unwrap().unwrap()
+    fixture.store.shards().acquire(ShardId(shard(fixture)), host, LEASE, NOW).await.unwrap().unwrap()
 }
 
 // TL-5
@@ -320,18 +329,18 @@ async fn reschedule_starts_new_generation() {
     admit(&fixture, lease, id, 1).await;
     record(&fixture, lease, id, 1, AfterAttempt::RetryAt(NOW)).await;
     let due_at = NOW + Duration::from_secs(3_600);
-    let result = fixture.store.reschedule(id, due_at).await.unwrap();
+    let result = fixture.store.messages().reschedule(id, due_at).await.unwrap();
     assert_eq!(result, RescheduleOutcome::Rescheduled { generation: 2 });
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Stale, "the older generation is superseded");
-    let entry = fixture.store.message_entries(&[id]).await.unwrap().remove(0);
+    let entry = fixture.store.messages().entries(&[id]).await.unwrap().remove(0);
     assert_eq!((entry.state, entry.generation, entry.attempt), (MessageState::Scheduled, 2, 0));
     assert_eq!((entry.due_at, entry.eligible_at), (due_at, due_at));
     assert_eq!(admit(&fixture, lease, id, 2).await, Admission::Admitted { attempt: 1 });
 
     let unknown_id = MessageId::from_bytes([9; 16]);
-    assert_eq!(fixture.store.cancel(unknown_id, NOW).await.unwrap(), CancelOutcome::NotFound);
-    assert_eq!(fixture.store.reschedule(unknown_id, NOW).await.unwrap(), RescheduleOutcome::NotFound);
-    assert!(fixture.store.message_entries(&[unknown_id]).await.unwrap().is_empty());
+    assert_eq!(fixture.store.messages().cancel(unknown_id, NOW).await.unwrap(), CancelOutcome::NotFound);
+    assert_eq!(fixture.store.messages().reschedule(unknown_id, NOW).await.unwrap(), RescheduleOutcome::NotFound);
+    assert!(fixture.store.messages().entries(&[unknown_id]).await.unwrap().is_empty());
 }
 
 // TL-6
@@ -349,9 +358,9 @@ async fn new_owner_settles_abandoned_attempts() {
     }
     fixture.advance(LEASE);
     let next = acquire(&fixture, crashed.shard.0).await;
-    let abandoned = fixture.store.publishing_entries(next.shard, None, 2).await.unwrap();
+    let abandoned = fixture.store.messages().publishing_entries(next.shard, None, 2).await.unwrap();
     assert_eq!(abandoned.iter().map(|entry| entry.id).collect::<Vec<_>>(), message_ids[..2]);
-    let abandoned = fixture.store.publishing_entries(next.shard, Some(message_ids[1]), 2).await.unwrap();
+    let abandoned = fixture.store.messages().publishing_entries(next.shard, Some(message_ids[1]), 2).await.unwrap();
     assert_eq!(abandoned.iter().map(|entry| (entry.id, entry.attempt)).collect::<Vec<_>>(), [(message_ids[2], 1)]);
     assert!(record(&fixture, next, message_ids[0], 1, AfterAttempt::RetryAt(NOW)).await);
     assert!(record(&fixture, next, message_ids[1], 1, AfterAttempt::Uncertain).await);
@@ -368,20 +377,20 @@ async fn stale_shard_lease_cannot_admit_or_record() {
     fixture.emit(vec![other.clone()]).await;
     admit(&fixture, old, id, 1).await;
     let contender = fixture.host_id();
-    let acquired = fixture.store.acquire_shard(old.shard, contender, LEASE, fixture.now()).await.unwrap();
+    let acquired = fixture.store.shards().acquire(old.shard, contender, LEASE, fixture.now()).await.unwrap();
     assert_eq!(acquired, None, "the lease has not expired");
 
     fixture.advance(LEASE);
     if fixture.store.is_shared() {
         assert_eq!(admit(&fixture, old, other.id, 1).await, Admission::LeaseExpired);
     }
-    let new = fixture.store.acquire_shard(old.shard, contender, LEASE, fixture.now()).await.unwrap().unwrap();
+    let new = fixture.store.shards().acquire(old.shard, contender, LEASE, fixture.now()).await.unwrap().unwrap();
     assert_eq!(new.epoch, old.epoch + 1);
     assert_eq!(admit(&fixture, old, other.id, 1).await, Admission::Fenced);
     assert!(!record(&fixture, old, id, 1, AfterAttempt::Published).await);
     assert!(!expire(&fixture, old, other.id).await);
     assert_eq!(fixture.store.renew_shard(old, LEASE, fixture.now()).await.unwrap(), None);
-    fixture.store.release_shard(old).await.unwrap();
+    fixture.store.shards().release(old).await.unwrap();
     assert_eq!(admit(&fixture, new, other.id, 1).await, Admission::Admitted { attempt: 1 });
     assert!(record(&fixture, new, id, 1, AfterAttempt::Published).await);
 }
@@ -405,21 +414,21 @@ async fn single_host_lease_survives_clock_jump() {
 async fn shard_lease_renew_release_and_reacquire() {
     let fixture = start().await;
     let host = fixture.host_id();
-    let acquire = async |host| fixture.store.acquire_shard(ShardId(0), host, LEASE, fixture.now()).await.unwrap();
+    let acquire = async |host| fixture.store.shards().acquire(ShardId(0), host, LEASE, fixture.now()).await.unwrap();
     let lease = acquire(host).await.unwrap();
     fixture.advance(LEASE / 2);
     let renewed = fixture.store.renew_shard(lease, LEASE, fixture.now()).await.unwrap().unwrap();
     assert_eq!((renewed.epoch, renewed.until), (lease.epoch, fixture.now() + LEASE));
     assert_eq!(acquire(host).await.unwrap().epoch, lease.epoch + 1, "reacquiring bumps the epoch");
-    fixture.store.release_shard(ShardLease { epoch: lease.epoch + 1, ..lease }).await.unwrap();
+    fixture.store.shards().release(ShardLease { epoch: lease.epoch + 1, ..lease }).await.unwrap();
     assert_eq!(acquire(fixture.host_id()).await.unwrap().epoch, lease.epoch + 2);
-    let unknown_shard = fixture.store.acquire_shard(ShardId(7), host, LEASE, fixture.now()).await;
+    let unknown_shard = fixture.store.shards().acquire(ShardId(7), host, LEASE, fixture.now()).await;
     assert!(matches!(unknown_shard, Err(StoreError::Rejected(_))));
 }
 
 async fn expire(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
     let request = AdmissionRequest { id, generation: 1 };
-    fixture.store.expire(lease, vec![request], fixture.now()).await.unwrap()[0]
+    fixture.store.messages().expire(lease, vec![request], fixture.now()).await.unwrap()[0]
 }
 
 // TL-3
@@ -451,7 +460,7 @@ async fn feed_growth_notifies_subscribers() {
     admit(&fixture, lease, id, 1).await;
     assert!(feed.is_empty(), "admission does not extend the feed");
     record(&fixture, lease, id, 1, AfterAttempt::RetryAt(NOW)).await;
-    fixture.store.cancel(id, NOW).await.unwrap();
+    fixture.store.messages().cancel(id, NOW).await.unwrap();
     assert!(feed.try_recv().is_ok());
 }
 
@@ -468,7 +477,7 @@ async fn attempt_log_keeps_first_and_latest_failures_and_the_success() {
         admit(&fixture, lease, id, 1).await;
         let failure =
             OutcomeRecord { refunded: true, trace: trace(number), ..outcome(id, 1, 1, AfterAttempt::RetryAt(NOW)) };
-        let applied = fixture.store.record_outcomes(lease, vec![failure; 2], NOW).await.unwrap();
+        let applied = fixture.store.messages().record_outcomes(lease, vec![failure; 2], NOW).await.unwrap();
         assert_eq!(applied, [true, false], "a repeated outcome is ignored");
     }
     // Record the success in a batch with a row that has no response.
@@ -476,9 +485,14 @@ async fn attempt_log_keeps_first_and_latest_failures_and_the_success() {
     admit(&fixture, lease, other, 1).await;
     admit(&fixture, lease, id, 1).await;
     let success = OutcomeRecord { status: Some(200), trace: trace(104), ..outcome(id, 1, 1, AfterAttempt::Published) };
-    fixture.store.record_outcomes(lease, vec![outcome(other, 1, 1, AfterAttempt::Dead), success], NOW).await.unwrap();
+    fixture
+        .store
+        .messages()
+        .record_outcomes(lease, vec![outcome(other, 1, 1, AfterAttempt::Dead), success], NOW)
+        .await
+        .unwrap();
 
-    let log = fixture.store.message(id).await.unwrap().unwrap().detail.attempts;
+    let log = fixture.store.queries().message(id).await.unwrap().unwrap().detail.attempts;
     assert!(log.iter().map(|attempt| attempt.number).eq((1..=10).chain(14..=104)));
     for attempt in log {
         let status = if attempt.number == 104 { 200 } else { 503 };
@@ -495,6 +509,6 @@ async fn custom_idempotency_key_is_scoped_to_the_tenant() {
     let mut message = fixture.message("sink", NOW);
     message.idempotency_key = Some("other:order-1".to_owned());
     let ids = fixture.emit(vec![message]).await;
-    let payload = fixture.store.payloads(&ids).await.unwrap().remove(0);
+    let payload = fixture.store.messages().payloads(&ids).await.unwrap().remove(0);
     assert_eq!(payload.idempotency_key, format!("{}:other:order-1", tenant()));
 }

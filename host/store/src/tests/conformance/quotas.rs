@@ -27,7 +27,7 @@ const MESSAGE_BYTES: i64 = 16;
 pub(super) fn set_tenant(fixture: &Fixture, state: TenantState, quota: StorageQuota) -> TenantDirectory {
     let tenants = TenantDirectory::new([]);
     tenants.set(&tenant(), Some(Tenant { id: 1, state, weight: 1, packs: None, quota }));
-    fixture.store.set_tenants(tenants.clone());
+    fixture.store.tenants().set_directory(tenants.clone());
     tenants
 }
 
@@ -38,19 +38,19 @@ fn set_row_quota(fixture: &Fixture, rows: u64) -> TenantDirectory {
 /// Returns the usage of `acme`, after checking it against a recount.
 pub(super) async fn usage(fixture: &Fixture) -> Usage {
     fixture.assert_counters_match().await;
-    fixture.store.usage(&[tenant()]).await.unwrap().get(&tenant())
+    fixture.store.tenants().usage(&[tenant()]).await.unwrap().get(&tenant())
 }
 
 async fn enqueue(fixture: &Fixture, key: &str, body: &str, reused_key: ReusedKey) -> EnqueueOutcome {
     let webhook = Webhook { reused_key, ..fixture.webhook(vec![fixture.event(key, Some("s"), body)]) };
-    fixture.store.enqueue(webhook).await.unwrap()
+    fixture.store.work().enqueue(webhook).await.unwrap()
 }
 
 async fn send(fixture: &Fixture, key: &str) -> Option<MessageId> {
     let (tenant, now) = (tenant(), fixture.now());
     let key = Some(SendKey::new(&tenant, key, [0; 32]));
     let items = vec![SendItem { key, messages: vec![fixture.message("sink", now)] }];
-    match fixture.store.send(SendRequest { tenant, items, now }).await.unwrap() {
+    match fixture.store.messages().send(SendRequest { tenant, items, now }).await.unwrap() {
         SendOutcome::Accepted(items) => Some(items[0].messages[0].id),
         outcome => {
             assert_eq!(outcome, SendOutcome::OverQuota);
@@ -122,12 +122,22 @@ async fn usage_follows_every_kind_of_write() {
     let read = Reading { reader: "r".parse().unwrap(), key: "k".to_owned(), value: Some("record".into()) };
     let replay = fixture.finish_next(done_with(FlowChanges { input, ..set_state("state") }, vec![read])).await;
     assert_change("state, an input and a read", 1, 5 + 5 + 7, 0).await;
-    fixture.store.replay(vec![Replay { allows_repeats: true, ..fixture.replay_request(replay.id) }]).await.unwrap();
+    fixture
+        .store
+        .work()
+        .replay(vec![Replay { allows_repeats: true, ..fixture.replay_request(replay.id) }])
+        .await
+        .unwrap();
     let replay = fixture.finish_next(done_with(set_state("1"), Vec::new())).await;
     assert_change("a replay that shrinks the state", 1, -4, 0).await;
-    store.delete_record(source()).await.unwrap();
+    store.records().delete(source()).await.unwrap();
     assert_change("deleting the state", -1, -1, 0).await;
-    fixture.store.replay(vec![Replay { allows_repeats: true, ..fixture.replay_request(replay.id) }]).await.unwrap();
+    fixture
+        .store
+        .work()
+        .replay(vec![Replay { allows_repeats: true, ..fixture.replay_request(replay.id) }])
+        .await
+        .unwrap();
     fixture.finish_next(done_with(set_state("22"), Vec::new())).await;
     assert_change("a replay that sets it again", 2, 2, 0).await;
 
@@ -136,15 +146,15 @@ async fn usage_follows_every_kind_of_write() {
     admit(&fixture, lease, id, 1).await;
     record(&fixture, lease, id, 1, AfterAttempt::Dead).await;
     assert_change("its death, with a logged attempt", 1, 0, -1).await;
-    store.redrive(vec![id], START).await.unwrap();
+    store.messages().redrive(vec![id], START).await.unwrap();
     assert_change("a redrive", 0, 0, 1).await;
-    store.cancel(id, START).await.unwrap();
+    store.messages().cancel(id, START).await.unwrap();
     assert_change("a cancellation", 0, 0, -1).await;
 
     let entry = audit_entry(&fixture);
-    store.save_audit(entry.clone(), Some(tenant())).await.unwrap();
-    store.save_audit(AuditEntry { path: "/path".to_owned(), ..entry }, Some(tenant())).await.unwrap();
-    store.save_audit(audit_entry(&fixture), None).await.unwrap();
+    store.audit().save(entry.clone(), Some(tenant())).await.unwrap();
+    store.audit().save(AuditEntry { path: "/path".to_owned(), ..entry }, Some(tenant())).await.unwrap();
+    store.audit().save(audit_entry(&fixture), None).await.unwrap();
     assert_change("its own audited request, and an operator's", 1, "/path{}".len() as i64, 0).await;
 
     // Retention keeps the newest event, message and replay.
@@ -154,8 +164,8 @@ async fn usage_follows_every_kind_of_write() {
     store.sequence_all().await;
     fixture.advance(100 * DAY);
     run_retention(&fixture, &RetentionPeriods::from_days(7, 7, Some(7))).await;
-    store.purge_states(fixture.now()).await.unwrap();
-    store.purge_audit(DAY, fixture.now()).await.unwrap();
+    store.records().purge_states(fixture.now()).await.unwrap();
+    store.audit().purge(DAY, fixture.now()).await.unwrap();
     assert_eq!(usage(&fixture).await, Usage::rows(1), "only the lane remains");
 
     let mut raw = RawConnection::open(&fixture).await;
@@ -169,15 +179,15 @@ async fn usage_follows_every_kind_of_write() {
 #[tokio::test]
 async fn new_tenant_does_not_pay_for_the_audit_entries_of_an_erased_one() {
     let fixture = start().await;
-    fixture.store.save_audit(audit_entry(&fixture), Some(tenant())).await.unwrap();
+    fixture.store.audit().save(audit_entry(&fixture), Some(tenant())).await.unwrap();
     for op in [ResourceOp::Set("{}".to_owned()), ResourceOp::Remove] {
         fixture.change_tenant(op).await;
     }
-    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
+    assert_eq!(fixture.store.retention().erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
     fixture.advance(2 * DAY);
     fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
     assert_eq!(usage(&fixture).await, Usage::default());
-    assert_eq!(fixture.store.purge_audit(DAY, fixture.now()).await.unwrap(), 1);
+    assert_eq!(fixture.store.audit().purge(DAY, fixture.now()).await.unwrap(), 1);
     assert_eq!(usage(&fixture).await, Usage::default());
 }
 
@@ -237,14 +247,14 @@ async fn runs_of_a_disabled_tenant_leave_the_queue_until_they_are_released() {
     }
     assert_eq!(claimed, other);
     assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::LeaseLost);
-    let queue = fixture.store.peek(&PeekRequest { rows_max: 999, ..fixture.peek_request() }).await.unwrap();
+    let queue = fixture.store.queries().peek(&PeekRequest { rows_max: 999, ..fixture.peek_request() }).await.unwrap();
     assert_eq!(queue.items.iter().filter(|item| item.status == RunStatus::Queued && !item.is_claimable).count(), 301);
-    assert_eq!(fixture.store.holds().await.unwrap(), [(tenant(), WorkType::ConnectorEvent)]);
+    assert_eq!(fixture.store.work().holds().await.unwrap(), [(tenant(), WorkType::ConnectorEvent)]);
 
     set_tenant(&fixture, TenantState::Active, StorageQuota::NONE);
-    let release = async || fixture.store.release_held(tenant(), WorkType::ConnectorEvent).await.unwrap();
+    let release = async || fixture.store.work().release_held(tenant(), WorkType::ConnectorEvent).await.unwrap();
     assert_eq!([release().await, release().await, release().await], [true, false, false]);
-    assert_eq!(fixture.store.holds().await.unwrap(), []);
+    assert_eq!(fixture.store.work().holds().await.unwrap(), []);
     assert_eq!(fixture.finish_next(done(vec![])).await.id, abandoned);
     let claimed = [fixture.claim(128).await, fixture.claim(128).await, fixture.claim(128).await].concat();
     assert_eq!(ids(&claimed), [vec![successor], backlog].concat());
@@ -265,7 +275,7 @@ async fn timers_and_attempt_logs_stop_growing_before_runs_do() {
     let tenants = set_row_quota(&fixture, 1);
     let claim = async |rows| {
         let request = ClaimRequest { work_types: WorkType::ALL.to_vec(), ..fixture.claim_request(rows) };
-        fixture.store.claim(request).await.unwrap().into_iter().map(|item| item.work_type).collect::<Vec<_>>()
+        fixture.store.leases().claim(request).await.unwrap().into_iter().map(|item| item.work_type).collect::<Vec<_>>()
     };
     tenants.set_level(&tenant(), QuotaLevel::Overrun);
     assert_eq!(claim(2).await, [WorkType::ConnectorEvent]);
@@ -273,11 +283,11 @@ async fn timers_and_attempt_logs_stop_growing_before_runs_do() {
     for generation in 1..=3 {
         admit(&fixture, lease, ids[1], generation).await;
         let dead = vec![outcome(ids[1], generation, 1, AfterAttempt::Dead)];
-        assert_eq!(fixture.store.record_outcomes(lease, dead, START).await.unwrap(), [true]);
-        fixture.store.redrive(vec![ids[1]], START).await.unwrap();
+        assert_eq!(fixture.store.messages().record_outcomes(lease, dead, START).await.unwrap(), [true]);
+        fixture.store.messages().redrive(vec![ids[1]], START).await.unwrap();
     }
     assert_eq!(usage(&fixture).await, before + Usage::rows(1), "only the first attempt is logged");
     tenants.set_level(&tenant(), QuotaLevel::Runaway);
     assert_eq!(claim(9).await, []);
-    assert_eq!(fixture.store.holds().await.unwrap().len(), 2);
+    assert_eq!(fixture.store.work().holds().await.unwrap().len(), 2);
 }

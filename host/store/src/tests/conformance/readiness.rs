@@ -3,7 +3,7 @@
 use super::*;
 
 async fn scan(fixture: &Fixture, progress: CoverageScan) -> CoverageScan {
-    fixture.store.scan_coverage(&progress).await.unwrap()
+    fixture.store.health().scan_coverage(&progress).await.unwrap()
 }
 
 /// Enqueues Events, then deletes all ready WorkItems to simulate legacy data.
@@ -27,7 +27,7 @@ async fn repair(fixture: &Fixture) -> u64 {
 #[tokio::test]
 async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
     let fixture = start_with(|options| options.read_timeout = Duration::from_secs(2)).await;
-    assert_eq!(fixture.store.check_claims().await.unwrap(), None);
+    assert_eq!(fixture.store.health().check_claims().await.unwrap(), None);
     for (break_sql, restore_sql) in [
         ("ALTER TABLE lane RENAME COLUMN head TO chief", "ALTER TABLE lane RENAME COLUMN chief TO head"),
         ("ALTER TABLE work_item_counter RENAME TO elsewhere", "ALTER TABLE elsewhere RENAME TO work_item_counter"),
@@ -35,19 +35,19 @@ async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
     ] {
         let mut raw = RawConnection::open(&fixture).await;
         raw.execute(break_sql).await;
-        let gap = fixture.store.check_claims().await.unwrap();
+        let gap = fixture.store.health().check_claims().await.unwrap();
         assert_eq!(gap.as_ref().map(|gap| gap.name.as_str()), Some("schema"), "{break_sql}: {gap:?}");
         assert!(gap.unwrap().to_string().contains("forebay migrate"), "{break_sql}: the message should suggest a fix");
         raw.execute(restore_sql).await;
         raw.close().await;
-        assert_eq!(fixture.store.check_claims().await.unwrap(), None, "{restore_sql}");
+        assert_eq!(fixture.store.health().check_claims().await.unwrap(), None, "{restore_sql}");
     }
     // RDY-2: an inconclusive check is an error, not a gap.
     let held = fixture.store.hold_read_pool().await;
-    assert!(fixture.store.check_claims().await.is_err());
-    assert!(fixture.store.scan_coverage(&CoverageScan::default()).await.is_err());
+    assert!(fixture.store.health().check_claims().await.is_err());
+    assert!(fixture.store.health().scan_coverage(&CoverageScan::default()).await.is_err());
     drop(held);
-    assert_eq!(fixture.store.check_claims().await.unwrap(), None);
+    assert_eq!(fixture.store.health().check_claims().await.unwrap(), None);
 }
 
 // RDY-1, RDY-3: covers both new Events and Events that were already scanned.
@@ -93,7 +93,7 @@ async fn coverage_scan_resumes_from_mark() {
     let fixture = start().await;
     for webhook in 0..11 {
         let events = (0..1_000).map(|n| fixture.event(&format!("d-{webhook}-{n}"), None, "x")).collect();
-        fixture.store.enqueue(fixture.webhook(events)).await.unwrap();
+        fixture.store.work().enqueue(fixture.webhook(events)).await.unwrap();
     }
     let mut raw = RawConnection::open(&fixture).await;
     assert_eq!(raw.count(MARK).await, 0);
@@ -130,7 +130,7 @@ async fn coverage_scan_step_shrinks_to_minimum() {
     }
     let mut scans = Vec::new();
     while !progress.is_complete() {
-        progress = fixture.store.scan_coverage(&progress).await.unwrap();
+        progress = fixture.store.health().scan_coverage(&progress).await.unwrap();
         scans.push(progress.is_complete());
     }
     assert_eq!(scans, [false, false, true], "expected 500 events per step");

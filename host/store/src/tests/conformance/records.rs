@@ -86,7 +86,7 @@ async fn pages_have_the_keys_with_a_prefix_in_the_order_of_their_bytes() {
         assert_eq!(pages.len(), expected.len().div_ceil(limit as usize).max(1), "{prefix}");
 
         let page = PageRequest { after: None, limit: 100 };
-        let listed = fixture.store.list_records(&record_id(prefix), page, START).await.unwrap().items;
+        let listed = fixture.store.records().list(&record_id(prefix), page, START).await.unwrap().items;
         assert_eq!(Vec::from_iter(listed.iter().map(|record| &record.key)), expected);
     }
     assert_eq!(keys(&perform(&fixture, list("a0", Some("A"), 9)).await), ["a0"]);
@@ -149,19 +149,19 @@ async fn write_happens_once_with_its_step() {
         let finish = if completes { run.completion("1") } else { run.suspension() };
         for fault in CommitFault::ALL {
             fixture.store.inject_fault(fault);
-            fixture.store.finish(finish.clone()).await.unwrap_err();
+            fixture.store.leases().finish(finish.clone()).await.unwrap_err();
         }
         let written = perform(&fixture, get(&[key])).await["records"][0]["version"].clone();
         assert_eq!(outcomes(&fixture, run.item.id).await, [json!({"version": written}).to_string()]);
-        fixture.store.delete_record(record_id(key)).await.unwrap();
-        assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
-        assert_eq!(fixture.store.record(&record_id(key), START).await.unwrap(), None);
+        fixture.store.records().delete(record_id(key)).await.unwrap();
+        assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
+        assert_eq!(fixture.store.records().get(&record_id(key), START).await.unwrap(), None);
     }
 
     let dead = Execution::resume(&fixture, run_with(&fixture, [set("a", "1")]).await).await.fail().await;
     perform(&fixture, set("a", "2")).await;
     let from_start = Replay { from_step: Some(0), ..fixture.replay_request(dead) };
-    assert_eq!(fixture.store.replay(vec![from_start]).await.unwrap(), [ReplayOutcome::WouldRepeat(0)]);
+    assert_eq!(fixture.store.work().replay(vec![from_start]).await.unwrap(), [ReplayOutcome::WouldRepeat(0)]);
     Execution::resume(&fixture, fixture.replay_first(dead).await).await.complete("1").await;
     assert_eq!(perform(&fixture, get(&["a"])).await["records"][0]["value"], 2);
     assert_settled(&fixture).await;
@@ -172,7 +172,7 @@ async fn write_happens_once_with_its_step() {
 #[tokio::test]
 async fn step_reaches_no_record_of_another_tenant_or_pack_and_no_state() {
     let fixture = start().await;
-    fixture.store.ensure_tenants(&["other".parse().unwrap()], START).await.unwrap();
+    fixture.store.packs().ensure_tenants(&["other".parse().unwrap()], START).await.unwrap();
     let record = Record { value: "0".into(), version: 7, updated_at: START, expire_at: None };
     let foreign = [
         RecordId { tenant: "other".parse().unwrap(), ..record_id("a") },
@@ -190,7 +190,7 @@ async fn step_reaches_no_record_of_another_tenant_or_pack_and_no_state() {
         assert!(perform(&fixture, write([change])).await["version"].is_u64());
     }
     for id in foreign {
-        assert_eq!(fixture.store.record(&id, START).await.unwrap().as_ref(), Some(&record));
+        assert_eq!(fixture.store.records().get(&id, START).await.unwrap().as_ref(), Some(&record));
     }
     let neighbour = fixture.enqueue_for("other", QueueClass::Default, 1).await[0];
     Execution::claim(&fixture, neighbour).await.start([get(&["a"])]).suspend().await;
@@ -214,11 +214,11 @@ async fn records_are_counted_and_erased_with_their_tenant() {
     }
     assert_eq!(keys(&perform(&fixture, list("", None, 1_000)).await).len(), 1_000);
     let before = usage(&fixture).await;
-    fixture.store.delete_record(record_id("a")).await.unwrap();
+    fixture.store.records().delete(record_id("a")).await.unwrap();
     assert_eq!(before.bytes - usage(&fixture).await.bytes, 2);
 
     fixture.change_tenant(ResourceOp::Remove).await;
-    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
+    assert_eq!(fixture.store.retention().erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
     assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM pack_record").await, 0);
     fixture.assert_counters_match().await;
 }
@@ -237,7 +237,7 @@ async fn one_of_concurrent_conditional_writes_succeeds() {
         let race = runs.into_iter().map(|run| run.start([write([("a", value, Some(version))])]).suspend());
         let bodies = join_all(join_all(race).await.into_iter().map(|id| outcomes(&fixture, id))).await.concat();
         assert_eq!(bodies.iter().filter(|body| body.contains("version")).count(), 1, "{bodies:?}");
-        version = fixture.store.record(&record_id("a"), START).await.unwrap().map_or(0, |record| record.version);
+        version = fixture.store.records().get(&record_id("a"), START).await.unwrap().map_or(0, |record| record.version);
     }
     assert_settled(&fixture).await;
 }

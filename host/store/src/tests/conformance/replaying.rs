@@ -14,12 +14,12 @@ async fn replay_creates_one_child_for_same_event() {
         let fixture = start().await;
         let (event_id, parent) = fixture.deliver("d-1", None).await;
         fixture.finish_next(disposition).await;
-        let before = fixture.store.event(event_id).await.unwrap().unwrap().event;
+        let before = fixture.store.queries().event(event_id).await.unwrap().unwrap().event;
         fixture.advance(Duration::from_secs(60));
 
         let child = fixture.replay_first(parent).await;
         assert_eq!(fixture.replay(parent).await, ReplayOutcome::AlreadyReplayed(child));
-        let detail = fixture.store.event(event_id).await.unwrap().unwrap();
+        let detail = fixture.store.queries().event(event_id).await.unwrap().unwrap();
         assert_eq!(format!("{before:?}"), format!("{:?}", detail.event), "the event must not be modified");
         let [first, second] = detail.work_items.as_slice() else { panic!("{detail:?}") };
         assert_eq!((first.id, first.replayed_at, first.replay_of), (parent, Some(fixture.now()), None));
@@ -47,7 +47,7 @@ async fn replays_can_be_chained() {
         fixture.advance(Duration::from_secs(1));
         chain.push(fixture.replay_first(chain[chain.len() - 1]).await);
     }
-    let items = fixture.store.event(event_id).await.unwrap().unwrap().work_items;
+    let items = fixture.store.queries().event(event_id).await.unwrap().unwrap().work_items;
     assert_eq!(items.iter().map(|item| item.id).collect::<Vec<_>>(), chain);
     for pair in chain.windows(2) {
         assert_eq!(fixture.replay(pair[0]).await, ReplayOutcome::AlreadyReplayed(pair[1]));
@@ -125,7 +125,7 @@ async fn replaying_dead_head_unblocks_lane() {
     let (_, next) = fixture.deliver("d-2", Some("repo")).await;
     let grandchild = fixture.replay_first(child).await;
     assert_eq!((fixture.state(next).await, fixture.state(grandchild).await), (WorkState::Ready, WorkState::Blocked));
-    assert!(!fixture.store.skip_dead(child).await.unwrap(), "the item has already left its lane");
+    assert!(!fixture.store.work().skip_dead(child).await.unwrap(), "the item has already left its lane");
     let order = [fixture.finish_next(done(vec![])).await.id, fixture.finish_next(done(vec![])).await.id];
     assert_eq!(order, [next, grandchild]);
     fixture.assert_counters_match().await;
@@ -151,7 +151,7 @@ async fn event_is_listed_as_dead_until_replayed() {
     let fixture = start().await;
     let dead_events = async || {
         let filter = EventFilter { status: Some(RunStatus::Failed), ..EventFilter::default() };
-        let page = fixture.store.list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap();
+        let page = fixture.store.queries().list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap();
         page.items.iter().map(|event| event.id).collect::<Vec<_>>()
     };
     let (older, parent) = fixture.deliver("d-1", None).await;
@@ -168,7 +168,12 @@ async fn event_is_listed_as_dead_until_replayed() {
     fixture.finish_next(done(vec![])).await;
     assert_eq!(dead_events().await, [newer]);
 
-    let all = fixture.store.list_events(&EventFilter::default(), PageRequest { after: None, limit: 10 }).await.unwrap();
+    let all = fixture
+        .store
+        .queries()
+        .list_events(&EventFilter::default(), PageRequest { after: None, limit: 10 })
+        .await
+        .unwrap();
     assert_eq!(all.items.iter().map(|event| event.id).collect::<Vec<_>>(), [newer, older], "each event is listed once");
     assert_eq!((all.items[1].status, all.items[1].replayed_at), (Some(RunStatus::Succeeded), Some(fixture.now())));
 }
@@ -202,12 +207,12 @@ async fn replay_runs_on_active_generation_unless_another_is_named() {
     let child = fixture.replay_first(parents[0]).await;
     assert_eq!(ids(&fixture.claim_on(fixed).await), [child]);
 
-    fixture.store.activate(&pack(), None, None, fixture.now()).await.unwrap();
+    fixture.store.packs().activate(&pack(), None, None, fixture.now()).await.unwrap();
     let batch = [None, Some(9), Some(1)]
         .map(|number| Replay { generation: number.map(GenerationNumber), ..fixture.replay_request(parents[1]) });
     let child = batch[2].child;
     let expected = [ReplayOutcome::NoGeneration, ReplayOutcome::NoGeneration, ReplayOutcome::Replayed(child)];
-    assert_eq!(fixture.store.replay(batch.to_vec()).await.unwrap(), expected);
+    assert_eq!(fixture.store.work().replay(batch.to_vec()).await.unwrap(), expected);
     assert_eq!(ids(&fixture.claim_on(GenerationNumber(1)).await), [child]);
     fixture.assert_counters_match().await;
 }
@@ -220,7 +225,7 @@ async fn batch_joins_lane_in_request_order() {
     fixture.enqueue((0..5).map(|n| fixture.event(&n.to_string(), Some("repo"), "")).collect()).await;
     let parents = fixture.drain().await;
     let batch = [3, 0, 4, 1, 2].map(|n| fixture.replay_request(parents[n]));
-    fixture.store.replay(batch.to_vec()).await.unwrap();
+    fixture.store.work().replay(batch.to_vec()).await.unwrap();
     assert_eq!(fixture.drain().await, batch.map(|replay| replay.child));
 }
 
@@ -235,6 +240,6 @@ async fn event_detail_keeps_newest_replays() {
     // Insert a full page of replays before the real one.
     raw.add_backlog(super::backlog::BacklogShape::ManyFinished, PAGE_ROWS_MAX).await;
     raw.execute("UPDATE work_item SET replay_event = (SELECT ordinal FROM event) WHERE created_at = 0").await;
-    let items = fixture.store.event(event).await.unwrap().unwrap().work_items;
+    let items = fixture.store.queries().event(event).await.unwrap().unwrap().work_items;
     assert_eq!((items.len(), items.last().unwrap().id), (PAGE_ROWS_MAX as usize + 1, newest));
 }

@@ -16,7 +16,7 @@ async fn resize(fixture: &Fixture, shards: u16, mut progress: impl FnMut(u64) + 
 async fn lanes(store: &Store) -> BTreeMap<String, Vec<MessageId>> {
     let mut lanes = BTreeMap::<_, Vec<_>>::new();
     for shard in (0..store.shard_count()).map(ShardId) {
-        let mut entries = store.feed(shard, 0, true, 1_000).await.unwrap().entries;
+        let mut entries = store.messages().feed(shard, 0, true, 1_000).await.unwrap().entries;
         entries.sort_by_key(|entry| entry.position);
         for entry in entries {
             assert_eq!(store.shard_of(&entry.tenant, &entry.destination), shard);
@@ -47,7 +47,7 @@ async fn interrupted_resize_keeps_messages_and_their_order() {
     // Each run is interrupted after some steps, and then repeated with the same count or another.
     for (abandoned, steps, shards) in [(5, 0, 5), (7, 2, 3), (1, 4, 1), (4, 3, 6)] {
         emit(&fixture, &format!("before-{shards}"), &mut expected).await;
-        let applied = fixture.store.feed_end(ShardId(0)).await.unwrap();
+        let applied = fixture.store.messages().feed_end(ShardId(0)).await.unwrap();
         fixture.store.close().await;
         let mut steps = 0..steps;
         let interrupted = resize(&fixture, abandoned, move |_| assert!(steps.next().is_some(), "injected crash"));
@@ -56,12 +56,15 @@ async fn interrupted_resize_keeps_messages_and_their_order() {
         assert!(refused.to_string().contains("has not finished"), "{refused}");
         resize(&fixture, shards, |_| {}).await.unwrap();
         fixture.reopen().await;
-        assert_eq!(fixture.store.shards().await.unwrap().len(), usize::from(shards));
-        assert!(fixture.store.feed_trimmed(ShardId(0)).await.unwrap() > applied, "old indexes should be rebuilt");
+        assert_eq!(fixture.store.shards().list().await.unwrap().len(), usize::from(shards));
+        assert!(
+            fixture.store.messages().feed_trimmed(ShardId(0)).await.unwrap() > applied,
+            "old indexes should be rebuilt"
+        );
         emit(&fixture, &format!("after-{shards}"), &mut expected).await;
         assert_eq!(lanes(&fixture.store).await, expected);
     }
-    fixture.store.redrive(vec![dead], START).await.unwrap();
+    fixture.store.messages().redrive(vec![dead], START).await.unwrap();
     assert_eq!(lanes(&fixture.store).await["sink"], [dead]);
     fixture.assert_counters_match().await;
 }
@@ -80,8 +83,8 @@ async fn resize_waits_for_live_hosts_and_fences_frozen_ones() {
     resize(&fixture, 3, |_| {}).await.unwrap();
 
     let finish = fixture.finish_request(&item, done(vec![fixture.message("sink", START)]));
-    let emitted = store.finish(finish).await.unwrap_err();
-    let acquired = store.acquire_shard(ShardId(0), host, LEASE, START).await.unwrap_err();
+    let emitted = store.leases().finish(finish).await.unwrap_err();
+    let acquired = store.shards().acquire(ShardId(0), host, LEASE, START).await.unwrap_err();
     for error in [emitted, acquired] {
         assert!(error.to_string().contains("restart this host"), "{error}");
     }
@@ -92,11 +95,11 @@ async fn resize_waits_for_live_hosts_and_fences_frozen_ones() {
 #[tokio::test]
 async fn partitions_spread_one_destination_over_shards() {
     let fixture = start_with(|options| options.shards = Some(8)).await;
-    fixture.store.set_partitions([("wide".parse().unwrap(), 4)].into_iter());
+    fixture.store.shards().set_partitions([("wide".parse().unwrap(), 4)].into_iter());
     for (destination, expected) in [("wide", 4), ("narrow", 1)] {
         let mut shards = std::collections::BTreeSet::new();
         for id in fixture.emit((0..32).map(|_| fixture.message(destination, START)).collect()).await {
-            shards.insert(fixture.store.message(id).await.unwrap().map(|message| message.shard));
+            shards.insert(fixture.store.queries().message(id).await.unwrap().map(|message| message.shard));
         }
         assert_eq!(shards.len(), expected, "{destination}");
     }

@@ -16,7 +16,7 @@ pub(super) async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) 
     for category in RetentionCategory::ALL {
         let mut cursor = None;
         loop {
-            let page = fixture.store.purge(category, policy, cursor, fixture.now()).await.unwrap();
+            let page = fixture.store.retention().purge(category, policy, cursor, fixture.now()).await.unwrap();
             removed += page.deleted;
             cursor = page.next;
             if cursor.is_none() {
@@ -25,9 +25,9 @@ pub(super) async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) 
         }
     }
     fixture.assert_counters_match().await;
-    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
+    let exact = fixture.store.queries().exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!((exact.uncovered, &exact.rows), (0, &exact.counters));
-    let cheap = fixture.store.cheap_stats(None, fixture.now()).await.unwrap();
+    let cheap = fixture.store.queries().cheap_stats(None, fixture.now()).await.unwrap();
     super::statuses::assert_same_counts(&cheap, &exact);
     removed
 }
@@ -59,7 +59,7 @@ async fn publish(fixture: &Fixture, ids: &[MessageId]) {
         assert_eq!(admit(fixture, lease, *id, 1).await, Admission::Admitted { attempt: 1 });
         assert!(record(fixture, lease, *id, 1, AfterAttempt::Published).await);
     }
-    fixture.store.release_shard(lease).await.unwrap();
+    fixture.store.shards().release(lease).await.unwrap();
 }
 
 // RET-1, RET-3
@@ -68,7 +68,7 @@ async fn publish(fixture: &Fixture, ids: &[MessageId]) {
 async fn event_is_deleted_after_its_messages() {
     let fixture = start().await;
     let emitted = fixture.emit(vec![fixture.message("sink", START), fixture.message("sink", START)]).await;
-    let event = fixture.store.message(emitted[0]).await.unwrap().unwrap().entry.event_id.unwrap();
+    let event = fixture.store.queries().message(emitted[0]).await.unwrap().unwrap().entry.event_id.unwrap();
     publish(&fixture, &emitted).await;
     add_newer_rows(&fixture).await;
     let counts_before = counts(&fixture).await;
@@ -77,14 +77,14 @@ async fn event_is_deleted_after_its_messages() {
     fixture.advance(Duration::from_millis(1));
     let longer = RetentionPeriods { messages: 31 * DAY, ..POLICY };
     assert_eq!(run_retention(&fixture, &longer).await, rows(0, 0, 0), "messages still reference the event");
-    assert!(fixture.store.event(event).await.unwrap().is_some());
+    assert!(fixture.store.queries().event(event).await.unwrap().is_some());
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(1, 1, 2));
-    assert!(fixture.store.event(event).await.unwrap().is_none());
-    assert!(fixture.store.message(emitted[0]).await.unwrap().is_none());
+    assert!(fixture.store.queries().event(event).await.unwrap().is_none());
+    assert!(fixture.store.queries().message(emitted[0]).await.unwrap().is_none());
     let counts_after = counts(&fixture).await;
     let deleted: Vec<i64> = counts_before.iter().zip(&counts_after).map(|(before, after)| before - after).collect();
     assert_eq!(deleted, [1, 1, 1, 0, 2, 2]);
-    assert_eq!(fixture.store.cancel(emitted[0], fixture.now()).await.unwrap(), CancelOutcome::NotFound);
+    assert_eq!(fixture.store.messages().cancel(emitted[0], fixture.now()).await.unwrap(), CancelOutcome::NotFound);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0));
 }
 
@@ -98,7 +98,7 @@ async fn deduplication_ends_when_event_is_deleted() {
     add_newer_rows(&fixture).await;
     let resend = async || {
         let webhook = fixture.webhook(vec![fixture.event("once", None, "once")]);
-        fixture.store.enqueue(webhook).await.unwrap()
+        fixture.store.work().enqueue(webhook).await.unwrap()
     };
     fixture.advance(30 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0));
@@ -171,8 +171,8 @@ async fn dead_rows_are_kept_until_replayed_or_expired() {
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(1, 2, 0));
     let deleted = run_retention(&fixture, &POLICY_WITH_DEAD).await;
     assert_eq!(deleted, rows(2, 2, 1), "expected the dead message, its event and the failed event");
-    assert!(fixture.store.event(failed).await.unwrap().is_none());
-    assert!(fixture.store.event(blocker).await.unwrap().is_some(), "a dead lane head must be kept");
+    assert!(fixture.store.queries().event(failed).await.unwrap().is_none());
+    assert!(fixture.store.queries().event(blocker).await.unwrap().is_some(), "a dead lane head must be kept");
 }
 
 // RET-3
@@ -186,13 +186,13 @@ async fn action_is_deleted_with_its_work_item_and_replays() {
     let lease = acquire(&fixture, shard.0).await;
     admit(&fixture, lease, id, 1).await;
     assert!(record(&fixture, lease, id, 1, AfterAttempt::HandedOff).await);
-    let apply_item = fixture.store.message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
+    let apply_item = fixture.store.queries().message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
     add_newer_rows(&fixture).await;
     fixture.advance(31 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0), "the action has not been applied");
     let apply_all = async || {
         let request = ClaimRequest { work_types: vec![WorkType::WorkflowActionApply], ..fixture.claim_request(8) };
-        for item in fixture.store.claim(request).await.unwrap() {
+        for item in fixture.store.leases().claim(request).await.unwrap() {
             assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
         }
     };
@@ -208,7 +208,7 @@ async fn action_is_deleted_with_its_work_item_and_replays() {
     fixture.replay_first(other).await;
     fixture.advance(31 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(1, 3, 1));
-    assert!(fixture.store.work_item(apply_item).await.unwrap().is_none());
+    assert!(fixture.store.queries().work_item(apply_item).await.unwrap().is_none());
 }
 
 // RET-3: holds even if the emitting WorkItem has been deleted.
@@ -228,8 +228,8 @@ async fn action_inherits_queue_class_of_emitter() {
     let lease = acquire(&fixture, shard.0).await;
     admit(&fixture, lease, id, 1).await;
     assert!(record(&fixture, lease, id, 1, AfterAttempt::HandedOff).await);
-    let apply_item = fixture.store.message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
-    assert_eq!(fixture.store.work_item(apply_item).await.unwrap().unwrap().queue_class, QueueClass::Bulk);
+    let apply_item = fixture.store.queries().message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
+    assert_eq!(fixture.store.queries().work_item(apply_item).await.unwrap().unwrap().queue_class, QueueClass::Bulk);
 }
 
 // RET-3
@@ -275,8 +275,8 @@ async fn newest_rows_are_kept() {
     fixture.replay_first(other).await;
     fixture.drain().await;
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(2, 3, 1), "newer rows exist now");
-    assert!(fixture.store.event(event).await.unwrap().is_none());
-    assert!(fixture.store.work_item(child).await.unwrap().is_none());
+    assert!(fixture.store.queries().event(event).await.unwrap().is_none());
+    assert!(fixture.store.queries().work_item(child).await.unwrap().is_none());
 }
 
 // RET-4, TL-2
@@ -286,27 +286,28 @@ async fn feed_reports_gap_below_trim_mark() {
     let fixture = start().await;
     let ids = fixture.emit((0..3).map(|_| fixture.message("sink", START)).collect()).await;
     let shard = ShardId(shard(&fixture));
-    assert_eq!(fixture.store.cancel(ids[0], fixture.now()).await.unwrap(), CancelOutcome::Cancelled);
-    let seqs: Vec<u64> = fixture.store.feed(shard, 0, false, 9).await.unwrap().entries.iter().map(|e| e.seq).collect();
+    assert_eq!(fixture.store.messages().cancel(ids[0], fixture.now()).await.unwrap(), CancelOutcome::Cancelled);
+    let seqs: Vec<u64> =
+        fixture.store.messages().feed(shard, 0, false, 9).await.unwrap().entries.iter().map(|e| e.seq).collect();
     assert_eq!(seqs, [2, 3, 4], "cancelling assigns a new sequence number");
-    assert_eq!(fixture.store.feed_trimmed(shard).await.unwrap(), 0);
+    assert_eq!(fixture.store.messages().feed_trimmed(shard).await.unwrap(), 0);
     add_newer_rows(&fixture).await;
     fixture.advance(31 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 1));
-    assert_eq!(fixture.store.feed_trimmed(shard).await.unwrap(), 4);
-    let page = async |after, open_only| fixture.store.feed(shard, after, open_only, 9).await.unwrap();
+    assert_eq!(fixture.store.messages().feed_trimmed(shard).await.unwrap(), 4);
+    let page = async |after, open_only| fixture.store.messages().feed(shard, after, open_only, 9).await.unwrap();
     assert!(page(3, false).await.has_gap && !page(4, false).await.has_gap);
     let end = page(4, false).await.end;
     assert!(!page(end, false).await.has_gap, "no gap at the end of the feed");
     let open: Vec<u64> = page(0, true).await.entries.iter().map(|entry| entry.seq).collect();
     assert_eq!(open, [2, 3, end], "live messages remain");
     // Deleting a message with a lower sequence number does not move the mark back.
-    assert_eq!(fixture.store.cancel(ids[1], fixture.now()).await.unwrap(), CancelOutcome::Cancelled);
+    assert_eq!(fixture.store.messages().cancel(ids[1], fixture.now()).await.unwrap(), CancelOutcome::Cancelled);
     publish(&fixture, &ids[2..]).await;
     add_newer_rows(&fixture).await;
     fixture.advance(31 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(1, 1, 2));
-    assert_eq!(fixture.store.feed_trimmed(shard).await.unwrap(), end + 1);
+    assert_eq!(fixture.store.messages().feed_trimmed(shard).await.unwrap(), end + 1);
 }
 
 // RET-1
@@ -325,7 +326,7 @@ async fn page_deletion_is_atomic() {
     let before = counts(&fixture).await;
     for category in [RetentionCategory::Messages, RetentionCategory::Events] {
         fixture.store.inject_fault(CommitFault::BeforeCommit);
-        let lost = fixture.store.purge(category, &POLICY, None, fixture.now()).await;
+        let lost = fixture.store.retention().purge(category, &POLICY, None, fixture.now()).await;
         assert!(matches!(lost, Err(StoreError::Unknown(_))), "{lost:?}");
         assert_eq!(counts(&fixture).await, before);
         fixture.assert_counters_match().await;
@@ -335,11 +336,11 @@ async fn page_deletion_is_atomic() {
         [(RetentionCategory::Messages, [5, 5, 5, 0, 1, 1]), (RetentionCategory::Events, [1, 1, 1, 0, 1, 1])]
     {
         fixture.store.inject_fault(CommitFault::AfterCommit);
-        let lost = fixture.store.purge(category, &POLICY, None, fixture.now()).await;
+        let lost = fixture.store.retention().purge(category, &POLICY, None, fixture.now()).await;
         assert!(matches!(lost, Err(StoreError::Unknown(_))), "{lost:?}");
         fixture.assert_counters_match().await;
         assert_eq!(counts(&fixture).await, remaining, "{category:?}");
-        let retried = fixture.store.purge(category, &POLICY, None, fixture.now()).await.unwrap();
+        let retried = fixture.store.retention().purge(category, &POLICY, None, fixture.now()).await.unwrap();
         assert_eq!(retried.deleted, DeletedRows::default(), "the page was already deleted");
     }
     assert_eq!(counts(&fixture).await, [1, 1, 1, 0, 1, 1]);
@@ -358,14 +359,15 @@ async fn pinned_rows_are_skipped_and_reported() {
     fixture.drain().await;
     add_newer_rows(&fixture).await;
     fixture.advance(31 * DAY);
-    let first = fixture.store.purge(RetentionCategory::Events, &POLICY, None, fixture.now()).await.unwrap();
+    let first = fixture.store.retention().purge(RetentionCategory::Events, &POLICY, None, fixture.now()).await.unwrap();
     assert_eq!((first.scanned, first.deleted), (u64::from(PURGE_PAGE_MAX), DeletedRows::default()));
-    let second = fixture.store.purge(RetentionCategory::Events, &POLICY, first.next, fixture.now()).await.unwrap();
+    let second =
+        fixture.store.retention().purge(RetentionCategory::Events, &POLICY, first.next, fixture.now()).await.unwrap();
     assert_eq!((second.scanned, second.deleted, second.next), (7, rows(1, 1, 0), None), "second page");
-    let status = fixture.store.retention_stats(&POLICY, fixture.now()).await.unwrap();
+    let status = fixture.store.retention().stats(&POLICY, fixture.now()).await.unwrap();
     let expected = RetentionCategoryStatus { overdue: u64::from(PURGE_PAGE_MAX) + 6, oldest: Some(START) };
     assert_eq!((status.events, status.failed_events), (expected, RetentionCategoryStatus::default()));
-    assert_eq!(fixture.store.oldest_finished_at(RetentionCategory::Messages).await.unwrap(), None);
+    assert_eq!(fixture.store.retention().oldest_finished_at(RetentionCategory::Messages).await.unwrap(), None);
 }
 
 /// Like [`Fixture::emit`], but from an event with the given source key.
@@ -389,7 +391,7 @@ async fn attempt_log_is_deleted_with_its_message() {
         admit(&fixture, lease, id, 1).await;
         assert!(record(&fixture, lease, id, attempt, AfterAttempt::RetryAt(START)).await);
     }
-    fixture.store.cancel(ids[0], fixture.now()).await.unwrap();
+    fixture.store.messages().cancel(ids[0], fixture.now()).await.unwrap();
     fixture.advance(31 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 1));
     let mut raw = RawConnection::open(&fixture).await;
@@ -405,11 +407,12 @@ async fn message_bodies_are_compressed_in_parts_and_deleted_with_their_message()
     for length in [0, PART, 2 * PART + 1] {
         let body = bytes::Bytes::from(b"1234567".repeat(length.div_ceil(7))).slice(..length);
         let ids = fixture.emit(vec![NewMessage { body: body.clone(), ..fixture.message("sink", START) }]).await;
-        assert!(fixture.store.payloads(&ids).await.unwrap()[0].body == body);
+        assert!(fixture.store.messages().payloads(&ids).await.unwrap()[0].body == body);
         assert!(
-            fixture.store.message(ids[0]).await.unwrap().unwrap().detail.body == forebay_api::Body::from_bytes(&body)
+            fixture.store.queries().message(ids[0]).await.unwrap().unwrap().detail.body
+                == forebay_api::Body::from_bytes(&body)
         );
-        fixture.store.cancel(ids[0], START).await.unwrap();
+        fixture.store.messages().cancel(ids[0], START).await.unwrap();
     }
     let mut raw = RawConnection::open(&fixture).await;
     assert!(raw.count("SELECT sum(length(body)) FROM message_payload").await < 10_000);
@@ -426,8 +429,8 @@ async fn message_bodies_are_compressed_in_parts_and_deleted_with_their_message()
 async fn feed_reports_gap_if_a_command_is_deleted_before_it_is_read() {
     let fixture = start().await;
     let ids = fixture.emit(vec![fixture.message("sink", START), fixture.message("sink", START)]).await;
-    fixture.store.cancel(ids[0], START).await.unwrap();
+    fixture.store.messages().cancel(ids[0], START).await.unwrap();
     fixture.advance(31 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await.messages, 1);
-    assert!(fixture.store.feed(ShardId(shard(&fixture)), 2, false, 9).await.unwrap().has_gap);
+    assert!(fixture.store.messages().feed(ShardId(shard(&fixture)), 2, false, 9).await.unwrap().has_gap);
 }

@@ -79,7 +79,7 @@ async fn execute(fixture: &Fixture, id: WorkItemId, now: Timestamp) -> Option<Fi
 
 async fn commit(fixture: &Fixture, finish: Option<Finish>) {
     if let Some(finish) = finish {
-        fixture.store.finish(finish).await.unwrap();
+        fixture.store.leases().finish(finish).await.unwrap();
     }
 }
 

@@ -14,7 +14,7 @@ async fn send(fixture: &Fixture, key: &str, destinations: &[&str]) -> SendResult
     let (tenant, now) = (tenant(), fixture.now());
     let messages = destinations.iter().map(|destination| fixture.message(destination, now)).collect();
     let items = vec![SendItem { key: Some(SendKey::new(&tenant, key, [0; 32])), messages }];
-    match fixture.store.send(SendRequest { tenant, items, now }).await.unwrap() {
+    match fixture.store.messages().send(SendRequest { tenant, items, now }).await.unwrap() {
         SendOutcome::Accepted(mut items) => items.remove(0),
         other => panic!("{other:?}"),
     }
@@ -30,7 +30,7 @@ async fn send_key_lasts_as_long_as_one_of_its_messages() {
     send(&fixture, "newer", &["a"]).await;
     while !messages.is_empty() {
         assert_eq!(send(&fixture, "key", &["c"]).await, SendResult { duplicate: true, messages: messages.clone() });
-        fixture.store.cancel(messages.remove(0).id, fixture.now()).await.unwrap();
+        fixture.store.messages().cancel(messages.remove(0).id, fixture.now()).await.unwrap();
         fixture.advance(31 * DAY);
         assert_eq!(run_retention(&fixture, &POLICY).await.messages, 1);
     }
@@ -55,11 +55,11 @@ async fn concurrent_sends_share_transactions_and_keys() {
 async fn backlog_follows_sent_messages_and_ignores_flows() {
     let fixture = start_with(|options| options.shards = Some(1)).await;
     let (store, now) = (&fixture.store, fixture.now());
-    let lease = store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, now).await.unwrap().unwrap();
+    let lease = store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, now).await.unwrap().unwrap();
     let is_accepted = async |count: usize| {
         let items = vec![SendItem { key: None, messages: (0..count).map(|_| fixture.message("a", now)).collect() }];
         let request = SendRequest { tenant: tenant(), items, now };
-        store.send(request).await.unwrap() != SendOutcome::OverQuota
+        store.messages().send(request).await.unwrap() != SendOutcome::OverQuota
     };
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute(&format!("INSERT INTO usage_counter VALUES ('acme', 99, 0, 0, {BACKLOG_MAX} - 3, 0)")).await;
@@ -67,9 +67,9 @@ async fn backlog_follows_sent_messages_and_ignores_flows() {
     fixture.emit((0..4).map(|_| fixture.message("a", now)).collect()).await;
     assert_eq!([is_accepted(2).await, is_accepted(1).await], [true, false]);
     admit(&fixture, lease, id, 1).await;
-    store.record_outcomes(lease, vec![outcome(id, 1, 1, AfterAttempt::Dead)], now).await.unwrap();
+    store.messages().record_outcomes(lease, vec![outcome(id, 1, 1, AfterAttempt::Dead)], now).await.unwrap();
     assert!(is_accepted(1).await);
-    store.redrive(vec![id], now).await.unwrap();
+    store.messages().redrive(vec![id], now).await.unwrap();
 
     let repaired = crate::maintenance::counters::recount(&mut raw.connection()).await.unwrap();
     assert_eq!(repaired.iter().map(|counter| counter.rows).collect::<Vec<_>>(), [4]);

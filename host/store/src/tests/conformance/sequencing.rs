@@ -27,11 +27,11 @@ async fn outbox_keeps_commit_order_across_hosts_without_locking_shards() {
         emitted.push(emit(host, host.message("sink", START)).await);
     }
     holder.unlock().await;
-    assert_eq!(first.store.count_pending(&"sink".parse().unwrap()).await.unwrap().messages, 6);
-    assert_eq!(first.store.outbox_len(ShardId(shard(&first))).await.unwrap(), 6);
+    assert_eq!(first.store.destinations().count_pending(&"sink".parse().unwrap()).await.unwrap().messages, 6);
+    assert_eq!(first.store.messages().outbox_len(ShardId(shard(&first))).await.unwrap(), 6);
 
     // Two hosts may both believe that they own the shard.
-    let read = async |host: &Fixture| host.store.feed(ShardId(shard(host)), 0, false, 100).await.unwrap();
+    let read = async |host: &Fixture| host.store.messages().feed(ShardId(shard(host)), 0, false, 100).await.unwrap();
     let pages: [FeedPage; 2] = tokio::join!(read(&first), read(&second)).into();
     for page in pages {
         assert_eq!(page.entries.iter().map(|entry| entry.id).collect::<Vec<_>>(), emitted[..page.entries.len()]);
@@ -48,10 +48,10 @@ async fn commands_before_sequencing_are_numbered_alike_on_all_engines() {
     for message in [&moved, &cancelled, &plain, &plain] {
         emit(&fixture, message.clone()).await;
     }
-    fixture.store.reschedule(moved.id, START).await.unwrap();
-    fixture.store.cancel(cancelled.id, START).await.unwrap();
+    fixture.store.messages().reschedule(moved.id, START).await.unwrap();
+    fixture.store.messages().cancel(cancelled.id, START).await.unwrap();
     for _ in ["while sequencing", "as stored"] {
-        let page = fixture.store.feed(ShardId(shard(&fixture)), 0, false, 100).await.unwrap();
+        let page = fixture.store.messages().feed(ShardId(shard(&fixture)), 0, false, 100).await.unwrap();
         let rows: Vec<_> = page.entries.iter().map(|entry| (entry.id, entry.seq, entry.position)).collect();
         assert_eq!(rows, [(plain.id, 3, 3), (moved.id, 4, 4), (cancelled.id, 5, 2)]);
     }
@@ -67,7 +67,7 @@ async fn appended_segment_equals_the_stored_feed() {
     emit(&fixture, NewMessage { ordering_key, due_after, expire_at, ..fixture.message("sink", START) }).await;
     let Ok(FeedUpdate::Appended(segment)) = updates.try_recv() else { panic!("expected the new entries") };
     assert_eq!((segment.after, segment.end), (0, 1));
-    assert_eq!(segment.entries, fixture.store.feed(shard, 0, false, 100).await.unwrap().entries);
+    assert_eq!(segment.entries, fixture.store.messages().feed(shard, 0, false, 100).await.unwrap().entries);
 }
 
 // TL-9
@@ -84,18 +84,18 @@ async fn webhook_takes_few_round_trips_with_any_number_of_shards() {
     for after in 0..4 {
         let id = emit(&fixture, fixture.message("sink", START)).await;
         trips();
-        assert!(store.poll_feeds().await.unwrap());
+        assert!(store.messages().poll_feeds().await.unwrap());
         let poll = trips();
-        assert_eq!(store.feed(lease.shard, after, false, 100).await.unwrap().entries[0].id, id);
+        assert_eq!(store.messages().feed(lease.shard, after, false, 100).await.unwrap().entries[0].id, id);
         let feed = trips();
         assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });
         let admission = trips();
-        assert_eq!(store.payloads(&[id]).await.unwrap().len(), 1);
+        assert_eq!(store.messages().payloads(&[id]).await.unwrap().len(), 1);
         let payload = trips();
         assert!(record(&fixture, lease, id, 1, AfterAttempt::Published).await);
         if after == 3 {
             assert_eq!([poll, feed, admission, payload, trips()], [1, 2, 2, 1, 2]);
         }
     }
-    assert!(!store.poll_feeds().await.unwrap());
+    assert!(!store.messages().poll_feeds().await.unwrap());
 }

@@ -44,7 +44,7 @@ impl Workload {
         self.leases.clear();
         let (store, now) = (&self.fixture.store, self.fixture.now());
         for shard in 0..store.shard_count() {
-            let lease = store.acquire_shard(ShardId(shard), self.host, LEASE * 1_000, now).await;
+            let lease = store.shards().acquire(ShardId(shard), self.host, LEASE * 1_000, now).await;
             self.leases.push(lease.unwrap().unwrap());
         }
     }
@@ -55,7 +55,7 @@ impl Workload {
             2 => {
                 let rows_max = self.rng.random_range(1..8);
                 let request = ClaimRequest { work_types: WORK_TYPES.to_vec(), ..self.fixture.claim_request(rows_max) };
-                self.claimed.extend(self.fixture.store.claim(request).await.unwrap());
+                self.claimed.extend(self.fixture.store.leases().claim(request).await.unwrap());
             }
             3 | 4 => self.finish().await,
             5..8 => self.publish().await,
@@ -86,7 +86,7 @@ impl Workload {
             webhook.route = "projected".parse().unwrap();
             (webhook.ordering, webhook.coalescing) = (Ordering::None, Coalescing::SourceProjection);
         }
-        self.fixture.store.enqueue(webhook).await.unwrap();
+        self.fixture.store.work().enqueue(webhook).await.unwrap();
     }
 
     async fn finish(&mut self) {
@@ -124,11 +124,11 @@ impl Workload {
     async fn publish(&mut self) {
         let now = self.fixture.now();
         let Some(id) = self.messages.choose(&mut self.rng).copied() else { return };
-        let Some(entry) = self.fixture.store.message_entries(&[id]).await.unwrap().pop() else { return };
+        let Some(entry) = self.fixture.store.messages().entries(&[id]).await.unwrap().pop() else { return };
         for lease in self.leases.clone() {
             let request = AdmissionRequest { id, generation: entry.generation };
-            self.fixture.store.expire(lease, vec![request], now).await.unwrap();
-            let admitted = self.fixture.store.admit(lease, vec![request], now).await.unwrap();
+            self.fixture.store.messages().expire(lease, vec![request], now).await.unwrap();
+            let admitted = self.fixture.store.messages().admit(lease, vec![request], now).await.unwrap();
             let (Admission::Admitted { attempt }, true) = (admitted[0], self.rng.random_bool(0.75)) else { continue };
             let transitions = [
                 AfterAttempt::Published,
@@ -162,7 +162,7 @@ impl Workload {
                 step_outcome: None,
                 ended_at: START,
             };
-            self.fixture.store.record_outcomes(lease, vec![outcome], now).await.unwrap();
+            self.fixture.store.messages().record_outcomes(lease, vec![outcome], now).await.unwrap();
         }
     }
 
@@ -170,14 +170,14 @@ impl Workload {
         let now = self.fixture.now();
         if let Some(id) = self.messages.choose(&mut self.rng) {
             if self.rng.random() {
-                self.fixture.store.cancel(*id, now).await.unwrap();
+                self.fixture.store.messages().cancel(*id, now).await.unwrap();
             } else {
-                self.fixture.store.reschedule(*id, now + LEASE).await.unwrap();
+                self.fixture.store.messages().reschedule(*id, now + LEASE).await.unwrap();
             }
         }
         if let Some(id) = self.dead.choose(&mut self.rng) {
             if self.rng.random() {
-                self.fixture.store.skip_dead(*id).await.unwrap();
+                self.fixture.store.work().skip_dead(*id).await.unwrap();
             } else {
                 self.fixture.replay(*id).await;
             }
@@ -199,11 +199,11 @@ impl Workload {
                 let webhook = self.fixture.webhook((0..events).map(event).collect());
                 self.fixture.store.inject_fault(fault);
                 if let Some(item) = item.filter(|_| self.rng.random()) {
-                    let _ = self.fixture.store.finish(self.fixture.finish_request(&item, done(vec![]))).await;
+                    let _ = self.fixture.store.leases().finish(self.fixture.finish_request(&item, done(vec![]))).await;
                 } else if self.rng.random() {
-                    let _ = self.fixture.store.enqueue(webhook).await;
+                    let _ = self.fixture.store.work().enqueue(webhook).await;
                 } else {
-                    let _ = self.fixture.store.claim(self.fixture.claim_request(4)).await;
+                    let _ = self.fixture.store.leases().claim(self.fixture.claim_request(4)).await;
                 }
             }
             _ => {
@@ -218,18 +218,18 @@ impl Workload {
     /// Asserts that the counters match the rows and that every non-empty lane has exactly one head.
     async fn check(&mut self, step: usize) {
         let store = &self.fixture.store;
-        let stats = store.stats().await.unwrap();
-        assert_eq!(store.counter_mismatches().await.unwrap(), [], "step {step}");
+        let stats = store.queries().stats().await.unwrap();
+        assert_eq!(store.health().counter_mismatches().await.unwrap(), [], "step {step}");
         assert_eq!(stats, store.count_rows().await.unwrap(), "step {step}");
-        let exact = store.exact_stats(None, self.fixture.now()).await.unwrap();
+        let exact = store.queries().exact_stats(None, self.fixture.now()).await.unwrap();
         assert_eq!((&exact.rows, &exact.counters), (&stats, &stats), "step {step}");
-        let cheap = store.cheap_stats(Some(&pack()), self.fixture.now()).await.unwrap();
+        let cheap = store.queries().cheap_stats(Some(&pack()), self.fixture.now()).await.unwrap();
         super::statuses::assert_same_counts(&cheap, &exact);
         assert_eq!(cheap.claimable, exact.claimable, "step {step}");
         assert_eq!(exact.uncovered, 0, "step {step}");
         let request =
             PeekRequest { rows_max: PEEK_ROWS_MAX, work_types: WORK_TYPES.to_vec(), ..self.fixture.peek_request() };
-        let peeked = store.peek(&request).await.unwrap();
+        let peeked = store.queries().peek(&request).await.unwrap();
         let claimable = peeked.items.iter().filter(|item| item.is_claimable).count();
         assert_eq!(claimable as u64, exact.claimable.total(), "step {step}");
         assert_eq!(peeked.blocked, stats.work_items[&WorkState::Blocked], "step {step}");
@@ -342,7 +342,7 @@ async fn events_are_immutable() {
         }
     }
     for state in [WorkState::Done, WorkState::Dead] {
-        assert!(workload.fixture.store.stats().await.unwrap().work_items[&state] > 0, "{state:?}");
+        assert!(workload.fixture.store.queries().stats().await.unwrap().work_items[&state] > 0, "{state:?}");
     }
     raw.close().await;
 }
@@ -359,17 +359,17 @@ async fn negative_counter_is_clamped_and_reported() {
     assert!(!recorder.handle().render().contains("negative_sums"), "no counter is negative yet");
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("UPDATE work_item_counter SET count = -1").await;
-    let stats = fixture.store.stats().await.unwrap();
+    let stats = fixture.store.queries().stats().await.unwrap();
     assert!(stats.work_items.values().all(|count| *count == 0), "{stats:?}");
-    assert!(fixture.store.list_generations(None).await.unwrap().iter().all(|status| status.unfinished == 0));
-    let rows = fixture.store.processing_rows(&pack(), fixture.now()).await.unwrap();
+    assert!(fixture.store.packs().list_generations(None).await.unwrap().iter().all(|status| status.unfinished == 0));
+    let rows = fixture.store.leases().processing_rows(&pack(), fixture.now()).await.unwrap();
     assert_eq!((rows.rows, rows.stale), (0, 0));
-    fixture.store.queue_mark(&pack()).await.unwrap();
+    fixture.store.queries().queue_mark(&pack()).await.unwrap();
     assert_eq!(fixture.claim(1).await.len(), 1, "claims should still work");
     let rendered = recorder.handle().render();
     let reported = rendered.lines().find_map(|line| line.strip_prefix("forebay_store_negative_sums_total "));
     assert!(reported.unwrap().parse::<u64>().unwrap() > 0, "{rendered}");
-    let miscounts = fixture.store.counter_mismatches().await.unwrap();
+    let miscounts = fixture.store.health().counter_mismatches().await.unwrap();
     let reported: Vec<_> =
         miscounts.iter().map(|miscount| (miscount.name.as_str(), miscount.value, miscount.rows)).collect();
     assert_eq!(reported, [("queued runs (connector_event) of generation 1 of pack `github`", -2, 0)]);
@@ -381,12 +381,12 @@ async fn negative_counter_is_clamped_and_reported() {
 async fn counters_are_compared_per_scope() {
     let fixture = start().await;
     fixture.deliver("d-1", None).await;
-    assert_eq!(fixture.store.counter_mismatches().await.unwrap(), []);
+    assert_eq!(fixture.store.health().counter_mismatches().await.unwrap(), []);
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("UPDATE work_item_counter SET generation = 2").await;
     raw.close().await;
-    assert_eq!(fixture.store.stats().await.unwrap(), fixture.store.count_rows().await.unwrap());
-    assert_eq!(fixture.store.counter_mismatches().await.unwrap().len(), 2);
+    assert_eq!(fixture.store.queries().stats().await.unwrap(), fixture.store.count_rows().await.unwrap());
+    assert_eq!(fixture.store.health().counter_mismatches().await.unwrap().len(), 2);
 }
 
 // STA-2: an Event is counted through its WorkItem, or as uncovered if it has none.
@@ -396,7 +396,7 @@ async fn covered_and_uncovered_events_are_counted_once() {
     let fixture = start().await;
     let (_, lost) = fixture.deliver("d-1", None).await;
     let (_, finished) = fixture.deliver("d-2", None).await;
-    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
+    let exact = fixture.store.queries().exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!((exact.rows.work_items[&WorkState::Ready], exact.uncovered), (2, 0));
     let item = fixture.claim(10).await.into_iter().find(|item| item.id == finished).unwrap();
     fixture.finish(&item, done(vec![])).await;
@@ -405,8 +405,8 @@ async fn covered_and_uncovered_events_are_counted_once() {
     raw.execute("DELETE FROM work_item WHERE state = 3").await;
     raw.execute("UPDATE work_item_counter SET count = 0 WHERE state = 3").await;
     raw.close().await;
-    assert!(fixture.store.work_item(lost).await.unwrap().is_none());
-    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
+    assert!(fixture.store.queries().work_item(lost).await.unwrap().is_none());
+    let exact = fixture.store.queries().exact_stats(None, fixture.now()).await.unwrap();
     let counts = [WorkState::Ready, WorkState::Processing, WorkState::Done].map(|state| exact.rows.work_items[&state]);
     assert_eq!(
         (counts, exact.uncovered),
@@ -436,10 +436,10 @@ async fn stats_ignore_unknown_work_types() {
     )
     .await;
     raw.close().await;
-    let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
+    let exact = fixture.store.queries().exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!((exact.rows.work_items[&WorkState::Ready], exact.claimable.ready), (1, 1));
     assert_eq!(exact.rows, exact.counters);
-    assert_eq!(fixture.store.stats().await.unwrap(), exact.counters);
+    assert_eq!(fixture.store.queries().stats().await.unwrap(), exact.counters);
     fixture.assert_counters_match().await;
     assert_eq!(fixture.claim(10).await.len(), 1);
 }
@@ -452,17 +452,17 @@ async fn stats_propagate_database_errors() {
     fixture.deliver("d-1", None).await;
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("ALTER TABLE work_item_counter RENAME TO elsewhere").await;
-    assert!(fixture.store.cheap_stats(None, fixture.now()).await.is_err());
-    assert!(fixture.store.exact_stats(None, fixture.now()).await.is_err());
+    assert!(fixture.store.queries().cheap_stats(None, fixture.now()).await.is_err());
+    assert!(fixture.store.queries().exact_stats(None, fixture.now()).await.is_err());
     raw.execute("ALTER TABLE elsewhere RENAME TO work_item_counter").await;
     raw.close().await;
-    assert_eq!(fixture.store.stats().await.unwrap().work_items[&WorkState::Ready], 1);
+    assert_eq!(fixture.store.queries().stats().await.unwrap().work_items[&WorkState::Ready], 1);
 }
 
 #[apply(all_engines)]
 #[tokio::test]
 async fn empty_store_reports_zero_for_every_state() {
-    let stats = start().await.store.stats().await.unwrap();
+    let stats = start().await.store.queries().stats().await.unwrap();
     assert_eq!(stats.work_items.len(), WorkState::ALL.len());
     assert_eq!(stats.messages.len(), MessageState::ALL.len());
     assert!(stats.work_items.values().chain(stats.messages.values()).all(|count| *count == 0));
@@ -473,7 +473,7 @@ async fn empty_store_reports_zero_for_every_state() {
 #[tokio::test]
 async fn oldest_uncertain_tracks_unresolved_messages() {
     let fixture = start().await;
-    assert_eq!(fixture.store.oldest_uncertain().await.unwrap(), None);
+    assert_eq!(fixture.store.queries().oldest_uncertain().await.unwrap(), None);
     let (first, lease) = super::publishing::schedule_message(&fixture).await;
     super::publishing::admit(&fixture, lease, first, 1).await;
     super::publishing::record(&fixture, lease, first, 1, AfterAttempt::Uncertain).await;
@@ -482,11 +482,15 @@ async fn oldest_uncertain_tracks_unresolved_messages() {
     let second = fixture.message("sink", fixture.now());
     fixture.emit(vec![second.clone()]).await;
     super::publishing::admit(&fixture, lease, second.id, 1).await;
-    assert_eq!(fixture.store.oldest_uncertain().await.unwrap(), Some(admitted_at), "in-flight messages do not count");
+    assert_eq!(
+        fixture.store.queries().oldest_uncertain().await.unwrap(),
+        Some(admitted_at),
+        "in-flight messages do not count"
+    );
     super::publishing::record(&fixture, lease, second.id, 1, AfterAttempt::Uncertain).await;
-    assert_eq!(fixture.store.oldest_uncertain().await.unwrap(), Some(admitted_at));
-    fixture.store.resolve(first, Resolution::Published, fixture.now()).await.unwrap();
-    assert_eq!(fixture.store.oldest_uncertain().await.unwrap(), Some(fixture.now()));
+    assert_eq!(fixture.store.queries().oldest_uncertain().await.unwrap(), Some(admitted_at));
+    fixture.store.messages().resolve(first, Resolution::Published, fixture.now()).await.unwrap();
+    assert_eq!(fixture.store.queries().oldest_uncertain().await.unwrap(), Some(fixture.now()));
 }
 
 // STA-1
@@ -512,8 +516,8 @@ async fn stats_apply_pack_due_time_and_lease_expiry() {
         ("other", expired, [0; 4]),
     ] {
         let pack = pack.parse().unwrap();
-        let cheap = fixture.store.cheap_stats(Some(&pack), START + after).await.unwrap();
-        let exact = fixture.store.exact_stats(Some(&pack), START + after).await.unwrap();
+        let cheap = fixture.store.queries().cheap_stats(Some(&pack), START + after).await.unwrap();
+        let exact = fixture.store.queries().exact_stats(Some(&pack), START + after).await.unwrap();
         assert_eq!(
             (exact.claimable, exact.rows.work_items.values().sum()),
             (ClaimableCounts { ready, due, stale }, total)

@@ -23,8 +23,8 @@ pub(super) fn assert_same_counts(cheap: &api::Stats, exact: &ExactStats) {
 
 /// Returns the statistics, which must be the same in both forms.
 async fn stats(fixture: &Fixture) -> api::Stats {
-    let cheap = fixture.store.cheap_stats(None, fixture.now()).await.unwrap();
-    assert_same_counts(&cheap, &fixture.store.exact_stats(None, fixture.now()).await.unwrap());
+    let cheap = fixture.store.queries().cheap_stats(None, fixture.now()).await.unwrap();
+    assert_same_counts(&cheap, &fixture.store.queries().exact_stats(None, fixture.now()).await.unwrap());
     fixture.assert_counters_match().await;
     cheap
 }
@@ -32,11 +32,11 @@ async fn stats(fixture: &Fixture) -> api::Stats {
 /// Returns the counts of runs that are not zero, which must agree with the listing.
 async fn run_counts(fixture: &Fixture) -> String {
     let stats = stats(fixture).await;
-    let events = fixture.store.list_events(&EventFilter::default(), ALL).await.unwrap().items;
+    let events = fixture.store.queries().list_events(&EventFilter::default(), ALL).await.unwrap().items;
     for (&status, &count) in &stats.runs {
         let shown = events.iter().filter(|event| event.status == Some(status)).count();
         let filter = EventFilter { status: Some(status), ..EventFilter::default() };
-        let found = fixture.store.list_events(&filter, ALL).await.unwrap().items.len();
+        let found = fixture.store.queries().list_events(&filter, ALL).await.unwrap().items.len();
         assert_eq!([shown as u64, found as u64], [count; 2], "{status}");
     }
     let queued_for = |reason| events.iter().filter(|event| event.queued_for == Some(reason)).count() as u64;
@@ -57,7 +57,7 @@ async fn stats_count_runs_under_the_status_that_is_listed() {
 
     let deliver = async |key| {
         let webhook = fixture.webhook(vec![fixture.event(key, Some("repo"), key)]);
-        fixture.store.enqueue(Webhook { coalescing: Coalescing::LatestBySource, ..webhook }).await.unwrap();
+        fixture.store.work().enqueue(Webhook { coalescing: Coalescing::LatestBySource, ..webhook }).await.unwrap();
     };
     deliver("first").await;
     let first = fixture.claim(1).await.remove(0);
@@ -84,7 +84,7 @@ async fn stats_count_runs_under_the_status_that_is_listed() {
     fixture.deliver("retrying", None).await;
     let run_after = START + 400 * DAY;
     fixture.finish_next(Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None }).await;
-    fixture.store.tenants().set_hold(true);
+    fixture.store.tenants().directory().set_hold(true);
     fixture.deliver("held", None).await;
     assert!(fixture.claim(1).await.is_empty());
     assert_eq!(run_counts(&fixture).await, "1 queued, 1 retrying, 3 succeeded, 2 ignored, 2 cancelled");
@@ -111,7 +111,8 @@ async fn stats_do_not_count_steps_as_messages() {
     fixture.emit(vec![fixture.message("sink", START + DAY)]).await;
     for kind in MessageKind::ALL {
         let filter = MessageFilter { kind: Some(kind), ..MessageFilter::default() };
-        let page = fixture.store.list_messages(&filter, PageRequest { after: None, limit: 100 }).await.unwrap();
+        let page =
+            fixture.store.queries().list_messages(&filter, PageRequest { after: None, limit: 100 }).await.unwrap();
         assert_eq!(page.items.len(), 1, "{kind}");
     }
     cancel(&fixture, id, CancelMode::Force).await;

@@ -9,7 +9,7 @@ async fn fill_lane<const N: usize>(fixture: &Fixture) -> [WorkItemId; N] {
 }
 
 async fn followers(fixture: &Fixture, head: &ClaimedWorkItem) -> Vec<WorkItemId> {
-    fixture.store.followers(&[head], 10).await.unwrap()[0].iter().map(|follower| follower.item.id).collect()
+    fixture.store.work().followers(&[head], 10).await.unwrap()[0].iter().map(|follower| follower.item.id).collect()
 }
 
 async fn finish_streak(
@@ -17,7 +17,7 @@ async fn finish_streak(
     head: &ClaimedWorkItem,
     followers: Vec<(WorkItemId, Disposition)>,
 ) -> FinishOutcome {
-    fixture.store.finish(Finish { followers, ..fixture.finish_request(head, done(vec![])) }).await.unwrap()
+    fixture.store.leases().finish(Finish { followers, ..fixture.finish_request(head, done(vec![])) }).await.unwrap()
 }
 
 fn all_done(ids: &[WorkItemId]) -> Vec<(WorkItemId, Disposition)> {
@@ -41,12 +41,12 @@ async fn failing_follower_ends_the_streak_and_blocks_the_lane() {
     for (id, expected) in
         [(second, (WorkState::Done, 1, 0)), (failing, (WorkState::Delayed, 1, 1)), (last, (WorkState::Blocked, 0, 0))]
     {
-        let item = fixture.store.work_item(id).await.unwrap().unwrap();
+        let item = fixture.store.queries().work_item(id).await.unwrap().unwrap();
         assert_eq!((item.state, item.attempt, item.failures), expected);
     }
     assert_eq!(fixture.message_state(kept.id).await, MessageState::Scheduled);
-    assert!(fixture.store.message(discarded.id).await.unwrap().is_none());
-    assert_eq!(fixture.store.sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
+    assert!(fixture.store.queries().message(discarded.id).await.unwrap().is_none());
+    assert_eq!(fixture.store.work().sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
     fixture.advance(LEASE);
     assert_eq!(fixture.drain().await, [failing, last]);
     fixture.assert_counters_match().await;
@@ -77,7 +77,7 @@ async fn drained_follower_is_not_finished_on_its_old_generation() {
     let [_, second] = fill_lane(&fixture).await;
     let head = fixture.claim(1).await.remove(0);
     let target = DrainTarget::Generation(fixture.install(2).await.number);
-    fixture.store.drain_generation(&pack(), head.generation, target, START).await.unwrap();
+    fixture.store.work().drain_generation(&pack(), head.generation, target, START).await.unwrap();
     assert_eq!(followers(&fixture, &head).await, []);
     assert_eq!(finish_streak(&fixture, &head, all_done(&[second])).await, FinishOutcome::Truncated(0));
     assert_eq!(fixture.state(second).await, WorkState::Ready);

@@ -55,12 +55,12 @@ async fn successor_takes_the_place_of_its_predecessor_in_every_lane() {
             (event.work_item_id, Webhook { ordering, coalescing, ..fixture.webhook(vec![event]) })
         };
         let (mut head, first) = webhook();
-        fixture.store.enqueue(first).await.unwrap();
+        fixture.store.work().enqueue(first).await.unwrap();
         let mut queued = Vec::new();
         for _ in 0..3 {
             let claimed = fixture.claim(8).await;
             assert_eq!(ids(&claimed), [head], "{ordering:?} {coalescing:?}");
-            let event = fixture.store.load_events(&[claimed[0].event_id]).await.unwrap().remove(0);
+            let event = fixture.store.work().load_events(&[claimed[0].event_id]).await.unwrap().remove(0);
             assert_eq!(event.source_key.as_deref(), source);
 
             // Another event arrives in the same commit, and the executor offers to go on with the latest one.
@@ -71,7 +71,7 @@ async fn successor_takes_the_place_of_its_predecessor_in_every_lane() {
             commit_group(&fixture, vec![finish], vec![arrival]).await;
             queued.push(id);
             head = next;
-            assert_eq!(fixture.store.sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
+            assert_eq!(fixture.store.work().sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
         }
         let superseded = if coalescing == Coalescing::SourceProjection { 2 } else { 0 };
         assert_eq!(fixture.drain().await, [&[head], &queued[superseded..]].concat());
@@ -96,7 +96,7 @@ async fn streak_ends_with_a_run_that_continues() {
         let (disposition, next) = continuing(&fixture, lane[position], Some("s"));
         results[position].1 = disposition;
         let head = fixture.finish_request(&fixture.claim(1).await[0], results.remove(0).1);
-        let outcome = fixture.store.finish(Finish { followers: results, ..head }).await.unwrap();
+        let outcome = fixture.store.leases().finish(Finish { followers: results, ..head }).await.unwrap();
         assert_eq!(outcome, FinishOutcome::Truncated(position));
         assert_eq!(fixture.drain().await, [&[next], &lane[position + 1..]].concat());
     }
@@ -110,13 +110,13 @@ async fn parent_and_waiters_get_the_end_of_the_last_run() {
     let fixture = start().await;
     for expected in ["42", "failed", "cancelled"] {
         let (parent, [first, middle, mut last]) = family(&fixture).await;
-        let mut end = std::pin::pin!(fixture.store.wait_for_end(first));
+        let mut end = std::pin::pin!(fixture.store.runs().wait_for_end(first));
         for _ in 0..LIMITS.child_depth {
             assert!(poll!(&mut end).is_pending());
             last = continue_run(&fixture, last, Some("s")).await;
         }
         assert_eq!(
-            try_join_all([first, middle, last].map(|id| fixture.store.last_successor(id))).await.unwrap(),
+            try_join_all([first, middle, last].map(|id| fixture.store.runs().last_successor(id))).await.unwrap(),
             [last; 3]
         );
         let run = Execution::claim(&fixture, last).await;
@@ -217,7 +217,7 @@ async fn last_run_outlasts_its_predecessors() {
     let (_, queued) = fixture.deliver("queued", Some("s")).await;
     purge_everything(&fixture).await;
     for id in [first, middle] {
-        assert!(fixture.store.work_item(id).await.unwrap().is_none());
+        assert!(fixture.store.queries().work_item(id).await.unwrap().is_none());
     }
     assert_eq!(fixture.state(queued).await, WorkState::Blocked);
     assert_eq!(cancel(&fixture, first, CancelMode::Force).await, CancelRunOutcome::Cancelled);

@@ -6,7 +6,7 @@ use super::*;
 async fn sweep_all(fixture: &Fixture) -> u64 {
     let (mut cursor, mut repaired) = (SweepCursor::default(), 0);
     loop {
-        let sweep = fixture.store.sweep_lanes(cursor).await.unwrap();
+        let sweep = fixture.store.work().sweep_lanes(cursor).await.unwrap();
         repaired += sweep.repaired;
         cursor = sweep.next;
         if cursor == SweepCursor::default() {
@@ -44,9 +44,9 @@ async fn sweep_leaves_healthy_lanes_unchanged() {
         };
         fixture.finish(item, disposition).await;
     }
-    let before = fixture.store.stats().await.unwrap();
+    let before = fixture.store.queries().stats().await.unwrap();
     assert_eq!(sweep_all(&fixture).await, 0);
-    assert_eq!(fixture.store.stats().await.unwrap(), before);
+    assert_eq!(fixture.store.queries().stats().await.unwrap(), before);
 }
 
 // CLM-3
@@ -98,7 +98,7 @@ async fn sweep_is_bounded_and_wraps_around() {
     let mut cursor = SweepCursor::default();
     let mut lanes = Vec::new();
     for _ in 0..4 {
-        let sweep = fixture.store.sweep_lanes(cursor).await.unwrap();
+        let sweep = fixture.store.work().sweep_lanes(cursor).await.unwrap();
         lanes.push(sweep.lanes);
         cursor = sweep.next;
     }
@@ -116,7 +116,7 @@ async fn corrupt_blocker_count_affects_only_its_lane() {
     let item = fixture.claim(1).await.pop().unwrap();
     corrupt(&fixture, &["UPDATE work_item SET blockers = 0 WHERE state = 0"]).await;
     for _ in 0..2 {
-        let rejected = fixture.store.finish(fixture.finish_request(&item, done(vec![]))).await;
+        let rejected = fixture.store.leases().finish(fixture.finish_request(&item, done(vec![]))).await;
         assert!(matches!(rejected, Err(StoreError::InvalidState(_))), "{rejected:?}");
     }
     fixture.deliver("d-3", None).await;

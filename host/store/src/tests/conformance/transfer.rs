@@ -52,7 +52,7 @@ fn assert_fails<T>(result: Result<T, impl ToString>, reason: &str) {
 async fn every_table_is_moved_and_new_rows_follow_the_old() {
     let url = Backend::current().create_database();
     let mut fixture = Fixture::with(|options| options.shards = Some(1)).await;
-    let lease = fixture.store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap().unwrap();
+    let lease = fixture.store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap().unwrap();
     let running = populate(&fixture, &tenant(), lease).await;
     // Several batches, by rows and by bytes.
     let ticks = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 4200) \
@@ -63,7 +63,7 @@ async fn every_table_is_moved_and_new_rows_follow_the_old() {
     fixture.enqueue(Vec::from_iter((0..3).map(|n| fixture.event(&format!("large {n}"), Some("c"), noise(n))))).await;
     let before = row_counts(&fixture).await;
     database::execute(&file_url(&fixture), "CREATE TABLE notes (text TEXT)").unwrap();
-    let witness = fixture.store.subscribe_witness().borrow().clone();
+    let witness = fixture.store.rewinds().subscribe_witness().borrow().clone();
     let identity = fixture.store.identity().await.unwrap();
     let key = *fixture.store.random_key();
     assert_fails(move_to(&fixture, &url).await, "locked by another process");
@@ -74,12 +74,12 @@ async fn every_table_is_moved_and_new_rows_follow_the_old() {
     switch_to(&mut fixture, &url).await;
     let store = &fixture.store;
     assert_eq!(row_counts(&fixture).await, before);
-    assert!(store.contains(&witness).await.unwrap());
-    assert_eq!((store.original_identity().await.unwrap(), *store.random_key()), (identity, key));
+    assert!(store.rewinds().contains(&witness).await.unwrap());
+    assert_eq!((store.blobs().original_identity().await.unwrap(), *store.random_key()), (identity, key));
     assert_ne!(store.identity().await.unwrap(), identity);
     // Neither lease has run out.
     assert!(fixture.claim(10).await.iter().any(|item| item.id == running.id));
-    let lease = store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap().unwrap();
+    let lease = store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap().unwrap();
     fixture.deliver("new", Some("new")).await;
     let item = fixture.claim(1).await.remove(0);
     let message = fixture.message("api", START);
@@ -131,7 +131,7 @@ async fn interrupted_move_keeps_hosts_out_and_is_repeated() {
     assert_eq!((row_counts(&fixture).await, before["event"]), (before.clone(), 9));
     assert_eq!(database::query(&url, "SELECT count(*) FROM component_chunk").unwrap(), ["0"]);
     for key in KEYS {
-        fixture.store.enqueue(fixture.webhook(vec![fixture.event(key, Some(key), key)])).await.unwrap();
+        fixture.store.work().enqueue(fixture.webhook(vec![fixture.event(key, Some(key), key)])).await.unwrap();
     }
     assert_fails(move_with(&data, &url, &|_, _, _| {}).await, "has been used since");
     assert_eq!(row_counts(&fixture).await["event"], 9);

@@ -67,13 +67,13 @@ async fn unstorable_webhook_does_not_fail_its_group() {
         let fixture = Arc::clone(&fixture);
         Arc::new(move || {
             let (fixture, webhook) = (Arc::clone(&fixture), webhook.clone());
-            async move { fixture.store.enqueue(webhook).await }
+            async move { fixture.store.work().enqueue(webhook).await }
         }) as Arc<dyn Fn() -> _ + Send + Sync>
     });
     let calls = calls.collect();
     let before = fixture.store.attempts_and_conflicts().0;
     raw.block_webhooks().await;
-    let first = fixture.store.enqueue(fixture.webhook(vec![fixture.event("first", None, "body")]));
+    let first = fixture.store.work().enqueue(fixture.webhook(vec![fixture.event("first", None, "body")]));
     let unblock = async {
         while fixture.store.queued_webhooks() < 40 {
             tokio::task::yield_now().await;
@@ -122,7 +122,7 @@ async fn unstorable_finish_does_not_fail_its_group() {
         let fixture = Arc::clone(&fixture);
         Arc::new(move || {
             let (fixture, finish) = (Arc::clone(&fixture), finish.clone());
-            async move { fixture.store.finish(finish).await }
+            async move { fixture.store.leases().finish(finish).await }
         }) as Arc<dyn Fn() -> _ + Send + Sync>
     });
     raw.block_webhooks().await;
@@ -132,7 +132,7 @@ async fn unstorable_finish_does_not_fail_its_group() {
     let before = fixture.store.attempts_and_conflicts().0;
     // Occupies the connection for finishes, so that the others form one group.
     let stale = Finish { epoch: 0, ..fixture.finish_request(&items[0], done(vec![])) };
-    let first = fixture.store.finish(stale);
+    let first = fixture.store.leases().finish(stale);
     let unblock = async {
         while fixture.store.queued_requests() < 20 {
             tokio::task::yield_now().await;
@@ -167,13 +167,16 @@ async fn panic_rolls_back_transaction_and_store_recovers() {
     let fixture = start().await;
     let webhook = || fixture.webhook(vec![fixture.event("d-1", None, "body")]);
     fixture.store.inject_fault(CommitFault::Panic);
-    let result = fixture.store.enqueue(webhook()).await;
+    let result = fixture.store.work().enqueue(webhook()).await;
     assert!(matches!(result, Err(StoreError::Unknown(_))), "{result:?}");
-    assert!(matches!(fixture.store.enqueue(webhook()).await, Ok(EnqueueOutcome::Stored { .. })), "expected a rollback");
+    assert!(
+        matches!(fixture.store.work().enqueue(webhook()).await, Ok(EnqueueOutcome::Stored { .. })),
+        "expected a rollback"
+    );
     fixture.emit(vec![fixture.message("sink", START)]).await;
     let shard = fixture.store.shard_of(&tenant(), &"sink".parse().unwrap());
     assert_eq!(
-        fixture.store.feed(shard, 0, false, 10).await.unwrap().entries.len(),
+        fixture.store.messages().feed(shard, 0, false, 10).await.unwrap().entries.len(),
         1,
         "the aborted transaction must not stall the feed"
     );

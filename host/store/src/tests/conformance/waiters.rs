@@ -23,7 +23,7 @@ async fn wait_during(fixture: &Fixture, run: WorkItemId, action: impl Future) ->
         fixture.store.wait_for_idle_waiters(1).await;
         action.await;
     };
-    tokio::join!(fixture.store.wait_for_response(run), act).0.unwrap()
+    tokio::join!(fixture.store.runs().wait_for_response(run), act).0.unwrap()
 }
 
 // ANS-1, RUN-2
@@ -34,18 +34,21 @@ async fn response_wakes_only_those_who_wait_for_it() {
     let (store, item) = (&fixture.store, claimed(&fixture, "a").await);
     let expected = Some(RunResponse::Loaded(response("hello")));
     assert_eq!(wait_during(&fixture, item.id, fixture.suspend_with_response(&item, response("hello"))).await, expected);
-    assert_eq!(store.wait_for_response(item.id).await.unwrap(), expected);
+    assert_eq!(store.runs().wait_for_response(item.id).await.unwrap(), expected);
 
-    let mut end = std::pin::pin!(store.wait_for_end(item.id));
+    let mut end = std::pin::pin!(store.runs().wait_for_end(item.id));
     assert!(poll!(&mut end).is_pending());
     store.wait_for_idle_waiters(1).await;
-    store.cancel_runs(vec![item.id], CancelMode::Force, fixture.now()).await.unwrap();
+    store.runs().cancel(vec![item.id], CancelMode::Force, fixture.now()).await.unwrap();
     end.await.unwrap();
 
     let large = claimed(&fixture, "b").await;
     fixture.suspend_with_response(&large, response(vec![0; 20_000])).await;
-    assert_eq!(store.wait_for_response(large.id).await.unwrap(), Some(RunResponse::Large { step: 0, bytes: 20_000 }));
-    assert_eq!(store.wait_for_response(WorkItemId::from_bytes([9; 16])).await.unwrap(), None);
+    assert_eq!(
+        store.runs().wait_for_response(large.id).await.unwrap(),
+        Some(RunResponse::Large { step: 0, bytes: 20_000 })
+    );
+    assert_eq!(store.runs().wait_for_response(WorkItemId::from_bytes([9; 16])).await.unwrap(), None);
 }
 
 // ANS-2, RUN-2
@@ -63,13 +66,13 @@ async fn every_end_wakes_the_waiters() {
     let project = async |key: &str| {
         let webhook = fixture.webhook(vec![fixture.event(key, Some("repo"), key)]);
         let id = webhook.events[0].work_item_id;
-        store.enqueue(Webhook { coalescing: Coalescing::SourceProjection, ..webhook }).await.unwrap();
+        store.work().enqueue(Webhook { coalescing: Coalescing::SourceProjection, ..webhook }).await.unwrap();
         id
     };
     let (active, queued) = (project("active").await, project("queued").await);
     assert_eq!(wait_during(&fixture, queued, project("later")).await, None);
     let pack = pack();
-    let drain = store.drain_generation(&pack, GenerationNumber(1), DrainTarget::DeadLetter, now);
+    let drain = store.work().drain_generation(&pack, GenerationNumber(1), DrainTarget::DeadLetter, now);
     assert_eq!(wait_during(&fixture, active, drain).await, None);
 }
 
@@ -98,10 +101,10 @@ async fn response_that_was_not_synced_is_not_returned() {
     while fixture.state(item.id).await != WorkState::Waiting {
         tokio::task::yield_now().await;
     }
-    let mut wait = std::pin::pin!(store.wait_for_response(item.id));
+    let mut wait = std::pin::pin!(store.runs().wait_for_response(item.id));
     assert!(poll!(&mut wait).is_pending());
     // Reads are in order, so the first waiter has found the response by the time this one is idle.
-    let mut later = std::pin::pin!(store.wait_for_end(item.id));
+    let mut later = std::pin::pin!(store.runs().wait_for_end(item.id));
     assert!(poll!(&mut later).is_pending());
     store.wait_for_idle_waiters(1).await;
     assert!(poll!(&mut wait).is_pending());
@@ -117,15 +120,15 @@ async fn reused_key_can_be_refused() {
     let fixture = start().await;
     let enqueue = async |source, body: &str| {
         let webhook = fixture.webhook(vec![fixture.event("key", source, body)]);
-        fixture.store.enqueue(Webhook { reused_key: ReusedKey::Refuse, ..webhook }).await.unwrap()
+        fixture.store.work().enqueue(Webhook { reused_key: ReusedKey::Refuse, ..webhook }).await.unwrap()
     };
     let EnqueueOutcome::Stored { events, .. } = enqueue(Some("a"), "1").await else { panic!("the key is new") };
     assert!(matches!(enqueue(Some("a"), "1").await, EnqueueOutcome::Duplicate { .. }));
     for (source, body) in [(Some("a"), "2"), (Some("b"), "1"), (None, "1")] {
         assert_eq!(enqueue(source, body).await, EnqueueOutcome::Conflict);
     }
-    let run = fixture.store.original_run(events[0]).await.unwrap().unwrap();
-    assert!(!fixture.store.is_from_api(run).await.unwrap());
+    let run = fixture.store.runs().original_run(events[0]).await.unwrap().unwrap();
+    assert!(!fixture.store.runs().is_from_api(run).await.unwrap());
     assert_eq!(fixture.drain().await, [run]);
     fixture.assert_counters_match().await;
 }
@@ -138,15 +141,15 @@ async fn callback_is_verified_and_follows_replays() {
     let (store, now, item) = (&fixture.store, fixture.now(), claimed(&fixture, "a").await);
     let token = fixture.suspend_with_callback(&item).await;
     for step in [0, 1, u32::MAX] {
-        assert_eq!(store.callback(&CallbackToken::new(item.id, step, b"guess")).await.unwrap(), None);
+        assert_eq!(store.runs().callback(&CallbackToken::new(item.id, step, b"guess")).await.unwrap(), None);
     }
-    let state = async || store.callback(&token).await.unwrap().unwrap().state;
+    let state = async || store.runs().callback(&token).await.unwrap().unwrap().state;
     assert_eq!(state().await, WorkState::Waiting);
-    store.drain_generation(&pack(), GenerationNumber(1), DrainTarget::DeadLetter, now).await.unwrap();
+    store.work().drain_generation(&pack(), GenerationNumber(1), DrainTarget::DeadLetter, now).await.unwrap();
     assert_eq!(state().await, WorkState::Dead);
     let replay = fixture.replay_first(item.id).await;
     assert_eq!(state().await, WorkState::Ready);
-    store.cancel_runs(vec![replay], CancelMode::Force, now).await.unwrap();
+    store.runs().cancel(vec![replay], CancelMode::Force, now).await.unwrap();
     assert_eq!(state().await, WorkState::Done);
 }
 
@@ -157,8 +160,8 @@ async fn callback_is_gone_once_a_replay_starts_over() {
     let fixture = start().await;
     let (store, item) = (&fixture.store, claimed(&fixture, "a").await);
     let token = fixture.suspend_with_callback(&item).await;
-    store.drain_generation(&pack(), GenerationNumber(1), DrainTarget::DeadLetter, fixture.now()).await.unwrap();
+    store.work().drain_generation(&pack(), GenerationNumber(1), DrainTarget::DeadLetter, fixture.now()).await.unwrap();
     let replay = Replay { from_step: Some(0), allows_repeats: true, ..fixture.replay_request(item.id) };
-    store.replay(vec![replay]).await.unwrap();
-    assert_eq!(store.callback(&token).await.unwrap().unwrap().state, WorkState::Done);
+    store.work().replay(vec![replay]).await.unwrap();
+    assert_eq!(store.runs().callback(&token).await.unwrap().unwrap().state, WorkState::Done);
 }

@@ -26,7 +26,7 @@ async fn sleep_is_a_timer_that_can_race_a_request() {
     let stored = steps(&fixture, id).await;
     assert_eq!(Vec::from_iter(stored.iter().map(|step| step.operation.clone())), operations);
     for (step, due_at) in stored.iter().zip([START + DAY, START + LEASE]) {
-        assert_eq!(fixture.store.message(step.message).await.unwrap().unwrap().entry.due_at, due_at);
+        assert_eq!(fixture.store.queries().message(step.message).await.unwrap().unwrap().entry.due_at, due_at);
     }
     assert_eq!(fixture.state(id).await, WorkState::Waiting);
 
@@ -48,10 +48,10 @@ async fn operator_cannot_end_a_sleep_early() {
     let fixture = start().await;
     let id = run_with(&fixture, [Operation::Sleep(Due::After(DAY))]).await;
     let timer = steps(&fixture, id).await[0].message;
-    assert_eq!(fixture.store.cancel(timer, START).await.unwrap(), CancelOutcome::StepTimer);
-    assert_eq!(fixture.store.reschedule(timer, START).await.unwrap(), RescheduleOutcome::StepTimer);
-    assert_eq!(fixture.store.delay(timer, LEASE, START).await.unwrap(), RescheduleOutcome::StepTimer);
-    assert_eq!(fixture.store.message(timer).await.unwrap().unwrap().entry.due_at, START + DAY);
+    assert_eq!(fixture.store.messages().cancel(timer, START).await.unwrap(), CancelOutcome::StepTimer);
+    assert_eq!(fixture.store.messages().reschedule(timer, START).await.unwrap(), RescheduleOutcome::StepTimer);
+    assert_eq!(fixture.store.messages().delay(timer, LEASE, START).await.unwrap(), RescheduleOutcome::StepTimer);
+    assert_eq!(fixture.store.queries().message(timer).await.unwrap().unwrap().entry.due_at, START + DAY);
     assert_eq!(fixture.state(id).await, WorkState::Waiting);
 }
 
@@ -140,21 +140,21 @@ async fn signal_reaches_only_its_address_and_only_once() {
     let fixture = start().await;
     let id = Execution::begin(&fixture, Some("a")).await.start([wait_for("a"), wait_for("a")]).suspend().await;
     let neighbour = "other".parse().unwrap();
-    fixture.store.ensure_tenants(std::slice::from_ref(&neighbour), START).await.unwrap();
+    fixture.store.packs().ensure_tenants(std::slice::from_ref(&neighbour), START).await.unwrap();
     for stray in [
         signal(&fixture, "A", "key"),
         Webhook { tenant: neighbour, ..signal(&fixture, "a", "tenant") },
         Webhook { kind: WebhookKind::Signal("other".parse().unwrap()), ..signal(&fixture, "a", "name") },
     ] {
-        fixture.store.enqueue(stray).await.unwrap();
+        fixture.store.work().enqueue(stray).await.unwrap();
     }
     assert_eq!(fixture.state(id).await, WorkState::Waiting);
 
     // The signal has the key of the lane that the run blocks.
     let webhook = signal(&fixture, "a", "yes");
     let item = webhook.events[0].work_item_id;
-    assert!(matches!(fixture.store.enqueue(webhook.clone()).await.unwrap(), EnqueueOutcome::Stored { .. }));
-    assert!(matches!(fixture.store.enqueue(webhook).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
+    assert!(matches!(fixture.store.work().enqueue(webhook.clone()).await.unwrap(), EnqueueOutcome::Stored { .. }));
+    assert!(matches!(fixture.store.work().enqueue(webhook).await.unwrap(), EnqueueOutcome::Duplicate { .. }));
     assert_eq!(outcomes(&fixture, id).await, ["yes", OPEN]);
     let headers = steps(&fixture, id).await[0].response().unwrap().headers.clone();
     assert_eq!(Vec::from_iter(headers.iter().map(|header| &header.name)), ["x-github-event", "content-type"]);
@@ -439,7 +439,7 @@ async fn retention_deletes_signals_but_not_a_waiting_run() {
 async fn wait_takes_a_signal_after_its_timeout_during_a_hold() {
     let fixture = start().await;
     let run = run_with(&fixture, [wait_for("a")]).await;
-    fixture.store.tenants().set_hold(true);
+    fixture.store.tenants().directory().set_hold(true);
     fixture.advance(DAY);
     send_signal(&fixture, "a", "resent").await;
     assert_eq!(outcomes(&fixture, run).await, ["resent"]);

@@ -6,7 +6,7 @@ use super::*;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 async fn queue_ends(fixture: &Fixture) -> Vec<(WorkItemId, Option<Timestamp>)> {
-    let progress = fixture.store.queue_progress(&mut WaitingCursor::default()).await.unwrap();
+    let progress = fixture.store.watchdog().queue_progress(&mut WaitingCursor::default()).await.unwrap();
     let mut ends = Vec::from_iter(progress.ends.iter().map(|end| (end.id, end.waits_until())));
     ends.dedup();
     ends
@@ -18,17 +18,17 @@ async fn queue_ends(fixture: &Fixture) -> Vec<(WorkItemId, Option<Timestamp>)> {
 async fn scans_page_through_unfinished_messages() {
     let fixture = start_with(|options| options.shards = Some(1)).await;
     let ids = fixture.emit((0..4).map(|_| fixture.message("sink", START)).collect()).await;
-    fixture.store.cancel(ids[1], START).await.unwrap();
+    fixture.store.messages().cancel(ids[1], START).await.unwrap();
     let scan = |after| MessageScan { shard: ShardId(0), after, rows_max: 2 };
-    let (shards, pages) = fixture.store.shard_progress(&[scan(None), scan(Some(3))]).await.unwrap();
+    let (shards, pages) = fixture.store.watchdog().shard_progress(&[scan(None), scan(Some(3))]).await.unwrap();
     let found = |page: &[WatchedMessage]| Vec::from_iter(page.iter().map(|row| (row.entry.id, row.cursor)));
     assert_eq!((found(&pages[0]), found(&pages[1])), (vec![(ids[0], 1), (ids[2], 3)], vec![(ids[3], 4)]));
     assert_eq!(shards[0].outbox_first.is_some(), fixture.store.is_shared(), "the cancel is not sequenced yet");
     assert_eq!(shards[0].outbox_first, shards[0].outbox_last);
-    assert_eq!(fixture.store.watched_messages(vec![ids[3]]).await.unwrap(), pages[1]);
-    let overview = fixture.store.overview(START).await.unwrap();
+    assert_eq!(fixture.store.watchdog().watched_messages(vec![ids[3]]).await.unwrap(), pages[1]);
+    let overview = fixture.store.watchdog().overview(START).await.unwrap();
     assert_eq!((overview.stored_at, overview.leased_until), (Some(START), None));
-    assert_eq!(fixture.store.version_for_reads().await.unwrap(), overview.version);
+    assert_eq!(fixture.store.watchdog().version_for_reads().await.unwrap(), overview.version);
 }
 
 // TL-12
@@ -37,11 +37,11 @@ async fn scans_page_through_unfinished_messages() {
 async fn requeue_spares_a_message_that_has_changed() {
     let fixture = start().await;
     let ids = fixture.emit((0..2).map(|_| fixture.message("sink", START + HOUR)).collect()).await;
-    let seen = fixture.store.message_entries(&ids).await.unwrap();
-    fixture.store.reschedule(ids[1], START + HOUR).await.unwrap();
-    assert_eq!(fixture.store.requeue_messages(seen, START).await.unwrap(), 1);
+    let seen = fixture.store.messages().entries(&ids).await.unwrap();
+    fixture.store.messages().reschedule(ids[1], START + HOUR).await.unwrap();
+    assert_eq!(fixture.store.watchdog().requeue_messages(seen, START).await.unwrap(), 1);
     for (id, due_at) in ids.into_iter().zip([START, START + HOUR]) {
-        let entry = fixture.store.message_entries(&[id]).await.unwrap().remove(0);
+        let entry = fixture.store.messages().entries(&[id]).await.unwrap().remove(0);
         assert_eq!((entry.due_at, entry.eligible_at), (due_at, due_at));
     }
 }
@@ -72,10 +72,10 @@ async fn only_a_run_without_open_steps_is_resumed() {
     let finish = query!("UPDATE step SET finished_at = 1, status = 200 WHERE work_item_id = :id", id = stuck);
     raw.connection().modify(finish).await.unwrap();
     for expected in [vec![], vec![stuck], vec![]] {
-        assert_eq!(fixture.store.queue_progress(&mut cursor).await.unwrap().stuck, expected);
+        assert_eq!(fixture.store.watchdog().queue_progress(&mut cursor).await.unwrap().stuck, expected);
     }
     for (id, is_resumed) in [(healthy, false), (stuck, true), (stuck, false)] {
-        assert_eq!(fixture.store.resume_run(id).await.unwrap(), is_resumed);
+        assert_eq!(fixture.store.watchdog().resume_run(id).await.unwrap(), is_resumed);
     }
     assert_eq!(Vec::from_iter(fixture.claim(40).await.iter().map(|item| (item.id, item.attempt))), [(stuck, 1)]);
     fixture.assert_counters_match().await;
@@ -92,16 +92,16 @@ async fn waits_from_a_clock_that_was_ahead_are_shortened() {
     let (ahead, host) = (START + 2 * HOUR, fixture.host_id());
     fixture.finish_next(retry(ahead)).await;
     let lease_duration = ahead.since(START);
-    fixture.store.claim(ClaimRequest { lease_duration, ..fixture.claim_request(1) }).await.unwrap();
-    fixture.store.acquire_shard(ShardId(0), host, LEASE, ahead).await.unwrap();
+    fixture.store.leases().claim(ClaimRequest { lease_duration, ..fixture.claim_request(1) }).await.unwrap();
+    fixture.store.shards().acquire(ShardId(0), host, LEASE, ahead).await.unwrap();
     fixture.store.leave(host, ahead).await.unwrap();
-    fixture.store.withdraw(ShardId(0), host, LEASE, String::new(), ahead).await.unwrap();
-    assert_eq!(fixture.store.overview(START).await.unwrap().leased_until, Some(ahead + LEASE));
+    fixture.store.shards().withdraw(ShardId(0), host, LEASE, String::new(), ahead).await.unwrap();
+    assert_eq!(fixture.store.watchdog().overview(START).await.unwrap().leased_until, Some(ahead + LEASE));
 
-    fixture.store.shorten_shard_leases(LEASE, HOUR, START).await.unwrap();
-    assert_eq!(fixture.store.overview(START).await.unwrap().leased_until, Some(START + LEASE));
-    assert!(fixture.store.withdrawals().await.unwrap().is_empty());
-    assert_eq!(fixture.store.shorten_run_waits(HOUR, LEASE, START).await.unwrap(), 2);
+    fixture.store.watchdog().shorten_shard_leases(LEASE, HOUR, START).await.unwrap();
+    assert_eq!(fixture.store.watchdog().overview(START).await.unwrap().leased_until, Some(START + LEASE));
+    assert!(fixture.store.shards().withdrawals().await.unwrap().is_empty());
+    assert_eq!(fixture.store.watchdog().shorten_run_waits(HOUR, LEASE, START).await.unwrap(), 2);
     let expected = [(ids[1], Some(START)), (ids[0], Some(START + HOUR)), (ids[2], Some(START + LEASE))];
     assert_eq!(queue_ends(&fixture).await, expected);
 }
@@ -132,9 +132,9 @@ async fn only_a_host_that_cannot_have_peers_ends_the_leases_it_finds() {
     let fixture = start().await;
     fixture.deliver("a", None).await;
     let item = fixture.claim(1).await.remove(0);
-    fixture.store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap();
-    fixture.store.end_leases_of_previous_host(START).await.unwrap();
-    let shard = fixture.store.acquire_shard(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap();
+    fixture.store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap();
+    fixture.store.watchdog().end_leases_of_previous_host(START).await.unwrap();
+    let shard = fixture.store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap();
     let is_alone = !fixture.store.is_shared();
     assert_eq!((shard.is_some(), fixture.claim(1).await.len() == 1), (is_alone, is_alone));
     assert_eq!(fixture.finish(&item, done(vec![])).await == FinishOutcome::LeaseLost, is_alone);
@@ -147,7 +147,7 @@ async fn recorded_ticks_are_paged_by_tenant() {
     let fixture = start().await;
     let schedule = ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() };
     let tick = RecordedTick { at: START, cadence: "every 1 s".to_owned() };
-    fixture.store.record_ticks(vec![(schedule.clone(), tick)]).await.unwrap();
-    assert_eq!(fixture.store.last_ticks(None).await.unwrap(), [LastTick { schedule, tick: START }]);
-    assert_eq!(fixture.store.last_ticks(Some(&tenant())).await.unwrap(), []);
+    fixture.store.schedules().record_ticks(vec![(schedule.clone(), tick)]).await.unwrap();
+    assert_eq!(fixture.store.watchdog().last_ticks(None).await.unwrap(), [LastTick { schedule, tick: START }]);
+    assert_eq!(fixture.store.watchdog().last_ticks(Some(&tenant())).await.unwrap(), []);
 }

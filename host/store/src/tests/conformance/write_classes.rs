@@ -47,9 +47,9 @@ async fn queries_and_maintenance_cannot_starve_delivery() {
         let (id, lease) = schedule_message(&fixture).await;
         store.list_host(fixture.host_id(), LEASE, START).await.unwrap();
         assert!(store.renew_shard(lease, 2 * LEASE, START).await.unwrap().is_some());
-        assert_eq!(store.feed(lease.shard, 0, false, 10).await.unwrap().entries.len(), 1);
+        assert_eq!(store.messages().feed(lease.shard, 0, false, 10).await.unwrap().entries.len(), 1);
         assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });
-        assert_eq!(store.payloads(&[id]).await.unwrap().len(), 1);
+        assert_eq!(store.messages().payloads(&[id]).await.unwrap().len(), 1);
         assert!(record(&fixture, lease, id, 1, AfterAttempt::Published).await);
     };
     if store.is_shared() { with_maintenance_stuck(store, deliver).await } else { deliver.await }
@@ -91,8 +91,9 @@ async fn lasting_conflict_fails_only_its_own_request() {
         tx.connection.buffer_exact(query!("UPDATE shard SET epoch = 0 WHERE id < 0"));
         Box::pin(async { Ok(()) })
     });
-    let mut group =
-        Box::pin(async { tokio::join!(conflict, join_all(messages.iter().map(|id| store.cancel(*id, START)))) });
+    let mut group = Box::pin(async {
+        tokio::join!(conflict, join_all(messages.iter().map(|id| store.messages().cancel(*id, START))))
+    });
     let queue_all = async {
         while store.queued_requests() <= messages.len() {
             assert!(futures_util::poll!(&mut group).is_pending());
@@ -204,7 +205,10 @@ async fn service_windows_are_listed_by_gap_and_kept_for_a_week() {
         ServiceWindow { shard, started_at: at, ended_at: at, claims: 1, gap_max_ms, tenant, destination }
     };
     for day_and_gap in [(0, 900), (2, 5), (3, 70), (8, 10)] {
-        fixture.store.record_service_windows(vec![window(day_and_gap)]).await.unwrap();
+        fixture.store.shards().record_service_windows(vec![window(day_and_gap)]).await.unwrap();
     }
-    assert_eq!(fixture.store.service_windows(START, 10).await.unwrap(), [(3, 70), (8, 10), (2, 5)].map(window));
+    assert_eq!(
+        fixture.store.shards().service_windows(START, 10).await.unwrap(),
+        [(3, 70), (8, 10), (2, 5)].map(window)
+    );
 }

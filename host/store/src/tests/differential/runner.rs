@@ -44,7 +44,7 @@ impl Runner {
         let mut leases = Vec::new();
         let hosts = (0..3).map(|_| fixture.host_id()).collect::<Vec<_>>();
         for shard in 0..fixture.store.shard_count() {
-            let lease = fixture.store.acquire_shard(ShardId(shard), hosts[0], LEASE * 1_000, START).await;
+            let lease = fixture.store.shards().acquire(ShardId(shard), hosts[0], LEASE * 1_000, START).await;
             leases.push(lease.unwrap().unwrap());
         }
         Self {
@@ -77,7 +77,7 @@ impl Runner {
                     generations: self.generations.iter().rev().take(count).copied().collect(),
                     ..self.fixture.claim_request(*rows_max)
                 };
-                let claimed = store.claim(request).await.unwrap();
+                let claimed = store.leases().claim(request).await.unwrap();
                 self.claimed.extend(claimed.iter().cloned());
                 // Lane ids differ between engines.
                 let comparable =
@@ -89,10 +89,10 @@ impl Runner {
                 let rows =
                     self.claimed.iter().rev().take(*count).map(|item| (item.id, item.lease, item.epoch)).collect();
                 let renewal = Renewal { rows, lease_duration: LEASE, now };
-                format!("{:?}", store.renew(renewal).await)
+                format!("{:?}", store.leases().renew(renewal).await)
             }
             Step::SkipDead { item } => match pick_recent(&self.items, *item) {
-                Some(id) => format!("{:?}", store.skip_dead(id).await),
+                Some(id) => format!("{:?}", store.work().skip_dead(id).await),
                 None => NO_TARGET.to_owned(),
             },
             Step::Replay { item } => {
@@ -103,7 +103,7 @@ impl Runner {
                 }
                 format!("{replayed:?}")
             }
-            Step::Sweep => format!("{:?}", store.sweep_lanes(SweepCursor::default()).await),
+            Step::Sweep => format!("{:?}", store.work().sweep_lanes(SweepCursor::default()).await),
             Step::Retention => self.run_retention().await,
             Step::Install { .. } | Step::Activate { .. } | Step::Drain { .. } => self.apply_generation_step(step).await,
             Step::Shard { .. } | Step::Heartbeat { .. } | Step::Gate { .. } => self.apply_cluster_step(step).await,
@@ -111,7 +111,8 @@ impl Runner {
                 let filter = MessageFilter { state: *state, ..MessageFilter::default() };
                 let (mut pages, mut after) = (Vec::new(), None);
                 while pages.len() < 1_000 {
-                    let page = store.list_messages(&filter, PageRequest { after, limit: *limit }).await.unwrap();
+                    let page =
+                        store.queries().list_messages(&filter, PageRequest { after, limit: *limit }).await.unwrap();
                     after = page.next;
                     pages.push(page);
                     if after.is_none() {
@@ -140,7 +141,8 @@ impl Runner {
         for category in RetentionCategory::ALL {
             let mut cursor = None;
             loop {
-                let page = self.fixture.store.purge(category, &POLICY, cursor, self.fixture.now()).await.unwrap();
+                let page =
+                    self.fixture.store.retention().purge(category, &POLICY, cursor, self.fixture.now()).await.unwrap();
                 removed += page.deleted;
                 cursor = page.next;
                 if cursor.is_none() {
@@ -154,13 +156,13 @@ impl Runner {
         }
         for (id, (state, event)) in messages {
             assert!(messages_left.contains_key(&id) || state.is_terminal(), "{id} was {state:?}");
-            let has_event = self.fixture.store.event(event).await.unwrap().is_some();
+            let has_event = self.fixture.store.queries().event(event).await.unwrap().is_some();
             assert!(has_event || !messages_left.contains_key(&id), "{id} references deleted event {event}");
         }
         // Later steps should only pick rows that still exist.
         self.items.retain(|id| items_left.contains_key(id));
         self.messages.retain(|id| messages_left.contains_key(id));
-        let exact = self.fixture.store.exact_stats(None, self.fixture.now()).await.unwrap();
+        let exact = self.fixture.store.queries().exact_stats(None, self.fixture.now()).await.unwrap();
         assert_eq!((exact.uncovered, exact.rows), (0, exact.counters));
         format!("Purged {removed:?}")
     }
@@ -170,9 +172,9 @@ impl Runner {
         let store = &self.fixture.store;
         let (mut items, mut messages) = (BTreeMap::new(), BTreeMap::new());
         for id in &self.items {
-            items.extend(store.work_item(*id).await.unwrap().map(|item| (*id, item.state)));
+            items.extend(store.queries().work_item(*id).await.unwrap().map(|item| (*id, item.state)));
         }
-        for entry in store.message_entries(&self.messages).await.unwrap() {
+        for entry in store.messages().entries(&self.messages).await.unwrap() {
             messages.insert(entry.id, (entry.state, entry.event_id.unwrap()));
         }
         (items, messages)
@@ -197,7 +199,7 @@ impl Runner {
             generation: self.generation(generation),
             ..self.fixture.webhook(events)
         };
-        let result = self.fixture.store.enqueue(webhook).await;
+        let result = self.fixture.store.work().enqueue(webhook).await;
         if let Ok(EnqueueOutcome::Stored { events, .. }) = &result {
             self.events.extend(events);
             self.items.extend(items);
@@ -245,10 +247,10 @@ impl Runner {
         if matches!(spec, FinishSpec::Done { continues: true, .. }) {
             let lease = LeaseToken::new(now, self.fixture.entropy());
             finish.successor = Some(SuccessorLease { lease, lease_duration: LEASE });
-            let followers = self.fixture.store.followers(&[&item], 2).await.unwrap().remove(0);
+            let followers = self.fixture.store.work().followers(&[&item], 2).await.unwrap().remove(0);
             finish.followers = followers.into_iter().map(|follower| (follower.item.id, done(vec![]))).collect();
         }
-        let finished = self.fixture.store.finish(finish).await;
+        let finished = self.fixture.store.leases().finish(finish).await;
         if let Ok(FinishOutcome::Continued(successor)) = &finished {
             self.claimed.push((**successor).clone());
         }
@@ -261,7 +263,7 @@ impl Runner {
             Step::Install { digest, mode } => {
                 let component = bytes::Bytes::from(vec![*digest; 100]);
                 let manifest = format!("[pack] # {digest}");
-                let installed = store.install_pack(&pack(), [*digest; 32], manifest, component, *mode, now).await;
+                let installed = store.packs().install(&pack(), [*digest; 32], manifest, component, *mode, now).await;
                 if let Ok(InstallOutcome { number, is_new: true }) = installed {
                     self.generations.push(number);
                 }
@@ -269,14 +271,14 @@ impl Runner {
             }
             Step::Activate { number, expected } => {
                 let expected = expected.map(|number| self.generation(number));
-                format!("{:?}", store.activate(&pack(), Some(self.generation(*number)), expected, now).await)
+                format!("{:?}", store.packs().activate(&pack(), Some(self.generation(*number)), expected, now).await)
             }
             Step::Drain { from, to } => {
                 let target = match to {
                     Some(to) => DrainTarget::Generation(self.generation(*to)),
                     None => DrainTarget::DeadLetter,
                 };
-                format!("{:?}", store.drain_generation(&pack(), self.generation(*from), target, now).await)
+                format!("{:?}", store.work().drain_generation(&pack(), self.generation(*from), target, now).await)
             }
             other => unreachable!("{other:?}"),
         }
@@ -294,14 +296,14 @@ impl Runner {
                     origin: if *by_operator { GateOrigin::Operator } else { GateOrigin::Destination },
                     now,
                 };
-                format!("{:?}", store.set_gate(change).await)
+                format!("{:?}", store.destinations().set_gate(change).await)
             }
             Step::Shard { shard, renews } => {
                 let index = usize::from(*shard);
                 let lease = if *renews {
                     store.renew_shard(self.leases[index], LEASE * 1_000, now).await
                 } else {
-                    store.acquire_shard(ShardId(*shard), self.hosts[0], LEASE * 1_000, now).await
+                    store.shards().acquire(ShardId(*shard), self.hosts[0], LEASE * 1_000, now).await
                 };
                 if let Ok(Some(lease)) = lease {
                     self.leases[index] = lease;
@@ -323,27 +325,27 @@ impl Runner {
         let (store, now) = (self.fixture.store.clone(), self.fixture.now());
         let pick = |number: &usize| pick_recent(&self.messages, *number).unwrap_or(MessageId::from_bytes([9; 16]));
         match step {
-            Step::Cancel { message } => format!("{:?}", store.cancel(pick(message), now).await),
+            Step::Cancel { message } => format!("{:?}", store.messages().cancel(pick(message), now).await),
             Step::Reschedule { message, after_ms } => {
                 let due_at = now + Duration::from_millis(*after_ms);
-                format!("{:?}", store.reschedule(pick(message), due_at).await)
+                format!("{:?}", store.messages().reschedule(pick(message), due_at).await)
             }
             Step::Redrive { messages } => {
-                format!("{:?}", store.redrive(messages.iter().map(pick).collect(), now).await)
+                format!("{:?}", store.messages().redrive(messages.iter().map(pick).collect(), now).await)
             }
             Step::Resolve { message, resolution } => {
-                format!("{:?}", store.resolve(pick(message), *resolution, now).await)
+                format!("{:?}", store.messages().resolve(pick(message), *resolution, now).await)
             }
             Step::Expire { message } => {
-                let Some(entry) = store.message_entries(&[pick(message)]).await.unwrap().pop() else {
+                let Some(entry) = store.messages().entries(&[pick(message)]).await.unwrap().pop() else {
                     return NO_TARGET.to_owned();
                 };
                 let lease = self.lease_for(&entry);
                 let request = AdmissionRequest { id: entry.id, generation: entry.generation };
-                format!("{:?}", store.expire(lease, vec![request], now).await)
+                format!("{:?}", store.messages().expire(lease, vec![request], now).await)
             }
             Step::Publish { message, attempt, stale } => {
-                let Some(entry) = store.message_entries(&[pick(message)]).await.unwrap().pop() else {
+                let Some(entry) = store.messages().entries(&[pick(message)]).await.unwrap().pop() else {
                     return NO_TARGET.to_owned();
                 };
                 let mut lease = self.lease_for(&entry);
@@ -351,7 +353,7 @@ impl Runner {
                     lease.epoch -= 1;
                 }
                 let request = AdmissionRequest { id: entry.id, generation: entry.generation };
-                let admitted = store.admit(lease, vec![request], now).await;
+                let admitted = store.messages().admit(lease, vec![request], now).await;
                 let after = match attempt {
                     Attempt::Published => AfterAttempt::Published,
                     Attempt::Retry => AfterAttempt::RetryAt(now + TICK * 3),
@@ -372,7 +374,7 @@ impl Runner {
                     step_outcome: None,
                     ended_at: START,
                 };
-                format!("{admitted:?} {:?}", store.record_outcomes(lease, vec![outcome], now).await)
+                format!("{admitted:?} {:?}", store.messages().record_outcomes(lease, vec![outcome], now).await)
             }
             other => unreachable!("{other:?}"),
         }
@@ -390,14 +392,17 @@ impl Runner {
         let peek = PeekRequest { rows_max: PEEK_ROWS_MAX, ..self.fixture.peek_request() };
         let first_page = |limit| PageRequest { after: None, limit };
         let newest_messages =
-            store.list_messages(&MessageFilter::default(), PageRequest { after: None, limit: 10 }).await;
+            store.queries().list_messages(&MessageFilter::default(), PageRequest { after: None, limit: 10 }).await;
         let mut results = vec![
-            ("cheap statistics", format!("{:?}", store.stats().await)),
-            ("exact statistics", format!("{:?}", store.exact_stats(None, now).await)),
-            ("peek", format!("{:?}", store.peek(&peek).await)),
-            ("next claimable time", format!("{:?}", store.next_claimable_at(&pack(), now).await)),
-            ("processing rows", format!("{:?}", store.processing_rows(&pack(), now).await)),
-            ("the newest events", format!("{:?}", store.list_events(&EventFilter::default(), first_page(10)).await)),
+            ("cheap statistics", format!("{:?}", store.queries().stats().await)),
+            ("exact statistics", format!("{:?}", store.queries().exact_stats(None, now).await)),
+            ("peek", format!("{:?}", store.queries().peek(&peek).await)),
+            ("next claimable time", format!("{:?}", store.leases().next_claimable_at(&pack(), now).await)),
+            ("processing rows", format!("{:?}", store.leases().processing_rows(&pack(), now).await)),
+            (
+                "the newest events",
+                format!("{:?}", store.queries().list_events(&EventFilter::default(), first_page(10)).await),
+            ),
             ("the newest messages", format!("{newest_messages:?}")),
         ];
         if !full {
@@ -407,27 +412,30 @@ impl Runner {
             let filter = EventFilter { status: Some(status), ..EventFilter::default() };
             results.push((
                 "events by status",
-                format!("{:?}", store.list_events(&filter, first_page(PAGE_ROWS_MAX)).await),
+                format!("{:?}", store.queries().list_events(&filter, first_page(PAGE_ROWS_MAX)).await),
             ));
         }
         for id in &self.events {
-            results.push(("an event", format!("{:?}", store.event(*id).await)));
+            results.push(("an event", format!("{:?}", store.queries().event(*id).await)));
         }
         for id in &self.messages {
-            results.push(("a message", format!("{:?}", store.message(*id).await)));
+            results.push(("a message", format!("{:?}", store.queries().message(*id).await)));
         }
         for shard in 0..store.shard_count() {
             for open in [false, true] {
-                results.push(("a feed", format!("{:?}", store.feed(ShardId(shard), 0, open, PAGE_ROWS_MAX).await)));
+                results.push((
+                    "a feed",
+                    format!("{:?}", store.messages().feed(ShardId(shard), 0, open, PAGE_ROWS_MAX).await),
+                ));
             }
-            let publishing = store.publishing_entries(ShardId(shard), None, PAGE_ROWS_MAX).await;
+            let publishing = store.messages().publishing_entries(ShardId(shard), None, PAGE_ROWS_MAX).await;
             results.push(("publishing messages", format!("{publishing:?}")));
         }
-        results.push(("shards", format!("{:?}", store.shards().await)));
-        results.push(("gates", format!("{:?}", store.gates().await)));
-        results.push(("generations", format!("{:?}", store.list_generations(None).await)));
-        results.push(("serving generations", format!("{:?}", store.serving_generations().await)));
-        results.push(("queue mark", format!("{:?}", store.queue_mark(&pack()).await)));
+        results.push(("shards", format!("{:?}", store.shards().list().await)));
+        results.push(("gates", format!("{:?}", store.destinations().gates().await)));
+        results.push(("generations", format!("{:?}", store.packs().list_generations(None).await)));
+        results.push(("serving generations", format!("{:?}", store.packs().serving_generations().await)));
+        results.push(("queue mark", format!("{:?}", store.queries().queue_mark(&pack()).await)));
         results
     }
 }

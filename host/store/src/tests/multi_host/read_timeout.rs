@@ -20,9 +20,9 @@ async fn stalled_read_times_out_and_discards_connection() {
     // Stall more connections than the pool holds, to show that they are replaced.
     for _ in 0..2 * READ_CONNECTIONS {
         proxy.freeze_after(b"message_payload");
-        let result = host.store.payloads(&[id]).await;
+        let result = host.store.messages().payloads(&[id]).await;
         assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
-        assert_eq!(host.store.message_entries(&[id]).await.unwrap().len(), 1, "other reads should succeed");
+        assert_eq!(host.store.messages().entries(&[id]).await.unwrap().len(), 1, "other reads should succeed");
     }
-    assert_eq!(host.store.payloads(&[id]).await.unwrap().len(), 1);
+    assert_eq!(host.store.messages().payloads(&[id]).await.unwrap().len(), 1);
 }

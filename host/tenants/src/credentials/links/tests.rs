@@ -193,7 +193,7 @@ impl World {
 
     /// Returns a number that every write to a resource increases.
     async fn version(&self) -> u64 {
-        self.fixture.store.resources_since(0).await.unwrap().version
+        self.fixture.store.resources().since(0).await.unwrap().version
     }
 
     /// Returns the form of the latest token request.
@@ -474,7 +474,15 @@ async fn link_does_not_outlive_its_tenant() {
     let (id, link, pending) = world.hosts[0].credentials.take_link("crm", &tab.state, &[&tab.cookie]).await.unwrap();
     resources.delete_tenant(&ada).await.unwrap();
     assert_eq!(outcome(&world.send(0, Request::get(&unopened)).await), "tenant_unavailable");
-    while world.fixture.store.erase(std::slice::from_ref(&ada), &world.fixture.env).await.unwrap().is_empty() {}
+    while world
+        .fixture
+        .store
+        .retention()
+        .erase(std::slice::from_ref(&ada), &world.fixture.env)
+        .await
+        .unwrap()
+        .is_empty()
+    {}
     world.set_state("ada", TenantState::Active).await;
     assert_eq!(world.consent(&deleted, &tokens("a2", "1")).await, "invalid_state");
     let query = BTreeMap::from([("code".to_owned(), tokens("a2", "1").to_string())]);

@@ -17,14 +17,14 @@ pub(super) async fn run_all(client: &Client<'_>, round: u32) -> anyhow::Result<(
     let name = |case: &str| format!("r{round}-{case}");
     client.services.begin_round(round);
     let typescript = async {
-            tokio::try_join!(
-                expense_is_rejected_at_once(client, name("rejected")),
-                expense_is_approved_after(client, name("approved"), 1),
-                expense_is_approved_after(client, name("escalated"), 2),
-                expense_expires(client, name("expired")),
-                call_is_connected_and_logged(client, name("known")),
-                unknown_caller_gets_the_front_desk(client, name("stranger")),
-            )?;
+        tokio::try_join!(
+            expense_is_rejected_at_once(client, name("rejected")),
+            expense_is_approved_after(client, name("approved"), 1),
+            expense_is_approved_after(client, name("escalated"), 2),
+            expense_expires(client, name("expired")),
+            call_is_connected_and_logged(client, name("known")),
+            unknown_caller_gets_the_front_desk(client, name("stranger")),
+        )?;
         Ok(())
     };
     tokio::try_join!(

@@ -194,7 +194,7 @@ async fn forced_removal_cancels_runs_and_revokes_only_a_kept_grant() {
     world.connect_with("ada", "a2", meanwhile).await;
     assert!(!world.exists("ada").await);
     assert_eq!(world.revoked(), ["refresh-a1"]);
-    assert_eq!(world.fixture.store.work_item(run).await.unwrap().unwrap().status, api::RunStatus::Cancelled);
+    assert_eq!(world.fixture.store.queries().work_item(run).await.unwrap().unwrap().status, api::RunStatus::Cancelled);
 }
 
 // APP-12
