@@ -1,7 +1,7 @@
 //! Collects the read requests of a batch of events and distributes the results.
 //!
 //! Each event has a [`BatchTicket`], which it either submits a request with or drops. The reads start once every ticket
-//! is accounted for, or [`LINGER_MAX`] after the first request.
+//! is accounted for, or when none has been for a whole [`LINGER_INTERVAL`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -24,13 +24,18 @@ use futures_util::stream::SelectAll;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, sleep_until};
 
 use super::group::{BatchReader, KeyResults, ReadGroup};
 use super::transport::ReadTransport;
 use crate::flow::Flow;
 
-/// Maximum time an event waits for the rest of its batch. Bounds the delay that a slow `prepare` causes to others.
-const LINGER_MAX: Duration = Duration::from_millis(50);
+/// Time without progress after which a batch stops waiting. Bounds the delay that a slow `prepare` causes to others.
+///
+/// A limit on the whole wait would split batches on a busy machine, and so multiply the calls to the API.
+const LINGER_INTERVAL: Duration = Duration::from_millis(50);
+/// A batch waits for at most one in this many parts of its first event's remaining time. The reads need the rest.
+const LINGER_DIVISOR: u32 = 4;
 
 /// Collects the read requests of one batch.
 pub(crate) struct ReadBatcher {
@@ -91,14 +96,24 @@ impl ReadBatcher {
             drop(state);
             self.flush(waiters);
         } else if is_first {
-            let batcher = Arc::clone(self);
-            drop(env::spawn_on(&self.runtime, "executor gathering", async move {
-                env::sleep(LINGER_MAX).await;
-                // Requests that arrive later form a new batch.
-                let waiters = std::mem::take(&mut batcher.state.lock().waiters);
-                batcher.flush(waiters);
-            }));
+            let remaining = state.waiters[0].request.deadline.instant().saturating_duration_since(env::instant());
+            let linger = Arc::clone(self).linger(state.outstanding, env::deadline(remaining / LINGER_DIVISOR));
+            drop(env::spawn_on(&self.runtime, "executor gathering", linger));
         }
+    }
+
+    /// Flushes the batch when its `outstanding` tickets have stopped arriving, or at `end`.
+    async fn linger(self: Arc<Self>, mut outstanding: usize, end: Instant) {
+        loop {
+            sleep_until(env::deadline(LINGER_INTERVAL).min(end)).await;
+            let earlier = std::mem::replace(&mut outstanding, self.state.lock().outstanding);
+            if outstanding == earlier || outstanding == 0 || env::has_passed(end) {
+                break;
+            }
+        }
+        // Requests that arrive later form a new batch.
+        let waiters = std::mem::take(&mut self.state.lock().waiters);
+        self.flush(waiters);
     }
 
     fn flush(self: &Arc<Self>, waiters: Vec<Waiter>) {

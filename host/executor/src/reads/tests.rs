@@ -502,3 +502,43 @@ async fn resumed_flow_gets_its_recorded_reads() {
     let item = harness.detail(items[0].id).await;
     assert_eq!((note(&item), &item.reads), ("step=of step", &items[0].reads));
 }
+
+/// Submits one key for each of `gaps`, that long after the previous one. Returns the number of keys in each call.
+async fn call_sizes(gaps: &[Duration], limit: Duration) -> Vec<usize> {
+    let provider = MockProvider::with_all_records();
+    let flow = ReadingFlow::with_limits(100, limit);
+    let reader = BatchReader::new(&pack(), provider.clone(), Default::default(), forebay_platform::env::Env::system());
+    let tickets = ReadBatcher::tickets(&Arc::new(reader), &tokio::runtime::Handle::current(), gaps.len());
+    let mut delay = Duration::ZERO;
+    let mut reads = Vec::new();
+    for (index, (ticket, gap)) in tickets.into_iter().zip(gaps).enumerate() {
+        delay += *gap;
+        let flow = Arc::clone(&flow);
+        reads.push(async move {
+            sleep(delay).await;
+            let request = EventReads {
+                flow,
+                generation: forebay_core::model::pack::GenerationNumber(1),
+                tenant: "acme".parse().unwrap(),
+                connection_run: None,
+                received_at: Default::default(),
+                settings: None,
+                reads: reads_for(&[&index.to_string()]),
+                deadline: Deadline::after(limit),
+            };
+            ticket.read(request).await.unwrap();
+        });
+    }
+    futures_util::future::join_all(reads).await;
+    provider.calls().iter().map(Vec::len).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_waits_while_its_events_keep_arriving() {
+    let steady = Duration::from_millis(30);
+    assert_eq!(call_sizes(&[steady; 20], LONG_DEADLINE).await, [20]);
+    // One slow event does not hold up the others.
+    assert_eq!(call_sizes(&[steady, steady, Duration::from_secs(1)], LONG_DEADLINE).await, [2, 1]);
+    // Nor may many use up the deadline of the first.
+    assert_eq!(call_sizes(&[steady; 20], Duration::from_millis(1_240)).await, [11, 9]);
+}
