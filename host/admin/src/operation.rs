@@ -4,10 +4,14 @@
 //! builder methods declare the rest. Write summaries in the third person ("Lists", "Returns", "Pauses"), and keep
 //! descriptions to one or two sentences.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::{Request, State};
 use axum::handler::Handler;
+use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
+use futures_util::future::BoxFuture;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
@@ -123,6 +127,17 @@ macro_rules! signatures {
 
 signatures!(() (A) (A B) (A B C) (A B C D) (A B C D E) (A B C D E F) (A B C D E F G));
 
+type BoxedHandler = Arc<dyn Fn(Request, AdminDeps) -> BoxFuture<'static, Response> + Send + Sync>;
+
+/// Hides the handler's type. Otherwise axum's services and layers are compiled again for each of them.
+fn erase<H: Handler<T, AdminDeps>, T: 'static>(handler: H) -> BoxedHandler {
+    Arc::new(move |request, deps| Box::pin(handler.clone().call(request, deps)))
+}
+
+fn route(method: MethodFilter, handler: BoxedHandler) -> MethodRouter<AdminDeps> {
+    on(method, move |State(deps): State<AdminDeps>, request: Request| handler(request, deps))
+}
+
 macro_rules! methods {
     ($($name:ident = $method:ident;)*) => {$(
         #[doc = concat!("Declares a `", stringify!($method), "` operation.")]
@@ -130,7 +145,7 @@ macro_rules! methods {
         where
             H: Handler<T, AdminDeps> + Signature<Arguments>,
         {
-            let mut operation = Operation::new(Method::$method, path, id, on(MethodFilter::$method, handler));
+            let mut operation = Operation::new(Method::$method, path, id, route(MethodFilter::$method, erase(handler)));
             H::describe(&mut operation);
             operation
         }
