@@ -2,7 +2,7 @@
 //!
 //! A promoted replica or a restored backup has a prefix of the commits, and then hands out the same epochs, positions
 //! and versions again. Only a value that nobody else advances can reveal that. Each write connection of an open store
-//! therefore has a row in `commit_witness`, which it advances with its commits. The crate's `rewind` module acts on
+//! therefore has a row in `commit_witness`, which it advances with its commits. The store's `rewind` module acts on
 //! what is found here, and `docs/design/rewinds.md` has the argument.
 //!
 //! Invariants:
