@@ -11,6 +11,7 @@ import { console } from "./console.js";
 import { building, finishLoading, needClock, needHost } from "./load-time.js";
 import { ambient } from "./sdk/ambient.js";
 import { provideSettings } from "./sdk/config.js";
+import { objectStore } from "./sdk/parts.js";
 import { watchedCombinators } from "./sdk/race.js";
 import { Steps } from "./sdk/steps.js";
 import { codec, isUnsafeInteger, stringifyJson, toText } from "./sdk/text.js";
@@ -66,7 +67,7 @@ export function finishBuilding() {
 /** The steps of the flow. An instance runs only one. */
 export const steps = new Steps({ ...stepHost, now: () => Number(clock.now()) });
 ambient.steps = steps;
-ambient.readBlob = (id, offset, length) => stepHost.readBlob(id, BigInt(offset), length);
+objectStore.readBlob = (id, offset, length) => stepHost.readBlob(id, BigInt(offset), length);
 
 Object.assign(Promise, watchedCombinators(Promise));
 

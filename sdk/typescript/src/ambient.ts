@@ -9,7 +9,6 @@ import type { Steps } from "./steps.js";
  */
 export const ambient = {} as {
   steps: Steps;
-  readBlob(id: string, offset: number, length: number): Uint8Array;
   /** Set if the pack has the class `Blob`. */
   createBlob(parts: Part[], type: string): Blob;
   /** Set if the pack mentions `records`. */

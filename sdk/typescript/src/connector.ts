@@ -1,6 +1,8 @@
-import type { Context, Key } from "./context.js";
+import type { Context } from "./context.js";
 import { Failure } from "./failure.js";
-import type { HttpResponse, RequestOptions } from "./http.js";
+import type { RequestOptions } from "./http.js";
+import type { HttpResponse } from "./payload.js";
+import type { Key } from "./text.js";
 
 /** Handles an event. Its return value is the run's result, and must be serializable as JSON. */
 export type Flow<State = unknown> = (ctx: Context<State>) => unknown;

@@ -6,10 +6,7 @@ import { Failure } from "./failure.js";
 import { type Content, Payload, toPayload } from "./http.js";
 import type { Records } from "./records.js";
 import { type Steps, responseOf } from "./steps.js";
-import { decode, decodeJson, encodeJson, toKey, toText } from "./text.js";
-
-/** Identifies an object. IDs above 2^53 are a `BigInt` in the SDK's JSON. */
-export type Key = string | number | bigint;
+import { type Key, decode, decodeJson, encodeJson, toKey, toText } from "./text.js";
 
 /** The cause of a flow. `start` means that the API or another run has started it. */
 export type Trigger = "webhook" | "timer" | "schedule" | "start";

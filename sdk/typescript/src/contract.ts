@@ -1,9 +1,8 @@
 // The types of the contract's `steps` interface, as the engine represents them. The package does not export them.
 
-import type { StepErrorKind } from "./failure.js";
-import type { HttpRequest, HttpResponse } from "./http.js";
+import type { HttpRequest, HttpResponse } from "./payload.js";
 
-export type HostErrorKind = Exclude<StepErrorKind, number | "conflict">;
+export type HostErrorKind = "uncertain" | "failed" | "expired" | "cancelled" | "too-large" | "timed-out" | "refused";
 
 export interface HostResponse extends Pick<HttpResponse, "status" | "headers" | "body"> {
   blob?: { id: string; size: bigint | number } | null;

@@ -1,9 +1,10 @@
 import { ambient } from "./ambient.js";
 import type { HostResponse, Outcome } from "./contract.js";
-import { Failure, STEP, StepError } from "./failure.js";
-import { type DeliveryOptions, type HttpResponse, Payload, type RequestOptions } from "./http.js";
+import { Failure, STEP, StepError, latestRequest } from "./failure.js";
+import { type DeliveryOptions, Payload, type RequestOptions } from "./http.js";
 import { REDIRECT_STATUSES, toHostOptions, toRequest } from "./http.js";
 import { type Part, partsOf, readParts } from "./parts.js";
+import type { Response } from "./payload.js";
 import type { Steps } from "./steps.js";
 
 /** The options of a step. */
@@ -12,14 +13,6 @@ export interface StepOptions extends RequestOptions, DeliveryOptions {
   signal?: AbortSignal;
   /** With `manual`, a redirect is returned instead of being followed. */
   redirect?: "follow" | "manual";
-}
-
-/** The recorded response to a step. If its body is in the object store, `body`, `text` and `json` read it. */
-export interface Response extends HttpResponse {
-  /** The body. If it is in the object store, it can be sliced and sent without being read. */
-  readonly blob: Blob;
-  /** The target of the last redirect that the host followed: a path below the base URL, or else an absolute URL. */
-  readonly redirectedTo: string | undefined;
 }
 
 /**
@@ -100,7 +93,7 @@ function isManualRedirect(redirect: string): boolean {
 function readResponse(outcome: Outcome, handle: number, sent: Sent): Response {
   if (outcome.tag === "error") throw new StepError(outcome.val.kind, describe(handle, sent, outcome.val.message));
   const { status } = outcome.val;
-  ambient.steps.latestRequest = handle;
+  latestRequest.handle = handle;
   const response = new StepResponse(outcome.val, handle);
   if ((status >= 200 && status <= 299) || sent.allow?.includes(status)) return response;
   throw new StepError(status, describe(handle, sent, `status ${status}; see \`run show\` for the response`), response);

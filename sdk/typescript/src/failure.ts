@@ -1,5 +1,5 @@
-import { ambient } from "./ambient.js";
-import type { Response } from "./destination.js";
+import type { HostErrorKind } from "./contract.js";
+import type { Response } from "./payload.js";
 
 /**
  * The property of a response that has the handle of its step.
@@ -7,6 +7,14 @@ import type { Response } from "./destination.js";
  * @internal
  */
 export const STEP = Symbol("step");
+
+/**
+ * The latest request whose response the flow has received, which {@link Failure.retryRequest} repeats by default. The
+ * test host keeps one for each flow.
+ *
+ * @internal
+ */
+export const latestRequest: { handle?: number } = {};
 
 /** The options of {@link Failure.retryRequest}. */
 export interface RetryRequestOptions {
@@ -49,7 +57,7 @@ export class Failure extends Error {
    * flow starts another step. The flow then gets the new response in place of the old one.
    */
   static retryRequest(reason: string, { response, delayMs }: RetryRequestOptions = {}): Failure {
-    const step = response ? (response as { [STEP]?: number })[STEP] : ambient.steps.latestRequest;
+    const step = response ? (response as { [STEP]?: number })[STEP] : latestRequest.handle;
     if (step !== undefined) return new Failure("retry-step", reason, delayMs, step);
     return Failure.reject(`${reason} (not retried: \`retryRequest\` needs a response of \`fetch\` or a destination)`);
   }
@@ -78,16 +86,7 @@ export class Failure extends Error {
  * - `refused`: the host does not allow the step, such as a child that is nested too deeply. It had no effect.
  * - `conflict`: a record has another version than a write requires. Nothing has changed.
  */
-export type StepErrorKind =
-  | number
-  | "uncertain"
-  | "failed"
-  | "expired"
-  | "cancelled"
-  | "too-large"
-  | "timed-out"
-  | "refused"
-  | "conflict";
+export type StepErrorKind = number | HostErrorKind | "conflict";
 
 /**
  * A step that did not succeed. Unless it is caught, the event fails and can be replayed, or a run that was cancelled

@@ -5,7 +5,7 @@
 
 import { ambient } from "./ambient.js";
 import type { Attachment, Outcome } from "./contract.js";
-import { StepError } from "./failure.js";
+import { StepError, latestRequest } from "./failure.js";
 import { FetchHeaders } from "./headers.js";
 import { REDIRECT_STATUSES, toHostOptions } from "./http.js";
 import { type Part, attachParts } from "./parts.js";
@@ -54,7 +54,7 @@ function sendWhenBuffered(state: RequestState, parts: Promise<Part[]>): Promise<
 
 function readResponse(outcome: Outcome, handle: number, sent: RequestState): FetchResponse {
   if (outcome.tag === "response") {
-    ambient.steps.latestRequest = handle;
+    latestRequest.handle = handle;
     if (sent.redirect === "error" && REDIRECT_STATUSES.includes(outcome.val.status)) {
       throw new TypeError("fetch failed", { cause: new Error("unexpected redirect") });
     }

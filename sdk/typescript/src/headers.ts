@@ -1,6 +1,6 @@
 // `Headers`. Those of a response are decoded only if the flow looks at them.
 
-import type { Header } from "./http.js";
+import type { Header } from "./payload.js";
 import { codec, decodeLatin1, encodeLatin1 } from "./text.js";
 
 const NAME = /^[\w!#$%&'*+.^`|~-]+$/;

@@ -2,16 +2,12 @@ import type { Attachment, HostOptions } from "./contract.js";
 import { Failure } from "./failure.js";
 import { type Fields, entriesOf, urlDecode, urlEncode } from "./fields.js";
 import { attachParts, extract, readParts, tagOf } from "./parts.js";
+import type * as api from "./payload.js";
+import type { Header, HttpRequest, HttpResponse } from "./payload.js";
 import { codec, decode, decodeBody, decodeJson, encode, encodeJson, encodeLatin1, toScalar } from "./text.js";
 
-/** An HTTP header. The name is lowercase, and the value is not necessarily UTF-8. */
-export interface Header {
-  name: string;
-  value: Uint8Array;
-}
-
-/** The headers and body of an event, signal, request or response. */
-export class Payload {
+/** Implements the public type of the same name, which documents the methods. */
+export class Payload implements api.Payload {
   declare readonly headers: Header[];
   declare readonly body: Uint8Array;
 
@@ -20,35 +16,24 @@ export class Payload {
     this.body = body;
   }
 
-  /** Returns a header. The values of a repeated one are joined with commas, as in `Headers`. */
   header(name: string): string | undefined {
     const values = this.headerValues(name);
     return values.length > 0 ? values.join(", ") : undefined;
   }
 
-  /** Returns each value of a header. Use it for `set-cookie`, whose values may contain commas. */
   headerValues(name: string): string[] {
     const wanted = name.toLowerCase();
     return this.headers.filter((header) => header.name === wanted).map(({ value }) => decode(value));
   }
 
-  /** Decodes the body as UTF-8 if it is valid, and otherwise by its byte order mark or declared charset. */
   text(): string {
     return decodeBody(this.body, this);
   }
 
-  /**
-   * Parses the body as JSON, or throws a permanent failure. An integer that a number cannot hold exactly becomes a
-   * `BigInt`. `T` is not checked.
-   */
   json<T = unknown>(): T {
     return decodeJson(this.body, "body", this);
   }
 
-  /**
-   * Parses the body as a URL-encoded form, or throws a permanent failure. A repeated field has its last value. `T` is
-   * not checked.
-   */
   form<T = Record<string, string | undefined>>(): T {
     if (/^multipart\//i.test(this.declaredType() ?? "")) {
       throw Failure.invalidInput("the body is a multipart form: read it with `new Response(body, init).formData()`");
@@ -56,13 +41,11 @@ export class Payload {
     return Object.fromEntries(urlDecode(this.text(), (component) => decodeComponent(component, this))) as T;
   }
 
-  /** Parses the query of an event or signal like a form. Secrets are `<redacted>`. Most providers do not sign it. */
   query<T = Record<string, string | undefined>>(): T {
     const query = this.headerValues("forebay-query").at(-1) ?? "";
     return Object.fromEntries(urlDecode(query, (component) => decodeComponent(component, this, "query"))) as T;
   }
 
-  /** Leaves out the headers and the body, so that a flow that happens to return a response does not store it again. */
   toJSON(): object {
     return { ...this, headers: undefined, body: undefined };
   }
@@ -83,12 +66,6 @@ function decodeComponent(component: string, source: Payload, label = "body"): st
   if (text === true || text.includes("\ufffd")) throw Failure.invalidInput(`the ${label} is not URL-encoded`);
   return text;
 }
-
-/** A provider's response. */
-export type HttpResponse = Payload & { readonly status: number };
-
-/** A request as the host receives it. The path includes the query. */
-export type HttpRequest = Payload & { readonly method: string; readonly path: string };
 
 type HeaderValue = string | number | bigint | boolean | null | undefined;
 

@@ -1,6 +1,5 @@
 // A body as a list of parts, each of which is in memory or in the host's object store.
 
-import { ambient } from "./ambient.js";
 import type { Attachment, HostResponse } from "./contract.js";
 import { encode } from "./text.js";
 
@@ -38,6 +37,13 @@ export interface Extracted {
  * @internal
  */
 export const EXTRACT = Symbol("extract");
+
+/**
+ * The host's object store. A pack sets it once, the test host per flow.
+ *
+ * @internal
+ */
+export const objectStore = {} as { readBlob(id: string, offset: number, length: number): Uint8Array };
 
 /** The most that `read-blob` can be asked for. No guest has that much memory. */
 const READ_BYTES_MAX = 0xffff_ffff;
@@ -115,7 +121,7 @@ export function readParts(parts: Part[]): Uint8Array {
 
 function readPart(part: Part): Uint8Array {
   if (!("id" in part)) return part;
-  const bytes = ambient.readBlob(part.id, part.offset, Math.min(part.length, READ_BYTES_MAX));
+  const bytes = objectStore.readBlob(part.id, part.offset, Math.min(part.length, READ_BYTES_MAX));
   if (bytes.length < part.length) throw new RangeError("the range of the blob extends beyond its end");
   return bytes;
 }

@@ -1,10 +1,9 @@
 // The key-value store of a tenant and pack. A pack has this code only if it mentions `records`.
 
-import type { Key } from "./context.js";
 import type { HostWrite, Step } from "./contract.js";
 import { Failure, StepError } from "./failure.js";
 import { type Steps, responseOf } from "./steps.js";
-import { codec, decodeJson, encodeJson, toKey } from "./text.js";
+import { type Key, codec, decodeJson, encodeJson, toKey } from "./text.js";
 
 /** The host's limits. */
 const CALL_RECORDS_MAX = 1_000;

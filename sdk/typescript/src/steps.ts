@@ -139,8 +139,6 @@ export class Steps {
   #changed?: Set<Wait>;
   /** The flow's answer to the request that caused it. */
   #response?: StepPromise;
-  /** The handle of the latest request whose response the flow has received. */
-  latestRequest?: number;
 
   /** Whether the flow's function has been called. */
   hasStarted = false;

@@ -2,10 +2,18 @@
 
 import { ambient } from "./ambient.js";
 import type { StepHost } from "./contract.js";
+import { latestRequest } from "./failure.js";
+import { objectStore } from "./parts.js";
 import { Steps } from "./steps.js";
-import type { World } from "./test-world.js";
 
 type Rejections = Map<Promise<unknown>, unknown>;
+
+/** What a flow sees of the test host besides its steps. */
+interface Surroundings {
+  readonly settings: Record<string, string>;
+  readonly stateLimit: number | null;
+  readonly readBlob: typeof objectStore.readBlob;
+}
 
 /**
  * What the test host shares with the runner of `forebay pack test`.
@@ -32,10 +40,12 @@ export class Execution {
   readonly steps: Steps;
   /** The reasons of the rejected promises that have no handler. */
   readonly unhandled: Rejections = new Map();
+  /** The flow's own {@link latestRequest}, while it is not executing. */
+  #latestRequest?: number;
 
   constructor(
     journal: Pick<StepHost, "start" | "withdraw" | "shield">,
-    readonly world: World,
+    readonly world: Surroundings,
     /** What `Date.now` returns. */
     public clock: number,
     /** The state of the random numbers. */
@@ -50,10 +60,14 @@ export class Execution {
     runner.runJobs();
     const { current, rejections } = runner;
     const { unhandled } = rejections;
-    const { steps, readBlob } = ambient;
+    const { steps } = ambient;
+    const { readBlob } = objectStore;
+    const { handle } = latestRequest;
     runner.current = this;
     rejections.unhandled = this.unhandled;
-    Object.assign(ambient, { steps: this.steps, readBlob: this.world.readBlob });
+    ambient.steps = this.steps;
+    objectStore.readBlob = this.world.readBlob;
+    latestRequest.handle = this.#latestRequest;
     try {
       const result = call();
       runner.runJobs();
@@ -61,7 +75,10 @@ export class Execution {
     } finally {
       runner.current = current;
       rejections.unhandled = unhandled;
-      Object.assign(ambient, { steps, readBlob });
+      ambient.steps = steps;
+      objectStore.readBlob = readBlob;
+      this.#latestRequest = latestRequest.handle;
+      latestRequest.handle = handle;
     }
   }
 }

@@ -14,7 +14,8 @@ import type {
 } from "./contract.js";
 import { days } from "./duration.js";
 import { Failure, StepError } from "./failure.js";
-import { type HttpResponse, Payload, toPayload, toRequest, toResponse } from "./http.js";
+import { Payload, toPayload, toRequest, toResponse } from "./http.js";
+import type { HttpResponse } from "./payload.js";
 import { Execution } from "./test-execution.js";
 import { type Scheduled, Source, type StoredSignal, type World, callbackAddress, targetOf } from "./test-world.js";
 import { decodeJson, encode, encodeJson, toKey } from "./text.js";
@@ -84,8 +85,8 @@ export class TestRun {
   /** The run that this one has continued as. */
   successor?: TestRun;
 
-  readonly #world: World;
-  readonly #source: Source;
+  readonly #world: World<TestRun>;
+  readonly #source: Source<TestRun>;
   readonly #timer: string | undefined;
   readonly #admittedAt: number;
   #beganAt?: number;
@@ -115,7 +116,7 @@ export class TestRun {
   #current?: { execution: Execution; ctx: Context; position: number; started: number; isWaiting: boolean };
 
   /** @internal */
-  constructor(world: World, event: Event, source: Source, timer?: string) {
+  constructor(world: World<TestRun>, event: Event, source: Source<TestRun>, timer?: string) {
     this.id = `run_${world.runs.push(this).toString(16).padStart(32, "0")}`;
     this.event = event;
     this.#world = world;
@@ -417,7 +418,7 @@ export class TestRun {
     if (sourceKey !== null && blockedSources.includes(sourceKey)) {
       return this.#finishStep(entry, failure("refused", "the child has the source key of a run that waits for it"));
     }
-    const source = sourceKey === null ? new Source() : this.#world.source(sourceKey);
+    const source = sourceKey === null ? new Source<TestRun>() : this.#world.source(sourceKey);
     const child = this.#startRun(flow, input, sourceKey ?? undefined, source);
     child.#depth = this.#depth + 1;
     child.#blockedSources = blockedSources;
@@ -437,7 +438,7 @@ export class TestRun {
     this.#onEnd = undefined;
   }
 
-  #startRun(flow: string, input: Uint8Array, sourceKey: string | undefined, source: Source): TestRun {
+  #startRun(flow: string, input: Uint8Array, sourceKey: string | undefined, source: Source<TestRun>): TestRun {
     if (!Object.hasOwn(this.#world.connector.flows ?? {}, flow)) throw new Error(`there is no flow \`${flow}\``);
     const id = `evt_${this.#world.runs.length.toString(16).padStart(32, "0")}`;
     const event = Object.assign(jsonPayload(input), {

@@ -3,11 +3,11 @@
 import type { Connector } from "./connector.js";
 import type { Address, HostRequest, Outcome } from "./contract.js";
 import { days } from "./duration.js";
-import { type DeliveryOptions, type HttpRequest, Payload } from "./http.js";
+import { type DeliveryOptions, Payload } from "./http.js";
 import { type Part, readParts } from "./parts.js";
+import type { HttpRequest } from "./payload.js";
 import { runner } from "./test-execution.js";
 import { RecordStore } from "./test-records.js";
-import type { TestRun } from "./test-run.js";
 
 /** A request that a flow has made. `to` is the destination, the reader or the origin of a `fetch`. */
 export type TestRequest = HttpRequest & Pick<DeliveryOptions, "allow" | "attempts" | "retryTime"> & { to: string };
@@ -29,11 +29,11 @@ export interface Scheduled {
 }
 
 /** @internal */
-export class Source {
+export class Source<Run> {
   state: Uint8Array | null = null;
   readonly timers = new Map<string, Scheduled>();
   /** The runs that have not ended, if the source has a key. Only the first one executes. */
-  readonly lane: TestRun[] = [];
+  readonly lane: Run[] = [];
 }
 
 /** @internal */
@@ -77,21 +77,21 @@ export interface Answer {
 }
 
 /** @internal */
-export class World {
+export class World<Run> {
   now = START;
   /** Counts the signals and the ends of steps. */
   ordinal = 0;
   /** The default of `state.max_kib`. */
   stateLimit: number | null = 64 * 1024;
   readonly records = new RecordStore();
-  readonly runs: TestRun[] = [];
+  readonly runs: Run[] = [];
   readonly requests: TestRequest[] = [];
   readonly responses: (Answer & { to: string })[] = [];
   /** The callback URLs that have not been used. */
   readonly callbacks = new Set<string>();
   /** Ordered by time, and then by the order of scheduling. */
   readonly #agenda: Scheduled[] = [];
-  readonly #sources = new Map<string | undefined, Source>();
+  readonly #sources = new Map<string | undefined, Source<Run>>();
   readonly #mailboxes = new Map<string, Mailbox>();
   readonly #blobs = new Map<string, Uint8Array>();
 
@@ -120,7 +120,7 @@ export class World {
     return true;
   }
 
-  source(key: string | undefined): Source {
+  source(key: string | undefined): Source<Run> {
     if (!this.#sources.has(key)) this.#sources.set(key, new Source());
     return this.#sources.get(key)!;
   }

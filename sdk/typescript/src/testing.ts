@@ -5,13 +5,14 @@
  */
 
 import type { Connector } from "./connector.js";
-import type { Event, Key, Output } from "./context.js";
+import type { Event, Output } from "./context.js";
 import type { HostErrorKind, Outcome } from "./contract.js";
-import { type Content, type Payload, toPayload } from "./http.js";
+import { type Content, toPayload } from "./http.js";
+import type { Payload } from "./payload.js";
 import { runner } from "./test-execution.js";
 import { TestRun } from "./test-run.js";
 import { START, type TestRequest, World, callbackAddress } from "./test-world.js";
-import { decodeJson, encodeJson, toKey } from "./text.js";
+import { type Key, decodeJson, encodeJson, toKey } from "./text.js";
 
 export type { RunStatus, TestRun } from "./test-run.js";
 export type { TestRequest };
@@ -42,7 +43,7 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
  * and successors. It retries no failed flow, and limits only the size of state. Await each call before making the next.
  */
 export class TestHost<State = unknown> {
-  readonly #world: World;
+  readonly #world: World<TestRun>;
   #sourceKey: string | undefined;
 
   constructor(connector: Connector<State>, settings: Record<string, string> = {}) {

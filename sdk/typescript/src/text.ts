@@ -212,6 +212,9 @@ export function toScalar(value: unknown, label: string): string {
   throw Failure.reject(`${label} must be a string or a finite number, but is ${found}`);
 }
 
+/** Identifies an object. IDs above 2^53 are a `BigInt` in the SDK's JSON. */
+export type Key = string | number | bigint;
+
 /**
  * A missing, rounded or cut field of the event must not become a key that unrelated runs would share.
  *
