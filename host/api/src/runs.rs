@@ -9,7 +9,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::run_log::LogLevel;
 pub use forebay_core::model::run_status::RunStatus;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkType;
+use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
