@@ -1,4 +1,4 @@
-//! The sockets of listeners and of outbound HTTP: TCP, or the pipes of a [simulation](crate::env::Simulator).
+//! The sockets of listeners, outbound HTTP and PostgreSQL: TCP, or the pipes of a [simulation](crate::env::Simulator).
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ const LISTEN_BACKLOG: u32 = 16_384;
 pub type Socket = Either<TcpStream, DuplexStream>;
 
 /// Returns the TCP stream of a socket, for setting its options.
-pub(crate) fn tcp(socket: &Socket) -> Option<&TcpStream> {
+pub fn tcp(socket: &Socket) -> Option<&TcpStream> {
     match socket {
         Either::Left(stream) => Some(stream),
         Either::Right(_) => None,

@@ -1,7 +1,8 @@
 //! A connection to any engine, which buffers statements until a result is needed.
 //!
 //! `BEGIN` and writes are sent, in order, with the next query or the commit. A transaction that reads once and then
-//! writes therefore takes two round trips.
+//! writes therefore takes two round trips. On PostgreSQL, one that writes in its first request takes another (see
+//! [`Session`]).
 
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
@@ -235,6 +236,8 @@ impl Connection<'_> {
     }
 
     /// Executes a script, such as a migration, without translating it. Its errors are not redacted.
+    ///
+    /// On PostgreSQL, the next query would commit a transaction that the script has begun. Use [`Connection::begin`].
     pub async fn execute_raw(&mut self, sql: &'static str) -> Result<(), SqlError> {
         self.flush().await?;
         match &mut self.target {

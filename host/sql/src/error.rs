@@ -4,6 +4,7 @@ use std::fmt;
 use std::io;
 
 use sqlx::mysql::MySqlDatabaseError;
+use tokio_postgres::error::Severity;
 
 /// The kind of a failure, which decides how the store reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,9 +65,10 @@ impl SqlError {
         Self(Box::new(Details { class, code: Some(code.to_string()), message: message.into(), replacement }))
     }
 
-    /// Creates an error from PostgreSQL's SQLSTATE and message. It has yet to be [redacted](Self::redact).
-    pub(crate) fn from_postgres(state: &str, message: String, ends_connection: bool) -> Self {
-        Self::reported(if ends_connection { (Class::Disconnected, "") } else { postgres_class(state) }, state, message)
+    /// Reclassifies an error that has ended its connection.
+    pub(crate) fn into_disconnected(mut self) -> Self {
+        self.0.class = Class::Disconnected;
+        self
     }
 
     /// Creates an error from SQLite's extended result code and message.
@@ -176,6 +178,29 @@ impl From<sqlx::Error> for SqlError {
             sqlx::Error::ColumnNotFound(name) => Self::no_column(name),
             _ => Self::new(Class::Other, error.to_string()),
         }
+    }
+}
+
+/// The server's detail and context, which quote rows, are dropped. Its message has yet to be redacted.
+impl From<tokio_postgres::Error> for SqlError {
+    fn from(error: tokio_postgres::Error) -> Self {
+        let Some(reported) = error.as_db_error() else {
+            let message = match std::error::Error::source(&error) {
+                Some(cause) => format!("{error}: {cause}"),
+                None => error.to_string(),
+            };
+            return Self::new(Class::Disconnected, message);
+        };
+        // Only the parsed severity is never translated, but a pooler may omit it.
+        let is_fatal = match reported.parsed_severity() {
+            Some(severity) => severity != Severity::Error,
+            None => reported.severity() != "ERROR",
+        };
+        // A migration has changed the type of a statement's result. A new connection prepares it again.
+        let is_outdated = reported.routine() == Some("RevalidateCachedQuery");
+        let state = reported.code().code();
+        let class = if is_fatal || is_outdated { (Class::Disconnected, "") } else { postgres_class(state) };
+        Self::reported(class, state, reported.message())
     }
 }
 

@@ -63,11 +63,11 @@ row_struct! {
     }
 }
 
-/// Begins a transaction on PostgreSQL and waits for other migrators.
+/// Waits for other migrators, at the start of the transaction on PostgreSQL.
 ///
 /// The lock key is ASCII "Fbay". The idle timeout evicts a frozen migrator. The final lock timeout bounds how long
 /// running hosts queue behind DDL that is itself waiting for a table.
-const POSTGRES_BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0; \
+const POSTGRES_LOCK: &str = "SET LOCAL statement_timeout = 0; \
     SET LOCAL lock_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = '60s'; \
     SELECT pg_advisory_xact_lock(1180852601); SET LOCAL lock_timeout = '10s'";
 
@@ -240,7 +240,10 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
     match engine {
         Engine::Sqlite => connection.execute_raw("BEGIN IMMEDIATE").await?,
         Engine::MySql { .. } => lock_session(connection).await?,
-        Engine::Postgres => connection.execute_raw(POSTGRES_BEGIN).await?,
+        Engine::Postgres => {
+            connection.begin();
+            connection.execute_raw(POSTGRES_LOCK).await?;
+        }
     }
     connection.execute_raw(CREATE_HISTORY).await?;
     // The lock does not reach the other nodes of a cluster.
@@ -266,7 +269,11 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
         }
         connection.modify(query!("UPDATE schema_migration SET finished = 1 WHERE version = :version", version)).await?;
     }
-    connection.execute_raw(if is_stepwise(engine) { "DO RELEASE_ALL_LOCKS()" } else { "COMMIT" }).await?;
+    match engine {
+        Engine::Sqlite => connection.execute_raw("COMMIT").await?,
+        Engine::MySql { .. } => connection.execute_raw("DO RELEASE_ALL_LOCKS()").await?,
+        Engine::Postgres => connection.commit().await.map_err(SqlError::from)?,
+    }
     Ok(report)
 }
 

@@ -1,48 +1,49 @@
-//! A PostgreSQL client that pipelines prepared statements, which sqlx cannot do.
+//! Pipelines of prepared statements on tokio-postgres. sqlx would wait for each result before it sends the next statement.
 //!
-//! A request is a `Bind` and an `Execute` for each statement, followed by one `Sync`. The server skips everything
-//! between an error and that `Sync`, and answers with one write. A statement is parsed in the request that first uses
-//! it, so preparing costs no round trip. `postgres-protocol` supplies the messages and SCRAM, and rustls TLS.
+//! tokio-postgres ends every statement with a `Sync`, so the server treats each as a request of its own. Inside a
+//! transaction, those after a failed one fail too, and `COMMIT` rolls back. Outside one, each commits by itself, which
+//! [`Session`](crate::session::Session) has to prevent.
 //!
 //! A client must be dropped after a cancelled request, or an error of the class [`Class::Disconnected`].
 
+mod connection;
 mod login;
 pub(crate) mod parameters;
-mod stream;
+mod startup;
 pub(crate) mod tls;
 pub(crate) mod types;
 
-use std::borrow::Cow;
-use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
+use std::collections::{HashMap, HashSet};
+use std::pin::pin;
 
-use bytes::BytesMut;
-use postgres_protocol::message::backend::Message;
-use postgres_protocol::message::frontend;
+use futures_util::future::{self, BoxFuture};
+use futures_util::{FutureExt as _, TryStreamExt as _};
+use tokio_postgres::types::Type;
+use tokio_postgres::{RowStream, Statement};
 
+use self::connection::PolledConnection;
+pub use self::login::Connection;
 pub(crate) use self::login::Login;
-use self::stream::{Stream, unexpected_message};
-use self::types::{Column, Parameters, PostgresRow};
-use crate::columns;
+use self::types::{Parameters, PostgresRow};
 use crate::error::{Class, SqlError};
 use crate::request::{Command, Output, Response};
 use crate::row::Row;
+use crate::url::{DatabaseUrl, Options};
 
 /// Number of prepared statements at which a connection closes them all. Only searches, whose text depends on their
 /// filters, can get there.
 pub const STATEMENTS_MAX: usize = 256;
 
-/// Marks a `Describe` or a `Close` as referring to a statement, and not to a portal.
-const STATEMENT: u8 = b'S';
-
-/// A pooler invents the process ID that it reports at login, and one that tracks prepared statements renames them.
-/// Without a pooler, the server is also told to send TCP keepalives, so that it ends the session of a lost host.
-const PROBE: &str = "
-    SELECT count(*) AS named, CASE WHEN pg_backend_pid() = $1::int8 THEN num_nulls(
+/// A pooler invents the process ID that it reports at login. Without a pooler, the server is also told to send TCP
+/// keepalives, so that it ends the session of a lost host.
+const IS_DIRECT: &str = "
+    SELECT CASE WHEN pg_backend_pid() = $1 THEN num_nulls(
         set_config('tcp_keepalives_idle', '5', false),
         set_config('tcp_keepalives_interval', '5', false),
-        set_config('tcp_keepalives_count', '3', false)) END IS NOT NULL AS is_direct
-    FROM pg_prepared_statements WHERE name = 'probe'";
+        set_config('tcp_keepalives_count', '3', false)) END IS NOT NULL";
+
+/// Looks for itself under the name that tokio-postgres gives it. A pooler that tracks prepared statements renames them.
+const IS_RENAMED: &str = "SELECT count(*) = 0 FROM pg_prepared_statements WHERE name ~ '^s[0-9]+$'";
 
 /// What is between a client and its server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,52 +56,44 @@ pub enum Route {
     BasicPooler,
 }
 
-pub(crate) struct Client {
-    stream: Stream,
-    route: Route,
-    /// The prepared statements, by their SQL.
-    statements: HashMap<String, Arc<Statement>>,
-    /// Names are never reused, because a pooler remembers even those whose `Parse` the server has skipped.
-    names_used: u64,
-    /// The statements to close with the next request.
-    obsolete: Vec<Arc<Statement>>,
+/// Logs in to the first address of `url`, whether or not it is a primary, for tools that run their own SQL.
+///
+/// # Errors
+///
+/// Fails if `url` is not PostgreSQL's, or if the server cannot be reached or refuses the login.
+pub async fn connect(url: &DatabaseUrl) -> Result<(tokio_postgres::Client, Connection), SqlError> {
+    let addresses = url.resolve(url.hosts()[0]).await?;
+    // A name such as `localhost` may have an IPv6 address on which the server does not listen.
+    let address = addresses.iter().min().ok_or_else(|| SqlError::unusable("the database host has no address"))?;
+    let Options::Postgres(login) = url.options(*address) else {
+        return Err(SqlError::unusable("expected a postgres:// URL"));
+    };
+    let logged_in = login.connect().await?;
+    Ok((logged_in.client, logged_in.connection))
 }
 
-#[derive(Default)]
-struct Statement {
-    /// Empty if the statement is parsed for each execution.
-    name: String,
-    /// Set once the server has described the statement.
-    columns: OnceLock<Arc<[Column]>>,
+pub(crate) struct Client {
+    client: tokio_postgres::Client,
+    connection: PolledConnection,
+    route: Route,
+    /// The prepared statements, by their SQL.
+    statements: HashMap<String, Statement>,
+}
+
+/// One request of a pipeline. tokio-postgres queues it when it is first polled.
+type Request<'a> = BoxFuture<'a, Result<Reply, tokio_postgres::Error>>;
+
+enum Reply {
+    Prepared { sql: String, statement: Statement },
+    Executed(Output),
 }
 
 impl Client {
     pub(crate) async fn connect(login: &Login) -> Result<Self, SqlError> {
-        let stream = login.connect().await?;
-        let mut client =
-            Self { stream, route: Route::Direct, statements: HashMap::new(), names_used: 0, obsolete: Vec::new() };
-        client.route = client.find_route().await?;
-        Ok(client)
-    }
-
-    async fn find_route(&mut self) -> Result<Route, SqlError> {
-        let probe = Arc::new(Statement { name: "probe".to_owned(), ..Statement::default() });
-        let mut parameters = Parameters::default();
-        parameters.push(&mut String::new(), Cow::Owned(i64::from(self.stream.process_id).into()));
-        let output = &mut self.stream.output;
-        // A basic pooler may lend a session in which an earlier probe was interrupted.
-        frontend::close(STATEMENT, &probe.name, output)?;
-        probe.parse(PROBE, output)?;
-        parameters.execute(&probe.name, output)?;
-        frontend::close(STATEMENT, &probe.name, output)?;
-        frontend::sync(output);
-        let rows = self.response(&[probe]).await.into_rows()?;
-        let (is_direct, named): (bool, i64) = rows.one(columns!(is_direct, named))?;
-        Ok(match (is_direct, named) {
-            (_, 0) => Route::TrackingPooler,
-            (true, _) => Route::Direct,
-            (false, _) => Route::BasicPooler,
-        })
+        let logged_in = login.connect().await?;
+        let mut connection = PolledConnection::new(logged_in.connection, logged_in.process_id);
+        let route = connection.drive(find_route(&logged_in.client, logged_in.process_id)).await?;
+        Ok(Self { client: logged_in.client, connection, route, statements: HashMap::new() })
     }
 
     pub(crate) fn route(&self) -> Route {
@@ -109,115 +102,136 @@ impl Client {
 
     /// Executes a script that has no parameters, and discards its rows.
     pub(crate) async fn run_script(&mut self, sql: &str) -> Response {
-        match frontend::query(sql, &mut self.stream.output) {
-            Ok(()) => self.response(&[]).await,
-            Err(error) => Response::failed(error.into()),
-        }
+        let result = self.connection.drive(self.client.batch_execute(sql)).await;
+        Response { outputs: Vec::new(), error: result.err() }
     }
 
-    /// Executes `commands` in one round trip. Outside a transaction, they form one.
+    /// Executes `commands` in one round trip, and returns their outputs up to the first error.
     pub(crate) async fn run(&mut self, commands: &[Command<'_>]) -> Response {
-        let statements = match self.encode(commands) {
-            Ok(statements) => statements,
-            Err(error) => return Response::failed(error.into()),
-        };
-        let response = self.response(&statements).await;
-        if response.error.is_some() {
-            let skipped = self.statements.extract_if(|_, statement| statement.columns.get().is_none());
-            self.obsolete.extend(skipped.map(|(_, statement)| statement));
-        }
-        response
-    }
-
-    /// Queues the messages of a request, and returns the statement of each command.
-    fn encode(&mut self, commands: &[Command<'_>]) -> std::io::Result<Vec<Arc<Statement>>> {
-        let output = &mut self.stream.output;
-        output.reserve(commands.iter().map(Command::encoded_size).sum());
         if self.statements.len() >= STATEMENTS_MAX {
-            self.obsolete.extend(self.statements.drain().map(|(_, statement)| statement));
+            self.statements.clear();
         }
-        for statement in self.obsolete.drain(..) {
-            frontend::close(STATEMENT, &statement.name, output)?;
-        }
-        let mut statements = Vec::with_capacity(commands.len());
-        let mut sql = String::new();
-        for command in commands {
-            sql.clear();
-            let parameters = command.bind(&mut sql);
-            let statement = if let Some(prepared) = self.statements.get(&sql) {
-                Arc::clone(prepared)
-            } else if self.route == Route::BasicPooler || matches!(command, Command::Commit) {
-                // `COMMIT` has no plan to keep, and as text it shows a proxy or a packet trace where transactions end.
-                let unnamed = Statement::default();
-                unnamed.parse(&sql, output)?;
-                Arc::new(unnamed)
-            } else {
-                self.names_used += 1;
-                let named = Arc::new(Statement { name: format!("s{}", self.names_used), ..Statement::default() });
-                named.parse(&sql, output)?;
-                self.statements.insert(sql.clone(), Arc::clone(&named));
-                named
-            };
-            parameters.execute(&statement.name, output)?;
-            statements.push(statement);
-        }
-        frontend::sync(output);
-        Ok(statements)
-    }
-
-    /// Sends the queued messages, and reads the results of `statements` until the server is ready for more.
-    async fn response(&mut self, statements: &[Arc<Statement>]) -> Response {
-        let mut response = Response { outputs: Vec::with_capacity(statements.len()), error: None };
-        if let Err(error) = self.read_results(statements, &mut response).await {
-            response.error = Some(error);
-        }
-        self.stream.release_buffers();
-        response
-    }
-
-    /// An `Err` means that the connection is unusable.
-    async fn read_results(&mut self, statements: &[Arc<Statement>], response: &mut Response) -> Result<(), SqlError> {
-        let mut rows = Vec::new();
-        loop {
-            match (self.stream.receive().await?, statements.get(response.outputs.len())) {
-                (Message::RowDescription(body), Some(statement)) => _ = statement.columns.set(Column::list(&body)?),
-                (Message::NoData, Some(statement)) => _ = statement.columns.set(Arc::default()),
-                (Message::DataRow(body), Some(statement)) => {
-                    let columns = statement.columns.get().ok_or_else(unexpected_message)?;
-                    rows.push(Row::Postgres(PostgresRow::new(Arc::clone(columns), body)?));
+        let pipeline = enqueue(requests(&self.client, &self.statements, self.route, commands));
+        let mut response = Response { outputs: Vec::with_capacity(commands.len()), error: None };
+        for request in pipeline {
+            match self.connection.drive(request).await {
+                Ok(Reply::Prepared { sql, statement }) => {
+                    self.statements.insert(sql, statement);
                 }
-                (Message::CommandComplete(body), _) => {
-                    let affected = body.tag()?.rsplit(' ').next().and_then(|count| count.parse().ok()).unwrap_or(0);
-                    response.outputs.push(Output { rows: std::mem::take(&mut rows), affected });
+                Ok(Reply::Executed(output)) if response.error.is_none() => response.outputs.push(output),
+                Err(error) if error.class() == Class::Disconnected => {
+                    response.error = Some(error);
+                    break;
                 }
-                (Message::ErrorResponse(body), _) => match stream::server_error(&body) {
-                    error if error.class() == Class::Disconnected => return Err(error),
-                    error => response.error = Some(error),
-                },
-                (Message::ReadyForQuery(_), _) => return Ok(()),
-                (Message::RowDescription(_) | Message::DataRow(_), None)
-                | (Message::ParseComplete | Message::ParameterDescription(_) | Message::BindComplete, _)
-                | (Message::CloseComplete | Message::EmptyQueryResponse, _) => {}
-                _ => return Err(unexpected_message()),
+                Err(error) if response.error.is_none() => response.error = Some(error),
+                // Later errors only say that the transaction has failed. They are awaited so that the connection is idle.
+                Ok(Reply::Executed(_)) | Err(_) => {}
             }
         }
+        response
     }
 
     /// Waits for a notification of another session, and returns its payload. Can be cancelled.
     pub(crate) async fn notification(&mut self) -> Result<String, SqlError> {
-        self.stream.notification().await
+        self.connection.notification().await
     }
 
-    pub(crate) async fn close(mut self) -> Result<(), SqlError> {
-        frontend::terminate(&mut self.stream.output);
-        Ok(self.stream.shut_down().await?)
+    pub(crate) async fn close(self) -> Result<(), SqlError> {
+        drop(self.client);
+        self.connection.close().await
     }
 }
 
-impl Statement {
-    /// The SQL casts each parameter, so no types are declared.
-    fn parse(&self, sql: &str, output: &mut BytesMut) -> std::io::Result<()> {
-        frontend::parse(&self.name, sql, [], output)?;
-        frontend::describe(STATEMENT, &self.name, output)
+async fn find_route(client: &tokio_postgres::Client, process_id: i32) -> Result<Route, tokio_postgres::Error> {
+    if client.query_typed_one(IS_DIRECT, &[(&process_id, Type::INT4)]).await?.try_get(0)? {
+        return Ok(Route::Direct);
     }
+    // The transaction keeps the same session from the statement's preparation until it is closed.
+    client.batch_execute("BEGIN").await?;
+    let is_renamed = client.query_one(IS_RENAMED, &[]).await?.try_get(0)?;
+    client.batch_execute("ROLLBACK").await?;
+    Ok(if is_renamed { Route::TrackingPooler } else { Route::BasicPooler })
+}
+
+/// Returns the requests that execute `commands`, and that prepare the statements which are not yet `prepared`.
+fn requests<'a>(
+    client: &'a tokio_postgres::Client,
+    prepared: &HashMap<String, Statement>,
+    route: Route,
+    commands: &'a [Command<'_>],
+) -> Vec<Request<'a>> {
+    let mut requests = Vec::with_capacity(commands.len());
+    let mut preparing = HashSet::new();
+    for command in commands {
+        let mut sql = String::new();
+        let parameters = command.bind(&mut sql);
+        if command.is_utility() {
+            // There is no plan to keep, and the text shows a proxy or a packet trace where transactions begin and end.
+            requests.push(execute_text(client, sql).boxed());
+        } else if let Some(statement) = prepared.get(&sql) {
+            requests.push(execute_prepared(client, statement.clone(), parameters).boxed());
+        } else {
+            // Waiting for the prepared statement would cost a round trip, so this execution does without it (SQL-12).
+            if route != Route::BasicPooler && preparing.insert(sql.clone()) {
+                requests.push(prepare(client, sql.clone(), parameters.types()).boxed());
+            }
+            requests.push(execute_unnamed(client, sql, parameters).boxed());
+        }
+    }
+    requests
+}
+
+/// Queues `requests` on their connection, in order, and returns those whose replies are to be awaited.
+fn enqueue(requests: Vec<Request<'_>>) -> Vec<Request<'_>> {
+    let mut queued = Vec::with_capacity(requests.len());
+    for mut request in requests {
+        if let Some(failure) = request.as_mut().now_or_never() {
+            // The server never sees a statement that cannot be encoded, and would commit the others without it (SQL-2).
+            queued.push(future::ready(failure).boxed());
+            break;
+        }
+        queued.push(request);
+    }
+    queued
+}
+
+async fn prepare(
+    client: &tokio_postgres::Client,
+    sql: String,
+    types: Vec<Type>,
+) -> Result<Reply, tokio_postgres::Error> {
+    let statement = client.prepare_typed(&sql, &types).await?;
+    Ok(Reply::Prepared { sql, statement })
+}
+
+async fn execute_text(client: &tokio_postgres::Client, sql: String) -> Result<Reply, tokio_postgres::Error> {
+    client.batch_execute(&sql).await?;
+    Ok(Reply::Executed(Output::default()))
+}
+
+async fn execute_prepared(
+    client: &tokio_postgres::Client,
+    statement: Statement,
+    parameters: Parameters<'_>,
+) -> Result<Reply, tokio_postgres::Error> {
+    read_output(client.query_raw(&statement, parameters.into_values()).await?).await
+}
+
+async fn execute_unnamed(
+    client: &tokio_postgres::Client,
+    sql: String,
+    parameters: Parameters<'_>,
+) -> Result<Reply, tokio_postgres::Error> {
+    let types = parameters.types();
+    let typed: Vec<_> = parameters.into_values().into_iter().zip(types).collect();
+    read_output(client.query_typed_raw(&sql, typed).await?).await
+}
+
+async fn read_output(stream: RowStream) -> Result<Reply, tokio_postgres::Error> {
+    let mut stream = pin!(stream);
+    let mut rows = Vec::new();
+    while let Some(row) = stream.try_next().await? {
+        rows.push(Row::Postgres(PostgresRow(row)));
+    }
+    Ok(Reply::Executed(Output { rows, affected: stream.rows_affected().unwrap_or(0) }))
 }

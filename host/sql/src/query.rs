@@ -184,7 +184,12 @@ impl Query {
 
     /// Returns `true` if the statement writes, and is not [upkeep](Self::upkeep).
     pub(crate) fn is_change(&self) -> bool {
-        !self.is_upkeep && !self.text().trim_ascii_start().starts_with("SELECT")
+        !self.is_upkeep && self.is_write()
+    }
+
+    /// Returns `true` unless the statement is a `SELECT`.
+    pub(crate) fn is_write(&self) -> bool {
+        !self.text().trim_ascii_start().starts_with("SELECT")
     }
 
     /// Returns the statement as it was written. It contains no data.

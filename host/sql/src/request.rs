@@ -1,4 +1,4 @@
-//! Several statements that travel to the database in one round trip. Every engine stops at the first one that fails.
+//! Several statements that travel to the database in one round trip. None takes effect after one has failed.
 
 use std::borrow::Cow;
 
@@ -73,6 +73,19 @@ impl Command<'_> {
 
     pub(crate) fn is_change(&self) -> bool {
         matches!(self, Self::Query { query, .. } if query.is_change())
+    }
+
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(self, Self::Query { query, .. } if query.is_write())
+    }
+
+    /// Returns `true` for a statement of the session that has neither a plan nor a result, such as `BEGIN`.
+    pub(crate) fn is_utility(&self) -> bool {
+        match self {
+            Self::Begin | Self::Commit => true,
+            Self::Setup(text) => !text.starts_with("SELECT"),
+            Self::Guard(_) | Self::Query { .. } => false,
+        }
     }
 
     pub(crate) fn is_batched(&self) -> bool {

@@ -183,14 +183,12 @@ impl Server {
             let set = |name: &str, value: &str| format!("set_config('{name}', '{value}', true)");
             let statement = |calls: &[String]| format!("SELECT num_nulls({})", calls.join(", "));
             let mut calls = Vec::from(POSTGRES_SETTINGS.map(|(name, value)| set(name, value)));
+            // A lone request is a transaction too, in which a host can be cut off between two statements.
+            calls.extend(idle.map(|seconds| set("idle_in_transaction_session_timeout", &format!("{seconds}s"))));
             options.on_autocommit.push(statement(&calls));
             calls.push(POSTGRES_DURABLE_COMMIT.to_owned());
-            let timeouts = [
-                ("lock_timeout", Some(lock_wait)),
-                ("idle_in_transaction_session_timeout", idle),
-                ("tcp_user_timeout", send),
-            ];
-            calls.extend(timeouts.into_iter().filter_map(|(name, seconds)| Some(set(name, &format!("{}s", seconds?)))));
+            calls.push(set("lock_timeout", &format!("{lock_wait}s")));
+            calls.extend(send.map(|seconds| set("tcp_user_timeout", &format!("{seconds}s"))));
             options.on_begin.push(statement(&calls));
             return options;
         }

@@ -3,6 +3,8 @@
 //! Invariants:
 //! - After an error in a transaction, only a rollback is sent. MySQL would otherwise commit later statements one by
 //!   one, and PostgreSQL would report success for a `COMMIT` that rolls back.
+//! - On PostgreSQL, no write is sent before its `BEGIN` has succeeded. The server goes on with a pipeline after an error,
+//!   so the statements behind a cancelled `BEGIN` would commit one by one. Reads do travel with it.
 //! - A connection whose request was cancelled is never used again.
 //! - Every transaction, and every request outside one, fails unless it runs on the server that the connection was
 //!   accepted on, and that server is writable. This costs no round trip.
@@ -32,6 +34,10 @@ const REPLAN_AFTER: Duration = Duration::from_secs(1);
 const PLAN_FOR_VALUES: &str = "SELECT set_config('plan_cache_mode', 'force_custom_plan', true)";
 const PLAN_ONCE: &str = "SELECT set_config('plan_cache_mode', 'force_generic_plan', true)";
 
+/// Ends the transaction that a lone request forms on PostgreSQL. This synonym of `COMMIT` lets a proxy or a packet trace
+/// tell such requests, which mostly read, from the caller's commits.
+const END_LONE_REQUEST: &str = "END";
+
 /// How a session is set up, and what it adds to the caller's statements.
 pub(crate) struct SessionOptions {
     pub(crate) primary: Arc<Primary>,
@@ -42,7 +48,8 @@ pub(crate) struct SessionOptions {
     pub(crate) on_begin: Vec<String>,
     /// Precedes a commit or a rollback.
     pub(crate) on_end: Vec<String>,
-    /// Precedes every request outside a transaction.
+    /// Precedes every request outside a transaction. On PostgreSQL it begins one, without which neither the settings nor
+    /// the guard would apply to the statements that follow.
     pub(crate) on_autocommit: Vec<String>,
     /// Size of the largest request that the server accepts.
     pub(crate) packet_bytes: u64,
@@ -63,7 +70,7 @@ impl SessionOptions {
             on_connect: Vec::new(),
             on_begin: vec![begin.to_owned()],
             on_end: Vec::new(),
-            on_autocommit: Vec::new(),
+            on_autocommit: if engine == Engine::Postgres { vec!["BEGIN".to_owned()] } else { Vec::new() },
             packet_bytes: u64::MAX,
             repeatable: false,
             request_timeout: Duration::MAX,
@@ -156,6 +163,7 @@ impl Session {
             return Ok(Vec::new());
         }
         let options = Arc::clone(&self.options);
+        let sends_begin = self.engine() == Engine::Postgres && self.state == State::Idle;
         let mut all = match self.state {
             State::Idle => {
                 self.state = if std::mem::take(&mut self.begins) { State::Open } else { State::Idle };
@@ -177,8 +185,10 @@ impl Session {
         all.extend(searches.then_some(Command::Setup(PLAN_ONCE)));
         if commits {
             self.push_commit(&mut all, &options);
+        } else if sends_begin && self.state == State::Idle {
+            all.push(Command::Setup(END_LONE_REQUEST));
         }
-        let mut result = self.send_all(&all).await;
+        let mut result = self.send_all(&all, sends_begin).await;
         if options.repeatable
             && self.state == State::Idle
             && matches!(&result, Err(CommitError::BeforeCommit(error))
@@ -189,7 +199,14 @@ impl Session {
             all = self.prelude(&options);
             first = all.len();
             all.extend(commands);
-            result = self.send_all(&all).await;
+            result = self.send_all(&all, sends_begin).await;
+        }
+        // A lone request may have failed before its end was sent, and its caller knows of no transaction to roll back.
+        if sends_begin && self.state == State::Idle && result.is_err() && self.is_open() {
+            self.state = State::Failed;
+            if self.rollback().await.is_err() {
+                self.link.abandon();
+            }
         }
         self.state = match (&result, self.state) {
             (Err(_), State::Open) => State::Failed,
@@ -254,8 +271,10 @@ impl Session {
         commands.push(Command::Commit);
     }
 
-    /// Sends `commands` in as few requests as their size allows.
-    async fn send_all(&mut self, mut commands: &[Command<'_>]) -> Result<Vec<Output>, CommitError> {
+    /// Sends `commands` in as few requests as their size allows. If they start with PostgreSQL's `BEGIN`, the first request
+    /// ends before the first write (SQL-2).
+    async fn send_all(&mut self, mut commands: &[Command<'_>], sends_begin: bool) -> Result<Vec<Output>, CommitError> {
+        let mut first_write = if sends_begin { commands.iter().position(Command::is_write) } else { None };
         let is_commit = |command: &Command<'_>| matches!(command, Command::Commit);
         let mut outputs = Vec::with_capacity(commands.len());
         while !commands.is_empty() {
@@ -267,6 +286,7 @@ impl Session {
                 bytes > REQUEST_BYTES_MAX
             });
             let end = excess.or(commit.filter(|commit| *commit > 0 && self.is_galera()));
+            let end = end.into_iter().chain(first_write.take()).min();
             let (request, rest) = commands.split_at(end.unwrap_or(commands.len()).max(1));
             let response = self.round_trip(Request::new(self.engine(), request)).await;
             let response = response.map_err(CommitError::BeforeCommit)?;

@@ -31,7 +31,7 @@ impl SideConnection {
         self.0.node.route
     }
 
-    /// Returns the rows of `queries`, which run in one transaction.
+    /// Returns the rows of `queries`, each of which is a transaction of its own.
     pub async fn query(&mut self, queries: impl IntoIterator<Item = Query>) -> Result<Rows, SqlError> {
         let commands = Command::from_queries(queries);
         let timed_out = |_| SqlError::new(Class::Unavailable, "the query timed out");

@@ -64,7 +64,7 @@ struct Host {
 }
 
 /// One of the hosts of a URL and, once it is resolved, one of its addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Address {
     host: usize,
     ip: Option<IpAddr>,
@@ -193,7 +193,7 @@ impl DatabaseUrl {
     pub fn database(&self) -> &str {
         match &self.0.hosts[0].options {
             Options::MySql(options) => options.get_database().unwrap_or_default(),
-            Options::Postgres(login) => &login.database,
+            Options::Postgres(login) => login.database(),
         }
     }
 }

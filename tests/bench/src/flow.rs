@@ -19,7 +19,6 @@ use forebay_testkit::receiver::{Receiver, Reply};
 use futures_util::future::try_join_all;
 use serde::Serialize;
 use serde_json::Value;
-use sqlx::{Connection as _, PgConnection};
 use tokio::sync::watch;
 
 use super::LoadArguments;
@@ -248,10 +247,8 @@ async fn with_old_snapshot<T>(
     host: &HostCommand,
     load: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    let mut session = PgConnection::connect(url).await?;
-    sqlx::raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").execute(&mut session).await?;
-    let result = load.await?;
-    session.close().await?;
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+    let (_, result) = forebay_testkit::database::with_postgres_session(url, snapshot, load).await?;
     let log = std::fs::read_to_string(&host.log)?;
     let report = log.lines().find(|line| line.contains("database horizon"));
     eprintln!("{}", report.context("the host did not report the old snapshot")?);

@@ -1,6 +1,6 @@
 //! Throwaway database servers, and tests that run once for each engine.
 //!
-//! All functions block, and may be called from inside an async runtime.
+//! Functions that are not `async` block, and may be called from inside an async runtime.
 
 mod backend;
 pub mod cluster;
@@ -13,10 +13,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context;
+use forebay_sql::{SqlError, postgres};
 use sqlx::mysql::MySqlRow;
-use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
-use sqlx::{AssertSqlSafe, ColumnIndex, Connection, MySqlConnection, PgConnection, Row, SqliteConnection};
+use sqlx::{AssertSqlSafe, ColumnIndex, Connection, MySqlConnection, Row, SqliteConnection};
+use tokio_postgres::SimpleQueryMessage;
 use url::Url;
 
 pub use self::backend::Backend;
@@ -35,23 +36,42 @@ pub fn execute(url: &str, sql: &str) -> anyhow::Result<()> {
 
 /// Like [`execute`], and returns the first column of each row as text. `NULL` is returned as an empty string.
 pub fn query(url: &str, sql: &str) -> anyhow::Result<Vec<String>> {
-    query_column(url, sql, 0)
+    if !is_postgres(url) {
+        return query_column(url, sql, 0);
+    }
+    let mut values = Vec::new();
+    for message in block_on(async || with_postgres_session(url, sql, async { Ok(()) }).await)?.0 {
+        if let SimpleQueryMessage::Row(row) = message {
+            values.push(row.try_get(0)?.unwrap_or_default().to_owned());
+        }
+    }
+    Ok(values)
+}
+
+/// Executes `sql` on a new connection to PostgreSQL, which stays open until `task` is done. Returns the results of both.
+pub async fn with_postgres_session<T>(
+    url: &str,
+    sql: &str,
+    task: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<(Vec<SimpleQueryMessage>, T)> {
+    let (client, connection) = postgres::connect(&url.parse().map_err(anyhow::Error::msg)?).await?;
+    // The connection ends when this drops the client.
+    let session = async move {
+        let messages = client.simple_query(sql).await.map_err(SqlError::from)?;
+        anyhow::Ok((messages, task.await?))
+    };
+    tokio::join!(session, connection).0
 }
 
 fn query_column<I>(url: &str, sql: &str, column: I) -> anyhow::Result<Vec<String>>
 where
-    I: ColumnIndex<PgRow> + ColumnIndex<MySqlRow> + ColumnIndex<SqliteRow> + Copy + Sync,
+    I: ColumnIndex<MySqlRow> + ColumnIndex<SqliteRow> + Copy + Sync,
 {
     let text = |bytes: Option<Vec<u8>>| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned();
     block_on(async || {
         // Statements that are not prepared return all values as text, whatever their type.
         let sql = sqlx::raw_sql(AssertSqlSafe(sql));
-        if is_postgres(url) {
-            let mut connection = PgConnection::connect(url).await?;
-            let rows = sql.fetch_all(&mut connection).await?;
-            connection.close().await?;
-            rows.iter().map(|row| Ok(row.try_get_unchecked::<Option<String>, _>(column)?.unwrap_or_default())).collect()
-        } else if url.starts_with("sqlite:") {
+        if url.starts_with("sqlite:") {
             let mut connection = SqliteConnection::connect(url).await?;
             let rows = sql.fetch_all(&mut connection).await?;
             connection.close().await?;

@@ -37,6 +37,8 @@ struct State {
     latency: Duration,
     frozen: bool,
     trigger: Option<Trigger>,
+    /// Bytes to damage in the next request that contains them.
+    garbled: Option<Vec<u8>>,
     stopped: bool,
     round_trips: u64,
     depth: u64,
@@ -64,8 +66,17 @@ impl Proxy {
     pub fn start(target: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let (latency, links) = (Duration::ZERO, BTreeMap::new());
-        let state =
-            State { target, latency, frozen: false, trigger: None, stopped: false, round_trips: 0, depth: 0, links };
+        let state = State {
+            target,
+            latency,
+            frozen: false,
+            trigger: None,
+            garbled: None,
+            stopped: false,
+            round_trips: 0,
+            depth: 0,
+            links,
+        };
         let shared = Arc::new(Shared { state: Mutex::new(state), thawed: Condvar::new() });
         let proxy = Self { address: listener.local_addr()?, shared: Arc::clone(&shared) };
         thread::spawn(move || {
@@ -138,6 +149,11 @@ impl Proxy {
             count -= 1;
             count == 0
         }));
+    }
+
+    /// Overwrites `pattern` with question marks in the next request that contains it. Does not work with TLS.
+    pub fn garble_next(&self, pattern: &[u8]) {
+        self.shared.state.lock().garbled = Some(pattern.to_vec());
     }
 
     /// Freezes the current connections. New ones work.
@@ -219,9 +235,9 @@ impl Shared {
                     }
                 }
             });
-            for (due, chunk) in receiver {
+            for (due, mut chunk) in receiver {
                 thread::sleep(due.saturating_duration_since(Instant::now()));
-                self.lock_when_thawed(link).observe(link, direction, &chunk);
+                self.lock_when_thawed(link).observe(link, direction, &mut chunk);
                 if sink.write_all(&chunk).is_err() {
                     break;
                 }
@@ -239,7 +255,7 @@ impl Shared {
 }
 
 impl State {
-    fn observe(&mut self, link: &Link, direction: Direction, chunk: &[u8]) {
+    fn observe(&mut self, link: &Link, direction: Direction, chunk: &mut [u8]) {
         let is_request = direction == Direction::Request;
         let was_request = link.awaits_response.swap(is_request, Ordering::Relaxed);
         if was_request && !is_request {
@@ -248,6 +264,13 @@ impl State {
         }
         if is_request && self.trigger.take_if(|trigger| trigger(chunk)).is_some() {
             link.frozen.store(true, Ordering::Relaxed);
+        }
+        if is_request
+            && let Some(pattern) = &self.garbled
+            && let Some(start) = chunk.windows(pattern.len()).position(|window| window == pattern)
+        {
+            chunk[start..][..pattern.len()].fill(b'?');
+            self.garbled = None;
         }
     }
 }

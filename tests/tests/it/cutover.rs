@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use sqlx::{Connection, MySqlConnection, PgConnection, Row};
+use sqlx::{Connection, MySqlConnection, Row};
 use tokio::process::{Child, Command};
 
 use crate::cli::{forebay, json as cli_json};
@@ -115,7 +115,7 @@ impl Cluster {
 
     async fn count(&self, sql: &'static str) -> anyhow::Result<u64> {
         let count: i64 = if self.url.starts_with("postgres") {
-            sqlx::raw_sql(sql).fetch_one(&mut PgConnection::connect(&self.url).await?).await?.try_get(0)?
+            forebay_testkit::database::query(&self.url, sql)?.concat().parse()?
         } else {
             sqlx::raw_sql(sql).fetch_one(&mut MySqlConnection::connect(&self.url).await?).await?.try_get(0)?
         };

@@ -23,18 +23,51 @@ const DATABASES: [(&str, &str, &str); 6] = [
     ("certified", "hostssl", "cert"),
 ];
 
-/// Makes certificates as PostgreSQL's manual does. Since OpenSSL 3.2, version 1 has to be asked for.
+/// Makes the certificates. `own`, `old` and `client` follow PostgreSQL's manual. Since OpenSSL 3.2, version 1 has to be
+/// asked for.
 const CERTIFICATES: &str = "
     request() { name=$1 subject=/CN=$2; shift 2; openssl req -new -nodes -keyout $name.key -subj $subject \"$@\"; }
-    request own localhost -x509 -out own.pem
+    version_1() {
+        request $1 $2 -x509 -x509v1 -config /dev/null -CA $3.pem -CAkey $3.key -out $1.pem ||
+            request $1 $2 | openssl x509 -req -CA $3.pem -CAkey $3.key -out $1.pem
+        openssl x509 -in $1.pem -text | grep 'Version: 1'
+    }
+    end_entity() { request \"$@\" -x509 -config /dev/null -addext basicConstraints=CA:FALSE -out $1.pem; }
+    request own db.test -x509 -out own.pem
     request root root -x509 -out root.pem
-    for pair in 'old localhost' 'client forebay'; do
-        request $pair -x509 -x509v1 -config /dev/null -CA root.pem -CAkey root.key -out ${pair% *}.pem ||
-            request $pair | openssl x509 -req -CA root.pem -CAkey root.key -out $name.pem
-    done
-    openssl x509 -in old.pem -text | grep 'Version: 1'
+    request limited limited -x509 -addext 'nameConstraints=critical,permitted;DNS:other.test' -out limited.pem
+    end_entity no-authority no-authority
+    version_1 client forebay root
+    version_1 old db.test root
+    version_1 forged db.test no-authority
+    end_entity common-name db.test -CA root.pem -CAkey root.key
+    end_entity outside db.test -CA limited.pem -CAkey limited.key
+    end_entity reissued db.test -CA root.pem -CAkey root.key -addext subjectAltName=DNS:db.test -sha384
+    end_entity self-signed db.test -addext subjectAltName=DNS:db.test
+    end_entity delegated db.test -CA no-authority.pem -CAkey no-authority.key -addext subjectAltName=DNS:db.test
     printf '%s\\n' 'other:*:*:*:wrong' '*:*:scram:forebay:forebay' > passwords
     chmod 600 passwords *.key";
+
+/// Server certificates for `db.test`, each with its issuer, a mode, and the logins of `psql` and of Forebay.
+const VERIFICATIONS: [(&str, &str, &str, Login, Login); 13] = [
+    ("reissued", "root", "verify-ca", Login::Encrypted, Login::Encrypted),
+    ("reissued", "root", "verify-full", Login::Encrypted, Login::Encrypted),
+    ("self-signed", "self-signed", "verify-full", Login::Encrypted, Login::Encrypted),
+    // A common name outside its issuer's name constraints.
+    ("outside", "limited", "verify-full", Login::Refused, Login::Refused),
+    // Version 1, signed by a certificate that is no authority.
+    ("forged", "no-authority", "verify-ca", Login::Refused, Login::Refused),
+    ("forged", "no-authority", "verify-full", Login::Refused, Login::Refused),
+    // rustls is stricter: it refuses a name that is only the common name, version 1, and an authority's own certificate.
+    ("common-name", "root", "verify-ca", Login::Encrypted, Login::Encrypted),
+    ("common-name", "root", "verify-full", Login::Encrypted, Login::Refused),
+    ("old", "root", "verify-ca", Login::Encrypted, Login::Refused),
+    ("old", "root", "verify-full", Login::Encrypted, Login::Refused),
+    ("own", "own", "verify-ca", Login::Encrypted, Login::Refused),
+    ("own", "own", "verify-full", Login::Encrypted, Login::Refused),
+    // rustls is laxer: it takes every certificate in `sslrootcert` for an authority.
+    ("delegated", "no-authority", "verify-full", Login::Refused, Login::Encrypted),
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Login {
@@ -47,6 +80,8 @@ struct Comparison {
     server: DatabaseServer,
     files: tempfile::TempDir,
     logins: u32,
+    /// What the latest client wrote to its standard error.
+    stderr: String,
     differences: String,
 }
 
@@ -69,7 +104,7 @@ impl Comparison {
         std::fs::write(server.ca_file(), std::fs::read(files.path().join("root.pem"))?)?;
         server.execute(&format!("ALTER SYSTEM SET ssl_ca_file = '{}'", server.ca_file().display()))?;
         server.kill_and_restart()?;
-        Ok(Self { server, files, logins: 0, differences: String::new() })
+        Ok(Self { server, files, logins: 0, stderr: String::new(), differences: String::new() })
     }
 
     fn use_certificate(&mut self, name: &str) -> anyhow::Result<()> {
@@ -87,7 +122,9 @@ impl Comparison {
         let variables = case.split(' ').skip(1).filter_map(|variable| variable.split_once('='));
         command.current_dir(&self.files).env("HOME", self.files.path()).envs(variables);
         command.env("PGAPPNAME", &name).env("PGPORT", self.server.address().port().to_string());
-        if !command.output().await?.status.success() {
+        let output = command.output().await?;
+        self.stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        if !output.status.success() {
             return Ok(Login::Refused);
         }
         let log = self.server.log()?;
@@ -99,11 +136,15 @@ impl Comparison {
         self.log_in(migrate(&url(case)), case).await
     }
 
-    /// Returns what `psql` did.
-    async fn compare(&mut self, case: &str) -> anyhow::Result<Login> {
+    async fn psql(&mut self, case: &str) -> anyhow::Result<Login> {
         let mut psql = Command::new("psql");
         psql.args(["--no-password", "--command=SELECT 1", &url(case)]);
-        let expected = self.log_in(psql, case).await?;
+        self.log_in(psql, case).await
+    }
+
+    /// Returns what `psql` did.
+    async fn compare(&mut self, case: &str) -> anyhow::Result<Login> {
+        let expected = self.psql(case).await?;
         let found = self.forebay(case).await?;
         if found != expected {
             writeln!(self.differences, "{case}: {found:?}, but {expected:?} with psql")?;
@@ -172,23 +213,44 @@ async fn logins_agree_with_psql() -> anyhow::Result<()> {
     }
 
     comparison.server.execute("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.2'")?;
-    for (certificate, authority) in [("own", "own.pem"), ("old", "root.pem")] {
-        comparison.use_certificate(certificate)?;
-        for (case, expected) in [
-            ("localhost/scram".to_owned(), Login::Encrypted),
-            ("localhost/scram?sslmode=require&channel_binding=require".to_owned(), Login::Encrypted),
-            (format!("127.0.0.1/scram?sslmode=verify-ca&sslrootcert={authority}"), Login::Encrypted),
-            (format!("localhost/scram?sslmode=verify-full&sslrootcert={authority}"), Login::Encrypted),
-            (format!("127.0.0.1/scram?sslmode=verify-full&sslrootcert={authority}"), Login::Refused),
-            ("localhost/scram?sslmode=verify-ca&sslrootcert=ca.pem".to_owned(), Login::Refused),
-        ] {
-            assert_eq!(comparison.compare(&case).await?, expected, "psql: {certificate}: {case}");
-        }
-    }
+    comparison.server.kill_and_restart()?;
     comparison.compare("localhost/scram?sslmode=require PGSSLMINPROTOCOLVERSION=TLSv1.3").await?;
     comparison.server.execute("ALTER SYSTEM RESET ssl_max_protocol_version")?;
     comparison.server.kill_and_restart()?;
     comparison.compare("localhost/scram?sslmode=require PGSSLMINPROTOCOLVERSION=TLSv1.3").await?;
+    assert!(comparison.differences.is_empty(), "{}", comparison.differences);
+    Ok(())
+}
+
+// SQL-3
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
+async fn certificates_are_verified_as_by_psql_except_where_listed() -> anyhow::Result<()> {
+    const TARGET: &str = "db.test/scram?hostaddr=127.0.0.1";
+    let mut comparison = Comparison::start().await?;
+    for verifications in VERIFICATIONS.chunk_by(|first, second| first.0 == second.0) {
+        let (certificate, issuer, ..) = verifications[0];
+        comparison.use_certificate(certificate)?;
+        for &(_, _, mode, with_psql, with_forebay) in verifications {
+            let case = format!("{TARGET}&sslmode={mode}&sslrootcert={issuer}.pem");
+            assert_eq!(comparison.psql(&case).await?, with_psql, "psql: {certificate}: {mode}: {}", comparison.stderr);
+            assert_eq!(comparison.forebay(&case).await?, with_forebay, "{certificate}: {mode}: {}", comparison.stderr);
+            if (with_psql, with_forebay) == (Login::Encrypted, Login::Refused) {
+                assert!(comparison.stderr.contains("reissue it with"), "{certificate}: {}", comparison.stderr);
+            }
+        }
+        for (case, expected) in [
+            (format!("{TARGET}&sslmode=require&channel_binding=require"), Login::Encrypted),
+            (format!("{TARGET}&sslmode=verify-ca&sslrootcert=ca.pem"), Login::Refused),
+            (format!("127.0.0.1/scram?sslmode=verify-full&sslrootcert={issuer}.pem"), Login::Refused),
+        ] {
+            assert_eq!(comparison.compare(&case).await?, expected, "psql: {certificate}: {case}");
+        }
+    }
+    // TLS 1.2 has a signature check of its own, which must accept version 1 too if the mode verifies nothing.
+    comparison.server.execute("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.2'")?;
+    comparison.use_certificate("old")?;
+    assert_eq!(comparison.compare(&format!("{TARGET}&channel_binding=require")).await?, Login::Encrypted);
     assert!(comparison.differences.is_empty(), "{}", comparison.differences);
     Ok(())
 }

@@ -1,28 +1,25 @@
-//! TLS with rustls, under libpq's rules for certificates.
+//! TLS for PostgreSQL, with libpq's parameters and rustls's verification.
 //!
-//! Those are wider than the rules of the web, and the recipes in PostgreSQL's manual rely on the difference: a certificate
-//! may be of version 1, may be its own authority, and may have its host's name only as its common name.
+//! rustls follows the rules of the web, which are narrower than libpq's. It does not verify a certificate that is of
+//! version 1, that is itself an authority, or that has its host's name only as its common name.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use forebay_platform::net::Socket;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{
-    CertificateDer, PrivateKeyDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
-};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use sha2::{Digest as _, Sha256, Sha384, Sha512};
 use tokio_rustls::TlsConnector;
-use x509_cert::der::oid::db::{rfc4519, rfc5280, rfc5912};
-use x509_cert::der::{Decode as _, Encode as _};
-use x509_cert::{Certificate, Version};
+use tokio_rustls::client::TlsStream;
 
 use super::parameters::{Parameters, file};
 
@@ -75,25 +72,33 @@ impl Tls {
         Ok(Self { mode, authorities, identity, needs_tls13, sends_name: !is("sslsni", "0") })
     }
 
-    pub(super) fn connector(&self) -> io::Result<TlsConnector> {
-        let provider = Arc::new(ring::default_provider());
-        let own_authorities = self.authorities.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
-        let checks_name = self.mode == TlsMode::VerifyFull;
+    /// Encrypts `socket`, and verifies as much about `host` as the mode asks for.
+    pub(super) async fn handshake(&self, host: &str, socket: Socket) -> io::Result<TlsStream<Socket>> {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        self.connector()?.connect(name, socket).await.map_err(add_remedy)
+    }
+
+    fn roots(&self) -> io::Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(own_authorities.iter().cloned());
-        if checks_name && self.authorities.is_none() {
-            roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+        match &self.authorities {
+            Some(path) => _ = roots.add_parsable_certificates(read_certificates(path)?),
+            None => roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned()),
         }
-        let verifier = Verifier {
-            roots: (checks_name || self.authorities.is_some()).then_some(roots),
-            own_authorities,
-            checks_name,
-            algorithms: provider.signature_verification_algorithms,
-        };
+        Ok(roots)
+    }
+
+    fn connector(&self) -> io::Result<TlsConnector> {
+        let provider = Arc::new(ring::default_provider());
         let versions = if self.needs_tls13 { &[&TLS13][..] } else { &[&TLS13, &TLS12] };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions);
-        let builder =
-            builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+        let builder = builder.map_err(io::Error::other)?;
+        let builder = if self.mode == TlsMode::VerifyFull {
+            builder.with_root_certificates(self.roots()?)
+        } else {
+            let roots = if self.authorities.is_some() { Some(self.roots()?) } else { None };
+            let verifier = AnyName { roots, algorithms: provider.signature_verification_algorithms };
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
+        };
         let mut config = match &self.identity {
             Some((certificate, path)) => {
                 let key = PrivateKeyDer::from_pem_file(path).map_err(|error| unreadable(path, error))?;
@@ -118,68 +123,80 @@ fn unreadable(path: &Path, reason: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("cannot read {}: {reason}", path.display()))
 }
 
+/// Says what to do about a certificate that `psql` may accept, but rustls does not.
+fn add_remedy(error: io::Error) -> io::Error {
+    let Some(rustls::Error::InvalidCertificate(cause)) =
+        error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>())
+    else {
+        return error;
+    };
+    let defect = match cause {
+        CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => "has no subjectAltName",
+        CertificateError::Other(other) => match other.0.downcast_ref::<webpki::Error>() {
+            Some(webpki::Error::UnsupportedCertVersion) => "is of X.509 version 1",
+            Some(webpki::Error::CaUsedAsEndEntity) => "is that of an authority",
+            _ => return error,
+        },
+        _ => return error,
+    };
+    io::Error::other(format!(
+        "the server's certificate cannot be verified, because it {defect}: reissue it with the extensions \
+         `subjectAltName = DNS:<hostname>` and `basicConstraints = CA:FALSE`"
+    ))
+}
+
 /// Returns what SCRAM binds to: the hash of the server's certificate, by the function in its signature (RFC 5929).
 pub(super) fn end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
-    match Certificate::from_der(certificate).ok()?.signature_algorithm().oid {
-        rfc5912::SHA_1_WITH_RSA_ENCRYPTION | rfc5912::SHA_256_WITH_RSA_ENCRYPTION | rfc5912::ECDSA_WITH_SHA_256 => {
-            Some(Sha256::digest(certificate).to_vec())
-        }
-        rfc5912::SHA_384_WITH_RSA_ENCRYPTION | rfc5912::ECDSA_WITH_SHA_384 => {
-            Some(Sha384::digest(certificate).to_vec())
-        }
-        rfc5912::SHA_512_WITH_RSA_ENCRYPTION | rfc5912::ECDSA_WITH_SHA_512 => {
-            Some(Sha512::digest(certificate).to_vec())
-        }
+    /// 1.2.840.113549.1.1 and 1.2.840.10045.4.3, under which the last number selects the hash function.
+    const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01];
+    const ECDSA: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03];
+
+    // A certificate is a sequence of the signed part, the algorithm and the signature. webpki exposes none of them.
+    let (fields, _) = split_der(certificate)?;
+    let (_signed, fields) = split_der(fields)?;
+    let (algorithm, _) = split_der(fields)?;
+    let (oid, _) = split_der(algorithm)?;
+    match oid.split_last()? {
+        // SHA-256 also stands in for SHA-1.
+        (5 | 11, RSA) | (2, ECDSA) => Some(Sha256::digest(certificate).to_vec()),
+        (12, RSA) | (3, ECDSA) => Some(Sha384::digest(certificate).to_vec()),
+        (13, RSA) | (4, ECDSA) => Some(Sha512::digest(certificate).to_vec()),
         _ => None,
     }
 }
 
-/// Verifies what the mode asks for. In every mode the server must hold its certificate's key, which channel binding
-/// relies on.
-#[derive(Debug)]
-struct Verifier {
-    /// `None` if any issuer will do.
-    roots: Option<RootCertStore>,
-    /// The roots that come from the operator's file.
-    own_authorities: Vec<CertificateDer<'static>>,
-    checks_name: bool,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl Verifier {
-    /// Returns `true` if the operator's file holds `certificate` or, for version 1, its issuer.
-    fn is_vouched_for(&self, der: &CertificateDer<'_>, certificate: &Certificate, now: UnixTime) -> bool {
-        let body = certificate.tbs_certificate();
-        let signed = body.to_der().unwrap_or_default();
-        let signature = certificate.signature().raw_bytes();
-        let vouches = |authority: &CertificateDer<'_>| {
-            authority == der
-                || body.version() == Version::V1
-                    && is_current(authority, now)
-                    && is_signed_by(authority, self.algorithms.all, &signed, signature)
-        };
-        is_current(der, now) && self.own_authorities.iter().any(vouches)
+/// Returns the contents of the first DER value in `der`, and what follows it. Like webpki, it stops at 64 KiB.
+fn split_der(der: &[u8]) -> Option<(&[u8], &[u8])> {
+    match der {
+        [_tag, length @ 0..=0x7f, rest @ ..] | [_tag, 0x81, length, rest @ ..] => {
+            rest.split_at_checked((*length).into())
+        }
+        [_tag, 0x82, high, low, rest @ ..] => rest.split_at_checked(u16::from_be_bytes([*high, *low]).into()),
+        _ => None,
     }
 }
 
-impl ServerCertVerifier for Verifier {
+/// The verifier of the modes below `verify-full`, which rustls does not have. In all of them the server must hold its
+/// certificate's key, which channel binding relies on.
+#[derive(Debug)]
+struct AnyName {
+    /// `None` if any certificate will do.
+    roots: Option<RootCertStore>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for AnyName {
     fn verify_server_cert(
         &self,
-        der: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
+        _: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        let by_web_rules = ParsedCertificate::try_from(der).map_err(|_| CertificateError::UnknownIssuer);
-        let by_web_rules = || by_web_rules.as_ref().map_err(|error| rustls::Error::from(error.clone()));
-        let certificate = Certificate::from_der(der).ok().filter(|_| !self.own_authorities.is_empty());
-        if !certificate.as_ref().is_some_and(|certificate| self.is_vouched_for(der, certificate, now)) {
-            verify_server_cert_signed_by_trust_anchor(by_web_rules()?, roots, intermediates, now, self.algorithms.all)?;
-        }
-        if self.checks_name && !certificate.is_some_and(|certificate| has_common_name(&certificate, &name.to_str())) {
-            verify_server_name(by_web_rules().map_err(|_| CertificateError::NotValidForName)?, name)?;
+        if let Some(roots) = &self.roots {
+            let certificate = ParsedCertificate::try_from(certificate)?;
+            verify_server_cert_signed_by_trust_anchor(&certificate, roots, intermediates, now, self.algorithms.all)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -190,10 +207,16 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let mut schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
-        let is_valid =
-            schemes.any(|(_, algorithms)| is_signed_by(certificate, algorithms, message, signed.signature()));
-        if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(CertificateError::BadSignature.into()) }
+        let key = public_key(certificate)?;
+        let key = webpki::RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
+        // In TLS 1.2, a scheme does not name the curve, and so can stand for several algorithms.
+        let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        for algorithm in schemes.flat_map(|(_, algorithms)| *algorithms) {
+            if key.verify_signature(*algorithm, message, signed.signature()).is_ok() {
+                return Ok(HandshakeSignatureValid::assertion());
+            }
+        }
+        Err(CertificateError::BadSignature.into())
     }
 
     fn verify_tls13_signature(
@@ -202,8 +225,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let key = public_key(certificate).ok_or(CertificateError::BadEncoding)?;
-        verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+        verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -211,35 +233,9 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Reads `certificate` as a trust anchor, which is the only role in which webpki accepts version 1.
-fn public_key(certificate: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
-    Some(webpki::spki_for_anchor(&webpki::anchor_from_trusted_cert(certificate).ok()?))
-}
-
-fn is_signed_by(
-    certificate: &CertificateDer<'_>,
-    algorithms: &[&dyn SignatureVerificationAlgorithm],
-    message: &[u8],
-    signature: &[u8],
-) -> bool {
-    let Some(key) = public_key(certificate) else { return false };
-    let Ok(key) = webpki::RawPublicKeyEntity::try_from(&key) else { return false };
-    algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
-}
-
-fn is_current(certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
-    Certificate::from_der(certificate).is_ok_and(|certificate| {
-        let validity = certificate.tbs_certificate().validity();
-        let [from, until] = [validity.not_before, validity.not_after].map(|time| time.to_unix_duration().as_secs());
-        (from..=until).contains(&now.as_secs())
-    })
-}
-
-/// The common name counts only if there are no alternative names.
-fn has_common_name(certificate: &Certificate, host: &str) -> bool {
-    let body = certificate.tbs_certificate();
-    let mut extensions = body.extensions().into_iter().flatten();
-    let name = body.subject().iter().find(|attribute| attribute.oid == rfc4519::CN);
-    !extensions.any(|extension| extension.extn_id == rfc5280::ID_CE_SUBJECT_ALT_NAME)
-        && name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.as_bytes()))
+/// Reads `certificate` as a trust anchor, which is the only role in which webpki parses version 1. PostgreSQL's manual
+/// makes such certificates, and a mode that verifies nothing must not refuse them.
+fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
+    let anchor = webpki::anchor_from_trusted_cert(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    Ok(webpki::spki_for_anchor(&anchor))
 }

@@ -1,32 +1,16 @@
 //! Parameters and rows in PostgreSQL's binary format.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
-use std::io;
-use std::ops::Range;
-use std::sync::Arc;
+use std::error::Error;
+use std::fmt::{self, Write as _};
 
 use bytes::{BufMut as _, BytesMut};
-use fallible_iterator::FallibleIterator as _;
-use postgres_protocol::message::backend::{DataRowBody, RowDescriptionBody};
-use postgres_protocol::message::frontend::{self, BindError};
-use postgres_protocol::types::{ArrayDimension, array_to_sql};
-use postgres_protocol::{IsNull, Oid};
+use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
 
 use crate::error::{SqlError, corrupt};
 use crate::values::{Kind, Value};
 
-const BOOL: Oid = 16;
-const BYTEA: Oid = 17;
-const NAME: Oid = 19;
-const INT8: Oid = 20;
-const INT2: Oid = 21;
-const INT4: Oid = 23;
-const TEXT: Oid = 25;
-const VARCHAR: Oid = 1043;
-const NUMERIC: Oid = 1700;
-
-const BINARY_FORMAT: [i16; 1] = [1];
+type ConversionError = Box<dyn Error + Send + Sync>;
 
 /// Text cannot hold NUL, so NUL and this byte are stored as this byte followed by their value plus one. The mapping
 /// preserves equality and order.
@@ -36,7 +20,7 @@ const ESCAPE: u8 = 1;
 #[derive(Default)]
 pub(crate) struct Parameters<'a>(Vec<Parameter<'a>>);
 
-enum Parameter<'a> {
+pub(super) enum Parameter<'a> {
     Value(Cow<'a, Value>),
     /// The first value and every `stride`th after it, which are one column of a batch.
     Array {
@@ -51,45 +35,65 @@ impl<'a> Parameters<'a> {
         let is_same =
             |known: &Parameter<'_>| matches!(known, Parameter::Value(known) if std::ptr::eq(&**known, &*value));
         let known = self.0.iter().position(is_same);
-        let (name, _) = describe(value.kind());
+        let (scalar, _) = types_of(value.kind());
         let index = known.unwrap_or_else(|| {
             self.0.push(Parameter::Value(value));
             self.0.len() - 1
         });
-        let _ = write!(sql, "${}::{name}", index + 1);
+        let _ = write!(sql, "${}::{}", index + 1, scalar.name());
     }
 
     /// Appends a placeholder for an array of the first of `values` and every `stride`th after it.
     pub(crate) fn push_array(&mut self, sql: &mut String, values: &'a [Value], stride: usize) {
         self.0.push(Parameter::Array { values, stride });
-        let _ = write!(sql, "${}::{}[]", self.0.len(), describe(values[0].kind()).0);
+        let _ = write!(sql, "${}::{}[]", self.0.len(), types_of(values[0].kind()).0.name());
     }
 
-    /// Appends the messages that execute the prepared `statement`.
-    pub(super) fn execute(&self, statement: &str, output: &mut BytesMut) -> io::Result<()> {
-        let encode = |parameter: &Parameter<'_>, output: &mut BytesMut| match parameter {
-            Parameter::Value(value) => Ok(encode(value, output)),
-            Parameter::Array { values, stride } => {
-                let dimension = ArrayDimension { len: values.len().div_ceil(*stride).try_into()?, lower_bound: 1 };
-                let elements = values.iter().step_by(*stride);
-                let (_, oid) = describe(values[0].kind());
-                array_to_sql([dimension], oid, elements, |value, output| Ok(encode(value, output)), output)?;
-                Ok(IsNull::No)
-            }
+    pub(super) fn types(&self) -> Vec<Type> {
+        let type_of = |parameter: &Parameter<'_>| match parameter {
+            Parameter::Value(value) => types_of(value.kind()).0,
+            Parameter::Array { values, .. } => types_of(values[0].kind()).1,
         };
-        match frontend::bind("", statement, BINARY_FORMAT, &self.0, encode, BINARY_FORMAT, output) {
-            Ok(()) => frontend::execute("", 0, output),
-            Err(BindError::Conversion(error)) => Err(io::Error::other(error)),
-            Err(BindError::Serialization(error)) => Err(error),
-        }
+        self.0.iter().map(type_of).collect()
+    }
+
+    pub(super) fn into_values(self) -> Vec<Parameter<'a>> {
+        self.0
     }
 }
 
-fn describe(kind: Kind) -> (&'static str, Oid) {
+/// Returns the types of a value and of an array of them.
+fn types_of(kind: Kind) -> (Type, Type) {
     match kind {
-        Kind::Integer => ("int8", INT8),
-        Kind::Text => ("text", TEXT),
-        Kind::Blob => ("bytea", BYTEA),
+        Kind::Integer => (Type::INT8, Type::INT8_ARRAY),
+        Kind::Text => (Type::TEXT, Type::TEXT_ARRAY),
+        Kind::Blob => (Type::BYTEA, Type::BYTEA_ARRAY),
+    }
+}
+
+impl ToSql for Parameter<'_> {
+    fn to_sql(&self, sql_type: &Type, output: &mut BytesMut) -> Result<IsNull, ConversionError> {
+        match self {
+            Self::Value(value) => Ok(encode(value, output)),
+            Self::Array { values, stride } => {
+                let elements = values.iter().step_by(*stride).map(|value| Parameter::Value(Cow::Borrowed(value)));
+                elements.collect::<Vec<_>>().to_sql(sql_type, output)
+            }
+        }
+    }
+
+    /// Statements are prepared with [`Parameters::types`].
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
+}
+
+/// Omits the value, because tokio-postgres logs parameters at the debug level.
+impl fmt::Debug for Parameter<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("_")
     }
 }
 
@@ -129,19 +133,6 @@ pub(crate) fn unescape(mut stored: &[u8], text: &mut Vec<u8>) -> bool {
     }
 }
 
-/// A column of a statement's result.
-pub(super) struct Column {
-    name: Box<str>,
-    oid: Oid,
-}
-
-impl Column {
-    pub(super) fn list(description: &RowDescriptionBody) -> io::Result<Arc<[Self]>> {
-        let columns = description.fields().map(|field| Ok(Self { name: field.name().into(), oid: field.type_oid() }));
-        Ok(columns.collect::<Vec<_>>()?.into())
-    }
-}
-
 /// A value that is not NULL.
 pub enum Datum<'r> {
     Integer(i64),
@@ -150,47 +141,44 @@ pub enum Datum<'r> {
     Blob(&'r [u8]),
 }
 
-/// A row of a statement's result.
-pub struct PostgresRow {
-    columns: Arc<[Column]>,
-    body: DataRowBody,
-    /// Where in `body` each value is, unless it is NULL.
-    ranges: Vec<Option<Range<usize>>>,
-}
-
-impl PostgresRow {
-    pub(super) fn new(columns: Arc<[Column]>, body: DataRowBody) -> io::Result<Self> {
-        Ok(Self { columns, ranges: body.ranges().collect()?, body })
+impl<'r> FromSql<'r> for Datum<'r> {
+    fn from_sql(sql_type: &Type, bytes: &'r [u8]) -> Result<Self, ConversionError> {
+        Ok(match *sql_type {
+            Type::BYTEA => Self::Blob(bytes),
+            Type::TEXT | Type::NAME | Type::VARCHAR => Self::Text(bytes),
+            Type::INT8 => Self::Integer(i64::from_sql(sql_type, bytes)?),
+            Type::INT4 => Self::Integer(i32::from_sql(sql_type, bytes)?.into()),
+            Type::INT2 => Self::Integer(i16::from_sql(sql_type, bytes)?.into()),
+            Type::BOOL => Self::Integer(bool::from_sql(sql_type, bytes)?.into()),
+            Type::NUMERIC => Self::Integer(whole_number(bytes).ok_or("not a 64-bit integer")?),
+            _ => return Err("unsupported type".into()),
+        })
     }
 
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+}
+
+/// A row of a statement's result.
+pub struct PostgresRow(pub(super) tokio_postgres::Row);
+
+impl PostgresRow {
     pub(crate) fn len(&self) -> usize {
-        self.columns.len()
+        self.0.len()
     }
 
     pub(crate) fn column_index(&self, name: &str) -> Result<usize, SqlError> {
-        let mut found = self.columns.iter().enumerate().filter(|(_, column)| *column.name == *name);
+        let mut found = self.0.columns().iter().enumerate().filter(|(_, column)| column.name() == name);
         let (index, _) = found.next().ok_or_else(|| SqlError::no_column(name))?;
         debug_assert!(found.next().is_none(), "{name} is ambiguous");
         Ok(index)
     }
 
     pub(crate) fn get(&self, index: usize) -> Result<Option<Datum<'_>>, SqlError> {
-        let (Some(column), Some(range)) = (self.columns.get(index), self.ranges.get(index)) else {
-            return Err(SqlError::no_column(index));
-        };
-        let Some(range) = range else { return Ok(None) };
-        let bytes = &self.body.buffer()[range.clone()];
-        let number = match column.oid {
-            BYTEA => return Ok(Some(Datum::Blob(bytes))),
-            TEXT | NAME | VARCHAR => return Ok(Some(Datum::Text(bytes))),
-            INT8 => bytes.try_into().ok().map(i64::from_be_bytes),
-            INT4 => bytes.try_into().ok().map(|bytes| i32::from_be_bytes(bytes).into()),
-            INT2 => bytes.try_into().ok().map(|bytes| i16::from_be_bytes(bytes).into()),
-            BOOL => bytes.try_into().ok().map(|bytes| u8::from_be_bytes(bytes).into()),
-            NUMERIC => whole_number(bytes),
-            oid => return Err(corrupt("column", format_args!("{} has the unsupported type {oid}", column.name))),
-        };
-        Ok(Some(Datum::Integer(number.ok_or_else(|| corrupt("number", &column.name))?)))
+        let column = self.0.columns().get(index).ok_or_else(|| SqlError::no_column(index))?;
+        let malformed = |_| corrupt("column", format_args!("{} of type {}", column.name(), column.type_()));
+        self.0.try_get(index).map_err(malformed)
     }
 }
 

@@ -1,5 +1,6 @@
 //! What only PostgreSQL has: prepared statements, notifications between hosts, and the horizon.
 
+use forebay_sql::connection::CommitError;
 use forebay_sql::horizon::{AGE_MAX, REPORT_AFTER};
 use forebay_sql::postgres::{Route, STATEMENTS_MAX};
 use forebay_sql::side_connection::SideConnection;
@@ -29,6 +30,48 @@ async fn start_alone(options: ServerOptions) -> (Fixture, String, DatabaseServer
 
 async fn side_connection(fixture: &Fixture) -> SideConnection {
     SideConnection::open(fixture.store.read_pool.primary().unwrap()).await.unwrap()
+}
+
+// SQL-2: a cancellation cannot be aimed at `BEGIN`, but a syntax error leaves the session in the same state.
+#[apply(direct_and_pooled)]
+#[tokio::test]
+async fn no_write_follows_a_failed_begin() {
+    let url = create_database_url();
+    forebay_sql::server::migrate(&url.parse().unwrap()).await.unwrap();
+    let (proxy, proxied) = Proxy::for_url(&url).unwrap();
+    let mut session = forebay_sql::server::session(&proxied.parse().unwrap()).await.unwrap();
+    let mut connection = session.connection();
+    let insert = || query!(INSERT, name = "stray", created_at = 0_i64);
+    let stored = || database::query(&url, "SELECT name FROM tenant WHERE name = 'stray'").unwrap().len();
+
+    proxy.garble_next(b"BEGIN");
+    connection.begin();
+    connection.request_time();
+    connection.buffer(insert().upkeep());
+    assert!(matches!(connection.commit().await, Err(CommitError::BeforeCommit(_))));
+    connection.rollback().await.unwrap();
+    assert_eq!(stored(), 0);
+
+    // A request outside a transaction forms its own.
+    proxy.garble_next(b"BEGIN");
+    connection.modify(insert()).await.unwrap_err();
+    connection.modify([insert(), query!("SELECT 1 / :zero", zero = 0_i64)]).await.unwrap_err();
+    assert_eq!(stored(), 0);
+    connection.modify(insert()).await.unwrap();
+    assert_eq!(stored(), 1);
+}
+
+// SQL-2
+#[apply(direct)]
+#[tokio::test]
+async fn statement_that_cannot_be_sent_stops_the_commit() {
+    let fixture = start().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    let mut connection = raw.connection();
+    connection.begin();
+    connection.buffer([query!(INSERT, name = "stray", created_at = 0_i64), Query::unchecked("SELECT '\0'")]);
+    connection.commit().await.unwrap_err();
+    assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM tenant WHERE name = 'stray'").await, 0);
 }
 
 // SQL-11
@@ -84,7 +127,8 @@ async fn statement_is_planned_once_for_all_batch_sizes() {
     }
     let uses: (u32, u32, u32) =
         connection.query(query!(USES)).await.unwrap().one(columns!(statements, generic, custom)).unwrap();
-    assert_eq!(uses, if route == Route::BasicPooler { (0, 0, 0) } else { (1, 20, 0) });
+    // The first execution does not wait for the statement to be prepared.
+    assert_eq!(uses, if route == Route::BasicPooler { (0, 0, 0) } else { (1, 19, 0) });
 }
 
 // SQL-12
@@ -253,8 +297,8 @@ async fn holder_of_an_old_horizon_is_named() {
         database::execute(&url, &format!("DO $$ BEGIN {body}; END $$")).unwrap();
     };
     let mut raw = RawConnection::open(&fixture).await;
-    raw.connection().execute_raw("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
     let pid = raw.count("SELECT pg_backend_pid()").await;
+    raw.connection().execute_raw("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
     assert!(!inspection(&fixture.options).await.contains("database horizon"));
     age();
     wait_until(async || {

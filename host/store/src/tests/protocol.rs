@@ -115,7 +115,9 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     assert!(connection.time().is_some());
     connection.buffer_exact(swap(0, 2));
     connection.commit().await.unwrap();
-    assert_eq!(requests(), before.map(|before| before + 2));
+    // On PostgreSQL, the writes of the first request wait for `BEGIN`.
+    let expected = if connection.engine() == Engine::Postgres { 3 } else { 2 };
+    assert_eq!(requests(), before.map(|before| before + expected));
     assert_eq!(raw.count("SELECT created_at FROM tenant WHERE name = 'n-0'").await, 3);
 }
 

@@ -50,7 +50,12 @@ async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
         fixture.store.leases().finish(Finish { followers, ..finish }).await.unwrap();
         marks.push(url.round_trips());
         let trips: Vec<_> = marks.windows(2).map(|pair| pair[1] - pair[0]).collect();
-        assert!(round == 0 || trips == [3, 2, 1, 3], "round {round}: enqueue, claim, load and finish took {trips:?}");
+        // A claim with a budget starts with a write, which waits for `BEGIN` on PostgreSQL.
+        let claim = if budget.is_some() && url.engine() == forebay_sql::Engine::Postgres { 3 } else { 2 };
+        assert!(
+            round == 0 || trips == [3, claim, 1, 3],
+            "round {round}: enqueue, claim, load and finish took {trips:?}"
+        );
     }
     assert_eq!(fixture.store.queries().stats().await.unwrap().work_items[&WorkState::Done], 102);
 }

@@ -152,10 +152,10 @@ async fn open_legacy_transaction_delays_only_its_event() {
     let mut test = Cutover::mixed().await;
     let ((_, locked), (_, free)) = (test.fixture.deliver("a", None).await, test.fixture.deliver("b", None).await);
     let ordinal = test.sql.count("SELECT min(ordinal) FROM legacy_event").await;
-    test.sql.execute("BEGIN").await;
+    test.sql.connection().begin();
     test.sql.execute(&format!("UPDATE legacy_event SET status = 'processed' WHERE ordinal = {ordinal}")).await;
     assert_eq!(ids(&test.fixture.claim(2).await), [free]);
-    test.sql.execute("COMMIT").await;
+    test.sql.connection().commit().await.unwrap();
     test.fixture.advance(SECOND);
     assert_eq!(test.fixture.claim(2).await, []);
     assert_eq!(test.fixture.state(locked).await, WorkState::Done);

@@ -1,0 +1,92 @@
+//! Polls the I/O half of a tokio-postgres client from the task that waits for it.
+//!
+//! It is usually spawned. Polling it in place saves two task switches for each round trip, and closes the socket as soon
+//! as the client is dropped. A spawned connection would first send what a cancelled request has queued, such as `COMMIT`.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tokio_postgres::AsyncMessage;
+
+use super::login::Connection;
+use crate::error::{Class, SqlError};
+
+/// Maximum number of notifications that are kept during a request. They are hints, so further ones are dropped.
+const NOTIFICATIONS_MAX: usize = 1_024;
+
+/// Before it says goodbye, tokio-postgres waits for outstanding replies, which a server that hangs never sends.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct PolledConnection {
+    /// The connection, or why it has ended. Dropping it fails the requests that have no reply yet.
+    state: Result<Connection, SqlError>,
+    /// The ID of the server's process, which receives its own notifications too.
+    process_id: i32,
+    notifications: VecDeque<String>,
+}
+
+impl PolledConnection {
+    pub(super) fn new(connection: Connection, process_id: i32) -> Self {
+        Self { state: Ok(connection), process_id, notifications: VecDeque::new() }
+    }
+
+    /// Sends and receives until `request`, which belongs to this connection's client, completes.
+    pub(super) async fn drive<T>(
+        &mut self,
+        request: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    ) -> Result<T, SqlError> {
+        let mut request = pin!(request);
+        let result = poll_fn(|context| {
+            self.transfer(context);
+            request.as_mut().poll(context)
+        })
+        .await;
+        result.map_err(|error| match &self.state {
+            Err(cause) if error.is_closed() => cause.clone(),
+            _ => error.into(),
+        })
+    }
+
+    /// Returns the payload of the next notification. Cancel safe.
+    pub(super) async fn notification(&mut self) -> Result<String, SqlError> {
+        poll_fn(|context| {
+            self.transfer(context);
+            match (self.notifications.pop_front(), &self.state) {
+                (Some(payload), _) => Poll::Ready(Ok(payload)),
+                (None, Err(cause)) => Poll::Ready(Err(cause.clone())),
+                (None, Ok(_)) => Poll::Pending,
+            }
+        })
+        .await
+    }
+
+    /// Ends the session. The client must have been dropped.
+    pub(super) async fn close(self) -> Result<(), SqlError> {
+        match timeout(CLOSE_TIMEOUT, self.state?).await {
+            Ok(result) => Ok(result?),
+            Err(_) => Err(SqlError::new(Class::Disconnected, "the server does not answer")),
+        }
+    }
+
+    /// Makes all the progress that the socket allows.
+    fn transfer(&mut self, context: &mut Context<'_>) {
+        while let Ok(connection) = &mut self.state {
+            match connection.poll_message(context) {
+                Poll::Pending => return,
+                Poll::Ready(Some(Ok(AsyncMessage::Notification(notification)))) => {
+                    if notification.process_id() != self.process_id && self.notifications.len() < NOTIFICATIONS_MAX {
+                        self.notifications.push_back(notification.payload().to_owned());
+                    }
+                }
+                // Notices can quote data, so they are not logged.
+                Poll::Ready(Some(Ok(_))) => {}
+                Poll::Ready(Some(Err(error))) => self.state = Err(SqlError::from(error).into_disconnected()),
+                Poll::Ready(None) => self.state = Err(SqlError::new(Class::Disconnected, "the connection is closed")),
+            }
+        }
+    }
+}
