@@ -202,13 +202,12 @@ packs: build ## Build example or test packs in target/packs (NAMES='hello ts-hel
 	@.ci/setup packs node
 	@.ci/build-packs $(NAMES)
 
-.PHONY: engine
-engine: ## Rebuild the JavaScript engine that `forebay pack build` embeds, from sdk/engine
-	@.ci/setup packs engine
-	CARGO_TARGET_DIR=$(CARGO_TARGET_DIR)/engine sdk/engine/build
+.PHONY: binaries
+binaries: build ## Rebuild the checked-in JavaScript engine and the demo's pack with the pinned compilers
+	@.ci/setup binaries
+	@.ci/binaries update
 
-.PHONY: demo-pack
-demo-pack: NAMES := checkout
-demo-pack: packs ## Rebuild the pack that `forebay demo` embeds, from guest-examples/checkout
-	cp $(PACKS)/checkout.fpk host/authoring/src/demo/checkout.fpk
-	sha256sum < guest-examples/checkout/src/lib.rs | cut -d ' ' -f 1 > host/authoring/src/demo/checkout.source.sha256
+.PHONY: check-binaries
+check-binaries: build ## Check that those two files are what their sources compile to
+	@.ci/setup binaries
+	@.ci/binaries check

@@ -43,7 +43,7 @@ jobs:
       - uses: actions/cache@v6
         with:
           path: ${{ env.FOREBAY_CI_CACHE }}
-          key: check-${{ matrix.runner }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/setup') }}
+          key: check-${{ matrix.runner }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/setup', '.ci/binaries') }}
       # Releases and the weekly run leave nothing out.
       - run: .ci/run ${{ (github.ref_type == 'tag' || github.event_name == 'schedule') && 'test-all' || 'check' }}
 

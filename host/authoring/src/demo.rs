@@ -2,7 +2,7 @@
 
 pub mod apis;
 
-/// The built `checkout` example. `make demo-pack` rebuilds it.
+/// The built `checkout` example. `make binaries` rebuilds it.
 pub const PACK: &[u8] = include_bytes!("demo/checkout.fpk");
 /// The source code of [`PACK`].
 pub const SOURCE: &str = include_str!("../../../guest-examples/checkout/src/lib.rs");
@@ -17,6 +17,6 @@ mod tests {
     #[test]
     fn embedded_pack_has_the_manifest_of_the_example() {
         let manifest = include_str!("../../../guest-examples/checkout/pack.toml");
-        assert_eq!(PackFile::parse(PACK).unwrap().manifest_text, manifest, "run `make demo-pack`");
+        assert_eq!(PackFile::parse(PACK).unwrap().manifest_text, manifest, "run `make binaries`");
     }
 }

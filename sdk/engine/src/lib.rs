@@ -4,7 +4,7 @@
 //! bundle finds the host's interfaces in the global `forebayEngine`, and assigns its exports to `forebayEngine.flow`.
 //! Everything else, including the web's APIs, is JavaScript that is bundled with the pack.
 //!
-//! `make engine` builds this crate into `sdk/runtime/engine.wasm`.
+//! `make binaries` builds this crate into `sdk/runtime/engine.wasm`.
 
 mod imports;
 mod keys;
