@@ -186,10 +186,13 @@ dist: ## Package a release binary in target/dist, as an archive and for npm
 	node host/deploy/dist/package.mjs $(CARGO_TARGET_DIR)/release/forebay $(CARGO_TARGET_DIR)/dist
 
 .PHONY: advisories
-advisories: ## Check the dependencies against RustSec's database, which this downloads
-	@.ci/setup deny
+advisories: ## Check the crates against RustSec's advisories and the npm packages against npm's (needs the network)
+	@.ci/setup deny node
 	$(call DENY,Cargo.toml) advisories
 	$(call DENY,guest-examples/Cargo.toml) --allow advisory-not-detected advisories
+	$(call DENY,sdk/engine/Cargo.toml) --allow advisory-not-detected advisories
+	for directory in sdk/runtime sdk/typescript host/authoring/src/build/typescript; do \
+	  npm audit --prefix $$directory --package-lock-only --include dev; done
 
 .PHONY: freeze
 freeze: export MYSQLDUMP ?= $(CARGO_TARGET_DIR)/mysql-client/bin/mysqldump

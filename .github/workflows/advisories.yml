@@ -3,7 +3,7 @@ name: Advisories
 
 on:
   pull_request:
-    paths: ["**/Cargo.lock", deny.toml]
+    paths: ["**/Cargo.lock", "sdk/**/package-lock.json", "host/**/package-lock.json", deny.toml]
   schedule:
     - cron: "17 5 * * *"
   workflow_call:
@@ -20,6 +20,10 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 20
+          package-manager-cache: false
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
