@@ -38,7 +38,7 @@ use super::serve::ShutdownSignals;
 use forebay_authoring::dev::server::LocalServer;
 use forebay_authoring::dev::setup;
 use forebay_authoring::dev::state::{Action, DevState, FixtureName, PackIndex};
-use forebay_authoring::dev::watcher::Watcher;
+use forebay_authoring::dev::watcher::{Changes, Watcher};
 use forebay_authoring::fixture;
 
 const HELP: &str = "\
@@ -399,7 +399,7 @@ impl WatchedPack {
     }
 
     /// Returns the changes since the last poll. A persistent error is printed only once.
-    fn poll(&mut self) -> watcher::Changes {
+    fn poll(&mut self) -> Changes {
         match self.watcher.poll() {
             Ok(changes) => {
                 self.last_error = None;
@@ -411,7 +411,7 @@ impl WatchedPack {
                     print_line(&message);
                     self.last_error = Some(message);
                 }
-                watcher::Changes::default()
+                Changes::default()
             }
         }
     }

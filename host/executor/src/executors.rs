@@ -172,7 +172,8 @@ impl Executors {
         &self.shared.deps.pack
     }
 
-    pub(crate) fn service(&self) -> &WorkItemService {
+    /// Returns the service through which the pool reaches the queue.
+    pub fn service(&self) -> &WorkItemService {
         &self.shared.deps.service
     }
 
@@ -208,7 +209,7 @@ impl Executors {
     }
 
     /// Returns the state that confines a claim for overdraft slots to tenants below their share.
-    pub(crate) fn overdraft_shares(&self) -> &TenantShares {
+    pub fn overdraft_shares(&self) -> &TenantShares {
         &self.shared.overdraft_shares
     }
 

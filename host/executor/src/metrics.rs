@@ -223,7 +223,7 @@ impl DrainProgress {
     }
 
     /// Records that a claim returned rows.
-    pub(crate) fn record_busy(&self) {
+    pub fn record_busy(&self) {
         self.unfinished.lock().busy = true;
     }
 
@@ -231,7 +231,7 @@ impl DrainProgress {
     ///
     /// The queue also looks empty while abandoned rows wait for their `lease` to expire. If claims have repeatedly ended
     /// without an outcome, this is therefore only progress once those rows have failed to come back.
-    pub(crate) fn record_idle(&self, now: Duration, lease: Duration) {
+    pub fn record_idle(&self, now: Duration, lease: Duration) {
         let mut unfinished = self.unfinished.lock();
         if std::mem::take(&mut unfinished.busy) {
             (unfinished.rounds, unfinished.last_round_at) = (unfinished.rounds + 1, now);

@@ -76,7 +76,7 @@ impl TracedStep {
     }
 
     /// Describes a step of a run that was created at `created_at`.
-    pub(super) fn timed(step: Step, created_at: Timestamp) -> Self {
+    pub fn timed(step: Step, created_at: Timestamp) -> Self {
         let response = step.response().filter(|_| step.operation.request().is_none());
         Self {
             received: response.map(|response| response.body.clone()).filter(|body| !body.is_empty()),

@@ -115,12 +115,14 @@ pub enum Ending {
 
 /// A run that executes without being stored.
 pub struct Rerun {
-    pub(super) input: RunInput,
+    /// What the run started with.
+    pub input: RunInput,
     /// The results of its batch reads, once they are known.
-    pub(super) readings: Option<Result<Vec<Reading>, Failure>>,
+    pub readings: Option<Result<Vec<Reading>, Failure>>,
     /// How far its cancellation has come. A guest that is in memory does not notice a change.
-    pub(super) cancellation: Cancellation,
-    pub(super) log: LogBuffer,
+    pub cancellation: Cancellation,
+    /// What the guest has logged.
+    pub log: LogBuffer,
     flow: Arc<LoadedGeneration>,
     limits: GuestLimits,
     /// Supplies base URLs, and is never called.
@@ -278,7 +280,7 @@ impl Rerun {
     }
 
     /// Calls `prepare`, and returns the keys to read.
-    pub(super) async fn prepare(&mut self, now: Timestamp, deadline: Deadline) -> Result<Vec<RequestedRead>, Failure> {
+    pub async fn prepare(&mut self, now: Timestamp, deadline: Deadline) -> Result<Vec<RequestedRead>, Failure> {
         let (start, item, input) =
             self.begin(JournalHead { began_at: self.head.began_at, ..JournalHead::default() }, now)?;
         let (reads, fuel) = self.flow.metered_prepare(start.invocation(&item, &input), deadline).await;
@@ -287,19 +289,19 @@ impl Rerun {
     }
 
     /// Keeps the guest of a suspended run in memory, without its permits. Returns `false` if it must be replayed.
-    pub(super) fn park(&mut self) -> bool {
+    pub fn park(&mut self) -> bool {
         let Some(Ok(execution)) = &mut self.execution else { return false };
         execution.park();
         execution.is_resumable()
     }
 
     /// Takes the guest out of memory.
-    pub(super) fn evict(&mut self) {
+    pub fn evict(&mut self) {
         self.execution = None;
     }
 
     /// Replays a flow that has ended, as a host would that had lost it. Returns the outcomes of both executions.
-    pub(super) async fn replay(&mut self, mut journal: Vec<Step>, now: Timestamp) -> Option<(Outcome, Outcome)> {
+    pub async fn replay(&mut self, mut journal: Vec<Step>, now: Timestamp) -> Option<(Outcome, Outcome)> {
         let execution = self.execution.take()?.ok()?;
         let original = execution.run().outcome()?.clone();
         // A flow that has failed has stored neither its input nor the order of its last completions.

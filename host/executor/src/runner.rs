@@ -108,7 +108,7 @@ impl FlowRunner {
                     Entry::Resident(execution) => execution.log.clone(),
                 };
                 let flow_run = self.run_flow(&flow, item, input, (warrant, entry), &log, &mut timing);
-                (self.isolate(item, row.map(|row| &row.lease), flow_run).await?, policy)
+                (self.isolate(row.map(|row| &row.lease), flow_run).await?, policy)
             }
         };
         let ExecutorDeps { options, env, .. } = &*self.deps;
@@ -198,7 +198,6 @@ impl FlowRunner {
     /// Returns `None` if the lease was lost, so that nothing may be recorded.
     async fn isolate(
         &self,
-        item: &ClaimedWorkItem,
         lease: Option<&LeaseGuard>,
         flow_run: impl Future<Output = Result<Concluded, Failure>>,
     ) -> Option<Concluded> {

@@ -43,6 +43,16 @@ impl WorkItemService {
         Self { claims: Arc::new(store.clone()), loader: Arc::new(store.clone()), repository: store }
     }
 
+    /// Returns the store that is the authority for leases and outcomes.
+    pub fn repository(&self) -> &Store {
+        &self.repository
+    }
+
+    /// Makes a fresh, stale-only or targeted claim. Only the claim scheduler may call this (SCH-1).
+    pub async fn claim(&self, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, StoreError> {
+        self.claims.claim(request).await
+    }
+
     /// Returns `true` if claims return only the requested work types. No supervised pool runs otherwise (RDY-1).
     pub fn honors_work_types(&self) -> bool {
         self.claims.honors_work_types()
@@ -64,8 +74,8 @@ impl Claims for Store {
 impl EventLoader for Store {
     async fn load(&self, ids: &[EventId], body_bytes_max: Option<u32>) -> Result<Vec<Event>, StoreError> {
         match body_bytes_max {
-            Some(bytes) => self.load_small_events(ids, bytes).await,
-            None => self.load_events(ids).await,
+            Some(bytes) => self.work().load_small_events(ids, bytes).await,
+            None => self.work().load_events(ids).await,
         }
     }
 }

@@ -105,7 +105,7 @@ impl Slots {
     }
 
     /// Returns the number of free overdraft slots, or `None` if the host has no tenant to protect from another.
-    pub(crate) fn overdraft_free(&self) -> Option<u32> {
+    pub fn overdraft_free(&self) -> Option<u32> {
         (self.usage.tenants.count() > 1).then(|| available(&self.overdraft_free))
     }
 
@@ -135,7 +135,7 @@ impl Slots {
     }
 
     /// Reserves `count` overdraft slots, or returns `None` if fewer are free.
-    pub(crate) fn reserve_overdraft(&self, count: u32) -> Option<Reservation> {
+    pub fn reserve_overdraft(&self, count: u32) -> Option<Reservation> {
         Some(Reservation(self.slot(Arc::clone(&self.overdraft_free).try_acquire_many_owned(count).ok()?, None)))
     }
 
@@ -153,12 +153,12 @@ impl Slots {
     /// Waits until a permit has been released since the previous call.
     ///
     /// May wake spuriously. Supports only one waiter at a time.
-    pub(crate) async fn released(&self) {
+    pub async fn released(&self) {
         self.usage.scheduler.notified().await;
     }
 
     /// Like [`Self::released`], but only for slots that have executed a row.
-    pub(crate) async fn execution_ended(&self) {
+    pub async fn execution_ended(&self) {
         self.usage.execution_ended.notified().await;
     }
 

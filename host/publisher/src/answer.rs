@@ -30,8 +30,11 @@ pub struct Answer {
 /// The claim of an answered step, whose permits the run's next step may take over.
 #[derive(Clone)]
 pub struct Place {
+    /// The message of the step.
     pub id: MessageId,
+    /// Identifies its claim.
     pub kind: ClaimKind,
+    /// Its share of the host's capacity, unless a next step has taken that or it has been released.
     pub in_flight_permit: Arc<Mutex<Option<InFlightPermit>>>,
 }
 

@@ -32,7 +32,7 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::settings::{InFlightMax, RawDestination, expand_preset, parse_destination, parse_destination_value};
-use crate::{self, Publisher};
+use crate::{Publisher, check_secret};
 
 /// Upper bound on the delay before a change made on another host is noticed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -236,7 +236,7 @@ impl DestinationRegistry {
 
     fn missing_secrets(&self, destination: &Destination) -> Vec<MissingSecret> {
         let DestinationDeps { configured_tenants, secrets, .. } = &self.shared.deps;
-        let check = |tenant: &TenantName| publish::check_secret(destination, tenant, secrets).err();
+        let check = |tenant: &TenantName| check_secret(destination, tenant, secrets).err();
         let owner = destination.name.owner();
         let senders = if owner.is_some() { owner.as_slice() } else { configured_tenants.as_slice() };
         senders
@@ -339,7 +339,7 @@ pub fn check(
 ) -> Vec<Finding> {
     let check_secret = |destination: &Destination| {
         destination.secret.as_ref()?;
-        let lookups = tenants.iter().map(|tenant| (tenant, publish::check_secret(destination, tenant, secrets)));
+        let lookups = tenants.iter().map(|tenant| (tenant, check_secret(destination, tenant, secrets)));
         Some(health::check_secret(format_args!("destination `{}`", destination.name), lookups))
     };
     let mut findings: Vec<Finding> = configured.values().filter_map(|destination| check_secret(destination)).collect();

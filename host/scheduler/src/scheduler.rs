@@ -128,7 +128,7 @@ pub enum Tick {
 impl CentralClaimScheduler {
     /// Creates a scheduler that feeds `executors`.
     pub fn new(options: ClaimOptions, executors: Executors, env: Env, handle: SchedulerHandle) -> Self {
-        let store = executors.service().repository.clone();
+        let store = executors.service().repository().clone();
         let metrics = ClaimMetrics::new(executors.pack());
         let watcher = QueueWatcher::new(executors.pack().clone(), store.clone(), env.clone(), options.poll);
         executors.set_budget(options.max_processing_rows);
@@ -315,7 +315,7 @@ impl CentralClaimScheduler {
         let sent = self.env.clock.monotonic();
         let sent_at = request.now;
         self.executors.progress().record_claim();
-        let result = timeout(self.options.timeout, self.executors.service().claims.claim(request.clone())).await;
+        let result = timeout(self.options.timeout, self.executors.service().claim(request.clone())).await;
         let completed = self.env.clock.monotonic();
         self.metrics.claims.increment(1);
         self.metrics.duration.record(completed.saturating_sub(sent));

@@ -31,11 +31,11 @@ handles! {
     /// The rows of blobs, whose contents are in the object store.
     blobs: Blobs,
     /// The ownership of work during a cutover from a legacy worker.
-    cutover: Cutover,
+    cutover: Cutovers,
     /// Shared destinations, and the gates of lanes.
     destinations: Destinations,
     /// Checks of the database and of what it holds.
-    health: Health,
+    health: HealthChecks,
     /// The traffic history that the console shows.
     history: History,
     /// The failures that operational events report.
@@ -49,7 +49,7 @@ handles! {
     /// Packs and their generations.
     packs: Packs,
     /// Events that wait for a tenant to connect their account.
-    parked: Parked,
+    parked: ParkedEvents,
     /// What operators ask for: lists, details and statistics.
     queries: Queries,
     /// The buckets of the rate limits that hosts share.
@@ -61,7 +61,7 @@ handles! {
     /// The deletion of expired rows, and the erasure of tenants.
     retention: Retention,
     /// The detection of a database that has gone back in time, and its record.
-    rewinds: Rewinds,
+    rewinds: RewindLog,
     /// Cancelling runs, finding their relatives and waiting for them.
     runs: Runs,
     /// The last tick of each schedule.

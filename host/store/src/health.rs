@@ -14,9 +14,9 @@ use forebay_sql::{Class, horizon, replication, settings};
 use metrics::{counter, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 
-use crate::handles::Health;
+use crate::StoreError;
+use crate::handles::HealthChecks;
 use crate::monitor::wakeups;
-use crate::{Store, StoreError};
 
 const ERRORS: &str = "forebay_store_errors_total";
 
@@ -42,7 +42,7 @@ pub(crate) fn describe() {
     describe_gauge!(horizon::AGE, "Transactions since the oldest one whose row versions PostgreSQL must keep");
 }
 
-impl Health<'_> {
+impl HealthChecks<'_> {
     /// Runs [`Store::probe`] with a timeout.
     pub async fn check_reachable(self) -> Result<(), Finding> {
         let reason = match tokio::time::timeout(PROBE_TIMEOUT, self.store.probe()).await {

@@ -20,7 +20,7 @@ use forebay_sql::{ReadBatch, SqlError, columns, from_row, headers, query, row_st
 use sha2::{Digest, Sha256};
 
 use crate::body::{self, BodyTable, EncodedBody, Part};
-use crate::handles::Parked;
+use crate::handles::ParkedEvents;
 use crate::transaction::Transaction;
 use crate::transaction::authority::Authority;
 use crate::work::contention::OnBusy;
@@ -59,7 +59,7 @@ pub struct ParkRequest {
     pub now: Timestamp,
 }
 
-/// Result of [`Parked::park`](crate::handles::Parked::park).
+/// Result of [`ParkedEvents::park`](crate::handles::ParkedEvents::park).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ParkOutcome {
     /// Events that were parked.
@@ -235,7 +235,7 @@ impl ParkRequest {
     }
 }
 
-impl Parked<'_> {
+impl ParkedEvents<'_> {
     /// Parks events durably. The new events of one account are all stored, or none is.
     pub async fn park(self, request: ParkRequest) -> Result<ParkOutcome, StoreError> {
         let rows = request.accounts.iter().map(|(_, account)| account.events.len()).sum();

@@ -31,7 +31,7 @@ use tokio::sync::watch;
 
 use self::record::{Record, Tail};
 use crate::activity::ChangeCounts;
-use crate::handles::Rewinds;
+use crate::handles::RewindLog;
 use crate::transaction::Transaction;
 use crate::{DatabaseUrl, Store, StoreError, StoreOptions};
 
@@ -148,7 +148,7 @@ fn overwrite(path: &Path, contents: &[u8]) -> io::Result<()> {
     file.set_len(contents.len() as u64)
 }
 
-impl Rewinds<'_> {
+impl RewindLog<'_> {
     /// Subscribes to the witness of this store. It covers every result that the store has returned from a write, or
     /// from a read that is documented as witnessed.
     pub fn subscribe_witness(self) -> watch::Receiver<Witness> {

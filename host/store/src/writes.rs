@@ -16,7 +16,7 @@ use forebay_sql::Query;
 use tokio::time::timeout_at;
 
 use crate::flows::direct::DirectOutcome;
-use crate::handles::{Leases, Messages, RateLimits, Shards, Work};
+use crate::handles::{Journals, Leases, Messages, RateLimits, Shards, Work};
 use crate::messages::sequencer::Sequence;
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::shards::ShardRequest;
@@ -211,7 +211,7 @@ impl Leases<'_> {
     pub async fn finish(self, finish: Finish) -> Result<FinishOutcome, StoreError> {
         let wake_after = finish.changes().filter_map(|changes| changes.journal.as_ref()?.wake_after).min();
         let outcome = until_done(finish, |attempt| self.store.writer.submit(Request::Finish, attempt)).await;
-        if wake_after.is_some_and(|delay| delay < Self::WAKE_POLL_INTERVAL) {
+        if wake_after.is_some_and(|delay| delay < Journals::WAKE_POLL_INTERVAL) {
             self.store.short_timers.notify_one();
         }
         outcome

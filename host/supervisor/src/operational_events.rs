@@ -17,7 +17,7 @@ use forebay_api::{CredentialState, Rewind};
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::names::TenantName;
 use forebay_core::model::operational_events::OperationalEventOptions;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use forebay_platform::env::Env;
+use forebay_store::handles::Journals;
 use forebay_store::{Store, StoreError};
 
 /// Keeps the task from spinning on a run that another transaction has locked.
@@ -28,7 +29,7 @@ pub(super) async fn run(store: Store, env: Env) {
         tokio::select! {
             biased;
             () = store.journals().short_timer_set() => {}
-            () = store.pause_between(Store::WAKE_POLL_INTERVAL, result.unwrap_or(Store::WAKE_POLL_INTERVAL)) => {}
+            () = store.pause_between(Journals::WAKE_POLL_INTERVAL, result.unwrap_or(Journals::WAKE_POLL_INTERVAL)) => {}
         }
     }
 }

@@ -9,7 +9,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use forebay_testkit::database::{Backend, Product};
+use forebay_testkit::database::Backend;
 use forebay_testkit::github;
 use forebay_testkit::process::free_address;
 use forebay_tests::programs::{deployment_tool, run};

@@ -1,7 +1,5 @@
 //! Checks the API against its OpenAPI document with Schemathesis. `make campaign NAME=schemathesis` runs the long form.
 
-use std::path::PathBuf;
-
 use forebay_testkit::needs;
 use forebay_tests::harness::{Harness, signed};
 use forebay_tests::{cases, paths};

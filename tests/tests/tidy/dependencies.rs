@@ -36,7 +36,7 @@ fn heavy_dependencies_have_one_version() {
 // SCH-1
 #[test]
 fn only_scheduler_calls_store_claim() {
-    let claims = |text: &str| text.contains("store.leases().claim(") || text.contains("claims.claim(");
+    let claims = |text: &str| text.contains("store.leases().claim(") || text.contains("service().claim(");
     let callers = production_files("host/").into_iter().filter(|file| claims(file.production()));
     assert_eq!(callers.map(|file| file.path).collect::<Vec<_>>(), ["host/scheduler/src/scheduler.rs"]);
 }

@@ -1,7 +1,6 @@
 //! Tests that the health probes stay responsive while other clients exhaust the listener's limits.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;

@@ -15,7 +15,7 @@ struct MockBody {
     content_length: Option<u64>,
 }
 
-impl Body for MockBody {
+impl HttpBody for MockBody {
     type Data = Bytes;
     type Error = &'static str;
 

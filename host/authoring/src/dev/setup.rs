@@ -24,6 +24,7 @@ pub fn create_data_dir(dir: &Path) -> io::Result<PathBuf> {
     dir.canonicalize()
 }
 
+/// Creates a directory that only the user can access.
 pub fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }

@@ -10,7 +10,7 @@ use forebay_sql::{Row, SqlError, corrupt, query};
 
 use super::ownership::{self, Finished, SET_MIRROR};
 use crate::StoreError;
-use crate::handles::Cutover;
+use crate::handles::Cutovers;
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{PlannedWorkItem, store_work_items};
@@ -46,7 +46,7 @@ struct Mirror {
     item: PlannedWorkItem,
 }
 
-impl Cutover<'_> {
+impl Cutovers<'_> {
     /// Gives a finished WorkItem to a few thousand Events that legacy workers have completed, so that retention deletes
     /// them and the backfill stays short. Dead Events are left for the legacy worker's operator to retry.
     pub async fn record_legacy_completions(self, pack: &PackName, env: &Env) -> Result<(), StoreError> {

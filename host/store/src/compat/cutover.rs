@@ -12,7 +12,7 @@ use forebay_sql::{Connection, Engine, Query, SqlError, Sum, columns, database_no
 
 use super::backfill::{self, BATCH_EVENTS, BATCHES_MAX};
 use crate::StoreError;
-use crate::handles::Cutover;
+use crate::handles::Cutovers;
 use crate::transaction::Transaction;
 
 /// Default duration of a legacy worker's lease.
@@ -120,7 +120,7 @@ async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(E
     Ok(row.unwrap_or((ExecutionMode::Native, LEGACY_LEASE_MS_DEFAULT)))
 }
 
-impl Cutover<'_> {
+impl Cutovers<'_> {
     /// Returns the status of a pack's cutover. Reads every retained Event that was offered to legacy workers.
     pub async fn status(self, pack: &PackName, now: Timestamp) -> Result<Cutover, StoreError> {
         let mut pooled = self.store.read_connection().await?;

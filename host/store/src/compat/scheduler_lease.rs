@@ -10,7 +10,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_sql::{SqlError, query};
 
-use crate::handles::Cutover;
+use crate::handles::Cutovers;
 use crate::transaction::Transaction;
 use crate::work::claiming;
 use crate::{ClaimRequest, StoreError};
@@ -41,7 +41,7 @@ pub struct SchedulerLease {
     pub fence: u64,
 }
 
-impl Cutover<'_> {
+impl Cutovers<'_> {
     /// Acquires the pack's lease with a new fence. Returns `None` if another owner's lease is live.
     pub async fn acquire_scheduler_lease(
         self,

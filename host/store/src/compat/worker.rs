@@ -18,7 +18,7 @@ use forebay_sql::{Query, SqlError, columns, database_now, from_row, query};
 
 use super::guard::{self, SchemaStage};
 use crate::StoreError;
-use crate::handles::Cutover;
+use crate::handles::Cutovers;
 use crate::transaction::Transaction;
 
 /// Maximum number of Events that a claim tries, in case other workers are taking the first ones.
@@ -71,7 +71,7 @@ const SUPERSEDE: &str = "
     UPDATE legacy_event SET status = 'skipped'
     WHERE ordinal = :ordinal AND attempts = :attempts AND execution_owner = 'event'";
 
-/// Which Events [`Cutover::legacy_events`](crate::handles::Cutover::legacy_events) returns.
+/// Which Events [`Cutovers::legacy_events`](crate::handles::Cutovers::legacy_events) returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LegacyScan {
     /// All unfinished Events that pass the guard.
@@ -88,7 +88,7 @@ struct Claimer {
     now: Timestamp,
 }
 
-impl Cutover<'_> {
+impl Cutovers<'_> {
     /// Returns the oldest Events of `pack` that pass the guard.
     pub async fn legacy_events(
         self,

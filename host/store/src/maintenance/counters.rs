@@ -16,7 +16,7 @@ use forebay_sql::{Connection, Query, Row, SqlError, query};
 
 use super::transaction::in_transaction;
 use crate::StoreError;
-use crate::handles::Health;
+use crate::handles::HealthChecks;
 use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction, usage};
 use crate::work::duplicates::EXACT;
 
@@ -116,7 +116,7 @@ const USAGE: &str = "
 const LOCK_REPAIRS: &str =
     "INSERT INTO sequence (name, last) VALUES ('recount', 1) ON CONFLICT (name) DO UPDATE SET last = sequence.last + 1";
 
-impl Health<'_> {
+impl HealthChecks<'_> {
     /// Returns the counters that differ from the row counts in a single snapshot. Scans the full tables.
     pub async fn counter_mismatches(self) -> Result<Vec<CounterMismatch>, StoreError> {
         let mut pooled = self.store.read_connection().await?;

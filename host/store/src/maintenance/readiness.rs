@@ -14,7 +14,7 @@ use forebay_sql::{Engine, Query, SqlError, query};
 use super::coverage::{self, UncoveredEvent};
 use super::doctor::check_schema;
 use crate::StoreError;
-use crate::handles::Health;
+use crate::handles::HealthChecks;
 
 /// Maximum number of Event ordinals per scan step. Startup repeats steps until the scan is complete.
 const STEP_ORDINALS_MAX: i64 = 20_000;
@@ -165,7 +165,7 @@ const WRITES: [&str; 5] = [
 const SELECT_WATERMARK: &str = "SELECT value FROM mark WHERE name = 'coverage'";
 const SAVE_WATERMARK: &str = "UPDATE mark SET value = :watermark WHERE name = 'coverage'";
 
-impl Health<'_> {
+impl HealthChecks<'_> {
     /// Checks the schema and the privileges that claims need. Returns `None` if there is no problem.
     pub async fn check_claims(self) -> Result<Option<Finding>, StoreError> {
         let mut pooled = self.store.read_connection().await?;

@@ -17,7 +17,7 @@ use forebay_sql::backup::BACKUP_WRITER;
 use forebay_sql::witness::{REWINDS, Witness};
 use forebay_sql::{Connection, SqlError, columns, corrupt, query};
 
-use crate::handles::Rewinds;
+use crate::handles::RewindLog;
 use crate::resources::{self, Resource, ResourceChange, ResourceKey, ResourceOp};
 use crate::transaction::Transaction;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
@@ -150,7 +150,7 @@ impl Record {
     }
 }
 
-impl Rewinds<'_> {
+impl RewindLog<'_> {
     /// Returns the latest rewinds, and whether work is held.
     pub async fn list(self) -> Result<Rewinds, StoreError> {
         Ok(load(&mut self.store.read_connection().await?.connection()).await?)

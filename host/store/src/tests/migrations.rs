@@ -73,7 +73,7 @@ async fn stores_open_together_on_empty_database() {
     let open =
         |directory| Store::open(StoreOptions { database_url: Some(url.clone()), ..options(directory) }, Env::system());
     for store in join_all(directories.iter().map(open)).await {
-        assert_eq!(store.unwrap().check_claims().await.unwrap(), None);
+        assert_eq!(store.unwrap().health().check_claims().await.unwrap(), None);
     }
 }
 

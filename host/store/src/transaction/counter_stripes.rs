@@ -15,7 +15,7 @@ use forebay_sql::{Connection, SqlError, columns, query};
 
 use super::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Transaction, usage};
 use crate::StoreError;
-use crate::handles::Health;
+use crate::handles::HealthChecks;
 
 /// Maximum number of rows of each table that one transaction folds.
 const FOLDED_ROWS_MAX: u32 = 1_024;
@@ -51,7 +51,7 @@ pub(crate) fn random(env: &Env) -> i64 {
     env.id_entropy().into_iter().take(7).fold(0, |stripe, byte| stripe << 8 | i64::from(byte))
 }
 
-impl Health<'_> {
+impl HealthChecks<'_> {
     /// Folds a page of the counters of inactive generations. Returns `true` if more may remain.
     pub async fn fold_old_counters(self) -> Result<bool, StoreError> {
         self.store

@@ -49,10 +49,7 @@ async fn note(flow: &TestFlow<'_>) -> String {
 #[tokio::test]
 #[ignore = "needs node"]
 async fn typescript_pack_has_the_whole_guest_interface() {
-    let Ok(hello) = fs::read(target_directory().join("packs/ts-hello.fpk")) else {
-        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
-    };
-    let hello_bytes = PackFile::parse(&hello).unwrap().component.len();
+    let hello_bytes = example("ts-hello").component.len();
     assert!(hello_bytes < 2_500_000, "a pack without features has {hello_bytes} bytes");
     let PackFile { manifest, component, .. } = build();
     assert!(component.len() < 3_500_000, "{} bytes", component.len());

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use forebay_testkit::deployment::{TENANT, destination};
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_tests::harness::{DESTINATION_SETTINGS, Harness};
-use forebay_tests::{paths, wait};
+use forebay_tests::wait;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::{Value, json};

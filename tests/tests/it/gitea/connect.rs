@@ -3,7 +3,7 @@
 use anyhow::Context;
 use forebay_testkit::needs;
 use forebay_tests::user_agent::UserAgent;
-use forebay_tests::{programs, wait};
+use forebay_tests::wait;
 use serde_json::{Value, json};
 
 use super::{Gitea, PASSWORD, REPO, USER, call};
