@@ -148,7 +148,7 @@ impl Harness {
 /// All such hosts share one compilation cache, because compiling a pack takes seconds in a debug build.
 pub fn deployment(packs: &[&str], settings: &str) -> anyhow::Result<Deployment> {
     let deployment = Deployment::new(paths::binary(), packs.iter().map(|name| paths::pack(name)).collect(), settings)?;
-    let cache = paths::target_directory().join("compiled-packs");
+    let cache = paths::shared_cache();
     std::fs::create_dir_all(&cache)?;
     DirBuilder::new().mode(0o700).create(&deployment.host.data)?;
     symlink(cache, deployment.host.data.join("cache"))?;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-pub use forebay_authoring::testing::pack;
+pub use forebay_authoring::testing::{pack, shared_cache, tools_directory};
 pub use forebay_testkit::paths::{root, target_directory};
 
 /// Returns the `forebay` binary. The end-to-end suite is a test of its package, so Cargo has just built it.

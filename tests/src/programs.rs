@@ -20,7 +20,7 @@ pub fn deployment_tool(name: &str) -> anyhow::Result<PathBuf> {
 /// one kind follows a test of the other, because only their `--remap-path-prefix` flags differ.
 pub fn forebay(dir: &Path, args: &[&str]) -> std::process::Command {
     let mut command = std::process::Command::new(paths::binary());
-    command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", paths::target_directory().join("guests"));
+    command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
     if !args.iter().any(|argument| Path::new(argument).starts_with(paths::root().join("guest-examples"))) {
         command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1");
     }

@@ -44,7 +44,7 @@ const STDOUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 const TARGET_DIRECTORY_NAME: &str = "target-guests";
 
 /// Compilation cache of JavaScript packs, relative to the directory of their tools.
-const CACHE_DIRECTORY_NAME: &str = "compiled";
+pub(crate) const CACHE_DIRECTORY_NAME: &str = "compiled";
 
 /// Options for [`build_pack`].
 #[derive(Debug, Clone, Copy)]

@@ -9,7 +9,8 @@ use forebay_testkit::needs;
 use forebay_testkit::paths::{root, target_directory};
 use forebay_wasm::PackFile;
 
-use crate::build::{BuildChecks, PackBuildOptions, build_pack};
+use crate::build::{BuildChecks, BuiltPack, CACHE_DIRECTORY_NAME, PackBuildOptions, build_pack};
+use crate::fixture::scenario;
 
 /// What every pack is built from besides its own directory, relative to the repository root.
 const SOURCES: [&str; 3] = ["wit", "host/authoring/src/build", "host/authoring/src/build.rs"];
@@ -24,10 +25,8 @@ const TYPESCRIPT_SOURCES: [&str; 2] = ["sdk/typescript/src", "sdk/runtime"];
 pub fn pack(name: &str) -> PathBuf {
     let dir = source_directory(name);
     let file = pack_path(name);
-    fs::create_dir_all(file.with_file_name("")).expect("failed to create the directory of the packs");
     // Tests in other threads and processes wait here while one of them builds.
-    let lock = File::create(file.with_extension("lock")).expect("failed to create the pack's lock file");
-    lock.lock().expect("failed to lock the pack");
+    let _lock = lock(name);
 
     let language_sources = if dir.join("Cargo.toml").exists() {
         &RUST_SOURCES[..]
@@ -39,18 +38,44 @@ pub fn pack(name: &str) -> PathBuf {
     let sources = SOURCES.iter().chain(language_sources).map(|source| root().join(source)).chain([dir.clone()]);
     let changed_at = sources.map(|source| last_modified(&source)).max();
     if modified(&file) < changed_at {
-        let tools = target_directory().join("guests");
         let options = PackBuildOptions {
             dir: &dir,
             output: Some(&file),
-            target_directory: Some(&tools),
+            target_directory: Some(&tools_directory()),
             checks: BuildChecks::Types,
         };
         let mut output = String::new();
-        if let Err(error) = build_pack(options, &mut |line| output.extend([line, "\n"])) {
-            panic!("failed to build the pack `{name}`: {error}\n{output}");
+        match build_pack(options, &mut |line| output.extend([line, "\n"])) {
+            Ok(built) => compile(&built),
+            Err(error) => panic!("failed to build the pack `{name}`: {error}\n{output}"),
         }
     }
+    file
+}
+
+/// Puts a pack's machine code into the [`shared_cache`]. Otherwise all the hosts that start at about the same time would
+/// compile it, and at a low priority, which can take minutes on a busy machine.
+fn compile(built: &BuiltPack) {
+    let pack = read(&built.file);
+    if pack.manifest.forward.is_some() {
+        return;
+    }
+    // JavaScript packs take turns, so that only the first compiles their common engine.
+    let _lock = built.cache_dir.is_some().then(|| lock("engine"));
+    // The calling test may already be on a runtime.
+    let compiler = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async { scenario::load(pack, &shared_cache()).await.map(drop) })
+    });
+    compiler.join().expect("the compiler panicked").expect("failed to compile the pack");
+}
+
+/// Waits for a lock that all test processes share. Dropping the file releases it.
+fn lock(name: &str) -> File {
+    let path = pack_path(name).with_extension("lock");
+    fs::create_dir_all(path.with_file_name("")).expect("failed to create the directory of the packs");
+    let file = File::create(path).expect("failed to create a lock file");
+    file.lock().expect("failed to lock a file");
     file
 }
 
@@ -61,16 +86,26 @@ pub fn pack_path(name: &str) -> PathBuf {
 
 /// Like [`pack`], but returns the contents.
 pub fn example(name: &str) -> PackFile {
-    PackFile::parse(&fs::read(pack(name)).expect("failed to read the pack")).expect("the pack is invalid")
+    read(&pack(name))
+}
+
+fn read(file: &Path) -> PackFile {
+    PackFile::parse(&fs::read(file).expect("failed to read the pack")).expect("the pack is invalid")
+}
+
+/// Returns the target directory that all builds of packs share.
+pub fn tools_directory() -> PathBuf {
+    target_directory().join("guests")
 }
 
 /// Returns a compilation cache for tests to share, because compiling a pack takes seconds in a debug build.
 pub fn shared_cache() -> PathBuf {
-    target_directory().join("compiled-packs")
+    tools_directory().join(CACHE_DIRECTORY_NAME)
 }
 
 /// Installs the npm packages that the lock file in `dir` lists, unless there is none or they are up to date.
 pub fn install_packages(dir: &Path) {
+    let _lock = lock("npm");
     if modified(&dir.join("node_modules/.package-lock.json")) >= modified(&dir.join("package-lock.json")) {
         return;
     }

@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::journal::{Cursor, Origin};
@@ -25,6 +26,7 @@ use forebay_core::model::reading::Reading;
 use forebay_platform::env::Env;
 use forebay_testkit::paths::target_directory;
 use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
 
 use super::*;
 
@@ -33,7 +35,22 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns an example or test pack. `forebay-authoring` links another copy of this crate, so only bytes can pass.
 fn example(name: &str) -> PackFile {
-    PackFile::parse(&std::fs::read(forebay_authoring::testing::pack(name)).unwrap()).unwrap()
+    let pack = PackFile::parse(&std::fs::read(forebay_authoring::testing::pack(name)).unwrap()).unwrap();
+    // Building the pack has also compiled it.
+    let digest = HEXLOWER.encode(&Sha256::digest(&pack.component));
+    std::fs::create_dir_all(cache()).unwrap();
+    for entry in std::fs::read_dir(forebay_authoring::testing::shared_cache()).unwrap().flatten() {
+        if entry.file_name().to_string_lossy().starts_with(&digest) {
+            // This fails if another test has made the link.
+            let _ = std::fs::hard_link(entry.path(), cache().join(entry.file_name()));
+        }
+    }
+    pack
+}
+
+/// Returns the compilation cache of these tests. Their many small components would evict packs from the shared one.
+fn cache() -> PathBuf {
+    target_directory().join("guest-cache")
 }
 
 struct TestEngine {
@@ -47,7 +64,7 @@ impl TestEngine {
     }
 
     fn with_instances(instances_max: u32) -> Self {
-        Self::with_cache(target_directory().join("guest-cache"), instances_max)
+        Self::with_cache(cache(), instances_max)
     }
 
     fn with_cache(cache: PathBuf, instances_max: u32) -> Self {

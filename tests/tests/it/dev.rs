@@ -169,9 +169,10 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
         &format!("import {{ word }} from {};\ninterface Greeting", json!(shared)),
     );
     replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
-    // Compiling the engine's functions is the slow part, and other tests have done it.
+    // Compiling the engine's functions is the slow part, so reuse those of another pack.
+    paths::pack("ts-hello");
     std::fs::create_dir_all(dir.join("orders/.forebay/cache"))?;
-    for file in std::fs::read_dir(paths::target_directory().join("guests/compiled")).into_iter().flatten().flatten() {
+    for file in std::fs::read_dir(paths::shared_cache())?.flatten() {
         if file.path().extension().is_some_and(|extension| extension == "functions") {
             std::fs::copy(file.path(), dir.join("orders/.forebay/cache").join(file.file_name()))?;
         }

@@ -31,10 +31,7 @@ fn script(name: &str) -> Command {
 async fn fixtures_agree_with_node() -> anyhow::Result<()> {
     let mut script = script("fixtures.js");
     let dir = tempfile::tempdir()?;
-    script
-        .arg(paths::binary())
-        .arg(dir.path())
-        .env("FOREBAY_GUEST_TARGET_DIR", paths::target_directory().join("guests"));
+    script.arg(paths::binary()).arg(dir.path()).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
     ensure!(script.status().await?.success(), "programs differ");
     Ok(())
 }

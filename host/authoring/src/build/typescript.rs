@@ -161,7 +161,6 @@ mod tests {
     use forebay_testkit::needs;
 
     use super::*;
-    use forebay_testkit::paths::target_directory;
 
     const MODULE: &str = r#"import { connector } from "forebay-sdk";
 import { createHmac } from "node:crypto";
@@ -189,7 +188,7 @@ export default connector({
             ("node_modules/shout/index.d.ts", "export function shout(text: string, broken?: Missing): string;"),
         ];
         write_files(&dir, &[&shared, files].concat()).unwrap();
-        let check = TypeCheck::start(&dir, &dir.join("src/pack.ts"), &target_directory().join("guests"), &mut |_| {});
+        let check = TypeCheck::start(&dir, &dir.join("src/pack.ts"), &crate::testing::tools_directory(), &mut |_| {});
         let mut output = String::new();
         let error = check.unwrap().finish(&mut |line| output.extend([line, "\n"])).unwrap_err();
         assert!(error.0.contains("`build.check_types = false`"), "{error}");

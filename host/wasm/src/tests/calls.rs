@@ -347,8 +347,7 @@ async fn failed_call_does_not_affect_next_call() {
 
 #[test]
 fn rollouts_reuse_the_slots_of_earlier_generations() {
-    let cache = target_directory().join("guest-cache");
-    let engine = engine::start(&GuestOptions { instances_max: 100, ..options(cache) }).unwrap();
+    let engine = engine::start(&GuestOptions { instances_max: 100, ..options(cache()) }).unwrap();
     let generation = wat::parse_str(r#"(module (memory 1) (data (i32.const 0) "data"))"#).unwrap();
     for _ in 0..100 {
         let module = wasmtime::Module::new(&engine, &generation).unwrap();
@@ -361,8 +360,7 @@ fn rollouts_reuse_the_slots_of_earlier_generations() {
 // GST-1, GST-5: covers both the resident and the decommitted part of the slot's memory.
 #[test]
 fn reused_pool_slot_has_clean_memory() {
-    let cache = target_directory().join("guest-cache");
-    let engine = engine::start(&GuestOptions { instances_max: 1, ..options(cache) }).unwrap();
+    let engine = engine::start(&GuestOptions { instances_max: 1, ..options(cache()) }).unwrap();
     let module = |text: &str| wasmtime::Module::new(&engine, wat::parse_str(text).unwrap()).unwrap();
     const LAST: usize = 3_000_000;
     let with_data = module(&format!(

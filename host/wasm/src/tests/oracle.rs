@@ -29,7 +29,7 @@ fn run_in_node(dir: &Path) -> BTreeMap<String, Results> {
 
 /// Returns the pack and the output of its build.
 fn build(dir: &Path) -> (Result<PackFile, LoadError>, String) {
-    let (output, tools) = (tempfile::NamedTempFile::new().unwrap(), target_directory().join("guests"));
+    let (output, tools) = (tempfile::NamedTempFile::new().unwrap(), forebay_authoring::testing::tools_directory());
     let options = PackBuildOptions {
         dir,
         output: Some(output.path()),
