@@ -156,10 +156,17 @@ macro_rules! on_backends {
         }
     };
     ($backends:tt #[tokio::test $runtime:tt] $(#[ignore = $reason:literal])? async fn $name:ident() { $($body:tt)* }) => {
-        #[tokio::main $runtime]
-        async fn $name() { $($body)* }
+        fn $name() {
+            // Without a common type, the compiler would generate Tokio's `block_on` once more for every test.
+            let test: std::pin::Pin<Box<dyn Future<Output = ()>>> = Box::pin(async { $($body)* });
+            $crate::on_backends!(@builder $runtime).enable_all().build().unwrap().block_on(test);
+        }
 
         $crate::on_backends! { @module $backends $name [$($reason)?] }
+    };
+    (@builder (flavor = "current_thread")) => { tokio::runtime::Builder::new_current_thread() };
+    (@builder (flavor = "multi_thread" $(, worker_threads = $count:literal)?)) => {
+        tokio::runtime::Builder::new_multi_thread()$(.worker_threads($count))?
     };
     (@module [$($test:ident $backend:ident),*] $name:ident $reason:tt) => {
         mod $name {
