@@ -36,7 +36,10 @@ fn heavy_dependencies_have_one_version() {
 // SCH-1
 #[test]
 fn only_scheduler_calls_store_claim() {
-    let claims = |text: &str| text.contains("store.leases().claim(") || text.contains("service().claim(");
-    let callers = production_files("host/").into_iter().filter(|file| claims(file.production()));
+    let is_call = |line: &str| {
+        let is_comment = line.trim_start().starts_with("//");
+        !is_comment && (line.contains("store.leases().claim(") || line.contains("service().claim("))
+    };
+    let callers = production_files("host/").into_iter().filter(|file| file.production().lines().any(is_call));
     assert_eq!(callers.map(|file| file.path).collect::<Vec<_>>(), ["host/scheduler/src/scheduler.rs"]);
 }

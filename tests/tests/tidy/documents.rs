@@ -12,7 +12,7 @@ const BANNED_PATTERNS: [(&str, &str); 6] = [
     (concat!("dbg", "!("), "leftover debug output"),
     (concat!("TO", "DO"), "open an issue instead"),
     (concat!("FIX", "ME"), "open an issue instead"),
-    (concat!("#[ig", "nore"), "fix or delete the test"),
+    (concat!("#[ig", "nore]"), "say what the test needs, or fix it"),
 ];
 
 /// Attributes that suppress a lint.
