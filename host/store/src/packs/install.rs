@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A generation is only inserted once its whole component is stored, which the inserting transaction verifies.
-//! - Activation and materialization both lock the pack row, so they are serialized (MAT-2).
+//! - Activations of one pack are serialized by its row. Materialization does not lock that row, so a webhook can still
+//!   commit on the previous generation. This is the contract's deviation from MAT-2.
 
 use std::time::Duration;
 
