@@ -71,7 +71,9 @@ fn run_stock_build(sys_dir: &Path) -> Result<()> {
     let output = command.stderr(Stdio::inherit()).output()?;
     let directives = String::from_utf8(output.stdout)?;
     if !output.status.success() {
-        return Err(format!("the build of librocksdb-sys failed ({}):\n{directives}", output.status).into());
+        // The compiler's messages are among them, as warnings.
+        eprint!("{directives}");
+        return Err(format!("the build of librocksdb-sys failed ({})", output.status).into());
     }
     // Its `rerun-if-changed` paths do not exist in this package, and would repeat the build every time.
     for directive in directives.lines().filter(|line| line.starts_with("cargo:rustc-link-")) {
