@@ -5,11 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
+use data_encoding::HEXLOWER;
 use forebay_testkit::needs;
 use forebay_testkit::paths::{root, target_directory};
 use forebay_wasm::PackFile;
+use sha2::{Digest, Sha256};
 
-use crate::build::{BuildChecks, BuiltPack, CACHE_DIRECTORY_NAME, PackBuildOptions, build_pack};
+use crate::build::{BuildChecks, CACHE_DIRECTORY_NAME, PackBuildOptions, build_pack};
 use crate::fixture::scenario;
 
 /// What every pack is built from besides its own directory, relative to the repository root.
@@ -45,29 +47,36 @@ pub fn pack(name: &str) -> PathBuf {
             checks: BuildChecks::Types,
         };
         let mut output = String::new();
-        match build_pack(options, &mut |line| output.extend([line, "\n"])) {
-            Ok(built) => compile(&built),
-            Err(error) => panic!("failed to build the pack `{name}`: {error}\n{output}"),
+        if let Err(error) = build_pack(options, &mut |line| output.extend([line, "\n"])) {
+            panic!("failed to build the pack `{name}`: {error}\n{output}");
         }
     }
+    compile(&file);
     file
 }
 
-/// Puts a pack's machine code into the [`shared_cache`]. Otherwise all the hosts that start at about the same time would
-/// compile it, and at a low priority, which can take minutes on a busy machine.
-fn compile(built: &BuiltPack) {
-    let pack = read(&built.file);
-    if pack.manifest.forward.is_some() {
+/// Makes sure that the [`shared_cache`] has the machine code of a pack file. Otherwise each host that starts at about
+/// the same time would compile it, and at a low priority, which can take minutes on a busy machine.
+pub fn compile(file: &Path) {
+    let pack = read(file);
+    if pack.manifest.forward.is_some() || !machine_code(&pack.component).is_empty() {
         return;
     }
-    // JavaScript packs take turns, so that only the first compiles their common engine.
-    let _lock = built.cache_dir.is_some().then(|| lock("engine"));
+    // Packs take turns, so that only the first one in JavaScript compiles their common engine.
+    let _lock = lock("compiler");
     // The calling test may already be on a runtime.
     let compiler = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async { scenario::load(pack, &shared_cache()).await.map(drop) })
     });
     compiler.join().expect("the compiler panicked").expect("failed to compile the pack");
+}
+
+/// Returns the files that the [`shared_cache`] has for a component, one for each version of the compiler.
+pub fn machine_code(component: &[u8]) -> Vec<fs::DirEntry> {
+    let digest = HEXLOWER.encode(&Sha256::digest(component));
+    let entries = fs::read_dir(shared_cache()).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&digest)).collect()
 }
 
 /// Waits for a lock that all test processes share. Dropping the file releases it.

@@ -18,7 +18,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use data_encoding::HEXLOWER;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::journal::{Cursor, Origin};
@@ -26,7 +25,6 @@ use forebay_core::model::reading::Reading;
 use forebay_platform::env::Env;
 use forebay_testkit::paths::target_directory;
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 
 use super::*;
 
@@ -36,14 +34,10 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns an example or test pack. `forebay-authoring` links another copy of this crate, so only bytes can pass.
 fn example(name: &str) -> PackFile {
     let pack = PackFile::parse(&std::fs::read(forebay_authoring::testing::pack(name)).unwrap()).unwrap();
-    // Building the pack has also compiled it.
-    let digest = HEXLOWER.encode(&Sha256::digest(&pack.component));
     std::fs::create_dir_all(cache()).unwrap();
-    for entry in std::fs::read_dir(forebay_authoring::testing::shared_cache()).unwrap().flatten() {
-        if entry.file_name().to_string_lossy().starts_with(&digest) {
-            // This fails if another test has made the link.
-            let _ = std::fs::hard_link(entry.path(), cache().join(entry.file_name()));
-        }
+    for entry in forebay_authoring::testing::machine_code(&pack.component) {
+        // This fails if another test has made the link.
+        let _ = std::fs::hard_link(entry.path(), cache().join(entry.file_name()));
     }
     pack
 }

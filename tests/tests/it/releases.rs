@@ -52,10 +52,18 @@ forebay_testkit::on_backends! {
     }
 }
 
+/// Returns the files of a release's database, and compiles the packs that it holds.
+fn read_database(release: &Path, product: Option<Product>) -> anyhow::Result<release::Files> {
+    for name in PACKS {
+        forebay_authoring::testing::compile(&pack_file(release, name));
+    }
+    release::read_archive(&database_archive(release, product), &archive_prefix(release)?)
+}
+
 // COM-2
 async fn finish_databases(product: Option<Product>) -> anyhow::Result<()> {
     for release in release::directories() {
-        let files = release::read_archive(&database_archive(&release, product), &archive_prefix(&release)?)?;
+        let files = read_database(&release, product)?;
         let site = Site::restore(product, &files).await?;
         let recording = serde_json::from_slice(&files[site::RECORDING])?;
         let finished = scenario::finish(&site, &recording).await;
