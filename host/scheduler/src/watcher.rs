@@ -5,6 +5,7 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_store::{QueueMark, Store, StoreError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -72,8 +73,9 @@ impl QueueWatcher {
     async fn wait_while_idle(&self, polled_at: Timestamp) -> Option<QueueMark> {
         env::sleep(IDLE_AFTER).await;
         let timer = async {
+            let clock = Arc::clone(&self.env.clock);
             let next = self
-                .query(|store, pack| async move { store.leases().next_claimable_at(&pack, polled_at).await })
+                .query(|store, pack| async move { store.leases().next_claimable_at(&pack, polled_at, &*clock).await })
                 .await
                 .flatten();
             let due_in = next.map_or(Duration::MAX, |next| (next + TIMER_SLACK).since(self.env.now()));

@@ -316,6 +316,25 @@ async fn only_shared_store_provides_database_time() {
     assert!(before <= time.now && time.now <= system.now(), "{time:?}");
 }
 
+// SCH-3
+#[apply(server_engines)]
+#[tokio::test]
+async fn row_that_became_claimable_since_the_last_poll_is_reported() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    // The fixture's manual clock is years behind the database.
+    let host = start_host(LeaseClock::Database).await;
+    host.store.work().enqueue(host.webhook(vec![host.event("d", None, "body")])).await.unwrap();
+    let polled_at = host.now();
+    let request = ClaimRequest { lease_duration: Duration::from_millis(1), ..host.claim_request(1) };
+    let expires_at = host.store.leases().claim(request).await.unwrap()[0].lease_until;
+    while host.store.database_time(&*host.clock).await.unwrap().now <= expires_at {}
+    host.advance(HOUR);
+
+    let next = async |from| host.store.leases().next_claimable_at(&pack(), from, &*host.clock).await.unwrap();
+    assert!(next(polled_at).await.is_some_and(|at| polled_at < at && at < host.now()));
+    assert_eq!(next(host.now()).await, None);
+}
+
 // CLM-3: each row can need two lane IDs, even when the reserved block is nearly exhausted.
 #[apply(server_engines)]
 #[tokio::test]
