@@ -211,6 +211,14 @@ async fn logins_agree_with_psql() -> anyhow::Result<()> {
     ] {
         assert_eq!(comparison.forebay(case).await?, expected, "{case}");
     }
+    for (case, reason) in [
+        ("localhost/trusted?channel_binding=require", "needs scram-sha-256 over TLS"),
+        ("localhost/clear?require_auth=!password", "which require_auth forbids"),
+    ] {
+        comparison.forebay(case).await?;
+        let stderr = &comparison.stderr;
+        assert!(stderr.contains(reason) && !stderr.contains("error communicating"), "{case}: {stderr}");
+    }
 
     comparison.server.execute("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.2'")?;
     comparison.server.kill_and_restart()?;

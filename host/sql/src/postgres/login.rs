@@ -12,7 +12,7 @@ use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 
 use super::parameters::{Parameters, stored_password};
-use super::startup::{AllowedMethods, Negotiated, Socket, StartupSocket};
+use super::startup::{AllowedMethods, Negotiated, Socket, StartupSocket, login_error};
 use super::tls::{self, Tls, TlsMode};
 use crate::error::{Class, SqlError};
 
@@ -134,7 +134,7 @@ impl Login {
     async fn log_in(&self, socket: Box<dyn Socket>, end_point: Option<Vec<u8>>) -> Result<LoggedIn, SqlError> {
         let process_id = Arc::new(OnceLock::new());
         let socket = StartupSocket::new(socket, end_point, self.methods.clone(), Arc::clone(&process_id));
-        let (client, connection) = self.config.connect_raw(socket, Negotiated).await?;
+        let (client, connection) = self.config.connect_raw(socket, Negotiated).await.map_err(login_error)?;
         Ok(LoggedIn { client, connection, process_id: process_id.get().copied().unwrap_or_default() })
     }
 }

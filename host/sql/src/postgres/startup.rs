@@ -5,6 +5,7 @@
 //! - **The process ID** that the server reports at login, which reveals a pooler. tokio-postgres keeps it private.
 
 use std::convert::Infallible;
+use std::error::Error;
 use std::future::{Ready, ready};
 use std::io;
 use std::pin::Pin;
@@ -13,6 +14,8 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
+
+use crate::error::{Class, SqlError};
 
 /// The methods that `require_auth` can name. Only the first four are implemented.
 const METHODS: [&str; 7] = ["none", "password", "md5", "scram-sha-256", "gss", "sspi", "oauth"];
@@ -46,17 +49,37 @@ impl AllowedMethods {
             3 => "password",
             5 => "md5",
             10 => "scram-sha-256",
-            _ => {
-                let reason = "unsupported authentication method: use scram-sha-256 or a client certificate";
-                return Err(io::Error::other(reason));
-            }
+            _ => return Err(refuse("unsupported authentication method: use scram-sha-256 or a client certificate")),
         };
         if !self.0.contains(&method) {
-            let reason = format!("the server has chosen the method `{method}`, which require_auth forbids");
-            return Err(io::Error::other(reason));
+            return Err(refuse(format!("the server has chosen the method `{method}`, which require_auth forbids")));
         }
         Ok(())
     }
+}
+
+/// Why we have refused to log in. It reaches tokio-postgres as a read error.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Refusal(String);
+
+fn refuse(reason: impl Into<String>) -> io::Error {
+    io::Error::other(Refusal(reason.into()))
+}
+
+/// Converts the error of a login, and says what to change if it is the server's choice of method that was refused.
+pub(super) fn login_error(error: tokio_postgres::Error) -> SqlError {
+    let cause = error.source();
+    let io_cause = cause.and_then(|cause| cause.downcast_ref::<io::Error>()?.get_ref());
+    if let Some(Refusal(reason)) = io_cause.and_then(|cause| cause.downcast_ref()) {
+        return SqlError::new(Class::Disconnected, reason.clone());
+    }
+    // tokio-postgres has no error kind for this.
+    if cause.is_some_and(|cause| cause.to_string() == "server did not use channel binding") {
+        let reason = "the server did not use channel binding, but channel_binding=require needs scram-sha-256 over TLS";
+        return SqlError::new(Class::Disconnected, reason);
+    }
+    error.into()
 }
 
 /// A TCP connection with or without TLS, or a Unix socket.
