@@ -2,10 +2,10 @@
 import { createServer } from "node:http";
 import { json } from "node:stream/consumers";
 import { DBOS } from "@dbos-inc/dbos-sdk";
-import { reportPush, serveProgress } from "./flow.js";
+import { countFlow, reportPush, serveProgress } from "./flow.js";
 
 const runStep = (step) => DBOS.runStep(step, { name: "status" });
-const workflow = DBOS.registerWorkflow((push) => reportPush(push, runStep), { name: "push" });
+const workflow = DBOS.registerWorkflow((push) => reportPush(push, runStep).then(countFlow), { name: "push" });
 
 DBOS.setConfig({ name: "bench", systemDatabaseUrl: process.env.DATABASE_URL });
 await DBOS.launch();

@@ -20,13 +20,25 @@ function post(status) {
   });
 }
 
-/** Reports a push to the API. `runStep` calls a function and records its result durably. */
-export async function reportPush({ id, key, steps, after, repository }, runStep) {
+/**
+ * Reports a push to the API. `runStep` calls a function and records its result durably, and `all` joins such steps.
+ */
+export async function reportPush({ id, key, steps, parallel, after, repository }, runStep, all) {
+  const send = (step, token) =>
+    runStep(() => post({ id, key, steps, step, commit: after, repository: repository.full_name, token }));
+  if (parallel) {
+    await all(Array.from({ length: steps }, (_, step) => send(step, null)));
+    return;
+  }
   let token = "";
   for (let step = 0; step < steps; step++) {
-    const status = { id, key, steps, step, commit: after, repository: repository.full_name, token };
-    token = (await runStep(() => post(status))).token;
+    const created = await send(step, token);
+    token = (created.items?.at(-1) ?? created).token;
   }
+}
+
+/** Counts a flow that has returned. */
+export function countFlow() {
   finished++;
 }
 

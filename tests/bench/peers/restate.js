@@ -1,6 +1,9 @@
 // The workload as a Restate service, with a virtual object for each ordering key.
 import * as restate from "@restatedev/restate-sdk";
-import { reportPush, serveProgress } from "./flow.js";
+import { countFlow, serveProgress } from "./flow.js";
+
+// The other rows do not pay for loading the vendors' clients.
+const { reportPush } = await import(process.env.USE_CLIENTS ? "./clients.js" : "./flow.js");
 
 // The SDK uses this function, which Node.js 20 lacks.
 Promise.withResolvers ??= () => {
@@ -15,7 +18,10 @@ Promise.withResolvers ??= () => {
 const repository = restate.object({
   name: "repository",
   handlers: {
-    push: (ctx, push) => reportPush(push, (step) => ctx.run("status", step)),
+    async push(ctx, push) {
+      await reportPush(push, (step) => ctx.run("status", step), restate.RestatePromise.all);
+      countFlow();
+    },
   },
 });
 

@@ -4,6 +4,7 @@
 //! in `docs/reference/performance.md`. The Node.js programs are in `tests/bench/peers`.
 
 mod measure;
+mod rows;
 mod systems;
 mod table;
 mod usage;
@@ -18,40 +19,26 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum, value_parser};
 use forebay_platform::env::Env;
 use forebay_testkit::database::{self, DatabaseServer};
-use serde::Serialize;
 
 use self::measure::{Measurement, Sample};
+pub(crate) use self::rows::KEYS;
+use self::rows::{ROWS, Row, System};
 pub(crate) use self::systems::api_settings;
 use self::systems::{Build, Running};
 use self::table::{Report, RowReport, SystemReport};
 pub(crate) use self::usage::cpu_time;
 pub(crate) use self::workload::{Api, Intake, POLL_INTERVAL, Pushes};
-use crate::queue::{Database, start_server};
+use crate::queue::Database;
 use crate::report::{Machine, read};
 
-/// Number of ordering keys.
-pub(crate) const KEYS: u64 = 512;
 /// Time allowed for starting a system, which may have to compile a pack or wait for shards to move.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
-
-const ROWS: [Row; 12] = [
-    Row::throughput("no-steps", 0),
-    Row { keys: 1, ..Row::throughput("one-key", 0) },
-    Row::throughput("five-steps", 5),
-    Row::latency("idle", 5),
-    Row::latency("400-steps", 400),
-    Row { is_compared: false, ..Row::latency("25-steps", 25) },
-    Row { is_compared: false, ..Row::latency("50-steps", 50) },
-    Row { is_compared: false, ..Row::latency("100-steps", 100) },
-    Row::throughput("pg-no-steps", 0).on_postgres(),
-    Row::throughput("pg-five-steps", 5).on_postgres(),
-    Row::latency("pg-idle", 5).on_postgres(),
-    Row { hosts: 3, ..Row::latency("pg-idle-three-hosts", 5).on_postgres() },
-];
+/// Time allowed for a row with a fixed number of flows.
+const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Directory with `steps.fpk` and `ts-steps.fpk`
+    /// Directory with `steps.fpk`, `ts-steps.fpk` and `ts-steps-clients.fpk`
     #[arg(long, value_name = "DIR", default_value = "target/packs")]
     packs: PathBuf,
     /// The host to measure [default: the `forebay` beside this program]
@@ -69,7 +56,7 @@ pub(super) struct Arguments {
     /// Number of times that each system is measured on each row
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Approximate duration of a measurement. The warm-up adds at least half as much
+    /// Approximate duration of a row whose API answers at once. The warm-up adds at least half as much
     #[arg(long, value_name = "N", default_value = "3", value_parser = parse_seconds)]
     seconds: Duration,
     /// Seconds beyond twice that duration after which a system is reported as unfinished
@@ -84,86 +71,8 @@ fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-enum System {
-    Restate,
-    Dbos,
-    /// Forebay with the Rust pack
-    Rust,
-    /// Forebay with the TypeScript pack
-    Typescript,
-    BaselineRust,
-    BaselineTypescript,
-}
-
-impl System {
-    fn name(self) -> String {
-        self.to_possible_value().expect("no variant is skipped").get_name().to_owned()
-    }
-
-    fn is_peer(self) -> bool {
-        matches!(self, Self::Restate | Self::Dbos)
-    }
-
-    fn is_baseline(self) -> bool {
-        matches!(self, Self::BaselineRust | Self::BaselineTypescript)
-    }
-
-    fn is_typescript_pack(self) -> bool {
-        matches!(self, Self::Typescript | Self::BaselineTypescript)
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-enum Metric {
-    /// Flows per second under load.
-    #[serde(rename = "flows_per_second")]
-    Throughput,
-    /// Milliseconds from sending a push to an idle system until its last step reaches the API.
-    #[serde(rename = "milliseconds_to_last_step")]
-    Latency,
-}
-
-/// A variant of the workload.
-#[derive(Debug, Clone, Copy, Serialize)]
-struct Row {
-    name: &'static str,
-    metric: Metric,
-    steps: u32,
-    keys: u64,
-    database: Database,
-    hosts: usize,
-    /// Whether all systems run the row by default. Otherwise only the TypeScript pack does.
-    #[serde(skip)]
-    is_compared: bool,
-}
-
-impl Row {
-    const fn throughput(name: &'static str, steps: u32) -> Self {
-        let metric = Metric::Throughput;
-        Self { name, metric, steps, keys: KEYS, database: Database::Sqlite, hosts: 1, is_compared: true }
-    }
-
-    const fn latency(name: &'static str, steps: u32) -> Self {
-        Self { metric: Metric::Latency, ..Self::throughput(name, steps) }
-    }
-
-    const fn on_postgres(self) -> Self {
-        Self { database: Database::Postgres, ..self }
-    }
-
-    fn supports(&self, system: System) -> bool {
-        match system {
-            System::Restate => self.database == Database::Sqlite,
-            System::Dbos => self.database == Database::Postgres && self.hosts == 1,
-            _ => true,
-        }
-    }
-}
-
 pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
-    let report = compare(&args, env).await?;
+    let report = compare(&args, &ROWS, env).await?;
     if args.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
@@ -172,9 +81,9 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn compare(args: &Arguments, env: &Env) -> anyhow::Result<Report> {
+async fn compare(args: &Arguments, rows: &[Row], env: &Env) -> anyhow::Result<Report> {
     let load_average = read("/proc/loadavg").split(' ').next().unwrap_or_default().to_owned();
-    let mut rows = select(args);
+    let mut rows = select(args, rows);
     ensure!(!rows.is_empty(), "none of these systems runs any of these rows");
     let bench = Bench::prepare(args, &rows, env)?;
     for round in 0..usize::from(args.rounds) {
@@ -201,12 +110,12 @@ async fn compare(args: &Arguments, env: &Env) -> anyhow::Result<Report> {
 }
 
 /// Returns an empty report for each selected row and system.
-fn select(args: &Arguments) -> Vec<RowReport> {
+fn select(args: &Arguments, rows: &[Row]) -> Vec<RowReport> {
     let is_selected = |row: &Row, system: System| match args.systems.as_slice() {
-        [] => (row.is_compared || system.is_typescript_pack()) && (args.baseline.is_some() || !system.is_baseline()),
+        [] => row.is_default(system) && (args.baseline.is_some() || !system.is_baseline()),
         systems => systems.contains(&system),
     };
-    let rows = ROWS.into_iter().filter(|row| args.rows.is_empty() || args.rows.iter().any(|name| name == row.name));
+    let rows = rows.iter().copied().filter(|row| args.rows.is_empty() || args.rows.iter().any(|name| name == row.name));
     let reports = rows.map(|row| {
         let systems = System::value_variants().iter().copied();
         let systems = systems.filter(|system| row.supports(*system) && is_selected(&row, *system));
@@ -219,7 +128,8 @@ fn select(args: &Arguments) -> Vec<RowReport> {
 /// What the measurements share.
 struct Bench<'a> {
     args: &'a Arguments,
-    builds: BTreeMap<System, Build>,
+    /// By system and pack.
+    builds: BTreeMap<(System, &'static str), Build>,
     postgres: Option<DatabaseServer>,
     env: &'a Env,
 }
@@ -227,26 +137,20 @@ struct Bench<'a> {
 impl<'a> Bench<'a> {
     fn prepare(args: &'a Arguments, rows: &[RowReport], env: &'a Env) -> anyhow::Result<Self> {
         let mut builds = BTreeMap::new();
-        for system in rows.iter().flat_map(|row| &row.systems).map(|report| report.system) {
-            if system.is_peer() {
-                systems::ensure_peers_installed()?;
-                continue;
+        for RowReport { row, systems } in rows {
+            for SystemReport { system, .. } in systems {
+                if system.is_peer() {
+                    systems::ensure_peers_installed()?;
+                } else {
+                    builds.insert((*system, row.pack(*system)), find_build(args, *system, row.pack(*system))?);
+                }
             }
-            let (binary, packs) = if system.is_baseline() {
-                let dir = args.baseline.as_ref().context("a baseline system needs --baseline")?;
-                (dir.join("forebay"), dir)
-            } else {
-                (host_binary(args.binary.as_deref())?, &args.packs)
-            };
-            let pack = packs.join(if system.is_typescript_pack() { "ts-steps.fpk" } else { "steps.fpk" });
-            ensure!(pack.is_file(), "{} is missing: `make bench NAME=peers` builds it", pack.display());
-            builds.insert(system, Build { binary, pack, cache: tempfile::tempdir()? });
         }
         if is_in_memory(&std::env::temp_dir()) {
             eprintln!("warning: the temporary directory is in memory, so syncs cost nothing; set TMPDIR to a disk");
         }
         let needs_postgres = rows.iter().any(|report| report.row.database == Database::Postgres);
-        let postgres = if needs_postgres { start_server(Database::Postgres)? } else { None };
+        let postgres = if needs_postgres { Some(systems::start_postgres()?) } else { None };
         Ok(Self { args, builds, postgres, env })
     }
 
@@ -257,9 +161,12 @@ impl<'a> Bench<'a> {
         let url = postgres.map(DatabaseServer::create_database).transpose()?;
         let start = async {
             match system {
-                System::Restate => Running::restate(&api).await,
+                System::Restate => Running::restate(row, &api).await,
                 System::Dbos => Running::dbos(url.as_deref().context("DBOS needs PostgreSQL")?, &api).await,
-                _ => Running::forebay(&self.builds[&system], row.hosts, url.as_deref(), &api, self.env).await,
+                _ => {
+                    let build = &self.builds[&(system, row.pack(system))];
+                    Running::forebay(build, row, url.as_deref(), &api, self.env).await
+                }
             }
         };
         let running = tokio::time::timeout(START_TIMEOUT, start).await.context("the system did not start")??;
@@ -271,10 +178,12 @@ impl<'a> Bench<'a> {
             is_ordered: system != System::Dbos,
             pids,
             api: &api,
+            postgres_url: url.as_deref(),
             duration: self.args.seconds,
             env: self.env,
         };
-        let sample = tokio::time::timeout(2 * self.args.seconds + self.args.grace, measurement.run()).await;
+        let expected = if row.traffic.is_some() { TRAFFIC_TIMEOUT } else { 2 * self.args.seconds };
+        let sample = tokio::time::timeout(expected + self.args.grace, measurement.run()).await;
         if sample.is_err() {
             eprintln!("{} ran out of time. Its log ends with:\n{}", system.name(), running.log_tail());
         }
@@ -285,6 +194,19 @@ impl<'a> Bench<'a> {
         }
         sample.ok().transpose()
     }
+}
+
+/// Finds the host and the pack of one of Forebay's systems.
+fn find_build(args: &Arguments, system: System, pack: &str) -> anyhow::Result<Build> {
+    let (binary, packs) = if system.is_baseline() {
+        let dir = args.baseline.as_ref().context("a baseline system needs --baseline")?;
+        (dir.join("forebay"), dir)
+    } else {
+        (host_binary(args.binary.as_deref())?, &args.packs)
+    };
+    let pack = packs.join(pack).with_extension("fpk");
+    ensure!(pack.is_file(), "{} is missing: `make bench NAME=peers` builds it", pack.display());
+    Ok(Build { binary, pack, cache: tempfile::tempdir()? })
 }
 
 /// Returns `binary`, or else the host beside this program.
@@ -304,6 +226,8 @@ fn is_in_memory(dir: &Path) -> bool {
 mod tests {
     use forebay_testkit::needs;
 
+    use super::rows::{Flow, Traffic};
+    use super::workload::Capacity;
     use super::*;
 
     #[tokio::test]
@@ -315,16 +239,20 @@ mod tests {
             packs: pack.with_file_name(""),
             binary: Some(forebay_testkit::paths::profile_directory().join("forebay")),
             baseline: None,
-            rows: vec!["five-steps".to_owned(), "idle".to_owned()],
+            rows: ["five-steps", "idle", "paced", "queued"].map(String::from).into(),
             systems: vec![System::Rust],
             rounds: 1,
             seconds: Duration::ZERO,
             grace: Duration::from_secs(120),
             json: false,
         };
-        let report = compare(&args, &Env::system()).await?;
-        let flows: Vec<_> = report.rows.iter().flat_map(|row| &row.systems[0].samples).map(|s| s.flows).collect();
-        assert_eq!(flows, [64, 1]);
+        let few = |flows| Traffic { warm_up_flows: 1, ..Traffic::burst(flows, 100) };
+        let paced = Row::fixed("paced", 2, Traffic { flows_per_second: Some(50), ..few(5) });
+        let mut queued = Row::fixed("queued", 3, few(1).with_capacity(Capacity::QueuesBeyond(1)));
+        queued.flow = Flow::Parallel;
+        let report = compare(&args, &[&ROWS[..], &[paced, queued]].concat(), &Env::system()).await?;
+        let samples = Vec::from_iter(report.rows.iter().flat_map(|row| &row.systems[0].samples));
+        assert_eq!(Vec::from_iter(samples.iter().map(|sample| sample.flows)), [64, 1, 5, 1]);
         Ok(())
     }
 }

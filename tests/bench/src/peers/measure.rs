@@ -3,14 +3,14 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use forebay_platform::env::{self, Env};
 use serde::Serialize;
 
+use super::rows::{Flow, Metric, Row, Traffic};
 use super::systems::Running;
-use super::usage;
-use super::workload::{Api, POLL_INTERVAL, Pushes, now};
-use super::{Metric, Row};
+use super::usage::{self, DatabaseWork};
+use super::workload::{Api, POLL_INTERVAL, Progress, Pushes, now};
 use crate::report::median;
 
 /// Size of the first batch of the warm-up.
@@ -29,6 +29,29 @@ pub(super) struct Sample {
     pub(super) peak_memory_mib: u64,
     /// Steps that reached the API more than once.
     pub(super) repeated_steps: u64,
+    /// Requests that the API refused.
+    pub(super) refusals: u64,
+    /// Number of times that Forebay replayed a run. `None` for a peer.
+    pub(super) replays: Option<u64>,
+    /// `None` unless the row has a fixed number of flows.
+    pub(super) flow_times: Option<FlowTimes>,
+    /// `None` unless the row is on PostgreSQL.
+    pub(super) database_work_per_flow: Option<DatabaseWork>,
+}
+
+/// The times from sending a push until the API has answered its last step.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct FlowTimes {
+    pub(super) median_ms: f64,
+    pub(super) p99_ms: f64,
+}
+
+/// What the flows after the warm-up have achieved.
+struct Measured {
+    flows: u64,
+    /// In the unit of the row's [`Metric`].
+    value: f64,
+    flow_times: Option<FlowTimes>,
 }
 
 pub(super) struct Measurement<'a> {
@@ -39,6 +62,7 @@ pub(super) struct Measurement<'a> {
     /// The roots of the system's process trees.
     pub(super) pids: Vec<u32>,
     pub(super) api: &'a Api,
+    pub(super) postgres_url: Option<&'a str>,
     /// The approximate duration, without the warm-up.
     pub(super) duration: Duration,
     pub(super) env: &'a Env,
@@ -55,33 +79,56 @@ impl Measurement<'_> {
                 sample_memory();
             }
         };
-        let work = async {
-            let (warm_up_flows, rate) = self.warm_up().await?;
-            let cpu_before = usage::cpu_time(&self.pids);
-            let (flows, value) = match self.row.metric {
-                Metric::Throughput => self.measure_throughput(warm_up_flows, rate).await?,
-                Metric::Latency => self.measure_latency(warm_up_flows).await?,
-            };
-            let cpu = usage::cpu_time(&self.pids).saturating_sub(cpu_before);
-            anyhow::Ok((warm_up_flows + flows, flows, value, cpu))
-        };
-        let (total, flows, value, cpu) = tokio::select! {
-            result = work => result?,
+        let sample = tokio::select! {
+            result = self.measure() => result?,
             never = watch_memory => never,
         };
         sample_memory();
+        Ok(Sample { peak_memory_mib: peak_memory_mib.get(), ..sample })
+    }
+
+    /// Returns a sample without its memory.
+    async fn measure(&self) -> anyhow::Result<Sample> {
+        let (warm_up_flows, rate) = self.warm_up().await?;
+        let replays_before = self.system.replays().await?;
+        let work_before = self.postgres_url.map(DatabaseWork::so_far).transpose()?;
+        let cpu_before = usage::cpu_time(&self.pids);
+        let Measured { flows, value, flow_times } = match (self.row.traffic, self.row.metric) {
+            (Some(traffic), _) => self.measure_traffic(&traffic).await?,
+            (None, Metric::Throughput) => self.measure_throughput(warm_up_flows, rate).await?,
+            (None, _) => self.measure_latency(warm_up_flows).await?,
+        };
+        let cpu = usage::cpu_time(&self.pids).saturating_sub(cpu_before);
+        let work_after = self.postgres_url.map(DatabaseWork::so_far).transpose()?;
+        let replays_after = self.system.replays().await?;
+        let progress = self.verify(warm_up_flows + flows).await?;
         Ok(Sample {
             value,
             flows,
             cpu_ms_per_flow: cpu.as_secs_f64() * 1_000.0 / flows as f64,
-            peak_memory_mib: peak_memory_mib.get(),
-            repeated_steps: self.verify(total).await?,
+            peak_memory_mib: 0,
+            repeated_steps: progress.repeated,
+            refusals: progress.refused,
+            replays: replays_after.zip(replays_before).map(|(after, before)| after - before),
+            flow_times,
+            database_work_per_flow: work_after.zip(work_before).map(|(after, before)| after.per_flow(before, flows)),
         })
     }
 
-    /// Runs growing batches for at least half of the duration. Returns their flows, and the rate of the last batch.
+    fn pushes(&self, name: &'static str, steps: u32) -> Pushes {
+        let mut pushes = Pushes::new(name, steps, self.row.keys);
+        pushes.tenants = self.row.tenants;
+        pushes.is_parallel = self.row.flow == Flow::Parallel;
+        pushes
+    }
+
+    /// Runs the row's warm-up flows, or else growing batches for at least half of the duration. Returns the number of
+    /// flows, and the rate of the last batch.
     async fn warm_up(&self) -> anyhow::Result<(u64, f64)> {
-        let pushes = Pushes::new("warm-up", self.row.steps.min(WARM_UP_STEPS_MAX), self.row.keys);
+        let pushes = self.pushes("warm-up", self.row.steps.min(WARM_UP_STEPS_MAX));
+        if let Some(Traffic { warm_up_flows, .. }) = self.row.traffic {
+            return Ok((warm_up_flows, self.run_batch(&pushes, 0, warm_up_flows).await?));
+        }
         // The first flows open connections and may wait for a leader, so they do not count towards the time.
         let mut rate = self.run_batch(&pushes, 0, FIRST_BATCH_FLOWS).await?;
         let mut total = FIRST_BATCH_FLOWS;
@@ -96,18 +143,41 @@ impl Measurement<'_> {
         Ok((total, rate))
     }
 
-    /// Returns the number of flows and their rate.
-    ///
-    /// The number is fixed in advance, because a system may accept pushes many times faster than it runs their flows.
-    async fn measure_throughput(&self, earlier_flows: u64, expected_rate: f64) -> anyhow::Result<(u64, f64)> {
-        let flows = ((expected_rate * self.duration.as_secs_f64()) as u64).max(FIRST_BATCH_FLOWS);
-        let pushes = Pushes::new("flow", self.row.steps, self.row.keys);
-        Ok((flows, self.run_batch(&pushes, earlier_flows, flows).await?))
+    /// Runs a fixed number of flows against an API that takes time.
+    async fn measure_traffic(&self, traffic: &Traffic) -> anyhow::Result<Measured> {
+        self.api.set_behavior(&traffic.api).await?;
+        let mut pushes = self.pushes("flow", self.row.steps);
+        pushes.interval = traffic.flows_per_second.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate);
+        let start = now();
+        let sent = pushes.send(traffic.flows, &self.system.intakes).await?;
+        self.wait_until_finished(traffic.warm_up_flows + traffic.flows).await?;
+        let seconds = (now() - start).as_secs_f64();
+
+        let answered = self.api.answer_times().await?;
+        let mut times_ms = Vec::new();
+        for (id, sent_at) in sent {
+            let answered_at = answered.get(&id).with_context(|| format!("the API has not answered all of {id}"))?;
+            times_ms.push(answered_at.saturating_sub(sent_at).as_secs_f64() * 1_000.0);
+        }
+        times_ms.sort_by(f64::total_cmp);
+        let p99_ms = times_ms[(times_ms.len() * 99).div_ceil(100) - 1];
+        let median_ms = median(times_ms);
+        let value = if self.row.metric == Metric::FlowTime { median_ms } else { seconds };
+        Ok(Measured { flows: traffic.flows, value, flow_times: Some(FlowTimes { median_ms, p99_ms }) })
     }
 
-    /// Runs one flow at a time. Returns their number, and the median time to the last step in milliseconds.
-    async fn measure_latency(&self, earlier_flows: u64) -> anyhow::Result<(u64, f64)> {
-        let pushes = Pushes::new("flow", self.row.steps, self.row.keys);
+    /// Measures the rate of one batch.
+    ///
+    /// Its size is fixed in advance, because a system may accept pushes many times faster than it runs their flows.
+    async fn measure_throughput(&self, earlier_flows: u64, expected_rate: f64) -> anyhow::Result<Measured> {
+        let flows = ((expected_rate * self.duration.as_secs_f64()) as u64).max(FIRST_BATCH_FLOWS);
+        let pushes = self.pushes("flow", self.row.steps);
+        Ok(Measured { flows, value: self.run_batch(&pushes, earlier_flows, flows).await?, flow_times: None })
+    }
+
+    /// Runs one flow at a time, and measures the median time to the last step.
+    async fn measure_latency(&self, earlier_flows: u64) -> anyhow::Result<Measured> {
+        let pushes = self.pushes("flow", self.row.steps);
         let end = now() + self.duration;
         let mut times_ms = Vec::new();
         for intake in self.system.intakes.iter().cycle() {
@@ -117,7 +187,7 @@ impl Measurement<'_> {
                 break;
             }
         }
-        Ok((times_ms.len() as u64, median(times_ms)))
+        Ok(Measured { flows: times_ms.len() as u64, value: median(times_ms), flow_times: None })
     }
 
     /// Returns the flows per second, from the first push until the last flow has finished.
@@ -137,8 +207,8 @@ impl Measurement<'_> {
         Ok(())
     }
 
-    /// Checks that `total` flows succeeded and made all of their steps. Returns the number of repeated steps.
-    async fn verify(&self, total: u64) -> anyhow::Result<u64> {
+    /// Checks that `total` flows succeeded and made all of their steps. Returns what the API has seen.
+    async fn verify(&self, total: u64) -> anyhow::Result<Progress> {
         while self.system.succeeded().await? < total {
             env::sleep(10 * POLL_INTERVAL).await;
         }
@@ -146,6 +216,6 @@ impl Measurement<'_> {
         let expected = if self.row.steps == 0 { 0 } else { total };
         ensure!(progress.completed == expected, "{} of {expected} flows made all steps", progress.completed);
         ensure!(!self.is_ordered || progress.overlapping == 0, "flows with the same key overlapped");
-        Ok(progress.repeated)
+        Ok(progress)
     }
 }

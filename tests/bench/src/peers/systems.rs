@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use forebay_platform::env::{self, Env};
-use forebay_testkit::database::{self, DatabaseServer};
-use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, TENANT};
+use forebay_testkit::database::{self, DatabaseServer, Product, ServerOptions};
+use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED};
 use forebay_testkit::http::{Connection, get, post};
 use forebay_testkit::process::{HostProcess, free_address};
 use http::Request;
@@ -15,7 +15,8 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use super::workload::{Api, Intake, POLL_INTERVAL, Server, node, scripts_dir};
+use super::rows::{Flow, Row};
+use super::workload::{Api, Intake, POLL_INTERVAL, Server, node, scripts_dir, tenant_name};
 use crate::flow::wait_until_balanced;
 
 /// A host binary and a pack that was built for it.
@@ -62,6 +63,36 @@ pub(crate) fn api_settings(api: &Api) -> String {
     format!("[destinations.api]\nurl = \"http://{}/api\"\n", api.address)
 }
 
+/// Returns the configuration of a host that runs `row`.
+fn host_config(row: &Row, database_url: Option<&str>, api: &Api) -> String {
+    let tenants = Vec::from_iter((0..row.tenants).map(tenant_name));
+    let mut config = format!("tenants = {tenants:?}\n{LOOPBACK_ALLOWED}");
+    match row.traffic.and_then(|traffic| traffic.configured_limit) {
+        Some(limit) => {
+            config += &format!("in_flight_max = {}\n{}in_flight_messages = {limit}\n", 2 * limit, api_settings(api));
+        }
+        None => config += &api_settings(api),
+    }
+    if row.flow == Flow::Clients {
+        for name in ["github", "stripe"] {
+            config += &format!("[destinations.{name}]\nurl = \"http://{}\"\n", api.address);
+        }
+    }
+    if let Some(url) = database_url {
+        config += &format!("[database]\nurl = {url:?}\n");
+    }
+    config
+}
+
+/// Starts a PostgreSQL server that counts its statements.
+pub(super) fn start_postgres() -> anyhow::Result<DatabaseServer> {
+    let arguments = vec!["--shared_preload_libraries=pg_stat_statements".to_owned()];
+    DatabaseServer::start_with(
+        Product::Postgres,
+        ServerOptions { on_disk: true, arguments, ..ServerOptions::default() },
+    )
+}
+
 /// Returns the path of Restate's binary. The package's own command would keep another Node.js process running.
 fn restate_binary() -> PathBuf {
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "x64" };
@@ -81,30 +112,29 @@ pub(super) fn postmaster(server: &DatabaseServer) -> anyhow::Result<u32> {
 }
 
 impl Running {
-    /// Starts `host_count` hosts on the database at `url`, or on SQLite.
+    /// Starts the hosts of `row` on the database at `url`, or on SQLite.
     pub(super) async fn forebay(
         build: &Build,
-        host_count: usize,
+        row: &Row,
         url: Option<&str>,
         api: &Api,
         env: &Env,
     ) -> anyhow::Result<Self> {
-        let database = url.map(|url| format!("[database]\nurl = {url:?}\n")).unwrap_or_default();
-        let settings = format!("{LOOPBACK_ALLOWED}{}{database}", api_settings(api));
         let mut hosts = Vec::new();
         let mut intakes = Vec::new();
-        for _ in 0..host_count {
-            let deployment = Deployment::new(build.binary.clone(), vec![build.pack.clone()], &settings)?;
+        for _ in 0..row.hosts {
+            let deployment = Deployment::new(build.binary.clone(), vec![build.pack.clone()], "")?;
+            std::fs::write(&deployment.host.config, host_config(row, url, api))?;
             std::fs::create_dir(&deployment.host.data)?;
             std::os::unix::fs::symlink(build.cache.path(), deployment.host.data.join("cache"))?;
-            intakes.push(Intake { address: deployment.host.intake, path: format!("/in/{TENANT}/steps") });
+            intakes.push(Intake { address: deployment.host.intake, path: "/in/{tenant}/steps".to_owned() });
             hosts.push((deployment.host.start(env).await?, deployment));
         }
-        wait_until_balanced(&hosts[0].1.host, host_count, env).await?;
+        wait_until_balanced(&hosts[0].1.host, row.hosts, env).await?;
         Ok(Self { intakes, kind: Kind::Forebay { hosts } })
     }
 
-    pub(super) async fn restate(api: &Api) -> anyhow::Result<Self> {
+    pub(super) async fn restate(row: &Row, api: &Api) -> anyhow::Result<Self> {
         let data = TempDir::with_prefix("restate-")?;
         let [fabric, ingress, admin] = [free_address()?, free_address()?, free_address()?];
         let mut command = Command::new(restate_binary());
@@ -115,6 +145,9 @@ impl Running {
         command.env("RESTATE_DISABLE_TELEMETRY", "true").args(["--log-filter", "warn"]);
         // By default, the SDK logs two lines for each invocation. The other systems log none.
         let mut service = node("restate.js");
+        if row.flow == Flow::Clients {
+            service.env("USE_CLIENTS", "1");
+        }
         let (server, service) = tokio::try_join!(
             Server::start(&mut command, ingress, "/restate/health"),
             Application::start(service.env("RESTATE_LOGGING", "WARN"), api),
@@ -184,6 +217,21 @@ impl Running {
                 Ok(rows.concat().parse()?)
             }
         }
+    }
+
+    /// Returns how often Forebay's hosts have replayed a run, or `None` for a peer.
+    pub(super) async fn replays(&self) -> anyhow::Result<Option<u64>> {
+        let Kind::Forebay { hosts } = &self.kind else { return Ok(None) };
+        let mut replays = 0;
+        for (_, deployment) in hosts {
+            let metrics = get(deployment.host.admin, "/metrics").await?.body;
+            for line in std::str::from_utf8(&metrics)?.lines() {
+                if line.starts_with("forebay_resumptions_total") && line.contains(r#"via="replay""#) {
+                    replays += line.rsplit(' ').next().unwrap_or_default().parse::<u64>()?;
+                }
+            }
+        }
+        Ok(Some(replays))
     }
 
     /// Returns the end of the log of the process that runs the flows.

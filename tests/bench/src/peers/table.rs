@@ -2,8 +2,9 @@
 
 use serde::Serialize;
 
-use super::measure::Sample;
-use super::{Metric, Row, System};
+use super::measure::{FlowTimes, Sample};
+use super::rows::{Metric, Row, System};
+use super::usage::DatabaseWork;
 use crate::report::{Machine, median};
 
 #[derive(Debug, Serialize)]
@@ -40,6 +41,11 @@ pub(super) struct Summary {
     ratio: Option<f64>,
     cpu_ms_per_flow: f64,
     peak_memory_mib: u64,
+    repeated_steps: f64,
+    refusals: f64,
+    replays: Option<f64>,
+    flow_times: Option<FlowTimes>,
+    database_work_per_flow: Option<DatabaseWork>,
 }
 
 impl RowReport {
@@ -47,55 +53,115 @@ impl RowReport {
         let peer = self.systems.iter().find(|report| report.system.is_peer() && !report.unfinished);
         let peer_samples = peer.map(|peer| peer.samples.clone());
         for report in self.systems.iter_mut().filter(|report| !report.unfinished) {
-            let values = || report.samples.iter().map(|sample| sample.value);
-            let ratio = |peer: &Vec<Sample>| median(values().zip(peer).map(|(value, peer)| value / peer.value));
-            report.summary = Some(Summary {
-                median: median(values()),
-                min: values().fold(f64::INFINITY, f64::min),
-                max: values().fold(0.0, f64::max),
-                ratio: peer_samples.as_ref().filter(|_| !report.system.is_peer()).map(ratio),
-                cpu_ms_per_flow: median(report.samples.iter().map(|sample| sample.cpu_ms_per_flow)),
-                peak_memory_mib: report.samples.iter().map(|sample| sample.peak_memory_mib).max().unwrap_or(0),
-            });
+            let peer_samples = if report.system.is_peer() { None } else { peer_samples.as_deref() };
+            report.summary = Some(Summary::new(&report.samples, peer_samples));
         }
+    }
+}
+
+impl Summary {
+    /// Takes the median of each figure, except for the memory.
+    fn new(samples: &[Sample], peer_samples: Option<&[Sample]>) -> Self {
+        let values = || samples.iter().map(|sample| sample.value);
+        let flow_times: Option<Vec<_>> = samples.iter().map(|sample| sample.flow_times).collect();
+        let work: Option<Vec<_>> = samples.iter().map(|sample| sample.database_work_per_flow).collect();
+        let replays: Option<Vec<_>> = samples.iter().map(|sample| Some(sample.replays? as f64)).collect();
+        Self {
+            median: median(values()),
+            min: values().fold(f64::INFINITY, f64::min),
+            max: values().fold(0.0, f64::max),
+            ratio: peer_samples.map(|peer| median(values().zip(peer).map(|(value, peer)| value / peer.value))),
+            cpu_ms_per_flow: median(samples.iter().map(|sample| sample.cpu_ms_per_flow)),
+            peak_memory_mib: samples.iter().map(|sample| sample.peak_memory_mib).max().unwrap_or(0),
+            repeated_steps: median(samples.iter().map(|sample| sample.repeated_steps as f64)),
+            refusals: median(samples.iter().map(|sample| sample.refusals as f64)),
+            replays: replays.map(median),
+            flow_times: flow_times.map(|times| FlowTimes {
+                median_ms: median(times.iter().map(|times| times.median_ms)),
+                p99_ms: median(times.iter().map(|times| times.p99_ms)),
+            }),
+            database_work_per_flow: work.map(|work| DatabaseWork {
+                statements: median(work.iter().map(|work| work.statements)),
+                commits: median(work.iter().map(|work| work.commits)),
+            }),
+        }
+    }
+
+    /// Returns the cells from the median on.
+    fn cells(&self, row: &Row) -> [String; 10] {
+        let metric = row.metric;
+        let seconds = |ms: f64| format!("{:.2} s", ms / 1_000.0);
+        let mut remarks = Vec::new();
+        if self.refusals > 0.0 {
+            remarks.push(format!("{} refusals", self.refusals));
+        }
+        if self.repeated_steps > 0.0 {
+            remarks.push(format!("{} repeated steps", self.repeated_steps));
+        }
+        if let Some(DatabaseWork { statements, commits }) = self.database_work_per_flow {
+            remarks.push(format!("{statements:.1} statements and {commits:.2} commits per flow"));
+        }
+        [
+            metric.describe(self.median),
+            format!("{}-{}", metric.round(self.min), metric.round(self.max)),
+            self.ratio.map(|ratio| format!("{ratio:.2}x")).unwrap_or_default(),
+            self.flow_times.map(|times| seconds(times.median_ms)).unwrap_or_default(),
+            self.flow_times.map(|times| seconds(times.p99_ms)).unwrap_or_default(),
+            format!("{:.2} ms", self.cpu_ms_per_flow),
+            if row.steps == 0 {
+                String::new()
+            } else {
+                format!("{:.2} ms", self.cpu_ms_per_flow / f64::from(row.steps))
+            },
+            format!("{} MiB", self.peak_memory_mib),
+            self.replays.map(|replays| replays.to_string()).unwrap_or_default(),
+            remarks.join(", "),
+        ]
     }
 }
 
 impl Metric {
     /// Formats a value with its unit.
     pub(super) fn describe(self, value: f64) -> String {
-        format!("{}{}", self.round(value), if self == Self::Throughput { "/s" } else { " ms" })
+        let unit = match self {
+            Self::Throughput => "/s",
+            Self::Latency | Self::FlowTime => " ms",
+            Self::Duration => " s",
+        };
+        format!("{}{unit}", self.round(value))
     }
 
     fn round(self, value: f64) -> String {
-        format!("{value:.*}", usize::from(self == Self::Latency))
+        match self {
+            Self::Throughput | Self::FlowTime => format!("{value:.0}"),
+            Self::Latency | Self::Duration => format!("{value:.1}"),
+        }
     }
 }
 
 impl Report {
     pub(super) fn print(&self) {
-        let line = |[row, system, median, range, ratio, cpu, memory]: [&str; 7]| {
-            println!("{row:<20} {system:<20} {median:>11} {range:>17} {ratio:>8} {cpu:>11} {memory:>9}");
-        };
         println!("on {}; load average {} at the start", self.machine.describe(), self.load_average);
-        line(["row", "system", "median", "range", "to peer", "CPU/flow", "memory"]);
+        let titles =
+            ["median", "range", "to peer", "flow p50", "flow p99", "CPU/flow", "CPU/step", "memory", "replays", ""];
+        print_line("row", "system", titles.map(String::from));
         for RowReport { row, systems } in &self.rows {
             for (index, report) in systems.iter().enumerate() {
                 let name = if index == 0 { row.name } else { "" };
-                let Some(summary) = &report.summary else {
-                    line([name, &report.system.name(), "unfinished", "", "", "", ""]);
-                    continue;
-                };
-                line([
-                    name,
-                    &report.system.name(),
-                    &row.metric.describe(summary.median),
-                    &format!("{}-{}", row.metric.round(summary.min), row.metric.round(summary.max)),
-                    &summary.ratio.map(|ratio| format!("{ratio:.2}x")).unwrap_or_default(),
-                    &format!("{:.2} ms", summary.cpu_ms_per_flow),
-                    &format!("{} MiB", summary.peak_memory_mib),
-                ]);
+                match &report.summary {
+                    Some(summary) => print_line(name, &report.system.name(), summary.cells(row)),
+                    None => println!("{name:<20} {:<20} unfinished", report.system.name()),
+                }
             }
         }
     }
+}
+
+fn print_line(row: &str, system: &str, cells: [String; 10]) {
+    let [median, range, ratio, p50, p99, flow_cpu, step_cpu, memory, replays, remarks] = cells;
+    let line = format!(
+        "{row:<20} {system:<20} {median:>9} {range:>13} {ratio:>7} {p50:>8} {p99:>8} {flow_cpu:>10} {step_cpu:>8} \
+         {memory:>8} {replays:>7}  {remarks}"
+    );
+    println!("{}", line.trim_end());
 }

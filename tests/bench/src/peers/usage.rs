@@ -1,7 +1,11 @@
-//! CPU time and memory of process trees, from `/proc`.
+//! CPU time and memory of process trees, from `/proc`, and the work of a PostgreSQL server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use anyhow::Context;
+use forebay_testkit::database;
+use serde::Serialize;
 
 use crate::report::{field, read};
 
@@ -45,4 +49,33 @@ fn with_descendants(roots: &[u32]) -> Vec<u32> {
         pids.push(pid);
     }
     pids
+}
+
+/// What a PostgreSQL server does for its clients. This includes their polls.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct DatabaseWork {
+    /// Including those that begin and end transactions.
+    pub(super) statements: f64,
+    /// Transactions that have written or locked a row.
+    pub(super) commits: f64,
+}
+
+impl DatabaseWork {
+    /// Returns the totals of the server at `url`, which must have loaded `pg_stat_statements`.
+    pub(super) fn so_far(url: &str) -> anyhow::Result<Self> {
+        // A transaction gets an ID only when it writes. The counters of `pg_stat_database` lag by up to ten seconds.
+        let sql = "CREATE EXTENSION IF NOT EXISTS pg_stat_statements;
+            SELECT sum(calls) FROM pg_stat_statements; SELECT txid_current()";
+        let [statements, commits]: [String; 2] =
+            database::query(url, sql)?.try_into().ok().context("expected two totals")?;
+        Ok(Self { statements: statements.parse()?, commits: commits.parse()? })
+    }
+
+    /// Divides the work since `before` among `flows`.
+    pub(super) fn per_flow(self, before: Self, flows: u64) -> Self {
+        Self {
+            statements: (self.statements - before.statements) / flows as f64,
+            commits: (self.commits - before.commits) / flows as f64,
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! The fixed workload: the pushes that start flows, and the API that their steps call.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -8,17 +9,18 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use forebay_platform::env::{self, Env};
-use forebay_testkit::http::{Connection, get};
+use forebay_testkit::http::{Connection, get, post};
 use forebay_testkit::process::free_address;
 use futures_util::future::try_join_all;
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use rustix::time::{ClockId, clock_gettime};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 
 const PUSH: &str = include_str!("../../../cases/github/push.json");
 const CONNECTIONS: u64 = 64;
+const PACED_CONNECTIONS: u64 = 16;
 const LOG_TAIL_LINES: usize = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two questions to a server that the benchmark is waiting for.
@@ -86,6 +88,26 @@ pub(crate) struct Api {
     _server: Server,
 }
 
+/// How the API answers. At first, it answers at once with 1 KB.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct Behavior {
+    /// The mean time for serving a request. It varies by a quarter either way.
+    pub(super) delay_ms: u32,
+    /// If this is not zero, a response is a list of that many objects.
+    pub(super) list_length: u32,
+    /// `None` if the API serves any number of requests at once.
+    pub(super) capacity: Option<Capacity>,
+}
+
+/// The number of requests that the API serves at once, and what it does with further ones.
+#[derive(Debug, Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Capacity {
+    /// It answers them with `503`.
+    RefusesBeyond(u32),
+    QueuesBeyond(u32),
+}
+
 /// What the API has seen.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Progress {
@@ -95,6 +117,8 @@ pub(crate) struct Progress {
     completed_at_ns: u64,
     /// Steps that arrived again.
     pub(super) repeated: u64,
+    /// Requests that were answered with `503`.
+    pub(super) refused: u64,
     /// Steps that arrived while another flow with the same key was between its first and last step.
     pub(super) overlapping: u64,
     /// Requests of slow flows that are not answered yet.
@@ -118,6 +142,18 @@ impl Api {
         Ok(progress)
     }
 
+    pub(super) async fn set_behavior(&self, behavior: &Behavior) -> anyhow::Result<()> {
+        let response = post(self.address, "/behavior", &serde_json::to_value(behavior)?).await?;
+        ensure!(response.status.is_success(), "the API did not change its behavior: {:?}", response.body);
+        Ok(())
+    }
+
+    /// Returns, by the ID of each flow, the [`now`] of the latest response since the behavior was set.
+    pub(super) async fn answer_times(&self) -> anyhow::Result<HashMap<String, Duration>> {
+        let times: HashMap<String, u64> = serde_json::from_slice(&get(self.address, "/answer-times").await?.body)?;
+        Ok(times.into_iter().map(|(id, nanoseconds)| (id, Duration::from_nanos(nanoseconds))).collect())
+    }
+
     /// Waits until `flows` flows have completed in total. Returns the [`now`] at which the last step arrived.
     pub(super) async fn wait_for(&self, flows: u64) -> anyhow::Result<Duration> {
         loop {
@@ -137,7 +173,7 @@ impl Api {
         let [random, ..] = env.id_entropy();
         env::sleep(POLL_INTERVAL + POLL_INTERVAL * u32::from(random) / 128).await;
         let start = now();
-        pushes.send_next(&mut connection, intake).await?;
+        pushes.send_one(pushes.next_number(), &mut connection, intake).await?;
         Ok(self.wait_for(completed + 1).await?.saturating_sub(start))
     }
 }
@@ -146,7 +182,7 @@ impl Api {
 #[derive(Debug, Clone)]
 pub(crate) struct Intake {
     pub(crate) address: SocketAddr,
-    /// The request path, in which `{key}` stands for the ordering key.
+    /// The request path, in which `{key}` stands for the ordering key, and `{tenant}` for the tenant.
     pub(crate) path: String,
 }
 
@@ -156,36 +192,66 @@ pub(crate) struct Pushes {
     name: &'static str,
     steps: u32,
     keys: u64,
+    /// Number of tenants that take turns.
+    pub(super) tenants: u64,
+    /// Whether a flow starts all of its steps at once.
+    pub(super) is_parallel: bool,
+    /// The least time from one push to the next.
+    pub(super) interval: Duration,
     sent: AtomicU64,
+}
+
+/// Returns the name of a tenant of the workload.
+pub(super) fn tenant_name(number: u64) -> String {
+    format!("tenant-{number}")
 }
 
 impl Pushes {
     pub(crate) fn new(name: &'static str, steps: u32, keys: u64) -> Self {
-        Self { name, steps, keys, sent: AtomicU64::new(0) }
+        Self { name, steps, keys, tenants: 1, is_parallel: false, interval: Duration::ZERO, sent: AtomicU64::new(0) }
     }
 
-    /// Sends `count` pushes over 64 connections, each with one request in flight.
-    pub(crate) async fn send(&self, count: u64, intakes: &[Intake]) -> anyhow::Result<()> {
-        let end = self.sent.load(Ordering::Relaxed) + count;
+    /// Sends `count` pushes over many connections, each with one request in flight. Returns their IDs, each with the
+    /// [`now`] at which it was sent.
+    pub(crate) async fn send(&self, count: u64, intakes: &[Intake]) -> anyhow::Result<Vec<(String, Duration)>> {
+        let first = self.sent.load(Ordering::Relaxed);
+        let start = now();
         let send_on_connection = async |intake: &Intake| {
             let mut connection = Connection::open(intake.address).await?;
-            while self.sent.load(Ordering::Relaxed) < end {
-                self.send_next(&mut connection, intake).await?;
+            let mut sent = Vec::new();
+            while self.sent.load(Ordering::Relaxed) < first + count {
+                let number = self.next_number();
+                if let Some(pause) = (start + self.interval * u32::try_from(number - first)?).checked_sub(now()) {
+                    env::sleep(pause).await;
+                }
+                sent.push((self.id(number), now()));
+                self.send_one(number, &mut connection, intake).await?;
             }
-            anyhow::Ok(())
+            anyhow::Ok(sent)
         };
-        let connections = intakes.iter().cycle().take(usize::try_from(CONNECTIONS.min(count))?);
-        try_join_all(connections.map(send_on_connection)).await.map(drop)
+        // A server may close a connection that waits for seconds.
+        let count_max = if self.interval.is_zero() { CONNECTIONS } else { PACED_CONNECTIONS };
+        let connections = intakes.iter().cycle().take(usize::try_from(count_max.min(count))?);
+        Ok(try_join_all(connections.map(send_on_connection)).await?.concat())
+    }
+
+    fn next_number(&self) -> u64 {
+        self.sent.fetch_add(1, Ordering::Relaxed)
+    }
+
+    fn id(&self, number: u64) -> String {
+        format!("{}-{number}", self.name)
     }
 
     /// Sends a push, and repeats it for as long as the system asks for that.
-    async fn send_next(&self, connection: &mut Connection, intake: &Intake) -> anyhow::Result<()> {
-        let number = self.sent.fetch_add(1, Ordering::Relaxed);
-        let id = format!("{}-{number}", self.name);
+    async fn send_one(&self, number: u64, connection: &mut Connection, intake: &Intake) -> anyhow::Result<()> {
+        let id = self.id(number);
         let key = format!("{}-{}", self.name, number % self.keys);
+        let path = intake.path.replace("{key}", &key).replace("{tenant}", &tenant_name(number % self.tenants));
+        let parallel = if self.is_parallel { r#""parallel":true,"# } else { "" };
         loop {
-            let body = format!(r#"{{"id":"{id}","key":"{key}","steps":{},{}"#, self.steps, &PUSH[1..]);
-            let request = Request::post(intake.path.replace("{key}", &key))
+            let body = format!(r#"{{"id":"{id}","key":"{key}","steps":{},{parallel}{}"#, self.steps, &PUSH[1..]);
+            let request = Request::post(&path)
                 .header("host", "localhost")
                 .header("content-type", "application/json")
                 .header("idempotency-key", &id);

@@ -1,8 +1,8 @@
-//! Reports a GitHub push to an API, in as many sequential steps as the push asks for.
+//! Reports a GitHub push to an API, in as many steps as the push asks for.
 //!
 //! `tests/packs/ts-steps` and `tests/bench/peers/flow.js` are the same flow. Keep them alike.
 
-use forebay_sdk::{Connector, Context, Failure};
+use forebay_sdk::{Connector, Context, Failure, try_join_all};
 use serde::{Deserialize, Serialize};
 
 struct Steps;
@@ -11,16 +11,24 @@ forebay_sdk::export!(Steps);
 
 impl Connector for Steps {
     async fn run(ctx: &Context) -> Result<(), Failure> {
-        let Push { id, key, steps, after, repository } = ctx.event().json()?;
-        let mut status =
-            Status { id, key, steps, step: 0, commit: after, repository: repository.full_name, token: String::new() };
-        for step in 0..steps {
-            status.step = step;
-            let created: Created = ctx.destination("api").post("/statuses").json(&status).await?.json()?;
-            status.token = created.token;
+        let push: Push = ctx.event().json()?;
+        if push.parallel {
+            try_join_all((0..push.steps).map(|step| send(ctx, &push, step, None))).await?;
+            return Ok(());
+        }
+        let mut token = String::new();
+        for step in 0..push.steps {
+            let mut created = send(ctx, &push, step, Some(&token)).await?;
+            token = created.items.pop().unwrap_or(created).token;
         }
         Ok(())
     }
+}
+
+async fn send(ctx: &Context, push: &Push, step: u32, token: Option<&str>) -> Result<Created, Failure> {
+    let Push { id, key, steps, after, repository, .. } = push;
+    let status = Status { id, key, steps: *steps, step, commit: after, repository: &repository.full_name, token };
+    ctx.destination("api").post("/statuses").json(&status).await?.json()
 }
 
 #[derive(Deserialize)]
@@ -28,6 +36,8 @@ struct Push {
     id: String,
     key: String,
     steps: u32,
+    #[serde(default)]
+    parallel: bool,
     after: String,
     repository: Repository,
 }
@@ -38,18 +48,21 @@ struct Repository {
 }
 
 #[derive(Serialize)]
-struct Status {
-    id: String,
-    key: String,
+struct Status<'a> {
+    id: &'a str,
+    key: &'a str,
     steps: u32,
     step: u32,
-    commit: String,
-    repository: String,
-    /// From the previous response.
-    token: String,
+    commit: &'a str,
+    repository: &'a str,
+    /// From the previous response, unless the steps are parallel.
+    token: Option<&'a str>,
 }
 
-#[derive(Deserialize)]
+/// Has the token for the next request, or a list whose last item has it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Created {
     token: String,
+    items: Vec<Created>,
 }
