@@ -62,7 +62,7 @@ impl<'c> Connection<'c> {
         Self::new(Target::Sqlite(connection, Some(is_busy)))
     }
 
-    /// Wraps the connection of SQLite's writer.
+    /// Wraps the connection to a stopped SQLite store.
     pub fn inline(connection: &'c mut InlineConnection) -> Self {
         Self::new(Target::Inline(connection))
     }

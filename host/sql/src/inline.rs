@@ -1,17 +1,13 @@
-//! The SQLite writer's connection, which executes statements on the calling thread.
+//! A connection that reads a stopped SQLite store without changing its files, for [moving it](crate::transfer).
 //!
-//! sqlx gives each SQLite connection a thread, and passes every statement and row through a channel. That suits reads,
-//! which must not block the runtime. The writer has a thread of its own, and spent more time switching to sqlx's than in
-//! SQLite. Without that cost there is also no reason to batch: a statement runs once for each row, which spares SQLite the
-//! temporary tables of `UPDATE .. FROM`.
+//! That needs an option which sqlx cannot set before it first uses a connection. This one executes statements on the
+//! calling thread, through rusqlite.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rusqlite::config::DbConfig;
+use rusqlite::params_from_iter;
 use rusqlite::types::{ToSqlOutput, ValueRef};
-use rusqlite::{OpenFlags, Statement};
 
 use crate::error::{SqlError, corrupt};
 use crate::request::{Command, CommitError, Output};
@@ -25,16 +21,6 @@ pub struct InlineConnection(
 );
 
 impl InlineConnection {
-    /// Opens an existing database, and keeps up to `statements_max` prepared statements.
-    pub(crate) fn open(path: &Path, statements_max: usize) -> Result<Self, SqlError> {
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = rusqlite::Connection::open_with_flags(path, flags)?;
-        connection.set_prepared_statement_cache_capacity(statements_max);
-        // Otherwise SQLite plans a statement again whenever a bound value might select a partial index.
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
-        Ok(Self(Mutex::new(connection)))
-    }
-
     /// Executes a script, and discards its rows.
     pub fn execute_raw(&mut self, sql: &str) -> Result<(), SqlError> {
         Ok(self.0.get_mut().execute_batch(sql)?)
@@ -58,35 +44,23 @@ impl InlineConnection {
             connection.prepare_cached(command.text())?.raw_execute()?;
             return Ok(output);
         };
-        let mut statement = connection.prepare_cached(query.single_row_sql())?;
-        let mut names = None;
-        for values in query.row_values() {
-            bind(&mut statement, values)?;
-            let mut rows = statement.raw_query();
-            while let Some(row) = rows.next()? {
-                let names =
-                    names.get_or_insert_with(|| row.as_ref().column_names().into_iter().map(Into::into).collect());
-                output.rows.push(Row::Inline(read(row, names)?));
-            }
-            drop(rows);
-            output.affected += if statement.readonly() { 0 } else { connection.changes() };
+        let (sql, values) = query.for_sqlite();
+        let mut statement = connection.prepare_cached(sql)?;
+        let names: Arc<[String]> = statement.column_names().into_iter().map(String::from).collect();
+        let mut rows = statement.query(params_from_iter(values.map(parameter)))?;
+        while let Some(row) = rows.next()? {
+            output.rows.push(Row::Inline(read(row, &names)?));
         }
-        match command.expected_rows() {
-            Some(rows) if rows as u64 != output.affected => Err(command.row_count_error(rows)),
-            Some(_) | None => Ok(output),
-        }
+        Ok(output)
     }
 }
 
-fn bind(statement: &mut Statement<'_>, values: &[Value]) -> rusqlite::Result<()> {
-    (1_usize..).zip(values).try_for_each(|(index, value)| {
-        let value = match value {
-            Value::Null(_) => ValueRef::Null,
-            Value::Integer(number) => ValueRef::Integer(*number),
-            Value::Text(text) => ValueRef::Text(text.as_bytes()),
-            Value::Blob(bytes) => ValueRef::Blob(bytes),
-        };
-        statement.raw_bind_parameter(index, ToSqlOutput::Borrowed(value))
+fn parameter(value: Option<&Value>) -> ToSqlOutput<'_> {
+    ToSqlOutput::Borrowed(match value {
+        None | Some(Value::Null(_)) => ValueRef::Null,
+        Some(Value::Integer(number)) => ValueRef::Integer(*number),
+        Some(Value::Text(text)) => ValueRef::Text(text.as_bytes()),
+        Some(Value::Blob(bytes)) => ValueRef::Blob(bytes),
     })
 }
 

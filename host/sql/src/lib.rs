@@ -52,8 +52,8 @@
 //! - The condition of an `UPDATE` starts with `key = :parameter`, and rows are looked up by that column. A key of two
 //!   columns is written in parentheses: `(a = :a AND b = :b)`.
 //! - MySQL looks up the rows of a `{batch}` join by equalities only. Use `{union_all}` to read a range of a key.
-//! - SQLite's writer executes a batch [row by row](inline). Its other connections pad a batch with rows of NULLs, which
-//!   must have no effect. An `INSERT` skips the rows whose first column is NULL.
+//! - SQLite pads a batch with rows of NULLs, which must have no effect. An `INSERT` skips the rows whose first column is
+//!   NULL.
 
 // Statements and their results.
 pub mod codes;

@@ -8,7 +8,7 @@ use sqlx::sqlite::SqliteArguments;
 
 use crate::dialect::{Engine, Lock};
 use crate::postgres::types::Parameters;
-use crate::translate::{Execution, Gap, Template, translate, translate_single_row};
+use crate::translate::{Execution, Gap, Template, translate};
 use crate::values::Value;
 use crate::{literal, syntax};
 
@@ -41,8 +41,6 @@ pub struct Sql {
 
 struct Translations {
     sqlite: Template,
-    /// For one row of a batch.
-    sqlite_row: String,
     mysql: Template,
     postgres: Template,
     prepared: [OnceLock<Prepared>; SQLITE_SIZES],
@@ -77,8 +75,7 @@ impl Sql {
         self.translations.get_or_init(|| {
             let [sqlite, mysql, postgres] = [Engine::Sqlite, Engine::MYSQL_BASIC, Engine::Postgres]
                 .map(|engine| translate(engine, &self.text, &self.names));
-            let sqlite_row = translate_single_row(&self.text, &self.names);
-            Box::new(Translations { sqlite, sqlite_row, mysql, postgres, prepared: Default::default() })
+            Box::new(Translations { sqlite, mysql, postgres, prepared: Default::default() })
         })
     }
 
@@ -251,15 +248,10 @@ impl Query {
         });
     }
 
-    /// Returns the SQLite statement to execute with each of [`Query::row_values`].
-    pub(crate) fn single_row_sql(&self) -> &str {
-        &self.sql.translations().sqlite_row
-    }
-
-    /// Returns the values of each row, in the order of the statement's parameters.
-    pub(crate) fn row_values(&self) -> impl Iterator<Item = &[Value]> {
-        let columns = self.sql.names.len();
-        (0..self.rows).map(move |row| &self.values[row * columns..][..columns])
+    /// Returns the statement for SQLite, and the value of each of its parameters. `None` pads the batch.
+    pub(crate) fn for_sqlite(&self) -> (&str, impl Iterator<Item = Option<&Value>>) {
+        let prepared = self.sql.prepared(self.rows);
+        (&prepared.sql, prepared.slots.iter().map(|(index, _)| self.values.get(*index)))
     }
 
     /// Appends the statement for SQLite, and moves the values to `arguments`. Padding rows are all NULL.

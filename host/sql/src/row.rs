@@ -86,7 +86,7 @@ impl Row {
     }
 }
 
-/// A result row of SQLite's writer (see `inline`).
+/// A result row of a stopped SQLite store (see `inline`).
 pub struct InlineRow {
     pub(crate) names: Arc<[String]>,
     pub(crate) values: Vec<Value>,

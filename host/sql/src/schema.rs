@@ -3,14 +3,16 @@
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
+use std::ptr::null_mut;
 use std::time::Duration;
 
+use forebay_platform::env;
+use rusqlite::ffi;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqliteSynchronous};
 use sqlx::{ConnectOptions, Connection as _};
 
 use crate::connection::Connection;
 use crate::error::{Class, SqlError};
-use crate::inline::InlineConnection;
 use crate::migrations::{self, MIGRATIONS, MigrationError, MigrationReport};
 use crate::query;
 
@@ -114,7 +116,8 @@ pub(crate) async fn migrate(data: &Path) -> Result<MigrationReport, SqlError> {
     Ok(report)
 }
 
-/// A connection to the SQLite database for setting it up, inspecting or repairing it. Its commits are synced.
+/// A connection to the SQLite database for setting it up, inspecting or repairing it. Its commits are synced, unless it
+/// [becomes the writer's](Self::become_writer).
 pub struct FileConnection(SqliteConnection);
 
 impl FileConnection {
@@ -141,6 +144,32 @@ impl FileConnection {
     /// Connects to the database in the directory `data` in order to read it, even while a host has it open.
     pub async fn open_unlocked(data: &Path) -> Result<Self, SqlError> {
         Ok(Self(options(&data.join(DATABASE_FILE)).pragma("query_only", "ON").connect().await?))
+    }
+
+    /// Gives the connection the settings of the store's writer.
+    ///
+    /// Its commits then neither sync nor checkpoint, which the store's `durability` and `wal_checkpoint` do instead.
+    ///
+    /// A cache of 8 MiB holds the upper levels and the rightmost pages of every index. A larger one is slower, because in
+    /// a database below 1 GiB, SQLite walks the whole cache after each commit that has reordered pages.
+    pub async fn become_writer(&mut self) -> Result<(), SqlError> {
+        env::threaded(self.stabilize_query_plans()).await?;
+        // The last statement opens the WAL.
+        let settings = "PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0; PRAGMA cache_size = -8192; PRAGMA schema_version";
+        self.connection().execute_raw(settings).await
+    }
+
+    /// Keeps SQLite from planning a statement again whenever a bound value might select a partial index.
+    async fn stabilize_query_plans(&mut self) -> Result<(), SqlError> {
+        let mut handle = self.0.lock_handle().await?;
+        let database = handle.as_raw_handle().as_ptr();
+        // SAFETY: the handle is open and locked, and this option takes an integer and a pointer that may be null.
+        #[expect(unsafe_code, reason = "neither sqlx nor a pragma sets this option")]
+        let code = unsafe { ffi::sqlite3_db_config(database, ffi::SQLITE_DBCONFIG_ENABLE_QPSG, 1, null_mut::<i32>()) };
+        if code != ffi::SQLITE_OK {
+            return Err(SqlError::from_sqlite(code, "failed to enable stable query plans"));
+        }
+        Ok(())
     }
 
     /// Borrows the connection to send statements.
@@ -263,37 +292,12 @@ pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
 /// Returns the options for migrations and other writes that sync by themselves.
 pub(crate) fn writer_options(path: &Path) -> SqliteConnectOptions {
     options(path)
-        .thread_name(|_| "store-setup".to_owned())
+        .thread_name(|_| "store-sqlite".to_owned())
         .page_size(PAGE_BYTES)
         .journal_mode(SqliteJournalMode::Wal)
         .synchronous(SqliteSynchronous::Full)
         .busy_timeout(WRITER_BUSY_MAX)
         .pragma("journal_size_limit", WAL_BYTES_MAX.to_string())
-}
-
-/// Replaces `connection`, which has checked the database at `path`, with a connection for the writer.
-///
-/// Its commits neither sync nor checkpoint, which the store's `durability` and `wal_checkpoint` do instead.
-///
-/// A cache of 8 MiB holds the upper levels and the rightmost pages of every index. A larger one is slower, because in a
-/// database below 1 GiB, SQLite walks the whole cache after each commit that has reordered pages.
-pub async fn into_writer(connection: FileConnection, path: &Path) -> Result<InlineConnection, SqlError> {
-    let mut writer = InlineConnection::open(path, STATEMENTS_MAX)?;
-    let busy_ms = WRITER_BUSY_MAX.as_millis();
-    writer.execute_raw(&format!(
-        "PRAGMA busy_timeout = {busy_ms};
-        PRAGMA synchronous = NORMAL;
-        PRAGMA fullfsync = ON;
-        PRAGMA wal_autocheckpoint = 0;
-        PRAGMA journal_size_limit = {WAL_BYTES_MAX};
-        PRAGMA cache_size = -8192;
-        PRAGMA temp_store = MEMORY;
-        PRAGMA automatic_index = OFF;
-        PRAGMA schema_version;"
-    ))?;
-    // The last statement has opened the WAL, so closing the other connection does not delete it.
-    connection.close().await?;
-    Ok(writer)
 }
 
 /// Returns the options for the WAL checkpoint connection.

@@ -105,19 +105,6 @@ impl Template {
 ///
 /// Panics if a batched statement has none of the documented forms.
 pub(crate) fn translate(engine: Engine, text: &str, names: &[&str]) -> Template {
-    translate_with(engine, text, names, |translator| translator.statement())
-}
-
-/// Translates `text` into an SQLite statement for one row of its batch. The parameters are numbered like `names`.
-pub(crate) fn translate_single_row(text: &str, names: &[&str]) -> String {
-    let template = translate_with(Engine::Sqlite, text, names, |translator| translator.single_row());
-    let mut sql = String::new();
-    let execution = Execution { engine: Engine::Sqlite, rows: 1, lock: None };
-    template.render(&mut sql, execution, &mut |sql, gap| sql.push_str(&format!("?{}", gap.first_value(0) + 1)));
-    sql
-}
-
-fn translate_with(engine: Engine, text: &str, names: &[&str], form: fn(&mut Translator<'_>) -> Option<()>) -> Template {
     let mut tokens = Vec::new();
     let mut is_spaced = Vec::new();
     let mut rest = text;
@@ -131,7 +118,7 @@ fn translate_with(engine: Engine, text: &str, names: &[&str], form: fn(&mut Tran
     let output = Template::default();
     let mut translator =
         Translator { engine, tokens: &tokens, is_spaced: &is_spaced, names, joins_batch: false, output };
-    form(&mut translator).unwrap_or_else(|| panic!("unsupported form of batched statement: {text}"));
+    translator.statement().unwrap_or_else(|| panic!("unsupported form of batched statement: {text}"));
     translator.output
 }
 
@@ -178,26 +165,6 @@ impl Translator<'_> {
             (["DELETE", "FROM", table, "WHERE", key, "IN", BATCH], _) => self.delete(table, key),
             _ => return None,
         }
-        Some(())
-    }
-
-    fn single_row(&mut self) -> Option<()> {
-        let tokens = self.tokens;
-        let end = self.tokens.len();
-        match (tokens, tokens.iter().position(|token| *token == BATCH)) {
-            ([.., "{union_all}"], None) => self.copy(0..end - 1),
-            (_, None) => self.copy(0..end),
-            (["SELECT", ..], Some(_)) => self.text("WITH batch AS (SELECT 1) ").copy(0..end),
-            (["INSERT", ..], Some(batch)) => {
-                let row = self.inserted_row(batch)?;
-                self.text("INSERT OR FAIL").copy(1..batch - 1).text(" ").values(&row).copy(batch + 1..end)
-            }
-            (["UPDATE", ..], Some(batch)) => self.text("UPDATE OR FAIL").copy(1..batch - 1).copy(batch + 1..end),
-            (["DELETE", "FROM", table, "WHERE", key, "IN", BATCH], _) => {
-                self.text(&format!("DELETE FROM {table} WHERE {key} = ?1"))
-            }
-            _ => return None,
-        };
         Some(())
     }
 
@@ -520,25 +487,6 @@ mod tests {
             UPDATE (SELECT $a0 AS column1, $b0 AS column2 UNION ALL SELECT $a1, $b1) AS batch STRAIGHT_JOIN t FORCE INDEX (PRIMARY) ON a = batch.column1 AND b < batch.column2 SET b = batch.column2
             UPDATE t SET b = batch.column2 FROM (SELECT unnest($a[]) AS column1, unnest($b[]) AS column2) AS batch WHERE a = ANY (ARRAY[batch.column1]) AND ( a = batch.column1 AND b < batch.column2) IS TRUE
         "#]].assert_eq(&rendered(text, &["a", "b"]));
-    }
-
-    #[test]
-    fn single_rows() {
-        let statements = [
-            "SELECT b FROM {batch} {join} t ON a = :a AND b > :b FOR UPDATE OF t",
-            "SELECT b FROM t WHERE a = :a LIMIT :b {union_all}",
-            "INSERT INTO t (b, a) VALUES {batch} ON CONFLICT (a) DO NOTHING",
-            "UPDATE t {index:PRIMARY} SET b = :b FROM {batch} WHERE a = :a AND b < :b",
-            "DELETE FROM t WHERE a IN {batch}",
-        ];
-        let translate = |text| Vec::from_iter(translate_single_row(text, &["a", "b"]).split_whitespace()).join(" ");
-        expect![[r#"
-            WITH batch AS (SELECT 1) SELECT b FROM batch CROSS JOIN t ON a = ?1 AND b > ?2
-            SELECT b FROM t WHERE a = ?1 LIMIT coalesce(?2, 0)
-            INSERT OR FAIL INTO t (b, a) VALUES (?2, ?1) ON CONFLICT (a) DO NOTHING
-            UPDATE OR FAIL t SET b = ?2 WHERE a = ?1 AND b < ?2
-            DELETE FROM t WHERE a = ?1"#]]
-        .assert_eq(&statements.map(translate).join("\n"));
     }
 
     #[test]

@@ -7,7 +7,6 @@ use forebay_platform::env;
 use forebay_sql::SqlError;
 use forebay_sql::connection::Connection;
 use forebay_sql::file_identity::FileIdentity;
-use forebay_sql::inline::InlineConnection;
 use forebay_sql::read_pool::ReadPool;
 use forebay_sql::schema::{self, FileConnection};
 use forebay_sql::sequences::{Reservation, Sequences};
@@ -75,14 +74,14 @@ pub(crate) struct WriterConnection {
 }
 
 enum Database {
-    File { connection: InlineConnection, file: FileIdentity, wal: Arc<WalFile> },
+    File { connection: FileConnection, file: FileIdentity, wal: Arc<WalFile> },
     Server(Session),
 }
 
 impl Database {
     fn connection(&mut self) -> Connection<'_> {
         match self {
-            Database::File { connection, .. } => Connection::inline(connection),
+            Database::File { connection, .. } => connection.connection(),
             Database::Server(session) => session.connection(),
         }
     }
@@ -90,9 +89,9 @@ impl Database {
 
 impl WriterConnection {
     /// Takes over from a connection to a migrated SQLite database.
-    pub(crate) async fn for_file(connection: FileConnection, path: &Path) -> Result<Self, SqlError> {
+    pub(crate) async fn for_file(mut connection: FileConnection, path: &Path) -> Result<Self, SqlError> {
         let file = FileIdentity::from_path(path)?;
-        let connection = schema::into_writer(connection, path).await?;
+        connection.become_writer().await?;
         let mut database = Database::File { connection, file, wal: Arc::new(WalFile::open(path)?) };
         let sequences = Sequences::load(&mut database.connection()).await?;
         Ok(Self { database, sequences, reserves_ordinals: false, authority: Authority::default() })
@@ -124,9 +123,11 @@ impl WriterConnection {
 
     /// Checkpoints the rest of the WAL. No write can intervene, so the next transaction restarts the WAL
     /// unless a read is still using it.
-    pub(crate) fn restart_wal(&mut self) -> Result<(), SqlError> {
+    pub(crate) async fn restart_wal(&mut self) -> Result<(), SqlError> {
         match &mut self.database {
-            Database::File { connection, .. } => connection.execute_raw("PRAGMA wal_checkpoint(PASSIVE)"),
+            Database::File { connection, .. } => {
+                connection.connection().execute_raw("PRAGMA wal_checkpoint(PASSIVE)").await
+            }
             Database::Server { .. } => Ok(()),
         }
     }
@@ -134,7 +135,11 @@ impl WriterConnection {
     /// Closes the connection. On SQLite, checkpoints and truncates the WAL first.
     pub(crate) async fn close(self) -> Result<(), SqlError> {
         match self.database {
-            Database::File { mut connection, .. } => connection.execute_raw("PRAGMA wal_checkpoint(TRUNCATE)"),
+            Database::File { mut connection, .. } => {
+                let result = connection.connection().execute_raw("PRAGMA wal_checkpoint(TRUNCATE)").await;
+                // Dropping the connection would close it in the background, after the data directory is unlocked.
+                result.and(env::threaded(connection.close()).await)
+            }
             Database::Server(session) => {
                 session.close().await;
                 Ok(())

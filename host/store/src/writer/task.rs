@@ -116,12 +116,10 @@ impl Task {
                 let rows = group.rows;
                 let body_bytes = group.body_bytes;
                 if checkpointer.take_restart() {
-                    self.restart_wal();
+                    self.restart_wal().await;
                 }
                 self.commit(group).await;
                 checkpointer.record_write(rows, body_bytes);
-                // The commit has blocked this thread, which also runs the checkpoint task.
-                tokio::task::yield_now().await;
                 continue;
             }
             let mut commit = std::pin::pin!(self.commit(group));
@@ -213,9 +211,9 @@ impl Task {
         }
     }
 
-    fn restart_wal(&mut self) {
+    async fn restart_wal(&mut self) {
         if let Some(conn) = &mut self.conn
-            && let Err(error) = conn.restart_wal()
+            && let Err(error) = conn.restart_wal().await
         {
             self.deps.sync_failure.observe(&error);
             tracing::warn!(%error, "failed to restart the WAL");
