@@ -178,7 +178,7 @@ impl<'a> Bench<'a> {
             is_ordered: system != System::Dbos,
             pids,
             api: &api,
-            postgres_url: url.as_deref(),
+            postgres,
             duration: self.args.seconds,
             env: self.env,
         };

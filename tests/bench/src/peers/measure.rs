@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use forebay_platform::env::{self, Env};
+use forebay_testkit::database::DatabaseServer;
 use serde::Serialize;
 
 use super::rows::{Flow, Metric, Row, Traffic};
@@ -62,7 +63,7 @@ pub(super) struct Measurement<'a> {
     /// The roots of the system's process trees.
     pub(super) pids: Vec<u32>,
     pub(super) api: &'a Api,
-    pub(super) postgres_url: Option<&'a str>,
+    pub(super) postgres: Option<&'a DatabaseServer>,
     /// The approximate duration, without the warm-up.
     pub(super) duration: Duration,
     pub(super) env: &'a Env,
@@ -91,7 +92,7 @@ impl Measurement<'_> {
     async fn measure(&self) -> anyhow::Result<Sample> {
         let (warm_up_flows, rate) = self.warm_up().await?;
         let replays_before = self.system.replays().await?;
-        let work_before = self.postgres_url.map(DatabaseWork::so_far).transpose()?;
+        let work_before = self.postgres.map(DatabaseWork::so_far).transpose()?;
         let cpu_before = usage::cpu_time(&self.pids);
         let Measured { flows, value, flow_times } = match (self.row.traffic, self.row.metric) {
             (Some(traffic), _) => self.measure_traffic(&traffic).await?,
@@ -99,7 +100,7 @@ impl Measurement<'_> {
             (None, _) => self.measure_latency(warm_up_flows).await?,
         };
         let cpu = usage::cpu_time(&self.pids).saturating_sub(cpu_before);
-        let work_after = self.postgres_url.map(DatabaseWork::so_far).transpose()?;
+        let work_after = self.postgres.map(DatabaseWork::so_far).transpose()?;
         let replays_after = self.system.replays().await?;
         let progress = self.verify(warm_up_flows + flows).await?;
         Ok(Sample {

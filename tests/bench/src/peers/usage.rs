@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
-use forebay_testkit::database;
+use forebay_testkit::database::DatabaseServer;
 use serde::Serialize;
 
 use crate::report::{field, read};
@@ -61,13 +61,12 @@ pub(super) struct DatabaseWork {
 }
 
 impl DatabaseWork {
-    /// Returns the totals of the server at `url`, which must have loaded `pg_stat_statements`.
-    pub(super) fn so_far(url: &str) -> anyhow::Result<Self> {
+    /// Returns the totals of `server`, which must have loaded `pg_stat_statements`.
+    pub(super) fn so_far(server: &DatabaseServer) -> anyhow::Result<Self> {
         // A transaction gets an ID only when it writes. The counters of `pg_stat_database` lag by up to ten seconds.
         let sql = "CREATE EXTENSION IF NOT EXISTS pg_stat_statements;
             SELECT sum(calls) FROM pg_stat_statements; SELECT txid_current()";
-        let [statements, commits]: [String; 2] =
-            database::query(url, sql)?.try_into().ok().context("expected two totals")?;
+        let [statements, commits]: [String; 2] = server.query(sql)?.try_into().ok().context("expected two totals")?;
         Ok(Self { statements: statements.parse()?, commits: commits.parse()? })
     }
 

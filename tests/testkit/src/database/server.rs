@@ -142,6 +142,11 @@ impl DatabaseServer {
         super::execute(&self.superuser_url(), sql)
     }
 
+    /// Like [`Self::execute`], and returns the first column of each row as text.
+    pub fn query(&self, sql: &str) -> anyhow::Result<Vec<String>> {
+        super::query(&self.superuser_url(), sql)
+    }
+
     /// Kills the server and restarts it, which runs crash recovery.
     pub fn kill_and_restart(&mut self) -> anyhow::Result<()> {
         self.kill();
