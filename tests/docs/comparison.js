@@ -18,6 +18,7 @@ const number = (value, digits = 0) =>
   value.toLocaleString("en-US", { minimumFractionDigits: digits, maximumFractionDigits: digits });
 const rate = (value) => `${number(value)}/s`;
 const time = (value) => `${number(value, value < 100 ? 1 : 0)} ms`;
+const seconds = (value) => `${number(value, 1)} s`;
 const memory = (value) => `${number(value)} MiB`;
 /** Wraps a paragraph at 100 columns. */
 const wrap = (text) => text.replace(/\s+/g, " ").replace(/(.{1,100})( |$)/g, "$1\n");
@@ -62,7 +63,7 @@ function table(result) {
       });
       return `| ${label} | ${cells.join(" | ")} |\n`;
     };
-    const format = metric === "flows_per_second" ? rate : time;
+    const format = { flows_per_second: rate, seconds }[metric] ?? time;
     const medians = line(
       `\`${name}\``,
       ({ median, ratio }) => format(median) + (ratio ? ` (${+ratio.toFixed(2)})` : ""),
