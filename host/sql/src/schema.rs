@@ -155,7 +155,8 @@ impl FileConnection {
     pub async fn become_writer(&mut self) -> Result<(), SqlError> {
         env::threaded(self.stabilize_query_plans()).await?;
         // The last statement opens the WAL.
-        let settings = "PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0; PRAGMA cache_size = -8192; PRAGMA schema_version";
+        let settings = "PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0;
+            PRAGMA cache_size = -8192; PRAGMA schema_version";
         self.connection().execute_raw(settings).await
     }
 
