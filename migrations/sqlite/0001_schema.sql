@@ -623,11 +623,14 @@ CREATE TABLE message (
     -- Log entry of the attempt that succeeded.
     success_duration_ms INTEGER,
     success_response    BLOB,
-    -- For an action: its name, and the pack, generation and queue class of the WorkItem that emitted it.
+    -- For an action: its name, and the pack and generation of the WorkItem that emitted it.
     action              TEXT,
     action_pack         TEXT,
     action_generation   INTEGER,
-    queue_class         INTEGER,
+    -- The class of the WorkItem that emitted the message. Bulk work has a lane of its own.
+    queue_class         INTEGER NOT NULL DEFAULT 1,
+    -- For a step: the milliseconds by which its first attempt ranks ahead of its due time.
+    head_start_ms       INTEGER NOT NULL DEFAULT 0,
     -- For a step: its number * 8, plus 1 if it reports uncertainty, 2 if it throttles its lane and 4 if it is a timer.
     step                INTEGER,
     -- Start of the present wait, unless the sender chose the due time. A value in the future reveals a wrong clock.

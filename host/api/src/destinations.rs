@@ -101,8 +101,8 @@ pub struct DestinationSettings {
     pub headers: BTreeMap<String, String>,
     /// Header that carries the idempotency key of a step.
     pub idempotency_header: String,
-    /// Maximum number of in-flight messages per lane.
-    pub in_flight_messages: u32,
+    /// Exact limit on each tenant's unordered messages in flight, or null if the limit follows the destination.
+    pub in_flight_messages: Option<u32>,
     /// Maximum in-flight data per lane, in MiB.
     pub in_flight_mib: u64,
     /// Ordering mode: `none`, `exact` or `hashed`.
@@ -184,7 +184,7 @@ impl From<&Destination> for DestinationSettings {
                 .map(|(name, value)| (name.to_string(), value.to_str().unwrap_or_default().into()))
                 .collect(),
             idempotency_header: destination.idempotency_header.to_string(),
-            in_flight_messages: destination.limits.messages,
+            in_flight_messages: destination.limits.adaptive_max.is_none().then_some(destination.limits.messages),
             in_flight_mib: destination.limits.bytes >> 20,
             ordering: ordering.to_owned(),
             ordering_domains,

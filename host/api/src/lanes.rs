@@ -1,6 +1,6 @@
 //! Request and response types for Destination Lanes and gates.
 
-use forebay_core::lanes::BlockReason;
+use forebay_core::lanes::{BlockReason, LimitReason};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::ShardId;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -28,7 +28,8 @@ pub const LANES_LISTED_MAX: usize = 1_000;
 /// A Destination Lane.
 #[apply(response!)]
 pub struct LaneView {
-    /// Lane name: `tenant/destination`, followed by `#domain` or `:key` for an ordered lane.
+    /// Lane name: `tenant/destination`, followed by `#bulk` for the lane of bulk runs, or by `#domain` or `:key` for an
+    /// ordered lane.
     pub lane: String,
     /// Tenant name.
     pub tenant: TenantName,
@@ -54,6 +55,10 @@ pub struct LaneView {
     pub in_flight_messages: u32,
     /// Total size of the in-flight messages, in bytes.
     pub in_flight_bytes: u64,
+    /// Number of messages that may be in flight at present. A lane for bulk runs shares it with the regular lane.
+    pub limit: u32,
+    /// Why the limit has that value.
+    pub limit_reason: LimitReason,
     /// Earliest time at which a pending message becomes eligible.
     pub eligible_from: Option<Timestamp>,
     /// Reason why the lane's head is due but not being sent, or null if the lane is not blocked.

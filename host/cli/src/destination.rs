@@ -223,7 +223,8 @@ fn destination_table(destinations: &[DestinationStatus]) -> String {
             &display_or(&destination.version, NONE),
             &display_or(&settings.map(|settings| &settings.url), NONE),
             &display_or(&settings.map(|settings| &settings.ordering), NONE),
-            &display_or(&settings.map(|settings| &settings.in_flight_messages), NONE),
+            &settings
+                .map_or(NONE.to_owned(), |settings| display_or(&settings.in_flight_messages, "adaptive").to_string()),
             &display_or(&settings.map(|settings| &settings.weight), NONE),
         ]);
     }
@@ -300,7 +301,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("permanent_statuses", optional(&permanent_statuses)),
             ("response_rules", optional(&rules)),
             ("headers", optional(&headers)),
-            ("in_flight_messages", Some(&settings.in_flight_messages)),
+            ("in_flight_messages", optional(&settings.in_flight_messages)),
             ("in_flight_mib", Some(&settings.in_flight_mib)),
             ("ordering", Some(&settings.ordering)),
             ("ordering_domains", optional(&settings.ordering_domains)),

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use clap::Subcommand;
 use forebay_api as api;
+use forebay_core::lanes::LimitReason;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, ParseNameError, TenantName};
 
@@ -126,7 +127,7 @@ fn query(tenant: Option<TenantName>, destination: Option<DestinationName>) -> Qu
 
 fn lane_table(lanes: &api::Lanes) -> String {
     let mut table =
-        Table::new(["LANE", "SHARD", "GATE", "CIRCUIT", "PENDING", "IN FLIGHT", "ELIGIBLE FROM", "BLOCKED"]);
+        Table::new(["LANE", "SHARD", "GATE", "CIRCUIT", "PENDING", "IN FLIGHT", "LIMIT", "ELIGIBLE FROM", "BLOCKED"]);
     for lane in &lanes.items {
         table.row([
             &lane.lane,
@@ -135,6 +136,7 @@ fn lane_table(lanes: &api::Lanes) -> String {
             &lane.circuit,
             &lane.pending,
             &lane.in_flight_messages,
+            &format!("{} ({})", lane.limit, lane.limit_reason),
             &display_or(&lane.eligible_from, NONE),
             &display_or(&lane.blocked_by, NONE),
         ]);
@@ -172,6 +174,19 @@ async fn show(target: LaneSelector, host: &HostArguments) -> Result<(), CliError
     })
 }
 
+fn explain_limit(reason: LimitReason) -> &'static str {
+    match reason {
+        LimitReason::Ordered => "because the lane is ordered",
+        LimitReason::Configured => "as set by `in_flight_messages`",
+        LimitReason::Initial => "because the lane has not needed more",
+        LimitReason::Raised => "raised because all of it was in use",
+        LimitReason::Maximum => "the most that it reaches by itself; set `in_flight_messages` for more",
+        LimitReason::NoGain => "because a higher one made requests slower without raising throughput",
+        LimitReason::Overload => "lowered because the destination refused requests or let them time out",
+        LimitReason::NearTimeout => "because requests take more than half of their timeout",
+    }
+}
+
 fn format_lane(lane: &api::LaneView) -> String {
     let text = format_fields(&[
         ("lane", Some(&lane.lane)),
@@ -183,6 +198,7 @@ fn format_lane(lane: &api::LaneView) -> String {
         ("throttled until", optional(&lane.throttled_until)),
         ("pending", Some(&format!("{}, with {} bytes", lane.pending, lane.pending_bytes))),
         ("in flight", Some(&format!("{}, with {} bytes", lane.in_flight_messages, lane.in_flight_bytes))),
+        ("limit", Some(&format!("{}, {}", lane.limit, explain_limit(lane.limit_reason)))),
         ("eligible from", optional(&lane.eligible_from)),
         ("blocked", optional(&lane.blocked_by)),
     ]);

@@ -184,7 +184,7 @@ section! {
         /// quarters. Exceeded while slow destinations hold permits that others are guaranteed. Must be at least twice
         /// the largest `in_flight_messages`.
         #[schemars(range(min = 2, max = 65_536))]
-        pub in_flight_max: usize = 512,
+        pub in_flight_max: usize = 2_048,
         /// Non-public networks that outbound requests may reach, in CIDR notation (`10.20.0.0/16`). All other private,
         /// loopback, link-local and reserved addresses are rejected at connect time.
         pub allow_networks: Vec<String> = Vec::new(),

@@ -3,6 +3,7 @@
 //! - [`Drr`] shares service over a tree of weighted keys; [`FairShare`] applies it to executors.
 //! - [`PermitAllocator`] shares the in-flight limits of a host and its shards between tenants and destinations.
 //! - [`DestinationLane`] decides whether a lane may send; [`Endpoint`] holds the circuit and backoff that lanes share.
+//! - [`SharedLimits`] bound the unordered lanes of an endpoint, and follow its API unless a limit is configured.
 //! - [`Layout`] assigns executors to queue classes.
 //! - [`assign_shards`] assigns shards to hosts.
 //! - [`WorkScheduler`] picks a shard's next work class; [`ResourcePressure`] limits its claims when resources run low.
@@ -12,6 +13,7 @@
 //! - The cost of a decision is independent of the number of lanes, except for choosing a ring's start position and for
 //!   shard placement.
 
+mod adaptive;
 mod block_reason;
 mod circuit;
 mod drr;
@@ -22,11 +24,13 @@ mod permits;
 mod placement;
 mod pressure;
 mod shape;
+mod shared_limits;
 #[cfg(any(test, feature = "test-util"))]
 mod testing;
 mod turn;
 mod work;
 
+pub use adaptive::{LimitReason, Load};
 pub use block_reason::BlockReason;
 pub use circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
 pub use drr::{Drr, DrrOptions, DrrStart, MESSAGE_DRR_OPTIONS, WEIGHT_MAX};
@@ -39,6 +43,7 @@ pub use pressure::{
     DESCRIPTORS_FLOOR, DISK_FLOOR, PressureLevel, RESOURCE_COUNT, Resource, ResourcePressure, unrecorded_attempts_level,
 };
 pub use shape::{Layout, Profile, Rotation, Shape};
+pub use shared_limits::SharedLimits;
 #[cfg(any(test, feature = "test-util"))]
 pub use testing::{Share, work_until};
 pub use turn::{MESSAGE_COST_MAX, Offer, Turn, TurnLimits, message_cost};

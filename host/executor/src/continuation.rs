@@ -3,11 +3,20 @@
 //! It executes like a claimed run, in a slot. One transaction then records the responses together with its next steps,
 //! or with its result. Guests have no side effects, so it does no harm if that transaction does not apply.
 //!
-//! If the run cannot go on at once, or ends in anything but a suspension or a success, it drops its answers. The
-//! publisher then records them, and the run waits for a claim. Its guest keeps the progress that it has made.
+//! ```text
+//!              an answer             a slot              the guest suspends or succeeds
+//!   Waiting ────────────▶ Answered ─────────▶ Executing ───────────────────────────────▶ Committing
+//!    ▲  ▲                    │                    │                                        │    │
+//!    │  └─────────────────── │ ────────────────── │ ──────────── the commit applies ───────┘    │
+//!    │   the answers expire  │                    │ the guest fails, or the answers expire      │ it does not
+//!    ├───────────────────────┘                    ▼                                             │
+//!    └──────────────── a claim ─────────────── Ahead ◀──────────────────────────────────────────┘
+//! ```
+//!
+//! Each [`State`] has one function that leaves it. A run that does not get through its commit drops its answers. The
+//! publisher then records them (see `publisher::answer`), and the run waits for a claim. If its guest is *ahead* of the
+//! journal by then, it keeps that progress, but takes no further answers.
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 
 use forebay_core::model::journal::{Finished, JournalUpdate};
@@ -17,7 +26,7 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Env;
 use forebay_publisher::Answer;
 use forebay_store::Disposition;
-use futures_util::FutureExt;
+use tokio::time::timeout_at;
 use tracing::{Instrument, Span};
 
 use super::durable::Execution;
@@ -25,13 +34,10 @@ use super::finish::{RecordResult, Recorder};
 use super::input::Input;
 use super::journal::StoredJournal;
 use super::metrics::Tally;
+use super::occupancy::{OccupiedSlot, Purpose};
 use super::residents::{Cache, ResidencyOptions, Resident, ResidentGuard, RunSize};
-use super::runner::{Entry, Executed, FlowRunner, Warrant};
+use super::runner::{Entry, Executed, ExecutionRight, FlowRunner};
 use super::span;
-
-/// Number of times that a guest may be preempted or have to wait before its answers are recorded without it. A long
-/// computation must not keep them from the disk, nor their permits from the lane.
-const INTERRUPTIONS_MAX: usize = 64;
 
 /// The runs that a host keeps in memory while they wait for steps. Clones share state.
 #[derive(Clone)]
@@ -52,10 +58,15 @@ impl Residents {
     pub(super) fn keep<'g>(
         &self,
         run: &mut LiveRun,
+        wait: Wait,
         now: Timestamp,
         guard: impl FnOnce() -> &'g ResidentGuard<LiveRun>,
     ) -> bool {
-        let Some(cost) = run.execution.replay_cost(now) else { return false };
+        let Some(mut cost) = run.execution.replay_cost(now) else { return false };
+        if wait == Wait::InQueue && !run.execution.run().cursor.has_resumed() {
+            // Any number of new runs can wait in a lane, and each is replayed only once for it.
+            cost = 0;
+        }
         if self.0.checks_replay(run.execution.run().cursor.started()) {
             tracing::trace!("a run is evicted to check its replay");
             return false;
@@ -67,6 +78,15 @@ impl Residents {
         }
         is_kept
     }
+}
+
+/// What a suspending run waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// Its lanes have admitted none of its new steps.
+    InQueue,
+    /// Anything else.
+    UnderWay,
 }
 
 /// A run between two segments.
@@ -107,98 +127,140 @@ pub(super) fn journal_update(disposition: &Disposition) -> Option<JournalUpdate>
     disposition.changes()?.journal.clone()
 }
 
+/// Where a resident run is on its way from a response to its next step.
+enum State {
+    /// Answers have been offered to it, and it needs a slot.
+    Answered,
+    /// Its guest has these answers ahead of it.
+    Executing { slot: OccupiedSlot, answers: Vec<Answer> },
+    /// Its guest has stopped. What follows from that is recorded with the answers, if it can be.
+    Committing(Box<Stopped>),
+    /// It waits for further answers, or for a claim. It may also have ended, or have been evicted.
+    Waiting,
+}
+
+/// A run whose guest has stopped, with the answers that it has received.
+struct Stopped {
+    item: ClaimedWorkItem,
+    input: Input,
+    executed: Executed,
+    answers: Vec<Answer>,
+}
+
+/// A resident run that is locked for going on with its answers.
+struct Continuation<'a> {
+    runner: &'a FlowRunner,
+    recorder: &'a Recorder,
+    resident: &'a Resident<LiveRun>,
+    guard: ResidentGuard<LiveRun>,
+}
+
 /// Executes `resident` with the answers that have been offered to it, and commits what follows from them.
 pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<Resident<LiveRun>>) {
     let guard = resident.lock().await;
     let span = guard.run.as_ref().map_or_else(Span::none, |run| runner.log_span(&run.item));
-    run_locked(runner, recorder, &resident, guard).instrument(span).await;
+    let mut continuation = Continuation { runner, recorder, resident: &resident, guard };
+    let advance = async {
+        let mut state = State::Answered;
+        loop {
+            state = match state {
+                State::Answered => continuation.wait_for_slot().await,
+                State::Executing { slot, answers } => continuation.execute(slot, answers).await,
+                State::Committing(stopped) => continuation.commit(*stopped).await,
+                State::Waiting => return,
+            };
+        }
+    };
+    advance.instrument(span).await;
 }
 
-async fn run_locked(
-    runner: &FlowRunner,
-    recorder: &Recorder,
-    resident: &Resident<LiveRun>,
-    mut guard: ResidentGuard<LiveRun>,
-) {
-    let mut answers = resident.take_answers();
-    let Some(run) = guard.run.as_mut().filter(|run| !run.is_ahead) else { return };
-    let cursor = run.execution.cursor_mut();
-    answers.retain(|answer| cursor.awaits(answer.number, answer.outcome.record.id));
-    let journal = StoredJournal::new(runner.deps.service.repository.clone(), run.item.id);
-    if answers.is_empty() || !journal.read_earlier_outcomes(cursor, answers.len()).await {
-        return;
-    }
-    let Some(slot) = runner.occupy(&run.item).now_or_never() else {
-        return tracing::trace!("an answered run has no free slot");
-    };
-    for Answer { number, outcome, .. } in &answers {
-        let record = &outcome.record;
-        if let Some(outcome) = record.response().cloned() {
-            cursor.finish(
-                *number,
-                Finished { sent_at: Some(record.sent_at()), ..Finished::new(outcome, record.ended_at) },
-            );
-        }
-    }
-    let Some(LiveRun { item, mut input, execution, .. }) = guard.run.take() else { return };
-    let execution = runner.execute(Warrant::Answers(slot), &item, &mut input, Entry::Resident(Box::new(execution)));
-    let executed = hold_while_brief(execution, &mut answers, resident).await;
-    let Some(Executed { disposition, policy, span, execution, .. }) = executed else { return };
-
-    let can_commit = !answers.is_empty()
-        && match disposition {
-            Disposition::Wait { .. } => true,
-            // A successor is coalesced by a handoff, which needs a lease.
-            Disposition::Done { .. } => policy.coalescing != Coalescing::LatestBySource,
-            Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => false,
+impl Continuation<'_> {
+    async fn wait_for_slot(&mut self) -> State {
+        let slot = match (self.guard.run.as_mut(), self.resident.answers_expire_at()) {
+            (Some(LiveRun { item, is_ahead: false, .. }), Some(expires_at)) => {
+                timeout_at(expires_at, self.runner.occupy(item, Purpose::Answer)).await.ok()
+            }
+            _ => None,
         };
-    let ends = can_commit && matches!(disposition, Disposition::Done { .. });
-    let env = &runner.deps.env;
-    let mut run =
-        execution.filter(|_| !ends).map(|execution| LiveRun { item: item.clone(), input, execution, is_ahead: true });
-    run.take_if(|run| !runner.deps.residents.keep(run, env.now(), || &guard));
-    let update = run.as_ref().and_then(|_| journal_update(&disposition));
-    let tally = Tally::from(&disposition);
-    let result =
-        if can_commit { recorder.record_answered(&item, disposition, answers).await } else { RecordResult::LeaseLost };
-    match result {
-        RecordResult::Applied { .. } => {
-            recorder.metrics.record_outcome(tally);
-            recorder.metrics.resumed_by_response.increment(1);
-            recorder.metrics.progress.record_finish(env.clock.monotonic());
-            if let Some(run) = &mut run {
-                run.execution.confirm(update.as_ref());
-                run.is_ahead = false;
+        // This includes the answers that have arrived meanwhile. The next one starts another continuation.
+        let answers = self.resident.take_answers();
+        let Some(slot) = slot else {
+            tracing::trace!("an answered run cannot go on without a claim");
+            return State::Waiting;
+        };
+        State::Executing { slot, answers }
+    }
+
+    async fn execute(&mut self, slot: OccupiedSlot, mut answers: Vec<Answer>) -> State {
+        let Some(run) = self.guard.run.as_mut() else { return State::Waiting };
+        let cursor = run.execution.cursor_mut();
+        answers.retain(|answer| !answer.is_withdrawn() && cursor.awaits(answer.number, answer.outcome.record.id));
+        let journal = StoredJournal::new(self.runner.deps.service.repository.clone(), run.item.id);
+        if answers.is_empty() || !journal.read_earlier_outcomes(cursor, answers.len()).await {
+            return State::Waiting;
+        }
+        for Answer { number, outcome, .. } in &answers {
+            let record = &outcome.record;
+            if let Some(outcome) = record.response().cloned() {
+                let finished = Finished { sent_at: Some(record.sent_at()), ..Finished::new(outcome, record.ended_at) };
+                cursor.finish(*number, finished);
             }
         }
-        // The commit may have been applied.
-        RecordResult::Abandoned => run = None,
-        _ => {
-            tracing::trace!("a run is ahead of its journal");
-            span::discard(&span);
+        let Some(LiveRun { item, mut input, execution, .. }) = self.guard.run.take() else { return State::Waiting };
+        let entry = Entry::Resident(Box::new(execution));
+        match self.runner.execute(ExecutionRight::Answers(slot), &item, &mut input, entry).await {
+            Some(executed) => State::Committing(Box::new(Stopped { item, input, executed, answers })),
+            None => State::Waiting,
         }
     }
-    drop(span);
-    *guard.run = run;
-}
 
-/// Awaits `execution`. If it turns out to be long, this drops `answers` and those that follow.
-async fn hold_while_brief<T>(
-    execution: impl Future<Output = T>,
-    answers: &mut Vec<Answer>,
-    resident: &Resident<LiveRun>,
-) -> T {
-    let mut execution = pin!(execution);
-    // The segment for each answer may have to wait for a core.
-    let mut polls_left = INTERRUPTIONS_MAX + answers.len();
-    poll_fn(|context| {
-        if polls_left == 1 {
-            tracing::trace!("a slow guest has returned its answers");
-            answers.clear();
-            resident.refuse_answers();
+    async fn commit(&mut self, Stopped { item, input, executed, answers }: Stopped) -> State {
+        let Self { runner, recorder, guard, .. } = self;
+        let Executed { disposition, policy, span, execution, .. } = executed;
+        let can_commit = !answers.iter().any(Answer::is_withdrawn)
+            && match disposition {
+                Disposition::Wait { .. } => true,
+                // A successor is coalesced by a handoff, which needs a lease.
+                Disposition::Done { .. } => policy.coalescing != Coalescing::LatestBySource,
+                Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => false,
+            };
+        let ends = can_commit && matches!(disposition, Disposition::Done { .. });
+        let env = &runner.deps.env;
+        let mut run = None;
+        if let Some(execution) = execution
+            && !ends
+        {
+            let mut live = LiveRun { item: item.clone(), input, execution, is_ahead: true };
+            if runner.deps.residents.keep(&mut live, Wait::UnderWay, env.now(), || &*guard) {
+                run = Some(live);
+            }
         }
-        polls_left = polls_left.saturating_sub(1);
-        execution.as_mut().poll(context)
-    })
-    .await
+        let update = run.as_ref().and_then(|_| journal_update(&disposition));
+        let tally = Tally::from(&disposition);
+        let result = if can_commit {
+            recorder.record_answered(&item, disposition, answers).await
+        } else {
+            RecordResult::NotRecorded
+        };
+        match result {
+            RecordResult::Applied { .. } => {
+                recorder.metrics.record_outcome(tally);
+                recorder.metrics.resumed_by_response.increment(1);
+                recorder.metrics.progress.record_finish(env.clock.monotonic());
+                if let Some(run) = &mut run {
+                    run.execution.confirm(update.as_ref());
+                    run.is_ahead = false;
+                }
+            }
+            // The commit may have been applied.
+            RecordResult::Abandoned => run = None,
+            _ => {
+                tracing::trace!("a run is ahead of its journal");
+                span::discard(&span);
+            }
+        }
+        drop(span);
+        *guard.run = run;
+        State::Waiting
+    }
 }

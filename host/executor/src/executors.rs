@@ -21,6 +21,7 @@ use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
+use forebay_publisher::StepPermit;
 use forebay_store::{Disposition, SuccessorLease, TenantShares};
 use forebay_tenants::ResourceCache;
 use forebay_timeline::StepLanes;
@@ -34,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
 use super::catalog::Generations;
-use super::continuation::{self, LiveRun, Residents, journal_update};
+use super::continuation::{self, LiveRun, Residents, Wait, journal_update};
 use super::finish::{RecordResult, Recorder};
 use super::heartbeat::WorkLeaseRenewer;
 use super::input::Input;
@@ -46,7 +47,7 @@ use super::occupancy::Occupancy;
 use super::reads::{BatchReader, ReadBatcher, ReadTransport};
 use super::residents::{Continue, Resident, ResidentGuard};
 use super::row::{ClaimTimes, ClaimedRow};
-use super::runner::{Entry, Executed, FlowRunner, Warrant};
+use super::runner::{Entry, Executed, ExecutionRight, FlowRunner};
 use super::slots::{Reservation, Slots};
 use super::streak::{FOLLOWER_TIME_MAX, StreakLoader};
 use super::{ExecuteOptions, SLOTS_SAFE_MAX, outcome, span};
@@ -476,7 +477,7 @@ impl Shared {
         self.metrics.released.increment(rows.len() as u64);
         let releases = rows.into_iter().map(|row| {
             let span = self.runner.log_span(&row.item);
-            self.record(row, Disposition::Release, FailedHeadPolicy::DEFAULT).instrument(span)
+            self.record(row, Disposition::Release, Vec::new(), FailedHeadPolicy::DEFAULT).instrument(span)
         });
         join_all(releases).await;
     }
@@ -492,7 +493,7 @@ impl Shared {
         let shared = Arc::clone(self);
         env::spawn_on(&self.deps.runtime, "executor", async move {
             let span = shared.runner.log_span(&row.item);
-            shared.record(row, disposition, failed_head).instrument(span).await;
+            shared.record(row, disposition, Vec::new(), failed_head).instrument(span).await;
         });
     }
 
@@ -507,7 +508,7 @@ impl Shared {
         let residents = &self.deps.residents;
         let started = self.monotonic();
         let Some(Executed { disposition, policy, times, span, execution }) =
-            self.runner.execute(Warrant::Claim(&row), &row.item, &mut input, entry).await
+            self.runner.execute(ExecutionRight::Claim(&row), &row.item, &mut input, entry).await
         else {
             return;
         };
@@ -515,12 +516,14 @@ impl Shared {
         if row.item.journal_bytes == 0 {
             self.expects_suspension.store(has_suspended, Ordering::Relaxed);
         }
+        let permits = self.recorder.permits(&row.item, &disposition, &[]).await;
+        let wait = if permits.is_empty() { Wait::InQueue } else { Wait::UnderWay };
         let execution = execution.filter(|_| has_suspended);
         let mut run = execution.map(|execution| LiveRun::new(row.item.clone(), input, execution));
         // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
         let new_entry = || residents.0.new_entry(row.item.id, row.item.tenant.clone(), Arc::clone(&self.continue_run));
         let entry = &mut guard;
-        run.take_if(|run| !residents.keep(run, self.deps.env.now(), || entry.get_or_insert_with(new_entry)));
+        run.take_if(|run| !residents.keep(run, wait, self.deps.env.now(), || entry.get_or_insert_with(new_entry)));
         let update = run.as_ref().and_then(|_| journal_update(&disposition));
         let kept = run.zip(guard);
         self.metrics.record_outcome(&disposition);
@@ -530,7 +533,7 @@ impl Shared {
         {
             let entry = Entry::Start(ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0));
             let log_span = self.runner.log_span(&item);
-            let execution = self.runner.execute(Warrant::Claim(&row), &item, &mut input, entry);
+            let execution = self.runner.execute(ExecutionRight::Claim(&row), &item, &mut input, entry);
             let execution = timeout(FOLLOWER_TIME_MAX, execution.instrument(log_span.clone())).await;
             let Ok(Some(Executed { disposition: result, times, span, .. })) = execution else { break };
             tracing::trace!(parent: &log_span, "a streak has executed a follower");
@@ -543,7 +546,7 @@ impl Shared {
             self.shares[shape.index()].charge(&row.item.tenant, finish_start.saturating_sub(row.claim.completed));
         }
         let recorded = if let Some((mut run, mut guard)) = kept {
-            let (result, recorded) = self.record(row, disposition, policy.failed_head).await;
+            let (result, recorded) = self.record(row, disposition, permits, policy.failed_head).await;
             if matches!(result, RecordResult::Applied { .. }) {
                 run.execution.confirm(update.as_ref());
                 *guard.run = Some(run);
@@ -552,7 +555,7 @@ impl Shared {
         } else if self.should_hand_off(&row, &disposition, policy.coalescing) {
             Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await
         } else {
-            self.record(row, disposition, policy.failed_head).await.1
+            self.record(row, disposition, permits, policy.failed_head).await.1
         };
         let finish = self.monotonic().saturating_sub(finish_start);
         for (position, (event_id, times, span, log_span)) in stages.into_iter().enumerate() {
@@ -566,16 +569,16 @@ impl Shared {
         }
     }
 
-    /// Gets permits for the row's steps and frees its slot, then records its outcome while the lease is being renewed.
+    /// Frees the row's slot, records its outcome while the lease is being renewed, and sends the steps with `permits`.
     ///
     /// Returns the result, and the number of items of its streak that were recorded.
     async fn record(
         &self,
         row: ClaimedRow,
         disposition: Disposition,
+        permits: Vec<StepPermit>,
         failed_head: FailedHeadPolicy,
     ) -> (RecordResult, usize) {
-        let permits = self.recorder.permits(&row.item, &disposition, &[]).await;
         let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
         let released = matches!(disposition, Disposition::Release);
         let result = self.recorder.record(&row, disposition, permits, None, failed_head).await;

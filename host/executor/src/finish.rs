@@ -34,8 +34,8 @@ pub(super) enum RecordResult {
     Applied { followers: usize },
     /// The outcome is durable and this successor was claimed with it.
     Continued(Box<ClaimedWorkItem>),
-    /// The row is no longer leased to this execution.
-    LeaseLost,
+    /// Nothing was written, because this execution no longer has its lease or its answers.
+    NotRecorded,
     /// The outcome cannot be stored, and a failure is durable in its place.
     Replaced,
     /// The store can never hold this outcome, for the given reason.
@@ -60,7 +60,7 @@ impl Recorder {
     ) -> Vec<StepPermit> {
         match (&self.deps.lanes, disposition) {
             (Some(lanes), Disposition::Wait { messages, .. }) => {
-                lanes.acquire(&item.tenant, item.id, messages, answers).await
+                lanes.acquire(&item.tenant, item.id, item.class, messages, answers).await
             }
             _ => Vec::new(),
         }
@@ -106,6 +106,9 @@ impl Recorder {
         disposition: Disposition,
         answers: Vec<Answer>,
     ) -> RecordResult {
+        if !answers.iter().all(Answer::begin_commit) {
+            return RecordResult::NotRecorded;
+        }
         let permits = self.permits(item, &disposition, &answers).await;
         let outcomes = answers.iter().map(|answer| answer.outcome.clone()).collect();
         let continuation = Some(Continuation { generation: item.generation, outcomes });
@@ -146,8 +149,8 @@ impl Recorder {
                     tracing::trace!("an unconfirmed commit had recorded the outcome");
                     return RecordResult::Applied { followers: finish.followers.len() };
                 }
-                Ok(FinishOutcome::LeaseLost) => return RecordResult::LeaseLost,
-                Err(_) if !maybe_committed && lease.is_none() => return RecordResult::LeaseLost,
+                Ok(FinishOutcome::LeaseLost) => return RecordResult::NotRecorded,
+                Err(_) if !maybe_committed && lease.is_none() => return RecordResult::NotRecorded,
                 Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
                 Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
                     tracing::error!(%reason, "failed to record outcome");
@@ -208,7 +211,7 @@ impl Recorder {
         let followers = match result {
             RecordResult::Applied { followers } => *followers,
             RecordResult::Continued(_) | RecordResult::Replaced => 0,
-            RecordResult::LeaseLost => {
+            RecordResult::NotRecorded => {
                 tracing::trace!("the lease was lost before the outcome was recorded");
                 self.metrics.leases_lost_at_finish.increment(1);
                 return 0;

@@ -3,7 +3,8 @@
 //! A claim only *reserves* its rows' slots (`slots`). A run *occupies* one while it executes, whether it was claimed,
 //! follows in a streak or continues with a response. A resident run can thus use a slot that is reserved for a claim
 //! that has not returned, or for a row that waits for memory. Claimed and resident runs wait in the same queue, in
-//! which each tenant has its share (SHR-6).
+//! which each tenant has its share (SHR-6). Within a tenant's share, a run that has its response goes first, because
+//! finishing it frees more than starting another would.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -23,6 +24,15 @@ pub(super) struct Occupancy {
     bulk: Arc<FairSemaphore>,
     latency: Arc<FairSemaphore>,
     budget: RwLock<Option<Arc<FairSemaphore>>>,
+}
+
+/// Why a run wants a slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// It has been claimed.
+    Claim,
+    /// It goes on with a response that has not been recorded.
+    Answer,
 }
 
 /// What a run needs in order to execute. Released on drop.
@@ -55,19 +65,33 @@ impl Occupancy {
     }
 
     /// Waits for a slot for `item`, given the classes that its pack has `admitted`. Cancel safe.
-    pub(super) async fn occupy(&self, item: &ClaimedWorkItem, admitted: QueueClasses) -> OccupiedSlot {
-        let tenant = Some(&item.tenant);
+    pub(super) async fn occupy(
+        &self,
+        item: &ClaimedWorkItem,
+        admitted: QueueClasses,
+        purpose: Purpose,
+    ) -> OccupiedSlot {
         let class = match item.class {
             _ if !Layout::is_divided(admitted) => None,
-            QueueClass::Bulk => Some(self.bulk.acquire(tenant, 1).await),
-            QueueClass::Interactive | QueueClass::Default => Some(self.latency.acquire(tenant, 1).await),
+            QueueClass::Bulk => Some(acquire(&self.bulk, item, purpose).await),
+            QueueClass::Interactive | QueueClass::Default => Some(acquire(&self.latency, item, purpose).await),
         };
-        let slot = self.all.acquire(tenant, 1).await;
+        // All classes meet from here on, and a bulk run must not pass the others.
+        let is_bulk_among_others = item.class == QueueClass::Bulk && class.is_some();
+        let purpose = if is_bulk_among_others { Purpose::Claim } else { purpose };
+        let slot = acquire(&self.all, item, purpose).await;
         let budget = self.budget.read().clone();
         let budget = match budget {
-            Some(budget) => Some(budget.acquire(tenant, 1).await),
+            Some(budget) => Some(acquire(&budget, item, purpose).await),
             None => None,
         };
         OccupiedSlot { _budget: budget, _slot: slot, _class: class }
+    }
+}
+
+async fn acquire(semaphore: &Arc<FairSemaphore>, item: &ClaimedWorkItem, purpose: Purpose) -> FairPermit {
+    match purpose {
+        Purpose::Claim => semaphore.acquire(Some(&item.tenant), 1).await,
+        Purpose::Answer => semaphore.acquire_urgently(Some(&item.tenant), 1).await,
     }
 }

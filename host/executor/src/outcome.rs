@@ -2,6 +2,8 @@
 //!
 //! Flow output becomes messages. A failure becomes a retry or a dead work item.
 
+use std::time::Duration;
+
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
@@ -143,6 +145,7 @@ impl<'e> Emitter<'e> {
                 action: None,
                 step: None,
                 trace: None,
+                head_start: Duration::ZERO,
             })
             .collect()
     }

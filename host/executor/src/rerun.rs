@@ -40,7 +40,7 @@ use forebay_wasm::{
 use super::ExecuteOptions;
 use super::durable::{Execution, HostContext, Start};
 use super::input::Input;
-use super::occupancy::{Occupancy, OccupiedSlot};
+use super::occupancy::{Occupancy, OccupiedSlot, Purpose};
 use super::outcome::RouteLanePolicy;
 use super::reads::ReadTransport;
 
@@ -196,7 +196,7 @@ impl Rerun {
     /// The slot is nobody else's, so only the limits of the guest engine apply.
     fn occupy(&self) -> impl Future<Output = OccupiedSlot> + use<> {
         let item = self.item();
-        async move { Occupancy::new(&ExecuteOptions::default()).occupy(&item, QueueClasses::NONE).await }
+        async move { Occupancy::new(&ExecuteOptions::default()).occupy(&item, QueueClasses::NONE, Purpose::Claim).await }
     }
 
     /// Returns what the executor would store after [`Self::advance`], and goes on as if it were stored.

@@ -4,9 +4,13 @@
 //! replayed. One rule decides what stays within the budget: the run that is cheapest to replay gives way, if its tenant
 //! holds more than the newcomer's would, or if it is of the same tenant and costs less than half as much.
 //!
+//! A run that only waits in a lane for its first step costs nothing, and gives way to any other. Of runs that cost the
+//! same, the newest gives way, because lanes serve the oldest first.
+//!
 //! The factor keeps runs of a similar cost from evicting each other at every step, as they would in an LRU cache, and
 //! makes replays rarer as they get longer. `Execution::replay_cost` is the cost.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,6 +22,7 @@ use forebay_publisher::Answer;
 use metrics::{Gauge, Unit, describe_gauge, gauge};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 
 /// A run counts as at least this large, which bounds the number of instances.
 const RUN_BYTES_MIN: u64 = 256 * 1_024;
@@ -96,7 +101,7 @@ pub(super) struct RunSize {
 #[derive(Default)]
 struct Holding {
     bytes: u64,
-    by_cost: BTreeSet<(u32, WorkItemId)>,
+    by_cost: BTreeSet<(u32, Reverse<WorkItemId>)>,
 }
 
 /// The entry of one run.
@@ -243,8 +248,8 @@ impl<R> State<R> {
         let largest = self.holdings.values().max_by_key(|holding| holding.bytes);
         // A costly run does not take from a tenant that would be entitled to take the memory back.
         [largest.filter(|holding| holding.bytes >= wanted), own].into_iter().flatten().find_map(|holding| {
-            let gives_way = |(cost, _): &&(u32, WorkItemId)| holding.bytes > wanted || *cost < size.cost / 2;
-            holding.by_cost.iter().take_while(gives_way).find_map(|(_, id)| {
+            let gives_way = |cost: u32| holding.bytes > wanted || cost < size.cost / 2 || (cost == 0 && size.cost > 0);
+            holding.by_cost.iter().take_while(|(cost, _)| gives_way(*cost)).find_map(|(_, Reverse(id))| {
                 let resident = &self.entries[id].resident;
                 Some((Arc::clone(resident), resident.run.try_lock().ok()?.take()?))
             })
@@ -254,7 +259,7 @@ impl<R> State<R> {
     fn insert(&mut self, entry: Entry<R>) {
         let holding = self.holdings.entry(entry.resident.tenant.clone()).or_default();
         holding.bytes += entry.size.bytes;
-        holding.by_cost.insert((entry.size.cost, entry.resident.id));
+        holding.by_cost.insert((entry.size.cost, Reverse(entry.resident.id)));
         self.bytes += entry.size.bytes;
         self.entries.insert(entry.resident.id, entry);
     }
@@ -267,7 +272,7 @@ impl<R> State<R> {
         self.bytes -= size.bytes;
         let holding = self.holdings.get_mut(&resident.tenant).expect("a tenant with an entry has a holding");
         holding.bytes -= size.bytes;
-        holding.by_cost.remove(&(size.cost, resident.id));
+        holding.by_cost.remove(&(size.cost, Reverse(resident.id)));
         if holding.by_cost.is_empty() {
             self.holdings.remove(&resident.tenant);
         }
@@ -280,6 +285,11 @@ impl<R> Resident<R> {
     pub(super) async fn lock(self: &Arc<Self>) -> ResidentGuard<R> {
         let run = Arc::clone(&self.run).lock_owned().await;
         ResidentGuard { resident: Arc::clone(self), run }
+    }
+
+    /// Returns when the oldest of the answers that have been offered is withdrawn, or `None` if there are none.
+    pub(super) fn answers_expire_at(&self) -> Option<Instant> {
+        Some(self.answers.lock().as_ref()?.first()?.expires_at)
     }
 
     /// Takes the answers that have been offered.

@@ -27,7 +27,7 @@ use super::journal::StoredJournal;
 use super::leases::LeaseGuard;
 use super::loader::query_with_retry;
 use super::metrics::{ExecutorMetrics, StageTimes};
-use super::occupancy::{Occupancy, OccupiedSlot};
+use super::occupancy::{Occupancy, OccupiedSlot, Purpose};
 use super::outcome::{self, OutputKeys, RouteLanePolicy};
 use super::reads::{BatchTicket, EventReads};
 use super::row::ClaimedRow;
@@ -50,10 +50,10 @@ pub(super) struct FlowRunner {
 }
 
 /// What allows this host to execute a run, and to commit the result.
-pub(super) enum Warrant<'a> {
+pub(super) enum ExecutionRight<'a> {
     /// A lease on the run or on the head of its streak. The run waits for a slot.
     Claim(&'a ClaimedRow),
-    /// The responses to its steps, which only this host can record, and a slot that was free.
+    /// The responses to its steps, which only this host can record, and the slot that it has waited for.
     Answers(OccupiedSlot),
 }
 
@@ -76,15 +76,15 @@ pub(super) struct Executed {
 }
 
 impl FlowRunner {
-    /// Executes `item`. This is the only way to start or resume a run. Returns `None` if the warrant's lease was lost.
+    /// Executes `item`. This is the only way to start or resume a run. Returns `None` if the claim's lease was lost.
     pub(super) async fn execute(
         &self,
-        warrant: Warrant<'_>,
+        right: ExecutionRight<'_>,
         item: &ClaimedWorkItem,
         input: &mut Input,
         entry: Entry,
     ) -> Option<Executed> {
-        let row = if let Warrant::Claim(row) = warrant { Some(row) } else { None };
+        let row = if let ExecutionRight::Claim(row) = right { Some(row) } else { None };
         let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
         let is_first = item.attempt == 1 && item.journal_bytes == 0 && !item.replay;
         let times = row.map_or_else(StageTimes::default, |ClaimedRow { claim, .. }| StageTimes {
@@ -107,7 +107,7 @@ impl FlowRunner {
                     Entry::Start(_) => LogBuffer::new(flow.manifest()),
                     Entry::Resident(execution) => execution.log.clone(),
                 };
-                let flow_run = self.run_flow(&flow, item, input, (warrant, entry), &log, &mut timing);
+                let flow_run = self.run_flow(&flow, item, input, (right, entry), &log, &mut timing);
                 (self.isolate(row.map(|row| &row.lease), flow_run).await?, policy)
             }
         };
@@ -136,8 +136,8 @@ impl FlowRunner {
     }
 
     /// Waits for a slot in which `item` may execute.
-    pub(super) async fn occupy(&self, item: &ClaimedWorkItem) -> OccupiedSlot {
-        self.occupancy.occupy(item, self.deps.generations.queue_classes(&self.deps.pack)).await
+    pub(super) async fn occupy(&self, item: &ClaimedWorkItem, purpose: Purpose) -> OccupiedSlot {
+        self.occupancy.occupy(item, self.deps.generations.queue_classes(&self.deps.pack), purpose).await
     }
 
     /// Gives a run's output its subscribers and idempotency keys. Returns `false` if the subscribers cannot be read.
@@ -228,14 +228,14 @@ impl FlowRunner {
         flow: &Arc<dyn Flow>,
         item: &ClaimedWorkItem,
         input: &mut Input,
-        (warrant, entry): (Warrant<'_>, Entry),
+        (right, entry): (ExecutionRight<'_>, Entry),
         log: &LogBuffer,
         timing: &mut Timing,
     ) -> Result<Concluded, Failure> {
         let wait_start = self.monotonic();
-        let (slot, has_claim) = match warrant {
-            Warrant::Claim(_) => (self.occupy(item).await, true),
-            Warrant::Answers(slot) => (slot, false),
+        let (slot, has_claim) = match right {
+            ExecutionRight::Claim(_) => (self.occupy(item, Purpose::Claim).await, true),
+            ExecutionRight::Answers(slot) => (slot, false),
         };
         timing.times.load += self.monotonic().saturating_sub(wait_start);
         let mut execution = match entry {

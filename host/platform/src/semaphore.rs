@@ -3,8 +3,8 @@
 //! It is the waiting counterpart of a [`Quota`](crate::quota::Quota).
 //!
 //! Invariants:
-//! - The requests of one tenant are granted in order. Among tenants, the one that holds least for its weight goes
-//!   first, and equal ones take turns.
+//! - The requests of one tenant are granted in order, except that an [urgent](FairSemaphore::acquire_urgently) one passes
+//!   recent others. Among tenants, the one that holds least for its weight goes first, and equal ones take turns.
 //! - Free capacity is granted to anyone, so a lone tenant can use all of it.
 //! - Unless the semaphore is [strict](FairSemaphore::strict), it also grants what the
 //!   [share rule](forebay_core::share) admits, even if that overdraws it.
@@ -19,6 +19,9 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::share::Ledger;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
+
+/// A waiting request is passed by at most this many urgent ones, so that they cannot starve it.
+const PASSES_MAX: u64 = 256;
 
 /// Work that belongs to no tenant counts as one more.
 type Holder = Option<TenantName>;
@@ -42,8 +45,18 @@ struct Queue {
     weight: u32,
     /// Drawn when the holder starts to wait, and after each grant.
     turn: u64,
-    /// Keyed by ticket. Never empty.
-    waiters: BTreeMap<u64, Waiter>,
+    /// Never empty.
+    waiters: BTreeMap<Ticket, Waiter>,
+    /// Number of requests that have joined the queue.
+    arrivals: u64,
+}
+
+/// The place of a request in its queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Ticket {
+    rank: u64,
+    /// Unique among all queues.
+    number: u64,
 }
 
 struct Waiter {
@@ -98,11 +111,21 @@ impl FairSemaphore {
 
     /// Waits for `amount`, which counts as at least one unit and at most the capacity. Cancel safe.
     pub async fn acquire(self: &Arc<Self>, tenant: Option<&TenantName>, amount: u64) -> FairPermit {
+        self.acquire_behind(tenant, amount, PASSES_MAX).await
+    }
+
+    /// Like [`Self::acquire`], but ahead of the tenant's other requests, unless those have been passed too often.
+    pub async fn acquire_urgently(self: &Arc<Self>, tenant: Option<&TenantName>, amount: u64) -> FairPermit {
+        self.acquire_behind(tenant, amount, 0).await
+    }
+
+    /// Waits as if the request had arrived after `handicap` further ones.
+    async fn acquire_behind(self: &Arc<Self>, tenant: Option<&TenantName>, amount: u64, handicap: u64) -> FairPermit {
         if let Some(permit) = self.try_acquire(tenant, amount) {
             return permit;
         }
         let (grant, granted) = oneshot::channel();
-        let _waiting = self.enqueue(tenant, Waiter { amount: self.cost(amount), grant });
+        let _waiting = self.enqueue(tenant, Waiter { amount: self.cost(amount), grant }, handicap);
         granted.await.expect("a waiter leaves its queue only when it is granted or cancelled")
     }
 
@@ -114,12 +137,15 @@ impl FairSemaphore {
         tenant.map_or(1, |tenant| self.tenants.weight(tenant))
     }
 
-    fn enqueue(self: &Arc<Self>, tenant: Option<&TenantName>, waiter: Waiter) -> Waiting<'_> {
+    fn enqueue(self: &Arc<Self>, tenant: Option<&TenantName>, waiter: Waiter, handicap: u64) -> Waiting<'_> {
         let weight = self.weight(tenant);
         let mut state = self.state.lock();
-        let ticket = state.next_ticket();
-        let queue = Queue { weight, turn: ticket, waiters: BTreeMap::new() };
-        state.queues.entry(tenant.cloned()).or_insert(queue).waiters.insert(ticket, waiter);
+        let number = state.next_ticket();
+        let queue = Queue { weight, turn: number, waiters: BTreeMap::new(), arrivals: 0 };
+        let queue = state.queues.entry(tenant.cloned()).or_insert(queue);
+        queue.arrivals += 1;
+        let ticket = Ticket { rank: queue.arrivals + handicap, number };
+        queue.waiters.insert(ticket, waiter);
         self.grant(state);
         Waiting { semaphore: self, holder: tenant.cloned(), ticket }
     }
@@ -171,7 +197,7 @@ impl State {
         Some((holder, waiter))
     }
 
-    fn dequeue(&mut self, holder: &Holder, ticket: u64) -> Option<Waiter> {
+    fn dequeue(&mut self, holder: &Holder, ticket: Ticket) -> Option<Waiter> {
         let waiters = &mut self.queues.get_mut(holder)?.waiters;
         let waiter = waiters.remove(&ticket)?;
         if waiters.is_empty() {
@@ -185,7 +211,7 @@ impl State {
 struct Waiting<'a> {
     semaphore: &'a Arc<FairSemaphore>,
     holder: Holder,
-    ticket: u64,
+    ticket: Ticket,
 }
 
 impl Drop for Waiting<'_> {
@@ -238,6 +264,25 @@ mod tests {
         let mut request = async move { semaphore.acquire(Some(&tenant), amount).await }.boxed();
         assert!(request.as_mut().now_or_never().is_none());
         request
+    }
+
+    // SCH-6
+    #[test]
+    fn urgent_requests_pass_a_waiting_one_a_bounded_number_of_times() {
+        let semaphore = FairSemaphore::strict(1);
+        let tenant = "a".parse().unwrap();
+        let mut held = take(&semaphore, "a", 1).unwrap();
+        let mut ordinary = wait(&semaphore, "a", 1);
+        let mut passes = 0;
+        loop {
+            let mut urgent = semaphore.acquire_urgently(Some(&tenant), 1).boxed();
+            assert!(urgent.as_mut().now_or_never().is_none());
+            drop(held);
+            let Some(permit) = urgent.now_or_never() else { break };
+            held = permit;
+            passes += 1;
+        }
+        assert!(passes == PASSES_MAX - 1 && ordinary.as_mut().now_or_never().is_some(), "{passes}");
     }
 
     // SHR-4, CLM-10

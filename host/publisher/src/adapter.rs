@@ -3,8 +3,9 @@
 //! An adapter only returns the result. It records nothing and is unaware of lanes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use forebay_core::model::destination::Destination;
+use forebay_core::model::destination::{DEFAULT_DEADLINE, Destination};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
 use forebay_platform::secrets::{Secret, Secrets};
@@ -14,7 +15,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::attempt_result::{AttemptReport, AttemptResult};
-use super::http::HttpAdapter;
+use super::http::{HttpAdapter, timeout_of};
 use super::message::ClaimedMessage;
 use super::send_deadline::SendDeadline;
 use super::sign::Signer;
@@ -29,6 +30,11 @@ pub(super) trait Adapter: Send + Sync {
     /// `run` is the run whose step the message is, if that has been looked up.
     fn try_access(&self, _tenant: &TenantName, _run: Option<WorkItemId>) -> Result<Access, Hold> {
         Ok(Access::default())
+    }
+
+    /// Returns the time within which an attempt with this payload must be answered.
+    fn timeout(&self, _payload: Option<&Payload>) -> Duration {
+        DEFAULT_DEADLINE
     }
 
     /// Makes one attempt to deliver an admitted message. Must not start sending after `send_deadline`.
@@ -63,6 +69,10 @@ impl Adapter for HttpDestination {
 
     fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Hold> {
         self.tenants.try_access(run, tenant, &self.destination, Traffic::Messages)
+    }
+
+    fn timeout(&self, payload: Option<&Payload>) -> Duration {
+        payload.map_or(self.destination.deadline, |payload| timeout_of(payload, &self.destination))
     }
 
     fn attempt<'a>(

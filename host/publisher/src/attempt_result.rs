@@ -46,6 +46,8 @@ use super::message::ClaimedMessage;
 const GONE: u16 = 410;
 /// Statuses with which a working receiver refuses the content of a request (RFC 9110, 15.5).
 const INVALID_CONTENT: [u16; 5] = [400, 409, 413, 415, 422];
+/// Statuses with which a server or its gateway says that it has too many requests. Anthropic's API uses `529`.
+const OVERLOAD: [u16; 4] = [429, 503, 504, 529];
 
 /// The result of an attempt, with the start of the response body for the attempt log.
 pub(super) struct AttemptReport {
@@ -112,6 +114,22 @@ impl AttemptReport {
     /// Returns the health signal for the destination's circuit. See [`AttemptResult::health`].
     pub(super) fn health(&self, attempt: u32) -> lanes::AttemptHealth {
         if self.is_unrelated { lanes::AttemptHealth::Inconclusive } else { self.result.health(attempt) }
+    }
+
+    /// Returns the signal for the lane's limit, given the message's attempt number, and the time that it took and was
+    /// allowed.
+    pub(super) fn load(&self, attempt: u32, elapsed: Duration, timeout: Duration) -> lanes::Load {
+        if self.is_unrelated {
+            return lanes::Load::Unknown;
+        }
+        match (&self.result, self.result.status()) {
+            (AttemptResult::Busy { .. }, _) => lanes::Load::Overloaded,
+            (_, Some(status)) if OVERLOAD.contains(&status) => lanes::Load::Overloaded,
+            (AttemptResult::Accepted(_), _) | (_, Some(_)) => lanes::Load::Answered { elapsed, timeout },
+            // A message that times out again is more likely to be the cause itself.
+            (AttemptResult::Unknown { .. }, None) if attempt == 1 && elapsed >= timeout => lanes::Load::Overloaded,
+            (_, None) => lanes::Load::Unknown,
+        }
     }
 
     /// Decides the transition of `message`. Afterwards, `step_outcome` is set only if the step ends with it.

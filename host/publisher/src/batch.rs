@@ -312,6 +312,7 @@ impl Engine {
             policy.uncertain = UncertainPolicy::End;
         }
         let attempts_max = payload.as_ref().and_then(|payload| payload.step.as_ref()?.options.retries.attempts);
+        let timeout = claim.route.adapter.timeout(payload.as_ref());
         let ClaimedMessage { id, tenant, destination, .. } = &claim.message;
         let sending = tracing::trace_span!("attempt", message_id = %id, attempt, %tenant, %destination);
         let mut is_aborted = false;
@@ -336,21 +337,21 @@ impl Engine {
         let kind = if step.is_some() { MessageKind::Request } else { MessageKind::Message };
         claim.route.metrics.record_attempt(kind, &report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
-        let message = &claim.message;
         let gone = report.result == AttemptResult::Gone;
         if gone {
-            self.pause(lease, message).await;
+            self.pause(lease, &claim.message).await;
         }
         report.is_last |= attempts_max.is_some_and(|max| failed_attempts + 1 >= max) && report.counts_for_flow();
-        let after = report.decide(message, attempt, failed_attempts, &policy, finished_at);
+        let after = report.decide(&claim.message, attempt, failed_attempts, &policy, finished_at);
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
-        let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), gone };
+        let load = report.load(attempt, elapsed, timeout);
+        let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load, gone };
         let error = report.error();
         let AttemptReport { result, response, step_outcome, .. } = report;
         let outcome = result.outcome();
         let record = OutcomeRecord {
-            id: message.id,
-            generation: message.generation(),
+            id: *id,
+            generation: claim.message.generation(),
             attempt,
             after,
             uncertain: matches!(outcome, Outcome::Unknown),
@@ -373,7 +374,7 @@ impl Engine {
         // A step that takes over the permits reports this attempt as healthy, which the last of its failures is not.
         if let Some(((run, number), runs)) = step.zip(self.runs.get())
             && finished.record.response().is_some()
-            && answer::offer(runs, run, number, &mut finished).await
+            && answer::offer(runs, run, number, load, &mut finished).await
         {
             finished.settle();
             return None;

@@ -47,6 +47,11 @@ const UNRESOLVED_ATTEMPTS_MAX: u32 = 5;
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
 const DEADLINE_RECHECK_MIN: Duration = Duration::from_millis(5);
 
+/// Returns the timeout of an attempt. A step's own takes precedence over the destination's.
+pub(super) fn timeout_of(payload: &Payload, destination: &Destination) -> Duration {
+    payload.step.as_ref().and_then(|call| call.options.timeout).unwrap_or(destination.deadline)
+}
+
 /// HTTP client for all destinations with the same network policy.
 pub(super) struct HttpAdapter {
     keep_alive: Pool<DeadlineBody>,
@@ -100,10 +105,9 @@ impl HttpAdapter {
         send_deadline: &SendDeadline,
     ) -> AttemptReport {
         let call = payload.step.as_ref();
-        let timeout = call.and_then(|call| call.options.timeout).unwrap_or(destination.deadline);
         let mut attempt = Attempt {
             destination,
-            timer: Timer::start(timeout),
+            timer: Timer::start(timeout_of(&payload, destination)),
             blobs: self.blobs.as_ref(),
             access,
             identity: Identity { tenant, idempotency_header: &destination.idempotency_header, secrets },

@@ -46,13 +46,14 @@ pub mod testing;
 mod tests;
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use ::metrics::{counter, gauge, histogram};
 use aborts::Aborts;
 pub use adapter::check_secret;
 use adapter::{Adapter, HttpDestination};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
-pub use answer::{Answer, Place};
+pub use answer::{Answer, HOLD_MAX, Offer, ReusablePermit};
 use batch::Engine;
 use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
@@ -273,9 +274,10 @@ impl Publisher {
         batch.into_iter().filter_map(open).collect()
     }
 
-    /// Offers each response to a step to `runs` before recording it. That must not block. Only the first call counts.
-    pub fn offer_answers_to(&self, runs: impl Fn(Answer) + Send + Sync + 'static) {
-        _ = self.engine.runs.set(Box::new(runs));
+    /// Offers each response to a step to `runs` before recording it. That must not block. A run has `hold` to begin
+    /// its commit, which is [`HOLD_MAX`] except in tests. Only the first call counts.
+    pub fn offer_answers_to(&self, hold: Duration, runs: impl Fn(Answer) + Send + Sync + 'static) {
+        _ = self.engine.runs.set(answer::Recipient { take: Box::new(runs), hold });
     }
 
     /// Recalls the queued claims of `lease` that match `predicate`. Their messages are unchanged and lose no attempt.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_core::lanes::AttemptHealth;
+use forebay_core::lanes::{AttemptHealth, Load};
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -95,6 +95,8 @@ pub enum ClaimResult {
         backoff_until: Option<Timestamp>,
         /// Input for the destination's circuit.
         health: AttemptHealth,
+        /// Input for the lane's limit.
+        load: Load,
         /// Whether the destination returned `410 Gone`, which pauses its lanes.
         gone: bool,
     },

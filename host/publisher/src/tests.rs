@@ -44,7 +44,7 @@ struct Fixture {
 
 fn destination(sink: &Sink) -> Destination {
     let url = format!("http://{}/hook", sink.address).parse().unwrap();
-    let limits = LaneLimits { messages: 64, bytes: 1 << 20 };
+    let limits = LaneLimits::exact(64, 1 << 20);
     Destination { retry: RETRY, limits, ..Destination::new("sink".parse().unwrap(), url) }
 }
 

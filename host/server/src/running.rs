@@ -303,7 +303,7 @@ impl RunningApp {
         self.started.guest_runtime = Some(threads);
         let residents = Residents::new(options::residency(config), env.clone());
         let runs = residents.clone();
-        publisher.offer_answers_to(move |answer| runs.offer(answer));
+        publisher.offer_answers_to(forebay_publisher::HOLD_MAX, move |answer| runs.offer(answer));
         let deps = SupervisorDeps {
             residents,
             lanes: Some(timeline.step_lanes()),

@@ -321,6 +321,8 @@ from_row!(|row| MessageEntry {
     ordering_key,
     position: feed_position(row.get("lane_seq")?),
     step,
+    queue_class,
+    head_start: Duration::from_millis(row.get("head_start_ms")?),
 });
 
 from_row!(|row| Payload {

@@ -349,6 +349,7 @@ impl Fixture {
             action: None,
             step: None,
             trace: None,
+            head_start: Duration::ZERO,
         }
     }
 

@@ -13,7 +13,7 @@ mod direct;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use forebay_core::lanes::{AttemptHealth, Offer, Permit, Turn, message_cost};
+use forebay_core::lanes::{AttemptHealth, Load, Offer, Permit, Turn, message_cost};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
@@ -330,7 +330,8 @@ impl Claims {
                 continue;
             };
             if let Some(permit) = permit {
-                schedule.settle(lane, permit, attempt_health(&result), now);
+                let (health, load) = attempt_signals(&result);
+                schedule.settle(lane, permit, health, load, now);
             }
             pace_lane(schedule, lane, result, now);
             batch.mark_dirty(lane);
@@ -457,9 +458,10 @@ fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now
     }
 }
 
-fn attempt_health(result: &ClaimResult) -> AttemptHealth {
+/// Returns what the result of a claim says to the circuit and to the limit of its lane.
+fn attempt_signals(result: &ClaimResult) -> (AttemptHealth, Load) {
     match result {
-        ClaimResult::Outcome { health, .. } => *health,
+        ClaimResult::Outcome { health, load, .. } => (*health, *load),
         ClaimResult::Stale
         | ClaimResult::Fenced
         | ClaimResult::MaybeExpired
@@ -467,7 +469,7 @@ fn attempt_health(result: &ClaimResult) -> AttemptHealth {
         | ClaimResult::Recalled
         | ClaimResult::Held(_)
         | ClaimResult::Postponed
-        | ClaimResult::Unrecorded => AttemptHealth::NotCalled,
+        | ClaimResult::Unrecorded => (AttemptHealth::NotCalled, Load::Unknown),
     }
 }
 
@@ -483,9 +485,9 @@ pub(super) enum TurnEnd {
 /// State of one claim turn.
 pub(super) struct ClaimTurn<'a, 'b> {
     batch: &'a mut IndexBatch<'b>,
-    pub schedule: &'a mut Schedule,
+    schedule: &'a mut Schedule,
     permits: &'a ShardPermits,
-    pub now: Interval,
+    now: Interval,
     turn: Turn,
     /// Claims to activate once the batch commits.
     pub pending: Vec<PendingClaim>,
@@ -541,6 +543,9 @@ impl Claims {
                 schedule.deactivate(current);
                 break;
             };
+            if schedule.yield_to_sibling(current) {
+                break;
+            }
             let (head, pick) = match schedule.choose(batch, head, now.earliest)? {
                 Choice::Send(entry, pick) => (entry, pick),
                 Choice::Searching => {

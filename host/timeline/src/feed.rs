@@ -173,6 +173,7 @@ fn rows_within(rows: &[MessageEntry], bytes_max: usize) -> usize {
 mod tests {
     use forebay_core::model::ids::MessageId;
     use forebay_core::model::message::MessageState;
+    use forebay_core::model::queue::QueueClass;
     use forebay_core::model::time::Timestamp;
 
     use super::*;
@@ -196,6 +197,8 @@ mod tests {
             ordering_key: Some("k".repeat(key_bytes)),
             position: 1,
             step: None,
+            queue_class: QueueClass::Default,
+            head_start: Duration::ZERO,
         }
     }
 

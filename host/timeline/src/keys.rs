@@ -4,7 +4,7 @@
 //!
 //! | family   | key                                         | value                                       |
 //! |----------|---------------------------------------------|---------------------------------------------|
-//! | timeline | DUE `lane, eligible_at, seq, message`       | fields needed to claim the message          |
+//! | timeline | DUE `lane, rank, seq, message`              | fields needed to claim the message          |
 //! | timeline | DUE `lane, MIN, order, message` (ordered)   | fields needed to claim the message          |
 //! | timeline | MEMBER `lane, fingerprint, order, message`  | the same, for a message in an overflow lane |
 //! | timeline | EXPIRY `expire_at, message`                 | empty                                       |
@@ -27,7 +27,7 @@ use forebay_core::model::time::Timestamp;
 use super::frame::{FieldReader, encode_time};
 
 /// Format version of all keys and values. An index with a different version is rebuilt.
-pub(super) const VERSION: u8 = 8;
+pub(super) const VERSION: u8 = 9;
 
 const DUE: u8 = 1;
 const EXPIRY: u8 = 3;
@@ -95,7 +95,8 @@ impl<T> IndexMut<LaneNumber> for Vec<T> {
 /// Sort key of a message within its lane's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
-    /// Eligibility time. Constant in a serial lane. In a MEMBER key, the fingerprint takes its place.
+    /// The *rank*: the eligibility time, less the message's head start. Constant in a serial lane. In a MEMBER key, the
+    /// fingerprint takes its place.
     pub at: Timestamp,
     /// Sequence number or, in an ordered lane, the message's ordinal.
     pub order: u64,

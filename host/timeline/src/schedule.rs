@@ -6,6 +6,9 @@
 //! All lanes of one tenant and destination share an *endpoint*. A blocked endpoint is parked as a whole, and its
 //! lanes keep their round robin positions. An endpoint is parked while it waits for an in-flight permit, or is
 //! *suspended* by its circuit or by a backoff that the destination requested.
+//!
+//! The two unordered lanes of an endpoint are *siblings*. They share its limits, so a change in one can block or unblock
+//! the other.
 
 mod doubt;
 mod endpoints;
@@ -17,8 +20,8 @@ use std::time::Duration;
 pub(super) use doubt::Choice;
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, Endpoint, MESSAGE_COST_MAX, Offer, Permit,
-    Pick, StreamSpec, Turn, TurnLimits, message_cost,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, Endpoint, LimitReason, Load, MESSAGE_COST_MAX,
+    Offer, Permit, Pick, StreamSpec, Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
@@ -48,9 +51,6 @@ pub(super) const TURN_TIME_MAX: Duration = Duration::from_millis(10);
 /// Maximum lanes returned by one scan of the ready set.
 const DISCOVERY_BATCH_MAX: usize = 256;
 
-/// Runs wait for a lane only if one of its attempts has succeeded within this time.
-const PROGRESS_GAP_MAX: Duration = Duration::from_millis(250);
-
 /// Base circuit breaker policy for all endpoints.
 const CIRCUIT_POLICY: CircuitPolicy = CircuitPolicy {
     failures_to_open: 10,
@@ -61,9 +61,6 @@ const CIRCUIT_POLICY: CircuitPolicy = CircuitPolicy {
     // Overridden by the destination's in-flight limit.
     ramp_messages: u32::MAX,
 };
-
-/// Limits of a lane whose destination is not known yet.
-const ZERO_LIMITS: LaneLimits = LaneLimits { messages: 0, bytes: 0 };
 
 pub(super) const TURN_LIMITS: TurnLimits =
     TurnLimits { items_max: TURN_MESSAGES_MAX, cost_max: TURN_BYTES_MAX, visits_max: TURN_VISITS_MAX };
@@ -86,10 +83,6 @@ struct ScheduledLane {
     unserved_since: Option<Timestamp>,
     /// Start of the current run of failures within this session.
     failing_since: Option<Timestamp>,
-    /// End of the latest healthy attempt.
-    progressed_at: Option<Timestamp>,
-    /// Whether a run has waited for the lane in vain since it last had room for a step.
-    has_backlog: bool,
     /// The head that had to wait, while the lane is deferred.
     deferred_head: Option<MessageId>,
     /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh (TEN-6).
@@ -164,10 +157,11 @@ impl Schedule {
         [lane_reason, self.lane_block_reason(number), destination_reason].into_iter().flatten().min()
     }
 
-    /// Like [`Self::block_reason`], but ignores reasons shared with other lanes.
-    fn lane_block_reason(&self, number: LaneNumber) -> Option<BlockReason> {
+    /// Like [`Self::block_reason`], but ignores the reasons that park a whole endpoint.
+    pub(super) fn lane_block_reason(&self, number: LaneNumber) -> Option<BlockReason> {
         let reconciling = self.reconciliation.is_pending(number).then_some(BlockReason::Recovering);
-        [self.lanes[number].lane.local_block_reason(), reconciling].into_iter().flatten().min()
+        let endpoint = self.endpoints.endpoint(self.lane_endpoint(number));
+        [self.lanes[number].lane.local_block_reason(endpoint), reconciling].into_iter().flatten().min()
     }
 
     /// Deactivates a blocked lane, requesting reconciliation if it is waiting for that.
@@ -263,15 +257,34 @@ impl Schedule {
         Some(acquired)
     }
 
-    /// Returns `true` if a busy lane is likely to have room soon.
-    pub(super) fn is_worth_waiting_for(&self, number: LaneNumber, now: Timestamp) -> bool {
-        let ScheduledLane { progressed_at, has_backlog, .. } = self.lanes[number];
-        !has_backlog && progressed_at.is_some_and(|at| now < at + PROGRESS_GAP_MAX)
+    /// Returns the other unordered lane of an unordered lane's endpoint.
+    fn sibling(&self, number: LaneNumber) -> Option<LaneNumber> {
+        let ScheduledLane { lane, endpoint, .. } = &self.lanes[number];
+        self.endpoints.other_unordered_lane(*endpoint, lane.class()?)
     }
 
-    /// Records that a run has waited for the lane in vain, or that the lane has had room again.
-    pub(super) fn set_backlog(&mut self, number: LaneNumber, has_backlog: bool) {
-        self.lanes[number].has_backlog = has_backlog;
+    /// Returns the lane's sibling if that one would get the next permit of their shared limits.
+    pub(super) fn preferred_sibling(&self, number: LaneNumber) -> Option<LaneNumber> {
+        let next_class = self.endpoints.endpoint(self.lane_endpoint(number)).shared_limits().next_class();
+        self.sibling(number).filter(|sibling| self.lanes[*sibling].lane.class() == Some(next_class))
+    }
+
+    /// Ends the visit to the current lane if its sibling is in the round robin, and should be served first.
+    ///
+    /// A sibling that turns out to have nothing to send leaves the round robin in its own visit.
+    pub(super) fn yield_to_sibling(&mut self, current: LaneNumber) -> bool {
+        let is_active = |sibling: LaneNumber| self.lanes[sibling].unserved_since.is_some();
+        if !self.preferred_sibling(current).is_some_and(is_active) {
+            return false;
+        }
+        self.endpoints.drr.deactivate(Key::Lane(current));
+        self.endpoints.drr.activate(Key::Lane(current));
+        true
+    }
+
+    /// Returns a lane's present limit on messages in flight, and why it has that value.
+    pub(super) fn limit(&self, number: LaneNumber) -> (u32, LimitReason) {
+        self.lanes[number].lane.limit(self.endpoints.endpoint(self.lane_endpoint(number)))
     }
 
     /// Returns `true` if the lane's endpoint doubts its backlog.
@@ -300,26 +313,31 @@ impl Schedule {
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
         let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[number];
-        let backlog = lane.available().min(u32::try_from(queued).unwrap_or(u32::MAX)) as usize;
+        let backlog =
+            lane.available(self.endpoints.endpoint(endpoint)).min(u32::try_from(queued).unwrap_or(u32::MAX)) as usize;
         let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, bytes, now) else {
             self.deactivate(number);
             return None;
         };
         let Some(in_flight_permit) = self.endpoints.acquire_permit(endpoint, permits, bytes, backlog) else {
-            self.settle(number, permit, AttemptHealth::NotCalled, now);
+            self.settle(number, permit, AttemptHealth::NotCalled, Load::Unknown, now);
             self.finish_claim(number);
             return None;
         };
         Some((permit, in_flight_permit))
     }
 
-    /// Releases a lane permit and reports the attempt result to the circuit. The message remains claimed.
-    pub(super) fn settle(&mut self, number: LaneNumber, permit: Permit, health: AttemptHealth, now: Timestamp) {
-        let ScheduledLane { lane, endpoint, progressed_at, .. } = &mut self.lanes[number];
-        if health == AttemptHealth::Healthy {
-            *progressed_at = Some(now);
-        }
-        self.endpoints.update(*endpoint, now, |endpoint| lane.release(endpoint, permit, health, now));
+    /// Releases a lane permit and reports the attempt's result to the circuit and the limit. The message remains claimed.
+    pub(super) fn settle(
+        &mut self,
+        number: LaneNumber,
+        permit: Permit,
+        health: AttemptHealth,
+        load: Load,
+        now: Timestamp,
+    ) {
+        let ScheduledLane { lane, endpoint, .. } = &mut self.lanes[number];
+        self.endpoints.update(*endpoint, now, |endpoint| lane.release(endpoint, permit, health, load, now));
     }
 
     /// Accounts for a claim made by a previous owner.
@@ -398,7 +416,7 @@ impl Schedule {
         let mode = destinations.ordering_of(&row.destination);
         let tenant = row.tenant.clone();
         let destination = row.destination.clone();
-        let ordering = mode.domain(row.ordering_key.as_deref());
+        let ordering = mode.domain(row.ordering_key.as_deref()).for_class(row.queue_class);
         if !belongs_in_queue(row.state, ordering.is_ordered()) {
             return None;
         }
@@ -481,10 +499,11 @@ impl Schedule {
 
     fn insert_lane(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
         let policy = delivery_policy(destinations, &name.destination);
-        let mut lane = if name.ordering.is_serial() {
-            DestinationLane::ordered(ZERO_LIMITS)
-        } else {
-            DestinationLane::new(ZERO_LIMITS)
+        let class = name.ordering.class();
+        let mut lane = match class {
+            Some(class) => DestinationLane::unordered(class),
+            None if name.ordering.is_serial() => DestinationLane::ordered(LaneLimits::ZERO),
+            None => DestinationLane::new(LaneLimits::ZERO),
         };
         lane.set_limits(policy.map(|policy| policy.limits));
         // Messages often arrive just ahead of the snapshot with a new tenant's destination.
@@ -500,15 +519,14 @@ impl Schedule {
             destination: name.destination.clone(),
             destination_weight: weight,
         };
-        let endpoint = self.endpoints.add_lane(number, spec, circuit_policy(policy.as_ref()));
+        let endpoint = self.endpoints.add_lane(number, class, spec, circuit_policy(policy.as_ref()));
+        self.endpoints.endpoint_mut(endpoint).set_limits(policy.map_or(LaneLimits::ZERO, |policy| policy.limits));
         let state = ScheduledLane {
             lane,
             endpoint,
             is_released: *name == *RELEASED,
             unserved_since: None,
             failing_since: None,
-            progressed_at: None,
-            has_backlog: false,
             deferred_head: None,
             tenant_id: self.tenants.id(&name.tenant),
         };
@@ -524,6 +542,9 @@ impl Schedule {
     /// Recomputes the ready time and activation of every lane changed by `batch`.
     pub(super) fn refresh(&mut self, batch: &mut IndexBatch<'_>, now: Timestamp) -> Result<(), IndexError> {
         batch.update_offers()?;
+        for number in batch.dirty_lanes() {
+            self.refresh_shared_limits(batch, number, now);
+        }
         for number in batch.dirty_lanes() {
             self.lanes[number].deferred_head.take_if(|head| batch.lane(number).head_id() != Some(*head));
             let blocked = self.lane_block_reason(number);
@@ -547,6 +568,22 @@ impl Schedule {
             }
         }
         Ok(())
+    }
+
+    /// Passes a change of an unordered lane on to its sibling, and to the limit that they share.
+    fn refresh_shared_limits(&mut self, batch: &mut IndexBatch<'_>, number: LaneNumber, now: Timestamp) {
+        if self.lanes[number].lane.class().is_none() {
+            return;
+        }
+        let sibling = self.sibling(number);
+        if let Some(sibling) = sibling {
+            batch.mark_dirty(sibling);
+        }
+        let has_backlog = |lane| batch.lane(lane).has_rank_up_to(now);
+        if !has_backlog(number) && !sibling.is_some_and(has_backlog) {
+            let endpoint = self.lane_endpoint(number);
+            self.endpoints.endpoint_mut(endpoint).note_no_backlog();
+        }
     }
 
     /// Activates lanes whose ready time is at or before `earliest`.
@@ -712,6 +749,7 @@ impl Schedule {
             self.endpoints.request_recall(endpoint);
         }
         self.endpoints.update(endpoint, now, |endpoint| {
+            endpoint.set_limits(policy.map_or(LaneLimits::ZERO, |policy| policy.limits));
             endpoint.set_policy(circuit_policy(policy.as_ref()));
             if url_changed {
                 endpoint.reset();

@@ -26,7 +26,6 @@ mod queues;
 mod reconcile;
 mod resolve;
 mod session_lease;
-mod steps;
 mod sweep;
 mod time;
 mod view;
@@ -47,8 +46,6 @@ use forebay_platform::env;
 use forebay_store::ShardLease;
 pub(super) use inbox::Inbox;
 pub(super) use session_lease::SessionLease;
-#[cfg(test)]
-pub(super) use steps::HANDOVERS_MAX;
 use tokio_util::sync::CancellationToken;
 pub(super) use work::plan;
 
@@ -416,8 +413,11 @@ impl<'s> Session<'s> {
             records += request.steps.len();
             arrived.push(request);
         }
-        let now = now.filter(|_| !self.config.has_changes() && !self.claimer.timer.is_deferred(self.clock.monotonic()));
-        if let Some(now) = now.filter(|_| !arrived.is_empty() || !self.claimer.held_runs.is_empty()) {
+        let may_claim = !self.config.has_changes() && !self.claimer.timer.is_deferred(self.clock.monotonic());
+        if let Some(now) = now
+            && may_claim
+            && !arrived.is_empty()
+        {
             let lease = (lease, &self.lease.deadline(lease, &self.ctx.env.clock));
             let destinations = self.config.destinations();
             let pressure = &self.backpressure.pressure;

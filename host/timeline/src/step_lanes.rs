@@ -1,6 +1,7 @@
 //! Lets a run ask the lanes of this host's shards for permits, before it stores its new steps (STP-10).
 //!
-//! This is the caller's side. The sessions decide, in `session::steps`.
+//! This is the caller's side. The sessions decide, in `claims::direct`. They answer at once, so no run waits for a
+//! busy lane: a step that gets no permit becomes a message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,16 +10,17 @@ use std::time::Duration;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::queue::QueueClass;
 use forebay_platform::env;
 use forebay_store::{Payload, ShardId, Store};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::request::{STEPS_MAX, StepRequest};
+use super::request::{NewStep, STEPS_MAX, StepRequest};
 use super::status::ShardStatus;
 use forebay_publisher::{Answer, ClaimKind, ClaimedMessage, StepPermit};
 
-/// The longest time for which a busy lane holds back a run.
+/// The longest wait for a session's answer. A session can be held up by a request to the store.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The Destination Lanes of the shards that are active on this host. Clones share state.
@@ -36,19 +38,20 @@ impl StepLanes {
 
     /// Returns permits for those of a run's new `steps` that their lanes admit at once. The others become messages.
     ///
-    /// The steps may take over the permits of `answers`. A run that has none may be held back by a busy lane.
+    /// The steps may take over the permits of `answers`.
     pub async fn acquire(
         &self,
         tenant: &TenantName,
         run: WorkItemId,
+        class: QueueClass,
         steps: &[NewMessage],
         answers: &[Answer],
     ) -> Vec<StepPermit> {
-        let ask = |(shard, steps): (ShardId, Vec<ClaimedMessage>)| {
-            let places = answers.iter().filter_map(|answer| answer.place.clone()).collect();
+        let ask = |(shard, steps): (ShardId, Vec<NewStep>)| {
+            let reusable = answers.iter().filter_map(|answer| answer.permit.clone()).collect();
             let (reply, response) = oneshot::channel();
             let session = self.shards.get(usize::from(shard.0))?.step_sender()?;
-            session.try_send(StepRequest { steps, places, reply }).ok()?;
+            session.try_send(StepRequest { class, steps, reusable, reply }).ok()?;
             Some(response)
         };
         let responses: Vec<_> = self.candidates(tenant, run, steps).into_iter().filter_map(ask).collect();
@@ -61,7 +64,7 @@ impl StepLanes {
         for response in responses {
             match timeout_at(deadline, response).await {
                 Ok(claimed) => permits.extend(claimed.into_iter().flat_map(|claimed| claimed.into_permits(payload_of))),
-                Err(_) => tracing::trace!("a run has waited for its lane in vain"),
+                Err(_) => tracing::trace!("lane permit timed out; step queued"),
             }
         }
         permits
@@ -73,7 +76,7 @@ impl StepLanes {
         tenant: &TenantName,
         run: WorkItemId,
         steps: &[NewMessage],
-    ) -> BTreeMap<ShardId, Vec<ClaimedMessage>> {
+    ) -> BTreeMap<ShardId, Vec<NewStep>> {
         let steps = steps.iter().filter_map(|message| Some((message, message.step.as_ref()?.tag)));
         // The lane will back off once the feed delivers such a step, and the steps next to it must not be faster.
         let throttling = steps.clone().filter(|(_, tag)| tag.throttles_lane);
@@ -83,14 +86,16 @@ impl StepLanes {
         });
         let mut shards = BTreeMap::<_, Vec<_>>::new();
         for (message, tag) in due.take(STEPS_MAX) {
-            shards.entry(self.store.shard_of_new(tenant, message)).or_default().push(ClaimedMessage {
+            let claim = ClaimedMessage {
                 id: message.id,
                 kind: ClaimKind::Direct { run, number: tag.number },
                 tenant: tenant.clone(),
                 destination: message.destination.clone(),
                 bytes: u32::try_from(message.bytes()).unwrap_or(u32::MAX),
                 expire_at: message.expire_at,
-            });
+            };
+            let step = NewStep { message: claim, head_start: message.head_start };
+            shards.entry(self.store.shard_of_new(tenant, message)).or_default().push(step);
         }
         shards
     }

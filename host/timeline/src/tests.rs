@@ -121,7 +121,7 @@ impl Harness {
         let mut destination = Destination {
             deadline: Duration::from_secs(120),
             retry: RetryPolicy { initial: SECOND, max: 60 * SECOND, failures_max: 100 },
-            limits: LaneLimits { messages: 16, bytes: 1 << 20 },
+            limits: LaneLimits::exact(16, 1 << 20),
             ..Destination::new(name.parse().unwrap(), url)
         };
         adjust(&mut destination);

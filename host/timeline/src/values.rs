@@ -1,6 +1,7 @@
 //! Value encoding of the shard index.
 
 use std::str::FromStr;
+use std::time::Duration;
 
 use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
@@ -27,6 +28,9 @@ pub(super) struct Entry {
     /// Combined size of body and headers.
     pub bytes: u32,
     pub eligible_at: Timestamp,
+    /// Milliseconds by which the message ranks ahead of `eligible_at`. Only a message that was due when it was stored
+    /// has any, because nothing is sent past the head of a queue.
+    pub head_start_ms: u32,
     pub expire_at: Option<Timestamp>,
     /// Ordinal within the lane, if the lane is ordered.
     pub order: Option<u64>,
@@ -65,6 +69,8 @@ impl Entry {
     /// Returns the entry that corresponds to a store row, or `None` if the message does not belong in a queue.
     pub(super) fn from_row(message: &MessageEntry, lane: LaneNumber, name: &LaneName) -> Option<Self> {
         let overflow_key = message.ordering_key.as_deref().filter(|_| name.ordering == OrderingDomain::Overflow);
+        let is_untried = message.state == MessageState::Scheduled && message.generation == 1;
+        let head_start = if is_untried && !name.ordering.is_ordered() { message.head_start } else { Duration::ZERO };
         let entry = Self {
             id: message.id,
             lane,
@@ -72,6 +78,7 @@ impl Entry {
             generation: message.generation,
             bytes: message.bytes,
             eligible_at: message.eligible_at,
+            head_start_ms: u32::try_from(head_start.as_millis()).unwrap_or(u32::MAX),
             expire_at: message.expire_at,
             order: name.ordering.is_ordered().then_some(message.position),
             fingerprint: overflow_key.map(OrderingDomain::fingerprint),
@@ -85,12 +92,21 @@ impl Entry {
         }
     }
 
-    /// Returns the queue position: by ordinal in a serial lane, otherwise by eligibility time.
+    /// Returns the queue position: by ordinal in a serial lane, otherwise by eligibility time less the head start.
     pub(super) fn position(&self) -> Position {
         match self.order.filter(|_| self.is_serial()) {
             Some(ordinal) => Position { at: Position::FIRST.at, order: ordinal, id: self.id },
-            None => Position { at: self.eligible_at, order: self.seq, id: self.id },
+            None => {
+                let at = self.eligible_at - Duration::from_millis(self.head_start_ms.into());
+                Position { at, order: self.seq, id: self.id }
+            }
         }
+    }
+
+    /// Returns a copy that is eligible at `at`. If that is another time, the message loses its head start.
+    pub(super) fn postponed_to(&self, at: Timestamp) -> Self {
+        let head_start_ms = if at == self.eligible_at && !self.retried { self.head_start_ms } else { 0 };
+        Self { eligible_at: at, head_start_ms, ..*self }
     }
 
     /// Returns `true` if the message waits for all earlier ones in its lane.
@@ -119,7 +135,7 @@ impl Entry {
 
     /// Encodes the ENTRY value.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut value = Vec::with_capacity(52);
+        let mut value = Vec::with_capacity(56);
         value.extend_from_slice(&self.lane.0.to_be_bytes());
         value.push(match self.state {
             EntryState::Queued => 0,
@@ -144,7 +160,7 @@ impl Entry {
 
     /// Encodes the DUE value.
     pub(super) fn encode_due(&self) -> Vec<u8> {
-        let mut value = Vec::with_capacity(47);
+        let mut value = Vec::with_capacity(51);
         value.extend_from_slice(&self.generation.to_be_bytes());
         value.extend_from_slice(&self.bytes.to_be_bytes());
         let flags = u8::from(self.expire_at.is_some()) * EXPIRES + u8::from(self.retried) * RETRIED;
@@ -152,6 +168,7 @@ impl Entry {
         value.extend_from_slice(&encode_time(self.expire_at.unwrap_or(Timestamp::MAX)));
         value.extend_from_slice(&self.seq.to_be_bytes());
         value.extend_from_slice(&encode_time(self.eligible_at));
+        value.extend_from_slice(&self.head_start_ms.to_be_bytes());
         value.push(u8::from(self.order.is_some()));
         value.extend_from_slice(&self.order.unwrap_or(0).to_be_bytes());
         value.extend(self.fingerprint.into_iter().flat_map(i64::to_be_bytes));
@@ -167,6 +184,7 @@ impl Entry {
         let expire_at = fields.time()?;
         let seq = fields.u64()?;
         let eligible_at = fields.time()?;
+        let head_start_ms = fields.u32()?;
         let ordered = fields.u8()?;
         let order = fields.u64()?;
         let fingerprint = if flags & OVERFLOW_MEMBER == 0 { None } else { Some(i64::from_be_bytes(fields.bytes()?)) };
@@ -181,6 +199,7 @@ impl Entry {
             generation,
             bytes,
             eligible_at,
+            head_start_ms,
             expire_at,
             order,
             fingerprint,
@@ -225,6 +244,7 @@ const HASH: u8 = 1;
 const KEY: u8 = 2;
 const VACANT: u8 = 3;
 const OVERFLOW: u8 = 4;
+const BULK: u8 = 5;
 
 /// The number and total size of a lane's queued messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -261,6 +281,7 @@ pub(super) fn encode_lane(name: &LaneName, [pending, members]: [Backlog; 2]) -> 
     }
     match &name.ordering {
         OrderingDomain::Unordered => value.push(UNORDERED),
+        OrderingDomain::Bulk => value.push(BULK),
         OrderingDomain::Overflow => value.push(OVERFLOW),
         OrderingDomain::Hash(number) => {
             value.push(HASH);
@@ -285,6 +306,7 @@ pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
     let ordering = match kind {
         VACANT => OrderingDomain::Key(String::new()),
         UNORDERED => OrderingDomain::Unordered,
+        BULK => OrderingDomain::Bulk,
         OVERFLOW => OrderingDomain::Overflow,
         HASH => OrderingDomain::Hash(u16::from_be_bytes(fields.bytes()?)),
         KEY => OrderingDomain::Key(String::from_utf8(fields.rest().to_vec()).ok()?),

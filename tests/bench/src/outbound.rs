@@ -132,6 +132,7 @@ pub(super) fn message(destination: &DestinationName, due_at: Timestamp, body: &B
         action: None,
         step: None,
         trace: None,
+        head_start: Duration::ZERO,
     }
 }
 

@@ -15,8 +15,11 @@
 
 use std::time::Duration;
 
+use super::adaptive::Load;
 use super::block_reason::BlockReason;
 use super::circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
+use super::shared_limits::{SharedLimits, SharedPermit};
+use crate::model::destination::LaneLimits;
 use crate::model::time::Timestamp;
 
 /// Pause after each of the first [`BRISK_PROBES_MAX`] rejected probes. Later ones pause for `open_initial`.
@@ -41,7 +44,7 @@ pub enum Pick {
     Arrival,
 }
 
-/// Circuit and backoff of one destination for one tenant.
+/// Circuit, backoff and shared limits of one destination for one tenant.
 #[derive(Debug)]
 pub struct Endpoint {
     policy: CircuitPolicy,
@@ -57,6 +60,7 @@ pub struct Endpoint {
     /// Rejections that open the circuit, if that is more than `failures_to_open`.
     tolerance: u32,
     doubt: Option<Doubt>,
+    pub(super) shared: SharedLimits,
 }
 
 /// Results since the last success.
@@ -97,17 +101,54 @@ impl Endpoint {
             streak: Streak::default(),
             tolerance: 0,
             doubt: None,
+            shared: SharedLimits::new(),
         }
     }
 
     /// Replaces the circuit policy, keeping the current state.
     pub fn set_policy(&mut self, policy: CircuitPolicy) {
         self.policy = policy;
+        self.follow_limit();
     }
 
-    /// Resets the circuit and backoff after a change of URL or tenant. Results of attempts in flight will be ignored.
+    /// Replaces the limits of the unordered lanes.
+    pub fn set_limits(&mut self, limits: LaneLimits) {
+        self.shared.set(limits);
+        self.follow_limit();
+    }
+
+    /// Returns the limits of the unordered lanes.
+    pub fn shared_limits(&self) -> &SharedLimits {
+        &self.shared
+    }
+
+    /// Notes that no message is due in the unordered lanes, which lets an unused limit lapse.
+    pub fn note_no_backlog(&mut self) {
+        self.shared.note_no_backlog();
+        self.follow_limit();
+    }
+
+    /// Returns the permit of an unordered lane. This must precede the [end](Self::end) of its attempt.
+    pub(super) fn release_shared(&mut self, permit: SharedPermit, ticket: &AttemptTicket, load: Load, now: Timestamp) {
+        // Only one or two probes are in flight, so their failures are not due to the limit.
+        let load = if ticket.attempt == AttemptKind::Probe { Load::Unknown } else { load };
+        self.shared.release(permit, load, now);
+        self.follow_limit();
+    }
+
+    /// Lets the ramp and the concurrency of a doubted backlog follow an adaptive limit.
+    fn follow_limit(&mut self) {
+        if self.shared.is_adaptive() {
+            self.policy.ramp_messages = self.shared.limit().0;
+        }
+    }
+
+    /// Forgets the destination's state after a change of URL or tenant. Results of attempts in flight will be ignored.
     pub fn reset(&mut self) {
-        *self = Self { epoch: self.epoch + 1, in_flight: self.in_flight, ..Self::new(self.policy) };
+        let shared = std::mem::replace(&mut self.shared, SharedLimits::new());
+        *self = Self { epoch: self.epoch + 1, in_flight: self.in_flight, shared, ..Self::new(self.policy) };
+        self.shared.forget_api();
+        self.follow_limit();
     }
 
     /// Returns the circuit state.

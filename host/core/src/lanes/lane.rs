@@ -1,7 +1,8 @@
 //! Admission state of a Destination Lane.
 //!
-//! A lane has its own gate and in-flight limits, and shares the circuit and backoff of its [`Endpoint`]. Unlike a shard
-//! it has no owner. Its messages are queued in the timeline's index, not here.
+//! A lane has its own gate, and shares the circuit and backoff of its [`Endpoint`]. An ordered lane has its own in-flight
+//! limits, and the unordered ones have the endpoint's. Unlike a shard, a lane has no owner. Its messages are queued in the
+//! timeline's index, not here.
 //!
 //! Invariants:
 //! - No permit is issued beyond the message or byte limit.
@@ -10,11 +11,13 @@
 //!   released earlier.
 //! - Closing or pausing a lane only stops new permits; queued messages stay queued.
 
+use super::adaptive::{LimitReason, Load};
 use super::block_reason::BlockReason;
 use super::circuit::AttemptHealth;
 use super::endpoint::{AttemptTicket, Endpoint, Pick};
+use super::shared_limits::SharedPermit;
 use crate::model::destination::LaneLimits;
-use crate::model::destination_lane::Gate;
+use crate::model::destination_lane::{Gate, LaneClass};
 use crate::model::time::Timestamp;
 
 /// A lane's permit for one attempt.
@@ -23,6 +26,7 @@ use crate::model::time::Timestamp;
 pub struct Permit {
     bytes: u64,
     ticket: AttemptTicket,
+    shared: Option<SharedPermit>,
 }
 
 /// Gate, limits and in-flight counters of one lane.
@@ -32,6 +36,8 @@ pub struct DestinationLane {
     /// Whether this host can call the destination.
     capable: bool,
     ordered: bool,
+    /// Set for an unordered lane, to which the limits of its endpoint apply instead of its own.
+    class: Option<LaneClass>,
     /// Number of claimed messages whose outcome is not known yet.
     unresolved: u32,
     limits: LaneLimits,
@@ -42,12 +48,13 @@ pub struct DestinationLane {
 }
 
 impl DestinationLane {
-    /// Creates an open, unordered lane.
+    /// Creates an open lane that has its own limits, as an overflow lane does.
     pub fn new(limits: LaneLimits) -> Self {
         Self {
             gate: Gate::Open,
             capable: true,
             ordered: false,
+            class: None,
             unresolved: 0,
             limits,
             in_flight_messages: 0,
@@ -61,13 +68,25 @@ impl DestinationLane {
         Self { ordered: true, ..Self::new(LaneLimits { messages: limits.messages.min(1), ..limits }) }
     }
 
+    /// Creates an open lane that uses the [shared limits](Endpoint::shared_limits) of its endpoint.
+    pub fn unordered(class: LaneClass) -> Self {
+        Self { class: Some(class), ..Self::new(LaneLimits::ZERO) }
+    }
+
+    /// Returns the class of an unordered lane.
+    pub fn class(&self) -> Option<LaneClass> {
+        self.class
+    }
+
     /// Replaces the in-flight limits. `None` means that this host cannot call the destination.
     ///
     /// Outstanding permits stay valid and count against the new limits.
     pub fn set_limits(&mut self, limits: Option<LaneLimits>) {
-        let LaneLimits { messages, bytes } = limits.unwrap_or(LaneLimits { messages: 0, bytes: 0 });
         self.capable = limits.is_some();
-        self.limits = LaneLimits { messages: if self.ordered { messages.min(1) } else { messages }, bytes };
+        self.limits = limits.unwrap_or(LaneLimits::ZERO);
+        if self.ordered {
+            self.limits.messages = self.limits.messages.min(1);
+        }
         self.waiting_for_bytes = false;
     }
 
@@ -87,8 +106,23 @@ impl DestinationLane {
     }
 
     /// Returns how many more messages the lane's limit allows in flight.
-    pub fn available(&self) -> u32 {
-        self.limits.messages.saturating_sub(self.in_flight_messages)
+    pub fn available(&self, endpoint: &Endpoint) -> u32 {
+        match self.class {
+            Some(_) => endpoint.shared.available(),
+            None if self.waiting_for_bytes => 0,
+            None => self.limits.messages.saturating_sub(self.in_flight_messages),
+        }
+    }
+
+    /// Returns the present limit on messages in flight, and why it has that value.
+    pub fn limit(&self, endpoint: &Endpoint) -> (u32, LimitReason) {
+        let reason = match self.class {
+            Some(_) => return endpoint.shared.limit(),
+            None if self.ordered => LimitReason::Ordered,
+            None if self.limits.adaptive_max.is_some() => LimitReason::Initial,
+            None => LimitReason::Configured,
+        };
+        (self.limits.messages, reason)
     }
 
     /// Returns the number of bytes in flight.
@@ -104,23 +138,37 @@ impl DestinationLane {
         bytes: u32,
         now: Timestamp,
     ) -> Result<Permit, BlockReason> {
-        let bytes = self.accounted_bytes(bytes);
-        if self.local_block_reason().is_some() || endpoint.room(pick, now) == 0 {
+        if self.local_block_reason(endpoint).is_some() || endpoint.room(pick, now) == 0 {
             return Err(self.block_reason(endpoint, now).unwrap_or(BlockReason::LaneFull));
         }
-        if self.in_flight_bytes + bytes > self.limits.bytes {
-            self.waiting_for_bytes = true;
+        let accounted_bytes = self.accounted_bytes(bytes);
+        let fits = match self.class {
+            Some(_) => endpoint.shared.make_room(bytes),
+            None => {
+                self.waiting_for_bytes = self.in_flight_bytes + accounted_bytes > self.limits.bytes;
+                !self.waiting_for_bytes
+            }
+        };
+        if !fits {
             return Err(BlockReason::LaneFull);
         }
         let ticket = endpoint.begin(pick, now)?;
+        let shared = self.class.map(|class| endpoint.shared.take(class, bytes, now));
         self.in_flight_messages += 1;
         self.unresolved += 1;
-        self.in_flight_bytes += bytes;
-        Ok(Permit { bytes, ticket })
+        self.in_flight_bytes += accounted_bytes;
+        Ok(Permit { bytes: accounted_bytes, ticket, shared })
     }
 
-    /// Releases a permit and reports the attempt's result to the endpoint's circuit.
-    pub fn release(&mut self, endpoint: &mut Endpoint, permit: Permit, health: AttemptHealth, now: Timestamp) {
+    /// Releases a permit, and reports the attempt's result to the endpoint's circuit and limit.
+    pub fn release(
+        &mut self,
+        endpoint: &mut Endpoint,
+        permit: Permit,
+        health: AttemptHealth,
+        load: Load,
+        now: Timestamp,
+    ) {
         assert!(
             self.in_flight_messages > 0 && self.in_flight_bytes >= permit.bytes,
             "permit was not issued by this lane"
@@ -128,6 +176,9 @@ impl DestinationLane {
         self.in_flight_messages -= 1;
         self.in_flight_bytes -= permit.bytes;
         self.waiting_for_bytes = false;
+        if let Some(shared) = permit.shared {
+            endpoint.release_shared(shared, &permit.ticket, load, now);
+        }
         endpoint.end(&permit.ticket, health, now);
     }
 
@@ -148,11 +199,11 @@ impl DestinationLane {
 
     /// Returns the reason that blocks the whole lane at `now`. Even with `None`, a large message may not fit.
     pub fn block_reason(&self, endpoint: &Endpoint, now: Timestamp) -> Option<BlockReason> {
-        [self.local_block_reason(), endpoint.block_reason(now)].into_iter().flatten().min()
+        [self.local_block_reason(endpoint), endpoint.block_reason(now)].into_iter().flatten().min()
     }
 
-    /// Like [`Self::block_reason`], but ignores the endpoint.
-    pub fn local_block_reason(&self) -> Option<BlockReason> {
+    /// Like [`Self::block_reason`], but ignores the circuit and the backoff.
+    pub fn local_block_reason(&self, endpoint: &Endpoint) -> Option<BlockReason> {
         match self.gate {
             Gate::Closed => return Some(BlockReason::LaneClosed),
             Gate::Paused => return Some(BlockReason::LanePaused),
@@ -164,7 +215,7 @@ impl DestinationLane {
         if !self.capable {
             return Some(BlockReason::Capability);
         }
-        (self.waiting_for_bytes || self.in_flight_messages >= self.limits.messages).then_some(BlockReason::LaneFull)
+        (self.available(endpoint) == 0).then_some(BlockReason::LaneFull)
     }
 
     /// Caps a message's size at the lane limit, so that an oversized message can still be sent on its own.

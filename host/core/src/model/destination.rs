@@ -229,7 +229,7 @@ pub const DEFAULT_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
     retry: RetryPolicy::outlasting_outage(Duration::from_secs(1), Duration::from_secs(3_600)),
     uncertain: UncertainPolicy::Retry,
     ordering: Ordering::None,
-    limits: LaneLimits { messages: 64, bytes: 16 << 20 },
+    limits: LaneLimits::exact(64, 16 << 20),
     weight: 1,
 };
 
@@ -243,7 +243,7 @@ pub const TIMER_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
     retry: RetryPolicy { initial: Duration::from_millis(100), max: Duration::from_secs(10), failures_max: u32::MAX },
     uncertain: UncertainPolicy::Retry,
     ordering: Ordering::None,
-    limits: LaneLimits { messages: 256, bytes: 64 << 20 },
+    limits: LaneLimits::exact(256, 64 << 20),
     weight: 1,
 };
 
@@ -299,11 +299,26 @@ pub const DESTINATION_SHARE_DIVISOR: usize = 2;
 /// In-flight limits of a Destination Lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LaneLimits {
-    /// Maximum number of messages.
+    /// Maximum number of messages, or the initial one if it adapts.
     pub messages: u32,
+    /// If this is set, the limit on the messages of the unordered lanes follows the API, up to this number (LAN-9).
+    pub adaptive_max: Option<u32>,
     /// Maximum total size of bodies and headers, in bytes.
     pub bytes: u64,
 }
+
+impl LaneLimits {
+    /// Admits nothing.
+    pub const ZERO: Self = Self::exact(0, 0);
+
+    /// Returns limits that do not adapt.
+    pub const fn exact(messages: u32, bytes: u64) -> Self {
+        Self { messages, adaptive_max: None, bytes }
+    }
+}
+
+/// The highest limit on in-flight messages that a lane reaches by itself.
+pub const ADAPTIVE_LIMIT_MAX: u32 = 1_024;
 
 #[cfg(test)]
 mod tests {

@@ -6,6 +6,7 @@ use macro_rules_attribute::apply;
 
 use super::hash::fnv1a;
 use super::names::{DestinationName, TenantName};
+use super::queue::QueueClass;
 use crate::named_enum;
 
 /// Ordering guarantee of a destination.
@@ -27,12 +28,23 @@ pub enum Ordering {
 pub enum OrderingDomain {
     /// Messages without an ordering guarantee.
     Unordered,
+    /// The same for the messages and steps of bulk runs.
+    Bulk,
     /// Messages with this ordering key, sent in order.
     Key(String),
     /// Messages whose ordering key hashes to this bucket, sent in order.
     Hash(u16),
     /// Messages of all ordering keys that have no lane of their own. Each key is in order, independently of the others.
     Overflow,
+}
+
+/// Tells the two unordered lanes of a tenant and destination apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LaneClass {
+    /// The lane for everything but bulk runs.
+    Regular,
+    /// The lane for bulk runs.
+    Bulk,
 }
 
 impl Ordering {
@@ -60,15 +72,29 @@ impl OrderingDomain {
         fnv1a(key.bytes()).cast_signed()
     }
 
+    /// Returns the domain for a message of a run in `class`. An ordered message keeps its place, whatever its class.
+    pub fn for_class(self, class: QueueClass) -> Self {
+        if self == Self::Unordered && class == QueueClass::Bulk { Self::Bulk } else { self }
+    }
+
+    /// Returns the class of an unordered lane, or `None` for an ordered one.
+    pub fn class(&self) -> Option<LaneClass> {
+        match self {
+            OrderingDomain::Unordered => Some(LaneClass::Regular),
+            OrderingDomain::Bulk => Some(LaneClass::Bulk),
+            OrderingDomain::Key(_) | OrderingDomain::Hash(_) | OrderingDomain::Overflow => None,
+        }
+    }
+
     /// Returns `true` if a message waits for the earlier ones with its ordering key.
     pub fn is_ordered(&self) -> bool {
-        *self != OrderingDomain::Unordered
+        self.class().is_none()
     }
 
     /// Returns `true` if only the head of the lane may be sent.
     pub fn is_serial(&self) -> bool {
         match self {
-            OrderingDomain::Unordered | OrderingDomain::Overflow => false,
+            OrderingDomain::Unordered | OrderingDomain::Bulk | OrderingDomain::Overflow => false,
             OrderingDomain::Key(_) | OrderingDomain::Hash(_) => true,
         }
     }
@@ -86,12 +112,13 @@ pub struct LaneName {
 }
 
 impl fmt::Display for LaneName {
-    /// Formats as `acme/sink` (unordered), `acme/sink#7` (hashed), `acme/sink:key` (exact) or `acme/sink#*`
-    /// (overflow).
+    /// Formats as `acme/sink` (unordered), `acme/sink#bulk`, `acme/sink#7` (hashed), `acme/sink:key` (exact) or
+    /// `acme/sink#*` (overflow).
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}/{}", self.tenant, self.destination)?;
         match &self.ordering {
             OrderingDomain::Unordered => Ok(()),
+            OrderingDomain::Bulk => formatter.write_str("#bulk"),
             OrderingDomain::Hash(bucket) => write!(formatter, "#{bucket}"),
             OrderingDomain::Overflow => formatter.write_str("#*"),
             OrderingDomain::Key(key) => write!(formatter, ":{key}"),

@@ -9,6 +9,7 @@ mod open;
 #[cfg(test)]
 mod tests;
 mod timer;
+mod turn;
 mod unsent;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use bytes::Bytes;
 
 pub use self::cursor::{Cursor, Next, Origin, StartError};
 pub use self::timer::HELD;
+pub use self::turn::TURN_STEPS_MIN;
 use super::header::Header;
 use super::ids::{MessageId, WorkItemId};
 use super::keys::RunKeys;

@@ -34,6 +34,7 @@ use super::header::Header;
 use super::ids::{EventId, MessageId, WorkItemId};
 use super::names::{DestinationName, PackName, TenantName};
 use super::pack::GenerationNumber;
+use super::queue::QueueClass;
 use super::retry::RetryPolicy;
 use super::step::{StepCall, StepTag};
 use super::time::Timestamp;
@@ -198,6 +199,9 @@ pub struct NewMessage {
     pub due_at: Timestamp,
     /// Due time relative to insertion. Measured on the store's clock, which is the database's if hosts share one.
     pub due_after: Option<Duration>,
+    /// For a step that is due at once, the time since its run began its turn. An unordered lane ranks the message as if it
+    /// had been due for that long (STP-16).
+    pub head_start: Duration,
     /// Expiry time, if any.
     pub expire_at: Option<Timestamp>,
     /// Set if the message is an action addressed to its pack's flow.
@@ -227,6 +231,7 @@ impl NewMessage {
             idempotency_key: None,
             due_at: now,
             due_after: Some(Duration::ZERO),
+            head_start: Duration::ZERO,
             expire_at: None,
             action: None,
             step: None,
@@ -310,6 +315,10 @@ pub struct MessageEntry {
     pub bytes: u32,
     /// Set if a flow is waiting for the response.
     pub step: Option<StepTag>,
+    /// Class of the run that emitted the message.
+    pub queue_class: QueueClass,
+    /// See [`NewMessage::head_start`]. It applies only to the first attempt.
+    pub head_start: Duration,
 }
 
 /// Outcome of a delivery attempt.

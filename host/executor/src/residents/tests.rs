@@ -63,6 +63,16 @@ async fn long_run_displaces_the_shortest() {
     assert_eq!(residents(&cache), [0, 2]);
 }
 
+// STP-11
+#[tokio::test]
+async fn newest_run_that_waits_for_its_first_step_gives_way_to_any_other() {
+    let cache = cache(2);
+    for (run, cost, is_kept) in [(0, 0, true), (1, 0, true), (2, 0, false), (3, 1, true)] {
+        assert_eq!(suspend(&cache, "acme", run, cost).await, is_kept);
+    }
+    assert_eq!(residents(&cache), [0, 3]);
+}
+
 // STP-11, SHR-5
 #[tokio::test]
 async fn tenant_with_the_most_gives_way() {
@@ -73,7 +83,7 @@ async fn tenant_with_the_most_gives_way() {
     for (run, is_kept) in [(10, true), (11, true), (12, false)] {
         assert_eq!(suspend(&cache, "quiet", run, 1).await, is_kept);
     }
-    assert_eq!(residents(&cache), [2, 3, 10, 11]);
+    assert_eq!(residents(&cache), [0, 1, 10, 11]);
 }
 
 // STP-11, SHR-5

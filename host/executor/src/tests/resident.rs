@@ -148,10 +148,13 @@ impl TestEnv {
 
     /// Offers an outcome as the publisher does, and returns whether the run has recorded it.
     async fn offer(&self, host: &Host, number: u32, record: OutcomeRecord) -> bool {
-        let (answer, receiver) =
-            Answer::new(self.id, number, AttemptOutcome { lease: self.lease, direct: None, record });
+        // A slow guest never returns by itself, and no test depends on how long any other takes.
+        let is_slow = record.response().is_some_and(|response| response.as_ref().is_ok_and(|ok| ok.body == "slow"));
+        let hold = if is_slow { Duration::from_millis(100) } else { Duration::from_secs(3_600) };
+        let outcome = AttemptOutcome { lease: self.lease, direct: None, record };
+        let (answer, offer) = Answer::new(self.id, number, outcome, hold);
         host.residents.offer(answer);
-        receiver.await.is_ok()
+        offer.is_recorded().await
     }
 
     /// Answers a step on `host`. Returns whether the run went on without a claim.

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use forebay_core::http::ResponseRule;
 use forebay_core::model::destination::{
-    AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DEFAULT_IDEMPOTENCY_HEADER, DESTINATION_SHARE_DIVISOR,
-    Destination, LaneLimits, OWNED_ORDERING,
+    ADAPTIVE_LIMIT_MAX, AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DEFAULT_IDEMPOTENCY_HEADER,
+    DESTINATION_SHARE_DIVISOR, Destination, LaneLimits, OWNED_ORDERING,
 };
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::message::{UncertainPolicy, fold_header, is_privileged_header};
@@ -102,9 +102,11 @@ section! {
         headers: BTreeMap<String, String> = BTreeMap::new(),
         /// Header that carries the idempotency key of a step, unless the flow sets that header itself.
         idempotency_header: String = DEFAULT_IDEMPOTENCY_HEADER.to_owned(),
-        /// Maximum in-flight messages per lane. Must not exceed half of `publish.in_flight_max`.
+        /// Exact limit on each tenant's unordered messages and steps in flight. Must not exceed half of
+        /// `publish.in_flight_max`. By default the limit follows the destination: it starts at 64, grows up to 1,024
+        /// while that raises throughput, and shrinks when requests are refused or come near their timeout.
         #[schemars(range(min = 1, max = 32_768))]
-        in_flight_messages: u32 = DEFAULT_DELIVERY_POLICY.limits.messages,
+        in_flight_messages: Option<u32> = None,
         /// Maximum in-flight bytes per lane. Must not exceed an eighth of `memory.buffers_mib`. A message larger than
         /// the limit is sent alone.
         #[serde(rename = "in_flight_mib", with = "Mib")]
@@ -184,7 +186,9 @@ impl RawDestination {
         if idempotency_header.is_none() {
             report.reject(&path("idempotency_header"), "must be a header name that the host does not reserve");
         }
-        if let Err(reason) = check_message_share(self.in_flight_messages, limits.messages) {
+        if let Some(messages) = self.in_flight_messages
+            && let Err(reason) = check_message_share(messages, limits.messages)
+        {
             report.reject(&path("in_flight_messages"), reason);
         }
         if let Err(reason) = check_byte_share(self.in_flight_bytes, limits.bytes) {
@@ -217,7 +221,7 @@ impl RawDestination {
                 RawOrdering::Exact => Ordering::Exact,
                 RawOrdering::Hashed => Ordering::Hashed { domains: self.ordering_domains },
             },
-            limits: LaneLimits { messages: self.in_flight_messages, bytes: self.in_flight_bytes as u64 },
+            limits: lane_limits(self.in_flight_messages, self.in_flight_bytes as u64, limits),
             weight: self.weight,
             partitions: self.partitions,
         })
@@ -288,6 +292,16 @@ pub fn expand_preset(name: &str, document: &mut Value, report: &mut Report) {
     }
 }
 
+/// Returns the limits of a destination's lanes. Unless `messages` is configured, it adapts within the `host`'s limit.
+fn lane_limits(messages: Option<u32>, bytes: u64, host: InFlightMax) -> LaneLimits {
+    if let Some(messages) = messages {
+        return LaneLimits::exact(messages, bytes);
+    }
+    let share = u32::try_from(host.messages / DESTINATION_SHARE_DIVISOR).unwrap_or(u32::MAX);
+    let max = share.clamp(1, ADAPTIVE_LIMIT_MAX);
+    LaneLimits { messages: DEFAULT_DELIVERY_POLICY.limits.messages.min(max), adaptive_max: Some(max), bytes }
+}
+
 /// Rejects the settings with which a tenant could affect others (TEN-3), and fits the defaults to the host's limits.
 fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlightMax, report: &mut Report) {
     for key in ["allow_shared_credential", "total_rate_limit", "ordering", "ordering_domains", "partitions"] {
@@ -304,7 +318,7 @@ fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlight
             );
         }
     }
-    let LaneLimits { messages, bytes } = DEFAULT_DELIVERY_POLICY.limits;
+    let LaneLimits { messages, bytes, .. } = DEFAULT_DELIVERY_POLICY.limits;
     let share = |limit: usize| (limit / DESTINATION_SHARE_DIVISOR).max(1) as u64;
     for (key, max) in [
         ("in_flight_messages", share(limits.messages).min(messages.into())),

@@ -99,6 +99,7 @@ async fn retry_after_delays_lane_up_to_max() {
             after: AfterAttempt::RetryAt(until),
             backoff_until: Some(until),
             health: AttemptHealth::Inconclusive,
+            load: forebay_core::lanes::Load::Overloaded,
             gone: false,
         };
         assert_eq!(fixture.publish_one(&message).await, expected);

@@ -6,6 +6,7 @@ use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations, LaneLimits};
 use forebay_core::model::destination_lane::{Gate, Ordering};
 use forebay_core::model::ids::MessageId;
+use forebay_core::model::queue::QueueClass;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::ManualClock;
@@ -31,6 +32,7 @@ mod noisy_neighbors;
 mod observability;
 mod overflow;
 mod poison;
+mod ranks;
 mod reconfigure;
 mod turns;
 
@@ -65,6 +67,8 @@ fn row(number: u8, seq: u64, generation: u32, state: MessageState) -> MessageEnt
         ordering_key: None,
         position: seq,
         step: None,
+        queue_class: QueueClass::Default,
+        head_start: Duration::ZERO,
     }
 }
 
@@ -73,6 +77,7 @@ fn retry_at(at: Timestamp) -> ClaimResult {
         after: AfterAttempt::RetryAt(at),
         backoff_until: None,
         health: AttemptHealth::Healthy,
+        load: Load::Unknown,
         gone: false,
     }
 }
@@ -81,13 +86,14 @@ const PUBLISHED: ClaimResult = ClaimResult::Outcome {
     after: AfterAttempt::Published,
     backoff_until: None,
     health: AttemptHealth::Healthy,
+    load: Load::Unknown,
     gone: false,
 };
 
 fn destination(name: &str) -> Destination {
     Destination {
         retry: RetryPolicy { initial: Duration::ZERO, max: Duration::ZERO, failures_max: 1 },
-        limits: LaneLimits { messages: 100, bytes: 1 << 20 },
+        limits: LaneLimits::exact(100, 1 << 20),
         ..Destination::new(name.parse().unwrap(), http::Uri::from_static("http://sink.example/"))
     }
 }

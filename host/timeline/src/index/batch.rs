@@ -200,7 +200,7 @@ impl<'a> IndexBatch<'a> {
     /// Deletes a claim and requeues its message with the given eligibility time.
     pub(crate) fn requeue(&mut self, epoch: u64, entry: &Entry, eligible_at: Timestamp) {
         self.delete_claim(epoch, entry.claim_key());
-        self.schedule(&Entry { eligible_at, ..*entry });
+        self.schedule(&entry.postponed_to(eligible_at));
     }
 
     /// Deletes a claim, keeping its entry until the message expires.

@@ -87,6 +87,11 @@ impl Lane {
         self.queue.eligible_from()
     }
 
+    /// Returns `true` if a queued message may have this [rank](crate::keys::Position::at), or an earlier one.
+    pub(crate) fn has_rank_up_to(&self, rank: Timestamp) -> bool {
+        self.queue.rank_from().is_some_and(|first| first <= rank)
+    }
+
     /// Returns `true` for an empty per-key lane with no pending changes.
     pub(super) fn can_vacate(&self) -> bool {
         let is_per_key = matches!(self.name.ordering, OrderingDomain::Key(_));

@@ -31,7 +31,7 @@ pub(super) struct LaneQueue {
 pub(super) struct ScanStart {
     position: Position,
     exclusive: bool,
-    /// Lower bound on the eligibility of the remaining entries. In a serial lane it applies only to the head.
+    /// Lower bound on the eligibility of the head.
     eligible_at: Timestamp,
 }
 
@@ -47,9 +47,9 @@ impl ScanStart {
     }
 
     fn exclusive(entry: &Entry) -> Self {
-        // In a serial lane the next entry may have any eligibility time.
-        let eligible_at = if entry.is_serial() { Position::FIRST.at } else { entry.eligible_at };
-        Self { position: entry.position(), exclusive: true, eligible_at }
+        // The next entry has at least this rank, and is not eligible before its rank. In a serial lane, that is any time.
+        let position = entry.position();
+        Self { position, exclusive: true, eligible_at: position.at }
     }
 }
 
@@ -71,6 +71,11 @@ impl LaneQueue {
             (None, Some(start)) if !self.is_empty() => Some(start.eligible_at),
             (None, Some(_) | None) => None,
         }
+    }
+
+    /// Returns a lower bound on the rank of the head, or `None` if the queue is empty.
+    pub(super) fn rank_from(&self) -> Option<Timestamp> {
+        if self.is_empty() { None } else { self.start.map(|start| start.position.at) }
     }
 
     /// Returns the first entry if it is cached.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, MESSAGE_DRR_OPTIONS, StreamId, StreamSpec};
+use forebay_core::model::destination_lane::LaneClass;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
@@ -43,6 +44,8 @@ struct ScheduledEndpoint {
     /// End of the last suspension.
     resumed_at: Timestamp,
     lanes: Vec<LaneNumber>,
+    /// Those of them that are unordered, indexed by class.
+    unordered_lanes: [Option<LaneNumber>; 2],
     /// Lanes that have lately received a message, latest last.
     recent_lanes: VecDeque<LaneNumber>,
 }
@@ -90,7 +93,13 @@ impl Endpoints {
     }
 
     /// Adds a lane to its endpoint, creating the endpoint if necessary.
-    pub(super) fn add_lane(&mut self, lane: LaneNumber, spec: StreamSpec, policy: CircuitPolicy) -> EndpointNumber {
+    pub(super) fn add_lane(
+        &mut self,
+        lane: LaneNumber,
+        class: Option<LaneClass>,
+        spec: StreamSpec,
+        policy: CircuitPolicy,
+    ) -> EndpointNumber {
         let next = EndpointNumber(self.endpoints.vacant_key());
         self.next_tenant += 1;
         let tenant = *self.tenants.entry(spec.tenant.clone()).or_insert(self.next_tenant);
@@ -112,17 +121,25 @@ impl Endpoints {
                 is_suspended: false,
                 resumed_at: Timestamp::from_millis(i64::MIN),
                 lanes: Vec::new(),
+                unordered_lanes: [None; 2],
                 recent_lanes: VecDeque::new(),
             });
         }
-        self.endpoints[number.0].lanes.push(lane);
+        let state = &mut self.endpoints[number.0];
+        state.lanes.push(lane);
+        if let Some(class) = class {
+            state.unordered_lanes[class as usize] = Some(lane);
+        }
         number
     }
 
     /// Removes an idle lane. If it was the last one, also removes its endpoint and returns the stream to unregister.
     pub(super) fn remove_lane(&mut self, number: EndpointNumber, lane: LaneNumber) -> Option<StreamSpec> {
         self.drr.remove(Key::Lane(lane));
-        let lanes = &mut self.endpoints[number.0].lanes;
+        let ScheduledEndpoint { lanes, unordered_lanes, .. } = &mut self.endpoints[number.0];
+        for unordered in unordered_lanes {
+            unordered.take_if(|other| *other == lane);
+        }
         lanes.swap_remove(lanes.iter().rposition(|other| *other == lane).expect("the lane belongs to the endpoint"));
         if !lanes.is_empty() {
             return None;
@@ -156,6 +173,11 @@ impl Endpoints {
     /// Returns an endpoint's lanes, or none if it has been removed.
     pub(super) fn lanes(&self, number: EndpointNumber) -> &[LaneNumber] {
         self.endpoints.get(number.0).map_or(&[], |state| &state.lanes)
+    }
+
+    /// Returns the unordered lane of an endpoint that is not of `class`, if it has one.
+    pub(super) fn other_unordered_lane(&self, number: EndpointNumber, class: LaneClass) -> Option<LaneNumber> {
+        self.endpoints[number.0].unordered_lanes[1 - class as usize]
     }
 
     pub(super) fn recent_lanes(&mut self, number: EndpointNumber) -> &mut VecDeque<LaneNumber> {

@@ -9,7 +9,6 @@ use forebay_store::{ShardId, ShardLease};
 use tokio::sync::mpsc;
 
 use super::queues::Queues;
-use super::steps::HeldRuns;
 use super::time::WorkTimer;
 use crate::claims::{ClaimTurn, Claims, SettlementSummary, TurnEnd};
 use crate::clock::Interval;
@@ -33,7 +32,6 @@ pub(super) struct Claimer<'s> {
     metrics: &'s ShardMetrics,
     settlement_tx: mpsc::Sender<Settlement>,
     pub(super) permits: ShardPermits,
-    pub(super) held_runs: HeldRuns,
     /// Whether the last turn left requests for in-flight permits.
     has_waiters: bool,
     /// Schedules the next turn. Deferred while admissions fail.
@@ -55,7 +53,6 @@ impl<'s> Claimer<'s> {
             metrics,
             settlement_tx,
             permits: ctx.publisher.shard_permits(shard, ctx.options.shard_weights.get(&shard).copied().unwrap_or(1)),
-            held_runs: HeldRuns::default(),
             has_waiters: false,
             timer: WorkTimer::new(),
             admission_backoff: Backoff::new(ADMISSION_BACKOFF, ADMISSION_BACKOFF_MAX),
@@ -111,7 +108,7 @@ impl<'s> Claimer<'s> {
         Ok(claimed)
     }
 
-    /// Answers the runs that have just `arrived` and those whose wait is over. Returns the number of claims.
+    /// Answers the runs that have `arrived` with new steps. Returns the number of claims.
     pub(super) fn claim_steps(
         &mut self,
         queues: &mut Queues,
@@ -125,7 +122,18 @@ impl<'s> Claimer<'s> {
         queues.claims.set_limit(self.limit(&queues.claims, pressure));
         let (replies, mut pending) = queues.update(now.earliest, |batch, schedule, claims| {
             let mut turn = ClaimTurn::new(batch, schedule, &self.permits, now);
-            let replies = self.held_runs.serve(&mut turn, claims, destinations, arrived);
+            // The channel of each run that has got something, and how many of the pending claims are its own.
+            let mut replies = Vec::new();
+            for StepRequest { class, steps, reusable, reply } in arrived {
+                if reply.is_closed() {
+                    continue;
+                }
+                let before = turn.pending.len();
+                claims.claim_direct(&mut turn, destinations, class, steps, &reusable);
+                if turn.pending.len() > before {
+                    replies.push((reply, turn.pending.len() - before));
+                }
+            }
             Ok((replies, turn.pending))
         })?;
         let claimed = pending.len();
@@ -167,9 +175,8 @@ impl<'s> Claimer<'s> {
         if self.has_waiters { self.permits.notified().await } else { std::future::pending().await }
     }
 
-    /// Leaves the permit wait queues, so that other shards do not wait for this one, and refuses the held runs.
+    /// Leaves the permit wait queues, so that other shards do not wait for this one.
     pub(super) fn cancel_waits(&mut self) {
-        self.held_runs = HeldRuns::default();
         self.permits.cancel_waits();
     }
 

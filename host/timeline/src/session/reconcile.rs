@@ -168,7 +168,7 @@ fn read_queue_page(
     let rows_max = if ordered { budget.min(ORDERED_ROWS_MAX) } else { budget };
     let mut entries = queues.index.entries_after(number, after, rows_max)?;
     if !ordered {
-        let eligible = entries.iter().take_while(|entry| entry.eligible_at <= horizon).count();
+        let eligible = entries.iter().take_while(|entry| entry.position().at <= horizon).count();
         entries.truncate(eligible);
     }
     Ok(QueuePage { number, ordered, is_last: entries.len() < rows_max, entries, last_member: None })

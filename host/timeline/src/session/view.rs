@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::{BlockReason, Circuit};
-use forebay_core::model::destination_lane::OrderingDomain;
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_store::ShardId;
@@ -149,11 +148,12 @@ fn lane_view(
     let state = schedule.lane(number);
     let circuit = schedule.circuit(number);
     let head_reason = lane.is_head_unresolved().then_some(BlockReason::OrderingHead);
+    let (limit, limit_reason) = schedule.limit(number);
     LaneView {
         lane: lane.name.to_string(),
         tenant: lane.name.tenant.clone(),
         destination: lane.name.destination.clone(),
-        ordered: lane.name.ordering != OrderingDomain::Unordered,
+        ordered: lane.name.ordering.is_ordered(),
         shard,
         gate: state.gate(),
         circuit: circuit.as_str().to_owned(),
@@ -166,6 +166,8 @@ fn lane_view(
         pending_bytes: lane.pending_bytes(),
         in_flight_messages: state.in_flight_messages(),
         in_flight_bytes: state.in_flight_bytes(),
+        limit,
+        limit_reason,
         eligible_from: lane.eligible_from().filter(|_| !lane.is_head_unresolved()),
         blocked_by: [schedule.block_reason(number, now), head_reason, blocked].into_iter().flatten().min(),
     }

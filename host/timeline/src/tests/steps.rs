@@ -1,6 +1,5 @@
 //! Tests of direct attempts. The test plays the executor.
 
-use std::pin::pin;
 use std::sync::atomic::{self, AtomicU32};
 
 use forebay_core::model::destination_lane::Gate;
@@ -14,12 +13,10 @@ use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::testing::{GENERATION, done, tenant};
 use forebay_store::{Continuation, Disposition, Finish, FinishOutcome, ShardLease};
-use futures_util::FutureExt;
 use tokio::sync::mpsc;
 
 use super::failpoint::WritePhase;
 use super::*;
-use crate::session::HANDOVERS_MAX;
 use forebay_publisher::{Answer, StepPermit};
 
 const NO_RUN: WorkItemId = WorkItemId::from_bytes([0; 16]);
@@ -94,7 +91,7 @@ impl Executor {
         let host = harness.start().await;
         harness.barrier().await;
         let (sender, offers) = mpsc::unbounded_channel();
-        host.publisher.offer_answers_to(move |answer| _ = sender.send(answer));
+        host.publisher.offer_answers_to(TIMEOUT, move |answer| _ = sender.send(answer));
         let lanes = StepLanes { wait_max: TIMEOUT, ..host.timeline.step_lanes() };
         let executor = Self { harness, host, lanes, offers };
         executor.wait_for_claims(0).await;
@@ -107,18 +104,21 @@ impl Executor {
 
     async fn permit(&self, run: &ClaimedWorkItem, step: &NewMessage, answer: Option<&Answer>) -> Option<StepPermit> {
         let answers = answer.map_or(&[][..], std::slice::from_ref);
-        self.lanes.acquire(&run.tenant, run.id, std::slice::from_ref(step), answers).await.pop()
+        self.lanes.acquire(&run.tenant, run.id, run.class, std::slice::from_ref(step), answers).await.pop()
     }
 
     /// Returns whether any of `steps` gets a permit, and gives that back.
     async fn admits(&self, steps: &[NewMessage]) -> bool {
-        let permits = self.lanes.acquire(&tenant(), NO_RUN, steps, &[]).await;
+        let permits = self.lanes.acquire(&tenant(), NO_RUN, QueueClass::Default, steps, &[]).await;
         permits.into_iter().map(|permit| permit.send_if_in(&[])).count() > 0
     }
 
     /// Suspends `run` on a new step. Returns its id, and whether it is attempted directly.
     async fn advance(&self, run: &ClaimedWorkItem, to: &str, answer: Option<Answer>) -> (MessageId, bool) {
-        let step = self.harness.step(to);
+        self.advance_with(run, self.harness.step(to), answer).await
+    }
+
+    async fn advance_with(&self, run: &ClaimedWorkItem, step: NewMessage, answer: Option<Answer>) -> (MessageId, bool) {
         let permit = self.permit(run, &step, answer.as_ref()).await;
         let admissions = permit.iter().map(StepPermit::admission).collect();
         let admitted = self.harness.suspend(run, &step, answer.as_ref(), admissions).await;
@@ -177,7 +177,7 @@ async fn sequential_steps_touch_neither_the_feed_nor_the_index() {
     let index = executor.harness.fixture.directory.path().join("timeline/shard-00000");
     failpoint::arm_crash(&index, 0, WritePhase::Before);
     let mut answered = None;
-    for _ in 0..2 * HANDOVERS_MAX {
+    for _ in 0..32 {
         let (id, is_direct) = executor.advance(&run, "ok", answered.take()).await;
         assert!(is_direct);
         assert_eq!(executor.harness.receiver.next().await, id);
@@ -289,7 +289,7 @@ async fn exhausted_resource_refuses_steps() {
     let host = harness.start().await;
     wait_until(async || host.timeline.inspect().await[0].0.blocked_by == Some(BlockReason::Capacity)).await;
     let (run, steps) = (harness.run_of("acme").await, [harness.step("ok")]);
-    assert!(host.timeline.step_lanes().acquire(&run.tenant, run.id, &steps, &[]).await.is_empty());
+    assert!(host.timeline.step_lanes().acquire(&run.tenant, run.id, run.class, &steps, &[]).await.is_empty());
     host.stop().await;
 }
 
@@ -310,54 +310,55 @@ async fn step_overtakes_no_queued_message() {
     executor.stop().await;
 }
 
-// STP-10
-#[tokio::test(flavor = "multi_thread")]
-async fn new_run_waits_for_a_busy_lane_instead_of_queueing() {
-    let (executor, _, answer) = Executor::with_busy_lane().await;
-    let (lanes, acme, steps) = (executor.lanes.clone(), tenant(), [executor.harness.step("narrow")]);
-    let mut waiting = pin!(lanes.acquire(&acme, NO_RUN, &steps, &[]));
-    assert!(waiting.as_mut().now_or_never().is_none());
-    // The session answers requests in order.
-    assert!(executor.admits(&[executor.harness.step("ok")]).await);
-    assert!(waiting.as_mut().now_or_never().is_none());
-    drop(answer);
-    waiting.await.pop().unwrap().send_if_in(&[]);
-    executor.stop().await;
-}
-
-// STP-10
-#[tokio::test(flavor = "multi_thread")]
-async fn loop_passes_a_waiting_run_a_bounded_number_of_times() {
-    let (mut executor, run, mut answer) = Executor::with_busy_lane().await;
-    let (lanes, acme, steps) = (executor.lanes.clone(), tenant(), [executor.harness.step("narrow")]);
-    let mut waiting = pin!(lanes.acquire(&acme, NO_RUN, &steps, &[]));
-    for _ in 0..=HANDOVERS_MAX {
-        assert!(waiting.as_mut().now_or_never().is_none());
-        assert!(executor.advance(&run, "narrow", Some(answer)).await.1);
-        answer = executor.answer().await;
-    }
-    assert!(waiting.await.is_empty());
-    drop(answer);
-    executor.stop().await;
-}
-
 // STP-2, STP-10
 #[tokio::test(flavor = "multi_thread")]
-async fn no_run_waits_for_a_lane_that_is_slow_or_has_let_one_down() {
-    for is_slow in [true, false] {
-        let (executor, _, answer) = Executor::with_busy_lane().await;
-        if is_slow {
-            executor.host.advance(SECOND / 2);
-        } else {
-            let impatient = StepLanes { wait_max: SECOND / 5, ..executor.lanes.clone() };
-            assert!(impatient.acquire(&tenant(), NO_RUN, &[executor.harness.step("narrow")], &[]).await.is_empty());
-        }
-        let steps = [executor.harness.step("narrow")];
-        let refusal = tokio::time::timeout_at(env::deadline(TIMEOUT / 2), executor.admits(&steps));
-        assert_eq!(refusal.await, Ok(false));
-        drop(answer);
-        executor.stop().await;
+async fn no_run_waits_for_a_busy_lane() {
+    let (executor, _, answer) = Executor::with_busy_lane().await;
+    let steps = [executor.harness.step("narrow")];
+    let refusal = tokio::time::timeout_at(env::deadline(TIMEOUT / 2), executor.admits(&steps));
+    assert_eq!(refusal.await, Ok(false));
+    drop(answer);
+    executor.stop().await;
+}
+
+// STP-10, STP-16
+#[tokio::test(flavor = "multi_thread")]
+async fn step_passes_only_the_messages_that_are_younger_than_its_turn() {
+    let (mut executor, run, answer) = Executor::with_busy_lane().await;
+    let queued = executor.harness.emit_one("narrow", executor.harness.now()).await;
+    executor.host.wait_for_lanes("narrow", |lane| lane.pending == 1).await;
+    executor.host.advance(SECOND / 10);
+
+    let senior = NewMessage { head_start: SECOND, ..executor.harness.step("narrow") };
+    let (step, is_direct) = executor.advance_with(&run, senior, Some(answer)).await;
+    assert!(is_direct && executor.harness.receiver.next().await == step);
+
+    let answer = executor.answer().await;
+    let junior = NewMessage { head_start: SECOND / 20, ..executor.harness.step("narrow") };
+    let (step, is_direct) = executor.advance_with(&run, junior, Some(answer)).await;
+    assert!(!is_direct);
+    for id in [queued, step] {
+        assert_eq!(executor.harness.receiver.next().await, id);
     }
+    executor.stop().await;
+}
+
+// STP-10, LAN-1
+#[tokio::test(flavor = "multi_thread")]
+async fn direct_steps_leave_the_other_lane_its_part_of_the_limit() {
+    let (mut executor, run, answer) = Executor::with_busy_lane().await;
+    executor.harness.fixture.enqueue_for("acme", QueueClass::Bulk, 1).await;
+    let bulk_run = executor.harness.fixture.claim(1).await.pop().unwrap();
+    let (bulk, is_direct) = executor.advance(&bulk_run, "narrow", None).await;
+    assert!(!is_direct, "both lanes count against one limit");
+    wait_until(async || executor.host.timeline.inspect().await[0].0.pending == 1).await;
+
+    let senior = NewMessage { head_start: SECOND, ..executor.harness.step("narrow") };
+    let (step, is_direct) = executor.advance_with(&run, senior, Some(answer)).await;
+    assert!(!is_direct && executor.harness.receiver.next().await == bulk);
+    drop(executor.answer().await);
+    assert_eq!(executor.harness.receiver.next().await, step);
+    executor.stop().await;
 }
 
 // STP-10, SHR-1
@@ -507,7 +508,7 @@ async fn steps_that_were_never_stored_do_not_hold_up_the_shard() {
     let lanes = StepLanes { wait_max: TIMEOUT, ..host.timeline.step_lanes() };
     let run = harness.run_of("acme").await;
     for _ in 0..12 {
-        assert_eq!(lanes.acquire(&run.tenant, run.id, &[harness.step("ok")], &[]).await.len(), 1);
+        assert_eq!(lanes.acquire(&run.tenant, run.id, run.class, &[harness.step("ok")], &[]).await.len(), 1);
     }
     harness.barrier().await;
     assert_eq!(host.timeline.inspect().await[0].0.pressure, []);

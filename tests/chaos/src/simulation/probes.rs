@@ -1,15 +1,14 @@
 //! The lines of the host's log that a simulation looks for. A probe is an ordinary `tracing` event, of any level.
 
 /// The rare branches that a search must reach, by the start of their messages.
-pub(super) const RARE: [&str; 26] = [
+pub(super) const RARE: [&str; 25] = [
     "a resident run is out of date",
-    "a run has waited for its lane in vain",
+    "a run did not commit its response in time",
     "a run is ahead of its journal",
     "a run is evicted to check its replay",
-    "a slow guest has returned its answers",
     "a streak has executed a follower",
     "an aborted request was dropped in flight",
-    "an answered run has no free slot",
+    "an answered run cannot go on without a claim",
     "an attempt has no recorded outcome",
     "an unconfirmed commit had admitted the message",
     "an unconfirmed commit had recorded the outcome",

@@ -1,5 +1,7 @@
 //! Resident runs and direct attempts: what a step costs, and that nothing else tells them from replay.
 
+mod backlogs;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -132,7 +132,7 @@ function settingSection(item) {
     ["Headers", settings.headers && JSON.stringify(settings.headers)],
     ["Unknown outcomes", settings.uncertain],
     ["Ordering", settings.ordering],
-    ["In flight per lane", `${settings.in_flight_messages} messages, ${settings.in_flight_mib} MiB`],
+    ["In flight per lane", `${settings.in_flight_messages ?? "Adaptive number of"} messages, ${settings.in_flight_mib} MiB`],
     ["Weight", settings.weight],
   ]);
   return section("Settings", list);

@@ -8,6 +8,18 @@ import { bytes, count, relative } from "../format.js";
 import { TENANT_FILTER, filters } from "../lists.js";
 import { circuitTone } from "../states.js";
 
+/** @type {Record<Schema<"LimitReason">, string>} */
+const LIMIT_REASONS = {
+  ordered: "ordered",
+  configured: "configured",
+  initial: "initial",
+  raised: "raised",
+  maximum: "at its maximum",
+  no_gain: "more was no faster",
+  overload: "lowered by refusals",
+  near_timeout: "near the timeout",
+};
+
 /** @type {Filters<"/api/v1/lanes">} */
 const FILTERS = [TENANT_FILTER, { name: "destination", label: "Destination" }];
 
@@ -77,6 +89,7 @@ function laneTable(rows, gates, isFiltered) {
       ],
       "number",
     ],
+    ["Limit", (lane) => [count(lane.limit), h("span", { class: "aside" }, LIMIT_REASONS[lane.limit_reason])], "number"],
     [
       "Next attempt",
       (lane) => {

@@ -29,7 +29,7 @@ impl Harness {
     }
 
     fn release(&mut self, permit: Permit, health: AttemptHealth, now: Timestamp) {
-        self.lane.release(&mut self.endpoint, permit, health, now);
+        self.lane.release(&mut self.endpoint, permit, health, Load::Unknown, now);
     }
 
     fn block_reason(&self, now: Timestamp) -> Option<BlockReason> {
@@ -38,7 +38,7 @@ impl Harness {
 }
 
 fn lane(messages: u32, bytes: u64) -> Harness {
-    Harness::new(DestinationLane::new(LaneLimits { messages, bytes }))
+    Harness::new(DestinationLane::new(LaneLimits::exact(messages, bytes)))
 }
 
 // LAN-1
@@ -63,12 +63,12 @@ fn in_flight_limits_are_enforced() {
 fn new_limits_count_outstanding_permits() {
     let mut lane = lane(2, 1_000);
     let permits = [lane.claim(600, NOW).unwrap(), lane.claim(400, NOW).unwrap()];
-    lane.lane.set_limits(Some(LaneLimits { messages: 3, bytes: 2_000 }));
+    lane.lane.set_limits(Some(LaneLimits::exact(3, 2_000)));
     let third = lane.claim(1_000, NOW).unwrap();
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::LaneFull));
     lane.lane.set_limits(None);
     assert_eq!(lane.claim(1, NOW).unwrap_err(), BlockReason::Capability);
-    lane.lane.set_limits(Some(LaneLimits { messages: 1, bytes: 10 }));
+    lane.lane.set_limits(Some(LaneLimits::exact(1, 10)));
     for permit in permits {
         lane.release(permit, AttemptHealth::Healthy, NOW);
         assert_eq!(lane.claim(1, NOW).unwrap_err(), BlockReason::LaneFull, "still at or above the new limit");
@@ -77,8 +77,8 @@ fn new_limits_count_outstanding_permits() {
     assert_eq!((lane.lane.in_flight_messages(), lane.lane.in_flight_bytes()), (0, 0));
     let permit = lane.claim(1_000, NOW).unwrap();
     lane.release(permit, AttemptHealth::Healthy, NOW);
-    let mut ordered = Harness::new(DestinationLane::ordered(LaneLimits { messages: 1, bytes: 1_000 }));
-    ordered.lane.set_limits(Some(LaneLimits { messages: 8, bytes: 1_000 }));
+    let mut ordered = Harness::new(DestinationLane::ordered(LaneLimits::exact(1, 1_000)));
+    ordered.lane.set_limits(Some(LaneLimits::exact(8, 1_000)));
     let head = ordered.claim(1, NOW).unwrap();
     assert_eq!(ordered.claim(1, NOW).unwrap_err(), BlockReason::OrderingHead);
     ordered.release(head, AttemptHealth::Healthy, NOW);
@@ -158,7 +158,7 @@ fn ramp_doubles_concurrency_up_to_lane_limit() {
 // LAN-4
 #[test]
 fn ordered_lane_waits_for_outcome_of_head() {
-    let mut lane = Harness::new(DestinationLane::ordered(LaneLimits { messages: 8, bytes: 1_000 }));
+    let mut lane = Harness::new(DestinationLane::ordered(LaneLimits::exact(8, 1_000)));
     let head = lane.claim(1, NOW).unwrap();
     assert_eq!(lane.claim(1, NOW).unwrap_err(), BlockReason::OrderingHead);
     lane.release(head, AttemptHealth::NotCalled, NOW);
@@ -172,7 +172,7 @@ fn ordered_lane_waits_for_outcome_of_head() {
 // OBS-4
 #[test]
 fn block_reasons_follow_precedence() {
-    let mut lane = Harness::new(DestinationLane::ordered(LaneLimits { messages: 1, bytes: 1_000 }));
+    let mut lane = Harness::new(DestinationLane::ordered(LaneLimits::exact(1, 1_000)));
     lane.endpoint.back_off(NOW + Duration::from_secs(30));
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::Throttled));
     lane.endpoint.set_circuit(Circuit::Open { until: NOW + Duration::from_secs(1), openings: 1 });
@@ -189,13 +189,12 @@ fn block_reasons_follow_precedence() {
 #[test]
 fn lanes_of_one_endpoint_share_circuit() {
     let mut endpoint = Endpoint::new(POLICY);
-    let mut lanes: Vec<_> =
-        (0..10).map(|_| DestinationLane::ordered(LaneLimits { messages: 8, bytes: 1_000 })).collect();
+    let mut lanes: Vec<_> = (0..10).map(|_| DestinationLane::ordered(LaneLimits::exact(8, 1_000))).collect();
     let mut attempts = 0;
     for lane in &mut lanes {
         if let Ok(permit) = lane.claim(&mut endpoint, Pick::Oldest, 1, NOW) {
             attempts += 1;
-            lane.release(&mut endpoint, permit, AttemptHealth::Failed, NOW);
+            lane.release(&mut endpoint, permit, AttemptHealth::Failed, Load::Unknown, NOW);
             lane.resolve_claim();
         }
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::open::{CompletionOrder, OpenSteps, UNPLACED};
 use super::timer::{HELD, Timer};
+use super::turn::Turn;
 use super::unsent::{Key, Pacing, Unsent};
 use super::{
     Completion, Effect, Finished, JournalUpdate, PAGE_STEPS, Reception, Step, StepContext, StepEntry, StepOutcome,
@@ -108,6 +109,8 @@ pub struct Cursor {
     settled: u32,
     /// The guest's clock.
     clock: Timestamp,
+    /// Decides where its next requests wait in their lanes.
+    turn: Turn,
     /// Whether it has ever waited with a timer.
     has_timers: bool,
     /// The timer with which it has suspended.
@@ -181,7 +184,8 @@ impl Cursor {
             Origin::Own => 0,
             Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
         };
-        let mut cursor = Self { origin, clock, finished_sent_at: clock, size_change, ..Self::default() };
+        let turn = Turn::new(0, clock);
+        let mut cursor = Self { origin, clock, turn, finished_sent_at: clock, size_change, ..Self::default() };
         cursor.add_page(page);
         cursor
     }
@@ -215,6 +219,11 @@ impl Cursor {
     /// Returns the number of steps that the guest has started.
     pub fn started(&self) -> u32 {
         self.started
+    }
+
+    /// Returns `true` if the guest has received a completion.
+    pub fn has_resumed(&self) -> bool {
+        self.received > 0
     }
 
     /// Returns the number of the next stored step if an earlier execution of this run has got further.
@@ -253,6 +262,7 @@ impl Cursor {
         self.started_bytes += bytes;
         self.check_step(operation, limits).map_err(StartError::Limit)?;
         self.has_responded |= operation.kind() == StepKind::Respond;
+        self.turn = self.turn.of_step(number, self.clock);
         let digest = operation.digest();
         let stored = self.ahead.pop_front().map(|entry| (entry.digest == digest, entry));
         // A run has one successor, which keeps its keys after a rewind even if its input differs (STP-14).
@@ -297,7 +307,7 @@ impl Cursor {
                     operation: operation.clone(),
                     key,
                     retries: 0,
-                    pacing: Pacing::default(),
+                    pacing: Pacing::InTurn { began_at: self.turn.began_at },
                     is_shielded: self.is_shielded,
                     error: is_refused.then(StepError::after_cancellation),
                     reception: None,
@@ -452,6 +462,9 @@ impl Cursor {
                 self.receive(now.max(at), timer.map_or(Duration::ZERO, |timer| timer.elapsed(end)))
             }
         };
+        if entry.kind.has_timer() {
+            self.turn = Turn::new(self.started, self.clock);
+        }
         if entry.kind == StepKind::Request || !self.reversible.is_empty() {
             let Self { started, started_bytes, .. } = *self;
             self.reversible.push(Reversible { number, position: reception.position, started, started_bytes });
@@ -524,6 +537,7 @@ impl Cursor {
             Err(StartError::Limit(failure)) => return Next::Failed(failure),
         }
         let reception = self.receive(at, delay);
+        self.turn = Turn::new(self.started, self.clock);
         if self.open.remove(number).is_none() {
             self.unsent.back_mut().expect("a step that is not reused is unsent").reception = Some(reception);
         }
@@ -645,7 +659,7 @@ impl Cursor {
             operation: step.operation,
             key: Key::Kept(step.idempotency_key),
             retries,
-            pacing: Pacing { delay, throttles_lane: throttle.is_some() },
+            pacing: Pacing::Delayed { delay, throttles_lane: throttle.is_some() },
             is_shielded: step.is_shielded,
             error,
             reception: None,

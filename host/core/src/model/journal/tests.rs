@@ -2,6 +2,7 @@ mod interleavings;
 mod model;
 mod operations;
 mod timers;
+mod turns;
 
 use std::sync::LazyLock;
 

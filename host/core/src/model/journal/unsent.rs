@@ -18,7 +18,7 @@ use crate::model::step::{
     ChildRun, Operation, Relation, Retries, StepCall, StepError, StepErrorKind, StepKind, StepRequest, StepResponse,
     StepTag,
 };
-use crate::model::time::Due;
+use crate::model::time::{Due, Timestamp};
 use crate::model::{url, url_mapping};
 
 /// A step that the guest has started, and that is not stored.
@@ -45,12 +45,17 @@ pub(super) enum Key {
     Kept(MessageId),
 }
 
-/// When a step's message is due.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Pacing {
-    pub(super) delay: Duration,
-    /// Whether the whole lane waits that long.
-    pub(super) throttles_lane: bool,
+/// When a step's request is due, and where it waits in its lane.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Pacing {
+    /// At once, in the place of its run's turn.
+    InTurn { began_at: Timestamp },
+    /// After a delay, behind everything that is due by then.
+    Delayed {
+        delay: Duration,
+        /// Whether the whole lane waits that long.
+        throttles_lane: bool,
+    },
 }
 
 impl Unsent {
@@ -191,12 +196,11 @@ impl StepContext<'_> {
         }
     }
 
-    fn request_message(
-        self,
-        step: &Step,
-        request: StepRequest,
-        Pacing { delay, throttles_lane }: Pacing,
-    ) -> NewMessage {
+    fn request_message(self, step: &Step, request: StepRequest, pacing: Pacing) -> NewMessage {
+        let (delay, throttles_lane, head_start) = match pacing {
+            Pacing::InTurn { began_at } => (Duration::ZERO, false, self.now.since(began_at)),
+            Pacing::Delayed { delay, throttles_lane } => (delay, throttles_lane, Duration::ZERO),
+        };
         let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, mut options } =
             request;
         let destination = destination.expect("a request without a destination is refused");
@@ -222,6 +226,7 @@ impl StepContext<'_> {
             idempotency_key: Some(step.idempotency_key.to_string()),
             due_at: self.now + delay,
             due_after: Some(delay),
+            head_start,
             expire_at: Some(expire_at),
             action: None,
             step: Some(StepCall { tag, method, path, response_bytes_max, blob_bytes_max, options }),

@@ -115,7 +115,7 @@ fn saturated_destination_serves_every_tenant() {
     const LIMIT: usize = 4;
     for settled_max in [1, 3, 64] {
         // The host has capacity for 16 of the 20 tenants.
-        let sink = Destination { limits: LaneLimits { messages: 4, bytes: 1 << 20 }, ..destination("sink") };
+        let sink = Destination { limits: LaneLimits::exact(4, 1 << 20), ..destination("sink") };
         let mut sim = Simulation { is_in_order: true, ..Simulation::new(capped(sink, 16 * LIMIT, &[]), TENANTS) };
         for tenant in 0..TENANTS {
             sim.emit(tenant, &format!("tenant-{tenant}"), "sink", None, 200, 100);
@@ -155,7 +155,7 @@ fn single_key_tenant_is_not_starved_by_many_keys() {
 #[test]
 fn tenant_weights_apply_at_saturated_destination() {
     for bytes in [256, 1 << 10, 64 << 10] {
-        let sink = Destination { limits: LaneLimits { messages: 32, bytes: 16 << 20 }, ..destination("sink") };
+        let sink = Destination { limits: LaneLimits::exact(32, 16 << 20), ..destination("sink") };
         let mut sim = Simulation::new(capped(sink, 32, &[("heavy", 3)]), 3);
         for (owner, (tenant, count)) in [("heavy", 700), ("light", 250), ("other", 250)].into_iter().enumerate() {
             sim.emit(owner, tenant, "sink", None, count, bytes);
@@ -174,7 +174,7 @@ fn weights_apply_when_permits_are_scarce() {
         for bytes in [256, 1 << 10, 64 << 10] {
             let make_destination = |number: usize| {
                 let weight = if number < DESTINATIONS_PER_GROUP && !by_tenant { 8 } else { 1 };
-                let limits = LaneLimits { messages: 64, bytes: 64 << 20 };
+                let limits = LaneLimits::exact(64, 64 << 20);
                 Destination { limits, weight, ..destination(&format!("sink-{number}")) }
             };
             let mut harness = Harness::with_destinations((0..2 * DESTINATIONS_PER_GROUP).map(make_destination), 1_024);
@@ -205,7 +205,7 @@ fn hanging_destinations_do_not_starve_healthy_ones() {
     // Make first the permits and then the claim limit the bottleneck.
     for (claims_max, permits) in [(1_024, permits(64)), (64, InFlightLimits { bytes: 1 << 40, ..permits(1_024) })] {
         for (tarpits, bytes) in [1, 2, 8].into_iter().flat_map(|tarpits| [(tarpits, 100), (tarpits, 1 << 20)]) {
-            let limits = LaneLimits { messages: 64, bytes: 64 << 20 };
+            let limits = LaneLimits::exact(64, 64 << 20);
             let names = (0..tarpits).map(|number| format!("tarpit-{number}")).chain(["sink".to_owned()]);
             let destinations = names.map(|name| Destination { limits, ..destination(&name) });
             let mut harness = Harness::with_destinations(destinations, claims_max);

@@ -53,6 +53,7 @@ fn circuit_limits_attempts_across_ordered_lanes() {
         after: AfterAttempt::RetryAt(NOW),
         backoff_until: None,
         health: AttemptHealth::Failed,
+        load: Load::Unknown,
         gone: false,
     };
     // A lone tenant may hold three quarters of the permits, so eight.
@@ -111,6 +112,7 @@ fn active_lanes_resume_after_circuit_opens() {
         after: AfterAttempt::Dead,
         backoff_until: None,
         health: AttemptHealth::Failed,
+        load: Load::Unknown,
         gone: false,
     };
     let mut attempts = 0;
@@ -139,6 +141,7 @@ fn gone_response_backs_off_without_changing_gate() {
         after: AfterAttempt::RetryAt(NOW),
         backoff_until: None,
         health: AttemptHealth::Healthy,
+        load: Load::Unknown,
         gone: true,
     };
     assert_eq!(harness.claim().len(), 1);

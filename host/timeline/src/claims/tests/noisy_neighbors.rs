@@ -87,6 +87,7 @@ impl Simulation {
                         after,
                         backoff_until: lane_until,
                         health: AttemptHealth::Failed,
+                        load: Load::Unknown,
                         gone: false,
                     }
                 }

@@ -42,7 +42,7 @@ impl Harness {
 /// Returns a harness with one due lane for each lane-level block reason, plus one that is not blocked.
 fn harness_with_blocked_lanes() -> Harness {
     let ordered = Destination { ordering: Ordering::Exact, ..destination("ordered") };
-    let full = Destination { limits: LaneLimits { messages: 1, bytes: 1 << 20 }, ..destination("full") };
+    let full = Destination { limits: LaneLimits::exact(1, 1 << 20), ..destination("full") };
     let plain = ["closed", "paused", "storm", "busy", "fair"].map(destination);
     let mut harness = Harness::with_destinations(plain.into_iter().chain([ordered, full]), 64);
     for number in 1..=10 {
@@ -56,15 +56,26 @@ fn harness_with_blocked_lanes() -> Harness {
     assert_eq!(harness.claim().len(), 13, "the full and ordered lanes allow one claim each");
     for number in 1..=10 {
         let (after, lane_until) = (AfterAttempt::RetryAt(NOW), None);
-        let failed =
-            ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Failed, gone: false };
+        let failed = ClaimResult::Outcome {
+            after,
+            backoff_until: lane_until,
+            health: AttemptHealth::Failed,
+            load: Load::Unknown,
+            gone: false,
+        };
         harness.settle(number, 1, failed);
     }
     let (after, lane_until) = (AfterAttempt::RetryAt(NOW), Some(NOW + 30 * SECOND));
     harness.settle(
         11,
         1,
-        ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Healthy, gone: false },
+        ClaimResult::Outcome {
+            after,
+            backoff_until: lane_until,
+            health: AttemptHealth::Healthy,
+            load: Load::Unknown,
+            gone: false,
+        },
     );
     harness.emit("nowhere", 16, None);
     harness.emit("closed", 17, None);
@@ -146,7 +157,13 @@ fn reports_retry_backoff_and_failure_age() {
     harness.settle(
         1,
         1,
-        ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Failed, gone: false },
+        ClaimResult::Outcome {
+            after,
+            backoff_until: lane_until,
+            health: AttemptHealth::Failed,
+            load: Load::Unknown,
+            gone: false,
+        },
     );
     let output = render(|metrics| harness.report(metrics, None, NOW + 60 * SECOND));
     assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 1), ("ordering_head", 0), ("fairness", 0)]));
@@ -166,7 +183,13 @@ fn reports_retry_backoff_and_failure_age() {
     harness.settle(
         1,
         1,
-        ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Healthy, gone: false },
+        ClaimResult::Outcome {
+            after,
+            backoff_until: lane_until,
+            health: AttemptHealth::Healthy,
+            load: Load::Unknown,
+            gone: false,
+        },
     );
     let output = render(|metrics| harness.report(metrics, None, later));
     assert_has_lines(&output, &["forebay_timeline_oldest_retry_seconds{shard=\"7\"} 0".to_owned()]);

@@ -10,7 +10,7 @@ use super::*;
 const DAY: Duration = Duration::from_secs(86_400);
 
 fn harness() -> Harness {
-    let limits = LaneLimits { messages: 1_000, bytes: 1 << 20 };
+    let limits = LaneLimits::exact(1_000, 1 << 20);
     Harness::with_destinations([Destination { ordering: Ordering::Exact, limits, ..destination("sink") }], 1_024)
 }
 

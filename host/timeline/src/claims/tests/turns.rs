@@ -16,7 +16,7 @@ fn row_to(destination: &str, number: u64, bytes: u32) -> MessageEntry {
 
 /// Creates a harness whose destinations have effectively unlimited lanes.
 fn harness(names: &[String], claims_max: usize, permits: InFlightLimits) -> Harness {
-    let limits = LaneLimits { messages: 100_000, bytes: 1 << 40 };
+    let limits = LaneLimits::exact(100_000, 1 << 40);
     let make_destination = |name: &String| Destination { limits, ..destination(name) };
     let mut harness = Harness::with_destinations(names.iter().map(make_destination), claims_max);
     harness.set_limits(permits);

@@ -1,0 +1,119 @@
+//! The in-flight limits that the two unordered lanes of an endpoint share (LAN-1).
+//!
+//! Bulk work has a lane of its own, so that its backlog is ahead of nothing else. The destination must not notice that,
+//! so both lanes count against one limit. If both have messages, the next permit goes to the one that holds fewer, and
+//! they alternate if they hold equally many.
+
+use super::adaptive::{AdaptiveLimit, LimitReason, LimitTicket, Load};
+use crate::model::destination::LaneLimits;
+use crate::model::destination_lane::LaneClass;
+use crate::model::time::Timestamp;
+
+/// The limits of an endpoint's unordered lanes, and what is in flight in each.
+#[derive(Debug)]
+pub struct SharedLimits {
+    limits: LaneLimits,
+    /// Applies only if `limits` allow that.
+    adaptive: AdaptiveLimit,
+    /// Indexed by class.
+    messages: [u32; 2],
+    bytes: u64,
+    /// Set when a message exceeds the remaining bytes. Blocks both lanes until a permit is released.
+    is_waiting_for_bytes: bool,
+    served_last: LaneClass,
+}
+
+/// One attempt's part of the limits.
+#[derive(Debug)]
+pub(super) struct SharedPermit {
+    class: LaneClass,
+    bytes: u64,
+    ticket: Option<LimitTicket>,
+}
+
+impl SharedLimits {
+    /// Creates limits that admit nothing.
+    pub(super) fn new() -> Self {
+        Self {
+            limits: LaneLimits::ZERO,
+            adaptive: AdaptiveLimit::new(0, 0),
+            messages: [0; 2],
+            bytes: 0,
+            is_waiting_for_bytes: false,
+            served_last: LaneClass::Bulk,
+        }
+    }
+
+    /// Replaces the limits. What is in flight counts against the new ones.
+    pub(super) fn set(&mut self, limits: LaneLimits) {
+        if std::mem::replace(&mut self.limits, limits) != limits {
+            self.is_waiting_for_bytes = false;
+            self.forget_api();
+        }
+    }
+
+    /// Returns an adaptive limit to its initial value.
+    pub(super) fn forget_api(&mut self) {
+        let LaneLimits { messages, adaptive_max, .. } = self.limits;
+        self.adaptive.restart(messages, adaptive_max.unwrap_or(messages));
+    }
+
+    /// Returns the present limit on messages, and why it has that value.
+    pub fn limit(&self) -> (u32, LimitReason) {
+        if self.is_adaptive() { self.adaptive.get() } else { (self.limits.messages, LimitReason::Configured) }
+    }
+
+    pub(super) fn is_adaptive(&self) -> bool {
+        self.limits.adaptive_max.is_some()
+    }
+
+    /// Returns how many more messages may be in flight.
+    pub fn available(&self) -> u32 {
+        if self.is_waiting_for_bytes { 0 } else { self.limit().0.saturating_sub(self.in_flight()) }
+    }
+
+    /// Returns the lane that gets the next permit if both have a message.
+    pub fn next_class(&self) -> LaneClass {
+        let [regular, bulk] = self.messages;
+        let is_regular_next = regular < bulk || (regular == bulk && self.served_last == LaneClass::Bulk);
+        if is_regular_next { LaneClass::Regular } else { LaneClass::Bulk }
+    }
+
+    /// Returns `true` if a message of `bytes` fits. If it does not, no other is admitted until a permit is released.
+    pub(super) fn make_room(&mut self, bytes: u32) -> bool {
+        self.is_waiting_for_bytes |= self.bytes + self.accounted_bytes(bytes) > self.limits.bytes;
+        self.available() > 0
+    }
+
+    /// Takes a permit, for which the caller has [made room](Self::make_room).
+    pub(super) fn take(&mut self, class: LaneClass, bytes: u32, now: Timestamp) -> SharedPermit {
+        let bytes = self.accounted_bytes(bytes);
+        self.messages[class as usize] += 1;
+        self.bytes += bytes;
+        self.served_last = class;
+        let in_flight = self.in_flight();
+        SharedPermit { class, bytes, ticket: self.is_adaptive().then(|| self.adaptive.begin(in_flight, now)) }
+    }
+
+    pub(super) fn release(&mut self, permit: SharedPermit, load: Load, now: Timestamp) {
+        self.messages[permit.class as usize] -= 1;
+        self.bytes -= permit.bytes;
+        self.is_waiting_for_bytes = false;
+        if let Some(ticket) = permit.ticket {
+            self.adaptive.end(ticket, load, now);
+        }
+    }
+
+    pub(super) fn note_no_backlog(&mut self) {
+        self.adaptive.note_no_backlog(self.in_flight());
+    }
+
+    fn in_flight(&self) -> u32 {
+        self.messages.iter().sum()
+    }
+
+    /// Caps a message's size at the limit, so that an oversized message can still be sent on its own.
+    fn accounted_bytes(&self, bytes: u32) -> u64 {
+        u64::from(bytes).min(self.limits.bytes)
+    }
+}
