@@ -1,6 +1,6 @@
 //! A single guest call, with its own store, instance and resource limits.
 //!
-//! Running wasm yields its core at every epoch tick (see `cores`), and traps there once the deadline has passed.
+//! Running wasm yields its core at the end of each turn (see `cores`), and traps once the deadline has passed.
 //!
 //! ```text
 //! wait for permits ──> instantiate ──> call ──> lift the result ──> drop store, instance, permits
@@ -12,18 +12,19 @@
 use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_platform::env;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-use wasmtime::{AsContextMut, Engine, Store, StoreContextMut, UpdateDeadline};
+use wasmtime::{AsContextMut, Engine, Store, StoreContextMut};
 
 use super::blobs::BlobSource;
 use super::contract::Connector;
-use super::cores::{Caller, Cores, yield_once};
+use super::cores::{Caller, Cores};
 use super::deadline::Deadline;
 use super::failure::{classify, classify_instantiation, deadline as deadline_failure};
 use super::imports::{CallState, LinkedComponent};
-use super::ticker::{Ticker, TickerGuard};
+use super::preemption;
 use super::waiting::WaitingCalls;
 
 /// Lifting budget on top of the output and the result. Records and lists take more space in the host than in guest
@@ -37,7 +38,6 @@ pub(super) struct InstancePool {
     /// Shares half of the instances between tenants. The other half covers their overdraft (SHR-6).
     pub(super) shares: Arc<FairSemaphore>,
     pub(super) waiting: WaitingCalls,
-    pub(super) ticker: Ticker,
     pub(super) cores: Arc<Cores>,
     pub(super) blobs: OnceLock<Arc<dyn BlobSource>>,
 }
@@ -53,7 +53,6 @@ pub(super) struct PermitSource {
 
 /// What an instance needs in order to execute.
 pub(super) struct Permits {
-    _running: TickerGuard,
     _pool: OwnedSemaphorePermit,
     _share: FairPermit,
     _pack: FairPermit,
@@ -99,7 +98,7 @@ impl PermitSource {
         let _waiting = pool.waiting.enter();
         let permit = wait_for("a guest instance", Arc::clone(&pool.permits).acquire_owned(), deadline).await?;
         let permit = permit.expect("the semaphore is never closed");
-        Ok(Permits { _running: pool.ticker.enter(), _pool: permit, _share: share, _pack: pack })
+        Ok(Permits { _pool: permit, _share: share, _pack: pack })
     }
 }
 
@@ -123,15 +122,8 @@ impl Call {
         store.limiter(|state| &mut state.memory);
         let lifted_bytes_max = usize::try_from(limits.output_bytes + limits.response_bytes).unwrap_or(usize::MAX);
         store.set_hostcall_fuel(lifted_bytes_max.saturating_add(LIFT_OVERHEAD_BYTES));
-        store.epoch_deadline_callback(|store| {
-            let has_time = store.data().deadline.as_ref().is_some_and(|deadline| !deadline.has_passed());
-            Ok(if has_time {
-                UpdateDeadline::YieldCustom(1, Box::pin(yield_once()))
-            } else {
-                UpdateDeadline::Interrupt
-            })
-        });
         let instantiation = async {
+            preemption::enable(&mut store)?;
             begin_segment(store.as_context_mut(), deadline.clone())?;
             linked.instantiate_async(&mut store).await
         };
@@ -148,11 +140,11 @@ impl Call {
     }
 }
 
-/// Gives the guest its fuel, its deadline and the rest of the current epoch tick.
+/// Gives the guest its fuel and its deadline.
 pub(super) fn begin_segment(mut store: StoreContextMut<'_, CallState>, deadline: Deadline) -> wasmtime::Result<()> {
     store.data_mut().deadline = Some(deadline);
     store.data_mut().frames.clear();
-    store.set_epoch_deadline(1);
+    store.data_mut().checked_at = env::instant();
     store.set_fuel(store.data().manifest.limits.fuel)
 }
 

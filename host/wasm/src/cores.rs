@@ -1,6 +1,6 @@
 //! Shares the cores between the guests of all tenants and packs (SHR-6).
 //!
-//! A guest computes only during a *turn*, which ends at the next epoch tick, or earlier if the guest returns or waits.
+//! A guest computes only during a *turn*, which ends after a [`TICK`], or earlier if the guest returns or waits.
 //! These rules decide who gets the next one:
 //!
 //! - The tenant that has computed least goes first, so a tenant gains nothing from running more or shorter calls.
@@ -28,8 +28,9 @@ use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
 use super::deadline::Deadline;
-use super::ticker::TICK;
 
+/// The length of a turn. It ends at the guest's next yield (see `preemption`).
+const TICK: Duration = Duration::from_millis(5);
 /// Time beyond the deadline in which a guest traps by itself, and so produces a backtrace.
 const GRACE: Duration = TICK.saturating_mul(2);
 
@@ -125,15 +126,22 @@ impl Cores {
             let mut turn = deadline.excluding(unconstrained(request)).await.expect("every request is granted");
             let started_at = env::instant();
             env::spend(Work::Guest).await;
-            let poll = guest.as_mut().poll(&mut Context::from_waker(&waker));
-            turn.length = env::instant() - started_at;
+            let is_preempted = loop {
+                if let Poll::Ready(output) = guest.as_mut().poll(&mut Context::from_waker(&waker)) {
+                    turn.length = env::instant() - started_at;
+                    return Some(output);
+                }
+                let has_yielded = wakeup.0.notified().now_or_never().is_some();
+                turn.length = env::instant() - started_at;
+                if !has_yielded || turn.length >= TICK {
+                    break has_yielded;
+                }
+            };
             progress.used += turn.length;
-            match poll {
-                Poll::Ready(output) => return Some(output),
-                Poll::Pending if progress.used > used_max => return None,
-                Poll::Pending => {}
+            if progress.used > used_max {
+                return None;
             }
-            if wakeup.0.notified().now_or_never().is_some() {
+            if is_preempted {
                 // The call must be in the queue when its turn is passed on, or it could never have two in a row.
                 request = self.request(caller, progress);
                 drop(turn);

@@ -34,7 +34,6 @@ use super::output::validate_reads;
 use super::random::add_random_to_linker;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, validate_records, validate_request};
 use super::run::Segment;
-use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
 use super::{BlobSource, GenerationError, GuestOptions, Invocation, LoadError, check, engine, forward, instance};
 
@@ -69,14 +68,13 @@ pub struct GuestUsage {
 }
 
 impl GuestHost {
-    /// Starts the engine and its epoch ticker.
+    /// Starts the engine.
     pub fn start(options: GuestOptions, env: Env) -> Result<Self, LoadError> {
         let engine = engine::start(&options)?;
         let pool = InstancePool {
             permits: Arc::new(Semaphore::new(options.instances_max as usize)),
             shares: FairSemaphore::new(options.instances_max as usize / 2, TenantDirectory::default()),
             waiting: WaitingCalls::default(),
-            ticker: Ticker::start(&engine)?,
             cores: Cores::new(options.turns_max),
             blobs: Default::default(),
             engine,
@@ -176,13 +174,11 @@ pub(super) fn link_and_validate(
     let mut store = Store::new(engine, CallState::for_trial(manifest));
     store.limiter(|state| &mut state.memory);
     store.set_fuel(manifest.limits.fuel.min(TRIAL_FUEL_MAX)).map_err(mismatch_error)?;
-    // No epoch deadline: fuel bounds the instantiation, and no other call needs this thread.
-    store.set_epoch_deadline(u64::MAX / 2);
     let instance = linked
         .instance_pre()
         .instantiate_async(&mut store)
         .now_or_never()
-        .expect("only epoch ticks and steps make a guest yield")
+        .expect("a trial is not preempted, and has neither steps nor a memory budget")
         .map_err(|error| instantiation_error(error, store.data()))?;
     Connector::new(&mut store, &instance).map_err(mismatch_error)?;
     Ok(linked)

@@ -11,8 +11,10 @@ use forebay_core::model::failure::{FAILURE_MESSAGE_BYTES_MAX, Failure, FailureCl
 use forebay_core::model::pack::{GenerationNumber, Manifest, Reader};
 use forebay_core::model::run_log::LogLevel;
 use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
 use sha2::{Digest, Sha256};
 use strum::IntoStaticStr;
+use tokio::time::Instant;
 
 use super::blobs::BlobAccess;
 use super::codecs::OpenDigests;
@@ -51,6 +53,8 @@ pub(super) struct CallState {
     pub(super) blobs: Option<BlobAccess>,
     /// Of the current segment. Absent in a trial instantiation.
     pub(super) deadline: Option<Deadline>,
+    /// When the segment began, or `preemption` last looked at its deadline.
+    pub(super) checked_at: Instant,
     pub(super) manifest: Arc<Manifest>,
     /// Whether an earlier execution has written the log lines of this segment.
     is_replay: bool,
@@ -131,6 +135,7 @@ impl CallState {
             steps: None,
             blobs: None,
             deadline: None,
+            checked_at: env::instant(),
             is_replay: false,
             log_buffer: LogBuffer::default(),
             setting_overrides: None,

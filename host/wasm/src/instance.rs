@@ -109,7 +109,7 @@ impl Guest {
         let Self { call, mailbox, .. } = &mut *self;
         let stopped = poll_fn(|context| match call.poll_unpin(context) {
             Poll::Ready(last) => Poll::Ready(Err(last)),
-            // Without a pause, the guest has yielded at an epoch tick or reads a blob, and will wake the task.
+            // Without a pause, the guest has been preempted, reads a blob or waits for memory, and will wake the task.
             Poll::Pending => mailbox.lock().pause.take().map_or(Poll::Pending, |pause| Poll::Ready(Ok(pause))),
         });
         match stopped.await {

@@ -29,6 +29,7 @@ mod origin;
 mod outline;
 mod output;
 mod package;
+mod preemption;
 mod random;
 mod reads;
 mod report;
@@ -37,7 +38,6 @@ mod run;
 mod step_state;
 #[cfg(test)]
 mod tests;
-mod ticker;
 mod waiting;
 
 use std::collections::BTreeMap;

@@ -370,7 +370,6 @@ fn reused_pool_slot_has_clean_memory() {
     for round in 0..16 {
         let mut store = wasmtime::Store::new(&engine, ());
         store.set_fuel(1_000_000).unwrap();
-        store.set_epoch_deadline(1);
         let has_data = round % 3 != 2;
         let instance =
             wasmtime::Instance::new(&mut store, if has_data { &with_data } else { &without_data }, &[]).unwrap();

@@ -113,6 +113,35 @@ impl WatGuest {
     }
 }
 
+// GST-2, SHR-6
+#[tokio::test]
+async fn loops_of_bulk_operations_and_of_host_calls_yield_and_end_at_their_deadline() {
+    let imports = r#"
+        (import "forebay:connector/diagnostics@0.1.0" "reached" (func $free (param i32 i32)))
+        (import "forebay:connector/codecs@0.1.0" "decode-plain-json" (func $charged (param i32 i32 i32)))"#;
+    let engine = TestEngine::start();
+    let healthy = NOOP_GUEST.load(&engine).await.unwrap();
+    let event = event("hostile", &[], "{}");
+    for run in [
+        "(loop $again (memory.fill (i32.const 0) (i32.const 1) (i32.const 4000000)) (br $again)) unreachable",
+        "(loop $again (call $free (i32.const 1000000) (i32.const 500000)) (br $again)) unreachable",
+        "(loop $again (call $charged (i32.const 8000) (i32.const 1) (i32.const 4096)) (br $again)) unreachable",
+    ] {
+        let guest = WatGuest { imports, memory: "(memory (export \"memory\") 64)", run, ..NOOP_GUEST };
+        let mut manifest = example("hostile").manifest;
+        manifest.limits.fuel = u64::MAX / 2;
+        let looping = engine.host.load(GenerationNumber(1), Arc::new(manifest), guest.component()).await.unwrap();
+        // The runtime has one thread, so the other call ends first only if the loop yields.
+        tokio::select! {
+            biased;
+            outcome = run_flow_with_timeout(&looping, &event, LONG_TIMEOUT) => panic!("{run}: {outcome:?}"),
+            outcome = run_flow(&healthy, &event) => assert!(outcome.is_ok(), "{run}: {outcome:?}"),
+        }
+        let failure = run_flow_with_timeout(&looping, &event, Duration::from_millis(50)).await.unwrap_err();
+        assert_eq!(failure.class, FailureClass::Deadline, "{run}: {failure}");
+    }
+}
+
 #[tokio::test]
 async fn noop_guest_returns_empty_output() {
     let output = NOOP_GUEST.outcome().await.unwrap().unwrap();

@@ -73,12 +73,12 @@ async fn fuel_is_renewed_but_not_saved_up() {
 // GST-2, STP-6
 #[tokio::test]
 async fn each_segment_has_its_own_deadline_and_turn() {
-    // The work spans several epoch ticks, at which the deadline is checked.
+    // The work spans several turns.
     let run = "(call $get) (call $wait)
         (call $work (i32.const 50000000)) (call $get) (call $wait)
         (loop $again (br $again)) unreachable";
     let generation = load(run, |limits| limits.fuel = u64::MAX / 2).await;
-    // A guest whose deadline has passed still reaches its first await, unless an epoch tick happens to come first.
+    // A guest whose deadline has passed still reaches its first await, unless its thread is held up.
     let event = event("hostile", &[], "");
     let late = loop {
         let segment = generation.run(Invocation::new(&event, 1), &[], Deadline::after(Duration::ZERO)).await;

@@ -1,0 +1,53 @@
+//! Makes a running guest yield often, and traps it once its deadline has passed (GST-2).
+//!
+//! A yield only returns to `cores`, which decides whether the guest's turn is over. There are two reasons for one:
+//!
+//! - The guest has used [`FUEL_PER_YIELD`]. Wasmtime charges bulk operations by their size, so that covers all of the
+//!   guest's own work. Epochs would do the same, but would instrument every loop a second time.
+//! - It calls the host, and has not yielded for that reason within [`CHECK_INTERVAL`]. A host function can take long for
+//!   little fuel, and one that charges fuel makes wasmtime begin its count again.
+//!
+//! Wasmtime runs the call hook before a yield for fuel too, so the hook is where both kinds of loop meet their deadline.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use forebay_platform::env;
+use wasmtime::{CallHook, CallHookHandler, Store, StoreContextMut, Trap};
+
+use super::cores::yield_once;
+use super::deadline::Deadline;
+use super::imports::CallState;
+
+/// About 0.1 ms of computation. A loop that misses the CPU's caches in every round takes a few milliseconds.
+const FUEL_PER_YIELD: u64 = 250_000;
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Makes the guest of `store` preemptible.
+pub(super) fn enable(store: &mut Store<CallState>) -> wasmtime::Result<()> {
+    store.call_hook_async(Checkpoint);
+    store.fuel_async_yield_interval(Some(FUEL_PER_YIELD))
+}
+
+struct Checkpoint;
+
+#[async_trait]
+impl CallHookHandler<CallState> for Checkpoint {
+    async fn handle_call_event(
+        &self,
+        mut store: StoreContextMut<'_, CallState>,
+        event: CallHook,
+    ) -> wasmtime::Result<()> {
+        let state = store.data_mut();
+        if !matches!(event, CallHook::CallingHost) || env::instant() < state.checked_at + CHECK_INTERVAL {
+            return Ok(());
+        }
+        if state.deadline.as_ref().is_none_or(Deadline::has_passed) {
+            // Unlike dropping the call, a trap produces a backtrace.
+            return Err(Trap::Interrupt.into());
+        }
+        yield_once().await;
+        state.checked_at = env::instant();
+        Ok(())
+    }
+}
