@@ -236,11 +236,16 @@ section! {
         #[serde(rename = "guest_max_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 1_024))]
         pub guest_bytes_max: usize = 256 * MIB,
-        /// Memory for runs that wait for a step. A run that does not fit is replayed from its journal when it resumes,
-        /// which takes more CPU time. With `0`, every run is.
-        #[serde(rename = "resident_mib", with = "Mib")]
+        /// Memory for all guests, whether they execute or wait for a step. If it is short, waiting runs are evicted, and
+        /// then executing ones are delayed. One guest at a time may exceed it. The default is a quarter of the memory of
+        /// the machine or cgroup.
+        #[schemars(range(min = 16, max = 1_048_576))]
+        pub guests_mib: Option<u32> = None,
+        /// The most of `guests_mib` that runs may take while they wait for a step. A run that does not fit is replayed
+        /// from its journal when it resumes, which takes more CPU time. With `0`, every run is. The default is half of
+        /// `guests_mib`, up to 1,024.
         #[schemars(range(min = 0, max = 262_144))]
-        pub resident_bytes: usize = 160 * MIB,
+        pub resident_mib: Option<u32> = None,
     }
 }
 

@@ -26,6 +26,7 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Env;
 use forebay_publisher::Answer;
 use forebay_store::Disposition;
+use forebay_wasm::MemoryBudget;
 use tokio::time::timeout_at;
 use tracing::{Instrument, Span};
 
@@ -47,6 +48,11 @@ impl Residents {
     /// Creates an empty set.
     pub fn new(options: ResidencyOptions, env: Env) -> Self {
         Self(Cache::new(options, env))
+    }
+
+    /// Keeps the runs within what executing guests leave of `budget` (GST-12). Only the first call has an effect.
+    pub fn share_memory(&self, budget: &Arc<MemoryBudget>) {
+        self.0.share_memory(budget);
     }
 
     /// Lets a run go on with `answer` in the background, or drops it. Does not block.

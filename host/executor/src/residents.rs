@@ -7,18 +7,21 @@
 //! A run that only waits in a lane for its first step costs nothing, and gives way to any other. Of runs that cost the
 //! same, the newest gives way, because lanes serve the oldest first.
 //!
+//! Executing guests come first. When they need the memory, the cheapest runs of the tenant that holds most are evicted.
+//!
 //! The factor keeps runs of a similar cost from evicting each other at every step, as they would in an LRU cache, and
 //! makes replays rarer as they get longer. `Execution::replay_cost` is the cost.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
 use forebay_platform::env::{self, Env};
 use forebay_publisher::Answer;
+use forebay_wasm::MemoryBudget;
 use metrics::{Gauge, Unit, describe_gauge, gauge};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
@@ -28,6 +31,10 @@ use tokio::time::Instant;
 const RUN_BYTES_MIN: u64 = 256 * 1_024;
 /// The same bound for a large budget. Each instance reserves gigabytes of address space.
 const RUNS_MAX: u64 = 4_096;
+/// Runs that cost nothing to replay are admitted only while no more than one part in this many of the memory is in use. A
+/// backlog would otherwise fill all of it, to save one instantiation for each run.
+const BACKLOG_DIVISOR: u64 = 16;
+const BACKLOG_BYTES_MIN: u64 = 16 << 20;
 /// A run that has waited this long is evicted.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -59,6 +66,10 @@ impl ResidencyOptions {
         self.bytes_max - self.bytes_max / 16 / RUN_BYTES_MIN * RUN_BYTES_MIN
     }
 
+    fn backlog_bytes_max(&self) -> u64 {
+        self.entry_bytes_max().min(BACKLOG_BYTES_MIN.max(self.bytes_max / BACKLOG_DIVISOR))
+    }
+
     fn run_bytes_min(&self) -> u64 {
         self.bytes_max.div_ceil(RUNS_MAX).max(RUN_BYTES_MIN)
     }
@@ -72,6 +83,7 @@ pub(super) struct Cache<R> {
     options: ResidencyOptions,
     env: Env,
     state: Mutex<State<R>>,
+    budget: OnceLock<Arc<MemoryBudget>>,
     runs: Gauge,
     bytes: Gauge,
 }
@@ -126,7 +138,36 @@ impl<R: Send + 'static> Cache<R> {
         let state = State { entries: HashMap::new(), holdings: HashMap::new(), bytes: 0, is_sweeping: false };
         let runs = gauge!("forebay_resident_runs");
         let bytes = gauge!("forebay_resident_bytes");
-        Arc::new(Self { options, env, state: Mutex::new(state), runs, bytes })
+        Arc::new(Self { options, env, state: Mutex::new(state), budget: OnceLock::new(), runs, bytes })
+    }
+
+    pub(super) fn share_memory(self: &Arc<Self>, budget: &Arc<MemoryBudget>) {
+        self.budget.get_or_init(|| Arc::clone(budget));
+        let cache = Arc::downgrade(self);
+        budget.on_shortage(move || {
+            let Some(cache) = cache.upgrade() else { return };
+            let evicted = cache.shrink_to(cache.bytes_left_by_guests());
+            // Dropping a run unwinds its guest, which should not happen on the stack of another one.
+            env::spawn("resident eviction", async move { drop(evicted) });
+        });
+    }
+
+    fn bytes_left_by_guests(&self) -> u64 {
+        self.budget.get().map_or(u64::MAX, |budget| budget.resident_bytes_max())
+    }
+
+    /// Evicts runs that are not executing until the others fit in `bytes_max`, and returns them.
+    fn shrink_to(&self, bytes_max: u64) -> Vec<R> {
+        let mut evicted = Vec::new();
+        let mut state = self.state.lock();
+        while state.bytes > bytes_max
+            && let Some((resident, run)) = state.take_cheapest_of_largest()
+        {
+            state.remove(&resident);
+            evicted.push(run);
+        }
+        self.report(&state);
+        evicted
     }
 
     pub(super) fn get(&self, id: WorkItemId) -> Option<Arc<Resident<R>>> {
@@ -169,7 +210,12 @@ impl<R: Send + 'static> Cache<R> {
         if state.entries.get(&resident.id).is_some_and(|entry| !Arc::ptr_eq(&entry.resident, resident)) {
             return false;
         }
-        let bytes_max = if state.remove(resident) { self.options.bytes_max } else { self.options.entry_bytes_max() };
+        let bytes_max = match (state.remove(resident), size.cost) {
+            (true, _) => self.options.bytes_max,
+            (false, 0) => self.options.backlog_bytes_max(),
+            (false, _) => self.options.entry_bytes_max(),
+        };
+        let bytes_max = bytes_max.min(self.bytes_left_by_guests());
         let is_kept = state.make_room(&resident.tenant, size, bytes_max, &mut evicted);
         if is_kept {
             state.insert(Entry { resident: Arc::clone(resident), size, since: self.env.clock.monotonic() });
@@ -225,6 +271,9 @@ impl<R> Cache<R> {
     fn report(&self, state: &State<R>) {
         self.runs.set(state.entries.len() as f64);
         self.bytes.set(state.bytes as f64);
+        if let Some(budget) = self.budget.get() {
+            budget.set_resident_bytes(state.bytes);
+        }
     }
 }
 
@@ -248,11 +297,27 @@ impl<R> State<R> {
         let largest = self.holdings.values().max_by_key(|holding| holding.bytes);
         // A costly run does not take from a tenant that would be entitled to take the memory back.
         [largest.filter(|holding| holding.bytes >= wanted), own].into_iter().flatten().find_map(|holding| {
-            let gives_way = |cost: u32| holding.bytes > wanted || cost < size.cost / 2 || (cost == 0 && size.cost > 0);
-            holding.by_cost.iter().take_while(|(cost, _)| gives_way(*cost)).find_map(|(_, Reverse(id))| {
-                let resident = &self.entries[id].resident;
-                Some((Arc::clone(resident), resident.run.try_lock().ok()?.take()?))
+            self.take_cheapest(holding, |cost| match (cost, size.cost) {
+                // A run that costs nothing is not worth a replay of any other.
+                (1.., 0) => false,
+                (0, 1..) => true,
+                _ => holding.bytes > wanted || cost < size.cost / 2,
             })
+        })
+    }
+
+    /// Takes the cheapest run of the largest holding that has one that is not executing.
+    fn take_cheapest_of_largest(&self) -> Option<(Arc<Resident<R>>, R)> {
+        let mut holdings: Vec<_> = self.holdings.iter().collect();
+        holdings.sort_unstable_by_key(|(tenant, holding)| (Reverse(holding.bytes), *tenant));
+        holdings.into_iter().find_map(|(_, holding)| self.take_cheapest(holding, |_| true))
+    }
+
+    /// Takes the cheapest run of `holding` that is not executing, if `gives_way` accepts its cost.
+    fn take_cheapest(&self, holding: &Holding, gives_way: impl Fn(u32) -> bool) -> Option<(Arc<Resident<R>>, R)> {
+        holding.by_cost.iter().take_while(|(cost, _)| gives_way(*cost)).find_map(|(_, Reverse(id))| {
+            let resident = &self.entries[id].resident;
+            Some((Arc::clone(resident), resident.run.try_lock().ok()?.take()?))
         })
     }
 

@@ -11,6 +11,7 @@ use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_executor::{ExecuteOptions, ResidencyOptions, SLOTS_SAFE_MAX, rows_in_flight_max};
+use forebay_platform::env;
 use forebay_platform::outbound::{ClientOptions, PoolLimits};
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_publisher::PublishOptions;
@@ -36,6 +37,10 @@ const QUEUE_REQUESTS_MIN: usize = 8_192;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of guest instances. A call only holds one while it computes.
 const GUEST_INSTANCES_MAX: u32 = 128;
+/// By default, guests get this part of the machine. One guest may exceed it, and idle pool slots keep up to half as much.
+const GUEST_MEMORY_DIVISOR: u64 = 4;
+/// Holds about as many TypeScript runs as a lane can have requests in flight.
+const RESIDENT_BYTES_DEFAULT_MAX: u64 = 1 << 30;
 /// Interval at which a shard looks for new messages when no notification arrives.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum number of messages that a shard can claim.
@@ -85,12 +90,26 @@ pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions 
         parked_max: residency(config).runs_max(),
         turns_max: turns_max(),
         memory_bytes_max: config.memory.guest_bytes_max as u64,
+        budget_bytes: guest_budget(config),
         compile_limits: config.compiler,
     }
 }
 
 pub(super) fn residency(config: &Config) -> ResidencyOptions {
-    ResidencyOptions { bytes_max: config.memory.resident_bytes as u64, replay_percent: config.inbound.replay_percent }
+    let budget = guest_budget(config);
+    let bytes_max = match config.memory.resident_mib {
+        Some(mib) => budget.min(u64::from(mib) << 20),
+        None => RESIDENT_BYTES_DEFAULT_MAX.min(budget / 2),
+    };
+    ResidencyOptions { bytes_max, replay_percent: config.inbound.replay_percent }
+}
+
+/// Returns the memory for all guests, in bytes.
+fn guest_budget(config: &Config) -> u64 {
+    match config.memory.guests_mib {
+        Some(mib) => u64::from(mib) << 20,
+        None => env::memory_limit() / GUEST_MEMORY_DIVISOR,
+    }
 }
 
 pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2], blobs: Arc<Blobs>) -> PublishOptions {
@@ -252,6 +271,7 @@ pub(super) fn log_startup(config: &Config, [intake, admin]: [SocketAddr; 2], sha
         max_processing_rows,
         store_connections_max = config.store.connections_max,
         guest_instances_max = GUEST_INSTANCES_MAX,
+        guests_mib = guest_budget(config) >> 20,
         publish_in_flight_max = config.publish.in_flight_max,
         shards,
         destinations = config.destinations.len(),

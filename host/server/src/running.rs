@@ -302,6 +302,7 @@ impl RunningApp {
         let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::during("start guest runtime"))?;
         self.started.guest_runtime = Some(threads);
         let residents = Residents::new(options::residency(config), env.clone());
+        residents.share_memory(guests.memory());
         let runs = residents.clone();
         publisher.offer_answers_to(forebay_publisher::HOLD_MAX, move |answer| runs.offer(answer));
         let deps = SupervisorDeps {

@@ -111,6 +111,7 @@ async fn probe<T>(what: &str, query: impl Future<Output = Result<T, StoreError>>
 pub fn describe() {
     describe_gauge!("forebay_guest_generations", "Generations whose compiled code is in memory");
     describe_gauge!("forebay_guest_instances", "Guest instances currently executing a call");
+    describe_gauge!("forebay_guest_bytes", metrics::Unit::Bytes, "Memory of the guests that are executing");
     describe_gauge!("forebay_guest_calls_waiting", "Guest calls waiting for an instance");
     describe_gauge!("forebay_stale_rows", "Running runs whose lease has expired, across all hosts");
     describe_gauge!("forebay_failed_preconditions", "Failed schema, privilege or coverage checks that block claims");
@@ -440,6 +441,7 @@ impl Supervisor {
         let usage = guests.usage();
         gauge!("forebay_guest_generations").set(usage.generations as f64);
         gauge!("forebay_guest_instances").set(usage.instances as f64);
+        gauge!("forebay_guest_bytes").set(guests.memory().executing_bytes() as f64);
     }
 
     async fn maintain_pools(&self) {

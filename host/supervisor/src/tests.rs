@@ -33,6 +33,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         parked_max: 0,
         turns_max: 2,
         memory_bytes_max: 64 * 1024 * 1024,
+        budget_bytes: 1 << 30,
         compile_limits: CompileLimits::DEFAULT,
     };
     SupervisorDeps {

@@ -24,6 +24,7 @@ use super::cores::{Caller, Cores};
 use super::deadline::Deadline;
 use super::failure::{classify, classify_instantiation, deadline as deadline_failure};
 use super::imports::{CallState, LinkedComponent};
+use super::memory::{Charge, MemoryBudget};
 use super::preemption;
 use super::waiting::WaitingCalls;
 
@@ -39,6 +40,7 @@ pub(super) struct InstancePool {
     pub(super) shares: Arc<FairSemaphore>,
     pub(super) waiting: WaitingCalls,
     pub(super) cores: Arc<Cores>,
+    pub(super) memory: Arc<MemoryBudget>,
     pub(super) blobs: OnceLock<Arc<dyn BlobSource>>,
 }
 
@@ -77,12 +79,14 @@ impl PermitSource {
     pub(super) async fn call<F: Future>(
         &self,
         linked: &LinkedComponent,
-        state: CallState,
+        mut state: CallState,
         deadline: &Deadline,
         invoke: impl FnOnce(Call) -> F,
     ) -> Result<F::Output, Failure> {
         let permits = self.acquire(deadline).await?;
         let limits = state.manifest.limits;
+        let Caller { tenant, pack, .. } = self.caller.clone();
+        state.memory.charge = Some(Charge::new(Arc::clone(&self.pool.memory), tenant, pack));
         let guest =
             async { Ok(invoke(Call::instantiate(&self.pool.engine, linked, state, deadline, permits).await?).await) };
         self.compute(deadline, guest).await.unwrap_or_else(|| Err(deadline_failure(&limits, "")))
@@ -119,7 +123,7 @@ impl Call {
     ) -> Result<Self, Failure> {
         let limits = state.manifest.limits;
         let mut store = Store::new(engine, state);
-        store.limiter(|state| &mut state.memory);
+        store.limiter_async(|state| &mut state.memory);
         let lifted_bytes_max = usize::try_from(limits.output_bytes + limits.response_bytes).unwrap_or(usize::MAX);
         store.set_hostcall_fuel(lifted_bytes_max.saturating_add(LIFT_OVERHEAD_BYTES));
         let instantiation = async {
@@ -142,6 +146,7 @@ impl Call {
 
 /// Gives the guest its fuel and its deadline.
 pub(super) fn begin_segment(mut store: StoreContextMut<'_, CallState>, deadline: Deadline) -> wasmtime::Result<()> {
+    store.data_mut().memory.deadline = Some(deadline.clone());
     store.data_mut().deadline = Some(deadline);
     store.data_mut().frames.clear();
     store.data_mut().checked_at = env::instant();

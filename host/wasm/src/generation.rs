@@ -30,6 +30,7 @@ use super::deadline::Deadline;
 use super::failure::describe_denial;
 use super::imports::{CallState, EntryPoint, LinkedComponent};
 use super::instance::add_steps_to_linker;
+use super::memory::MemoryBudget;
 use super::output::validate_reads;
 use super::random::add_random_to_linker;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, validate_records, validate_request};
@@ -76,6 +77,7 @@ impl GuestHost {
             shares: FairSemaphore::new(options.instances_max as usize / 2, TenantDirectory::default()),
             waiting: WaitingCalls::default(),
             cores: Cores::new(options.turns_max),
+            memory: MemoryBudget::new(options.budget_bytes),
             blobs: Default::default(),
             engine,
         };
@@ -98,6 +100,11 @@ impl GuestHost {
     /// Returns a counter of the calls waiting for an instance.
     pub fn waiting_calls(&self) -> WaitingCalls {
         self.shared.pool.waiting.clone()
+    }
+
+    /// Returns the budget that resident runs share with the executing ones.
+    pub fn memory(&self) -> &Arc<MemoryBudget> {
+        &self.shared.pool.memory
     }
 
     /// Returns the current resource usage.
@@ -172,7 +179,7 @@ pub(super) fn link_and_validate(
     check::check_declared(component_type.imports(engine).map(|(name, _)| name), &manifest.imports)?;
     let linked = link(engine, &manifest.imports, component).map_err(mismatch_error)?;
     let mut store = Store::new(engine, CallState::for_trial(manifest));
-    store.limiter(|state| &mut state.memory);
+    store.limiter_async(|state| &mut state.memory);
     store.set_fuel(manifest.limits.fuel.min(TRIAL_FUEL_MAX)).map_err(mismatch_error)?;
     let instance = linked
         .instance_pre()

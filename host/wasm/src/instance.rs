@@ -27,6 +27,7 @@ use crate::contract::{PACKAGE, Stop, VERSION, lower_completion, lower_event, low
 use crate::deadline::Deadline;
 use crate::failure::{classify, deadline as deadline_failure};
 use crate::imports::CallState;
+use crate::memory::Charge;
 use crate::operation::take_successor;
 use crate::output::{FUTURE_MAX, bad_output, validate_result};
 use crate::run::{Command, Instance, Segment, SegmentEnd};
@@ -48,6 +49,8 @@ struct Guest {
     is_paused: bool,
     /// `None` while the instance is parked.
     permits: Option<Permits>,
+    /// Empty while the instance is parked. Its holder accounts for it then.
+    charge: Arc<Charge>,
     source: PermitSource,
     limits: GuestLimits,
     /// Size of the host's copy of the arguments, which lives as long as the call.
@@ -60,6 +63,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
     let Call { mut store, connector, permits } = call;
     let manifest = Arc::clone(&store.data().manifest);
     let limits = manifest.limits;
+    let charge = store.data().memory.charge.clone().expect("only a trial has no charge");
     let mailbox = Arc::<Mutex<Mailbox>>::default();
     let started_at = invocation.began_at;
     store.data_mut().steps = Some(StepState {
@@ -95,6 +99,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
         mailbox,
         is_paused: false,
         permits: Some(permits),
+        charge,
         source,
         limits,
         argument_bytes,
@@ -136,6 +141,7 @@ impl Instance for Guest {
                     Ok(permits) => self.permits = Some(permits),
                     Err(failure) => return Err(failure).into(),
                 }
+                self.charge.resume(self.linear_memory_bytes);
             }
             self.mailbox.lock().resumption = Some(Resumption { completion, is_replay, deadline: deadline.clone() });
             // From here on, dropping the guest must not poll it, which would continue it outside a turn.
@@ -149,6 +155,7 @@ impl Instance for Guest {
 
     fn park(&mut self) {
         self.permits = None;
+        self.charge.release();
     }
 
     /// Counts all of the linear memory, because resetting a pool slot makes even its untouched pages resident.

@@ -24,6 +24,7 @@ mod instance;
 mod limits;
 mod log_buffer;
 mod manifest;
+mod memory;
 mod operation;
 mod origin;
 mod outline;
@@ -70,6 +71,7 @@ pub use self::manifest::{
     BuildRule, MANIFEST_SCHEMA, ManifestWithBuild, Module, PRESETS, latest_tick, next_tick, parse_manifest,
     parse_with_build, verify_names,
 };
+pub use self::memory::MemoryBudget;
 pub use self::operation::describe_operation;
 pub use self::package::{PACK_BYTES_MAX, read_pack_file};
 pub use self::random::RandomSeed;
@@ -91,6 +93,8 @@ pub struct GuestOptions {
     pub turns_max: usize,
     /// Largest memory limit that a manifest may request, in bytes.
     pub memory_bytes_max: u64,
+    /// Memory for all instances together, in bytes. See [`MemoryBudget`].
+    pub budget_bytes: u64,
     /// Limits on each compilation. A pack that exceeds them is rejected.
     pub compile_limits: CompileLimits,
 }

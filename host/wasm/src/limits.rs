@@ -1,20 +1,30 @@
 //! The memory limit of a call, summed over all memories in the store, and the fuel that its imports cost.
 //!
 //! Denied growth does not trap, so the guest may recover. If it traps later, the denial is reported as the cause.
+//! Growth within the limit is never denied. It waits for the host's budget (see `memory`), so a guest cannot observe that.
 
+use std::sync::Arc;
+
+use async_trait::async_trait;
 use forebay_core::model::failure::{Failure, FailureClass};
-use wasmtime::{ResourceLimiter, StoreContextMut, Trap};
+use wasmtime::{ResourceLimiterAsync, StoreContextMut, Trap};
 
 use super::contract::Stop;
+use super::deadline::Deadline;
 use super::engine::{CORE_INSTANCES_PER_CALL, MEMORIES_PER_CALL, TABLE_ELEMENTS_MAX, TABLES_PER_CALL};
+use super::memory::Charge;
 
-/// A [`ResourceLimiter`] that remembers the last denied request.
+/// A resource limiter that remembers the last denied request.
 pub(super) struct MemoryLimiter {
     bytes_max: usize,
     bytes: usize,
     last_denial: Option<GrowthDenial>,
     /// Whether the latest request for memory was within all limits.
     is_growing: bool,
+    /// Absent in a trial instantiation.
+    pub(super) charge: Option<Arc<Charge>>,
+    /// Of the current segment. A wait for memory does not spend it.
+    pub(super) deadline: Option<Deadline>,
 }
 
 /// A growth request that exceeded a limit.
@@ -40,6 +50,8 @@ impl MemoryLimiter {
             bytes: 0,
             last_denial: None,
             is_growing: false,
+            charge: None,
+            deadline: None,
         }
     }
 
@@ -54,8 +66,14 @@ impl MemoryLimiter {
     }
 }
 
-impl ResourceLimiter for MemoryLimiter {
-    fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
+#[async_trait]
+impl ResourceLimiterAsync for MemoryLimiter {
+    async fn memory_growing(
+        &mut self,
+        current: usize,
+        desired: usize,
+        maximum: Option<usize>,
+    ) -> wasmtime::Result<bool> {
         self.is_growing = false;
         let requested = self.bytes.saturating_add(desired.saturating_sub(current));
         if requested > self.bytes_max {
@@ -64,6 +82,12 @@ impl ResourceLimiter for MemoryLimiter {
         }
         if maximum.is_some_and(|maximum| desired > maximum) {
             return Ok(false);
+        }
+        let growth = (requested - self.bytes) as u64;
+        if let (Some(charge), Some(deadline)) = (&self.charge, &self.deadline)
+            && !charge.try_grow(growth)
+        {
+            deadline.excluding(charge.grow(growth)).await.map_err(Stop)?;
         }
         self.bytes = requested;
         self.is_growing = true;
@@ -78,7 +102,7 @@ impl ResourceLimiter for MemoryLimiter {
         Err(Stop(Failure::new(FailureClass::Host, format!("the host is out of memory: {error:#}"))).into())
     }
 
-    fn table_growing(&mut self, _: usize, desired: usize, _: Option<usize>) -> wasmtime::Result<bool> {
+    async fn table_growing(&mut self, _: usize, desired: usize, _: Option<usize>) -> wasmtime::Result<bool> {
         if desired > TABLE_ELEMENTS_MAX {
             self.last_denial = Some(GrowthDenial::Table { requested: desired });
             return Ok(false);
@@ -111,14 +135,14 @@ mod tests {
     use super::*;
 
     // GST-3
-    #[test]
-    fn limit_applies_to_sum_of_memories() {
+    #[tokio::test]
+    async fn limit_applies_to_sum_of_memories() {
         let mut limiter = MemoryLimiter::new(100);
-        assert!(limiter.memory_growing(0, 60, None).unwrap());
-        assert!(limiter.memory_growing(0, 40, None).unwrap());
+        assert!(limiter.memory_growing(0, 60, None).await.unwrap());
+        assert!(limiter.memory_growing(0, 40, None).await.unwrap());
         assert_eq!(limiter.last_denial(), None);
-        assert!(!limiter.memory_growing(40, 41, None).unwrap());
+        assert!(!limiter.memory_growing(40, 41, None).await.unwrap());
         assert_eq!(limiter.last_denial(), Some(GrowthDenial::Memory { requested: 101 }));
-        assert!(limiter.memory_growing(40, 40, None).unwrap());
+        assert!(limiter.memory_growing(40, 40, None).await.unwrap());
     }
 }

@@ -84,6 +84,7 @@ fn options(cache: PathBuf) -> GuestOptions {
         parked_max: 4,
         turns_max: 2,
         memory_bytes_max: 512 * 1024 * 1024,
+        budget_bytes: 1 << 30,
         compile_limits: CompileLimits::DEFAULT,
     }
 }

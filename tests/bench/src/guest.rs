@@ -131,6 +131,7 @@ fn options(cache: PathBuf) -> GuestOptions {
         parked_max: 0,
         turns_max: turns_max(),
         memory_bytes_max: 64 * 1024 * 1024,
+        budget_bytes: 4 << 30,
         compile_limits: CompileLimits::DEFAULT,
     }
 }

@@ -52,6 +52,30 @@ async fn residents_stay_when_more_runs_take_turns_than_fit() {
     }
 }
 
+// GST-12
+#[tokio::test]
+async fn shortage_evicts_the_cheapest_runs_of_the_largest_tenant_unless_they_execute() {
+    let cache = cache(8);
+    for (name, run, steps) in [("acme", 0, 2), ("acme", 1, 3), ("acme", 2, 9), ("acme", 3, 4), ("globex", 4, 1)] {
+        assert!(suspend(&cache, name, run, steps).await);
+    }
+    let _executing = cache.get(id(0)).unwrap().lock().await;
+    assert_eq!(cache.shrink_to(3 * UNIT).len(), 2);
+    assert_eq!(residents(&cache), [0, 2, 4]);
+    cache.shrink_to(0);
+    assert_eq!(residents(&cache), [0]);
+}
+
+// STP-11
+#[tokio::test]
+async fn backlog_of_new_runs_takes_a_small_part_of_the_memory() {
+    let cache = cache(200);
+    for run in 0..100 {
+        assert_eq!(suspend(&cache, "acme", run, 0).await, u64::from(run) < BACKLOG_BYTES_MIN / UNIT);
+    }
+    assert!(suspend(&cache, "acme", 100, 1).await);
+}
+
 // STP-11, STP-13
 #[tokio::test]
 async fn long_run_displaces_the_shortest() {

@@ -10,6 +10,8 @@ use super::simulator;
 
 /// Mount point of the cgroup v2 hierarchy.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+/// What a machine is taken to have if it does not say, as macOS does not.
+const UNKNOWN_MEMORY_BYTES: u64 = 4 << 30;
 /// Directory that lists this process's open descriptors.
 const OPEN_DESCRIPTORS: &str = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
 
@@ -35,8 +37,20 @@ pub fn memory() -> Option<Headroom> {
     if let Some(simulator) = simulator::installed() {
         return Some(simulator.headroom());
     }
-    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| parse_meminfo(&text));
-    [machine, cgroup_memory()].into_iter().flatten().min_by_key(|capacity| capacity.free)
+    machine_memory().into_iter().chain(cgroup_memories()).min_by_key(|capacity| capacity.free)
+}
+
+/// Returns the memory of the machine or the lowest limit of this process's cgroups, whichever is less, in bytes.
+pub fn memory_limit() -> u64 {
+    if simulator::installed().is_some() {
+        return UNKNOWN_MEMORY_BYTES;
+    }
+    let totals = machine_memory().into_iter().chain(cgroup_memories()).map(|capacity| capacity.total);
+    totals.min().unwrap_or(UNKNOWN_MEMORY_BYTES)
+}
+
+fn machine_memory() -> Option<Headroom> {
+    parse_meminfo(&fs::read_to_string("/proc/meminfo").ok()?)
 }
 
 /// Parses `MemAvailable` and `MemTotal`, which `/proc/meminfo` reports in KiB.
@@ -48,11 +62,14 @@ fn parse_meminfo(text: &str) -> Option<Headroom> {
     Some(Headroom { free: field("MemAvailable")?, total: field("MemTotal")? })
 }
 
-/// Returns the memory of this process's cgroup (v2), or `None` if it has no limit.
-fn cgroup_memory() -> Option<Headroom> {
-    let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let directory = Path::new(CGROUP_ROOT).join(path);
+/// Returns the memory of each cgroup (v2) that limits this process. A limit is often that of a parent, such as a pod.
+fn cgroup_memories() -> Vec<Headroom> {
+    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let Some(path) = membership.lines().find_map(|line| line.strip_prefix("0::/")) else { return Vec::new() };
+    Path::new(path).ancestors().filter_map(|cgroup| cgroup_memory(&Path::new(CGROUP_ROOT).join(cgroup))).collect()
+}
+
+fn cgroup_memory(directory: &Path) -> Option<Headroom> {
     let read = |name: &str| fs::read_to_string(directory.join(name)).ok();
     parse_cgroup_memory(&read("memory.max")?, &read("memory.current")?, &read("memory.stat").unwrap_or_default())
 }

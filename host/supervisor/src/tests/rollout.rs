@@ -46,6 +46,7 @@ impl TestHost {
             parked_max: 0,
             turns_max: 2,
             memory_bytes_max: 64 * 1024 * 1024,
+            budget_bytes: 1 << 30,
             compile_limits: CompileLimits::DEFAULT,
         };
         let guests = GuestHost::start(guests, fixture.env.clone()).unwrap();

@@ -1,0 +1,256 @@
+//! The one budget for the memory of all guests, whether they are executing or resident (GST-12).
+//!
+//! Resident runs are a cache, so they get what executing ones leave, and are evicted when those grow. An executing guest
+//! may grow at once if its pack and tenant then hold at most [`HELD_PER_FREE`] times what remains free. That is the
+//! dynamic threshold with which switches share their buffers: one holder can use most of the budget, but never all.
+//!
+//! Any other guest waits. Guests that wait for each other's memory would never go on, so one of them at a time gets the
+//! *overdraft*, with which it can grow up to its pack's own limit. The total thus exceeds the budget by at most one guest.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_platform::env;
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+const HELD_PER_FREE: u64 = 3;
+/// A guest that has waited this long is dropped, which frees its memory and its slot. Its run is claimed again.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+type Holder = (TenantName, PackName);
+
+/// The memory of a host's guests.
+pub struct MemoryBudget {
+    bytes_max: u64,
+    state: Mutex<State>,
+    released: Notify,
+    /// Tenants take turns with it.
+    overdraft: Arc<FairSemaphore>,
+    evict_residents: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// What executing guests hold within the budget. Only holders with some memory are listed.
+    held: HashMap<Holder, u64>,
+    held_total: u64,
+    overdrawn: u64,
+    resident: u64,
+}
+
+/// What one instance holds of the budget. Released on drop.
+pub(super) struct Charge {
+    budget: Arc<MemoryBudget>,
+    holder: Holder,
+    amounts: Mutex<Amounts>,
+}
+
+#[derive(Default)]
+struct Amounts {
+    held: u64,
+    overdrawn: u64,
+    overdraft: Option<FairPermit>,
+}
+
+impl MemoryBudget {
+    /// Creates a budget of `bytes_max` bytes.
+    pub(super) fn new(bytes_max: u64) -> Arc<Self> {
+        Arc::new(Self {
+            bytes_max,
+            state: Mutex::default(),
+            released: Notify::new(),
+            overdraft: FairSemaphore::strict(1),
+            evict_residents: OnceLock::new(),
+        })
+    }
+
+    /// Returns the memory of the guests that are executing, in bytes.
+    pub fn executing_bytes(&self) -> u64 {
+        let state = self.state.lock();
+        state.held_total + state.overdrawn
+    }
+
+    /// Returns what the executing guests leave for resident runs, in bytes.
+    pub fn resident_bytes_max(&self) -> u64 {
+        self.bytes_max.saturating_sub(self.executing_bytes())
+    }
+
+    /// Records what the resident runs take, in bytes.
+    pub fn set_resident_bytes(&self, bytes: u64) {
+        self.state.lock().resident = bytes;
+    }
+
+    /// Calls `evict` whenever growth leaves the resident runs less than they take. Only the first call has an effect.
+    ///
+    /// `evict` runs on the stack of the growing guest, and must not block.
+    pub fn on_shortage(&self, evict: impl Fn() + Send + Sync + 'static) {
+        self.evict_residents.get_or_init(|| Box::new(evict));
+    }
+
+    fn make_room(&self) {
+        let is_short = {
+            let state = self.state.lock();
+            state.resident > 0 && state.held_total + state.overdrawn + state.resident > self.bytes_max
+        };
+        if is_short && let Some(evict) = self.evict_residents.get() {
+            evict();
+        }
+    }
+}
+
+impl Charge {
+    /// Creates the empty charge of a new instance.
+    pub(super) fn new(budget: Arc<MemoryBudget>, tenant: TenantName, pack: PackName) -> Arc<Self> {
+        Arc::new(Self { budget, holder: (tenant, pack), amounts: Mutex::default() })
+    }
+
+    /// Adds `bytes` if that needs no wait.
+    pub(super) fn try_grow(&self, bytes: u64) -> bool {
+        let mut amounts = self.amounts.lock();
+        let mut state = self.budget.state.lock();
+        let held = state.held.get(&self.holder).copied().unwrap_or(0);
+        let free = self.budget.bytes_max.saturating_sub(state.held_total + bytes);
+        if held + bytes <= free.saturating_mul(HELD_PER_FREE) {
+            self.hold(&mut amounts, &mut state, bytes);
+        } else if amounts.overdraft.is_some() {
+            amounts.overdrawn += bytes;
+            state.overdrawn += bytes;
+        } else {
+            return false;
+        }
+        drop((state, amounts));
+        self.budget.make_room();
+        true
+    }
+
+    /// Waits until `bytes` can be added, and adds them.
+    ///
+    /// # Errors
+    ///
+    /// [`FailureClass::NotRun`] after [`WAIT_MAX`].
+    pub(super) async fn grow(&self, bytes: u64) -> Result<(), Failure> {
+        let mut overdraft = pin!(self.budget.overdraft.acquire(Some(&self.holder.0), 1));
+        let mut timeout = pin!(env::sleep(WAIT_MAX));
+        loop {
+            // This precedes the attempt, so that a release in between is not missed.
+            let released = self.budget.released.notified();
+            if self.try_grow(bytes) {
+                return Ok(());
+            }
+            tokio::select! {
+                biased;
+                // The next attempt succeeds, so this future is not polled again.
+                permit = &mut overdraft => self.amounts.lock().overdraft = Some(permit),
+                () = released => {}
+                () = &mut timeout => return Err(Failure::new(FailureClass::NotRun, "timed out waiting for memory")),
+            }
+        }
+    }
+
+    /// Adds the memory of a resident guest that resumes. It does not wait, because that memory is already in use.
+    pub(super) fn resume(&self, bytes: u64) {
+        self.hold(&mut self.amounts.lock(), &mut self.budget.state.lock(), bytes);
+    }
+
+    /// Releases everything, because the instance is gone or now counts as resident.
+    pub(super) fn release(&self) {
+        let Amounts { held, overdrawn, overdraft } = std::mem::take(&mut *self.amounts.lock());
+        let mut state = self.budget.state.lock();
+        state.held_total -= held;
+        state.overdrawn -= overdrawn;
+        if let Some(of_holder) = state.held.get_mut(&self.holder) {
+            *of_holder -= held;
+            if *of_holder == 0 {
+                state.held.remove(&self.holder);
+            }
+        }
+        drop(state);
+        drop(overdraft);
+        self.budget.released.notify_waiters();
+    }
+
+    fn hold(&self, amounts: &mut Amounts, state: &mut State, bytes: u64) {
+        amounts.held += bytes;
+        state.held_total += bytes;
+        *state.held.entry(self.holder.clone()).or_default() += bytes;
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use futures_util::{FutureExt, poll};
+
+    use super::*;
+
+    fn charge(budget: &Arc<MemoryBudget>, tenant: &str, pack: &str) -> Arc<Charge> {
+        Charge::new(Arc::clone(budget), tenant.parse().unwrap(), pack.parse().unwrap())
+    }
+
+    // GST-12, SHR-6
+    #[test]
+    fn pack_leaves_room_for_other_packs_and_tenants() {
+        let budget = MemoryBudget::new(1_000);
+        let greedy: Vec<_> = (0..10).map(|_| charge(&budget, "acme", "greedy")).collect();
+        while greedy.iter().filter(|guest| guest.try_grow(5)).count() > 0 {}
+        assert_eq!(budget.executing_bytes(), 750);
+        let others = [charge(&budget, "acme", "other"), charge(&budget, "globex", "greedy")];
+        assert!(others.iter().all(|guest| guest.try_grow(100)));
+        drop((greedy, others));
+        assert_eq!(budget.executing_bytes(), 0);
+        assert!(budget.state.lock().held.is_empty());
+    }
+
+    // GST-12
+    #[tokio::test]
+    async fn one_guest_at_a_time_exceeds_the_budget() {
+        let budget = MemoryBudget::new(100);
+        let [first, second] = [(); 2].map(|()| charge(&budget, "acme", "greedy"));
+        assert!(first.try_grow(30) && second.try_grow(30));
+        first.grow(500).await.unwrap();
+        let mut waiting = pin!(second.grow(500));
+        assert!(poll!(&mut waiting).is_pending());
+        assert!(first.try_grow(500), "it keeps the overdraft");
+        assert!(charge(&budget, "globex", "small").try_grow(20), "the overdraft takes nothing from others");
+        first.release();
+        waiting.await.unwrap();
+        assert_eq!(budget.executing_bytes(), 530);
+    }
+
+    // GST-12
+    #[tokio::test(start_paused = true)]
+    async fn long_wait_is_no_failure_of_the_run() {
+        let budget = MemoryBudget::new(100);
+        let [first, second] = [(); 2].map(|()| charge(&budget, "acme", "greedy"));
+        first.grow(500).now_or_never().unwrap().unwrap();
+        assert_eq!(second.grow(500).await.unwrap_err().class, FailureClass::NotRun);
+    }
+
+    // GST-12
+    #[test]
+    fn growth_evicts_resident_runs_instead_of_waiting() {
+        let budget = MemoryBudget::new(100);
+        let evictions = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&evictions);
+        budget.on_shortage(move || _ = counted.fetch_add(1, Ordering::Relaxed));
+        budget.set_resident_bytes(50);
+        let guest = charge(&budget, "acme", "pack");
+        assert!(guest.try_grow(50));
+        assert_eq!(evictions.load(Ordering::Relaxed), 0);
+        assert!(guest.try_grow(10));
+        assert_eq!((evictions.load(Ordering::Relaxed), budget.resident_bytes_max()), (1, 40));
+    }
+}
