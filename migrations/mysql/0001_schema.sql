@@ -701,6 +701,14 @@ CREATE TABLE destination_gate (
     PRIMARY KEY (destination, tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
+CREATE TABLE lane_backoff (
+    tenant      VARCHAR(63) NOT NULL,
+    destination VARCHAR(127) NOT NULL,
+    started_at  BIGINT NOT NULL,
+    ends_at     BIGINT NOT NULL,
+    PRIMARY KEY (tenant, destination)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
 CREATE TABLE cutover (
     pack     VARCHAR(63) NOT NULL PRIMARY KEY,
     mode     VARCHAR(16) NOT NULL,

@@ -717,6 +717,14 @@ CREATE TABLE destination_gate (
     PRIMARY KEY (destination, tenant)
 );
 
+CREATE TABLE lane_backoff (
+    tenant      TEXT COLLATE "C" NOT NULL,
+    destination TEXT COLLATE "C" NOT NULL,
+    started_at  BIGINT NOT NULL,
+    ends_at     BIGINT NOT NULL,
+    PRIMARY KEY (tenant, destination)
+);
+
 CREATE TABLE cutover (
     pack     TEXT COLLATE "C" NOT NULL PRIMARY KEY,
     mode     TEXT COLLATE "C" NOT NULL,

@@ -928,6 +928,15 @@ CREATE TABLE destination_gate (
     PRIMARY KEY (destination, tenant)
 ) STRICT, WITHOUT ROWID;
 
+-- Pauses that destinations have asked for, if a tenant's messages to them can be in several shards.
+CREATE TABLE lane_backoff (
+    tenant      TEXT NOT NULL,
+    destination TEXT NOT NULL,
+    started_at  INTEGER NOT NULL,
+    ends_at     INTEGER NOT NULL,
+    PRIMARY KEY (tenant, destination)
+) STRICT, WITHOUT ROWID;
+
 -- The next three tables serve cutovers. They are empty unless a pack has had legacy workers.
 
 CREATE TABLE cutover (

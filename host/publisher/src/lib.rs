@@ -163,7 +163,7 @@ impl Publisher {
         };
         let routes = Routes::new(destinations, Box::new(make_adapter));
         let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
-        set_partitions(&store, destinations);
+        set_spreads(&store, destinations);
         Ok(Self {
             permit_pool: PermitPool::new(in_flight_limits, Arc::clone(&env.clock), gauge!(metrics::IN_FLIGHT)),
             engine: Arc::new(Engine {
@@ -189,7 +189,7 @@ impl Publisher {
 
     /// Replaces the set of destinations. Attempts in progress keep their old settings.
     pub fn set_destinations(&self, destinations: &Destinations) {
-        set_partitions(&self.engine.store, destinations);
+        set_spreads(&self.engine.store, destinations);
         self.engine.routes.set_destinations(destinations);
     }
 
@@ -317,10 +317,10 @@ impl Publisher {
     }
 }
 
-fn set_partitions(store: &Store, destinations: &Destinations) {
+fn set_spreads(store: &Store, destinations: &Destinations) {
     store
         .shards()
-        .set_partitions(destinations.shared().map(|destination| (destination.name.clone(), destination.partitions)));
+        .set_spreads(destinations.shared().map(|destination| (destination.name.clone(), destination.spread())));
 }
 
 /// Returns the maximum number of outbound connections: one per in-flight message, plus each destination's idle pool.

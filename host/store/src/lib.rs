@@ -125,7 +125,7 @@ pub use sharding::ShardId;
 pub use shards::checkpoints::CheckpointRow;
 pub use shards::database_time::DatabaseTime;
 pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX};
-pub use shards::gates::{GateChange, GateOrigin};
+pub use shards::gates::{Backoff, GateChange, GateOrigin};
 pub use shards::hosts::{HOSTS_MAX, Heartbeat, Membership};
 pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use shards::{ShardLease, ShardRow};

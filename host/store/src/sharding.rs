@@ -1,8 +1,11 @@
 //! The mapping from messages to Delay Shards.
+//!
+//! The messages of one tenant and destination have a *home* shard. They leave it only as the destination's [`Spread`] says.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use forebay_core::model::destination::Spread;
 use forebay_core::model::hash::fnv1a;
 pub use forebay_core::model::ids::ShardId;
 use forebay_core::model::message::NewMessage;
@@ -21,20 +24,44 @@ pub(crate) fn shard_of(tenant: &TenantName, destination: &DestinationName, shard
     ShardId(u16::try_from(fnv1a(name) % u64::from(shards)).expect("a remainder is smaller than its divisor"))
 }
 
-/// The destinations whose messages are spread over several consecutive shards. They must not be ordered.
+/// What this host needs to know to choose the shard of a new message.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Partitions(Arc<BTreeMap<DestinationName, u16>>);
+pub(crate) struct Partitions {
+    /// Only the destinations whose messages can leave their home shard.
+    spreads: Arc<BTreeMap<DestinationName, Spread>>,
+    /// The shards that are publishing from this host.
+    local: Arc<BTreeSet<ShardId>>,
+}
 
 impl Partitions {
-    pub(crate) fn new(partitions: impl Iterator<Item = (DestinationName, u16)>) -> Self {
-        Self(Arc::new(partitions.filter(|(_, count)| *count > 1).collect()))
+    pub(crate) fn set_spreads(&mut self, spreads: impl Iterator<Item = (DestinationName, Spread)>) {
+        self.spreads = Arc::new(spreads.filter(|(_, spread)| *spread != Spread::NONE).collect());
+    }
+
+    pub(crate) fn spread_of(&self, destination: &DestinationName) -> Spread {
+        self.spreads.get(destination).copied().unwrap_or(Spread::NONE)
+    }
+
+    pub(crate) fn set_local(&mut self, shard: ShardId, is_local: bool) {
+        let local = Arc::make_mut(&mut self.local);
+        if is_local {
+            local.insert(shard);
+        } else {
+            local.remove(&shard);
+        }
     }
 
     /// Returns the shard of a new message.
     pub(crate) fn shard_of(&self, tenant: &TenantName, message: &NewMessage, shards: u16) -> ShardId {
-        let first = shard_of(tenant, &message.destination, shards);
-        let Some(partitions) = self.0.get(&message.destination) else { return first };
-        let offset = fnv1a(message.id.as_bytes().iter().copied()) % u64::from(shards.min(*partitions));
-        ShardId((first.0 + u16::try_from(offset).expect("a remainder is smaller than its divisor")) % shards)
+        let home = shard_of(tenant, &message.destination, shards);
+        let spread = self.spread_of(&message.destination);
+        let offset = fnv1a(message.id.as_bytes().iter().copied()) % u64::from(shards.min(spread.partitions));
+        let offset = u16::try_from(offset).expect("a remainder is smaller than its divisor");
+        let shard = ShardId((home.0 + offset) % shards);
+        if !spread.keeps_steps_local || message.step.is_none() || self.local.is_empty() || self.local.contains(&shard) {
+            return shard;
+        }
+        // All steps of a lane get the same substitute, so that they have one queue and one limit on each host.
+        self.local.iter().copied().nth(usize::from(shard.0) % self.local.len()).unwrap_or(shard)
     }
 }

@@ -15,6 +15,7 @@ pub(super) mod withdrawals;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forebay_core::model::destination::Spread;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -22,7 +23,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, ReadResults, SqlError, from_row, query};
 
 use crate::handles::Shards;
-use crate::sharding::{Partitions, ShardId, shard_not_found, shard_of};
+use crate::sharding::{ShardId, shard_not_found, shard_of};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -72,9 +73,23 @@ impl Store {
 }
 
 impl Shards<'_> {
-    /// Sets the number of shards over which this host spreads each destination's new messages. The default is one.
-    pub fn set_partitions(self, partitions: impl Iterator<Item = (DestinationName, u16)>) {
-        self.store.writer.partitions.send_replace(Partitions::new(partitions));
+    /// Sets how this host spreads each destination's new messages over shards. The default is [`Spread::NONE`].
+    pub fn set_spreads(self, spreads: impl Iterator<Item = (DestinationName, Spread)>) {
+        self.store.writer.partitions.send_modify(|partitions| partitions.set_spreads(spreads));
+    }
+
+    /// Returns `true` if the messages of one tenant to `destination` can be in several shards.
+    pub fn is_spread(self, destination: &DestinationName) -> bool {
+        let spread = self.store.writer.partitions.borrow().spread_of(destination);
+        spread.partitions > 1 || (spread.keeps_steps_local && self.store.is_shared())
+    }
+
+    /// Says whether `shard` is publishing from this host, so that the steps of its runs can go there.
+    pub fn set_local(self, shard: ShardId, is_local: bool) {
+        // The only host has every shard, even one that is recovering at the moment.
+        if self.store.is_shared() {
+            self.store.writer.partitions.send_modify(|partitions| partitions.set_local(shard, is_local));
+        }
     }
 
     /// Returns all shards, ordered by id.

@@ -452,7 +452,7 @@ fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now
             schedule.back_off(lane, now + GONE_BACKOFF, now);
         }
         if let Some(until) = backoff_until {
-            schedule.back_off(lane, until.min(now + LANE_BACKOFF_MAX), now);
+            schedule.throttle(lane, until.min(now + LANE_BACKOFF_MAX), now);
         }
         schedule.record_attempt(lane, matches!(after, AfterAttempt::RetryAt(_) | AfterAttempt::Dead), now);
     }

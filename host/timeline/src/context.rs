@@ -15,6 +15,7 @@ use forebay_store::{ShardId, Store};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::backoffs::BackoffWriter;
 use super::capacity::ResourceFloors;
 use super::checkpoint::{CheckpointOptions, Checkpoints};
 use super::clock::{self, TimeSource};
@@ -66,6 +67,7 @@ pub(super) struct ShardContext {
     pub memory: Arc<MemoryBudget>,
     pub checkpoints: Arc<Checkpoints>,
     pub evidence: Arc<ServiceEvidence>,
+    pub backoffs: Arc<BackoffWriter>,
     pub placement: Placement,
     pub renewals: Arc<Renewals>,
     /// Per-shard work class budgets.

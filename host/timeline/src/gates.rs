@@ -1,4 +1,4 @@
-//! Keeps a snapshot of the lane gates in the store.
+//! Keeps a snapshot of the lane gates and backoffs in the store.
 //!
 //! The snapshot is reloaded after every local change, and its version is polled for those of other hosts. It is also
 //! published again when a tenant changes, which makes the shards apply its suspension and weight.
@@ -11,16 +11,19 @@ use forebay_api::GateStatus;
 use forebay_core::model::destination_lane::{Gate, LaneName};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
-use forebay_store::{Store, StoreError};
+use forebay_store::{Backoff, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Upper bound on the delay before a gate set by another host is observed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Snapshot of all paused and closed gates.
+/// Snapshot of all paused and closed gates, and of the backoffs that shards have stored.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Gates(BTreeMap<DestinationName, DestinationGates>);
+pub(super) struct Gates {
+    gates: BTreeMap<DestinationName, DestinationGates>,
+    backoffs: BTreeMap<TenantName, BTreeMap<DestinationName, Backoff>>,
+}
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct DestinationGates {
@@ -31,13 +34,23 @@ struct DestinationGates {
 impl Gates {
     /// Returns the stricter of the lane's per-tenant and destination-wide gates.
     pub(super) fn for_lane(&self, lane: &LaneName) -> Gate {
-        let Some(gates) = self.0.get(&lane.destination) else { return Gate::Open };
+        let Some(gates) = self.gates.get(&lane.destination) else { return Gate::Open };
         gates.by_tenant.get(&lane.tenant).copied().max(gates.all_tenants).unwrap_or(Gate::Open)
+    }
+
+    /// Returns the stored backoff of the lane's tenant and destination, which may be over.
+    pub(super) fn backoff(&self, lane: &LaneName) -> Option<&Backoff> {
+        self.backoffs.get(&lane.tenant)?.get(&lane.destination)
+    }
+
+    /// Iterates over the tenants that have a backoff, and whose backoffs differ from `previous`.
+    pub(super) fn throttled_since<'a>(&'a self, previous: &'a Self) -> impl Iterator<Item = &'a TenantName> {
+        self.backoffs.keys().filter(|name| self.backoffs.get(name) != previous.backoffs.get(name))
     }
 
     /// Iterates over the destinations whose gates differ from `previous`, possibly twice.
     pub(super) fn changed_since<'a>(&'a self, previous: &'a Self) -> impl Iterator<Item = &'a DestinationName> {
-        self.0.keys().chain(previous.0.keys()).filter(|name| self.0.get(name) != previous.0.get(name))
+        self.gates.keys().chain(previous.gates.keys()).filter(|name| self.gates.get(name) != previous.gates.get(name))
     }
 }
 
@@ -45,7 +58,7 @@ impl FromIterator<GateStatus> for Gates {
     fn from_iter<T: IntoIterator<Item = GateStatus>>(rows: T) -> Self {
         let mut gates = Self::default();
         for GateStatus { destination, tenant, gate, .. } in rows {
-            let destination_gates = gates.0.entry(destination).or_default();
+            let destination_gates = gates.gates.entry(destination).or_default();
             match tenant {
                 Some(tenant) => drop(destination_gates.by_tenant.insert(tenant, gate)),
                 None => destination_gates.all_tenants = Some(gate),
@@ -89,7 +102,11 @@ async fn refresh(
     if published.is_none_or(|(published, _)| published != version) {
         let rows;
         (version, rows) = store.destinations().witnessed_gates().await?;
-        gates.send_replace(Some(Arc::new(rows.into_iter().collect())));
+        let mut snapshot = Gates::from_iter(rows);
+        for backoff in store.destinations().backoffs().await? {
+            snapshot.backoffs.entry(backoff.tenant.clone()).or_default().insert(backoff.destination.clone(), backoff);
+        }
+        gates.send_replace(Some(Arc::new(snapshot)));
     } else {
         gates.send_if_modified(|_| *published != Some((version, revision)));
     }

@@ -38,6 +38,7 @@ use super::keys::{LaneNumber, Position};
 use super::reconcile_progress::ReconcileProgress;
 use super::values::{Entry, belongs_in_queue};
 use forebay_publisher::{InFlightPermit, ShardPermits};
+use forebay_store::Backoff;
 
 /// Maximum messages claimed per turn. Short turns keep outcomes and the feed from falling behind.
 pub(super) const TURN_MESSAGES_MAX: u32 = 256;
@@ -96,6 +97,8 @@ pub(super) struct Schedule {
     pub reconciliation: ReconcileProgress,
     /// Latest gate snapshot, applied to new lanes on registration.
     gates: Arc<Gates>,
+    /// Backoffs that the other shards have yet to be told about.
+    new_backoffs: Vec<Backoff>,
     tenants: TenantDirectory,
     /// Revision of `tenants` up to which changes have been queued.
     revision: u64,
@@ -114,6 +117,7 @@ impl Schedule {
             endpoints: Endpoints::new(),
             reconciliation: ReconcileProgress::default(),
             gates: Arc::default(),
+            new_backoffs: Vec::new(),
             revision: tenants.revision(),
             tenants,
             deferred: BTreeMap::new(),
@@ -145,6 +149,29 @@ impl Schedule {
     pub(super) fn back_off(&mut self, number: LaneNumber, until: Timestamp, now: Timestamp) {
         let endpoint = self.lane_endpoint(number);
         self.endpoints.update(endpoint, now, |endpoint| endpoint.back_off(until));
+    }
+
+    /// Like [`Self::back_off`], for a pause that the destination has asked for. That applies to other shards too.
+    pub(super) fn throttle(&mut self, number: LaneNumber, until: Timestamp, now: Timestamp) {
+        self.back_off(number, until, now);
+        if now < until {
+            let (tenant, destination) = self.endpoints.names(self.lane_endpoint(number));
+            self.new_backoffs.push(Backoff { tenant, destination, started_at: now, ends_at: until });
+        }
+    }
+
+    /// Returns the backoffs that destinations have asked for since the last call.
+    pub(super) fn take_new_backoffs(&mut self) -> Vec<Backoff> {
+        std::mem::take(&mut self.new_backoffs)
+    }
+
+    /// Applies the stored backoff of a lane, which another shard may have been asked for.
+    pub(super) fn adopt_backoff(&mut self, batch: &IndexBatch<'_>, number: LaneNumber, now: Timestamp) {
+        if let Some(backoff) = self.gates.backoff(&batch.lane(number).name)
+            && backoff.applies_at(now)
+        {
+            self.endpoints.adopt_backoff(self.lanes[number].endpoint, backoff.ends_at, now);
+        }
     }
 
     /// Returns the highest-priority reason why a lane is blocked at `now`, if any.
@@ -727,12 +754,14 @@ impl Schedule {
             }
             updates += end - from;
             changes.cursor = (end < lanes.len()).then_some((endpoint, end));
+            let first_lane = lanes[0];
             if is_newly_gated {
                 self.endpoints.request_recall(endpoint);
             }
             if is_new_tenant {
                 self.endpoints.update(endpoint, now, Endpoint::reset);
             }
+            self.adopt_backoff(batch, first_lane, now);
         }
         updates
     }
@@ -763,6 +792,7 @@ impl Schedule {
     pub(super) fn set_gates(&mut self, changes: &mut PendingChanges, gates: Arc<Gates>) {
         if !Arc::ptr_eq(&gates, &self.gates) {
             changes.extend(gates.changed_since(&self.gates).flat_map(|name| self.endpoints.of_destination(name)));
+            changes.extend(gates.throttled_since(&self.gates).flat_map(|name| self.endpoints.of_tenant(name)));
         }
         match self.tenants.catch_up(&mut self.revision) {
             Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_tenant(name))),

@@ -276,6 +276,9 @@ impl<'s> Session<'s> {
             (None, Ok(time)) if now.is_some() => NextAction::Wait(self.idle_timeout(time.earliest)),
             (None, Ok(_) | Err(ClockUntrusted::Uncertain)) => NextAction::Wait(self.ctx.options.poll),
         };
+        for backoff in self.queues.schedule.take_new_backoffs() {
+            self.ctx.backoffs.add(backoff);
+        }
         self.blocked = match time {
             Err(_) => Some(BlockReason::ClockUntrusted),
             Ok(_) if !(is_lease_valid && self.is_up_to_date()) => Some(BlockReason::Recovering),

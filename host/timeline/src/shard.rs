@@ -82,9 +82,9 @@ impl Shard {
         Self {
             id,
             path: ctx.options.directory.join(format!("shard-{:05}", id.0)),
+            status: Arc::new(ShardStatus::new(id, ctx.store.clone())),
             ctx,
             subscriptions,
-            status: Arc::default(),
             metrics: ShardMetrics::new(id),
             resources: ActorResources::default(),
         }

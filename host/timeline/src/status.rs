@@ -6,6 +6,7 @@ use std::time::Duration;
 use forebay_api::ShardFault;
 use forebay_core::lanes::{BlockReason, ResourcePressure};
 use forebay_core::watchdog::Overdue;
+use forebay_store::{ShardId, Store};
 use parking_lot::Mutex;
 use strum::IntoStaticStr;
 use tokio::sync::{mpsc, watch};
@@ -37,6 +38,8 @@ impl Repair {
 /// Shared status of one shard.
 #[derive(Default)]
 pub(super) struct ShardStatus {
+    /// The shard, and the store that places steps in the active ones. Absent only in tests.
+    placement: Option<(ShardId, Store)>,
     active: AtomicBool,
     remote: AtomicBool,
     /// Set whenever the shard stops being active or remote.
@@ -55,12 +58,21 @@ pub(super) struct ShardStatus {
 }
 
 impl ShardStatus {
+    pub(super) fn new(shard: ShardId, store: Store) -> Self {
+        Self { placement: Some((shard, store)), ..Self::default() }
+    }
+
     /// Returns `true` if the shard has caught up with its feed and is publishing from this host.
     pub(super) fn is_active(&self) -> bool {
         self.active.load(Ordering::Acquire)
     }
 
     pub(super) fn set_active(&self, is_active: bool) {
+        if is_active != self.is_active()
+            && let Some((shard, store)) = &self.placement
+        {
+            store.shards().set_local(*shard, is_active);
+        }
         self.set(&self.active, is_active);
     }
 

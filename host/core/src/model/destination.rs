@@ -280,6 +280,13 @@ impl Destination {
         }
     }
 
+    /// Returns which shards the destination's messages may be stored in.
+    pub fn spread(&self) -> Spread {
+        // Order and a configured limit hold only within a shard.
+        let keeps_steps_local = self.ordering == Ordering::None && self.limits.adaptive_max.is_some();
+        Spread { partitions: self.partitions, keeps_steps_local }
+    }
+
     /// Returns the delivery policy.
     pub fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy {
@@ -290,6 +297,20 @@ impl Destination {
             weight: self.weight,
         }
     }
+}
+
+/// How the messages of one tenant and destination are spread over shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Spread {
+    /// Number of consecutive shards among which a message's ID chooses.
+    pub partitions: u16,
+    /// Whether a step goes to a shard of its run's host, if another host owns the chosen one (STP-17).
+    pub keeps_steps_local: bool,
+}
+
+impl Spread {
+    /// All of them are in one shard.
+    pub const NONE: Self = Self { partitions: 1, keeps_steps_local: false };
 }
 
 /// A lane's in-flight limits may be at most `1 / DESTINATION_SHARE_DIVISOR` of the host's, so that a tenant's share

@@ -38,7 +38,7 @@ pub(crate) const OF_SHARD: &str = "
 const MESSAGE: &str = "
     SELECT work_item_id, number, message_id, idempotency_key, started_at, target, method, path, content_type,
         request_headers, request_body, report_uncertain, call_options AS request_options, expire_at, response_max,
-        blob_max, traceparent, event_id, tenant, queue_class
+        blob_max, traceparent, event_id, tenant, queue_class, step.shard AS shard
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number
     {join} work_item {index:work_item_id} ON work_item.id = work_item_id";
 
@@ -188,7 +188,7 @@ fn decode_message(row: &Row) -> Result<EmittedMessage, SqlError> {
         tenant: row.get("tenant")?,
         queue_class: row.get("queue_class")?,
         message,
-        is_admitted: true,
+        admitted_in: row.get("shard")?,
         now: started_at,
     })
 }

@@ -72,7 +72,10 @@ pub(crate) async fn emit(
             let is_backoff = emitted.message.step.as_ref().is_some_and(|step| !step.tag.is_timer);
             queued_at = (delay.is_zero() || is_backoff).then(|| tx.time(emitted.now));
         }
-        let shard = tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count);
+        let shard = match emitted.admitted_in {
+            Some(shard) => shard,
+            None => tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count),
+        };
         let ordinal = tx.sequences.message();
         let bytes = u32::try_from(emitted.message.bytes()).unwrap_or(u32::MAX);
         let seq = if is_deferred {
@@ -80,7 +83,7 @@ pub(crate) async fn emit(
             sequencer::placeholder(ordinal)
         } else {
             let seq = shards.next_seq(shard);
-            if emitted.is_admitted {
+            if emitted.admitted_in.is_some() {
                 // The transaction may go on to record the outcome.
                 tx.feeds.mark_changed(shard);
             } else {
@@ -151,7 +154,7 @@ fn insert_message(
         created_at = emitted.now,
         state = emitted.state(),
         generation = 1_u32,
-        attempt = u32::from(emitted.is_admitted),
+        attempt = u32::from(emitted.admitted_in.is_some()),
         action = action.map(|action| action.name.as_str()),
         action_pack = action.map(|action| &action.pack),
         action_generation = action.map(|action| action.generation),
@@ -160,7 +163,7 @@ fn insert_message(
         step = message.step.as_ref().map(|step| encode_tag(step.tag)),
         event_type = message.event_type(),
         queued_at,
-        admitted_at = emitted.is_admitted.then_some(emitted.now),
+        admitted_at = emitted.admitted_in.map(|_| emitted.now),
     )
 }
 

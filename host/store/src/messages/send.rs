@@ -184,7 +184,7 @@ impl SendState {
             }
             results.push(SendResult { duplicate: false, messages: sent });
             new_messages.extend((0..).zip(messages).map(|(number, message)| EmittedMessage {
-                is_admitted: false,
+                admitted_in: None,
                 event_id: None,
                 work_item_id: None,
                 key: key.map(|key| (key, number)),

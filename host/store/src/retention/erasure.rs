@@ -348,6 +348,7 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
     let connection = &mut tx.connection;
     let each = || tenants.iter();
     connection.buffer(each().map(|tenant| query!("DELETE FROM destination_gate WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM lane_backoff WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM incident WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM schedule_tick WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM service_window WHERE tenant IN {batch}", tenant)));

@@ -1,10 +1,14 @@
-//! Destination Lane gates. Only paused and closed gates have a row, and every host reads all of them.
+//! What stops a Destination Lane in every shard: its gate, and a backoff that its destination has asked for.
+//!
+//! Only paused and closed gates and recent backoffs have rows. Every host reads all of them when their version changes.
+
+use std::time::Duration;
 
 use forebay_api::GateStatus;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{SqlError, from_row, query};
+use forebay_sql::{SqlError, from_row, query, row_struct};
 
 use crate::StoreError;
 use crate::handles::Destinations;
@@ -41,8 +45,23 @@ pub struct GateChange {
     pub now: Timestamp,
 }
 
+row_struct! {
+    /// A pause that a destination has asked one tenant for, with `Retry-After` or through a flow.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Backoff {
+        /// The tenant.
+        pub tenant: TenantName,
+        /// The destination.
+        pub destination: DestinationName,
+        /// When it was asked for. If this is in the future, the clock was ahead then, and the pause is void (TL-12).
+        pub started_at: Timestamp,
+        /// When requests may be sent again.
+        pub ends_at: Timestamp,
+    }
+}
+
 impl Destinations<'_> {
-    /// Returns a number that changes whenever a gate does.
+    /// Returns a number that changes whenever a gate or a backoff does.
     pub async fn gates_version(self) -> Result<u64, StoreError> {
         self.store.read_with_timeout("gates", async |connection| Ok(connection.query_one(query!(VERSION)).await?)).await
     }
@@ -72,6 +91,16 @@ impl Destinations<'_> {
     pub async fn set_gate(self, change: GateChange) -> Result<(), StoreError> {
         self.store.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await
     }
+
+    /// Returns the stored backoffs, some of which may have ended.
+    pub async fn backoffs(self) -> Result<Vec<Backoff>, StoreError> {
+        self.store.query_all(query!(BACKOFFS, limit = GATES_MAX)).await
+    }
+
+    /// Stores or extends backoffs, of which each lane may have one, and deletes those that are over.
+    pub async fn back_off(self, backoffs: Vec<Backoff>) -> Result<(), StoreError> {
+        self.store.write_urgent("back_off", move |tx| Box::pin(back_off(tx, backoffs))).await
+    }
 }
 
 const VERSION: &str = "SELECT value FROM mark WHERE name = 'gates'";
@@ -89,6 +118,25 @@ const OPEN_ALL: &str = "DELETE FROM destination_gate WHERE destination = :destin
 const INSERT: &str = "
     INSERT INTO destination_gate (destination, tenant, gate, reason, gone, changed_at) VALUES {batch}
     ON CONFLICT (destination, tenant) DO NOTHING";
+
+const BACKOFFS: &str = "
+    SELECT tenant, destination, started_at, ends_at FROM lane_backoff ORDER BY tenant, destination LIMIT :limit";
+
+const DELETE_BACKOFFS: &str = "DELETE FROM lane_backoff WHERE ends_at < :now OR started_at > :void_after";
+
+const INSERT_BACKOFF: &str = "
+    INSERT INTO lane_backoff (tenant, destination, started_at, ends_at) VALUES {batch}
+    ON CONFLICT (tenant, destination) DO UPDATE SET ends_at = greatest(lane_backoff.ends_at, excluded.ends_at)";
+
+impl Backoff {
+    /// Hosts disagree about the time by less than this, and store a backoff sooner.
+    const SKEW_MAX: Duration = Duration::from_secs(10);
+
+    /// Returns `true` if no request may be sent at `now`.
+    pub fn applies_at(&self, now: Timestamp) -> bool {
+        now < self.ends_at && self.started_at <= now + Self::SKEW_MAX
+    }
+}
 
 from_row!(|row| GateStatus {
     destination,
@@ -125,5 +173,16 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlErro
         let gone = origin == GateOrigin::Destination;
         tx.connection.buffer(query!(INSERT, destination, tenant, gate, reason, gone, changed_at = now));
     }
+    Ok(())
+}
+
+async fn back_off(tx: &mut Transaction<'_>, mut backoffs: Vec<Backoff>) -> Result<(), SqlError> {
+    retain_existing(&mut tx.connection, &mut backoffs, |backoff| &backoff.tenant).await?;
+    let Some(now) = backoffs.iter().map(|backoff| backoff.started_at).max() else { return Ok(()) };
+    begin_change(tx);
+    tx.connection.buffer(query!(DELETE_BACKOFFS, now, void_after = now + Backoff::SKEW_MAX));
+    tx.connection.buffer(backoffs.iter().map(|Backoff { tenant, destination, started_at, ends_at }| {
+        query!(INSERT_BACKOFF, tenant, destination, started_at = *started_at, ends_at = *ends_at)
+    }));
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! New messages that a transaction has accepted but not stored yet.
 
-use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::ids::{EventId, ShardId, WorkItemId};
 use forebay_core::model::message::{MessageState, NewMessage};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
@@ -18,15 +18,15 @@ pub(crate) struct EmittedMessage {
     /// Queue class of the emitting WorkItem, which actions inherit.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
-    /// Whether the message takes over the direct attempt of a step.
-    pub(crate) is_admitted: bool,
+    /// If the message takes over the direct attempt of a step, the shard that has admitted that.
+    pub(crate) admitted_in: Option<ShardId>,
     pub(crate) now: Timestamp,
 }
 
 impl EmittedMessage {
     /// Returns the state in which the message is stored.
     pub(crate) fn state(&self) -> MessageState {
-        if self.is_admitted { MessageState::Publishing } else { MessageState::Scheduled }
+        if self.admitted_in.is_some() { MessageState::Publishing } else { MessageState::Scheduled }
     }
 
     /// Returns what storing the message adds to its tenant's usage.

@@ -418,7 +418,7 @@ impl Plan<'_> {
             tenant: update.row.tenant.clone(),
             queue_class: update.row.queue_class,
             message,
-            is_admitted: false,
+            admitted_in: None,
             now,
         }));
         let advances_lanes = update.advances_lanes();

@@ -26,6 +26,7 @@ impl ClaimTurn<'_, '_> {
         let ordering = mode.domain(None).for_class(class);
         let name = LaneName { tenant: step.tenant.clone(), destination: step.destination.clone(), ordering };
         let lane = self.schedule.open_lane(self.batch, &name, mode, destinations);
+        self.schedule.adopt_backoff(self.batch, lane, self.now.earliest);
         self.batch.mark_dirty(lane);
         Some(lane)
     }

@@ -43,6 +43,8 @@ struct ScheduledEndpoint {
     is_suspended: bool,
     /// End of the last suspension.
     resumed_at: Timestamp,
+    /// End of the latest stored backoff that was applied. A change of URL lifts that for good.
+    adopted_backoff: Option<Timestamp>,
     lanes: Vec<LaneNumber>,
     /// Those of them that are unordered, indexed by class.
     unordered_lanes: [Option<LaneNumber>; 2],
@@ -120,6 +122,7 @@ impl Endpoints {
                 is_waiting_for_permit: false,
                 is_suspended: false,
                 resumed_at: Timestamp::from_millis(i64::MIN),
+                adopted_backoff: None,
                 lanes: Vec::new(),
                 unordered_lanes: [None; 2],
                 recent_lanes: VecDeque::new(),
@@ -204,6 +207,13 @@ impl Endpoints {
     pub(super) fn update(&mut self, number: EndpointNumber, now: Timestamp, update: impl FnOnce(&mut Endpoint)) {
         update(&mut self.endpoints[number.0].endpoint);
         self.update_suspension(number, now);
+    }
+
+    /// Suspends an endpoint until a stored backoff ends, unless that one has been applied before.
+    pub(super) fn adopt_backoff(&mut self, number: EndpointNumber, until: Timestamp, now: Timestamp) {
+        if self.endpoints[number.0].adopted_backoff.replace(until) != Some(until) {
+            self.update(number, now, |endpoint| endpoint.back_off(until));
+        }
     }
 
     /// The caller must follow up with [`Self::update_suspension`].
@@ -341,11 +351,12 @@ impl Endpoints {
         let mut pending_recalls = std::mem::take(&mut self.pending_recalls);
         pending_recalls.sort_unstable();
         pending_recalls.dedup();
-        let name = |number: EndpointNumber| {
-            let StreamSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
-            (tenant.clone(), destination.clone())
-        };
-        pending_recalls.into_iter().map(name).collect()
+        pending_recalls.into_iter().map(|number| self.names(number)).collect()
+    }
+
+    pub(super) fn names(&self, number: EndpointNumber) -> (TenantName, DestinationName) {
+        let StreamSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
+        (tenant.clone(), destination.clone())
     }
 
     pub(super) fn is_parked(&self, number: EndpointNumber) -> bool {

@@ -73,12 +73,15 @@ impl Queues {
             for row in rows.iter().filter(|row| row.seq != UNSEQUENCED) {
                 let lane = schedule.assign_lane(batch, row, destinations);
                 claims.apply(batch, schedule, row, lane)?;
+                if let Some(lane) = lane {
+                    schedule.adopt_backoff(batch, lane, now);
+                }
                 // The flow that saw the rate limit may have run on another host. An operator's reschedule is no throttle.
                 if let Some(lane) = lane
                     && row.generation == 1
                     && row.step.is_some_and(|step| step.throttles_lane)
                 {
-                    schedule.back_off(lane, row.due_at, now);
+                    schedule.throttle(lane, row.due_at, now);
                 }
             }
             if let Some(through) = through {

@@ -95,7 +95,8 @@ async fn resize_waits_for_live_hosts_and_fences_frozen_ones() {
 #[tokio::test]
 async fn partitions_spread_one_destination_over_shards() {
     let fixture = start_with(|options| options.shards = Some(8)).await;
-    fixture.store.shards().set_partitions([("wide".parse().unwrap(), 4)].into_iter());
+    let spread = forebay_core::model::destination::Spread { partitions: 4, keeps_steps_local: false };
+    fixture.store.shards().set_spreads([("wide".parse().unwrap(), spread)].into_iter());
     for (destination, expected) in [("wide", 4), ("narrow", 1)] {
         let mut shards = std::collections::BTreeSet::new();
         for id in fixture.emit((0..32).map(|_| fixture.message(destination, START)).collect()).await {
