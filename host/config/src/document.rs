@@ -166,8 +166,11 @@ impl Config {
     }
 }
 
+/// What `publish.in_flight_max` is taken to be, so that a destination is valid on all hosts or on none.
+const IN_FLIGHT_MAX_DEFAULT: usize = 2_048;
+
 fn in_flight_max(publish: &PublishConfig, memory: &MemoryConfig) -> InFlightMax {
-    InFlightMax { messages: publish.in_flight_max, bytes: memory.publish_bytes() }
+    InFlightMax { messages: publish.in_flight_max.unwrap_or(IN_FLIGHT_MAX_DEFAULT), bytes: memory.publish_bytes() }
 }
 
 /// All problems found in a configuration, displayed one per line.

@@ -182,9 +182,10 @@ section! {
     pub struct PublishConfig {
         /// In-flight messages (claimed, outcome not yet recorded) that all tenants share. One tenant can use three
         /// quarters. Exceeded while slow destinations hold permits that others are guaranteed. Must be at least twice
-        /// the largest `in_flight_messages`.
+        /// the largest `in_flight_messages`. The default is 2,048. A host with fewer than 16,384 file descriptors or 8 GiB
+        /// of memory then uses proportionally fewer, but at least 512.
         #[schemars(range(min = 2, max = 65_536))]
-        pub in_flight_max: usize = 2_048,
+        pub in_flight_max: Option<usize> = None,
         /// Non-public networks that outbound requests may reach, in CIDR notation (`10.20.0.0/16`). All other private,
         /// loopback, link-local and reserved addresses are rejected at connect time.
         pub allow_networks: Vec<String> = Vec::new(),

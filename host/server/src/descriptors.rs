@@ -5,7 +5,7 @@
 
 use forebay_core::health::Finding;
 use forebay_core::lanes::DESCRIPTORS_FLOOR;
-use forebay_platform::listener;
+use forebay_platform::{env, listener};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use forebay_config::Config;
@@ -24,6 +24,11 @@ const ADMIN_CONNECTIONS_MAX: usize = 1_024;
 /// Range of the limit on idle connections to tenants' own destinations.
 const TENANT_CONNECTIONS_MIN: usize = 256;
 const TENANT_CONNECTIONS_MAX: usize = 8_192;
+/// The fewest messages in flight that a host allows by default, and what it must have for each further one. A response
+/// takes up to 1 MiB by default, so slow APIs leave most of the memory and descriptors to everything else.
+const IN_FLIGHT_MIN: usize = 512;
+const MEMORY_PER_MESSAGE: u64 = 4 << 20;
+const DESCRIPTORS_PER_MESSAGE: usize = 8;
 /// The soft limit to ask for if there is no hard limit. This is `OPEN_MAX` of macOS, which reports none but has one:
 /// depending on its version, it rejects a higher soft limit, or accepts it and does not honour it.
 const LIMIT_WITHOUT_HARD_LIMIT: u64 = 10_240;
@@ -96,9 +101,10 @@ impl DescriptorBudget {
     fn with_limit(config: &Config, limit: Option<u64>) -> Self {
         let limits = ConnectionLimits::within(config, limit);
         // The share rule overdraws permits and authenticated connections: about twice over for 18 hostile tenants.
-        let overdraft = config.publish.in_flight_max + 2 * limits.admin;
+        let in_flight_max = limits.in_flight;
+        let overdraft = in_flight_max + 2 * limits.admin;
         let baseline = limits.required(config).saturating_sub(reserved_channels(config)) + overdraft;
-        Self { limit, baseline, in_flight_max: config.publish.in_flight_max }
+        Self { limit, baseline, in_flight_max }
     }
 
     /// Returns a warning if this many destinations could exhaust the limit at peak load.
@@ -114,13 +120,15 @@ impl DescriptorBudget {
     }
 }
 
-/// Connection limits of the listeners, and of keep-alive for tenants' own destinations.
+/// Connection limits of the listeners, of publishing, and of keep-alive for tenants' own destinations.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConnectionLimits {
     pub(super) intake: usize,
     /// Applies to each kind of connection.
     pub(super) admin: usize,
     pub(super) tenant_destinations: usize,
+    /// Messages in flight, each of which has a connection.
+    pub(super) in_flight: usize,
 }
 
 impl ConnectionLimits {
@@ -135,6 +143,7 @@ impl ConnectionLimits {
             intake: 2 * config.intake.requests_max,
             admin: ADMIN_CONNECTIONS_MIN,
             tenant_destinations: TENANT_CONNECTIONS_MIN,
+            in_flight: config.publish.in_flight_max.unwrap_or(IN_FLIGHT_MIN),
         }
     }
 
@@ -144,12 +153,17 @@ impl ConnectionLimits {
     fn within(config: &Config, limit: Option<u64>) -> Self {
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         let mut limits = Self::minimum(config);
+        if config.publish.in_flight_max.is_none() {
+            let by_memory = usize::try_from(env::memory_limit() / MEMORY_PER_MESSAGE).unwrap_or(usize::MAX);
+            let affordable = by_memory.min(limit / DESCRIPTORS_PER_MESSAGE);
+            limits.in_flight = affordable.clamp(IN_FLIGHT_MIN, config.in_flight_max().messages);
+        }
         let spare = limit.saturating_sub(limits.required(config));
         let affordable = limits.admin + spare / forebay_admin::descriptors(1);
         limits.admin = (limit / 16).min(ADMIN_CONNECTIONS_MAX).clamp(limits.admin, affordable);
-        let spare = limit.saturating_sub(limits.required(config) + config.publish.in_flight_max);
+        let spare = limit.saturating_sub(limits.required(config) + limits.in_flight);
         limits.intake = (CONNECTIONS_PER_REQUEST_MAX * config.intake.requests_max).min(limits.intake + spare / 2);
-        let spare = limit.saturating_sub(limits.required(config) + config.publish.in_flight_max);
+        let spare = limit.saturating_sub(limits.required(config) + limits.in_flight);
         limits.tenant_destinations = (spare / 2).clamp(TENANT_CONNECTIONS_MIN, TENANT_CONNECTIONS_MAX);
         limits
     }
@@ -177,13 +191,22 @@ fn publish_reserve(config: &Config) -> usize {
 }
 
 fn reserved_channels(config: &Config) -> usize {
-    config.publish.in_flight_max.min(RESERVED_CHANNELS)
+    config.in_flight_max().messages.min(RESERVED_CHANNELS)
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::tests::config;
     use super::*;
+
+    // LAN-9
+    #[test]
+    fn default_for_messages_in_flight_fits_the_descriptors() {
+        let in_flight = |settings, limit| ConnectionLimits::within(&config(settings), Some(limit)).in_flight;
+        assert_eq!(in_flight(&[], 4_096), IN_FLIGHT_MIN);
+        assert!((IN_FLIGHT_MIN..=1_024).contains(&in_flight(&[], 8_192)));
+        assert_eq!(in_flight(&[("publish.in_flight_max", "3000")], 4_096), 3_000);
+    }
 
     // WRK-3
     #[test]
@@ -210,11 +233,11 @@ mod tests {
         let config = config(&[]);
         let budget = DescriptorBudget::with_limit(&config, Some(65_536));
         let limits = ConnectionLimits::within(&config, budget.limit);
-        let channels = forebay_publisher::channels_max(config.publish.in_flight_max, 0);
+        let channels = forebay_publisher::channels_max(limits.in_flight, 0);
         let peak = limits.required(&config) - reserved_channels(&config) + channels;
         let warns = |limit: usize| DescriptorBudget { limit: Some(limit as u64), ..budget }.check(0).is_some();
-        assert!(warns(peak + config.publish.in_flight_max));
-        assert!(!warns(peak + config.publish.in_flight_max + 2 * limits.admin));
+        assert!(warns(peak + limits.in_flight));
+        assert!(!warns(peak + limits.in_flight + 2 * limits.admin));
     }
 
     // ADM-8

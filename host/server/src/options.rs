@@ -24,7 +24,7 @@ use forebay_tenants::Tenants;
 use forebay_timeline::{CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, TimelineOptions};
 use forebay_wasm::{GuestHost, GuestOptions, turns_max};
 
-use super::descriptors::DescriptorBudget;
+use super::descriptors::{ConnectionLimits, DescriptorBudget};
 use super::directories::{CHECKPOINTS, Directories};
 use forebay_config::{Config, RetentionConfig};
 use forebay_supervisor::{RetentionOptions, SuperviseOptions};
@@ -114,11 +114,11 @@ fn guest_budget(config: &Config) -> u64 {
 
 pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2], blobs: Arc<Blobs>) -> PublishOptions {
     PublishOptions {
-        in_flight_max: config.publish.in_flight_max,
+        in_flight_max: ConnectionLimits::current(config).in_flight,
         in_flight_bytes_max: config.memory.publish_bytes() as u64,
         outbound: outbound(config, deny_addresses),
         tenant_networks: config.publish.tenant_networks.clone(),
-        tenant_connections_max: super::descriptors::ConnectionLimits::current(config).tenant_destinations,
+        tenant_connections_max: ConnectionLimits::current(config).tenant_destinations,
         blobs: Some(blobs),
     }
 }
@@ -164,7 +164,7 @@ pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: 
         directory: directories.timeline.clone(),
         lease: config.shard_lease(),
         poll: FEED_POLL_INTERVAL,
-        claimed_max: SHARD_CLAIMS_MIN.max(2 * config.publish.in_flight_max),
+        claimed_max: SHARD_CLAIMS_MIN.max(2 * ConnectionLimits::current(config).in_flight),
         memory_bytes: config.memory.timeline_bytes(),
         floors: ResourceFloors::default(),
         restart_policy: PANIC_RESTART_POLICY,
@@ -198,7 +198,7 @@ fn object_store(config: &Config, directories: &Directories) -> ObjectLocation {
 
 pub(super) fn intake(config: &Config, tenants: &TenantDirectory) -> IntakeOptions {
     IntakeOptions {
-        connections_max: super::descriptors::ConnectionLimits::current(config).intake,
+        connections_max: ConnectionLimits::current(config).intake,
         upload_bytes_max: config.memory.intake_bytes(),
         requests_max: config.intake.requests_max,
         bytes_max: config.memory.intake_bytes(),
@@ -272,7 +272,7 @@ pub(super) fn log_startup(config: &Config, [intake, admin]: [SocketAddr; 2], sha
         store_connections_max = config.store.connections_max,
         guest_instances_max = GUEST_INSTANCES_MAX,
         guests_mib = guest_budget(config) >> 20,
-        publish_in_flight_max = config.publish.in_flight_max,
+        publish_in_flight_max = ConnectionLimits::current(config).in_flight,
         shards,
         destinations = config.destinations.len(),
         tenants = config.tenants.len(),

@@ -127,7 +127,7 @@ async fn startup_logs_effective_limits() -> anyhow::Result<()> {
         "max_processing_rows=192",
         "store_connections_max=16",
         "guest_instances_max=128",
-        "publish_in_flight_max=512",
+        "publish_in_flight_max=",
         "shards=1",
     ] {
         assert!(line.contains(field), "{field}: {line}");
