@@ -8,8 +8,33 @@ use rustix::process::{Resource, getrlimit};
 
 use super::simulator;
 
-/// Mount point of the cgroup v2 hierarchy.
-const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+/// The names that a version of cgroups has for its memory controller and for the figures of that.
+struct CgroupVersion {
+    /// In `/proc/self/cgroup`.
+    controller: &'static str,
+    root: &'static str,
+    limit_file: &'static str,
+    usage_file: &'static str,
+    /// In `memory.stat`.
+    inactive_cache_key: &'static str,
+}
+
+const CGROUP_V1: CgroupVersion = CgroupVersion {
+    controller: "memory",
+    root: "/sys/fs/cgroup/memory",
+    limit_file: "memory.limit_in_bytes",
+    usage_file: "memory.usage_in_bytes",
+    inactive_cache_key: "total_inactive_file ",
+};
+
+const CGROUP_V2: CgroupVersion = CgroupVersion {
+    controller: "",
+    root: "/sys/fs/cgroup",
+    limit_file: "memory.max",
+    usage_file: "memory.current",
+    inactive_cache_key: "inactive_file ",
+};
+
 /// What a machine is taken to have if it does not say, as macOS does not.
 const UNKNOWN_MEMORY_BYTES: u64 = 4 << 30;
 /// Directory that lists this process's open descriptors.
@@ -62,24 +87,40 @@ fn parse_meminfo(text: &str) -> Option<Headroom> {
     Some(Headroom { free: field("MemAvailable")?, total: field("MemTotal")? })
 }
 
-/// Returns the memory of each cgroup (v2) that limits this process. A limit is often that of a parent, such as a pod.
+/// Returns the memory of each cgroup that limits this process. A limit is often that of a parent, such as a pod.
 fn cgroup_memories() -> Vec<Headroom> {
     let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let Some(path) = membership.lines().find_map(|line| line.strip_prefix("0::/")) else { return Vec::new() };
-    Path::new(path).ancestors().filter_map(|cgroup| cgroup_memory(&Path::new(CGROUP_ROOT).join(cgroup))).collect()
+    let mut memories = Vec::new();
+    for version in [CGROUP_V1, CGROUP_V2] {
+        if let Some(path) = version.parse_membership(&membership) {
+            memories.extend(path.ancestors().filter_map(|cgroup| version.read_memory(cgroup)));
+        }
+    }
+    memories
 }
 
-fn cgroup_memory(directory: &Path) -> Option<Headroom> {
-    let read = |name: &str| fs::read_to_string(directory.join(name)).ok();
-    parse_cgroup_memory(&read("memory.max")?, &read("memory.current")?, &read("memory.stat").unwrap_or_default())
-}
+impl CgroupVersion {
+    /// Returns the process's cgroup, relative to the root. Each line of `membership` is `ID:CONTROLLERS:/PATH`.
+    fn parse_membership<'a>(&self, membership: &'a str) -> Option<&'a Path> {
+        membership.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+            controllers.split(',').any(|name| name == self.controller).then(|| Path::new(path))
+        })
+    }
 
-/// Parses the cgroup memory files. Inactive page cache counts as free because the kernel reclaims it first.
-fn parse_cgroup_memory(max: &str, current: &str, stat: &str) -> Option<Headroom> {
-    let total: u64 = max.trim().parse().ok()?;
-    let current: u64 = current.trim().parse().ok()?;
-    let cache = stat.lines().find_map(|line| line.strip_prefix("inactive_file ")?.trim().parse().ok()).unwrap_or(0);
-    Some(Headroom { free: total.saturating_sub(current.saturating_sub(cache)), total })
+    fn read_memory(&self, cgroup: &Path) -> Option<Headroom> {
+        let read = |name: &str| fs::read_to_string(Path::new(self.root).join(cgroup).join(name)).ok();
+        // Without a limit, version 2 says `max`, and version 1 gives a number near `i64::MAX`.
+        let total = read(self.limit_file)?.trim().parse().ok().filter(|total| *total < 1 << 62)?;
+        self.parse_memory(total, &read(self.usage_file)?, &read("memory.stat").unwrap_or_default())
+    }
+
+    /// Inactive page cache counts as free, because the kernel reclaims it first.
+    fn parse_memory(&self, total: u64, usage: &str, stat: &str) -> Option<Headroom> {
+        let usage: u64 = usage.trim().parse().ok()?;
+        let cache = stat.lines().find_map(|line| line.strip_prefix(self.inactive_cache_key)?.trim().parse().ok());
+        Some(Headroom { free: total.saturating_sub(usage.saturating_sub(cache.unwrap_or(0))), total })
+    }
 }
 
 #[cfg(test)]
@@ -92,9 +133,12 @@ mod tests {
         let text = "MemTotal:       16266836 kB\nMemFree:          481516 kB\nMemAvailable:    9999999 kB\n";
         assert_eq!(parse_meminfo(text), Some(Headroom { free: 9_999_999 * 1024, total: 16_266_836 * 1024 }));
         assert_eq!(parse_meminfo("MemTotal: 1 kB\n"), None);
-        let capacity = parse_cgroup_memory("1000\n", "900\n", "anon 500\ninactive_file 300\n");
+        let capacity = CGROUP_V2.parse_memory(1_000, "900\n", "anon 500\ninactive_file 300\n");
         assert_eq!(capacity, Some(Headroom { free: 400, total: 1000 }));
-        assert_eq!(parse_cgroup_memory("max\n", "900\n", ""), None, "no limit");
+        assert_eq!(CGROUP_V1.parse_memory(1_000, "900\n", "inactive_file 1\ntotal_inactive_file 300\n"), capacity);
+        let membership = "9:name=systemd:/a\n4:cpu,memory:/pod/host\n0::/unified\n";
+        assert_eq!(CGROUP_V1.parse_membership(membership), Some(Path::new("pod/host")));
+        assert_eq!(CGROUP_V2.parse_membership(membership), Some(Path::new("unified")));
     }
 
     // PRS-3, WRK-3
