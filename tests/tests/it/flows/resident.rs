@@ -1,6 +1,9 @@
 //! Resident runs and direct attempts: what a step costs, and that nothing else tells them from replay.
 
 mod backlogs;
+mod hosts;
+#[cfg(target_os = "linux")]
+mod memory;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -43,8 +46,12 @@ fn size(variable: &str, default: usize) -> anyhow::Result<usize> {
 impl TestEnv {
     /// Starts a host and a pack that have default settings besides `settings`. `api` and `api1` lead to the API.
     async fn with_defaults(settings: &str) -> anyhow::Result<Self> {
+        Self::with_api_settings("", settings).await
+    }
+
+    async fn with_api_settings(api_settings: &str, settings: &str) -> anyhow::Result<Self> {
         let mut env = Self::prepare("", "").await?;
-        let destinations = ["api", "api1"].map(|name| destination(name, env.api.address, "")).concat();
+        let destinations = ["api", "api1"].map(|name| destination(name, env.api.address, api_settings)).concat();
         let pack = env.write_default_pack("")?;
         let host = &mut env.harness.deployment.host;
         let tenants = format!("tenants = ['{TENANT}', 'other']\n");
@@ -397,26 +404,4 @@ async fn waiting_runs_hold_no_executor_and_leave_room_for_another_tenant() -> an
     wait::until("their memory is free", async || env.metric("forebay_resident_bytes").await, |bytes| *bytes == 0.0)
         .await
         .map(drop)
-}
-
-// STP-11, STP-13
-#[apply(local_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn run_that_alternates_between_hosts_is_not_replayed_for_every_step() -> anyhow::Result<()> {
-    const STEPS: usize = 20;
-    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 2\n", Backend::current().create_database());
-    let hosts = [TestEnv::with_defaults(&settings).await?, TestEnv::with_defaults(&settings).await?];
-    let shards = async || Ok(hosts[0].harness.admin().get("/api/v1/shards").await?["items"].take());
-    let is_split = |shards: &Value| {
-        let owners = [0, 1].map(|shard| shards[shard]["owner"].as_str());
-        owners.iter().all(Option::is_some) && owners[0] != owners[1]
-    };
-    wait::until("each host owns a shard", shards, is_split).await?;
-
-    assert_eq!(hosts[0].run("k", repeat("loop", STEPS, &["api", "api1"])).await?, [STEPS.to_string()]);
-    assert_eq!(hosts.each_ref().map(|host| host.sent("/").0), [STEPS / 2; 2], "each host sends to one destination");
-    let replays =
-        hosts[0].resumptions("scripted", "replay").await? + hosts[1].resumptions("scripted", "replay").await?;
-    assert!(replays <= 2.0, "{replays}");
-    Ok(())
 }
