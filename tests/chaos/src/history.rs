@@ -457,6 +457,8 @@ pub(crate) enum FaultKind {
     PausedLanes,
     SlowReceiver,
     SilentReceiver,
+    RefusingReceiver,
+    QueueingReceiver,
     BrokenConnections,
 }
 

@@ -28,6 +28,10 @@ const HANG_FAILURE_RATE: f64 = 0.4;
 const FLAKY_OUTAGE_MS: i64 = 5_000;
 const FLAKY_PERIOD_MS: i64 = 30_000;
 
+/// The capacity of a receiver with an [`Overload`].
+const WORKERS: usize = 2;
+const SERVICE_TIME_MS: i64 = 200;
+
 /// The destination of operational events.
 pub(crate) const OPERATIONS: &str = "operations";
 
@@ -42,10 +46,36 @@ pub(crate) struct Behaviour {
     pub(crate) failure_rate: f64,
     /// Time for which each response is held back.
     pub(crate) delay: Duration,
+    /// If this is set, it works on only [`WORKERS`] requests at once, and treats further ones in this way.
+    pub(crate) overload: Option<Overload>,
+}
+
+/// What an API does with a request for which it has no worker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Overload {
+    Refuse,
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the simulation overloads its receiver"))]
+    Queue,
+}
+
+/// The times until which the workers of an overloaded receiver are busy.
+#[derive(Default)]
+struct Workers([i64; WORKERS]);
+
+impl Workers {
+    /// Gives a request to the worker that is free first. Returns the time until its response, unless it is refused.
+    fn accept(&mut self, overload: Overload) -> Option<Duration> {
+        let (now, busy_until) = (now(), self.0.iter_mut().min()?);
+        if *busy_until > now && overload == Overload::Refuse {
+            return None;
+        }
+        *busy_until = now.max(*busy_until) + SERVICE_TIME_MS;
+        Some(Duration::from_millis((*busy_until - now).cast_unsigned()))
+    }
 }
 
 impl Behaviour {
-    pub(crate) const NORMAL: Self = Self { failure_rate: 0.04, delay: Duration::ZERO };
+    pub(crate) const NORMAL: Self = Self { failure_rate: 0.04, delay: Duration::ZERO, overload: None };
     pub(crate) const FAILING: Self = Self { failure_rate: 1.0, ..Self::NORMAL };
 }
 
@@ -54,13 +84,21 @@ impl RecordingReceiver {
         let behaviour = Arc::new(Mutex::new(Behaviour::NORMAL));
         let current = Arc::clone(&behaviour);
         let rng = Mutex::new(rng);
+        let workers = Mutex::new(Workers::default());
         let server = Receiver::start(move |request| {
             if let Some(reply) = respond_to_other(&request, &history) {
                 return reply;
             }
             let is_flaking = request.path == "/flaky" && now() % FLAKY_PERIOD_MS < FLAKY_OUTAGE_MS;
-            let Behaviour { failure_rate, delay } = if is_flaking { Behaviour::FAILING } else { *current.lock() };
-            let (entry, reply) = respond(&request, failure_rate, &mut rng.lock())
+            let mut behaviour = if is_flaking { Behaviour::FAILING } else { *current.lock() };
+            let mut failure = StatusCode::INTERNAL_SERVER_ERROR;
+            match behaviour.overload.map(|overload| workers.lock().accept(overload)) {
+                Some(Some(delay)) => behaviour.delay += delay,
+                Some(None) => (behaviour, failure) = (Behaviour::FAILING, StatusCode::SERVICE_UNAVAILABLE),
+                None => {}
+            }
+            let Behaviour { failure_rate, delay, .. } = behaviour;
+            let (entry, reply) = respond(&request, (failure_rate, failure), &mut rng.lock())
                 .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));
             history.record(entry);
             if delay.is_zero() { reply } else { hold_back(reply, delay) }
@@ -99,7 +137,12 @@ fn hold_back(reply: Reply, delay: Duration) -> Reply {
     held
 }
 
-fn respond(request: &ReceivedRequest, failure_rate: f64, rng: &mut StdRng) -> anyhow::Result<(Entry, Reply)> {
+/// Fails a part of the requests, half of them with the status `failure`.
+fn respond(
+    request: &ReceivedRequest,
+    (failure_rate, failure): (f64, StatusCode),
+    rng: &mut StdRng,
+) -> anyhow::Result<(Entry, Reply)> {
     if request.path.ends_with("/lookup") {
         let status = if rng.random_bool(failure_rate) { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK };
         let reply = Reply::Custom { status, headers: HeaderMap::new(), body: request.body.clone() };
@@ -123,7 +166,7 @@ fn respond(request: &ReceivedRequest, failure_rate: f64, rng: &mut StdRng) -> an
     let fails = !effect.id.stream.starts_with(PROBE_PREFIX) && rng.random_bool(failure_rate);
     let (response, reply) = match fails {
         false => (Response::Accepted(answer), success),
-        true if rng.random() => (Response::Refused, Reply::Status(StatusCode::INTERNAL_SERVER_ERROR)),
+        true if rng.random() => (Response::Refused, Reply::Status(failure)),
         true => (Response::Dropped, Reply::Hangup),
     };
     Ok((Entry::Received(Receipt { effect, key, response }), reply))

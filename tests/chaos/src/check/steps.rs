@@ -15,8 +15,13 @@ const LEASE_FAULTS: [FaultKind; 3] = [FaultKind::Pause, FaultKind::Stall, FaultK
 /// The faults that can make a timer early or late.
 const CLOCK_FAULTS: [FaultKind; 2] = [FaultKind::ClockStep, FaultKind::DatabaseClockStep];
 /// The faults that prolong a single attempt. A timer must stand still during all others, except those of a clock.
-const SLOWING_FAULTS: [FaultKind; 4] =
-    [FaultKind::Pause, FaultKind::Stall, FaultKind::SlowReceiver, FaultKind::SilentReceiver];
+const SLOWING_FAULTS: [FaultKind; 5] = [
+    FaultKind::Pause,
+    FaultKind::Stall,
+    FaultKind::SlowReceiver,
+    FaultKind::SilentReceiver,
+    FaultKind::QueueingReceiver,
+];
 /// Time for which an attempt that a host has dropped can still be on the network.
 const IN_TRANSIT_MS: i64 = 20;
 

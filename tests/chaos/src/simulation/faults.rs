@@ -21,10 +21,10 @@ use super::script::Simulation;
 use crate::client::{Client, api};
 use crate::faults::{Evidence, counted, disturb_receiver, install_again, roll_out};
 use crate::history::{Entry, Fault, FaultKind};
-use crate::receiver::Behaviour;
+use crate::receiver::{Behaviour, Overload};
 use crate::{POLL_INTERVAL, within};
 
-pub(super) const KINDS: [FaultKind; 19] = {
+pub(super) const KINDS: [FaultKind; 21] = {
     use FaultKind::*;
     [
         Kill,
@@ -45,6 +45,8 @@ pub(super) const KINDS: [FaultKind; 19] = {
         ReceiverOutage,
         SlowReceiver,
         SilentReceiver,
+        RefusingReceiver,
+        QueueingReceiver,
         BrokenConnections,
     ]
 };
@@ -104,6 +106,8 @@ impl Simulation {
         let duration = Duration::from_millis(fault.duration_ms);
         let target = *TARGETS.choose(rng).expect("there are targets");
         let slow = |delay| disturb_receiver(driver, Behaviour { delay, ..Behaviour::NORMAL }, duration);
+        let overloaded =
+            |overload| disturb_receiver(driver, Behaviour { overload: Some(overload), ..Behaviour::NORMAL }, duration);
         match fault.kind {
             FaultKind::Kill | FaultKind::PowerLoss | FaultKind::IndexLoss => {
                 let mut host = self.host.lock().await;
@@ -159,6 +163,8 @@ impl Simulation {
             FaultKind::ReceiverOutage => return Ok(disturb_receiver(driver, Behaviour::FAILING, duration).await),
             FaultKind::SlowReceiver => return Ok(slow(duration).await),
             FaultKind::SilentReceiver => return Ok(slow(SILENT_FOR).await),
+            FaultKind::RefusingReceiver => return Ok(overloaded(Overload::Refuse).await),
+            FaultKind::QueueingReceiver => return Ok(overloaded(Overload::Queue).await),
             kind => anyhow::bail!("the simulation has no {kind:?}"),
         }
         Ok(Some(String::new()))

@@ -39,7 +39,8 @@ pub(super) fn check<'a>(limits: &Limits, new: &Usage, all: impl Iterator<Item = 
             // That an ordered lane sends one message at a time is for the history to show.
             if DESTINATIONS.contains(&(destination, "none")) {
                 let count = attempts.iter().filter(|lane| **lane == (tenant, destination)).count();
-                at_most(&format!("requests to {destination} are in flight (LAN-1)"), count, limits.in_flight_per_lane)?;
+                let limit = limits.in_flight_per_lane.unwrap_or(limits.in_flight / 2);
+                at_most(&format!("requests to {destination} are in flight (LAN-1, LAN-9)"), count, limit)?;
             }
             shared("requests are in flight (SHR-2)", attempts, limits.in_flight)
         }
@@ -74,8 +75,14 @@ fn at_most(what: &str, count: usize, limit: usize) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits =
-        Limits { requests: 2, slots: 4, reserves_bulk: true, drain_budget: None, in_flight: 4, in_flight_per_lane: 2 };
+    const LIMITS: Limits = Limits {
+        requests: 2,
+        slots: 4,
+        reserves_bulk: true,
+        drain_budget: None,
+        in_flight: 4,
+        in_flight_per_lane: Some(2),
+    };
 
     fn allows(limits: &Limits, usages: &[Usage]) -> bool {
         check(limits, &usages[0], usages.iter()).is_ok()

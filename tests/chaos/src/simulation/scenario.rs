@@ -60,7 +60,8 @@ pub(super) struct Limits {
     pub(super) reserves_bulk: bool,
     pub(super) drain_budget: Option<usize>,
     pub(super) in_flight: usize,
-    pub(super) in_flight_per_lane: usize,
+    /// Without one, a lane's limit follows its API.
+    pub(super) in_flight_per_lane: Option<usize>,
 }
 
 /// The longest time that each kind of work takes. Each duration is drawn anew.
@@ -106,7 +107,7 @@ impl Scenario {
             reserves_bulk: rng.random(),
             drain_budget: limit(rng, None, &[Some(1), Some(2), Some(4)]),
             in_flight,
-            in_flight_per_lane: limit(rng, 64, &[1, 2]).min(in_flight / 2),
+            in_flight_per_lane: limit(rng, None, &[Some(1), Some(2)]).map(|limit: usize| limit.min(in_flight / 2)),
         };
         let timing = Timing {
             commit_ms_max: one_of(rng, &[0, 1, 3]),
@@ -180,7 +181,7 @@ impl Scenario {
         ];
         lines.extend(drain_budget.map(|rows| format!("inbound.max_processing_rows = {rows}")));
         lines.extend(self.settings.iter().cloned());
-        let lane = format!("in_flight_messages = {in_flight_per_lane}");
+        let lane = in_flight_per_lane.map(|limit| format!("in_flight_messages = {limit}")).unwrap_or_default();
         for (name, ordering) in DESTINATIONS.into_iter().chain([(OPERATIONS, "none")]) {
             // Attempts never time out, because the flow would then get an error (HTP-5) that `ledger` does not handle.
             let deadline_ms = if name == "api" { 300_000 } else { 2_000 };

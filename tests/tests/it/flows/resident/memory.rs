@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns a figure of the host's `/proc/PID/status`, in MiB.
 fn memory_mib(env: &TestEnv, name: &str) -> anyhow::Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", env.harness.host()?.pid()))?;
+    let status = std::fs::read_to_string(format!("/proc/{}/status", env.harness.host()?.pid()?.as_raw_nonzero()))?;
     let line = status.lines().find_map(|line| line.strip_prefix(name)).context("no such figure")?;
     Ok(line.split_whitespace().nth(1).context("no value")?.parse::<u64>()? >> 10)
 }
