@@ -330,11 +330,10 @@ fn destination_limits_cannot_exceed_half_of_host_limits() {
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 5: `destinations.greedy.in_flight_messages` is 31, but must not exceed half of `publish.in_flight_max`: lower it to 30, or raise that limit to at least 62
-              forebay.toml line 6: `destinations.default.in_flight_messages` is 64, but must not exceed half of `publish.in_flight_max`: lower it to 30, or raise that limit to at least 128"#]],
+              forebay.toml line 5: `destinations.greedy.in_flight_messages` is 31, but must not exceed half of `publish.in_flight_max`: lower it to 30, or raise that limit to at least 62"#]],
     );
-    assert!(load(file, &[("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "127")]).is_err());
-    assert_eq!(load(file, &[("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "128")]).unwrap().destinations.len(), 3);
+    assert!(load(file, &[("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "61")]).is_err());
+    assert_eq!(load(file, &[("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "62")]).unwrap().destinations.len(), 3);
     let file = "[memory]\nbuffers_mib = 128\n[destinations.greedy]\nurl = 'http://a/'\nin_flight_mib = 17\n\
                 [destinations.half]\nurl = 'http://a/'\nin_flight_mib = 16\n";
     assert_rejected(

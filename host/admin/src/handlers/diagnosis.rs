@@ -297,8 +297,8 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
         BlockReason::LaneFull => (
             "The lane has reached its in-flight limit.".to_owned(),
             format!(
-                "Check whether the destination is slow, or raise destinations.{destination}.in_flight_messages and \
-                 in_flight_mib."
+                "`forebay lane show` says why the limit has its value. Check whether the destination is slow, or set \
+                 destinations.{destination}.in_flight_messages and in_flight_mib."
             ),
         ),
         BlockReason::Capacity => (

@@ -27,6 +27,10 @@ const LIMIT_MIN: u32 = 4;
 /// A round goes on sampling for this long once the limit is in use. By then, quick requests have been replaced several
 /// times, and slow ones hold their share of the permits.
 const SAMPLING_TIME: Duration = Duration::from_millis(250);
+/// It also samples as many requests as the limit, within this range. A slow API ends only a few in that time, and their
+/// mean would be mostly noise.
+const SAMPLES_MIN: u32 = 16;
+const SAMPLES_ENOUGH: u32 = 32;
 /// A round does not wait for the last of each this many requests, which may be a long download.
 const STRAGGLER_DIVISOR: u32 = 32;
 /// The most and the least that one trial adds, as a multiple of the limit. Each successful trial doubles the step.
@@ -122,7 +126,8 @@ struct Round {
     number: u64,
     /// When all permits were first in use.
     full_at: Option<Timestamp>,
-    /// Sampled attempts that have not ended.
+    /// Sampled attempts, and those of them that have not ended.
+    samples: u32,
     outstanding: u32,
     /// The time for which the sampled attempts held their permits, in seconds. It includes the host's own work, so the
     /// limit also stops growing when the host is what limits throughput.
@@ -132,6 +137,13 @@ struct Round {
     /// All attempts that have ended during the round, and how many of them were overloads.
     attempts: u32,
     overloads: u32,
+}
+
+impl Round {
+    fn is_sampling(&self, limit: u32, now: Timestamp) -> bool {
+        self.samples < limit.clamp(SAMPLES_MIN, SAMPLES_ENOUGH)
+            || self.full_at.is_none_or(|at| now < at + SAMPLING_TIME)
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -190,7 +202,8 @@ impl AdaptiveLimit {
     pub(super) fn begin(&mut self, in_flight: u32, now: Timestamp) -> LimitTicket {
         let round = &mut self.round;
         // Light traffic says nothing about the limit, and may be hours old when the round ends.
-        let is_sampled = in_flight > self.limit / 2 && round.full_at.is_none_or(|at| now < at + SAMPLING_TIME);
+        let is_sampled = in_flight > self.limit / 2 && round.is_sampling(self.limit, now);
+        round.samples = round.samples.saturating_add(u32::from(is_sampled));
         round.outstanding += u32::from(is_sampled);
         if in_flight >= self.limit {
             round.full_at.get_or_insert(now);
@@ -222,8 +235,7 @@ impl AdaptiveLimit {
             round.attempts /= 2;
             round.overloads /= 2;
         }
-        let has_stopped_sampling = round.full_at.is_some_and(|at| now >= at + SAMPLING_TIME);
-        if has_stopped_sampling && round.outstanding <= self.limit / STRAGGLER_DIVISOR {
+        if !round.is_sampling(self.limit, now) && round.outstanding <= self.limit / STRAGGLER_DIVISOR {
             if let Some((held_seconds, timeout_share)) = round.held.get().zip(round.timeout_share.get()) {
                 self.judge_round(held_seconds, timeout_share);
             }

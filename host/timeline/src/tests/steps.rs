@@ -337,6 +337,8 @@ async fn step_passes_only_the_messages_that_are_younger_than_its_turn() {
     let junior = NewMessage { head_start: SECOND / 20, ..executor.harness.step("narrow") };
     let (step, is_direct) = executor.advance_with(&run, junior, Some(answer)).await;
     assert!(!is_direct);
+    // The trusted time lags a clock that has advanced, so the step is not due before that advances again.
+    executor.host.advance(SECOND / 10);
     for id in [queued, step] {
         assert_eq!(executor.harness.receiver.next().await, id);
     }

@@ -139,6 +139,7 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
     let mut raw = RawConnection::open(fixture).await;
     for insert in [
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
+        "lane_backoff (tenant, destination, started_at, ends_at) SELECT tenant, 'api', 0, 0",
         "work_hold (tenant, work_type, claims) SELECT tenant, 1, 1",
         "run_log (work_item_id, segment, logged_at, bytes, entries) \
          SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 0, 0, id",
