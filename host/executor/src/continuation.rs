@@ -151,6 +151,9 @@ struct Stopped {
     input: Input,
     executed: Executed,
     answers: Vec<Answer>,
+    /// Kept until the commit has ended. If the store is the bottleneck, new runs then stay in its queue, instead of
+    /// starting only to wait in a lane, which costs a message and often a replay.
+    slot: OccupiedSlot,
 }
 
 /// A resident run that is locked for going on with its answers.
@@ -214,13 +217,13 @@ impl Continuation<'_> {
         }
         let Some(LiveRun { item, mut input, execution, .. }) = self.guard.run.take() else { return State::Waiting };
         let entry = Entry::Resident(Box::new(execution));
-        match self.runner.execute(ExecutionRight::Answers(slot), &item, &mut input, entry).await {
-            Some(executed) => State::Committing(Box::new(Stopped { item, input, executed, answers })),
+        match self.runner.execute(ExecutionRight::Answers(&slot), &item, &mut input, entry).await {
+            Some(executed) => State::Committing(Box::new(Stopped { item, input, executed, answers, slot })),
             None => State::Waiting,
         }
     }
 
-    async fn commit(&mut self, Stopped { item, input, executed, answers }: Stopped) -> State {
+    async fn commit(&mut self, Stopped { item, input, executed, answers, slot }: Stopped) -> State {
         let Self { runner, recorder, guard, .. } = self;
         let Executed { disposition, policy, span, execution, .. } = executed;
         let can_commit = !answers.iter().any(Answer::is_withdrawn)
@@ -265,7 +268,7 @@ impl Continuation<'_> {
                 span::discard(&span);
             }
         }
-        drop(span);
+        drop((span, slot));
         *guard.run = run;
         State::Waiting
     }

@@ -54,7 +54,7 @@ pub(super) enum ExecutionRight<'a> {
     /// A lease on the run or on the head of its streak. The run waits for a slot.
     Claim(&'a ClaimedRow),
     /// The responses to its steps, which only this host can record, and the slot that it has waited for.
-    Answers(OccupiedSlot),
+    Answers(&'a OccupiedSlot),
 }
 
 /// Where an execution begins.
@@ -233,8 +233,12 @@ impl FlowRunner {
         timing: &mut Timing,
     ) -> Result<Concluded, Failure> {
         let wait_start = self.monotonic();
+        let claimed_slot;
         let (slot, has_claim) = match right {
-            ExecutionRight::Claim(_) => (self.occupy(item, Purpose::Claim).await, true),
+            ExecutionRight::Claim(_) => {
+                claimed_slot = self.occupy(item, Purpose::Claim).await;
+                (&claimed_slot, true)
+            }
             ExecutionRight::Answers(slot) => (slot, false),
         };
         timing.times.load += self.monotonic().saturating_sub(wait_start);
@@ -244,7 +248,7 @@ impl FlowRunner {
                 let settings = self.settings(&input.event)?;
                 let start =
                     Start::new(item, input, Arc::clone(flow), seed, settings, log.clone(), self.deps.env.now())?;
-                self.start(&slot, start, item, input, ticket, timing).await?
+                self.start(slot, start, item, input, ticket, timing).await?
             }
             Entry::Resident(execution) => {
                 timing.operation.begin_stage("run");
@@ -253,7 +257,7 @@ impl FlowRunner {
         };
         let run_start = self.monotonic();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
-        execution.advance(&slot, &journal, &|| self.deps.env.now()).await;
+        execution.advance(slot, &journal, &|| self.deps.env.now()).await;
         timing.times.run += self.monotonic().saturating_sub(run_start);
         // A retry reads the stored outcome.
         if !has_claim && matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {

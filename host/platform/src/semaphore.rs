@@ -21,7 +21,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// A waiting request is passed by at most this many urgent ones, so that they cannot starve it.
-const PASSES_MAX: u64 = 256;
+const PASSES_MAX: u64 = 1_024;
 
 /// Work that belongs to no tenant counts as one more.
 type Holder = Option<TenantName>;

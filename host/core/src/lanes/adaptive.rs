@@ -40,6 +40,8 @@ const STEP_MIN: f64 = 0.125;
 const STEP_AFTER_NO_GAIN: f64 = 1.0;
 /// Throughput counts as following the limit if latency changes by less than this part of the limit's change.
 const LATENCY_CHANGE_MAX: f64 = 0.25;
+/// Latencies below this count as equal. They are mostly the host's own commits, and a queue that short harms nobody.
+const HARMLESS_LATENCY: Duration = Duration::from_millis(250);
 /// The part of their timeout that requests would take if all of a trial's additional ones had to queue.
 const TRIAL_TIMEOUT_SHARE_MAX: f64 = 0.75;
 /// The part of their timeout beyond which requests are suspected of queueing.
@@ -237,7 +239,7 @@ impl AdaptiveLimit {
         }
         if !round.is_sampling(self.limit, now) && round.outstanding <= self.limit / STRAGGLER_DIVISOR {
             if let Some((held_seconds, timeout_share)) = round.held.get().zip(round.timeout_share.get()) {
-                self.judge_round(held_seconds, timeout_share);
+                self.judge_round(held_seconds.max(HARMLESS_LATENCY.as_secs_f64()), timeout_share);
             }
             self.start_round();
         }

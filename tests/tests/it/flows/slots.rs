@@ -20,7 +20,7 @@ use super::{TestEnv, call};
 
 const BEGINS: &str = "computation begins";
 const ENDS: &str = "computation ends";
-/// Rounds that take several epoch ticks, but a small part of a second.
+/// Rounds that take several turns, but a small part of a second.
 const BRIEF: u64 = 30_000_000;
 /// Rounds that take about a millisecond.
 const PIECE: u64 = 3_000_000;
