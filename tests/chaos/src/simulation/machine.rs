@@ -40,7 +40,7 @@ pub(super) const AMPLE: Headroom = Headroom { free: 32 << 30, total: 64 << 30 };
 /// Longest sleep of a task that has lost its core for a moment, and of one that is [stalled](Machine::stalled).
 const PREEMPTION_MS_MAX: u64 = 20;
 const STALL_MS_MAX: u64 = 700;
-/// Most turns of a millisecond that a long computation takes. No epoch tick interrupts a simulated guest.
+/// Most turns of a millisecond that a long computation takes. Simulated time stands still while a guest is polled.
 const LONG_TURNS_MAX: usize = 100;
 /// Number of polls at one instant from which the host counts as spinning. Time would never advance.
 const POLLS_PER_INSTANT_MAX: u64 = 200_000;
