@@ -50,7 +50,7 @@ impl Residents {
         Self(Cache::new(options, env))
     }
 
-    /// Keeps the runs within what executing guests leave of `budget` (GST-12). Only the first call has an effect.
+    /// Keeps the runs within what executing guests leave of `budget` (GST-13). Only the first call has an effect.
     pub fn share_memory(&self, budget: &Arc<MemoryBudget>) {
         self.0.share_memory(budget);
     }

@@ -1,4 +1,4 @@
-//! The one budget for the memory of all guests, whether they are executing or resident (GST-12).
+//! The one budget for the memory of all guests, whether they are executing or resident (GST-13).
 //!
 //! Resident runs are a cache, so they get what executing ones leave, and are evicted when those grow. An executing guest
 //! may grow at once if its pack and tenant then hold at most [`HELD_PER_FREE`] times what remains free. That is the
@@ -200,7 +200,7 @@ mod tests {
         Charge::new(Arc::clone(budget), tenant.parse().unwrap(), pack.parse().unwrap())
     }
 
-    // GST-12, SHR-6
+    // GST-13, SHR-6
     #[test]
     fn pack_leaves_room_for_other_packs_and_tenants() {
         let budget = MemoryBudget::new(1_000);
@@ -214,7 +214,7 @@ mod tests {
         assert!(budget.state.lock().held.is_empty());
     }
 
-    // GST-12
+    // GST-13
     #[tokio::test]
     async fn one_guest_at_a_time_exceeds_the_budget() {
         let budget = MemoryBudget::new(100);
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(budget.executing_bytes(), 530);
     }
 
-    // GST-12
+    // GST-13
     #[tokio::test(start_paused = true)]
     async fn long_wait_is_no_failure_of_the_run() {
         let budget = MemoryBudget::new(100);
@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(second.grow(500).await.unwrap_err().class, FailureClass::NotRun);
     }
 
-    // GST-12
+    // GST-13
     #[test]
     fn growth_evicts_resident_runs_instead_of_waiting() {
         let budget = MemoryBudget::new(100);

@@ -52,7 +52,7 @@ async fn residents_stay_when_more_runs_take_turns_than_fit() {
     }
 }
 
-// GST-12
+// GST-13
 #[tokio::test]
 async fn shortage_evicts_the_cheapest_runs_of_the_largest_tenant_unless_they_execute() {
     let cache = cache(8);

@@ -9,7 +9,7 @@ fn memory_mib(env: &TestEnv, name: &str) -> anyhow::Result<u64> {
     Ok(line.split_whitespace().nth(1).context("no value")?.parse::<u64>()? >> 10)
 }
 
-// GST-12
+// GST-13
 #[tokio::test(flavor = "multi_thread")]
 async fn flows_that_allocate_without_end_fail_and_leave_the_host_and_others_alone() -> anyhow::Result<()> {
     const FLOWS: u64 = 64;
