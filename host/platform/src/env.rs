@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use forebay_core::model::time::Timestamp;
 use rand::TryRng;
 use rand::rngs::SysRng;
-pub use resources::{descriptors, disk, memory, memory_limit};
+pub use resources::{descriptors, disk, memory, memory_limit, thread_cpu_time, thread_faulted_bytes};
 pub use restart::{PANICS_MAX, RESTART_DELAY, TaskDisabled, restart_on_panic};
 #[cfg(feature = "test-util")]
 pub use simulator::simulate;

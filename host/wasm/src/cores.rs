@@ -56,7 +56,7 @@ pub(super) struct Cores {
 
 struct State {
     free: usize,
-    /// The highest [`Account::used`] with which a turn was granted. A new account starts there.
+    /// Where a new account starts. It is at least the highest [`Account::used`] with which a turn was granted.
     clock: Duration,
     /// Only the tenants that hold a turn or wait for one.
     accounts: BTreeMap<TenantName, Account>,
@@ -126,17 +126,27 @@ impl Cores {
             let mut turn = deadline.excluding(unconstrained(request)).await.expect("every request is granted");
             let started_at = env::instant();
             env::spend(Work::Guest).await;
+            let cpu_time_before = env::thread_cpu_time();
+            let mut output = None;
             let is_preempted = loop {
-                if let Poll::Ready(output) = guest.as_mut().poll(&mut Context::from_waker(&waker)) {
-                    turn.length = env::instant() - started_at;
-                    return Some(output);
+                if let Poll::Ready(ready) = guest.as_mut().poll(&mut Context::from_waker(&waker)) {
+                    output = Some(ready);
+                    break false;
                 }
                 let has_yielded = wakeup.0.notified().now_or_never().is_some();
-                turn.length = env::instant() - started_at;
-                if !has_yielded || turn.length >= TICK {
+                if !has_yielded || env::instant() - started_at >= TICK {
                     break has_yielded;
                 }
             };
+            // On a busy machine, the kernel suspends some turns for many ticks. Charging that time would make a tenant
+            // with short calls sit out as many rounds.
+            turn.length = match (cpu_time_before, env::thread_cpu_time()) {
+                (Some(before), Some(after)) => after.saturating_sub(before),
+                _ => env::instant() - started_at,
+            };
+            if output.is_some() {
+                return output;
+            }
             progress.used += turn.length;
             if progress.used > used_max {
                 return None;
@@ -245,6 +255,10 @@ impl Drop for Turn {
         account.turns -= 1;
         account.long_turns -= usize::from(self.is_long);
         if account.turns == 0 && account.queues.is_empty() {
+            // The tenant's next call starts at the clock, without this charge. If the clock stood still, tenants with
+            // one short call after another would always be ahead of those that have been waiting.
+            let tenants = u32::try_from(state.accounts.len()).unwrap_or(u32::MAX);
+            state.clock += self.length / tenants;
             state.accounts.remove(&self.tenant);
         }
         self.cores.grant(state);
@@ -339,6 +353,27 @@ mod tests {
             let turns = calls.run(600).pop().unwrap();
             assert!(turns.abs_diff(expected) <= 3, "{turns} turns on {cores} cores beside {hostile_tenants} tenants");
         }
+    }
+
+    // SHR-6
+    #[test]
+    fn tenants_that_come_and_go_starve_nobody() {
+        let mut calls = Calls::new(1);
+        calls.start("two-calls", 2);
+        for tenant in ["a", "b", "c", "d"] {
+            calls.start(tenant, 1);
+        }
+        for _ in 0..500 {
+            let (mut turn, call) =
+                calls.calls.iter_mut().find_map(|call| Some((call.request.try_recv().ok()?, call))).unwrap();
+            turn.length = TICK / 10;
+            call.turns += 1;
+            // The call ends before the next one begins, which closes the account of a tenant that has no other.
+            drop(turn);
+            call.request = calls.cores.request(&call.caller, call.progress);
+        }
+        let turns = calls.run(0);
+        assert!(turns[0] + turns[1] >= 75 && turns[2..].iter().all(|turns| *turns >= 75), "{turns:?}");
     }
 
     // SHR-6

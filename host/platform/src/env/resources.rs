@@ -1,10 +1,12 @@
-//! Memory, disk and file descriptor usage, as reported by the operating system.
+//! CPU, memory, disk and file descriptor usage, as reported by the operating system.
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use forebay_core::model::headroom::Headroom;
 use rustix::process::{Resource, getrlimit};
+use rustix::time::{ClockId, clock_gettime};
 
 use super::simulator;
 
@@ -72,6 +74,27 @@ pub fn memory_limit() -> u64 {
     }
     let totals = machine_memory().into_iter().chain(cgroup_memories()).map(|capacity| capacity.total);
     totals.min().unwrap_or(UNKNOWN_MEMORY_BYTES)
+}
+
+/// Returns the CPU time that the calling thread has used, or `None` in a simulation.
+pub fn thread_cpu_time() -> Option<Duration> {
+    if simulator::installed().is_some() {
+        return None;
+    }
+    clock_gettime(ClockId::ThreadCPUTime).try_into().ok()
+}
+
+/// Returns the size of the pages for which the calling thread has had a page fault, or `None` if unknown.
+pub fn thread_faulted_bytes() -> Option<u64> {
+    #[cfg(target_os = "linux")]
+    if simulator::installed().is_none() {
+        use nix::sys::resource::{UsageWho, getrusage};
+
+        let usage = getrusage(UsageWho::RUSAGE_THREAD).ok()?;
+        let faults = u64::try_from(usage.minor_page_faults() + usage.major_page_faults()).ok()?;
+        return Some(faults * rustix::param::page_size() as u64);
+    }
+    None
 }
 
 fn machine_memory() -> Option<Headroom> {
