@@ -27,8 +27,9 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-/// A run counts as at least this large, which bounds the number of instances.
-const RUN_BYTES_MIN: u64 = 256 * 1_024;
+/// A run counts as at least this large, which bounds the number of instances. Each needs a pool slot, and the more
+/// slots there are, the less memory each can keep between instances.
+const RUN_BYTES_MIN: u64 = 512 * 1_024;
 /// The same bound for a large budget. Each instance reserves gigabytes of address space.
 const RUNS_MAX: u64 = 4_096;
 /// Runs that cost nothing to replay are admitted only while no more than one part in this many of the memory is in use. A

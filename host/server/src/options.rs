@@ -37,7 +37,7 @@ const QUEUE_REQUESTS_MIN: usize = 8_192;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of guest instances. A call only holds one while it computes.
 const GUEST_INSTANCES_MAX: u32 = 128;
-/// By default, guests get this part of the machine. One guest may exceed it, and idle pool slots keep up to half as much.
+/// By default, guests get this part of the machine. One guest may exceed it, and pool slots keep up to as much again.
 const GUEST_MEMORY_DIVISOR: u64 = 4;
 /// Holds about as many TypeScript runs as a lane can have requests in flight.
 const RESIDENT_BYTES_DEFAULT_MAX: u64 = 1 << 30;
@@ -278,6 +278,10 @@ pub(super) fn log_startup(config: &Config, [intake, admin]: [SocketAddr; 2], sha
         tenants = config.tenants.len(),
         "server started"
     );
+    let guests_mib = guest_budget(config) >> 20;
+    if config.memory.resident_mib.is_some_and(|mib| u64::from(mib) > guests_mib) {
+        tracing::warn!(guests_mib, "memory.resident_mib is capped at memory.guests_mib; raise that too");
+    }
     if workers_per_pack == 0 {
         tracing::warn!("inbound.workers_per_pack is 0; this host will not process runs");
     }

@@ -9,6 +9,8 @@
 //!
 //! Fuel, the deadline and the log budget apply to a segment. Only `run` can have more than one (see `instance`).
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::failure::{Failure, FailureClass};
@@ -51,6 +53,8 @@ pub(super) struct PermitSource {
     /// Enforces the pack's `limits.concurrency`.
     pub(super) pack: Arc<FairSemaphore>,
     pub(super) caller: Caller,
+    /// The size of the memory image that the generation's instances share.
+    pub(super) image_bytes: u64,
 }
 
 /// What an instance needs in order to execute.
@@ -67,9 +71,16 @@ impl PermitSource {
         deadline.excluding(self.acquire_until(deadline.instant())).await
     }
 
-    /// Runs `guest` on the tenant's turns. Returns `None` if it outlasts `deadline`.
-    pub(super) async fn compute<T>(&self, deadline: &Deadline, guest: impl Future<Output = T>) -> Option<T> {
-        self.pool.cores.compute(&self.caller, deadline, guest).await
+    /// Runs `guest`, whose instance has `charge`, on the tenant's turns. Returns `None` if it outlasts `deadline`.
+    pub(super) async fn compute<T>(
+        &self,
+        charge: &Charge,
+        deadline: &Deadline,
+        guest: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut guest = pin!(guest);
+        let watched = poll_fn(|context| charge.watch_image(|| guest.as_mut().poll(context)));
+        self.pool.cores.compute(&self.caller, deadline, watched).await
     }
 
     /// Acquires the permits, instantiates the component, and passes the instance to `invoke`.
@@ -86,10 +97,11 @@ impl PermitSource {
         let permits = self.acquire(deadline).await?;
         let limits = state.manifest.limits;
         let Caller { tenant, pack, .. } = self.caller.clone();
-        state.memory.charge = Some(Charge::new(Arc::clone(&self.pool.memory), tenant, pack));
+        let charge = Charge::new(Arc::clone(&self.pool.memory), tenant, pack, self.image_bytes);
+        state.memory.charge = Some(Arc::clone(&charge));
         let guest =
             async { Ok(invoke(Call::instantiate(&self.pool.engine, linked, state, deadline, permits).await?).await) };
-        self.compute(deadline, guest).await.unwrap_or_else(|| Err(deadline_failure(&limits, "")))
+        self.compute(&charge, deadline, guest).await.unwrap_or_else(|| Err(deadline_failure(&limits, "")))
     }
 
     async fn acquire_until(&self, deadline: Instant) -> Result<Permits, Failure> {

@@ -34,11 +34,12 @@ pub(super) const MEMORIES_PER_CALL: u32 = 3;
 pub(super) const TABLES_PER_CALL: u32 = 4;
 /// A table needs one element per indirectly called function.
 pub(super) const TABLE_ELEMENTS_MAX: usize = 20_000;
-/// Memory that a pool slot keeps resident and resets in place between instances.
+/// The most memory that a pool slot keeps resident and resets in place between instances.
 ///
 /// Returning it to the kernel would cause a TLB shootdown after every call. A TypeScript connector fits within
 /// this size. A smaller memory costs only its own size to reset.
-const MEMORY_RESIDENT_BYTES: usize = 2 * 1024 * 1024;
+const KEPT_BYTES_MAX: u64 = 2 * 1024 * 1024;
+const WASM_PAGE_BYTES: u64 = 64 * 1024;
 const TABLE_RESIDENT_BYTES: usize = 64 * 1024;
 /// Number of idle slots from which a generation takes over one of them, instead of a slot that has never been used.
 ///
@@ -125,8 +126,21 @@ fn config() -> Config {
     config
 }
 
+fn slots(options: &GuestOptions) -> u32 {
+    options.instances_max.saturating_add(options.parked_max).saturating_add(TRIALS_MAX)
+}
+
+/// Returns how much of its memory a pool slot keeps after an instance has ended (GST-13).
+///
+/// Nothing can free that memory, and small runs that grow just before they end leave it in every slot. All slots
+/// together therefore keep no more than the size of the budget.
+pub(super) fn kept_bytes(options: &GuestOptions) -> u64 {
+    let pages = options.budget_bytes / u64::from(slots(options)) / WASM_PAGE_BYTES;
+    KEPT_BYTES_MAX.min(pages * WASM_PAGE_BYTES)
+}
+
 fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
-    let instances = options.instances_max.saturating_add(options.parked_max).saturating_add(TRIALS_MAX);
+    let instances = slots(options);
     let memory_bytes = usize::try_from(options.memory_bytes_max).map_err(|_| {
         LoadError(format!("guest memory limit of {} bytes exceeds the address space", options.memory_bytes_max))
     })?;
@@ -144,7 +158,7 @@ fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
         .table_elements(TABLE_ELEMENTS_MAX)
         .max_memory_size(memory_bytes)
         .max_unused_warm_slots(IDLE_SLOTS_MAX)
-        .linear_memory_keep_resident(MEMORY_RESIDENT_BYTES)
+        .linear_memory_keep_resident(usize::try_from(kept_bytes(options)).expect("it is at most `KEPT_BYTES_MAX`"))
         .table_keep_resident(TABLE_RESIDENT_BYTES)
         .pagemap_scan(Enabled::No);
     Ok(pool)

@@ -31,6 +31,7 @@ use super::failure::describe_denial;
 use super::imports::{CallState, EntryPoint, LinkedComponent};
 use super::instance::add_steps_to_linker;
 use super::memory::MemoryBudget;
+use super::outline::Outline;
 use super::output::validate_reads;
 use super::random::add_random_to_linker;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, validate_records, validate_request};
@@ -54,6 +55,8 @@ struct SharedEngine {
     /// Permits for the pool's slots for trial instantiations.
     trials: Arc<Semaphore>,
     memory_bytes_max: u64,
+    /// See [`engine::kept_bytes`].
+    kept_bytes: u64,
     instances_max: usize,
     /// Number of live [`LoadedGeneration`]s.
     loaded_generations: AtomicUsize,
@@ -85,6 +88,7 @@ impl GuestHost {
             compiler: Arc::new(Compiler::new(&pool.engine, &options.cache_dir, options.compile_limits, env)?),
             trials: Arc::new(Semaphore::new(engine::TRIALS_MAX as usize)),
             memory_bytes_max: options.memory_bytes_max,
+            kept_bytes: engine::kept_bytes(&options),
             instances_max: options.instances_max as usize,
             loaded_generations: AtomicUsize::new(0),
             pool: Arc::new(pool),
@@ -128,16 +132,18 @@ impl GuestHost {
         component: Bytes,
     ) -> Result<Arc<LoadedGeneration>, GenerationError> {
         if manifest.forward.is_some() {
-            return Ok(LoadedGeneration::new(Arc::clone(&self.shared), number, manifest, None));
+            return Ok(LoadedGeneration::new(Arc::clone(&self.shared), number, manifest, None, 0));
         }
         self.shared.check_memory(&manifest)?;
-        let compiled = self.shared.compiler.get_or_compile(component).await?;
+        let compiled = self.shared.compiler.get_or_compile(component.clone()).await?;
         let permit = Arc::clone(&self.shared.trials).acquire_owned().await.expect("the semaphore is never closed");
         let shared = Arc::clone(&self.shared);
         blocking(move || {
             let _permit = permit;
             let linked = link_and_validate(&shared.pool.engine, &manifest, &compiled)?;
-            Ok(LoadedGeneration::new(shared, number, manifest, Some(linked)))
+            // A pool slot that has been used before has its own copy of the beginning.
+            let image_bytes = Outline::read(&component).image_bytes.saturating_sub(shared.kept_bytes);
+            Ok(LoadedGeneration::new(shared, number, manifest, Some(linked), image_bytes))
         })
         .await
     }
@@ -231,6 +237,8 @@ fn instantiation_error(error: wasmtime::Error, state: &CallState) -> LoadError {
 pub struct LoadedGeneration {
     /// `None` for the built-in forwarding flow, which makes no guest calls.
     linked: Option<LinkedComponent>,
+    /// The part of the initial memory that instances share until they write to it.
+    image_bytes: u64,
     engine: Arc<SharedEngine>,
     /// Permits that enforce the pack's `limits.concurrency`.
     call_permits: Arc<FairSemaphore>,
@@ -244,10 +252,11 @@ impl LoadedGeneration {
         number: GenerationNumber,
         manifest: Arc<Manifest>,
         linked: Option<LinkedComponent>,
+        image_bytes: u64,
     ) -> Arc<Self> {
         engine.loaded_generations.fetch_add(1, Ordering::Relaxed);
         let call_permits = FairSemaphore::strict(manifest.limits.concurrency as usize);
-        Arc::new(Self { linked, engine, call_permits, manifest, number })
+        Arc::new(Self { linked, image_bytes, engine, call_permits, manifest, number })
     }
 
     /// Returns the pack's manifest.
@@ -345,7 +354,7 @@ impl LoadedGeneration {
     fn permit_source(&self, tenant: &TenantName, class: QueueClass) -> PermitSource {
         let caller = Caller { tenant: tenant.clone(), pack: self.manifest.name.clone(), class };
         let pool = Arc::clone(&self.engine.pool);
-        PermitSource { pool, pack: Arc::clone(&self.call_permits), caller }
+        PermitSource { pool, pack: Arc::clone(&self.call_permits), caller, image_bytes: self.image_bytes }
     }
 }
 

@@ -141,14 +141,17 @@ impl Instance for Guest {
                     Ok(permits) => self.permits = Some(permits),
                     Err(failure) => return Err(failure).into(),
                 }
-                self.charge.resume(self.linear_memory_bytes);
+                if let Err(failure) = deadline.excluding(self.charge.resume(self.linear_memory_bytes)).await {
+                    return Err(failure).into();
+                }
             }
             self.mailbox.lock().resumption = Some(Resumption { completion, is_replay, deadline: deadline.clone() });
             // From here on, dropping the guest must not poll it, which would continue it outside a turn.
             self.is_paused = false;
             let source = self.source.clone();
             let limits = self.limits;
-            let segment = source.compute(&deadline, self.execute()).await;
+            let charge = Arc::clone(&self.charge);
+            let segment = source.compute(&charge, &deadline, self.execute()).await;
             segment.unwrap_or_else(|| Err(deadline_failure(&limits, "")).into())
         })
     }
@@ -158,9 +161,8 @@ impl Instance for Guest {
         self.charge.release();
     }
 
-    /// Counts all of the linear memory, because resetting a pool slot makes even its untouched pages resident.
     fn memory_bytes(&self) -> u64 {
-        self.linear_memory_bytes + self.argument_bytes + INSTANCE_OVERHEAD_BYTES
+        self.charge.private_bytes(self.linear_memory_bytes) + self.argument_bytes + INSTANCE_OVERHEAD_BYTES
     }
 }
 

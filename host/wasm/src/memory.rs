@@ -6,9 +6,13 @@
 //!
 //! Any other guest waits. Guests that wait for each other's memory would never go on, so one of them at a time gets the
 //! *overdraft*, with which it can grow up to its pack's own limit. The total thus exceeds the budget by at most one guest.
+//!
+//! An executing guest counts with all of its linear memory. A resident one counts without the part of its pack's image
+//! that it still shares with the other instances, which is most of the memory of a pack with large libraries.
 
 use std::collections::HashMap;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -49,6 +53,8 @@ pub(super) struct Charge {
     budget: Arc<MemoryBudget>,
     holder: Holder,
     amounts: Mutex<Amounts>,
+    /// A lower bound on the part of the image to which the instance has not written.
+    shared_bytes: AtomicU64,
 }
 
 #[derive(Default)]
@@ -105,9 +111,33 @@ impl MemoryBudget {
 }
 
 impl Charge {
-    /// Creates the empty charge of a new instance.
-    pub(super) fn new(budget: Arc<MemoryBudget>, tenant: TenantName, pack: PackName) -> Arc<Self> {
-        Arc::new(Self { budget, holder: (tenant, pack), amounts: Mutex::default() })
+    /// Creates the empty charge of a new instance, which at first shares `image_bytes` of its memory.
+    pub(super) fn new(budget: Arc<MemoryBudget>, tenant: TenantName, pack: PackName, image_bytes: u64) -> Arc<Self> {
+        let shared_bytes = AtomicU64::new(image_bytes);
+        Arc::new(Self { budget, holder: (tenant, pack), amounts: Mutex::default(), shared_bytes })
+    }
+
+    /// Calls `execute`, which runs the guest on this thread, and notes how much of the image it can have written to.
+    ///
+    /// The first write to a shared page causes a page fault. Other faults are counted too, which errs on the safe side.
+    pub(super) fn watch_image<T>(&self, execute: impl FnOnce() -> T) -> T {
+        let shared_bytes = self.shared_bytes.load(Ordering::Relaxed);
+        if shared_bytes == 0 {
+            return execute();
+        }
+        let before = env::thread_faulted_bytes();
+        let output = execute();
+        let written_bytes = match (before, env::thread_faulted_bytes()) {
+            (Some(before), Some(after)) => after.saturating_sub(before),
+            _ => u64::MAX,
+        };
+        self.shared_bytes.store(shared_bytes.saturating_sub(written_bytes), Ordering::Relaxed);
+        output
+    }
+
+    /// Returns the most that the instance does not share of its `linear_memory_bytes`.
+    pub(super) fn private_bytes(&self, linear_memory_bytes: u64) -> u64 {
+        linear_memory_bytes.saturating_sub(self.shared_bytes.load(Ordering::Relaxed))
     }
 
     /// Adds `bytes` if that needs no wait.
@@ -153,9 +183,19 @@ impl Charge {
         }
     }
 
-    /// Adds the memory of a resident guest that resumes. It does not wait, because that memory is already in use.
-    pub(super) fn resume(&self, bytes: u64) {
-        self.hold(&mut self.amounts.lock(), &mut self.budget.state.lock(), bytes);
+    /// Adds the memory of a resident guest that resumes. Waits only for the shared part, because the rest is already in use.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::grow`].
+    pub(super) async fn resume(&self, linear_memory_bytes: u64) -> Result<(), Failure> {
+        let private_bytes = self.private_bytes(linear_memory_bytes);
+        self.hold(&mut self.amounts.lock(), &mut self.budget.state.lock(), private_bytes);
+        let shared_bytes = linear_memory_bytes - private_bytes;
+        if shared_bytes == 0 || self.try_grow(shared_bytes) {
+            return Ok(());
+        }
+        self.grow(shared_bytes).await
     }
 
     /// Releases everything, because the instance is gone or now counts as resident.
@@ -190,14 +230,39 @@ impl Drop for Charge {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::sync::atomic::AtomicU32;
 
     use futures_util::{FutureExt, poll};
 
     use super::*;
 
     fn charge(budget: &Arc<MemoryBudget>, tenant: &str, pack: &str) -> Arc<Charge> {
-        Charge::new(Arc::clone(budget), tenant.parse().unwrap(), pack.parse().unwrap())
+        Charge::new(Arc::clone(budget), tenant.parse().unwrap(), pack.parse().unwrap(), 0)
+    }
+
+    // GST-13
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn image_counts_once_it_can_have_been_written_to() {
+        const MIB: u64 = 1 << 20;
+        let budget = MemoryBudget::new(16 * MIB);
+        let guest = Charge::new(Arc::clone(&budget), "acme".parse().unwrap(), "pack".parse().unwrap(), 6 * MIB);
+        guest.watch_image(|| ());
+        assert!((4 * MIB..5 * MIB).contains(&guest.private_bytes(10 * MIB)));
+
+        let other = charge(&budget, "acme", "pack");
+        other.grow(4 * MIB).await.unwrap();
+        other.grow(100 * MIB).await.unwrap();
+        let mut resumption = pin!(guest.resume(10 * MIB));
+        assert!(poll!(&mut resumption).is_pending(), "it could write to all of its image");
+        other.release();
+        resumption.await.unwrap();
+        assert_eq!(budget.executing_bytes(), 10 * MIB);
+
+        // Allocators map a block of this size afresh.
+        let before = guest.private_bytes(10 * MIB);
+        guest.watch_image(|| std::hint::black_box(vec![1_u8; 64 << 20]));
+        assert!(guest.private_bytes(10 * MIB) > before);
     }
 
     // GST-13, SHR-6

@@ -3,7 +3,7 @@
 //! The pass takes linear time and little memory, whatever the input. Its limits only give common mistakes a fast and
 //! precise error. What protects the host is the process in which components are compiled (see `compile`).
 
-use wasmparser::{ElementItems, KnownCustom, Parser, Payload};
+use wasmparser::{DataKind, ElementItems, KnownCustom, Parser, Payload};
 
 use super::LoadError;
 use super::origin::Origin;
@@ -23,6 +23,8 @@ pub(super) struct Outline<'a> {
     pub(super) origin: Origin,
     /// The largest code section.
     pub(super) main_code: &'a [u8],
+    /// The size of the data with which the memories of one core module begin, for the module that has most.
+    pub(super) image_bytes: u64,
     largest_function_bytes: usize,
     functions: usize,
     parts: usize,
@@ -60,6 +62,15 @@ impl<'a> Outline<'a> {
                             ElementItems::Expressions(_, items) => items.count() as usize,
                         };
                     }
+                }
+                Payload::DataSection(segments) => {
+                    let mut bytes = 0;
+                    for segment in segments.into_iter().map_while(Result::ok) {
+                        if matches!(segment.kind, DataKind::Active { .. }) {
+                            bytes += segment.data.len() as u64;
+                        }
+                    }
+                    outline.image_bytes = outline.image_bytes.max(bytes);
                 }
                 Payload::ExportSection(exports) => {
                     for export in exports.into_iter().map_while(Result::ok) {
