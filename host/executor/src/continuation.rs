@@ -31,7 +31,7 @@ use tokio::time::timeout_at;
 use tracing::{Instrument, Span};
 
 use super::durable::Execution;
-use super::finish::{RecordResult, Recorder};
+use super::finish::{RecordResult, Recorder, commit_delay_max};
 use super::input::Input;
 use super::journal::StoredJournal;
 use super::metrics::Tally;
@@ -226,6 +226,7 @@ impl Continuation<'_> {
     async fn commit(&mut self, Stopped { item, input, executed, answers, slot }: Stopped) -> State {
         let Self { runner, recorder, guard, .. } = self;
         let Executed { disposition, policy, span, execution, .. } = executed;
+        let delay_max = commit_delay_max(execution.as_ref());
         let can_commit = !answers.iter().any(Answer::is_withdrawn)
             && match disposition {
                 Disposition::Wait { .. } => true,
@@ -247,7 +248,7 @@ impl Continuation<'_> {
         let update = run.as_ref().and_then(|_| journal_update(&disposition));
         let tally = Tally::from(&disposition);
         let result = if can_commit {
-            recorder.record_answered(&item, disposition, answers).await
+            recorder.record_answered(&item, disposition, answers, delay_max).await
         } else {
             RecordResult::NotRecorded
         };

@@ -169,9 +169,11 @@ impl Start {
         deadline: Deadline,
         limits: GuestLimits,
     ) -> Execution {
-        let first = self.flow.run(self.invocation(item, input), &readings, deadline).await;
+        let first = self.flow.run(self.invocation(item, input), &readings, deadline.clone()).await;
+        let mut run = Run::new(self.cursor, first, limits);
+        run.waited = deadline.waited();
         Execution {
-            run: Run::new(self.cursor, first, limits),
+            run,
             log: self.log,
             manifest: Arc::clone(self.flow.manifest()),
             keys: self.seed.keys(),

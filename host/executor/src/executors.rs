@@ -36,7 +36,7 @@ use tracing::{Instrument, Span};
 
 use super::catalog::Generations;
 use super::continuation::{self, LiveRun, Residents, Wait, journal_update};
-use super::finish::{RecordResult, Recorder};
+use super::finish::{RecordResult, Recorder, commit_delay_max};
 use super::heartbeat::WorkLeaseRenewer;
 use super::input::Input;
 use super::journal::StoredJournal;
@@ -512,6 +512,7 @@ impl Shared {
         else {
             return;
         };
+        row.commit_delay_max = commit_delay_max(execution.as_ref());
         let has_suspended = matches!(disposition, Disposition::Wait { .. });
         if row.item.journal_bytes == 0 {
             self.expects_suspension.store(has_suspended, Ordering::Relaxed);

@@ -2,6 +2,9 @@
 //!
 //! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `LeaseLost` is ambiguous:
 //! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.
+//!
+//! A commit costs the database much the same for one run as for twenty. While the cores have a backlog, a run therefore
+//! lets its commit wait for others (see [`commit_delay_max`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +18,7 @@ use forebay_platform::env;
 use forebay_publisher::{Answer, StepPermit};
 use forebay_store::{Continuation, Disposition, Finish, FinishOutcome, Store, StoreError, SuccessorLease};
 
+use super::durable::Execution;
 use super::leases::LeaseGuard;
 use super::metrics::ExecutorMetrics;
 use super::row::ClaimedRow;
@@ -26,6 +30,22 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum attempts per outcome, about 30 seconds in total. Bounds the retries if renewals succeed but this write keeps
 /// failing.
 const ATTEMPTS_MAX: u32 = 40;
+
+/// A commit may wait for this part of the time that its segment has waited for a core, within the bounds below.
+const COMMIT_DELAY_DIVISOR: u32 = 4;
+/// A shorter delay would be rounded up by the timer, and gather nothing.
+const COMMIT_DELAY_MIN: Duration = Duration::from_millis(2);
+const COMMIT_DELAY_MAX: Duration = Duration::from_millis(100);
+
+/// Returns for how long the commit of `execution` may wait for others to share it.
+///
+/// The runs that were queued behind it keep the cores busy meanwhile, and it would only have joined that queue earlier.
+/// A run that got a core at once is never delayed, whatever other tenants do.
+pub(super) fn commit_delay_max(execution: Option<&Execution>) -> Duration {
+    let Some(execution) = execution else { return Duration::ZERO };
+    let delay = execution.run().waited / COMMIT_DELAY_DIVISOR;
+    if delay < COMMIT_DELAY_MIN { Duration::ZERO } else { delay.min(COMMIT_DELAY_MAX) }
+}
 
 /// Result of recording an outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,16 +98,16 @@ impl Recorder {
         failed_head: FailedHeadPolicy,
     ) -> RecordResult {
         let ClaimedRow { item, lease, streak, .. } = row;
+        let finish = Finish { delay_max: row.commit_delay_max, ..self.finish(item, disposition) };
         if !streak.results.is_empty() {
-            let finish = Finish { followers: streak.results.clone(), ..self.finish(item, disposition.clone()) };
+            let finish = Finish { followers: streak.results.clone(), ..finish.clone() };
             match self.send(item, Some(lease), finish, Vec::new()).await {
                 // Any item of the streak may be the cause, so record the head alone.
                 RecordResult::Unstorable(_) => {}
                 result => return result,
             }
         }
-        let result =
-            self.send(item, Some(lease), Finish { successor, ..self.finish(item, disposition) }, permits).await;
+        let result = self.send(item, Some(lease), Finish { successor, ..finish }, permits).await;
         let RecordResult::Unstorable(reason) = &result else { return result };
         let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
         self.metrics.record_failure(failure.class);
@@ -105,6 +125,7 @@ impl Recorder {
         item: &ClaimedWorkItem,
         disposition: Disposition,
         answers: Vec<Answer>,
+        mut delay_max: Duration,
     ) -> RecordResult {
         if !answers.iter().all(Answer::begin_commit) {
             return RecordResult::NotRecorded;
@@ -112,7 +133,11 @@ impl Recorder {
         let permits = self.permits(item, &disposition, &answers).await;
         let outcomes = answers.iter().map(|answer| answer.outcome.clone()).collect();
         let continuation = Some(Continuation { generation: item.generation, outcomes });
-        let result = self.send(item, None, Finish { continuation, ..self.finish(item, disposition) }, permits).await;
+        for answer in &answers {
+            delay_max = delay_max.min(answer.expires_at.saturating_duration_since(env::instant()));
+        }
+        let finish = Finish { continuation, delay_max, ..self.finish(item, disposition) };
+        let result = self.send(item, None, finish, permits).await;
         if matches!(result, RecordResult::Applied { .. }) {
             answers.into_iter().for_each(Answer::confirm);
         }
@@ -200,6 +225,7 @@ impl Recorder {
             successor: None,
             continuation: None,
             admissions: Vec::new(),
+            delay_max: Duration::ZERO,
             now: self.deps.env.now(),
         }
     }

@@ -32,10 +32,21 @@ pub(super) struct ClaimedRow {
     /// Number of handoffs since the slot was reserved.
     pub(super) handoffs: u32,
     pub(super) streak: Streak,
+    /// For how long the commit of its outcome may wait for others.
+    pub(super) commit_delay_max: Duration,
 }
 
 impl ClaimedRow {
     pub(super) fn new(item: ClaimedWorkItem, claim: ClaimTimes, lease: LeaseGuard, slot: Slot) -> Self {
-        Self { item, claim, lease, body_permit: None, slot, handoffs: 0, streak: Streak::default() }
+        Self {
+            item,
+            claim,
+            lease,
+            body_permit: None,
+            slot,
+            handoffs: 0,
+            streak: Streak::default(),
+            commit_delay_max: Duration::ZERO,
+        }
     }
 }

@@ -51,6 +51,7 @@ impl UnconfirmedClaims {
                     followers: Vec::new(),
                     continuation: None,
                     admissions: Vec::new(),
+                    delay_max: Duration::ZERO,
                     successor: None,
                     now: env.now(),
                 };

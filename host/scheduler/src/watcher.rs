@@ -5,6 +5,7 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_store::{QueueMark, Store, StoreError};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -69,21 +70,33 @@ impl QueueWatcher {
         }
     }
 
-    /// Waits for a timer or for a change by another host. Returns the latest mark.
+    /// Waits for the poll interval, for a timer, or for rows that another host has made ready. Returns the latest mark.
     async fn wait_while_idle(&self, polled_at: Timestamp) -> Option<QueueMark> {
         env::sleep(IDLE_AFTER).await;
-        let timer = async {
-            let clock = Arc::clone(&self.env.clock);
-            let next = self
-                .query(|store, pack| async move { store.leases().next_claimable_at(&pack, polled_at, &*clock).await })
-                .await
-                .flatten();
-            let due_in = next.map_or(Duration::MAX, |next| (next + TIMER_SLACK).since(self.env.now()));
-            self.store.pause_between(self.poll, due_in).await;
-        };
-        tokio::select! {
-            () = timer => self.mark,
-            mark = self.wait_for_mark_change() => Some(mark),
+        let mut poll = pin!(self.store.pause(self.poll));
+        let mut mark = self.read_mark().await.or(self.mark);
+        let mut has_changed = mark != self.mark;
+        loop {
+            if has_changed && mark.is_some_and(|mark| mark.has_ready_rows()) {
+                return mark;
+            }
+            // Any other change is not worth a claim, but may have moved the next expiry.
+            tokio::select! {
+                () = &mut poll => return mark,
+                () = self.wait_for_expiry(polled_at), if mark.is_none_or(|mark| mark.has_timed_rows()) => return mark,
+                changed = self.wait_for_mark_change(mark) => (mark, has_changed) = (Some(changed), true),
+            }
+        }
+    }
+
+    /// Waits until the first delay or lease that had not expired at `polled_at` does.
+    async fn wait_for_expiry(&self, polled_at: Timestamp) {
+        let clock = Arc::clone(&self.env.clock);
+        let next =
+            self.query(|store, pack| async move { store.leases().next_claimable_at(&pack, polled_at, &*clock).await });
+        match next.await.flatten() {
+            Some(next) => env::sleep((next + TIMER_SLACK).since(self.env.now())).await,
+            None => std::future::pending().await,
         }
     }
 
@@ -96,15 +109,25 @@ impl QueueWatcher {
         env::spawn("queue watcher", query(self.store.clone(), self.pack.clone())).await.ok()?.ok()
     }
 
-    /// Polls the queue counters until they differ from the saved mark. Local changes cause one redundant tick.
-    async fn wait_for_mark_change(&self) -> QueueMark {
+    /// Reads the queue counters, unless no other host can change them.
+    async fn read_mark(&self) -> Option<QueueMark> {
+        if !self.store.is_shared() {
+            return None;
+        }
+        self.query(|store, pack| async move { store.queries().queue_mark(&pack).await }).await
+    }
+
+    /// Polls the queue counters until they differ from `known`.
+    async fn wait_for_mark_change(&self, known: Option<QueueMark>) -> QueueMark {
         if !self.store.is_shared() {
             return std::future::pending().await;
         }
         loop {
-            match self.query(|store, pack| async move { store.queries().queue_mark(&pack).await }).await {
-                Some(mark) if self.mark != Some(mark) => return mark,
-                Some(_) | None => self.store.pause(SHARED_QUEUE_POLL).await,
+            self.store.pause(SHARED_QUEUE_POLL).await;
+            if let Some(mark) = self.read_mark().await
+                && Some(mark) != known
+            {
+                return mark;
             }
         }
     }

@@ -175,7 +175,8 @@ const EXTEND: &str = "
 const ADVANCE: &str = "UPDATE shard SET last_seq = :last_seq WHERE id = :shard AND last_seq = :old_seq";
 
 /// Changes nothing, but orders the commit before any later acquisition.
-const FENCE: &str = "UPDATE shard SET epoch = epoch WHERE id = :shard AND epoch = :epoch AND owner IS NOT NULL";
+const FENCE: &str = "
+    UPDATE shard {index:PRIMARY} SET epoch = epoch FROM {batch} WHERE id = :shard AND epoch = :epoch AND owner IS NOT NULL";
 
 /// A shard's row and its pending changes.
 struct StoredShard {

@@ -325,6 +325,7 @@ impl Fixture {
             followers: Vec::new(),
             continuation: None,
             admissions: Vec::new(),
+            delay_max: Duration::ZERO,
             successor: None,
             now: self.now(),
         }

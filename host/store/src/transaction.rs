@@ -71,6 +71,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) tenants: TenantDirectory,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
+    /// The change in the number of ready WorkItems, once the counters have been written.
+    pub(crate) ready_rows: i64,
     /// The runs that have responded or ended, for which callers may be waiting.
     pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
     /// Entries appended to the shards' feeds.
@@ -119,6 +121,7 @@ impl<'c> Transaction<'c> {
             partitions: Partitions::default(),
             tenants: TenantDirectory::default(),
             work_changed: false,
+            ready_rows: 0,
             milestones: Vec::new(),
             feeds: FeedUpdates::default(),
             obsolete_messages: Vec::new(),
@@ -208,6 +211,11 @@ impl<'c> Transaction<'c> {
     pub(crate) fn write_counters(&mut self) {
         std::mem::take(&mut self.incidents).write(&mut self.connection);
         let stripe = self.context.stripe;
+        for ((_, state, _), count) in &self.work_items {
+            if *state == WorkState::Ready {
+                self.ready_rows += count;
+            }
+        }
         let work_items = std::mem::take(&mut self.work_items).into_iter().filter(|(_, count)| *count != 0);
         self.connection.buffer(work_items.map(
             |((Scope { pack, work_type, generation }, state, conclusion), count)| {

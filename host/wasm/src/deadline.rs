@@ -19,6 +19,8 @@ struct Countdown {
     /// Number of waits in progress.
     pauses: u32,
     paused_at: Instant,
+    /// The length of the earlier pauses.
+    waited: Duration,
 }
 
 /// Stops the clocks of a deadline until it is dropped.
@@ -28,7 +30,8 @@ impl Deadline {
     /// Creates a deadline with `limit` remaining.
     pub fn after(limit: Duration) -> Self {
         let now = env::instant();
-        Self(Arc::new([Arc::new(Mutex::new(Countdown { ends_at: now + limit, pauses: 0, paused_at: now }))]))
+        let countdown = Countdown { ends_at: now + limit, pauses: 0, paused_at: now, waited: Duration::ZERO };
+        Self(Arc::new([Arc::new(Mutex::new(countdown))]))
     }
 
     /// Creates the deadline of work that several flows share. It passes with the last of theirs, and its waits count
@@ -41,6 +44,11 @@ impl Deadline {
     pub fn instant(&self) -> Instant {
         let now = env::instant();
         self.0.iter().map(|countdown| countdown.lock().end(now)).max().unwrap_or(now)
+    }
+
+    /// Returns for how long the host has kept the guest waiting, apart from a wait that is in progress.
+    pub fn waited(&self) -> Duration {
+        self.0.iter().map(|countdown| countdown.lock().waited).min().unwrap_or_default()
     }
 
     /// Returns `true` if no time remains.
@@ -73,7 +81,9 @@ impl Deadline {
         for countdown in self.0.iter() {
             let mut countdown = countdown.lock();
             let pauses = countdown.pauses.saturating_add_signed(change);
-            *countdown = Countdown { ends_at: countdown.end(now), pauses, paused_at: now };
+            let ends_at = countdown.end(now);
+            let waited = countdown.waited + (ends_at - countdown.ends_at);
+            *countdown = Countdown { ends_at, pauses, paused_at: now, waited };
         }
     }
 }
@@ -105,6 +115,7 @@ mod tests {
         tokio::join!(shared.excluding(env::sleep(wait)), shared.excluding(env::sleep(wait)));
         for (deadline, before) in deadlines.iter().zip(before) {
             assert!((wait..=env::instant() - started_at).contains(&(deadline.instant() - before)));
+            assert_eq!(deadline.waited(), deadline.instant() - before);
         }
         assert_eq!(shared.instant(), deadlines[1].instant());
     }

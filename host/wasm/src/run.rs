@@ -119,6 +119,8 @@ pub struct Run {
     pub fuel: u64,
     /// The most that one segment has needed.
     pub usage: GuestUsage,
+    /// For how long the latest segment had to wait for a core, an instance or memory.
+    pub waited: Duration,
     /// Commands of the latest segment that the cursor has not seen.
     commands: Vec<Command>,
     /// The timer with which the guest waits.
@@ -133,7 +135,7 @@ impl Run {
     pub fn new(cursor: Cursor, first: Segment, limits: GuestLimits) -> Self {
         let Segment { commands, end, fuel, memory_bytes } = first;
         let usage = GuestUsage { fuel, fuel_limit: limits.fuel, memory_bytes, memory_limit_bytes: limits.memory_bytes };
-        Self { cursor, fuel, usage, commands, timer: None, guest: Some(end), limits }
+        Self { cursor, fuel, usage, waited: Duration::ZERO, commands, timer: None, guest: Some(end), limits }
     }
 
     /// Returns how the flow ended, or `None` if it waits. Only final after [`Self::advance`].
@@ -250,7 +252,8 @@ impl Run {
         // A long replay never waits for anything, and must not keep its thread from other runs.
         tokio::task::consume_budget().await;
         let deadline = Deadline::after(self.limits.deadline);
-        let segment = instance.resume(completion, self.cursor.replaying().is_some(), deadline).await;
+        let segment = instance.resume(completion, self.cursor.replaying().is_some(), deadline.clone()).await;
+        self.waited = deadline.waited();
         self.fuel += segment.fuel;
         self.usage.fuel = self.usage.fuel.max(segment.fuel);
         self.usage.memory_bytes = self.usage.memory_bytes.max(segment.memory_bytes);

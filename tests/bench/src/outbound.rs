@@ -203,6 +203,7 @@ impl TimelineHarness {
                         followers: Vec::new(),
                         continuation: None,
                         admissions: Vec::new(),
+                        delay_max: Duration::ZERO,
                         successor: None,
                         now: env.now(),
                     }

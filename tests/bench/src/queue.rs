@@ -210,6 +210,7 @@ impl Queue {
                 followers: Vec::new(),
                 continuation: None,
                 admissions: Vec::new(),
+                delay_max: Duration::ZERO,
                 successor: None,
                 now: self.env.now(),
             })

@@ -2,18 +2,28 @@
 //!
 //! `NOTIFY` holds a server-wide lock until its transaction has committed, which would serialize the flushes of durable
 //! transactions. Wakeups are therefore collected after the commit, and sent by the monitor. They may be lost (A11).
+//!
+//! The host that makes work ready usually claims it at once, and a wakeup would cost every other host a futile claim.
+//! Ready rows are therefore announced only if this host has not claimed as many within [`LOCAL_CLAIM_TIME`]. A host that
+//! has claimed nothing since its last announcement, such as one without executors, does not wait.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use forebay_platform::env;
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 
 use crate::ShardId;
 
 pub(crate) const SENT: &str = "forebay_store_notifications_total";
+
+/// Enough for a claim on a database in another availability zone.
+const LOCAL_CLAIM_TIME: Duration = Duration::from_millis(25);
 
 /// Something that a host may be waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +64,16 @@ pub(super) fn parse(payload: &str) -> impl Iterator<Item = Wakeup> {
 pub(crate) struct Peers {
     are_present: AtomicBool,
     unsent: Mutex<BTreeSet<Wakeup>>,
+    unclaimed: Mutex<Option<Unclaimed>>,
+    /// Whether this host has claimed a row since it last announced some.
+    is_claiming: AtomicBool,
     added: Notify,
+}
+
+/// The rows that this host has made ready, and has neither claimed nor announced.
+struct Unclaimed {
+    rows: u64,
+    announce_at: Instant,
 }
 
 impl Peers {
@@ -75,16 +94,94 @@ impl Peers {
         }
     }
 
+    /// Notes that this host has made `rows` rows ready.
+    pub(crate) fn add_ready(&self, rows: u64) {
+        if !self.are_present() {
+            return;
+        }
+        let mut unclaimed = self.unclaimed.lock();
+        match &mut *unclaimed {
+            Some(unclaimed) => unclaimed.rows += rows,
+            None => {
+                let wait = if self.is_claiming.load(Ordering::Relaxed) { LOCAL_CLAIM_TIME } else { Duration::ZERO };
+                *unclaimed = Some(Unclaimed { rows, announce_at: env::deadline(wait) });
+                self.added.notify_one();
+            }
+        }
+    }
+
+    /// Notes that this host has taken `rows` ready rows.
+    pub(crate) fn remove_ready(&self, rows: u64) {
+        self.is_claiming.store(true, Ordering::Relaxed);
+        let mut unclaimed = self.unclaimed.lock();
+        match &mut *unclaimed {
+            Some(unclaimed) if unclaimed.rows > rows => unclaimed.rows -= rows,
+            _ => *unclaimed = None,
+        }
+    }
+
     /// Waits until there is something to [take](Self::take).
     pub(super) async fn pending(&self) {
-        while self.unsent.lock().is_empty() {
-            self.added.notified().await;
+        loop {
+            let announce_at = self.queue_unclaimed();
+            if !self.unsent.lock().is_empty() {
+                return;
+            }
+            match announce_at {
+                Some(at) => _ = timeout_at(at, self.added.notified()).await,
+                None => self.added.notified().await,
+            }
         }
+    }
+
+    /// Queues the wakeup for the unclaimed rows if it is due, and otherwise returns when it will be.
+    fn queue_unclaimed(&self) -> Option<Instant> {
+        let mut unclaimed = self.unclaimed.lock();
+        let announce_at = unclaimed.as_ref()?.announce_at;
+        if !env::has_passed(announce_at) {
+            return Some(announce_at);
+        }
+        *unclaimed = None;
+        self.is_claiming.store(false, Ordering::Relaxed);
+        self.unsent.lock().insert(Wakeup::Work);
+        None
     }
 
     /// Removes the queued wakeups, and returns them as the payload of a notification.
     pub(super) fn take(&self) -> Option<String> {
         let words: Vec<_> = std::mem::take(&mut *self.unsent.lock()).iter().map(Wakeup::to_string).collect();
         (!words.is_empty()).then(|| words.join(" ")).inspect(|_| counter!(SENT).increment(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    // SQL-13
+    #[tokio::test(start_paused = true)]
+    async fn only_rows_that_this_host_leaves_are_announced() {
+        let peers = Peers::default();
+        peers.set_present(true);
+        peers.add_ready(1);
+        timeout(LOCAL_CLAIM_TIME / 2, peers.pending()).await.expect("this host has claimed nothing yet");
+        peers.take();
+        peers.remove_ready(1);
+
+        peers.add_ready(2);
+        peers.add_ready(1);
+        assert!(timeout(LOCAL_CLAIM_TIME / 2, peers.pending()).await.is_err());
+        peers.remove_ready(3);
+        assert!(timeout(2 * LOCAL_CLAIM_TIME, peers.pending()).await.is_err());
+
+        // Claims of other hosts' rows give no credit for later.
+        peers.remove_ready(10);
+        peers.add_ready(3);
+        peers.remove_ready(2);
+        timeout(2 * LOCAL_CLAIM_TIME, peers.pending()).await.unwrap();
+        assert_eq!(peers.take().as_deref(), Some("work"));
+        assert!(timeout(2 * LOCAL_CLAIM_TIME, peers.pending()).await.is_err());
     }
 }

@@ -16,6 +16,18 @@ pub struct QueueMark {
     timed: u64,
 }
 
+impl QueueMark {
+    /// Returns `true` if some row is ready.
+    pub fn has_ready_rows(&self) -> bool {
+        self.ready > 0
+    }
+
+    /// Returns `true` if some row has a delay or a lease, and so can become claimable without a commit.
+    pub fn has_timed_rows(&self) -> bool {
+        self.timed > 0
+    }
+}
+
 const MARK: &str = "
     SELECT coalesce(sum(count), 0) AS total, coalesce(sum(CASE WHEN state = {ready} THEN count ELSE 0 END), 0) AS ready,
         coalesce(sum(CASE WHEN state IN ({delayed}, {processing}) THEN count ELSE 0 END), 0) AS timed

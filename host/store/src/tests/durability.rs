@@ -149,3 +149,26 @@ async fn sync_that_fails_inside_sqlite_disables_writes_too() {
         Err(StoreError::Unavailable(_))
     ));
 }
+
+// STP-10
+#[tokio::test]
+async fn finish_that_may_wait_shares_the_commit_of_the_next_that_may_not() {
+    let fixture = Fixture::new().await;
+    fixture.enqueue(["a", "b", "c"].map(|key| fixture.event(key, None, key)).into()).await;
+    let items = fixture.claim(3).await;
+    let finish = async |index: usize, delay_max| {
+        let request = Finish { delay_max, ..fixture.finish_request(&items[index], done(Vec::new())) };
+        assert_eq!(fixture.store.leases().finish(request).await.unwrap(), FinishOutcome::Applied);
+    };
+    let (before, _) = fixture.store.attempts_and_conflicts();
+    let mut patient = std::pin::pin!(finish(0, Duration::from_secs(3_600)));
+    assert!(poll!(&mut patient).is_pending());
+    while fixture.store.queued_requests() > 0 {
+        tokio::task::yield_now().await;
+    }
+    tokio::join!(patient, finish(1, Duration::ZERO));
+    assert_eq!(fixture.store.attempts_and_conflicts().0, before + 1);
+
+    // Alone, it is committed when its time is up.
+    finish(2, Duration::from_millis(5)).await;
+}

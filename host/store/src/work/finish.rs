@@ -41,6 +41,8 @@ pub struct Finish {
     /// The new steps of a suspension that have permits. Each is attempted directly if its shard's lease still allows
     /// Publish Admission, and otherwise becomes a message.
     pub admissions: Vec<(MessageId, ShardLease)>,
+    /// For how long the commit may wait for further requests to share it.
+    pub delay_max: Duration,
     /// Current time.
     pub now: Timestamp,
 }

@@ -228,6 +228,7 @@ impl Task {
             commit: None,
             any: tx.connection.has_changes(),
             work: tx.work_changed,
+            ready_rows: tx.ready_rows,
             milestones: std::mem::take(&mut tx.milestones),
             feeds: std::mem::take(&mut tx.feeds),
             gates: tx.gates_changed,

@@ -110,8 +110,19 @@ impl Notifiers {
                 self.peers.wake(Wakeup::Feed(*shard));
             }
         }
-        let wakeups =
-            [(changes.work, Wakeup::Work), (changes.gates, Wakeup::Gates), (changes.resources, Wakeup::Resources)];
+        if changes.work {
+            self.wake(Wakeup::Work);
+        }
+        if changes.ready_rows < 0 {
+            self.peers.remove_ready(changes.ready_rows.unsigned_abs());
+        }
+        if changes.work && changes.ready_rows > 0 {
+            self.peers.add_ready(changes.ready_rows.unsigned_abs());
+        } else if changes.work {
+            // Rows have been delayed or moved, which no claim of this host would show.
+            self.peers.wake(Wakeup::Work);
+        }
+        let wakeups = [(changes.gates, Wakeup::Gates), (changes.resources, Wakeup::Resources)];
         for (_, wakeup) in wakeups.into_iter().filter(|(changed, _)| *changed) {
             self.wake(wakeup);
             self.peers.wake(wakeup);
@@ -127,6 +138,8 @@ pub(crate) struct Changes {
     /// Whether the transaction wrote more than upkeep.
     pub(crate) any: bool,
     pub(crate) work: bool,
+    /// The change in the number of ready WorkItems.
+    pub(crate) ready_rows: i64,
     pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
     pub(crate) feeds: FeedUpdates,
     pub(crate) gates: bool,

@@ -243,6 +243,14 @@ impl Request {
         }
     }
 
+    /// Returns for how long the request may wait for others to share its commit.
+    pub(super) fn delay_max(&self) -> Duration {
+        match self {
+            Self::Finish(finish, _) => finish.request.delay_max,
+            _ => Duration::ZERO,
+        }
+    }
+
     /// Returns the total size of the bodies to be written.
     pub(super) fn body_bytes(&self) -> usize {
         match self {
