@@ -36,9 +36,19 @@ use tokio::process::Command;
 
 const API_SETTINGS: &str = "retry_initial_ms = 20\nretry_max_ms = 50\nattempts_max = 4\nidempotency_header = 'x-key'";
 
+/// Runs a test with one host on SQLite, and with two on each family of servers. See [`TestEnv::start_hosts`].
+macro_rules! one_and_two_hosts {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! { [on_sqlite Sqlite, on_mariadb MariaDb, on_postgres Postgres] $($test)* }
+    };
+}
+use one_and_two_hosts;
+
 /// A host that serves the `scripted` pack, and the API that the pack calls.
 struct TestEnv {
     harness: Harness,
+    /// A second host with the same configuration.
+    peer: Option<Harness>,
     requests: Arc<Mutex<Vec<ReceivedRequest>>>,
     /// Replies by path prefix, which replace those of [`reply`]. The last match applies.
     overrides: Arc<Mutex<Vec<(String, Reply)>>>,
@@ -84,6 +94,11 @@ fn write_pack(harness: &Harness, extra: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
+async fn await_one_remote_shard(host: &Harness) -> anyhow::Result<()> {
+    let remote = async || Ok(host.admin().get("/api/v1/lanes").await?["remote_shards"].as_array().map(Vec::len));
+    wait::until("each host owns a shard", remote, |remote| *remote == Some(1)).await.map(drop)
+}
+
 impl TestEnv {
     async fn start(manifest: &str) -> anyhow::Result<Self> {
         Self::start_with(manifest, "").await
@@ -111,7 +126,36 @@ impl TestEnv {
         harness.deployment.host.packs = vec![write_pack(&harness, manifest)?];
         let config = &harness.deployment.host.config;
         std::fs::write(config, std::fs::read_to_string(config)?.replace("tenants = [", "tenants = ['other', "))?;
-        Ok(Self { harness, requests, overrides, api })
+        Ok(Self { harness, peer: None, requests, overrides, api })
+    }
+
+    /// Starts the prepared host. On a database server, also starts a second one, and waits until each owns a shard.
+    async fn start_hosts(&mut self) -> anyhow::Result<()> {
+        if Backend::current() == Backend::Sqlite {
+            return self.harness.restart().await;
+        }
+        self.harness.deployment.host.env.extend([
+            ("FOREBAY_DATABASE_URL", Backend::current().create_database()),
+            ("FOREBAY_STORE_SHARDS", "2".to_owned()),
+            // On a busy machine, a shorter lease could expire and move a shard.
+            ("FOREBAY_TIMELINE_LEASE_SECONDS", "15".to_owned()),
+        ]);
+        self.harness.restart().await?;
+        let first = &self.harness.deployment.host;
+        let peer = self.peer.insert(Harness::prepare(&[], "").await?);
+        let second = &mut peer.deployment.host;
+        second.config.clone_from(&first.config);
+        second.packs.clone_from(&first.packs);
+        second.env.clone_from(&first.env);
+        peer.restart().await?;
+        for host in self.hosts() {
+            await_one_remote_shard(host).await?;
+        }
+        Ok(())
+    }
+
+    fn hosts(&self) -> impl Iterator<Item = &Harness> {
+        std::iter::once(&self.harness).chain(&self.peer)
     }
 
     async fn send(&self, key: &str, ops: Value) -> anyhow::Result<String> {

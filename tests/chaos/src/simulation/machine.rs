@@ -42,6 +42,8 @@ const PREEMPTION_MS_MAX: u64 = 20;
 const STALL_MS_MAX: u64 = 700;
 /// Most turns of a millisecond that a long computation takes. Simulated time stands still while a guest is polled.
 const LONG_TURNS_MAX: usize = 100;
+/// A few take longer than a response may stay unrecorded (STP-10).
+const OVERLONG_TURNS: usize = 1_100;
 /// Number of polls at one instant from which the host counts as spinning. Time would never advance.
 const POLLS_PER_INSTANT_MAX: u64 = 200_000;
 
@@ -200,8 +202,9 @@ impl Simulator for Machine {
             _ if IS_BLOCKED.get() => return async {}.boxed(),
             Work::Guest if current_task().is_some_and(|name| self.is_stalled(&name)) => STALL_MS_MAX,
             Work::Guest if self.rng.lock().random_bool(self.timing.preemption) => {
-                let turns = stream::iter(0..self.rng.lock().random_range(1..=LONG_TURNS_MAX));
-                return turns.for_each(|_| env::sleep(Duration::from_millis(1))).boxed();
+                let mut rng = self.rng.lock();
+                let turns = if rng.random_ratio(1, 8) { OVERLONG_TURNS } else { rng.random_range(1..=LONG_TURNS_MAX) };
+                return stream::iter(0..turns).for_each(|_| env::sleep(Duration::from_millis(1))).boxed();
             }
             Work::Guest => self.timing.guest_ms_max,
             Work::Handoff => self.timing.handoff_ms_max,

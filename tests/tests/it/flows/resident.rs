@@ -4,6 +4,7 @@ mod backlogs;
 mod hosts;
 #[cfg(target_os = "linux")]
 mod memory;
+mod rules;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,7 +19,7 @@ use forebay_testkit::proxy::Proxy;
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_testkit::residency::Residency;
 use forebay_testkit::{apply, local_servers};
-use forebay_tests::harness::event_ids;
+use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::{paths, wait};
 use forebay_wasm::PackFile;
 use futures_util::future::try_join_all;
@@ -26,7 +27,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{TestEnv, call};
+use super::{TestEnv, call, one_and_two_hosts};
 
 /// More steps than a test ever lets a loop make.
 const ENDLESS: usize = 100_000;
@@ -43,6 +44,15 @@ fn size(variable: &str, default: usize) -> anyhow::Result<usize> {
     std::env::var(variable).map_or(Ok(default), |text| text.parse().context(variable.to_owned()))
 }
 
+/// Returns the default tenant's lanes on `host`.
+async fn lanes_of(host: &Harness) -> anyhow::Result<Vec<Value>> {
+    Ok(serde_json::from_value(host.admin().get(&format!("/api/v1/lanes?tenant={TENANT}")).await?["items"].take())?)
+}
+
+fn total(lanes: &[Value], field: &str) -> u64 {
+    lanes.iter().filter_map(|lane| lane[field].as_u64()).sum()
+}
+
 impl TestEnv {
     /// Starts a host and a pack that have default settings besides `settings`. `api` and `api1` lead to the API.
     async fn with_defaults(settings: &str) -> anyhow::Result<Self> {
@@ -50,6 +60,12 @@ impl TestEnv {
     }
 
     async fn with_api_settings(api_settings: &str, settings: &str) -> anyhow::Result<Self> {
+        let mut env = Self::prepare_defaults(api_settings, settings).await?;
+        env.harness.restart().await?;
+        Ok(env)
+    }
+
+    async fn prepare_defaults(api_settings: &str, settings: &str) -> anyhow::Result<Self> {
         let mut env = Self::prepare("", "").await?;
         let destinations = ["api", "api1"].map(|name| destination(name, env.api.address, api_settings)).concat();
         let pack = env.write_default_pack("")?;
@@ -58,7 +74,6 @@ impl TestEnv {
         std::fs::write(&host.config, [&tenants, LOOPBACK_ALLOWED, &destinations, settings].concat())?;
         host.packs = vec![pack];
         Residency::Always.apply(host);
-        env.harness.restart().await?;
         Ok(env)
     }
 
@@ -80,8 +95,18 @@ impl TestEnv {
         (paths.len(), BTreeSet::from_iter(paths).len())
     }
 
+    /// Returns the sum of a metric over all hosts.
     async fn metric(&self, name: &str) -> anyhow::Result<f64> {
-        Ok(self.harness.admin().metric(name).await?.unwrap_or(0.0))
+        let mut sum = 0.0;
+        for host in self.hosts() {
+            sum += host.admin().metric(name).await?.unwrap_or(0.0);
+        }
+        Ok(sum)
+    }
+
+    /// Returns the default tenant's lanes on all hosts.
+    async fn lanes(&self) -> anyhow::Result<Vec<Value>> {
+        Ok(try_join_all(self.hosts().map(lanes_of)).await?.concat())
     }
 
     async fn resumptions(&self, pack: &str, via: &str) -> anyhow::Result<f64> {
@@ -90,7 +115,8 @@ impl TestEnv {
 
     /// Waits until several more steps have been attempted directly.
     async fn await_direct_steps(&self) -> anyhow::Result<()> {
-        self.harness.admin().wait_for_metric(DIRECT_STEPS, self.metric(DIRECT_STEPS).await? + 3.0).await
+        let target = self.metric(DIRECT_STEPS).await? + 3.0;
+        wait::until(DIRECT_STEPS, async || self.metric(DIRECT_STEPS).await, |steps| *steps >= target).await.map(drop)
     }
 
     /// Waits until `message why` gives `reason` for the last step of a run, and returns the step's number and message.

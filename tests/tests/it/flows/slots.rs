@@ -4,7 +4,6 @@
 
 use std::path::PathBuf;
 
-use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::TENANT;
 use forebay_testkit::receiver::{Latch, Reply};
 use forebay_testkit::residency::Residency;
@@ -16,7 +15,7 @@ use forebay_wasm::{PackFile, turns_max};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{TestEnv, call};
+use super::{TestEnv, call, one_and_two_hosts};
 
 const BEGINS: &str = "computation begins";
 const ENDS: &str = "computation ends";
@@ -44,7 +43,7 @@ fn compute(rounds: u64) -> Value {
 }
 
 impl TestEnv {
-    /// Starts a host whose packs have no limit on fuel. Each has the name of its route, whose events select a class.
+    /// Starts hosts whose packs have no limit on fuel. Each has the name of its route, whose events select a class.
     async fn with_packs(names: &[&str], entry: Entry, settings: &[(&'static str, &str)]) -> anyhow::Result<Self> {
         let mut env = Self::prepare("", "").await?;
         env.harness.deployment.host.env.extend(settings.iter().map(|(name, value)| (*name, (*value).to_owned())));
@@ -63,7 +62,7 @@ impl TestEnv {
         env.harness.deployment.host.packs = names.iter().map(write).collect::<anyhow::Result<_>>()?;
         let residency = if entry == Entry::Replay { Residency::Never } else { Residency::Always };
         residency.apply(&mut env.harness.deployment.host);
-        env.harness.restart().await?;
+        env.start_hosts().await?;
         Ok(env)
     }
 
@@ -93,14 +92,21 @@ impl TestEnv {
         Ok(events)
     }
 
-    /// Returns the highest number of guests that have computed at once.
+    fn logs(&self) -> anyhow::Result<Vec<String>> {
+        self.hosts().map(|host| Ok(std::fs::read_to_string(&host.deployment.host.log)?)).collect()
+    }
+
+    /// Returns the highest number of guests that have computed at once on one host.
     fn peak(&self) -> anyhow::Result<i32> {
-        let log = std::fs::read_to_string(&self.harness.deployment.host.log)?;
-        let computing = log.lines().scan(0, |computing, line| {
-            *computing += i32::from(line.contains(BEGINS)) - i32::from(line.contains(ENDS));
-            Some(*computing)
-        });
-        Ok(computing.max().unwrap_or(0))
+        let mut peak = 0;
+        for log in self.logs()? {
+            let mut computing = 0;
+            for line in log.lines() {
+                computing += i32::from(line.contains(BEGINS)) - i32::from(line.contains(ENDS));
+                peak = peak.max(computing);
+            }
+        }
+        Ok(peak)
     }
 
     async fn assert_done_in_one_attempt(&self, events: &[String]) -> anyhow::Result<()> {
@@ -113,6 +119,7 @@ impl TestEnv {
 }
 
 // SCH-6, QCL-6
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
     let settings = &[(SLOTS, "8"), (DEADLINE, "300000")];
@@ -143,18 +150,16 @@ async fn drain_budget_and_slots_bound_the_guests_that_compute() -> anyhow::Resul
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn budget_that_hosts_share_counts_every_segment() -> anyhow::Result<()> {
-    let url = Backend::current().create_database();
-    let settings = [("FOREBAY_DATABASE_URL", url.as_str()), (BUDGET, "2")];
-    let env = TestEnv::with_packs(&["a"], Entry::Response, &settings).await?;
-    env.crowd(Entry::Response, "interactive", 1, compute(0)).await?;
-    env.harness.settle().await?;
-    let resumptions =
-        async |via| env.harness.admin().metric(&format!(r#"forebay_resumptions_total{{pack="a",via="{via}"}}"#)).await;
-    assert_eq!((resumptions("response").await?, resumptions("claim").await?), (Some(0.0), Some(1.0)));
+    let env = TestEnv::with_packs(&["a"], Entry::Response, &[(BUDGET, "2"), (DEADLINE, "300000")]).await?;
+    env.crowd(Entry::Response, "interactive", 8, compute(ENDLESS)).await?;
+    let computing = async || Ok(env.logs()?.concat().matches(BEGINS).count());
+    assert_eq!(wait::until("the loops fill the budget", computing, |computing| *computing >= 2).await?, 2);
+    assert_eq!(count(&env.harness.admin().stats().await?, "runs", "running"), 2);
     Ok(())
 }
 
 // SHR-6
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_gets_its_share_of_the_cores_beside_many_loops() -> anyhow::Result<()> {
     const PIECES: usize = 40;
@@ -162,13 +167,14 @@ async fn tenant_gets_its_share_of_the_cores_beside_many_loops() -> anyhow::Resul
     for entry in [Entry::Claim, Entry::Response] {
         let env = TestEnv::with_packs(&["a", "b"], entry, &[(DEADLINE, "300000")]).await?;
         env.crowd(entry, "interactive", 60, json!({"seq": [{"log": BEGINS}, pieces(4_000, "busy piece")]})).await?;
-        wait::until("the loops fill their slots", async || env.peak(), |peak| *peak >= 48).await?;
+        let computing = async || Ok(env.logs()?.concat().matches(BEGINS).count());
+        wait::until("the loops fill their slots", computing, |computing| *computing >= 48).await?;
         for pack in ["a", "b", "a", "b"] {
             let ops = json!([call("/a"), pieces(PIECES, "quiet piece")]);
             env.assert_done_in_one_attempt(&[env.post("other", pack, "interactive", &ops).await?]).await?;
         }
         // Counts what the loops have computed while a quiet flow was between its first piece and its last.
-        let log = std::fs::read_to_string(&env.harness.deployment.host.log)?;
+        let log = env.logs()?.concat();
         let mut quiet = 0;
         let mut busy = 0;
         for line in log.lines() {
@@ -182,11 +188,15 @@ async fn tenant_gets_its_share_of_the_cores_beside_many_loops() -> anyhow::Resul
 }
 
 // GST-2
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
     let env = TestEnv::with_packs(&["a"], Entry::Response, &[(DEADLINE, "50")]).await?;
-    for event in env.crowd(Entry::Response, "interactive", 8, compute(ENDLESS)).await? {
-        assert_eq!(env.item(&event, 0, |run| run["status"] == "failed").await?["failure"]["class"], "deadline");
+    let host_calls = json!({"repeat": {"times": u32::MAX, "op": "now"}});
+    for op in [compute(ENDLESS), host_calls] {
+        for event in env.crowd(Entry::Response, "interactive", 8, op).await? {
+            assert_eq!(env.item(&event, 0, |run| run["status"] == "failed").await?["failure"]["class"], "deadline");
+        }
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::*;
 
 impl TestEnv {
-    /// Starts a host whose destination `sink` allows `limit` requests at once. An event selects its class with `class`.
+    /// Starts hosts whose destination `sink` allows `limit` requests at once. An event selects its class with `class`.
     async fn with_limit(limit: u32, settings: &str) -> anyhow::Result<Self> {
         let mut env = Self::prepare("", "").await?;
         let api = env.api.address;
@@ -24,7 +24,7 @@ impl TestEnv {
         )?;
         host.packs = vec![pack];
         Residency::Always.apply(host);
-        env.harness.restart().await?;
+        env.start_hosts().await?;
         Ok(env)
     }
 
@@ -47,16 +47,14 @@ impl TestEnv {
 
     /// Waits until the lane `name` satisfies `condition`.
     async fn await_lane(&self, name: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
-        let lanes = async || Ok(self.harness.admin().get("/api/v1/lanes").await?["items"].take());
-        let has_lane = |lanes: &Value| {
-            lanes.as_array().is_some_and(|lanes| lanes.iter().any(|lane| lane["lane"] == name && condition(lane)))
-        };
-        wait::until(name, lanes, has_lane).await.map(drop)
+        let has_lane = |lanes: &Vec<Value>| lanes.iter().any(|lane| lane["lane"] == name && condition(lane));
+        wait::until(name, async || self.lanes().await, has_lane).await.map(drop)
     }
 
     /// Waits for a request to `path`, and returns the number of those to `sink` that preceded it.
     async fn requests_before(&self, path: &str) -> anyhow::Result<usize> {
-        self.await_requests(path, 1).await?;
+        let has_arrived = async || Ok(self.requests.lock().iter().any(|request| request.path == path));
+        wait::until(path, has_arrived, |has_arrived| *has_arrived).await?;
         let requests = self.requests.lock();
         let earlier = requests.iter().take_while(|request| request.path != path);
         Ok(earlier.filter(|request| request.path.starts_with("/sink/")).count())
@@ -79,10 +77,11 @@ async fn run_behind_a_backlog_is_replayed_at_most_once() -> anyhow::Result<()> {
 }
 
 // QCL-7, STP-2
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -> anyhow::Result<()> {
     const LIMIT: usize = 2;
-    let runs = size("FOREBAY_BACKLOG_RUNS", 300)?;
+    let runs = size("FOREBAY_BULK_RUNS", 300)?;
     let env = TestEnv::with_limit(LIMIT as u32, "").await?;
     let latch = env.hold("/sink/bulk/0/ok");
     env.start_backlog("bulk", runs, &repeat("bulk", 1, &["sink"])).await?;
@@ -100,23 +99,32 @@ async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -
 }
 
 // STP-16
+#[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_run_and_message_get_in_within_one_turn_of_each_long_run() -> anyhow::Result<()> {
-    // The third turn of each run has the steps 32 to 47.
+    const LONG_RUNS: usize = 3;
+    // The third turn of a run has the steps 32 to 47.
     let (held_step, turn_end) = (35, 48);
-    let env = TestEnv::with_limit(1, "").await?;
-    let latch = env.hold(&format!("/sink/long/{held_step}/ok"));
-    env.send("long", repeat("long", 1_000, &["sink"])).await?;
-    env.await_requests(&format!("/sink/long/{held_step}/ok"), 1).await?;
+    let env = TestEnv::with_limit(LONG_RUNS as u32, "").await?;
+    let held = format!("/sink/long/{held_step}/ok");
+    let latch = env.hold(&held);
+    for key in 0..LONG_RUNS {
+        env.send(&key.to_string(), repeat("long", 1_000, &["sink"])).await?;
+    }
+    env.await_requests(&held, LONG_RUNS).await?;
 
+    // A run that begins its next turn keeps its permit, so the newcomers get none unless they go first.
+    let _next_turn = env.hold(&format!("/sink/long/{turn_end}/ok"));
     env.send("new", repeat("new", 1, &["sink"])).await?;
     env.await_lane("demo/sink", |lane| lane["pending"] == 1).await?;
     let message = json!({"messages": [{"destination": "sink", "body": 1}]});
     env.harness.admin().post("/api/v1/messages?tenant=demo", message).await?;
     env.await_lane("demo/sink", |lane| lane["pending"] == 2).await?;
     latch.open();
-    assert_eq!(env.requests_before("/sink/new/0/ok").await?, turn_end);
-    assert_eq!(env.requests_before("/sink").await?, turn_end + 1);
+    for path in ["/sink/new/0/ok", "/sink"] {
+        // The requests with the other permits can reach the API earlier.
+        assert!(env.requests_before(path).await? <= LONG_RUNS * (turn_end + 1), "{path}");
+    }
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use http::HeaderMap;
 use http::header::RETRY_AFTER;
 
 use super::*;
+use crate::flows::await_one_remote_shard;
 
 struct Hosts([TestEnv; 2]);
 
@@ -14,9 +15,7 @@ impl Hosts {
         let start = async || TestEnv::with_api_settings(api_settings, &settings).await;
         let hosts = Self([start().await?, start().await?]);
         for host in &hosts.0 {
-            let shards = async || Ok(host.harness.admin().get("/api/v1/lanes").await?["remote_shards"].take());
-            let has_one = |remote: &Value| remote.as_array().is_some_and(|remote| remote.len() == 1);
-            wait::until("each host owns a shard", shards, has_one).await?;
+            await_one_remote_shard(&host.harness).await?;
         }
         Ok(hosts)
     }
@@ -103,32 +102,4 @@ async fn pause_and_retry_after_stop_the_steps_of_both_hosts() -> anyhow::Result<
     hosts.0[0].answer("/api/", Reply::Custom { status: StatusCode::TOO_MANY_REQUESTS, headers, body: "".into() });
     hosts.0[1].forebay("lane set api open").await?;
     hosts.await_queued(runs, |lane| lane["gate"] == "open" && lane["throttled_until"].is_string()).await
-}
-
-// STP-17
-#[apply(local_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn rate_limit_covers_the_steps_of_both_hosts() -> anyhow::Result<()> {
-    const LIMIT: usize = 3;
-    let hosts = Hosts::start(&format!("rate_limit = '{LIMIT}/h'")).await?;
-    let mut events = Vec::new();
-    for (key, host) in hosts.0.iter().cycle().take(8).enumerate() {
-        events.push(host.send(&key.to_string(), repeat("loop", ENDLESS, &["api"])).await?);
-    }
-    for event in &events {
-        hosts.0[0].item(event, 0, |run| run["status"] == "waiting").await?;
-    }
-    let pending = async || {
-        let mut pending = 0;
-        for host in &hosts.0 {
-            let lane = host.harness.admin().get("/api/v1/lanes?destination=api").await?["items"][0].take();
-            if lane["throttled_until"].is_string() {
-                pending += lane["pending"].as_u64().unwrap_or(0);
-            }
-        }
-        Ok(pending)
-    };
-    wait::until("all steps wait for the limit", pending, |pending| *pending == 8).await?;
-    assert!(hosts.sent("/api/").iter().sum::<usize>() <= LIMIT, "{:?}", hosts.sent("/api/"));
-    Ok(())
 }

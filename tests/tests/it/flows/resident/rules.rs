@@ -1,0 +1,215 @@
+//! The rules that hold for every step, however it is sent. Each test has one host on SQLite, and two on a server.
+//!
+//! `backlogs` has the order of a lane, and `slots` the rules for executing.
+
+use super::*;
+
+/// Returns `count` requests to `/DESTINATION/NAME/INDEX/ok`.
+fn calls(destination: &str, name: &str, count: usize) -> Vec<Value> {
+    (0..count).map(|index| json!({"to": destination, "path": format!("/{name}/{index}/ok")})).collect()
+}
+
+/// Waits until `host` has `count` requests of the tenant in flight, and keeps further ones back for `reason`.
+async fn await_in_flight(host: &Harness, count: u64, reason: &str) -> anyhow::Result<()> {
+    let is_reached = |lanes: &Vec<Value>| {
+        total(lanes, "in_flight_messages") == count && lanes.iter().any(|lane| lane["blocked_by"] == reason)
+    };
+    wait::until(reason, async || lanes_of(host).await, is_reached).await.map(drop)
+}
+
+impl TestEnv {
+    async fn with_hosts(api_settings: &str, settings: &[(&'static str, &str)]) -> anyhow::Result<Self> {
+        let mut env = Self::prepare_defaults(&format!("deadline_ms = 300_000\n{api_settings}"), "").await?;
+        env.harness.deployment.host.env.extend(settings.iter().map(|(name, value)| (*name, (*value).to_owned())));
+        env.start_hosts().await?;
+        Ok(env)
+    }
+
+    /// Starts runs until each host has begun one, and returns their events. `ops` gets a name that is unique to the run.
+    async fn start_on_each_host(&self, tenant: &str, ops: impl Fn(&str) -> Value) -> anyhow::Result<Vec<String>> {
+        let mut events = Vec::new();
+        for host in self.hosts() {
+            // Either host may claim a new run.
+            loop {
+                let name = format!("run{}", u64::from_be_bytes(Env::system().id_entropy()[..8].try_into()?));
+                let body = json!({"key": name, "ops": [{"log": name}, {"seq": ops(&name)}]});
+                let path = format!("/in/{tenant}/ordered");
+                let response = forebay_testkit::http::post(host.deployment.host.intake, &path, &body).await?;
+                let event = event_ids(&response)?.remove(0);
+                self.item(&event, 0, |run| run["step_count"].as_u64() > Some(0)).await?;
+                events.push(event);
+                if std::fs::read_to_string(&host.deployment.host.log)?.contains(&name) {
+                    break;
+                }
+            }
+        }
+        Ok(events)
+    }
+
+    /// Waits until `count` steps are queued, in lanes that all satisfy `condition`.
+    async fn await_queued(&self, count: usize, condition: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
+        let are_queued = |lanes: &Vec<Value>| {
+            total(lanes, "pending") == count as u64 && lanes.iter().all(|lane| lane["pending"] == 0 || condition(lane))
+        };
+        wait::until("the steps are queued", async || self.lanes().await, are_queued).await.map(drop)
+    }
+}
+
+// STP-4, STP-10, STP-17
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_was_sent_is_known_after_a_crash() -> anyhow::Result<()> {
+    let mut env = TestEnv::with_hosts("", &[]).await?;
+    // With two hosts, one of the destinations is away from its home shard.
+    let once = |to: &str| json!({"to": to, "path": "/hang", "report_uncertain": true});
+    let events = env.start_on_each_host(TENANT, |_| json!([call("/a"), {"join": [once("api"), once("api1")]}])).await?;
+    env.await_requests("/api/hang", events.len()).await?;
+    env.await_requests("/api1/hang", events.len()).await?;
+    if let Some(peer) = &mut env.peer {
+        peer.kill().await?;
+    }
+    env.crash().await?;
+    for event in &events {
+        assert_eq!(env.results(event).await?, ["200 a", "error uncertain", "error uncertain"]);
+    }
+    assert_eq!(env.sent("/").0, 3 * events.len());
+    Ok(())
+}
+
+// LAN-9, STP-17
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn configured_limit_on_messages_covers_all_hosts() -> anyhow::Result<()> {
+    let env = TestEnv::with_hosts("in_flight_messages = 3", &[]).await?;
+    let latch = env.hold("/api/");
+    let events = env.start_on_each_host(TENANT, |name| json!([{"join": calls("api", name, 5)}])).await?;
+    env.await_queued(5 * events.len() - 3, |lane| lane["blocked_by"] == "lane_full").await?;
+    env.await_requests("/api/", 3).await?;
+    assert_eq!(env.sent("/").0, 3);
+    latch.open();
+    env.await_requests("/api/", 5 * events.len()).await
+}
+
+// STP-10
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn limit_on_bytes_holds_on_each_host() -> anyhow::Result<()> {
+    let env = TestEnv::with_hosts("in_flight_mib = 1", &[]).await?;
+    let upload = json!({"method": "POST", "path": "/hang", "body": "x".repeat(200_000)});
+    for _ in 0..2 {
+        env.start_on_each_host(TENANT, |_| json!([{"repeat": {"times": 4, "width": 4, "op": upload}}])).await?;
+    }
+    for host in env.hosts() {
+        await_in_flight(host, 5, "lane_full").await?;
+    }
+    assert!(env.sent("/").0 <= 5 * env.hosts().count());
+    Ok(())
+}
+
+// STP-10, STP-17
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn rate_limit_covers_all_hosts() -> anyhow::Result<()> {
+    let env = TestEnv::with_hosts("rate_limit = '3/h'", &[]).await?;
+    let events = env.start_on_each_host(TENANT, |name| repeat(name, ENDLESS, &["api"])).await?;
+    env.await_queued(events.len(), |lane| lane["throttled_until"].is_string()).await?;
+    assert!(env.sent("/").0 <= 3, "{:?}", env.sent("/"));
+    Ok(())
+}
+
+// STP-10
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_steps_open_the_circuit_of_each_host() -> anyhow::Result<()> {
+    let env = TestEnv::with_hosts("", &[]).await?;
+    env.answer("/api/", Reply::Status(StatusCode::INTERNAL_SERVER_ERROR));
+    env.start_on_each_host(TENANT, |name| json!([{"join": calls("api", name, 100)}])).await?;
+    for host in env.hosts() {
+        await_in_flight(host, 0, "circuit_open").await?;
+    }
+    Ok(())
+}
+
+// STP-10, STP-17, TEN-10
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn gate_and_hold_stop_the_loops_of_all_hosts() -> anyhow::Result<()> {
+    let env = TestEnv::with_hosts("", &[]).await?;
+    let events = env.start_on_each_host(TENANT, |name| repeat(name, ENDLESS, &["api"])).await?;
+    env.forebay("lane set api paused").await?;
+    env.await_queued(events.len(), |lane| lane["gate"] == "paused").await?;
+    env.forebay("lane set api open").await?;
+
+    env.await_direct_steps().await?;
+    env.forebay("tenant set demo --state disabled").await?;
+    // Either a run is held after a response, or its next step is.
+    let stopped = async || {
+        let mut stopped = 0;
+        for event in &events {
+            stopped += u64::from(env.harness.admin().event(event).await?["runs"][0]["queued_for"] == "hold");
+        }
+        let mut lanes = env.lanes().await?;
+        lanes.retain(|lane| lane["blocked_by"] == "lane_paused");
+        Ok(stopped + total(&lanes, "pending"))
+    };
+    wait::until("every loop has stopped", stopped, |stopped| *stopped == events.len() as u64).await?;
+    let sent = env.sent("/api/").0;
+    for event in env.start_on_each_host("other", |name| repeat(name, 5, &["api1"])).await? {
+        assert_eq!(env.results(&event).await?, ["5"]);
+    }
+    assert_eq!(env.sent("/api/"), (sent, sent));
+    Ok(())
+}
+
+// DRR-1, STP-10
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_with_a_slow_api_holds_its_weighted_share_of_each_host() -> anyhow::Result<()> {
+    // Each request has a connection, and memory for its response. A tenant may hold three times what remains free,
+    // multiplied by its weight.
+    for (weight, share) in [(1, 12), (5, 15)] {
+        let env = TestEnv::with_hosts("", &[("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "16")]).await?;
+        // A host applies its own change at once.
+        for host in env.hosts() {
+            env.forebay(&format!("tenant set demo --weight {weight} --admin http://{}", host.deployment.host.admin))
+                .await?;
+        }
+        let _latches = [env.hold("/api/slow/"), env.hold("/api1/slow/")];
+        let slow = [calls("api", "slow", 10), calls("api1", "slow", 10)].concat();
+        env.start_on_each_host(TENANT, |_| json!([{"join": slow}])).await?;
+        for host in env.hosts() {
+            await_in_flight(host, share, "capacity").await?;
+        }
+        for event in env.start_on_each_host("other", |name| repeat(name, 5, &["api"])).await? {
+            assert_eq!(env.results(&event).await?, ["5"]);
+        }
+        let sent = env.sent("/api/slow/").0 + env.sent("/api1/slow/").0;
+        assert_eq!(sent as u64, share * env.hosts().count() as u64);
+    }
+    Ok(())
+}
+
+// LAN-1, STP-16
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn ordered_lane_keeps_its_order_beside_steps() -> anyhow::Result<()> {
+    const MESSAGES: usize = 20;
+    let env = TestEnv::with_hosts("ordering = 'exact'", &[]).await?;
+    env.start_on_each_host(TENANT, |name| repeat(name, ENDLESS, &["api"])).await?;
+    let hosts = Vec::from_iter(env.hosts());
+    for number in 0..MESSAGES {
+        let message = json!({"destination": "api", "ordering_key": "k", "body": number});
+        hosts[number % hosts.len()]
+            .admin()
+            .post("/api/v1/messages?tenant=demo", json!({"messages": [message]}))
+            .await?;
+    }
+    let received = async || {
+        let requests = env.requests.lock();
+        let messages = requests.iter().filter(|request| request.path == "/api");
+        messages.map(|message| Ok(serde_json::from_slice(&message.body)?)).collect::<anyhow::Result<Vec<usize>>>()
+    };
+    let received = wait::until("all messages arrive", received, |received| received.len() >= MESSAGES).await?;
+    assert_eq!(received, Vec::from_iter(0..MESSAGES));
+    Ok(())
+}
