@@ -12,10 +12,12 @@ use forebay_core::model::step::StepCall;
 use forebay_platform::env::{self, Env};
 use forebay_platform::offload;
 use forebay_platform::outbound::BodyError;
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::{AttemptTrace, Payload};
 use forebay_tenants::{Access, Exchange, Reply, ReplyBody, SignedBody};
 use http::header::LOCATION;
 use http::{HeaderMap, Method, StatusCode, Uri};
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout_at;
@@ -32,12 +34,17 @@ use crate::blobs::{AttachError, Blobs, Unavailable};
 const UNFINISHED_WRITES_MAX: u32 = 3;
 /// Longest wait for the memory to decode a response.
 const WINDOW_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The part of a response that may be buffered without a permit. The limit on messages in flight bounds the total.
+pub(super) const SMALL_RESPONSE_BYTES: u64 = 64 * 1024;
 
 /// One attempt in progress.
 pub(super) struct Attempt<'a> {
     pub(super) destination: &'a Destination,
     pub(super) timer: Timer,
     pub(super) blobs: Option<&'a Arc<Blobs>>,
+    /// The memory for the large responses of all attempts, and what this one holds of it.
+    pub(super) response_memory: &'a Arc<FairSemaphore>,
+    pub(super) response_permit: Mutex<Option<FairPermit>>,
     pub(super) access: &'a Access,
     pub(super) identity: Identity<'a>,
     pub(super) payload: &'a Payload,
@@ -170,6 +177,20 @@ impl Attempt<'_> {
         }
         let _pause = self.timer.pause();
         timeout_at(env::deadline(WINDOW_WAIT_MAX), reply.body.reserve()).await.map_err(|_| Unavailable::Busy)
+    }
+
+    /// Waits for the memory to buffer up to `bytes_max` of a body, if it has turned out not to be small (SHR-9).
+    ///
+    /// TCP holds the server back meanwhile, so the wait is not the destination's time. It needs no limit, because each
+    /// holder has a running timer or waits for the store.
+    pub(super) async fn reserve_response(&self, body: &mut ReplyBody<'_>, bytes_max: u64) {
+        if body.buffered_bytes() <= SMALL_RESPONSE_BYTES {
+            return;
+        }
+        let bytes = body.remaining_bytes().unwrap_or(bytes_max).min(bytes_max);
+        let _pause = self.timer.pause();
+        let permit = self.response_memory.acquire(Some(self.identity.tenant), bytes).await;
+        *self.response_permit.lock() = Some(permit);
     }
 
     /// Returns the report for a failure of the host's storage, after which the request can safely be repeated (BLB-6).

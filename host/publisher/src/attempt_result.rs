@@ -38,6 +38,7 @@ use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::ConnectError;
+use forebay_platform::semaphore::FairPermit;
 use forebay_tenants::MatchedRule;
 
 use super::message::ClaimedMessage;
@@ -55,6 +56,8 @@ pub(super) struct AttemptReport {
     pub(super) response: Bytes,
     /// What a step ends with if the attempt was accepted, or else if no attempt is left.
     pub(super) step_outcome: Option<StepOutcome>,
+    /// Covers the memory of `step_outcome`, if that is large.
+    pub(super) response_permit: Option<FairPermit>,
     /// Time for which the server has asked to hold back this message.
     pub(super) delay: Option<Duration>,
     /// Whether the result says nothing about the destination, because another host or the object store has caused it.
@@ -71,6 +74,7 @@ impl From<AttemptResult> for AttemptReport {
             result,
             response: Bytes::new(),
             step_outcome: None,
+            response_permit: None,
             delay: None,
             is_unrelated: false,
             is_last: false,

@@ -21,6 +21,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
+use forebay_core::lanes::Load;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
@@ -206,7 +207,7 @@ impl Engine {
             let now = latest.now(&*self.env.clock);
             let error = match self.store.messages().admit(lease, requests.to_vec(), now).await {
                 Ok(admissions) if !unconfirmed => return Ok(admissions),
-                Ok(admissions) => match self.reconcile(requests, admissions).await {
+                Ok(admissions) => match self.reconcile(lease, requests, admissions).await {
                     Ok(admissions) => return Ok(admissions),
                     Err(error) => error,
                 },
@@ -231,6 +232,7 @@ impl Engine {
     /// shard's owner admits, and the retry was not fenced.
     async fn reconcile(
         &self,
+        lease: ShardLease,
         requests: &[AdmissionRequest],
         mut admissions: Vec<Admission>,
     ) -> Result<Vec<Admission>, StoreError> {
@@ -240,7 +242,7 @@ impl Engine {
             .filter(|(_, admission)| **admission == Admission::Stale)
             .map(|(request, _)| request.id)
             .collect();
-        let entries = self.store.messages().witnessed_entries(&moved).await?;
+        let entries = self.store.messages().witnessed_entries(lease.shard, &moved).await?;
         let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
         for (request, admission) in requests.iter().zip(&mut admissions) {
             if let Some(entry) = entries.get(&request.id)
@@ -347,19 +349,18 @@ impl Engine {
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load, gone };
         let error = report.error();
-        let AttemptReport { result, response, step_outcome, .. } = report;
-        let outcome = result.outcome();
+        let outcome = report.result.outcome();
         let record = OutcomeRecord {
             id: *id,
             generation: claim.message.generation(),
             attempt,
             after,
             uncertain: matches!(outcome, Outcome::Unknown),
-            refunded: !result.consumes_attempt(),
-            status: result.status(),
+            refunded: !report.result.consumes_attempt(),
+            status: report.result.status(),
             error,
-            trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response }),
-            step_outcome,
+            trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response: report.response }),
+            step_outcome: report.step_outcome,
             ended_at: finished_at,
         };
         if let Some(error) = &record.error
@@ -369,8 +370,26 @@ impl Engine {
             tracing::warn!(attempt, %error, "delivery attempt failed");
         }
         span.conclude(&outcome, &record);
-        let mut finished =
-            FinishedAttempt { claim, lease, record, may_be_recorded: false, claim_result, finished_at, span };
+        let finished = FinishedAttempt {
+            claim,
+            lease,
+            record,
+            may_be_recorded: false,
+            claim_result,
+            finished_at,
+            span,
+            _response_permit: report.response_permit,
+        };
+        self.offer(finished, step, load).await
+    }
+
+    /// Offers the response of a `step` to its run. Returns what is to be recorded, or `None` if the run has recorded it.
+    async fn offer(
+        &self,
+        mut finished: FinishedAttempt,
+        step: Option<(WorkItemId, u32)>,
+        load: Load,
+    ) -> Option<FinishedAttempt> {
         // A step that takes over the permits reports this attempt as healthy, which the last of its failures is not.
         if let Some(((run, number), runs)) = step.zip(self.runs.get())
             && finished.record.response().is_some()

@@ -8,7 +8,7 @@ use forebay_store::BlobOrigin;
 use forebay_tenants::{Reply, ReplyBody};
 use futures_util::stream;
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, SMALL_RESPONSE_BYTES};
 use crate::blobs::{NewBlob, Unavailable, WriteError};
 
 /// The reason why a flow does not get a body.
@@ -30,13 +30,19 @@ pub(super) async fn read_body(
     let is_forced = call.options.store && reply.status.is_success();
     let is_large = reply.body.remaining_bytes().is_some_and(|bytes| bytes > call.response_bytes_max);
     if !is_forced && !is_large {
-        let filled = attempt.fill(&mut reply.body, call.response_bytes_max).await;
-        if filled.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)? {
+        fill(attempt, &mut reply.body, SMALL_RESPONSE_BYTES.min(call.response_bytes_max)).await?;
+        attempt.reserve_response(&mut reply.body, call.response_bytes_max).await;
+        if fill(attempt, &mut reply.body, call.response_bytes_max).await? {
             return Ok(None);
         }
     }
     // Boxed, so that other attempts do not carry its state.
     Box::pin(store(attempt, call, &mut reply.body)).await.map(Some)
+}
+
+/// Buffers the body until it ends or exceeds `bytes_max`, and returns `true` if all of it fits.
+async fn fill(attempt: &Attempt<'_>, body: &mut ReplyBody<'_>, bytes_max: u64) -> Result<bool, ReadError> {
+    attempt.fill(body, bytes_max).await.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)
 }
 
 async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>) -> Result<Blob, ReadError> {
@@ -60,9 +66,10 @@ async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>)
     // The timer runs only while the writer waits for a chunk.
     let chunks = stream::try_unfold((body, timer.pause()), |(body, pause)| async move {
         drop(pause);
-        let filled = attempt.fill(body, body.lookahead_bytes()).await;
-        filled.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)?;
+        fill(attempt, body, body.lookahead_bytes()).await?;
         let chunk: Option<Bytes> = body.chunk().await.map_err(ReadError::Body)?;
+        // The writer has its own bound on memory, and a download can take long.
+        drop(attempt.response_permit.lock().take());
         Ok(chunk.map(|chunk| (chunk, (body, timer.pause()))))
     });
     blobs.write(new, chunks).await.map_err(|error| match error {

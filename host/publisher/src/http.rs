@@ -23,12 +23,14 @@ use forebay_core::model::names::TenantName;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{ConnectError, DecodedBody, Dialer, Pool, PoolLimits, find_cause, root_cause};
 use forebay_platform::secrets::Secret;
+use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::Payload;
 use forebay_tenants::{Access, ExchangeError, Judgement};
 use http::{HeaderMap, Response};
 use http_body_util::{Either, Full};
 use hyper_util::client::legacy::Error;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 
 use super::attempt::Attempt;
@@ -63,15 +65,22 @@ pub(super) struct HttpAdapter {
     /// The client for requests outside the base URL, unless that is this one.
     outside: Option<Arc<HttpAdapter>>,
     blobs: Option<Arc<Blobs>>,
+    response_memory: Arc<FairSemaphore>,
     env: Env,
 }
 
 impl HttpAdapter {
-    /// Creates an adapter.
-    pub(super) fn new(dialer: Dialer, tls: ClientConfig, limits: PoolLimits, env: Env) -> Self {
+    /// Creates an adapter whose steps buffer their large responses within `response_memory`.
+    pub(super) fn new(
+        dialer: Dialer,
+        tls: ClientConfig,
+        limits: PoolLimits,
+        response_memory: Arc<FairSemaphore>,
+        env: Env,
+    ) -> Self {
         let keep_alive = Pool::new(dialer.clone(), tls.clone(), limits);
         let single_use = Pool::new(dialer.clone(), tls, PoolLimits { idle_connections_max: 0, ..limits });
-        Self { keep_alive, single_use, dialer, outside: None, blobs: None, env }
+        Self { keep_alive, single_use, dialer, outside: None, blobs: None, response_memory, env }
     }
 
     /// Sends the requests that are outside their destination's base URL through `outside`.
@@ -109,6 +118,8 @@ impl HttpAdapter {
             destination,
             timer: Timer::start(timeout_of(&payload, destination)),
             blobs: self.blobs.as_ref(),
+            response_memory: &self.response_memory,
+            response_permit: Mutex::default(),
             access,
             identity: Identity { tenant, idempotency_header: &destination.idempotency_header, secrets },
             payload: &payload,
@@ -147,7 +158,8 @@ impl HttpAdapter {
             return AttemptReport { rule, ..result.into() };
         }
         if let Some(call) = call {
-            return AttemptReport { rule, ..step::conclude(&attempt, call, reply, verdict).await };
+            let report = step::conclude(&attempt, call, reply, verdict).await;
+            return AttemptReport { rule, response_permit: attempt.response_permit.into_inner(), ..report };
         }
         // The outcome is decided. Reading the body lets the connection be reused, unless it is long or slow.
         // That is not worth waiting for memory.

@@ -61,10 +61,12 @@ pub use direct::{ClaimedSteps, StepPermit};
 use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations};
 use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{self, ClientOptions, Dialer, Guard, PoolLimits};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::Secrets;
+use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{ShardId, ShardLease, Store};
 use forebay_tenants::{Access, Tenants};
 use http::HttpAdapter;
@@ -87,6 +89,8 @@ pub struct PublishOptions {
     pub in_flight_max: usize,
     /// The same for the total size of their bodies and headers, in bytes.
     pub in_flight_bytes_max: u64,
+    /// Memory for the large responses of steps until they are recorded, in bytes.
+    pub response_bytes_max: usize,
     /// Settings for connections to destinations.
     pub outbound: ClientOptions,
     /// Replaces `outbound.allow_networks` for tenants' own destinations, and for the `hosts` of packs.
@@ -135,7 +139,8 @@ impl Publisher {
         tenants: Tenants,
         env: Env,
     ) -> Result<Self, String> {
-        Self::with_adapter(options, destinations, store, env, move |http, destination| {
+        let directory = tenants.resources().tenants().clone();
+        Self::with_adapter(options, destinations, store, directory, env, move |http, destination| {
             Box::new(HttpDestination { http, secrets: secrets.clone(), tenants: tenants.clone(), destination })
         })
     }
@@ -144,15 +149,18 @@ impl Publisher {
         options: PublishOptions,
         destinations: &Destinations,
         store: Store,
+        tenants: TenantDirectory,
         env: Env,
         adapter: impl Fn(Arc<HttpAdapter>, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
     ) -> Result<Self, String> {
         let ClientOptions { allow_networks, ca_file, deny_addresses, pool, proxy } = &options.outbound;
         let tls = outbound::client_config("publish.ca_file", ca_file.as_deref())?;
+        let response_memory = FairSemaphore::new(options.response_bytes_max, tenants);
         let client = |networks: &[String]| -> Result<_, String> {
             let guard = Guard::new(networks, deny_addresses)?;
             let dialer = Dialer::new(guard, proxy.clone());
-            Ok(HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()).with_blobs(options.blobs.clone()))
+            let adapter = HttpAdapter::new(dialer, tls.clone(), *pool, Arc::clone(&response_memory), env.clone());
+            Ok(adapter.with_blobs(options.blobs.clone()))
         };
         let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
         let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));

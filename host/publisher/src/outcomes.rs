@@ -10,6 +10,7 @@ use std::sync::Arc;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
+use forebay_platform::semaphore::FairPermit;
 use forebay_store::{OutcomeRecord, ShardId, ShardLease, Store, StoreError};
 use futures_util::future::join;
 use parking_lot::Mutex;
@@ -38,6 +39,8 @@ pub(super) struct FinishedAttempt {
     /// Upper bound on the time at which the attempt finished.
     pub(super) finished_at: Timestamp,
     pub(super) span: AttemptSpan,
+    /// Covers the memory of a large response in `record`.
+    pub(super) _response_permit: Option<FairPermit>,
 }
 
 impl FinishedAttempt {
@@ -163,7 +166,7 @@ impl OutcomeRecorder {
             let result = self.store.messages().record_outcomes(lease, records.clone(), now).await;
             let error = match result {
                 Ok(applied) if !unconfirmed => return Ok(applied),
-                Ok(applied) => match self.reconcile(&records, applied).await {
+                Ok(applied) => match self.reconcile(lease.shard, &records, applied).await {
                     Ok(applied) => return Ok(applied),
                     Err(error) => error,
                 },
@@ -177,12 +180,17 @@ impl OutcomeRecorder {
     }
 
     /// After an unconfirmed write, treats an outcome as applied if its row already has the expected state.
-    async fn reconcile(&self, records: &[OutcomeRecord], mut applied: Vec<bool>) -> Result<Vec<bool>, StoreError> {
+    async fn reconcile(
+        &self,
+        shard: ShardId,
+        records: &[OutcomeRecord],
+        mut applied: Vec<bool>,
+    ) -> Result<Vec<bool>, StoreError> {
         if applied.iter().all(|applied| *applied) {
             return Ok(applied);
         }
         let ids: Vec<MessageId> = records.iter().map(|record| record.id).collect();
-        let entries = self.store.messages().witnessed_entries(&ids).await?;
+        let entries = self.store.messages().witnessed_entries(shard, &ids).await?;
         let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
         for (record, applied) in records.iter().zip(&mut applied) {
             let attempt = record.attempt - u32::from(record.refunded);

@@ -13,7 +13,7 @@ use forebay_platform::outbound::BodyError;
 use forebay_tenants::Reply;
 use http::header::SET_COOKIE;
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, SMALL_RESPONSE_BYTES};
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::download::{ReadError, read_body};
 
@@ -36,6 +36,9 @@ pub(super) async fn conclude(
     if is_final || !(is_retried || is_doubtful || reply.unfollowed.is_some()) {
         return read(attempt, call, reply).await;
     }
+    // An error or a timeout recurs in the second read.
+    let _ = attempt.timer.limit(reply.body.fill(SMALL_RESPONSE_BYTES.min(call.response_bytes_max))).await;
+    attempt.reserve_response(&mut reply.body, call.response_bytes_max).await;
     let body = attempt.timer.limit(reply.body.fill(call.response_bytes_max)).await;
     let mut report = attempt.report(&reply, verdict);
     if reply.hop.is_retrieval || reply.unfollowed.is_some() && reply.hop.becomes_get(status) {
@@ -92,5 +95,8 @@ async fn into_response(attempt: &Attempt<'_>, reply: Reply<'_>, blob: Option<Blo
         .map(|(name, value)| Header { name: name.to_string(), value: Bytes::copy_from_slice(value.as_bytes()) })
         .collect();
     let body = if blob.is_some() { Bytes::new() } else { reply.body.into_bytes().await };
+    if let Some(permit) = &mut *attempt.response_permit.lock() {
+        permit.shrink_to(body.len() as u64);
+    }
     StepResponse { status: reply.status.as_u16(), headers, body, blob, redirected_to: reply.redirected_to }
 }

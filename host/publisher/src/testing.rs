@@ -22,6 +22,7 @@ pub fn options(in_flight_max: usize) -> PublishOptions {
     PublishOptions {
         in_flight_max,
         in_flight_bytes_max: 64 << 20,
+        response_bytes_max: 64 << 20,
         outbound: ClientOptions {
             allow_networks: vec!["127.0.0.0/8".to_owned()],
             ca_file: None,
@@ -45,7 +46,7 @@ pub fn start(
 ) -> Publisher {
     // Payloads are never loaded, so bytes need no limit.
     let options = PublishOptions { in_flight_bytes_max: u64::MAX, ..options(in_flight_max) };
-    Publisher::with_adapter(options, destinations, store, env, move |_, _| Box::new(stub.clone()))
+    Publisher::with_adapter(options, destinations, store, Default::default(), env, move |_, _| Box::new(stub.clone()))
         .expect("the options are valid")
 }
 

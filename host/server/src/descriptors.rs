@@ -24,8 +24,8 @@ const ADMIN_CONNECTIONS_MAX: usize = 1_024;
 /// Range of the limit on idle connections to tenants' own destinations.
 const TENANT_CONNECTIONS_MIN: usize = 256;
 const TENANT_CONNECTIONS_MAX: usize = 8_192;
-/// The fewest messages in flight that a host allows by default, and what it must have for each further one. A response
-/// takes up to 1 MiB by default, so slow APIs leave most of the memory and descriptors to everything else.
+/// The fewest messages in flight that a host allows by default, and what it must have for each further one. Slow APIs thus
+/// leave most of the memory and descriptors to everything else.
 const IN_FLIGHT_MIN: usize = 512;
 const MEMORY_PER_MESSAGE: u64 = 4 << 20;
 const DESCRIPTORS_PER_MESSAGE: usize = 8;

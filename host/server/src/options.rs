@@ -39,6 +39,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const GUEST_INSTANCES_MAX: u32 = 128;
 /// By default, guests get this part of the machine. One guest may exceed it, and pool slots keep up to as much again.
 const GUEST_MEMORY_DIVISOR: u64 = 4;
+/// Large responses get at most this part of the machine. Each is copied several times on its way into the journal.
+const RESPONSE_MEMORY_DIVISOR: u64 = 32;
 /// Holds about as many TypeScript runs as a lane can have requests in flight.
 const RESIDENT_BYTES_DEFAULT_MAX: u64 = 1 << 30;
 /// Interval at which a shard looks for new messages when no notification arrives.
@@ -113,9 +115,11 @@ fn guest_budget(config: &Config) -> u64 {
 }
 
 pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2], blobs: Arc<Blobs>) -> PublishOptions {
+    let affordable = usize::try_from(env::memory_limit() / RESPONSE_MEMORY_DIVISOR).unwrap_or(usize::MAX);
     PublishOptions {
         in_flight_max: ConnectionLimits::current(config).in_flight,
         in_flight_bytes_max: config.memory.publish_bytes() as u64,
+        response_bytes_max: config.memory.publish_bytes().min(affordable),
         outbound: outbound(config, deny_addresses),
         tenant_networks: config.publish.tenant_networks.clone(),
         tenant_connections_max: ConnectionLimits::current(config).tenant_destinations,

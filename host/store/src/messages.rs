@@ -217,8 +217,13 @@ impl Messages<'_> {
     }
 
     /// Like [`Messages::entries`](crate::handles::Messages::entries), but witnessed, so that an index may be changed to match the result.
-    pub async fn witnessed_entries(self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
-        self.store.query_witnessed("message_entries", ids.iter().map(|&id| query!(ENTRIES, id)).collect()).await
+    ///
+    /// Omits the messages that have moved out of `shard`.
+    pub async fn witnessed_entries(self, shard: ShardId, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
+        let queries = ids.iter().map(|&id| query!(ENTRIES, id)).collect();
+        // With the shard in the statement, a planner could choose the index of the feed.
+        let rows: Vec<PlacedEntry> = self.store.query_witnessed("message_entries", queries).await?;
+        Ok(rows.into_iter().filter(|row| row.shard == shard).map(|row| row.entry).collect())
     }
 
     /// Returns a page of `publishing` entries, ordered by id. Used to recover attempts for which a previous owner
@@ -292,7 +297,15 @@ const PUBLISHING: &str = "
     SELECT {message_entry} FROM message WHERE shard = :shard AND state = {message_publishing} AND id > :after
     ORDER BY id LIMIT :limit";
 
-const ENTRIES: &str = "SELECT {message_entry} FROM {batch} {join} message ON id = :id";
+const ENTRIES: &str = "SELECT {message_entry}, shard FROM {batch} {join} message ON id = :id";
+
+/// A row of [`ENTRIES`].
+struct PlacedEntry {
+    shard: ShardId,
+    entry: MessageEntry,
+}
+
+from_row!(|row| PlacedEntry { shard, entry: row.read()? });
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,

@@ -51,6 +51,22 @@ impl Partitions {
         }
     }
 
+    /// Returns the home shard of a step that is stored in `shard`, if its destination no longer allows it to be there.
+    ///
+    /// Every spread allows the home shard, so hosts with different settings cannot pass a step back and forth.
+    pub(crate) fn home_if_misplaced(
+        &self,
+        tenant: &TenantName,
+        destination: &DestinationName,
+        shard: ShardId,
+        shards: u16,
+    ) -> Option<ShardId> {
+        let spread = self.spread_of(destination);
+        let home = shard_of(tenant, destination, shards);
+        let offset = (shard.0 + shards - home.0) % shards;
+        if spread.keeps_steps_local || offset < spread.partitions { None } else { Some(home) }
+    }
+
     /// Returns the shard of a new message.
     pub(crate) fn shard_of(&self, tenant: &TenantName, message: &NewMessage, shards: u16) -> ShardId {
         let home = shard_of(tenant, &message.destination, shards);

@@ -414,7 +414,7 @@ impl Claims {
                 },
                 // An operator's retry keeps its place. Hold the lane until the feed delivers it.
                 Some(row) if !claim.superseded && claim.entry.order == Some(row.position) => continue,
-                // Rescheduled or deleted. The feed delivers any new generation.
+                // Rescheduled, moved or deleted. The feed delivers any new generation.
                 Some(_) | None => Disposition::Remove,
             };
             self.finish(batch, schedule, *key, disposition);

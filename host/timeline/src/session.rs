@@ -144,7 +144,8 @@ impl<'s> Session<'s> {
         let mut clock =
             TrustedClock::new(Arc::clone(&ctx.env.clock), ctx.time.clone(), ctx.options.clock_uncertainty_max);
         let queues = Queues::load(restored.index, &ctx.options, config.destinations(), clock.estimate())?;
-        let claimer = Claimer::new(lease.lease().shard, ctx, metrics, inbox.settlement_tx.clone());
+        let shard = lease.lease().shard;
+        let claimer = Claimer::new(shard, ctx, metrics, inbox.settlement_tx.clone());
         Ok(Self {
             ctx,
             status,
@@ -162,7 +163,7 @@ impl<'s> Session<'s> {
             claimer,
             expirer: Expirer::new(&ctx.store, metrics),
             resolver: Resolver::new(&ctx.store),
-            reconciler: Reconciler::new(&ctx.store),
+            reconciler: Reconciler::new(&ctx.store, shard),
             sweep: Sweep::default(),
             checkpointer,
             inspection: Inspection::default(),
@@ -616,6 +617,8 @@ impl<'s> Session<'s> {
     ///
     /// Claiming stops for slow destinations and continues for the others, so a slow one delays only its own lanes.
     async fn wind_down(&mut self, end: SessionEnd) -> SessionEnd {
+        // New steps go to the host's other shards, where they need not wait for a slow attempt of this one (STP-17).
+        self.ctx.store.shards().set_local(self.lease.lease().shard, false);
         let stop = &self.ctx.stop;
         let deadline = env::deadline(DRAIN_TIMEOUT);
         let mut slow_deadline = env::deadline(SLOW_AFTER);

@@ -33,7 +33,7 @@ fn adapter_with_guard(guard: Guard) -> HttpAdapter {
     let limits =
         PoolLimits { idle_connections_max: IDLE_CONNECTIONS_MAX, connection_lifetime: Duration::from_secs(60) };
     let tls = client_config("publish.ca_file", None).unwrap();
-    HttpAdapter::new(Dialer::new(guard, None), tls, limits, Env::system())
+    HttpAdapter::new(Dialer::new(guard, None), tls, limits, FairSemaphore::strict(64 << 20), Env::system())
 }
 
 impl HttpAdapter {

@@ -6,6 +6,7 @@
 //! | from | to | trigger |
 //! |---|---|---|
 //! | `scheduled`, `retry_wait` | `publishing` | admission, under an unexpired lease |
+//! | `scheduled`, `retry_wait` | the same, in a new generation and its home shard | admission of a step that may no longer be in its shard |
 //! | none | `publishing` | a [direct attempt](crate::DirectAttempt) that has not completed its step |
 //! | `publishing` | depends on the attempt | outcome, from the current owner |
 //! | `publishing` | `handed_off`, plus a new WorkItem | outcome of an action |
@@ -25,7 +26,7 @@ use forebay_core::model::journal::{StepOutcome, step_error};
 use forebay_core::model::message::{
     AttemptCompletion, Lifecycle, MessageEntry, MessageKind, MessageState, RedriveRejection, Resolution,
 };
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::{StepError, StepTag};
 use forebay_core::model::storage::{QuotaLevel, Usage};
@@ -41,7 +42,7 @@ use super::{
 };
 use crate::flows::journal::FinishedStep;
 use crate::flows::resume::{self, EndedTimer};
-use crate::sharding::ShardId;
+use crate::sharding::{Partitions, ShardId};
 use crate::shards::{ShardLease, ShardSet};
 use crate::transaction::Transaction;
 use crate::transaction::incidents::IncidentKind;
@@ -58,7 +59,7 @@ const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
         CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id,
-        logged_attempts, queued_at, tenant, event_id IS NULL AS is_sent,
+        logged_attempts, queued_at, tenant, destination, event_id IS NULL AS is_sent,
         CASE WHEN step IS NOT NULL THEN (
             SELECT own.is_aborted FROM step AS own
             WHERE own.work_item_id = message.work_item_id AND own.number = (message.step >> 3))
@@ -81,7 +82,7 @@ const RESEQUENCE: &str = "
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
         success_response = :response, queued_at = :queued_at, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
-        generation = :generation, due_at = :due_at
+        generation = :generation, due_at = :due_at, shard = :shard
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
@@ -122,6 +123,7 @@ struct Entry {
     /// Whether the outcome has been taken for the journal.
     is_journaled: bool,
     tenant: TenantName,
+    destination: DestinationName,
     /// Whether the message was sent directly.
     is_sent: bool,
     change: Change,
@@ -187,6 +189,13 @@ impl Entry {
         }
     }
 
+    /// Moves a pending message to the feed of `shard`. The new generation makes its former shard forget it.
+    fn move_to(&mut self, shard: ShardId) {
+        self.shard = shard;
+        self.lifecycle.generation += 1;
+        self.change = Change::NewGeneration;
+    }
+
     fn mark_new_generation(&mut self, generation: u32, queued_at: Option<Timestamp>) -> u32 {
         self.change = Change::NewGeneration;
         self.queued_at = queued_at;
@@ -229,6 +238,7 @@ impl FromRow<Self> for Entry {
             step_outcome: None,
             is_journaled: false,
             tenant: row.get("tenant")?,
+            destination: row.get("destination")?,
             is_sent: row.get("is_sent")?,
             change: Change::Unchanged,
         })
@@ -269,6 +279,8 @@ pub(crate) struct MessageSet<'s> {
     /// Unsuccessful attempts to log.
     failures: Vec<FailedAttempt>,
     tenants: TenantDirectory,
+    partitions: Partitions,
+    shard_count: u16,
     shards: &'s mut ShardSet,
     /// The database's time, if leases use its clock.
     database_now: Option<Timestamp>,
@@ -310,7 +322,16 @@ impl<'s> MessageSet<'s> {
     fn new(tx: &Transaction<'_>, shards: &'s mut ShardSet, entries: HashMap<MessageId, Entry>) -> Self {
         let tenants = tx.tenants.clone();
         let is_shared = tx.connection.engine().is_server();
-        Self { entries, failures: Vec::new(), tenants, shards, database_now: tx.connection.time(), is_shared }
+        Self {
+            entries,
+            failures: Vec::new(),
+            tenants,
+            partitions: tx.partitions.clone(),
+            shard_count: tx.context.shard_count,
+            shards,
+            database_now: tx.connection.time(),
+            is_shared,
+        }
     }
 
     /// Returns the time for due and expiry decisions: the database's if available, else the caller's.
@@ -354,6 +375,8 @@ impl<'s> MessageSet<'s> {
         let can_admit = self.can_admit(&lease, now);
         let refusal = if self.shards.fence(&lease).is_some() { Admission::LeaseExpired } else { Admission::Fenced };
         let database_now = self.database_now;
+        let partitions = self.partitions.clone();
+        let shard_count = self.shard_count;
         let admit = |item: AdmissionRequest| {
             if !can_admit {
                 return refusal;
@@ -364,11 +387,18 @@ impl<'s> MessageSet<'s> {
                 self.abandon(item.id, now);
                 return Admission::Stale;
             }
-            if entry.lifecycle.state.is_pending()
-                && entry.lifecycle.generation == item.generation
-                && database_now.is_some_and(|now| now < entry.lifecycle.due_at)
-            {
+            let is_current = entry.lifecycle.state.is_pending() && entry.lifecycle.generation == item.generation;
+            if is_current && database_now.is_some_and(|now| now < entry.lifecycle.due_at) {
                 return Admission::NotDue;
+            }
+            // The destination has been given a limit since the step was queued, and each shard would use all of it (STP-17).
+            if is_current
+                && entry.step.is_some()
+                && let Some(home) =
+                    partitions.home_if_misplaced(&entry.tenant, &entry.destination, entry.shard, shard_count)
+            {
+                entry.move_to(home);
+                return Admission::Stale;
             }
             let Some(attempt) = entry.lifecycle.admit(item.generation, now) else { return Admission::Stale };
             entry.mark_updated();
@@ -627,7 +657,8 @@ async fn write_resequenced(
             seq = seq,
             lane_seq = lane_seq,
             generation = generation,
-            due_at = due_at
+            due_at = due_at,
+            shard = shard
         ));
     }
     tx.connection.buffer_exact(updates);

@@ -81,7 +81,7 @@ async fn what_is_cached_of_another_host_is_witnessed() {
     assert!(has_advanced());
     store.packs().generation(&pack(), GenerationNumber(1)).await.unwrap().unwrap();
     assert!(has_advanced());
-    store.messages().witnessed_entries(&ids).await.unwrap();
+    store.messages().witnessed_entries(ShardId(0), &ids).await.unwrap();
     assert!(has_advanced());
 }
 

@@ -106,7 +106,11 @@ impl<'s> Expirer<'s> {
         self.metrics.record_expired(expired.iter().filter(|expired| **expired).count() as u64);
         let rejected = entries.iter().zip(&expired).filter(|(_, expired)| !**expired);
         let rejected: Vec<MessageId> = rejected.map(|(entry, _)| entry.id).collect();
-        let rows = if rejected.is_empty() { Vec::new() } else { store.messages().witnessed_entries(&rejected).await? };
+        let rows = if rejected.is_empty() {
+            Vec::new()
+        } else {
+            store.messages().witnessed_entries(lease.shard, &rejected).await?
+        };
         Ok(rows.into_iter().map(|row| (row.id, row)).collect())
     }
 

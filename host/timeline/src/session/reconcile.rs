@@ -25,7 +25,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
-use forebay_store::{Store, StoreError};
+use forebay_store::{ShardId, Store, StoreError};
 
 use super::queues::Queues;
 use super::time::{RETRY_DELAY, with_timeout};
@@ -64,6 +64,7 @@ struct IndexDiff {
 /// Reconciles the lanes that the schedule requests.
 pub(super) struct Reconciler<'s> {
     store: &'s Store,
+    shard: ShardId,
     /// Earliest monotonic time for the next store request.
     retry_at: Duration,
     /// Number of store rows read so far.
@@ -71,8 +72,8 @@ pub(super) struct Reconciler<'s> {
 }
 
 impl<'s> Reconciler<'s> {
-    pub(super) fn new(store: &'s Store) -> Self {
-        Self { store, retry_at: Duration::ZERO, rows_read: 0 }
+    pub(super) fn new(store: &'s Store, shard: ShardId) -> Self {
+        Self { store, shard, retry_at: Duration::ZERO, rows_read: 0 }
     }
 
     /// Marks the queues that may be stale as needing reconciliation.
@@ -110,7 +111,7 @@ impl<'s> Reconciler<'s> {
             pages.push(page);
         }
         let ids: Vec<MessageId> = pages.iter().flat_map(|page| &page.entries).map(|entry| entry.id).collect();
-        let rows = match with_timeout(self.store.messages().witnessed_entries(&ids)).await {
+        let rows = match with_timeout(self.store.messages().witnessed_entries(self.shard, &ids)).await {
             Ok(rows) => rows,
             Err(error) => {
                 tracing::warn!(%error, "failed to reconcile shard index with the store");

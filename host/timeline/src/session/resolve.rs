@@ -95,7 +95,7 @@ impl<'s> Resolver<'s> {
         let keys = queues.claims.next_unresolved(recovery::ROWS_MAX as usize);
         let ids = Vec::from_iter(keys.iter().map(|key| key.id).collect::<BTreeSet<_>>());
         let request = async {
-            let rows = self.store.messages().witnessed_entries(&ids).await?;
+            let rows = self.store.messages().witnessed_entries(lease.shard, &ids).await?;
             recovery::recover_attempts(self.store, lease, destinations, rows, now).await
         };
         let rows = match with_timeout(request).await {

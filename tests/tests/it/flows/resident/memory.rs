@@ -1,4 +1,4 @@
-//! The budget for the memory of all guests.
+//! The budgets for the memory of all guests, and of their responses.
 
 use super::*;
 
@@ -7,6 +7,10 @@ fn memory_mib(env: &TestEnv, name: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", env.harness.host()?.pid()?.as_raw_nonzero()))?;
     let line = status.lines().find_map(|line| line.strip_prefix(name)).context("no such figure")?;
     Ok(line.split_whitespace().nth(1).context("no value")?.parse::<u64>()? >> 10)
+}
+
+fn large_reply() -> Reply {
+    Reply::Custom { status: StatusCode::OK, headers: Default::default(), body: vec![b'x'; 900_000].into() }
 }
 
 // GST-13
@@ -51,11 +55,10 @@ async fn runs_that_grow_before_they_end_leave_no_more_than_the_budget_in_the_poo
     const BUDGET_MIB: u64 = 128;
     let api = "in_flight_messages = 128\ndeadline_ms = 300_000";
     let env = TestEnv::with_api_settings(api, &format!("[memory]\nguests_mib = {BUDGET_MIB}")).await?;
-    let large = Reply::Custom { status: StatusCode::OK, headers: Default::default(), body: vec![b'x'; 900_000].into() };
     let mut runs = Vec::new();
     for key in 0..RUNS {
         let latch = Latch::default();
-        env.answer(&format!("/api/{key}/"), Reply::After(latch.clone(), Box::new(large.clone())));
+        env.answer(&format!("/api/{key}/"), Reply::After(latch.clone(), Box::new(large_reply())));
         runs.push((env.send(&key.to_string(), repeat(&key.to_string(), 1, &["api"])).await?, latch));
     }
     env.await_requests("/api/", RUNS).await?;
@@ -67,5 +70,32 @@ async fn runs_that_grow_before_they_end_leave_no_more_than_the_budget_in_the_poo
     }
     let growth = memory_mib(&env, "RssAnon")?.saturating_sub(before);
     assert!(growth <= BUDGET_MIB, "{growth} MiB");
+    Ok(())
+}
+
+// SHR-9
+#[tokio::test(flavor = "multi_thread")]
+async fn large_responses_that_arrive_together_wait_for_memory() -> anyhow::Result<()> {
+    const RUNS: usize = 300;
+    // This leaves 32 MiB for responses.
+    let memory = "[memory]\nguests_mib = 16\nbuffers_mib = 128";
+    let env =
+        TestEnv::with_api_settings(&format!("in_flight_messages = {RUNS}\ndeadline_ms = 300_000"), memory).await?;
+    let latch = Latch::default();
+    env.answer("/api/", Reply::After(latch.clone(), Box::new(large_reply())));
+    let mut events = Vec::new();
+    for key in 0..RUNS {
+        events.push(env.send(&key.to_string(), repeat(&key.to_string(), 1, &["api"])).await?);
+    }
+    env.await_requests("/api/", RUNS).await?;
+    let before = memory_mib(&env, "VmRSS")?;
+    latch.open();
+    for event in &events {
+        assert_eq!(env.results(event).await?, ["1"]);
+    }
+    assert_eq!(env.sent("/api/"), (RUNS, RUNS));
+    // The bodies alone have 257 MiB.
+    let growth = memory_mib(&env, "VmHWM")? - before;
+    assert!(growth < 257, "{growth} MiB");
     Ok(())
 }

@@ -90,6 +90,41 @@ async fn configured_limit_on_messages_covers_all_hosts() -> anyhow::Result<()> {
     env.await_requests("/api/", 5 * events.len()).await
 }
 
+// LAN-9, STP-17
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn new_limit_covers_the_steps_that_all_hosts_have_queued() -> anyhow::Result<()> {
+    let env = TestEnv::with_hosts("", &[]).await?;
+    for host in env.hosts() {
+        // A host applies its own change at once.
+        let admin = format!("--admin http://{}", host.deployment.host.admin);
+        env.forebay(&format!("destination set sink url=http://{}/sink deadline_ms=300000 {admin}", env.api.address))
+            .await?;
+    }
+    // Each host sends 64 of these, and queues the rest.
+    let first = env.hold("/sink/");
+    let events = env.start_on_each_host(TENANT, |name| json!([{"join": calls("sink", name, 74)}])).await?;
+    let (steps, sent) = (74 * events.len(), 64 * env.hosts().count());
+    env.await_requests("/sink/", sent).await?;
+    env.forebay("destination set sink in_flight_messages=3").await?;
+    env.await_queued(steps - sent, |lane| lane["limit"] == 3).await?;
+
+    let rest = env.hold("/sink/");
+    first.open();
+    let is_limited = |lanes: &Vec<Value>| {
+        (total(lanes, "in_flight_messages"), total(lanes, "pending")) == (3, (steps - sent - 3) as u64)
+    };
+    wait::until("three requests are in flight", async || env.lanes().await, is_limited).await?;
+    env.await_requests("/sink/", sent + 3).await?;
+    assert_eq!(env.sent("/").0, sent + 3);
+    rest.open();
+    for event in &events {
+        assert_eq!(env.results(event).await?.len(), 74);
+    }
+    assert_eq!(env.sent("/"), (steps, steps));
+    Ok(())
+}
+
 // STP-10
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
