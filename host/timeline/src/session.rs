@@ -41,6 +41,7 @@ use forebay_api::{RestoredFrom, ShardPressure, ShardView, WorkWait};
 use forebay_core::lanes::{Amount, BlockReason, ResourcePressure, WorkClass, WorkScheduler};
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::step::TIMEOUT_MAX;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::ShardLease;
@@ -620,12 +621,15 @@ impl<'s> Session<'s> {
         // New steps go to the host's other shards, where they need not wait for a slow attempt of this one (STP-17).
         self.ctx.store.shards().set_local(self.lease.lease().shard, false);
         let stop = &self.ctx.stop;
-        let deadline = env::deadline(DRAIN_TIMEOUT);
+        let started_at = env::instant();
         let mut slow_deadline = env::deadline(SLOW_AFTER);
         let mut active = self.queues.claims.active();
         loop {
             active = &active & &self.queues.claims.active();
-            if active.is_empty() || env::has_passed(deadline) || stop.is_cancelled() {
+            // The next owner would repeat a request that is left behind, so each gets all of its time. That does not hold
+            // for a shard that needs repair, whose claims may never settle.
+            let wait_max = if self.status.is_repairing() { DRAIN_TIMEOUT } else { TIMEOUT_MAX };
+            if active.is_empty() || env::has_passed(started_at + wait_max) || stop.is_cancelled() {
                 return end;
             }
             if env::has_passed(slow_deadline) {
