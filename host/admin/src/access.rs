@@ -73,6 +73,11 @@ impl AccessControl {
                 resources.verify_token(presented).ok_or(ApiError::Unauthorized)?
             }
         };
+        if resources.are_tokens_suspended() {
+            let reason = "API tokens are suspended after a restore: an operator must review them with `admin.token`, \
+                          and run `forebay rewind --resume-tokens`";
+            return Err(ApiError::Forbidden(reason.to_owned()));
+        }
         let caller = token.into();
         check_usable(&self.deps, &caller)?;
         Ok(caller)

@@ -1,13 +1,15 @@
-//! The audit log: records every request that may change something (ACC-5).
+//! The audit log: records every request that may change something (ACC-5), and reads of payloads (ACC-18).
 //!
 //! Invariants:
 //! - An entry is durable before the handler runs, so there is no change without one. Its status is added afterwards,
 //!   and stays unknown after a crash, a timeout or a disconnect.
+//! - The entry of a read is durable before its response is sent. Clients poll, so a repeated read shares that entry.
 //! - Values are recorded only if the operation lists them in [`Operation::audit_values`]. Until the handler has accepted
 //!   them, whatever resembles a misplaced secret is redacted too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::Query;
 use forebay_api::{AuditEntry, BATCH_IDS_MAX};
@@ -15,11 +17,14 @@ use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::storage::QuotaLevel;
+use forebay_core::model::time::Timestamp;
 use forebay_platform::listener::Connection;
 use forebay_store::{RowId, Store, StoreError};
-use http::StatusCode;
 use http::request::Parts;
+use http::{Method, StatusCode, Uri};
 use serde_json::{Map, Value};
+use sha2::{Digest, Sha256};
+use tokio::sync::Mutex;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -28,6 +33,19 @@ use crate::scope::{Caller, Role};
 
 /// Replaces the value of a field that is recorded only by name.
 const OMITTED: &str = "…";
+
+/// Length of the periods in which identical reads share an entry.
+const READ_PERIOD_MS: i64 = 10 * 60_000;
+/// Maximum number of reads that a host remembers. Forgetting one only costs another entry.
+const RECENT_READS_MAX: usize = 16_384;
+/// Time that a read waits for its entry to be stored.
+const READ_ENTRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Length of the periods in which a token's calls of one operation share an entry, at [`QuotaLevel::Runaway`].
+const RUNAWAY_PERIOD_MS: i64 = 60_000;
+
+/// Digests of the reads that this host has recorded.
+#[derive(Default)]
+pub(crate) struct RecentReads(Mutex<BTreeSet<[u8; 32]>>);
 
 /// Details that a handler attaches to its response, because it reads the body itself. They must not hold secrets.
 #[derive(Clone)]
@@ -50,7 +68,7 @@ impl<'a> Audit<'a> {
         }
         let at = deps.env.now();
         let entry = AuditEntry {
-            id: AuditId::new(at, deps.env.id_entropy()),
+            id: entry_id(deps, operation, caller, at),
             at,
             actor: caller.name.clone(),
             address: parts
@@ -94,12 +112,51 @@ impl<'a> Audit<'a> {
     pub(crate) async fn finish(mut self, status: StatusCode) {
         self.entry.status = Some(status.as_u16());
         let entry = if status.is_success() { self.entry } else { self.redacted() };
-        let AuditEntry { id, actor, operation, path, status, .. } = &entry;
-        let tenant = entry.tenant.as_ref().map(TenantName::as_str);
-        tracing::info!(%id, actor, operation, path, tenant, status, "audited request");
+        log(&entry);
         if let Err(error) = self.store.audit().save(entry, self.caller).await {
             tracing::warn!(%error, "failed to record the status of an audited request");
         }
+    }
+
+    /// Records a read of `uri` that has succeeded, unless the caller has just made the same one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entry cannot be stored, in which case the response must not be sent.
+    pub(crate) async fn record_read(
+        mut self,
+        tenant: Option<TenantName>,
+        uri: &Uri,
+        details: Option<&AuditDetails>,
+        recent: &RecentReads,
+    ) -> Result<(), ApiError> {
+        // A handler reports details for a read that must always have its own entry, such as that of a seed.
+        let is_routine = details.is_none();
+        let AuditEntry { actor, address, at, .. } = &self.entry;
+        let period = at.as_millis() / READ_PERIOD_MS;
+        let digest: [u8; 32] = Sha256::digest(format!("{period} {actor} {address} {uri}")).into();
+        if is_routine && (actor == Caller::LOCAL || recent.0.lock().await.contains(&digest)) {
+            return Ok(());
+        }
+        // Someone must be able to investigate a database that takes no writes.
+        let is_log_enough = is_routine && actor == Caller::ADMIN_TOKEN;
+        self.extend(details);
+        self.entry.tenant = tenant;
+        self.entry.status = Some(StatusCode::OK.as_u16());
+        log(&self.entry);
+        let saved = tokio::time::timeout(READ_ENTRY_TIMEOUT, self.store.audit().save(self.entry, self.caller)).await;
+        if !matches!(saved, Ok(Ok(()))) {
+            if is_log_enough {
+                return Ok(());
+            }
+            return Err(StoreError::Unavailable("the read could not be audited".to_owned()).into());
+        }
+        let mut recent = recent.0.lock().await;
+        if recent.len() >= RECENT_READS_MAX {
+            recent.clear();
+        }
+        recent.insert(digest);
+        Ok(())
     }
 
     /// Returns the tenant that owns the rows of a batch, if there is only one.
@@ -129,28 +186,55 @@ impl<'a> Audit<'a> {
     }
 }
 
+fn log(entry: &AuditEntry) {
+    let AuditEntry { id, actor, operation, path, status, .. } = entry;
+    let tenant = entry.tenant.as_ref().map(TenantName::as_str);
+    tracing::info!(%id, actor, operation, path, tenant, status, "audited request");
+}
+
+fn entry_id(deps: &AdminDeps, operation: &Operation, caller: &Caller, at: Timestamp) -> AuditId {
+    if !has_reached(deps, caller, QuotaLevel::Runaway) {
+        return AuditId::new(at, deps.env.id_entropy());
+    }
+    // No quota refuses a remedy, so its entries need another bound: within a period, each overwrites the last (QUO-4).
+    let period = Timestamp::from_millis(at.as_millis() / RUNAWAY_PERIOD_MS * RUNAWAY_PERIOD_MS);
+    let digest = Sha256::digest(format!("{} {}", caller.name, operation.id));
+    AuditId::new(period, std::array::from_fn(|index| digest[index]))
+}
+
 fn is_audited(operation: &Operation, caller: &Caller) -> bool {
+    if operation.audit.is_none() {
+        return false;
+    }
+    if operation.method == Method::GET {
+        return caller.has_role(Role::Read);
+    }
     // What an application does with its messages and runs is traffic, whereas an operator intervenes.
-    let is_traffic = matches!(operation.class, Class::Application | Class::Send)
-        && caller.has_role(Role::Send)
-        && !caller.has_role(Role::Operate);
-    operation.audit.is_some() && !is_traffic
+    match operation.class {
+        Class::Send if caller.has_role(Role::Send) => caller.has_role(Role::Operate),
+        // To a token that may read, the response shows the payload of what it has changed.
+        Class::Application if caller.has_role(Role::Send) => caller.has_role(Role::Read),
+        _ => true,
+    }
 }
 
 /// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). One that has
 /// only just reached it can still repair its destinations and rotate its secrets.
 pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {
-    // These stop whatever is filling the quota. Even they need a limit, because each request stores an entry.
-    let is_remedy = matches!(
-        operation.id,
-        "revoke_token" | "cancel_message" | "cancel_messages" | "cancel_run" | "cancel_runs" | "set_gate" | "skip_run"
-    );
-    let limit = if is_remedy { QuotaLevel::Runaway } else { QuotaLevel::Overrun };
-    let is_over = |tenant| deps.store.tenants().directory().level(tenant) >= limit;
-    if is_audited(operation, caller) && caller.tenant.as_ref().is_some_and(is_over) {
+    // These find, stop or delete whatever is filling the quota.
+    let is_remedy = matches!(operation.method, Method::GET | Method::DELETE)
+        || matches!(
+            operation.id,
+            "cancel_message" | "cancel_messages" | "cancel_run" | "cancel_runs" | "set_gate" | "skip_run"
+        );
+    if !is_remedy && is_audited(operation, caller) && has_reached(deps, caller, QuotaLevel::Overrun) {
         return Err(ApiError::QuotaExceeded);
     }
     Ok(())
+}
+
+fn has_reached(deps: &AdminDeps, caller: &Caller, level: QuotaLevel) -> bool {
+    caller.tenant.as_ref().is_some_and(|tenant| deps.store.tenants().directory().level(tenant) >= level)
 }
 
 fn redact(value: &Value) -> Value {

@@ -67,6 +67,21 @@ impl<Id: Display + Copy> Batch<Id> {
         Ok(batch)
     }
 
+    /// Also sets aside the IDs for which `check` fails with a client error.
+    pub(crate) async fn retain<Check>(mut self, check: impl Fn(Id) -> Check) -> Result<Self, ApiError>
+    where
+        Check: Future<Output = Result<(), ApiError>>,
+    {
+        for id in std::mem::take(&mut self.ids) {
+            match check(id).await {
+                Ok(()) => self.ids.push(id),
+                Err(error) if error.code().status_code().is_client_error() => self.skipped.push(skipped(id, &error)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(self)
+    }
+
     /// Returns the result of the batch. `check` turns an item's outcome into the reason why it was skipped.
     pub(crate) fn summarize<Outcome>(
         self,

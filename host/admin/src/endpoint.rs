@@ -28,7 +28,7 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::AdminOptions;
 use crate::access::{AccessControl, denied, guard, reauthenticate};
-use crate::audit::{Audit, AuditDetails, check_quota};
+use crate::audit::{Audit, AuditDetails, RecentReads, check_quota};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::{Query, WaitTime, read_json};
@@ -52,6 +52,7 @@ struct Limits {
     threads: Arc<FairSemaphore>,
     store: RequestShares,
     waits: Arc<Waits>,
+    recent_reads: RecentReads,
 }
 
 struct Endpoint {
@@ -73,6 +74,7 @@ pub(crate) fn router(
         threads: FairSemaphore::strict((env::cores() / 2).max(2)),
         waits: Arc::new(Waits::new(options.connections_max, store.clone())),
         store,
+        recent_reads: RecentReads::default(),
     });
     let operators = Quota::with_reserve(REQUESTS_MAX);
     let applications = Quota::with_reserve(APPLICATION_REQUESTS_MAX);
@@ -174,28 +176,41 @@ impl Endpoint {
     ) -> Result<Response, ApiError> {
         let Self { operation, deps, .. } = self;
         check_quota(deps, operation, caller).map_err(denied)?;
+        let is_read = parts.method.is_safe();
         let authorized = self.authorize(caller, &mut parts).await;
         let (tenant, mut audit) = match (authorized, Audit::new(deps, operation, caller, &parts)) {
             (Ok(tenant), audit) => (tenant, audit),
-            (Err(error), Some(audit)) if error.code().status_code().is_client_error() => {
+            (Err(error), Some(audit)) if !is_read && error.code().status_code().is_client_error() => {
                 audit.finish(error.code().status_code()).await;
                 return Err(error);
             }
             (Err(error), _) => return Err(error),
         };
         let (body, json) = body?;
-        if let Some(audit) = &mut audit {
-            audit.begin(tenant, &json).await?;
+        if !is_read && let Some(audit) = &mut audit {
+            audit.begin(tenant.clone(), &json).await?;
         }
-        let response = match reauthenticate(deps, caller, &parts.headers).and_then(|()| self.check_query(&parts)) {
+        let uri = parts.uri.clone();
+        let response = match self.check_arguments(caller, &parts, &json) {
             Ok(()) => redact::callback_urls(caller, next.run(Request::from_parts(parts, body)).await).await,
             Err(error) => error.into_response(),
         };
-        if let Some(mut audit) = audit {
-            audit.extend(response.extensions().get::<AuditDetails>());
+        let Some(mut audit) = audit else { return Ok(response) };
+        let details = response.extensions().get::<AuditDetails>();
+        if !is_read {
+            audit.extend(details);
             audit.finish(response.status()).await;
+        } else if response.status().is_success() {
+            audit.record_read(tenant, &uri, details, &self.limits.recent_reads).await?;
         }
         Ok(response)
+    }
+
+    /// Makes the checks that have to wait for the body.
+    fn check_arguments(&self, caller: &Caller, parts: &Parts, json: &[u8]) -> Result<(), ApiError> {
+        reauthenticate(&self.deps, caller, &parts.headers)?;
+        self.check_query(parts)?;
+        self.operation.check_options(caller, parts.uri.query().unwrap_or_default(), json).map_err(denied)
     }
 
     /// Checks a request, and confines it to the caller's tenant. Returns the tenant that it concerns, if known.
@@ -211,7 +226,7 @@ impl Endpoint {
         // The caller may have been admitted only for the runs that applications start.
         if operation.limited_role == Some(Role::Send)
             && let Err(error) = caller.check(operation.role, operation.scope)
-            && !scope::is_application_run(deps, parts).await?
+            && !scope::is_application_run(deps, scope::run_in_path(deps, parts).await?).await?
         {
             return Err(denied(error));
         }

@@ -56,6 +56,10 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
     let mut spec = json!({"operationId": operation.id, "summary": operation.summary});
     let mut description = Vec::from_iter(operation.description.map(str::to_owned));
     description.push(describe_access(operation));
+    for option in &operation.options {
+        description.push(format!("{}.", option.requirement()));
+        spec["x-options"][option.name] = json!({"role": option.role, "scope": <&str>::from(option.scope)});
+    }
     if !operation.skips.is_empty() {
         description.push(format!("An ID may be skipped with one of these errors:\n{}", list_codes(operation.skips)));
     }

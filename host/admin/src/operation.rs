@@ -49,6 +49,8 @@ pub(crate) struct Operation {
     pub(crate) scope: Scope,
     /// A role that also suffices, but only for some rows: `send` for runs, and `connect` for credentials.
     pub(crate) limited_role: Option<Role>,
+    /// The options that need more rights than the operation itself.
+    pub(crate) options: Vec<RestrictedOption>,
     /// Whether the request waits for the end of its run for `wait_ms`, before the handler is called.
     pub(crate) waits: bool,
     pub(crate) timeout: Duration,
@@ -56,6 +58,25 @@ pub(crate) struct Operation {
     pub(crate) is_large: bool,
     /// Body fields and query parameters whose values the audit log records, or `None` if calls are not audited.
     pub(crate) audit: Option<&'static [&'static str]>,
+}
+
+/// A query parameter or body field that only some of an operation's callers may set (ACC-16).
+pub(crate) struct RestrictedOption {
+    pub(crate) name: &'static str,
+    pub(crate) role: Role,
+    pub(crate) scope: Scope,
+}
+
+impl RestrictedOption {
+    pub(crate) fn allows(&self, caller: &Caller) -> bool {
+        caller.check(Some(self.role), self.scope).is_ok()
+    }
+
+    /// Says what the option needs, without a trailing period.
+    pub(crate) fn requirement(&self) -> String {
+        let tenants = if self.scope == Scope::Host { " for all tenants" } else { "" };
+        format!("`{}` requires the role `{}`{tenants}", self.name, self.role)
+    }
 }
 
 /// Who typically makes a request. Each class has its own limits, so that one cannot starve another.
@@ -179,6 +200,7 @@ impl Operation {
             role: Some(Role::Admin),
             scope: Scope::Host,
             limited_role: None,
+            options: Vec::new(),
             waits: false,
             timeout: DEFAULT_TIMEOUT,
             is_large: false,
@@ -218,6 +240,14 @@ impl Operation {
     /// Declares who may call the operation. By default, only an admin of all tenants may.
     pub(crate) fn requires(self, role: Role, scope: Scope) -> Self {
         Self { role: Some(role), scope, ..self }
+    }
+
+    /// Declares who may set the query parameter or body field `name` to anything but `false` or null.
+    ///
+    /// A handler of [`Class::Send`] reads its own body, and so must check its fields itself.
+    pub(crate) fn option(mut self, name: &'static str, role: Role, scope: Scope) -> Self {
+        self.options.push(RestrictedOption { name, role, scope });
+        self
     }
 
     /// Also allows the role `send`, if the run `{id}` is one that it could have started. An application can then follow and
@@ -262,11 +292,13 @@ impl Operation {
     }
 
     /// Records the values of these body fields and query parameters in the audit log. They must not hold secrets.
+    ///
+    /// A `GET` is audited only if it declares this, which it must if it returns payloads (ACC-18).
     pub(crate) fn audit_values(self, names: &'static [&'static str]) -> Self {
         Self { audit: Some(names), ..self }
     }
 
-    /// Exempts an operation from the audit log, because it changes nothing or is called once per message.
+    /// Exempts an operation from the audit log, because it is called once per message.
     pub(crate) fn unaudited(self) -> Self {
         Self { audit: None, ..self }
     }
@@ -275,6 +307,23 @@ impl Operation {
     pub(crate) fn check(&self, caller: &Caller) -> Result<(), ApiError> {
         let has_limited_role = self.limited_role.is_some_and(|role| caller.has_role(role));
         caller.check(self.role.filter(|_| !has_limited_role), self.scope)
+    }
+
+    /// Fails if the query or the JSON body sets an option that `caller` may not use.
+    pub(crate) fn check_options(&self, caller: &Caller, query: &str, json: &[u8]) -> Result<(), ApiError> {
+        for option in self.options.iter().filter(|option| !option.allows(caller)) {
+            let is_set = if self.has_query_parameter(option.name) {
+                form_urlencoded::parse(query.as_bytes()).any(|(name, value)| name == option.name && value != "false")
+            } else {
+                let body: Value = serde_json::from_slice(json)
+                    .map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
+                !matches!(body[option.name], Value::Null | Value::Bool(false))
+            };
+            if is_set {
+                return Err(ApiError::Forbidden(option.requirement()));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn has_query_parameter(&self, name: &str) -> bool {

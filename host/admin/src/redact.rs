@@ -27,10 +27,75 @@ use crate::error::ApiError;
 use crate::scope::{Caller, Role};
 
 const WITHHELD: &str = "(hidden from the tokens of a tenant, because it may quote a shared destination)";
+const NEEDS_READ: &str = "(hidden from tokens without the role `read`)";
 /// Prefix of the types of operational events, which describe all tenants.
 const OPERATIONAL_TYPE_PREFIX: &str = "forebay.";
 
+/// Replaces a position in a shard, which counts the messages of all tenants (ACC-2).
+pub(crate) fn position(caller: &Caller, message: &mut api::MessageSummary) {
+    if caller.tenant.is_some() {
+        message.position = message.created_at.as_millis().unsigned_abs();
+    }
+}
+
+pub(crate) fn event(deps: &AdminDeps, caller: &Caller, mut detail: api::EventDetail) -> api::EventDetail {
+    for item in &mut detail.runs {
+        run(deps, caller, item);
+    }
+    for message in &mut detail.messages {
+        position(caller, message);
+    }
+    if caller.only_monitors() {
+        detail.headers.clear();
+        detail.body.withhold();
+        // A digest would confirm guesses at a short body.
+        detail.payload_sha256.clear();
+        for variant in &mut detail.variants {
+            variant.body.withhold();
+        }
+        detail.runs.iter_mut().for_each(run_payloads);
+    }
+    detail
+}
+
+/// Removes what a flow has computed from its payloads, beyond what [`run`] hides from a token that may not read (ACC-17).
+pub(crate) fn run_payloads(run: &mut api::Run) {
+    run.result = None;
+    run.note = None;
+    run.output_sha256 = None;
+    if let Some(failure) = &mut run.failure {
+        NEEDS_READ.clone_into(&mut failure.message);
+    }
+    for step in &mut run.steps {
+        step.path = None;
+        step.redirected_to = None;
+        if let Some(error) = &mut step.error {
+            NEEDS_READ.clone_into(&mut error.message);
+        }
+        if let Some(waiting) = &mut step.waiting {
+            waiting.last_error = None;
+        }
+        for attempt in &mut step.failed_attempts {
+            response_error(attempt.status, &mut attempt.error);
+        }
+    }
+}
+
+/// Reduces the error about a response to its status. The rest can be a flow's reason for a retry.
+fn response_error(status: Option<u16>, error: &mut Option<String>) {
+    if let (Some(status), Some(error)) = (status, error) {
+        *error = format!("HTTP {status}");
+    }
+}
+
 pub(crate) fn message(caller: &Caller, mut detail: api::MessageDetail) -> api::MessageDetail {
+    position(caller, &mut detail.summary);
+    if caller.only_monitors() {
+        response_error(detail.status, &mut detail.error);
+        for attempt in &mut detail.attempts {
+            response_error(attempt.status, &mut attempt.error);
+        }
+    }
     if !caller.has_role(Role::Read) {
         detail.headers.clear();
         detail.body.withhold();

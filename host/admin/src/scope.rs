@@ -75,6 +75,11 @@ impl Caller {
         self.tenant.is_none() && self.has_role(Role::Operate)
     }
 
+    /// Returns `true` if the caller may see every run and message, but not their payloads (ACC-17).
+    pub(crate) fn only_monitors(&self) -> bool {
+        self.has_role(Role::Monitor) && !self.has_role(Role::Read)
+    }
+
     /// Returns `false` for a tenant that merely uses `destination`.
     pub(crate) fn manages(&self, destination: &DestinationName) -> bool {
         self.tenant.is_none() || self.tenant == destination.owner()
@@ -191,10 +196,10 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
     caller.require_host(&format!("use pack `{pack}`, which the tenant does not have"))
 }
 
-/// Returns `true` if the run `{id}` of a request came from the API, for a flow that its pack offers there (ACC-15),
+/// Returns `true` if the run `id` came from the API, for a flow that its pack offers there (ACC-15),
 /// or continues such a run.
-pub(crate) async fn is_application_run(deps: &AdminDeps, parts: &mut Parts) -> Result<bool, ApiError> {
-    let id = deps.store.runs().first_predecessor(run_in_path(deps, parts).await?).await?;
+pub(crate) async fn is_application_run(deps: &AdminDeps, id: WorkItemId) -> Result<bool, ApiError> {
+    let id = deps.store.runs().first_predecessor(id).await?;
     let run = if deps.store.runs().is_from_api(id).await? { deps.store.queries().work_item(id).await? } else { None };
     let Some(run) = run else { return Ok(false) };
     let manifest = deps.services()?.supervisor.active_manifest(&run.pack);

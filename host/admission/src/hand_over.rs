@@ -88,8 +88,11 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
         env::sleep(PAGE_INTERVAL).await;
     }
     let describe = |((app, severity), count): ((CredentialName, Severity), usize)| {
-        let state =
-            if severity == Severity::Failure { "at their bound, which can drop more" } else { "near their bound" };
+        let state = if severity == Severity::Failure {
+            "at their bound, which can drop or refuse more"
+        } else {
+            "near their bound"
+        };
         let detail = format!("the parked events of {count} of the accounts of app `{app}` are {state}");
         Finding::new(CHECK, severity, detail).with_remedy(REMEDY)
     };

@@ -20,7 +20,7 @@ pub struct Identity {
     pub tenant: Option<TenantName>,
     /// When the token expires, or null if it does not.
     pub expires_at: Option<Timestamp>,
-    /// IDs of the operations that the caller may use.
+    /// IDs of the operations that the caller may use, and `OPERATION.OPTION` for the restricted options that it may set.
     pub operations: Vec<String>,
 }
 
@@ -64,7 +64,7 @@ pub struct CreatedToken {
     pub token: String,
 }
 
-/// A request that changed something, or tried to.
+/// A request that read a payload, changed something, or tried to change it.
 #[apply(response!)]
 #[derive(Eq)]
 pub struct AuditEntry {

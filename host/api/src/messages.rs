@@ -47,7 +47,8 @@ pub struct MessageSummary {
     pub expire_at: Option<Timestamp>,
     /// Size of the body and headers, in bytes.
     pub bytes: u32,
-    /// Sort key that gives the order of the messages in a lane.
+    /// Sort key that gives the order of the messages in a lane. For a tenant's token it is the time of creation, and
+    /// messages with the same one are in the reverse order of their list.
     pub position: u64,
     /// Number of the step that the message carries, or null if it is not a step.
     pub step: Option<u32>,

@@ -190,7 +190,8 @@ pub struct StepConflict {
     pub reason: String,
     /// The step in the journal.
     pub recorded: Option<RequestedStep>,
-    /// The step that the flow would start in its place, if any.
+    /// The step that the flow would start in its place, with other random values. Null if there is none, or if the flow
+    /// gets there only with the real ones.
     pub requested: Option<RequestedStep>,
 }
 

@@ -12,6 +12,8 @@ use utoipa::ToSchema;
 pub struct Rewinds {
     /// Whether delivery and flows are held on all hosts. Webhooks and messages are still accepted.
     pub held: bool,
+    /// Whether API tokens are refused, because a restore may have brought back revoked ones. `admin.token` still works.
+    pub tokens_suspended: bool,
     /// The latest rewinds, oldest first.
     pub items: Vec<Rewind>,
 }
@@ -44,6 +46,9 @@ pub struct RewindsUpdate {
     /// Acknowledges the rewind with this number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledge: Option<u64>,
+    /// Accepts API tokens again after a restore. First revoke those that were revoked since the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resume_tokens: bool,
 }
 
 impl Rewinds {
@@ -52,13 +57,17 @@ impl Rewinds {
         self.items.iter().filter(|rewind| !rewind.acknowledged)
     }
 
-    /// Returns a warning for the hold, and one for each rewind that has not been acknowledged.
+    /// Returns warnings for the hold, for suspended tokens and for each rewind that has not been acknowledged.
     pub fn findings(&self) -> Vec<Finding> {
         let hold = self.held.then(|| {
             Finding::warning("hold", "delivery and flows are held on all hosts, while webhooks are accepted")
                 .with_remedy("cancel the runs and messages that must not be repeated, then `forebay rewind --release`")
         });
-        self.open().map(Rewind::finding).chain(hold).collect()
+        let tokens = self.tokens_suspended.then(|| {
+            Finding::warning("tokens", "only `admin.token` works, because the restore may have undone revocations")
+                .with_remedy("review `forebay token show`, then `forebay rewind --resume-tokens`")
+        });
+        self.open().map(Rewind::finding).chain(hold).chain(tokens).collect()
     }
 }
 

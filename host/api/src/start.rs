@@ -25,6 +25,7 @@ pub struct StartRun {
     #[schema(value_type = Option<serde_json::Value>)]
     pub input: Option<Box<RawValue>>,
     /// Runs of the pack with the same key execute one at a time, in order, and share their state. 1 to 512 bytes.
+    /// Except for an operator of all tenants, the flow must be in the manifest's `api.with_source_key`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_key: Option<String>,
     /// Makes retries safe: for each tenant, pack and flow, only the first use of a key starts a run.

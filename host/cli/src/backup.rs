@@ -24,7 +24,8 @@ Examples:
 
 pub(super) const RESTORE_HELP: &str = "\
 The host must be stopped. The backup is verified first, and the old store is kept in a subdirectory. Secrets are not \
-touched. Messages that were pending in the backup are sent again, and tokens revoked since then work again. The \
+touched. Messages that were pending in the backup are sent again, and API tokens are refused until you have \
+reviewed them and run `forebay rewind --resume-tokens`. The \
 interval that is lost is reported until you acknowledge it with `forebay rewind`.
 
 If you restore a database server or a disk with other tools, run this with --hold and without a file, before any host \

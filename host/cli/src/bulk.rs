@@ -80,8 +80,8 @@ pub(super) struct Bulk {
     dry_run: bool,
 }
 
-/// A selected item. Sorts in source order.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// A selected item.
+#[derive(Clone)]
 struct Target {
     position: u64,
     id: String,
@@ -137,7 +137,8 @@ impl Bulk {
         if options.generation.is_some() && filter.pack.is_none() {
             return Err(CliError::Usage("generations are numbered per pack: add --pack".to_owned()));
         }
-        let runs = |api::EventSummary { position, run_ids, .. }| {
+        let runs = |api::EventSummary { position, mut run_ids, .. }| {
+            run_ids.sort_unstable_by(|a, b| b.cmp(a));
             run_ids.into_iter().map(move |id| Target { position, id: id.to_string() })
         };
         let mut targets = self.select(filter.into_query(), runs).await?;
@@ -227,7 +228,9 @@ impl Bulk {
             }
             after = page.next;
             if after.is_none() {
-                targets.sort_unstable();
+                // Lists are newest first, which decides between equal positions.
+                targets.reverse();
+                targets.sort_by_key(|target| target.position);
                 return Ok(targets);
             }
             progress(&format!("searching: {} found", targets.len()));

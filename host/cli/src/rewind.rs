@@ -30,16 +30,21 @@ pub(super) struct Arguments {
     /// Let delivery and flows continue
     #[arg(long)]
     release: bool,
+    /// Accept API tokens again after a restore; first delete those that had been revoked
+    #[arg(long)]
+    resume_tokens: bool,
     #[command(flatten)]
     host: HostArguments,
 }
 
-pub(super) async fn run(Arguments { acknowledge, hold, release, host }: Arguments) -> Result<(), CliError> {
+pub(super) async fn run(
+    Arguments { acknowledge, hold, release, resume_tokens, host }: Arguments,
+) -> Result<(), CliError> {
     let client = Client::new(&host)?;
     let held = (hold || release).then_some(hold);
     let response = match (held, acknowledge) {
-        (None, None) => client.get("/api/v1/stats").await?.field("rewinds")?,
-        _ => client.patch("/api/v1/rewinds", &api::RewindsUpdate { held, acknowledge }).await?,
+        (None, None) if !resume_tokens => client.get("/api/v1/stats").await?.field("rewinds")?,
+        _ => client.patch("/api/v1/rewinds", &api::RewindsUpdate { held, acknowledge, resume_tokens }).await?,
     };
     response.print(&host, |rewinds: api::Rewinds| match rewinds.findings().as_slice() {
         [] => "no rewind is waiting to be acknowledged, and nothing is held\n".to_owned(),

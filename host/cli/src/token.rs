@@ -24,14 +24,15 @@ const CREATE_HELP: &str = "\
 Prints only the token. It cannot be shown again, because the host stores just its hash.
 
 Roles:
-  read     inspect data and status, including payloads
+  monitor  inspect runs, messages and metrics, without payloads
+  read     monitor, and read payloads
   send     send, cancel and reschedule messages
   connect  create links, and read and delete connections
   operate  read, send, replay, redrive and pause
   admin    operate, and change the configuration
 
 Examples:
-  forebay token create prometheus --role read
+  forebay token create prometheus --role monitor
   forebay token create billing --role read,send --tenant acme --expires-in 90d";
 
 /// Subcommands of `forebay token`.

@@ -248,6 +248,9 @@ impl RunningApp {
         let secrets = tenants.overlay(secrets);
         let registry =
             DestinationRegistry::open(options::destinations(config, &secrets, &self.store, &tenants)).await?;
+        // On a database server, a destination that this host lacks may be in the configuration of another.
+        let is_only_host = config.database_url.is_none();
+        tenants.resources().purge_stale_bindings(|name| is_only_host && !registry.is_configured(name)).await?;
         let blobs = Blobs::open(options::blobs(config, directories), self.store.clone(), env.clone()).await;
         let blobs = blobs.map_err(|reason| Finding::critical("object store", reason))?;
         Ok(Shared { directory, tenants, secrets, registry, blobs, routes: RouteTable::empty(), client })

@@ -47,6 +47,9 @@ pub const MIGRATIONS: &[Migration] = &[Migration {
 const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (version BIGINT NOT NULL PRIMARY KEY, \
      compatible_from BIGINT NOT NULL, statements BIGINT NOT NULL, finished BIGINT NOT NULL, checksum TEXT NOT NULL)";
 
+/// An empty table that reserves a database for a move from SQLite, until the schema has a row for that (MOV-3).
+pub const MOVE_MARKER: &str = "unfinished_move";
+
 const HISTORY: &str = "SELECT version, compatible_from, finished, checksum FROM schema_migration ORDER BY version";
 
 const START: &str = "
@@ -207,6 +210,7 @@ pub async fn pending(
     migrations: &[Migration],
 ) -> Result<MigrationReport, MigrationError> {
     let mut tables = tables(connection).await?;
+    tables.retain(|name| name != MOVE_MARKER);
     if tables.iter().any(|name| name == "schema_migration") {
         return match compare(connection, migrations).await {
             // Other migration tools use this name too.

@@ -108,14 +108,17 @@ pub use packs::{
 pub use parked::{AccountEvents, PARKED_PAGE_MAX, ParkOutcome, ParkRequest, ParkedAccount, ParkedEvent};
 pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
 pub use query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageRequest, StoredMessage};
-pub use query::owners::RowId;
+pub use query::owners::{Delivery, RowId};
 pub use query::peek::{PEEK_ROWS_MAX, PeekRequest};
 pub use query::queue_mark::QueueMark;
 pub use query::scan::SCAN_ROWS_MAX;
 pub use query::stats::{ExactStats, Stats};
 pub use rate_limits::RateReservation;
 pub use request_shares::RequestShares;
-pub use resources::{Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND};
+pub use resources::{
+    REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND,
+    TOKEN_KIND,
+};
 pub use retention::{EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor};
 pub use rewind::restore::{AfterRestore, record_restore, restore};
 pub use runs::cancel::{CancelMode, CancelRunOutcome};

@@ -22,6 +22,10 @@ use crate::transaction::Transaction;
 
 /// Resource kind of tenants. Each tenant has at most one.
 pub const TENANT_KIND: &str = "tenant";
+/// Resource kind of API tokens.
+pub const TOKEN_KIND: &str = "token";
+/// Kind and name of the resource that records rewinds.
+pub const REWINDS_KIND: &str = "rewinds";
 
 const PAGE_ROWS: u32 = 1_000;
 /// Number of versions for which purges stay in their log. A host that is further behind reads all resources again.

@@ -159,7 +159,10 @@ impl DryRunner {
             }
             let recording =
                 Recording::load(&self.store, self.resources.as_deref(), event, item, self.env.now()).await?;
-            let Some(recording) = recording else { continue };
+            let Some(mut recording) = recording else { continue };
+            if !Recording::is_seed_spent(item, &detail.work_items) {
+                recording.conceal_seed();
+            }
             let playback = Playback::load(&self.store, &recording).await?;
             let mut before = self.play(baseline, &recording, &playback, 0, &mut comparison.before).await?;
             let mut after = self.play(candidate, &recording, &playback, 0, &mut comparison.after).await?;

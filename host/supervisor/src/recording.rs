@@ -107,6 +107,24 @@ impl Recording {
         Ok(Some(Self { input, head, ..self }))
     }
 
+    /// Returns `true` if `item` has drawn all of its random values, so that its seed predicts nothing (RND-3).
+    ///
+    /// `runs` are those of its Event. Replays share the seed, so the last of them decides. A run that has failed, or
+    /// was cancelled or superseded, would go on drawing in a replay.
+    pub fn is_seed_spent(item: &Run, runs: &[Run]) -> bool {
+        let mut last = item;
+        while let Some(replay) = runs.iter().find(|run| run.replay_of == Some(last.id)) {
+            last = replay;
+        }
+        let has_returned = matches!(last.status, RunStatus::Succeeded | RunStatus::Ignored);
+        has_returned && last.output_sha256.is_some() && last.replayed_at.is_none()
+    }
+
+    /// Replaces the seed with one that is no secret, so that the flow's output can be shown.
+    pub(super) fn conceal_seed(&mut self) {
+        self.input.seed = RandomSeed::public(&self.input.event, self.input.timer.as_ref());
+    }
+
     /// Returns a head with which the run must start exactly its stored steps, even if it has never suspended.
     pub(super) fn own_head(&self) -> JournalHead {
         let RunInput { state, settings, .. } = self.input.clone();

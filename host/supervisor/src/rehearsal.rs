@@ -134,13 +134,18 @@ impl DryRunner {
         end: u32,
     ) -> Result<ReplayForecast, StoreError> {
         let id = recording.input.id;
-        let Some(replay) = recording.for_replay(self, end).await? else { return Ok(ReplayForecast::Unknown) };
-        Ok(match self.rehearse(flow, replay, end).await {
+        let Some(mut replay) = recording.for_replay(self, end).await? else { return Ok(ReplayForecast::Unknown) };
+        Ok(match self.rehearse(flow, replay.clone(), end).await {
             Rehearsal::Proceeds | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
             Rehearsal::Unknown => ReplayForecast::Unknown,
-            Rehearsal::Repeats(step, instead) => {
+            Rehearsal::Repeats(step, _) => {
                 let what = "has taken effect, and the flow now changes it or goes on without it";
-                let instead = instead.map(|operation| *operation);
+                // The new step may contain values that the run has yet to draw, so it is shown with others (RND-3).
+                replay.conceal_seed();
+                let instead = match self.rehearse(flow, replay, end).await {
+                    Rehearsal::Repeats(same, Some(operation)) if same == step => Some(*operation),
+                    _ => None,
+                };
                 ReplayForecast::Stops(Box::new(conflict(&self.store, id, step, what, instead).await?))
             }
         })

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::rate_limit::RateLimit;
 use forebay_core::model::url;
-use forebay_store::{ResourceKey, ResourceOp};
+use forebay_store::{DESTINATION_KIND, ResourceChange, ResourceKey, ResourceOp, StoreError};
 use http::Uri;
 use serde::{Deserialize, Serialize};
 
@@ -90,6 +90,46 @@ impl ResourceCache {
         };
         let op = ResourceOp::Set(serde_json::json!(document).to_string());
         self.update(&key(tenant, destination), |_| Ok(Some(op.clone()))).await
+    }
+
+    /// Deletes the bindings that have outlived their destination, so that no other inherits them (ACC-3). Returns their
+    /// number.
+    ///
+    /// `is_undefined` decides for a name without a stored destination, which a configuration file may define.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store does. Calling it again deletes the remaining ones.
+    pub async fn purge_stale_bindings(
+        &self,
+        is_undefined: impl Fn(&DestinationName) -> bool,
+    ) -> Result<usize, StoreError> {
+        self.sync().await?;
+        let mut purged = 0;
+        for entry in self.list(BINDING_KIND) {
+            let binding = &entry.resource;
+            let is_stale = match self.get(&ResourceKey::new(DESTINATION_KIND, None, &binding.key.name)) {
+                // One that was made after the removal is meant for the messages that wait.
+                Some(destination) => destination.resource.removed && binding.version < destination.resource.version,
+                None => binding.key.name.parse().is_ok_and(|name| is_undefined(&name)),
+            };
+            if !is_stale {
+                continue;
+            }
+            let change = ResourceChange {
+                key: binding.key.clone(),
+                op: ResourceOp::Purge,
+                expected: Some(binding.version),
+                count_max: None,
+                now: self.env.now(),
+            };
+            self.store.resources().change(change).await?;
+            let tenant = binding.key.tenant.as_ref().map(TenantName::as_str);
+            tracing::warn!(tenant, destination = binding.key.name, "deleted the binding of a removed destination");
+            purged += 1;
+        }
+        self.sync().await?;
+        Ok(purged)
     }
 
     /// Removes a binding.

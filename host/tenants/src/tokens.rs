@@ -4,18 +4,17 @@
 //! memory and one hash. The secret has 256 random bits, which makes a salt or a slow hash unnecessary.
 
 use data_encoding::HEXLOWER;
-use forebay_api::Token;
+use forebay_api::{Rewinds, Token};
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
-use forebay_store::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome};
+use forebay_store::{REWINDS_KIND, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, TOKEN_KIND};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::{Entry, Listing, ResourceCache};
 use crate::{TenantError, random_token};
 
-const KIND: &str = "token";
 const PREFIX: &str = "fbt.";
 /// Maximum number of tokens per tenant, and of tokens for all tenants.
 const TOKENS_MAX: usize = 100;
@@ -41,8 +40,8 @@ impl PresentedToken {
     pub fn parse(bearer: &[u8]) -> Option<Self> {
         let (id, _secret) = std::str::from_utf8(bearer).ok()?.strip_prefix(PREFIX)?.rsplit_once('.')?;
         let key = match id.split_once('.') {
-            Some((tenant, name)) => ResourceKey::new(KIND, Some(&tenant.parse().ok()?), name),
-            None => ResourceKey::new(KIND, None, id),
+            Some((tenant, name)) => ResourceKey::new(TOKEN_KIND, Some(&tenant.parse().ok()?), name),
+            None => ResourceKey::new(TOKEN_KIND, None, id),
         };
         Some(Self { key, sha256: hash(bearer) })
     }
@@ -57,9 +56,15 @@ impl ResourceCache {
         (sha256 == presented.sha256 && has_tenant).then_some(token)
     }
 
+    /// Returns `true` from a restore until an operator has reviewed the tokens that it brought back (REW-9).
+    pub fn are_tokens_suspended(&self) -> bool {
+        let Some(entry) = self.get(&ResourceKey::new(REWINDS_KIND, None, REWINDS_KIND)) else { return false };
+        entry.derived(Entry::parse::<Rewinds>).map_or(true, |rewinds| rewinds.tokens_suspended)
+    }
+
     /// Lists tokens.
     pub fn tokens(&self, listing: &Listing) -> Vec<Token> {
-        self.page(KIND, listing, |entry| Some(load(entry)?.0))
+        self.page(TOKEN_KIND, listing, |entry| Some(load(entry)?.0))
     }
 
     /// Stores a new token, and returns the text that clients send.
@@ -74,7 +79,7 @@ impl ResourceCache {
             expires_at: token.expires_at.map(Timestamp::as_millis),
         };
         let change = ResourceChange {
-            key: ResourceKey::new(KIND, tenant.as_ref(), name.as_str()),
+            key: ResourceKey::new(TOKEN_KIND, tenant.as_ref(), name.as_str()),
             op: ResourceOp::Set(serde_json::json!(document).to_string()),
             expected: Some(0),
             count_max: Some(TOKENS_MAX),
@@ -94,7 +99,7 @@ impl ResourceCache {
 
     /// Deletes a token and returns it.
     pub async fn revoke_token(&self, tenant: Option<&TenantName>, name: &TokenName) -> Result<Token, TenantError> {
-        let key = ResourceKey::new(KIND, tenant, name.as_str());
+        let key = ResourceKey::new(TOKEN_KIND, tenant, name.as_str());
         let mut revoked = None;
         let purge = |entry: Option<&Entry>| {
             revoked = entry.and_then(load);

@@ -30,6 +30,7 @@ use super::deadline::Deadline;
 use super::failure::describe_denial;
 use super::imports::{CallState, EntryPoint, LinkedComponent};
 use super::instance::add_steps_to_linker;
+use super::log_rate::{LogRates, LogShare};
 use super::memory::MemoryBudget;
 use super::outline::Outline;
 use super::output::validate_reads;
@@ -52,6 +53,7 @@ pub struct GuestHost {
 struct SharedEngine {
     pool: Arc<InstancePool>,
     compiler: Arc<Compiler>,
+    log_rates: Arc<LogRates>,
     /// Permits for the pool's slots for trial instantiations.
     trials: Arc<Semaphore>,
     memory_bytes_max: u64,
@@ -91,6 +93,7 @@ impl GuestHost {
             kept_bytes: engine::kept_bytes(&options),
             instances_max: options.instances_max as usize,
             loaded_generations: AtomicUsize::new(0),
+            log_rates: Arc::default(),
             pool: Arc::new(pool),
         };
         Ok(Self { shared: Arc::new(shared) })
@@ -283,7 +286,8 @@ impl LoadedGeneration {
         if self.manifest.readers.is_empty() {
             return (Ok(Vec::new()), 0);
         }
-        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare);
+        let log_share = self.log_share(&invocation.event.tenant);
+        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare, log_share);
         let source = self.permit_source(&invocation.event.tenant, invocation.class);
         let prepare = |mut call: Call| async move {
             let event = lower_event(invocation, &self.manifest);
@@ -301,7 +305,8 @@ impl LoadedGeneration {
         if let Some(settings) = &self.manifest.forward {
             return forward::run(settings, &self.manifest, invocation.event).into();
         }
-        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run);
+        let log_share = self.log_share(&invocation.event.tenant);
+        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run, log_share);
         let source = self.permit_source(&invocation.event.tenant, invocation.class);
         let run = |call| instance::run(call, source.clone(), invocation, readings);
         source.call(self.linked(), state, &deadline, run).await.unwrap_or_else(|failure| Err(failure).into())
@@ -315,7 +320,16 @@ impl LoadedGeneration {
         context: &ReadContext,
         deadline: Deadline,
     ) -> Result<ReadRequest, Failure> {
-        let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
+        let log_share = self.log_share(&context.tenant);
+        let state = CallState::for_read(
+            self.manifest(),
+            self.number(),
+            reader,
+            keys,
+            context,
+            EntryPoint::EncodeRead,
+            log_share,
+        );
         let source = self.permit_source(&context.tenant, QueueClass::Default);
         let encode = |mut call: Call| async move {
             let flow = call.connector.forebay_connector_flow();
@@ -336,7 +350,16 @@ impl LoadedGeneration {
     ) -> Result<DecodedRecords, Failure> {
         // Cookies may contain credentials.
         response.headers.remove(header::SET_COOKIE);
-        let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
+        let log_share = self.log_share(&context.tenant);
+        let state = CallState::for_read(
+            self.manifest(),
+            self.number(),
+            reader,
+            keys,
+            context,
+            EntryPoint::DecodeRead,
+            log_share,
+        );
         let source = self.permit_source(&context.tenant, QueueClass::Default);
         let response = lower_response(&response);
         let decode = |mut call: Call| async move {
@@ -349,6 +372,10 @@ impl LoadedGeneration {
 
     fn linked(&self) -> &LinkedComponent {
         self.linked.as_ref().expect("a forwarding pack has no readers, and runs natively")
+    }
+
+    fn log_share(&self, tenant: &TenantName) -> LogShare {
+        LogShare { rates: Arc::clone(&self.engine.log_rates), tenant: tenant.clone() }
     }
 
     fn permit_source(&self, tenant: &TenantName, class: QueueClass) -> PermitSource {

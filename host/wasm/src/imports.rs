@@ -21,6 +21,7 @@ use super::codecs::OpenDigests;
 use super::contract::{ConnectorPre, clock, config, diagnostics, log, types};
 use super::deadline::Deadline;
 use super::limits::MemoryLimiter;
+use super::log_rate::LogShare;
 use super::random::{RandomSeed, Sequences};
 use super::step_state::StepState;
 use super::{Invocation, LogBuffer};
@@ -64,6 +65,8 @@ pub(super) struct CallState {
     now: Timestamp,
     pub(super) random: Sequences,
     log: LogBudget,
+    /// Absent in a trial instantiation, which has no tenant.
+    log_share: Option<LogShare>,
 }
 
 /// Fields attached to every guest log line.
@@ -75,7 +78,12 @@ struct LogOrigin {
 
 impl CallState {
     /// Creates the state for a call that handles one event.
-    pub(super) fn for_call(manifest: &Arc<Manifest>, invocation: Invocation<'_>, entry: EntryPoint) -> Self {
+    pub(super) fn for_call(
+        manifest: &Arc<Manifest>,
+        invocation: Invocation<'_>,
+        entry: EntryPoint,
+        log_share: LogShare,
+    ) -> Self {
         let event = invocation.event;
         let origin = LogOrigin {
             generation: super::generation_label(&event.pack, event.generation),
@@ -90,6 +98,7 @@ impl CallState {
             is_replay: entry == EntryPoint::Run && invocation.is_replay,
             log_buffer: invocation.log.cloned().unwrap_or_default(),
             setting_overrides: invocation.settings.cloned(),
+            log_share: Some(log_share),
             ..Self::new(manifest, origin, invocation.began_at, random)
         }
     }
@@ -104,6 +113,7 @@ impl CallState {
         keys: &[String],
         context: &crate::ReadContext,
         entry: EntryPoint,
+        log_share: LogShare,
     ) -> Self {
         let origin = LogOrigin {
             generation: super::generation_label(&manifest.name, number),
@@ -116,7 +126,11 @@ impl CallState {
             digest.update(key);
         }
         let random = Sequences::without_secret(entry.into(), digest.finalize().into());
-        Self { setting_overrides: context.settings.clone(), ..Self::new(manifest, origin, context.now, random) }
+        Self {
+            setting_overrides: context.settings.clone(),
+            log_share: Some(log_share),
+            ..Self::new(manifest, origin, context.now, random)
+        }
     }
 
     /// Creates the state for a trial instantiation, in which no export is called.
@@ -143,6 +157,7 @@ impl CallState {
             now,
             random,
             log: LogBudget::new(manifest.limits.log_bytes),
+            log_share: None,
             manifest: Arc::clone(manifest),
         }
     }
@@ -154,10 +169,14 @@ impl CallState {
         self.random.segment += 1;
     }
 
+    fn may_log(&self, line: &str) -> bool {
+        self.log_share.as_ref().is_none_or(|share| share.admit(line))
+    }
+
     /// Renews the log budget, with a single warning if the guest exceeded it.
     pub(super) fn renew_log_budget(&mut self) {
         let spent = std::mem::replace(&mut self.log, LogBudget::new(self.manifest.limits.log_bytes));
-        if spent.lines_truncated > 0 {
+        if spent.lines_truncated > 0 && self.may_log("") {
             let LogOrigin { generation, event, call } = &self.origin;
             let lines = spent.lines_truncated;
             let bytes = spent.bytes_truncated;
@@ -179,6 +198,17 @@ impl log::Host for CallState {
         }
         let Some(line) = self.log.admit(&message) else { return };
         self.log_buffer.push(self.random.segment, self.now, level.into(), line);
+        // Lines that the host's filter discards must not use up the tenant's rate.
+        let is_enabled = match level {
+            log::Level::Trace => tracing::event_enabled!(target: "guest", tracing::Level::TRACE),
+            log::Level::Debug => tracing::event_enabled!(target: "guest", tracing::Level::DEBUG),
+            log::Level::Info => tracing::event_enabled!(target: "guest", tracing::Level::INFO),
+            log::Level::Warn => tracing::event_enabled!(target: "guest", tracing::Level::WARN),
+            log::Level::Error => tracing::event_enabled!(target: "guest", tracing::Level::ERROR),
+        };
+        if !is_enabled || !self.may_log(line) {
+            return;
+        }
         let LogOrigin { generation, event, call } = &self.origin;
         match level {
             log::Level::Trace => tracing::trace!(target: "guest", generation, event, call, "{line}"),

@@ -23,6 +23,7 @@ mod imports;
 mod instance;
 mod limits;
 mod log_buffer;
+mod log_rate;
 mod manifest;
 mod memory;
 mod operation;

@@ -116,6 +116,10 @@ struct RawApi {
     #[serde(default)]
     #[schemars(length(max = 64))]
     flows: Vec<Parsed<RouteName>>,
+    /// Those of `api.flows` for which they may name any source, and so share the state and the lane of its webhooks.
+    #[serde(default)]
+    #[schemars(length(max = 64))]
+    with_source_key: Vec<Parsed<RouteName>>,
     /// The signals that they may send, with any key and body.
     #[serde(default)]
     #[schemars(length(max = 64))]
@@ -343,8 +347,9 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         state,
         schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
         flows: raw.flows.into_iter().map(|name| name.0).collect(),
-        api: raw.api.map_or_else(ApiAccess::default, |RawApi { flows, signals }| ApiAccess {
+        api: raw.api.map_or_else(ApiAccess::default, |RawApi { flows, with_source_key, signals }| ApiAccess {
             flows: flows.into_iter().map(|name| name.0).collect(),
+            with_source_key: with_source_key.into_iter().map(|name| name.0).collect(),
             signals: signals.into_iter().map(|name| name.0).collect(),
         }),
         connections: collect("connections", raw.connections.into_iter().map(|table| table.check(&taken)), report),
@@ -432,6 +437,14 @@ impl RawManifest {
         }
         if let Some(Parsed(name)) = self.api.iter().flat_map(|api| &api.flows).find(|name| !flows.contains(&&name.0)) {
             return invalid("api.flows", format!("contains `{name}`, which is not in `flows`: add it there too"));
+        }
+        if let Some(api) = &self.api {
+            for Parsed(name) in &api.with_source_key {
+                if !api.flows.iter().any(|flow| flow.0 == *name) {
+                    let reason = format!("contains `{name}`, which is not in `api.flows`: add it there too");
+                    return invalid("api.with_source_key", reason);
+                }
+            }
         }
         unique("readers", self.readers.iter().map(|reader| &reader.name.0))?;
         let destinations = unique("destinations", self.destinations.iter().map(DestinationEntry::name))?;

@@ -15,7 +15,7 @@ use crate::scope::{Role, Scope};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/destinations/{name}/bindings", "list_bindings", list)
-            .requires(Role::Read, Scope::Host)
+            .requires(Role::Monitor, Scope::Host)
             .summary("Lists a destination's bindings by tenant")
             .errors(&[codes::CONFLICT]),
         put("/api/v1/destinations/{name}/bindings/{tenant}", "bind_destination", bind)

@@ -30,9 +30,15 @@ async fn document(Extension(operations): Operations) -> Response {
 }
 
 async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<api::Identity> {
-    let allowed = operations.iter().filter(|operation| operation.check(&caller).is_ok());
+    let mut allowed = Vec::new();
+    for operation in operations.iter().filter(|operation| operation.check(&caller).is_ok()) {
+        allowed.push(operation.id.to_owned());
+        for option in operation.options.iter().filter(|option| option.allows(&caller)) {
+            allowed.push(format!("{}.{}", operation.id, option.name));
+        }
+    }
     Json(api::Identity {
-        operations: allowed.map(|operation| operation.id.to_owned()).collect(),
+        operations: allowed,
         roles: caller.roles,
         tenant: caller.tenant,
         expires_at: caller.expires_at,

@@ -23,10 +23,10 @@ use crate::scope::{Caller, Role, Scope};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/credentials", "list_credentials", list)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .summary("Lists credentials by tenant and name"),
         get("/api/v1/credentials/{name}", "show_credential", show)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .admits_connectors()
             .summary("Returns the status of a credential")
             .errors(&[codes::CONFLICT]),
@@ -49,6 +49,7 @@ pub(super) fn operations() -> Vec<Operation> {
         delete("/api/v1/credentials/{name}", "remove_credential", remove)
             .requires(Role::Admin, Scope::Tenant)
             .admits_connectors()
+            .option("force", Role::Admin, Scope::Tenant)
             .audit_values(&["force"])
             .summary("Deletes a credential, and revokes its grant if it has a `revoke_url`")
             .description(
@@ -246,7 +247,7 @@ async fn list(
 }
 
 async fn show(State(deps): Deps, caller: Caller, Target(id): Target) -> Reply<api::Credential> {
-    permitted_status(&*deps.synced_services().await?, &caller, Role::Read, &id)
+    permitted_status(&*deps.synced_services().await?, &caller, Role::Monitor, &id)
 }
 
 async fn set(
@@ -281,9 +282,6 @@ async fn remove(
     Target(id): Target,
     Query(RemoveOptions { force }): Query<RemoveOptions>,
 ) -> Reply<api::Credential> {
-    if force {
-        caller.check(Some(Role::Admin), Scope::Tenant)?;
-    }
     let services = deps.synced_services().await?;
     let removed = permitted_status(&services, &caller, Role::Admin, &id)?;
     services.tenants().credentials().remove(&id, if force { Removal::Forced } else { Removal::Orderly }).await?;

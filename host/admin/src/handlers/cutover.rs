@@ -25,7 +25,7 @@ const WORKER_BYTES: RangeInclusive<usize> = 1..=255;
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/packs/{pack}/cutover", "show_cutover", status)
-            .requires(Role::Read, Scope::Host)
+            .requires(Role::Monitor, Scope::Host)
             .timeout(PACK_TIMEOUT)
             .summary("Returns the status of a pack's cutover from legacy workers"),
         post("/api/v1/packs/{pack}/cutover", "step_cutover", step)
@@ -35,6 +35,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .description("A wrong or blocked step is `rejected`. Repeat `backfill` until the mode is `mixed`."),
         get("/api/v1/packs/{pack}/legacy-events", "list_legacy_events", list)
             .requires(Role::Read, Scope::Host)
+            .audit_values(&[])
             .summary("Lists the oldest unfinished events that only legacy workers can run"),
         post("/api/v1/packs/{pack}/legacy-events/claim", "claim_legacy_event", claim)
             .requires(Role::Operate, Scope::Host)

@@ -36,10 +36,10 @@ const CHANGE_ERRORS: &[Code] = &[codes::CONFIGURED, codes::MESSAGES_PENDING, cod
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/destinations", "list_destinations", list)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .summary("Lists the shared destinations, or a tenant's own"),
         get("/api/v1/destinations/{name}", "show_destination", show)
-            .requires(Role::Read, Scope::Destination)
+            .requires(Role::Monitor, Scope::Destination)
             .summary("Returns a destination, with a count of its pending messages")
             .description("A tenant's own destination is named `TENANT.NAME`."),
         put("/api/v1/destinations/{name}", "put_destination", replace)
@@ -183,6 +183,12 @@ async fn set(
         }
     }
     let expected = version.unwrap_or(live_row.map_or(0, |row| row.version));
+    if live_row.is_none() && expected == 0 && !name.is_owned() {
+        let purged = registry.tenants().resources().purge_stale_bindings(|bound| *bound == name).await?;
+        if purged > 0 {
+            notes.push(format!("deleted the bindings of removed destinations ({purged}): bind their tenants again"));
+        }
+    }
     change(deps, &name, ResourceOp::Set(document), expected).await?;
     Ok(Json(api::DestinationUpdated { destination: find(registry, &name).await?, notes }))
 }
@@ -205,7 +211,7 @@ struct RemoveOptions {
     /// Remove the destination only if the current version matches.
     version: Option<u64>,
     /// Use `wait` to keep pending messages until the destination is set again. By default, the request fails if any
-    /// messages are pending.
+    /// messages are pending. Only bindings that are made after the removal apply to the next destination.
     #[param(inline)]
     pending: Option<PendingPolicy>,
 }
@@ -241,8 +247,8 @@ async fn remove(
     };
     let expected = options.version.unwrap_or(if row.removed { 0 } else { row.version });
     let version = change(&deps, &name, operation, expected).await?;
-    if name.is_owned() && !has_pending {
-        // Every host reads all gates, so a tenant must not be able to accumulate them.
+    if !configured && !has_pending {
+        // A later destination must not inherit the gates, and a tenant must not be able to accumulate them.
         let destination = name.clone();
         let origin = GateOrigin::Operator;
         let now = deps.env.now();

@@ -21,18 +21,18 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         post("/api/v1/packs/{pack}/preview", "preview_pack", preview_generation)
             .requires(Role::Operate, Scope::Host)
-            .unaudited()
+            .audit_values(&["generation", "last", "against"])
             .timeout(PACK_TIMEOUT)
             .summary("Previews an installed generation on past events without side effects")
             .errors(ROLLOUT_ERRORS),
         post("/api/v1/packs/preview", "preview_pack_file", preview_file)
-            .unaudited()
+            .audit_values(&["last", "against"])
             .timeout(PACK_TIMEOUT)
             .summary("Previews a pack file on past events without side effects")
             .errors(ROLLOUT_ERRORS),
         post("/api/v1/events/verify", "verify_events", verify)
             .requires(Role::Operate, Scope::Host)
-            .unaudited()
+            .audit_values(&["event", "last", "pack"])
             .timeout(PACK_TIMEOUT)
             .summary("Repeats the completed runs of one event, or of recent ones, without side effects and compares the outputs")
             .errors(&[codes::NOT_FOUND]),

@@ -1,7 +1,7 @@
 //! Events: the webhooks that intake admitted.
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use forebay_api as api;
 use forebay_core::model::failure::FailureClass;
@@ -16,6 +16,8 @@ use http::StatusCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::audit::AuditDetails;
+use crate::cursor::CursorCipher;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
@@ -27,15 +29,17 @@ use crate::scope::{Caller, Role, Scope, check_pack};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/events", "list_events", list)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .summary("Lists events, newest first")
             .errors(&[codes::REJECTED]),
         get("/api/v1/events/{id}", "show_event", show)
-            .requires(Role::Read, Scope::Event)
+            .requires(Role::Monitor, Scope::Event)
+            .audit_values(&[])
             .large()
             .summary("Returns an event with its runs and messages"),
         get("/api/v1/events/{id}/fixture", "export_fixture", export_fixture)
             .requires(Role::Read, Scope::Event)
+            .audit_values(&["run"])
             .large()
             .summary("Exports a run as a fixture for `forebay pack test`")
             .description("It is a `NAME.request.json` with the complete event, state, settings, records and responses.")
@@ -78,9 +82,10 @@ struct Filter {
 
 async fn list(
     State(deps): Deps,
+    caller: Caller,
     Query(filter): Query<Filter>,
     Query(period): Query<Period>,
-    Query(page): Query<Page<EventId>>,
+    Query(mut page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
     let Filter { tenant, pack, route, event_type, key, status, failure, parent, signal, active_since } = filter;
     let (since, until) = period.bounds()?;
@@ -100,16 +105,18 @@ async fn list(
         parent,
         signal,
     };
+    let cipher = CursorCipher::load(&deps, &caller).await?;
+    page.after = page.after.map(|cursor| EventId::from_bytes(cipher.decrypt(cursor.as_bytes())));
     let mut page = deps.store.queries().list_events(&filter, page.into()).await?;
+    page.next = page.next.map(|id| EventId::from_bytes(cipher.encrypt(id.as_bytes())));
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
     Ok(Paged(page.into()))
 }
 
 async fn show(State(deps): Deps, caller: Caller, Path(id): Path<EventId>) -> Reply<api::EventDetail> {
     let mut detail = find(&deps, id).await?;
-    detail.work_items.iter_mut().for_each(|run| redact::run(&deps, &caller, run));
     detail.signal.iter_mut().for_each(|signal| signal.check_expiry(deps.env.now()));
-    Ok(Json(detail.into()))
+    Ok(Json(redact::event(&deps, &caller, detail.into())))
 }
 
 async fn find(deps: &AdminDeps, id: EventId) -> Result<EventDetail, ApiError> {
@@ -144,7 +151,7 @@ async fn export_fixture(
     let recording =
         Recording::load(&deps.store, Some(services.resources()), &detail.event, item, deps.env.now()).await?;
     let recording = recording.ok_or_else(no_run)?;
-    let fixture = recording.to_fixture(services.supervisor.dry_runner()).await?.ok_or_else(|| {
+    let mut fixture = recording.to_fixture(services.supervisor.dry_runner()).await?.ok_or_else(|| {
         ApiError::Unprocessable(format!(
             "the responses of run {0} exceed {1} MiB, the limit for a fixture: read them in pages from \
              /api/v1/runs/{0}?journal=true, or check the run with `forebay event verify` or `forebay pack preview`",
@@ -153,6 +160,17 @@ async fn export_fixture(
         ))
     })?;
     redact::check_fixture(&caller, &recording, &fixture)?;
+    // A seed also yields the values that a flow has only used, and that no journal shows. An admin could get those by
+    // previewing other code (RND-3).
+    let is_admin = caller.tenant.is_none() && caller.has_role(Role::Admin);
+    if is_admin && Recording::is_seed_spent(item, &detail.work_items) {
+        let audit = AuditDetails(vec![("seed_of", item.id.to_string())]);
+        return Ok((Extension(audit), Json(fixture)).into_response());
+    }
+    for stored in fixture.scenario.iter_mut().flat_map(|entry| &mut entry.stored) {
+        stored.random_seed = None;
+        stored.redraws.clear();
+    }
     Ok(Json(fixture).into_response())
 }
 

@@ -61,7 +61,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .response(StatusCode::OK, api::Readiness::content())
             .response(StatusCode::SERVICE_UNAVAILABLE, api::Readiness::content()),
         get("/metrics", "metrics", metrics)
-            .requires(Role::Read, Scope::Host)
+            .requires(Role::Monitor, Scope::Host)
             .summary("Returns the host's metrics in the Prometheus text format")
             .response(StatusCode::OK, Content::Other("text/plain; version=0.0.4")),
     ]
@@ -78,7 +78,7 @@ async fn readyz(
     Extension(checks): Extension<Arc<Checks>>,
     caller: Option<Extension<Caller>>,
 ) -> Response {
-    let is_authorized = caller.is_some_and(|caller| caller.check(Some(Role::Read), Scope::Host).is_ok());
+    let is_authorized = caller.is_some_and(|caller| caller.check(Some(Role::Monitor), Scope::Host).is_ok());
     let readiness =
         checks.readiness(&deps, if is_authorized { Disclosure::Findings } else { Disclosure::Verdict }).await;
     let status = if readiness.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

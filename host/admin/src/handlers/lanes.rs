@@ -23,7 +23,7 @@ const CIRCUIT_CLOSED: &str = "closed";
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/lanes", "list_lanes", list)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .large()
             .summary("Lists the Destination Lanes of this host's shards, and all paused or closed gates"),
         post("/api/v1/lanes/gate", "set_gate", set_gate)

@@ -18,7 +18,9 @@ use utoipa::IntoParams;
 
 use super::diagnosis::diagnose;
 use crate::batch::{Batch, Ids};
+use crate::cursor::CursorCipher;
 use crate::deps::AdminDeps;
+use crate::effects::{MessageChange, check_message};
 use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Period, Query, Reply};
@@ -35,11 +37,12 @@ const ONE_DUE_TIME: &str = "specify exactly one of `due_at` and `delay_ms`";
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/messages", "list_messages", list)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .summary("Lists messages, newest first")
             .errors(&[codes::REJECTED]),
         get("/api/v1/messages/{id}", "show_message", show)
-            .requires(Role::Read, Scope::Message)
+            .requires(Role::Monitor, Scope::Message)
+            .audit_values(&[])
             .large()
             .summary("Returns a message"),
         post("/api/v1/messages/{id}/cancel", "cancel_message", cancel)
@@ -68,7 +71,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["ids"])
             .summary("Redrives failed messages in lane order, with their original idempotency keys")
-            .description("To keep the order across batches, sort the messages of a search by `position`.")
+            .description("To keep the order across batches, reverse a search and sort it stably by `position`.")
             .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::NOT_FAILED, codes::EXPIRED]),
         post("/api/v1/messages/{id}/resolve", "resolve_message", resolve)
             .requires(Role::Operate, Scope::Message)
@@ -104,15 +107,23 @@ struct Filter {
 
 async fn list(
     State(deps): Deps,
+    caller: Caller,
     Query(Filter { tenant, destination, event_id, event_type, key, kind, state, failure }): Query<Filter>,
     Query(period): Query<Period>,
-    Query(page): Query<Page<MessageId>>,
+    Query(mut page): Query<Page<MessageId>>,
 ) -> Result<Paged<api::MessageSummary>, ApiError> {
     let (since, until) = period.bounds()?;
     let failure = failure.map(|text| text.parse()).transpose();
     let failure = failure.map_err(|reason| ApiError::Invalid(format!("parameter `failure`: {reason}")))?;
     let filter = MessageFilter { tenant, destination, event_id, since, until, event_type, key, kind, state, failure };
-    Ok(Paged(deps.store.queries().list_messages(&filter, page.into()).await?.into()))
+    let cipher = CursorCipher::load(&deps, &caller).await?;
+    page.after = page.after.map(|cursor| MessageId::from_bytes(cipher.decrypt(cursor.as_bytes())));
+    let mut page = deps.store.queries().list_messages(&filter, page.into()).await?;
+    page.next = page.next.map(|id| MessageId::from_bytes(cipher.encrypt(id.as_bytes())));
+    for message in &mut page.items {
+        redact::position(&caller, message);
+    }
+    Ok(Paged(page.into()))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -129,12 +140,15 @@ async fn show(
     Path(id): Path<MessageId>,
     Query(options): Query<ShowOptions>,
 ) -> Reply<api::DiagnosedMessage> {
-    let message = find(&deps, id).await?;
+    let mut message = find(&deps, id).await?;
+    // The diagnosis quotes the last error, so that is redacted first.
+    message.detail = redact::message(&caller, message.detail);
     let diagnosis = if options.why { Some(diagnose(&deps, &caller, &message).await?) } else { None };
-    Ok(Json(api::DiagnosedMessage { message: redact::message(&caller, message.detail), diagnosis }))
+    Ok(Json(api::DiagnosedMessage { message: message.detail, diagnosis }))
 }
 
 async fn cancel(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
+    check_message(&deps, &caller, id, MessageChange::Cancel).await?;
     let outcome = deps.store.messages().cancel(id, deps.env.now()).await?;
     check_cancel(&deps, id, outcome)?;
     Ok(Json(redact::message(&caller, find(&deps, id).await?.detail)))
@@ -146,6 +160,7 @@ async fn cancel_batch(
     JsonBody(ids): JsonBody<Ids<MessageId>>,
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
+    let batch = batch.retain(|id| check_message(&deps, &caller, id, MessageChange::Cancel)).await?;
     // Concurrent requests share a commit.
     let outcomes = try_join_all(batch.ids.iter().map(|id| deps.store.messages().cancel(*id, deps.env.now()))).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| check_cancel(&deps, id, outcome))))
@@ -178,6 +193,7 @@ async fn reschedule(
     Path(id): Path<MessageId>,
     JsonBody(request): JsonBody<api::Reschedule>,
 ) -> Reply<api::MessageDetail> {
+    check_message(&deps, &caller, id, MessageChange::Reschedule).await?;
     let now = deps.env.now();
     let api::Reschedule { due_at, delay_ms } = request;
     let due = parse_due(due_at, delay_ms, now).map_err(ApiError::Unprocessable)?;
@@ -200,6 +216,7 @@ async fn redrive(
     JsonBody(ids): JsonBody<Ids<MessageId>>,
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
+    let batch = batch.retain(|id| check_message(&deps, &caller, id, MessageChange::Redrive)).await?;
     let outcomes = deps.store.messages().redrive(batch.ids.clone(), deps.env.now()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
@@ -220,6 +237,7 @@ async fn resolve(
     Path(id): Path<MessageId>,
     JsonBody(request): JsonBody<api::Resolve>,
 ) -> Reply<api::MessageDetail> {
+    check_message(&deps, &caller, id, MessageChange::Resolve).await?;
     match deps.store.messages().resolve(id, request.resolution, deps.env.now()).await? {
         ResolveOutcome::Resolved => {}
         ResolveOutcome::NotUncertain(state) => {

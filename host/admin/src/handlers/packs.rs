@@ -30,7 +30,7 @@ pub(super) const ROLLOUT_ERRORS: &[Code] = &[codes::NOT_FOUND, codes::PACK_REJEC
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/packs", "list_packs", list)
-            .requires(Role::Read, Scope::Host)
+            .requires(Role::Monitor, Scope::Host)
             .summary("Lists pack generations, newest first"),
         post("/api/v1/packs", "install_pack", install)
             .audit_values(&["activate"])
@@ -53,7 +53,7 @@ pub(super) fn operations() -> Vec<Operation> {
             )
             .errors(ROLLOUT_ERRORS),
         get("/api/v1/packs/{pack}/queue", "peek_queue", peek)
-            .requires(Role::Read, Scope::Host)
+            .requires(Role::Monitor, Scope::Host)
             .summary("Returns the runs at the head of a pack's queue and explains their status"),
     ]
 }

@@ -22,6 +22,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Lists the accounts that have parked events, oldest first")
             .description("An event on the route of an app is parked if no tenant can take it yet."),
         get("/api/v1/parked/events", "list_parked_events", list_events)
+            .audit_values(&["app"])
             .large()
             .summary("Lists the parked events of an account, oldest first"),
         delete("/api/v1/parked/events", "discard_parked_events", discard)

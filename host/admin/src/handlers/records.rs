@@ -19,10 +19,12 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/records", "list_records", list)
             .requires(Role::Read, Scope::Pack)
+            .audit_values(&["pack", "kind"])
             .summary("Lists a pack's records or the states of its sources, ordered by key")
             .errors(&[codes::NOT_FOUND]),
         get("/api/v1/record", "show_record", show)
             .requires(Role::Read, Scope::Pack)
+            .audit_values(&["pack", "kind"])
             .summary("Returns a record or the state of a source")
             .errors(&[codes::NOT_FOUND]),
         delete("/api/v1/record", "delete_record", remove)

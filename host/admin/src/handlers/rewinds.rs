@@ -14,7 +14,8 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         patch("/api/v1/rewinds", "update_rewinds", update)
             .requires(Role::Operate, Scope::Host)
-            .audit_values(&["held", "acknowledge"])
+            .option("resume_tokens", Role::Admin, Scope::Host)
+            .audit_values(&["held", "acknowledge", "resume_tokens"])
             .summary("Acknowledges a rewind, or holds or releases delivery and flows on all hosts")
             .description("`GET /api/v1/stats` lists the rewinds. Other hosts apply a hold within seconds.")
             .errors(&[codes::NOT_FOUND]),

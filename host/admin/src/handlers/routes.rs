@@ -15,11 +15,11 @@ use crate::scope::{Role, Scope};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/routes", "list_routes", list)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .summary("Lists the URLs at which a tenant receives webhooks on this host")
             .errors(&[codes::NOT_FOUND]),
         get("/api/v1/rejections", "list_rejections", list_rejections)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .summary("Lists webhook requests that this host recently rejected, with their likely cause")
             .description("The log is in memory, and retains five entries per route and reason."),
     ]

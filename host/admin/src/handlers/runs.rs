@@ -18,13 +18,15 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply, WaitTime};
 use crate::operation::{Operation, get, post};
-use crate::redact;
-use crate::scope::{Caller, Role, Scope, check_pack};
+use crate::scope::{Caller, Role, Scope, check_pack, is_application_run};
+use crate::{effects, redact};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/runs/{id}", "show_run", show)
-            .requires(Role::Read, Scope::Run)
+            .requires(Role::Monitor, Scope::Run)
+            .audit_values(&["journal", "from_step"])
+            .option("journal", Role::Read, Scope::Run)
             .admits_starters()
             .waits()
             .large()
@@ -36,6 +38,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[codes::NOT_SKIPPABLE]),
         post("/api/v1/runs/replay", "replay_runs", replay)
             .requires(Role::Operate, Scope::Handler)
+            .option("generation", Role::Operate, Scope::Host)
+            .option("from_start", Role::Operate, Scope::Host)
+            .option("from_step", Role::Operate, Scope::Host)
+            .option("allow_repeats", Role::Operate, Scope::Host)
             .audit_values(&["ids", "generation", "from_start", "from_step", "allow_repeats", "dry_run"])
             .timeout(PACK_TIMEOUT)
             .summary("Replays finished runs as new runs, in the given order and each at most once")
@@ -76,12 +82,14 @@ async fn show(
     Query(options): Query<ShowOptions>,
     Query(wait): Query<WaitTime>,
 ) -> Reply<api::RunDetail> {
-    if options.journal {
-        caller.check(Some(Role::Read), Scope::Run)?;
-    }
     let has_waited = wait.duration()?.is_some();
     let run = if has_waited { find_last(&deps, id).await? } else { find(&deps, id).await? };
-    let detail = detail(&deps, &caller, run, &options).await?;
+    let mut detail = detail(&deps, &caller, run, &options).await?;
+    // A token that also has the role `send` still gets the results of its own runs.
+    if caller.only_monitors() && !(caller.has_role(Role::Send) && is_application_run(&deps, id).await?) {
+        redact::run_payloads(&mut detail.run);
+        detail.response = None;
+    }
     // The run may have ended just after the wait.
     if has_waited && detail.run.status.is_terminal() {
         deps.store.runs().wait_durable().await?;
@@ -174,10 +182,8 @@ async fn replay(
 ) -> Reply<api::Replays> {
     let ReplayOptions { generation, from_start, from_step, allow_repeats: allows_repeats, dry_run } = options;
     let from_step = if from_start { Some(0) } else { from_step };
-    if generation.is_some() {
-        caller.require_host("choose the generation")?;
-    }
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
+    let batch = batch.retain(|id| effects::check_replay(&deps, &caller, id)).await?;
     let now = deps.env.now();
     let requests = Vec::from_iter(batch.ids.iter().map(|&parent| {
         let child = WorkItemId::new(now, deps.env.id_entropy());

@@ -16,7 +16,7 @@ use crate::scope::{Role, Scope};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/tenants/{tenant}/secrets", "list_secrets", list)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .summary("Lists a tenant's stored secrets by name"),
         put("/api/v1/tenants/{tenant}/secrets/{name}", "set_secret", set)
             .requires(Role::Admin, Scope::Tenant)

@@ -17,6 +17,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/packs/{pack}/settings/{tenant}", "show_settings", show)
             .requires(Role::Read, Scope::Pack)
+            .audit_values(&[])
             .summary("Returns a pack's settings in a tenant")
             .errors(&[codes::CONFLICT]),
         patch("/api/v1/packs/{pack}/settings/{tenant}", "patch_settings", modify)

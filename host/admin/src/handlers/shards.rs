@@ -21,7 +21,7 @@ const GAPS_LISTED_MAX: u32 = 100;
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/shards", "list_shards", list)
-            .requires(Role::Read, Scope::Host)
+            .requires(Role::Monitor, Scope::Host)
             .summary("Lists the Delay Shards with their owners, progress and checkpoints"),
         post("/api/v1/shards/{shard}/checkpoint", "checkpoint_shard", checkpoint)
             .requires(Role::Operate, Scope::Host)

@@ -180,6 +180,10 @@ impl Parser {
         let api::StartRun { pack, flow, input, source_key, idempotency_key } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
         self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
+        if source_key.is_some() {
+            // Sources belong to the whole pack, so the run would read a webhook's state and block its lane.
+            self.check_offered(&flow, &manifest.api.with_source_key, "api.with_source_key")?;
+        }
         if !manifest.flows.contains(&flow) {
             let declared = Vec::from_iter(manifest.flows.iter().map(RouteName::as_str)).join(", ");
             let pack = recipient.pack;
@@ -222,7 +226,7 @@ impl Parser {
             return Ok(());
         }
         Err(ApiError::Forbidden(format!(
-            "the pack does not offer `{name}` to this token: add it to `{key}` in pack.toml"
+            "the pack does not offer this use of `{name}` to the token: add it to `{key}` in pack.toml"
         )))
     }
 

@@ -20,7 +20,7 @@ use crate::scope::{Role, Scope};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/stats", "stats", stats)
-            .requires(Role::Read, Scope::Host)
+            .requires(Role::Monitor, Scope::Host)
             .summary("Counts runs and messages, and reports on rewinds, traffic and retention")
             .errors(&[codes::NOT_FOUND]),
     ]

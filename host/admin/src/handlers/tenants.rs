@@ -22,9 +22,11 @@ use crate::scope::{Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        get("/api/v1/tenants", "list_tenants", list).requires(Role::Read, Scope::Host).summary("Lists tenants by name"),
+        get("/api/v1/tenants", "list_tenants", list)
+            .requires(Role::Monitor, Scope::Host)
+            .summary("Lists tenants by name"),
         get("/api/v1/tenants/{tenant}", "show_tenant", show)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Monitor, Scope::Tenant)
             .summary("Returns a tenant"),
         patch("/api/v1/tenants/{tenant}", "set_tenant", set)
             .audit_values(&["weight", "packs", "quota_mib", "quota_rows", "state"])

@@ -62,7 +62,7 @@ async fn create(
 ) -> Reply<api::CreatedToken> {
     let api::NewToken { name, mut roles, expires_at } = request;
     if roles.is_empty() {
-        return Err(ApiError::invalid("`roles` must list one or more of read, send, connect, operate, admin"));
+        return Err(ApiError::invalid("`roles` must list one or more of monitor, read, send, connect, operate, admin"));
     }
     roles.sort_unstable();
     roles.dedup();

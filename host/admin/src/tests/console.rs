@@ -65,7 +65,11 @@ fn all_imports_resolve() {
 /// A misspelled or renamed operation would silently hide a page or a button.
 #[test]
 fn permission_checks_name_existing_operations() {
-    let operations: BTreeSet<_> = crate::handlers::operations().iter().map(|operation| operation.id).collect();
+    let mut operations = BTreeSet::new();
+    for operation in crate::handlers::operations().iter() {
+        operations.insert(operation.id.to_owned());
+        operations.extend(operation.options.iter().map(|option| format!("{}.{}", operation.id, option.name)));
+    }
     for name in asset_names() {
         let text = fs::read_to_string(console_dir().join(name)).unwrap();
         let sections =

@@ -239,7 +239,7 @@ async fn stats_list_every_state_in_order() {
         r#""expired":0,"failed":0,"handed_off":0},"#,
         r#""requests":{"scheduled":0,"publishing":0,"retrying":0,"uncertain":0},"#,
         r#""claimable":{"ready":0,"due":0,"stale":0},"#,
-        r#""rewinds":{"held":false,"items":[]}}"#
+        r#""rewinds":{"held":false,"tokens_suspended":false,"items":[]}}"#
     );
     assert_eq!(format_response(&server.get("/api/v1/stats").await), expected);
     let metrics = server.get("/metrics").await;

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
-//! - An account cannot make that happen to the URL that all of them share by filling its own room for parked events.
+//! - A stranger cannot make that happen to the URL that all accounts share by filling its own room for parked events.
 //! - The owner of an account is read after the request has arrived, so a stale cache cannot misdirect events.
 //! - An event never overtakes those that its account has parked. It is parked behind them if they cannot be handed over.
 //! - An account's events count against the budget of its tenant, or else against that of unknown accounts.

@@ -10,7 +10,8 @@ use crate::output::print;
 
 pub(super) const HELP: &str = "\
 The fixture repeats the run with the same state, settings, readings, responses, signals, results of children, clock and \
-random numbers. It contains real data: review it before you commit it.
+random numbers. The last are exported only to an admin of all tenants, and only once the run has succeeded. \
+The fixture contains real data: review it before you commit it.
 
 Examples:
   forebay event fixture evt_019a… > orders/fixtures/refund.request.json
@@ -35,5 +36,8 @@ pub(super) async fn export(Arguments { id, host }: Arguments) -> Result<(), CliE
     };
     let query = Query::new(format!("/api/v1/events/{event}/fixture")).param("run", run);
     let scenario: Scenario = client.get(query.as_str()).await?.json()?;
+    if scenario.scenario.iter().flat_map(|entry| &entry.stored).any(|stored| stored.random_seed.is_none()) {
+        eprintln!("note: the run's seed is withheld, so the fixture draws other random values");
+    }
     Ok(print(&format!("{}\n", serde_json::to_string_pretty(&scenario).map_err(anyhow::Error::from)?))?)
 }

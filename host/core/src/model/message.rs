@@ -67,8 +67,47 @@ const RESERVED_HEADER_PREFIXES: [&str; 2] = ["proxy-", "webhook-"];
 
 /// Prefix of the headers that Forebay defines, such as [`TYPE_HEADER`].
 const OWN_HEADER_PREFIX: &str = "forebay-";
-/// Headers that make many servers disregard the method of a request.
-const METHOD_OVERRIDE_HEADERS: [&str; 3] = ["x-http-method", "x-http-method-override", "x-method-override"];
+/// Headers that servers trust a proxy to set. They override the method, the target or the client of a request.
+const OVERRIDE_HEADERS: &[&str] = &[
+    "cf-connecting-ip",
+    "client-ip",
+    "fastly-client-ip",
+    "forwarded",
+    "forwarded-for",
+    "front-end-https",
+    "proxy",
+    "remote-addr",
+    "remote-user",
+    "true-client-ip",
+    "x-client-cert",
+    "x-client-ip",
+    "x-cluster-client-ip",
+    "x-forwarded",
+    "x-host",
+    "x-host-override",
+    "x-method-override",
+    "x-originating-ip",
+    "x-override-url",
+    "x-proxy-url",
+    "x-replaced-path",
+    "x-request-uri",
+    "x-scheme",
+    "x-script-name",
+    "x-url-scheme",
+];
+/// Prefixes of further such headers.
+const OVERRIDE_HEADER_PREFIXES: &[&str] = &[
+    "x-auth-request-",
+    "x-envoy-",
+    "x-forwarded-",
+    "x-http-",
+    "x-middleware-",
+    "x-original-",
+    "x-real-",
+    "x-remote-",
+    "x-rewrite-",
+    "x-ssl-",
+];
 
 /// Returns the name that a receiver may take the lowercase header `name` for.
 ///
@@ -90,13 +129,14 @@ pub fn is_reserved_header(name: &str) -> bool {
 }
 
 /// Like [`is_reserved_header`], for a name that a tenant can choose. A pack is the operator's code, and may also set
-/// the type of a message or its user agent, or override its method.
+/// the type of a message or its user agent, or override its method, target or client.
 pub fn is_privileged_header(name: &str) -> bool {
     let folded = fold_header(name);
     is_reserved_header(name)
         || folded == "user-agent"
         || folded.starts_with(OWN_HEADER_PREFIX)
-        || METHOD_OVERRIDE_HEADERS.contains(&&*folded)
+        || OVERRIDE_HEADERS.contains(&&*folded)
+        || OVERRIDE_HEADER_PREFIXES.iter().any(|prefix| folded.starts_with(prefix))
 }
 
 /// State of a message.

@@ -71,6 +71,8 @@ pub struct Manifest {
 pub struct ApiAccess {
     /// Those of the pack's `flows` that they may start.
     pub flows: Vec<RouteName>,
+    /// Those of `flows` for which they may name a source.
+    pub with_source_key: Vec<RouteName>,
     /// The signals that they may send.
     pub signals: Vec<SignalName>,
 }

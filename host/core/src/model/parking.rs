@@ -9,11 +9,15 @@ use macro_rules_attribute::apply;
 use super::names::TenantName;
 use crate::named_enum;
 
-/// What one account can have parked on one route.
+/// What any account can have parked on one route.
 pub const ACCOUNT_MAX: Amount = Amount { events: 10_000, bytes: 64 << 20 };
 
-/// What an app can have parked before connected accounts are held to [`ACCOUNT_MAX`] too.
-const OVERDRAFT_MAX: Amount = Amount { events: 50_000, bytes: 512 << 20 };
+/// What a connected account can have parked on one route while its app has room.
+const CONNECTED_MAX: Amount = Amount { events: 50_000, bytes: 512 << 20 };
+
+/// What an app can have parked before connected accounts are held to [`ACCOUNT_MAX`] too. It exceeds [`UNKNOWN_MAX`] by
+/// [`CONNECTED_MAX`], so that strangers cannot take that room from a customer.
+const OVERDRAFT_MAX: Amount = Amount { events: 150_000, bytes: 1_536 << 20 };
 
 /// What an app can have parked before events of unknown accounts are refused.
 pub const UNKNOWN_MAX: Amount = Amount { events: 100_000, bytes: 1 << 30 };
@@ -26,22 +30,24 @@ pub const APP_MAX: Amount = Amount { events: 200_000, bytes: 2 << 30 };
 pub enum Room {
     /// It is parked.
     Available,
-    /// It is acknowledged, but not stored. A provider that gets errors disables the URL that all accounts share.
+    /// It is acknowledged, but not stored, so that a stranger cannot make the provider disable the app's URL.
     Drop,
-    /// Its request gets a `503`. It takes several accounts to bring this about.
+    /// Its request gets a `503`. A customer's event is refused rather than lost.
     Refuse,
 }
 
 impl Room {
     /// Decides for an account of `tenant`, given what the account and its app have parked.
     pub fn of(tenant: Option<&TenantName>, account: Amount, app: Amount) -> Self {
-        if account.reaches(ACCOUNT_MAX) && (tenant.is_none() || app.reaches(OVERDRAFT_MAX)) {
-            Self::Drop
-        } else if app.reaches(if tenant.is_some() { APP_MAX } else { UNKNOWN_MAX }) {
-            Self::Refuse
+        let is_full = if tenant.is_some() {
+            let is_overdrawn = account.reaches(ACCOUNT_MAX) && app.reaches(OVERDRAFT_MAX);
+            is_overdrawn || account.reaches(CONNECTED_MAX) || app.reaches(APP_MAX)
+        } else if account.reaches(ACCOUNT_MAX) {
+            return Self::Drop;
         } else {
-            Self::Available
-        }
+            app.reaches(UNKNOWN_MAX)
+        };
+        if is_full { Self::Refuse } else { Self::Available }
     }
 }
 
@@ -99,12 +105,12 @@ mod tests {
     // APP-18
     #[test]
     fn one_account_leaves_room_for_the_others() {
-        for tenant in [None, "acme".parse().ok()] {
+        for (tenant, when_full) in [(None, Room::Drop), ("acme".parse().ok(), Room::Refuse)] {
             let mut amount = Amount::default();
             while Room::of(tenant.as_ref(), amount, amount) == Room::Available {
                 amount += Amount { events: 5_000, bytes: 1 << 20 };
             }
-            assert_eq!(Room::of(tenant.as_ref(), amount, amount), Room::Drop);
+            assert_eq!(Room::of(tenant.as_ref(), amount, amount), when_full);
             assert_eq!(Room::of(None, Amount::default(), amount), Room::Available);
         }
     }

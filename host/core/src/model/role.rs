@@ -7,7 +7,9 @@ use crate::named_enum;
 /// A set of API operations that a token may call.
 #[apply(named_enum!)]
 pub enum Role {
-    /// Inspects data and status, including payloads.
+    /// Inspects runs, messages, metrics and the configuration, but no payloads.
+    Monitor,
+    /// Monitors, and reads payloads.
     Read,
     /// Sends, cancels and reschedules messages. Sends signals, and starts flows whose runs it can then read and cancel.
     Send,
@@ -23,8 +25,9 @@ impl Role {
     /// Returns `true` if this role allows everything that `other` does.
     pub fn includes(self, other: Self) -> bool {
         match self {
-            Self::Read | Self::Send | Self::Connect => other == self,
-            Self::Operate => matches!(other, Self::Read | Self::Send | Self::Operate),
+            Self::Monitor | Self::Send | Self::Connect => other == self,
+            Self::Read => matches!(other, Self::Monitor | Self::Read),
+            Self::Operate => matches!(other, Self::Monitor | Self::Read | Self::Send | Self::Operate),
             Self::Admin => true,
         }
     }

@@ -3,6 +3,7 @@
 //! The row in `shard_layout` decides who may use the target. It is the first row that a host creates, so either a host
 //! or a move gets an empty database. A move puts its own number there, which keeps hosts out and fences earlier moves,
 //! and then copies everything afresh. Its last transaction lets hosts in, and the first of them shuts moves out.
+//! While that table is still being created, [`migrations::MOVE_MARKER`] keeps hosts out instead.
 //!
 //! The witnesses are copied like any other rows, so a host that keeps its data directory sees no rewind.
 
@@ -10,6 +11,7 @@ use std::path::Path;
 
 use forebay_platform::env::Env;
 use forebay_sql::backup::StoredBlobs;
+use forebay_sql::migrations::{self, MIGRATIONS};
 use forebay_sql::sequences::Sequences;
 use forebay_sql::server::{self, Isolation, Server};
 use forebay_sql::transfer::{MoveProgress, Source, read_untouched, require_version};
@@ -18,6 +20,9 @@ use forebay_sql::{Class, Connection, Query, SqlError, query, schema, settings};
 use crate::blobs::ORIGINAL_IDENTITY;
 use crate::shards::layout;
 use crate::{DatabaseUrl, StoreError};
+
+const CREATE_MARKER: &str = "CREATE TABLE IF NOT EXISTS unfinished_move (id BIGINT NOT NULL PRIMARY KEY)";
+const DROP_MARKER: &str = "DROP TABLE IF EXISTS unfinished_move";
 
 const CREATE: &str = "
     INSERT INTO shard_layout (id, shards, resizing, moved_from, mover) VALUES (1, :shards, 0, :origin, :mover)
@@ -74,12 +79,14 @@ pub async fn move_store(
     let blobs = StoredBlobs::load(&mut source.connection()).await?;
 
     settings::require_usable(url).await?;
+    reserve(url).await?;
     require_version(server::migrate(url).await?.to, "the target")?;
     let mut session = Server::for_repair(url).await?.connect(Isolation::ReadCommitted).await?;
     let mut target = session.connection();
     let [mover @ .., _, _] = env.id_entropy();
     let mover = i64::from_be_bytes(mover) & i64::MAX | 1;
     claim(&mut target, &origin, mover, shards).await?;
+    target.execute_raw(DROP_MARKER).await?;
 
     let missing_blobs = copy_blobs(&blobs).await.map_err(unfinished)?;
     let rows =
@@ -97,6 +104,18 @@ pub async fn move_store(
     drop(target);
     session.close().await;
     Ok(Moved { rows, shards, blobs: blobs.blobs.len(), missing_blobs, skipped_tables: source.foreign_tables })
+}
+
+/// Keeps hosts out of a target that has no schema yet. A single statement does so, which is atomic on every engine.
+async fn reserve(url: &DatabaseUrl) -> Result<(), SqlError> {
+    let mut session = server::session(url).await?;
+    // This fails for the database of another program, which must stay untouched.
+    let schema = migrations::pending(&mut session.connection(), MIGRATIONS).await?;
+    if schema.from == 0 {
+        session.connection().execute_raw(CREATE_MARKER).await?;
+    }
+    session.close().await;
+    Ok(())
 }
 
 /// Makes `mover` the only one that may write to the target.

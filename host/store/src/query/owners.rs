@@ -1,8 +1,8 @@
 //! Looks up the tenants and packs of rows, for authorization.
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
-use forebay_core::model::names::{PackName, TenantName};
-use forebay_sql::{ReadBatch, query};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
+use forebay_sql::{ReadBatch, from_row, query};
 
 use crate::StoreError;
 use crate::handles::Queries;
@@ -16,6 +16,8 @@ const MESSAGE_PACK: &str = "
     {join} receipt ON receipt.ordinal = event.receipt
     WHERE message.id = :id";
 
+const DELIVERY: &str = "SELECT destination, uncertain_attempts, step FROM message WHERE id = :id";
+
 /// Identifies a row that belongs to a tenant.
 #[derive(Debug, Clone, Copy)]
 pub enum RowId {
@@ -27,7 +29,25 @@ pub enum RowId {
     Message(MessageId),
 }
 
+/// What decides who may repeat or skip the delivery of a message.
+#[derive(Debug)]
+pub struct Delivery {
+    /// Where it goes.
+    pub destination: DestinationName,
+    /// Number of attempts that may have arrived.
+    pub uncertain_attempts: u32,
+    /// Number of the step that it carries, if any.
+    pub step: Option<u32>,
+}
+
+from_row!(Delivery { destination, uncertain_attempts, step });
+
 impl Queries<'_> {
+    /// Describes the delivery of a message, or returns `None` if it does not exist.
+    pub async fn delivery(self, id: MessageId) -> Result<Option<Delivery>, StoreError> {
+        self.store.query_optional(query!(DELIVERY, id)).await
+    }
+
     /// Returns the tenant of each row, or `None` if the row does not exist.
     pub async fn owners(self, rows: &[RowId]) -> Result<Vec<Option<TenantName>>, StoreError> {
         let mut pooled = self.store.read_connection().await?;

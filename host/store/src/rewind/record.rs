@@ -18,17 +18,16 @@ use forebay_sql::witness::{REWINDS, Witness};
 use forebay_sql::{Connection, SqlError, columns, corrupt, query};
 
 use crate::handles::RewindLog;
-use crate::resources::{self, Resource, ResourceChange, ResourceKey, ResourceOp};
+use crate::resources::{self, REWINDS_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, TOKEN_KIND};
 use crate::transaction::Transaction;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::{StoreError, watchdog};
-
-const KIND: &str = "rewinds";
 
 /// Number of rewinds that the record lists.
 const LISTED_MAX: usize = 16;
 
 const DOCUMENT: &str = "SELECT document FROM resource WHERE kind = :kind AND tenant = '' AND name = :name";
+const ANY_OF_KIND: &str = "SELECT id FROM resource WHERE kind = :kind LIMIT 1";
 const SET_COUNT: &str = "UPDATE mark SET value = :number WHERE name = 'rewinds'";
 const IDENTITY: &str = "SELECT id FROM store_identity";
 const REQUEST_MS: &str = "SELECT value FROM mark WHERE name = 'request_ms'";
@@ -123,6 +122,10 @@ impl Record {
             since = if has_lost_record { since.min(witness.lost_since) } else { since };
             noticed_at = noticed_at.max(witness.seen_at);
             self.count = self.count.max(witness.rewinds);
+            if witness.is_held && !self.rewinds.held {
+                // The record that was lost may have been that of a restore.
+                self.suspend_tokens(tx).await?;
+            }
             self.rewinds.held |= witness.is_held;
         }
         if self.rewinds.items.len() >= LISTED_MAX {
@@ -142,8 +145,15 @@ impl Record {
         self.save(tx).await
     }
 
+    /// Refuses the API tokens, if there are any, until an operator has reviewed them (REW-9).
+    pub(super) async fn suspend_tokens(&mut self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+        let token: Option<u64> = tx.connection.query_optional(query!(ANY_OF_KIND, kind = TOKEN_KIND)).await?;
+        self.rewinds.tokens_suspended = token.is_some();
+        Ok(())
+    }
+
     async fn save(&self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
-        let key = ResourceKey::new(KIND, None, KIND);
+        let key = ResourceKey::new(REWINDS_KIND, None, REWINDS_KIND);
         let op = ResourceOp::Set(serde_json::json!(self.rewinds).to_string());
         resources::apply(tx, ResourceChange { key, op, expected: None, count_max: None, now: self.host_now }).await?;
         Ok(())
@@ -173,7 +183,7 @@ impl RewindLog<'_> {
 
     /// Applies the record to the witness and the tenants, if it is among the resources that have `changed`.
     pub(crate) fn follow_rewinds(self, changed: &[Resource]) -> Result<(), StoreError> {
-        if let Some(resource) = changed.iter().rfind(|resource| resource.key.kind == KIND) {
+        if let Some(resource) = changed.iter().rfind(|resource| resource.key.kind == REWINDS_KIND) {
             let rewinds = parse(&resource.document)?;
             self.remember(&rewinds);
             self.store.tenants().directory().set_hold(rewinds.held);
@@ -194,7 +204,8 @@ impl RewindLog<'_> {
 }
 
 pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Rewinds, SqlError> {
-    let document: Option<String> = connection.query_optional(query!(DOCUMENT, kind = KIND, name = KIND)).await?;
+    let document: Option<String> =
+        connection.query_optional(query!(DOCUMENT, kind = REWINDS_KIND, name = REWINDS_KIND)).await?;
     document.as_deref().map_or_else(|| Ok(Rewinds::default()), parse)
 }
 
@@ -211,6 +222,9 @@ async fn apply(tx: &mut Transaction<'_>, update: RewindsUpdate, now: Timestamp) 
         rewind.acknowledged = true;
     }
     record.rewinds.held = update.held.unwrap_or(record.rewinds.held);
+    if update.resume_tokens {
+        record.rewinds.tokens_suspended = false;
+    }
     record.save(tx).await?;
     Ok(Some(record.rewinds))
 }

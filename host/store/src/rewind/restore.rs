@@ -108,6 +108,7 @@ async fn add_rewind(
         let mut record = Record::lock(tx, env.now()).await?;
         let tail = Tail::read(&mut tx.connection, record.database_now).await?;
         record.rewinds.held |= after == AfterRestore::Hold;
+        record.suspend_tokens(tx).await?;
         record.add(tx, tail.complete_at, witness.as_ref()).await?;
         tx.write_counters();
         Ok(record.rewinds)

@@ -3,6 +3,7 @@
 //! Its row also keeps hosts away from a database that `maintenance::transfer` is filling.
 
 use forebay_core::health::Finding;
+use forebay_sql::migrations::{self, MOVE_MARKER};
 use forebay_sql::{Class, Connection, SqlError, query, row_struct};
 
 use crate::StoreError;
@@ -106,7 +107,14 @@ pub(crate) async fn load_or_create(connection: &mut Connection<'_>, initial: u16
 /// Returns the layout, if there is one. Fails if the database is the target of an unfinished move.
 pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Option<Layout>, SqlError> {
     let layout: Option<Layout> = connection.query_optional(query!(SELECT)).await?;
-    if layout.as_ref().and_then(|layout| layout.mover).is_some_and(|mover| mover != MOVE_FINISHED) {
+    let is_moving = match &layout {
+        Some(layout) => layout.mover.is_some_and(|mover| mover != MOVE_FINISHED),
+        None if connection.engine().is_server() => {
+            migrations::tables(connection).await?.iter().any(|name| name == MOVE_MARKER)
+        }
+        None => false,
+    };
+    if is_moving {
         let message = "a move from SQLite to this database has not finished: wait for it, or run `forebay migrate \
                        --to` again on the old data directory";
         return Err(SqlError::new(Class::Unusable, message));

@@ -214,7 +214,7 @@ async fn rewind_that_loses_the_record_of_another_takes_over_its_start_and_its_ho
     fixture.deliver("survivor", None).await;
     fixture.advance(HOUR);
     rewind_to(&mut fixture, first).await;
-    let hold = RewindsUpdate { held: Some(true), acknowledge: None };
+    let hold = RewindsUpdate { held: Some(true), acknowledge: None, resume_tokens: false };
     fixture.store.rewinds().update(hold, fixture.now()).await.unwrap().unwrap();
     fixture.store.resources().since(0).await.unwrap();
     assert!(fixture.store.tenants().directory().holds_runs(&"new".parse().unwrap(), WorkType::ConnectorEvent));
@@ -230,7 +230,7 @@ async fn rewind_that_loses_the_record_of_another_takes_over_its_start_and_its_ho
 
     // One that keeps the record has an interval, and needs an acknowledgement, of its own.
     rewind_to(&mut fixture, second).await;
-    let acknowledge = RewindsUpdate { held: None, acknowledge: Some(2) };
+    let acknowledge = RewindsUpdate { held: None, acknowledge: Some(2), resume_tokens: false };
     let rewinds = fixture.store.rewinds().update(acknowledge, fixture.now()).await.unwrap().unwrap();
     let [open] = Vec::from_iter(rewinds.open())[..] else { panic!("{rewinds:?}") };
     assert_starts(open.since, MARGIN, second);

@@ -116,7 +116,9 @@ function bulkButton(text, action, { title, command, find }) {
     paragraphs: [description],
     command,
     prepare: async (progress, signal) => {
-      ids = (await find(progress, signal)).sort((a, b) => a.position - b.position).flatMap((target) => target.ids);
+      // Lists are newest first, which decides between equal positions.
+      const targets = (await find(progress, signal)).toReversed();
+      ids = targets.sort((a, b) => a.position - b.position).flatMap((target) => target.ids);
       if (isLastFirst) ids.reverse();
       offset = 0;
       skipped = [];

@@ -10,6 +10,7 @@ import { actionButton } from "./common.js";
 const DAY_MS = 86_400_000;
 
 const ROLES = [
+  ["monitor", "Monitor: view runs and metrics, without payloads"],
   ["read", "Read: view data, including payloads"],
   ["send", "Send: send, cancel and reschedule messages"],
   ["read,send", "Read and send"],

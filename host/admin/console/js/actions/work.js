@@ -4,6 +4,7 @@ import { ApiError, get, post, send } from "../api.js";
 import { badge, idLink } from "../components.js";
 import { h } from "../dom.js";
 import { parseJson } from "../format.js";
+import { can } from "../session.js";
 import { actionButton, checkApplied, shellQuote, stateMessage } from "./common.js";
 
 /** Returns the button that claims an event's run ahead of all others. @param {Schema<"EventDetail">} event */
@@ -80,7 +81,8 @@ export function cancelRun(item) {
       {
         name: "force",
         label: "Compensation",
-        value: item.status === "cancelling" ? "true" : "",
+        value: item.status === "cancelling" && can("cancel_run.force") ? "true" : "",
+        when: () => can("cancel_run.force"),
         options: [
           ["", "Let the flow compensate: its other steps fail"],
           ["true", "Force: end the run at once"],
@@ -142,7 +144,7 @@ export function replayRun(item) {
         label: "Send again from step",
         type: "number",
         hint: `Earlier steps are reused. Leave empty to ${item.status === "failed" ? "reuse all successes" : "start over"}.`,
-        when: () => item.step_count > 0,
+        when: () => item.step_count > 0 && can("replay_runs.from_step"),
       },
       {
         name: "allow_repeats",
@@ -151,12 +153,13 @@ export function replayRun(item) {
           ["", "Stop instead of repeating one"],
           ["true", "Allow them to be repeated"],
         ],
-        when: () => wouldRepeat,
+        when: () => wouldRepeat && can("replay_runs.allow_repeats"),
       },
       {
         name: "generation",
         label: "Generation",
         hint: `Leave empty for the active generation. This run used ${item.pack}@${item.generation}.`,
+        when: () => can("replay_runs.generation"),
       },
     ],
     command: ({ generation, from_step, allow_repeats }) =>

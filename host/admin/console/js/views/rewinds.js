@@ -7,8 +7,9 @@ import { h } from "../dom.js";
 import { plural } from "../format.js";
 
 /** @param {Schema<"Rewinds">} rewinds */
-export function rewindBanners({ held, items }) {
-  return [...items.filter((rewind) => !rewind.acknowledged).map(rewindBanner), held ? holdBanner() : null];
+export function rewindBanners({ held, tokens_suspended, items }) {
+  const open = items.filter((rewind) => !rewind.acknowledged);
+  return [...open.map(rewindBanner), held ? holdBanner() : null, tokens_suspended ? tokensBanner() : null];
 }
 
 /** @param {Schema<"Rewind">} rewind */
@@ -43,6 +44,23 @@ function holdBanner() {
       run: async () => {
         await send("PATCH", "/api/v1/rewinds", {}, { held: false });
         return "Delivery and flows continue.";
+      },
+    }),
+  );
+}
+
+function tokensBanner() {
+  return banner(
+    "API tokens are suspended.",
+    [" The restore may have brought back ", link("tokens", "/tokens"), " that you had revoked."],
+    actionButton("Resume…", "primary", {
+      operation: "update_rewinds",
+      title: "Resume API tokens",
+      paragraphs: ["Every listed token works again. First revoke those that you had revoked since the backup."],
+      command: "forebay rewind --resume-tokens",
+      run: async () => {
+        await send("PATCH", "/api/v1/rewinds", {}, { resume_tokens: true });
+        return "API tokens work again.";
       },
     }),
   );

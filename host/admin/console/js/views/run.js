@@ -216,7 +216,7 @@ function childSection(item, query) {
 
 /** @param {Schema<"Logs">} logs */
 function logSection({ lines, truncated, withheld }) {
-  if (withheld) return section("Log", hint("Hidden from this token, because it may quote a shared destination."));
+  if (withheld) return section("Log", hint("Hidden from this token, because it may quote payloads or responses."));
   if (lines.length === 0) return null;
   /** @param {Schema<"LogLine">} line */
   const line = ({ at, level, message }) =>

@@ -5,6 +5,7 @@ import { badge, body, button, headers, hint, idLink, panel, propertyList, time }
 import { inspect } from "../dialog.js";
 import { h } from "../dom.js";
 import { bytes, count, duration, latency, now, plural } from "../format.js";
+import { can } from "../session.js";
 import { stateTone } from "../states.js";
 
 /** Number of steps in a page of the API. */
@@ -217,7 +218,7 @@ export const CALLBACK = "callback";
 /** @param {Schema<"Step">} step */
 function stepTitle({ kind, method, path, target }) {
   return {
-    request: `${method} ${path || "/"}`,
+    request: `${method} ${path === null ? "…" : path || "/"}`,
     sleep: "Sleep",
     wait: target === CALLBACK ? "Wait for the callback" : `Wait for ${target}`,
     callback: "Create a callback URL",
@@ -301,6 +302,7 @@ function attemptItem({ number, started_at: startedAt, duration_ms: length, error
  * @param {Schema<"Step">} step
  */
 async function exchange(item, { number }) {
+  if (!can("show_run.journal")) return hint("Payloads are hidden from this token.");
   const { journal } = await get("/api/v1/runs/{id}", { id: item.id, journal: true, from_step: number });
   const step = journal?.steps[0];
   if (!step) return h("p", null, "The step is no longer retained.");

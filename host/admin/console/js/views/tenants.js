@@ -146,8 +146,8 @@ function packTable(tenant, packs) {
   /** @type {Column<string>[]} */
   const columns = [
     ["Pack", (pack) => pack, "wide primary"],
-    ["Records", (pack) => link("Records", "/records", { tenant, pack }), "fit"],
-    ["State", (pack) => link("Sources", "/records", { tenant, pack, kind: "state" }), "fit"],
+    ["Records", (pack) => can("list_records") && link("Records", "/records", { tenant, pack }), "fit"],
+    ["State", (pack) => can("list_records") && link("Sources", "/records", { tenant, pack, kind: "state" }), "fit"],
     [
       "Timers",
       (pack) => link("Pending timers", "/messages", { tenant, destination: `timer:${pack}`, state: "scheduled" }),

@@ -109,11 +109,10 @@ async fn unknown_accounts_leave_room_for_tenants_and_only_their_events_expire() 
     raw.execute(&format!("UPDATE parked_app SET event_count = event_count + {}", UNKNOWN_MAX.events)).await;
     assert_eq!(park(&fixture, None, "new", &["a", "c"]).await, [0, 1, 1]);
     assert_eq!(park(&fixture, Some(tenant()), "known", &["a"]).await, [1, 0, 0]);
-    // A connected account that has reached its own bound loses events only while the app is short of room.
+    // Strangers cannot take the room that a connected account has beyond its own bound.
     raw.execute(&format!("UPDATE parked_account SET event_count = event_count + {}", ACCOUNT_MAX.events)).await;
-    assert_eq!(park(&fixture, Some(tenant()), "known", &["b"]).await, [0, 0, 1]);
-    raw.execute(&format!("UPDATE parked_app SET event_count = event_count - {}", UNKNOWN_MAX.events)).await;
     assert_eq!(park(&fixture, Some(tenant()), "known", &["b"]).await, [1, 0, 0]);
+    raw.execute(&format!("UPDATE parked_app SET event_count = event_count - {}", UNKNOWN_MAX.events)).await;
     raw.execute(&format!("UPDATE parked_account SET event_count = event_count - {}", ACCOUNT_MAX.events)).await;
 
     let listed = store.parked().list(2, PageRequest { after: None, limit: 10 }).await.unwrap().items;
