@@ -2,6 +2,9 @@
 
 mod leaks;
 mod matrix;
+mod options;
+mod payloads;
+mod remnants;
 mod roles;
 
 use std::io::{BufRead, BufReader, Write};
@@ -266,8 +269,19 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
 #[tokio::test(flavor = "multi_thread")]
 async fn sent_headers_cannot_impersonate_reserved_ones() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
-    let reserved =
-        ["forebay.tenant", "forebay_event_type", "Webhook~Signature", "content.type", "X.HTTP-Method_Override"];
+    let reserved = [
+        "forebay.tenant",
+        "forebay_event_type",
+        "Webhook~Signature",
+        "content.type",
+        "X.HTTP-Method_Override",
+        "x-original-url",
+        "X_Rewrite_URL",
+        "x-forwarded-host",
+        "forwarded",
+        "x-real-ip",
+        "x-envoy-original-path",
+    ];
     for name in reserved.into_iter().chain(["forebay-event-type", "x_custom"]) {
         let status = |allowed| if name == "x_custom" { allowed } else { 422 };
         let message = json!({"destination": "sink", "body": 1, "headers": {name: "DELETE"}});

@@ -230,3 +230,24 @@ async fn backup_refuses_a_store_that_the_configuration_has_replaced() -> anyhow:
     assert!(run(&mut command).await.unwrap_err().to_string().contains("pg_dump"));
     Ok(())
 }
+
+// MOV-3
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
+async fn move_that_fails_to_create_the_schema_keeps_hosts_out() -> anyhow::Result<()> {
+    use forebay_testkit::database::{Backend, execute};
+
+    let url = Backend::Postgres.create_database();
+    let mut source = Harness::start(&[]).await?;
+    source.stop().await?;
+    let mut command = std::process::Command::new(forebay_tests::paths::binary());
+    command.args(["migrate", "--to", &url, "--data"]).arg(&source.deployment.host.data);
+    execute(&url, "CREATE VIEW event AS SELECT 1").unwrap();
+    assert!(!command.output()?.status.success());
+    execute(&url, "DROP VIEW event").unwrap();
+    let mut target = Harness::prepare(&[], &format!("[database]\nurl = '{url}'")).await?;
+    assert!(target.restart().await.is_err());
+    assert!(command.output()?.status.success());
+    target.restart().await?;
+    Ok(())
+}

@@ -87,7 +87,7 @@ async fn suspended_tenant_cannot_store_more_than_its_quota() -> Result<()> {
     assert_overload(&send(4).await?, 429, "quota_exceeded");
     let event = host.admin().get("/api/v1/events?tenant=acme").await?["items"][0].take();
     assert_overload(
-        &call(&host, &token, "POST runs/replay", json!({"ids": event["run_ids"]})).await?,
+        &host.admin().post("/api/v1/runs/replay", json!({"ids": event["run_ids"]})).await?,
         429,
         "quota_exceeded",
     );
@@ -107,7 +107,7 @@ async fn timers_wait_while_a_tenant_is_far_over_its_quota() -> Result<()> {
     let timers = wait::until("the timer is set", async || host.admin().messages().await, |all| all.len() == 1).await?;
     run(&host, "tenant set acme --quota-rows 2")?;
     host.admin().wait_for_metric("forebay_tenant_quotas{level=\"overrun\"}", 1.0).await?;
-    assert_overload(&call(&host, &token, "DELETE destinations/acme.hooks", json!({})).await?, 429, "quota_exceeded");
+    assert_overload(&call(&host, &token, "PATCH destinations/acme.hooks", json!({})).await?, 429, "quota_exceeded");
     run(&host, &format!("message reschedule {} --in 0s", timers[0]["id"].as_str().context("no ID")?))?;
     wait_for_held_run(&host).await?;
     run(&host, "tenant set acme --default-quota")?;
@@ -128,6 +128,32 @@ async fn tenant_far_over_its_quota_can_cancel_messages_and_revoke_tokens() -> Re
         let response = call(&host, &token, request, json!({})).await?;
         assert!(response.status.is_success(), "{request}: {:?}", response.body);
     }
+    Ok(())
+}
+
+// QUO-4
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_can_always_free_space() -> Result<()> {
+    let (host, token) = start_with_tenant(Harness::prepare(&["scripted"], "").await?).await?;
+    let records = Vec::from_iter((0..5).map(|key| json!({"key": key.to_string(), "value": 1})));
+    script(&host, "acme", json!([{"write_records": records}])).await?;
+    host.settle().await?;
+    // The highest level takes more rows than a test should store.
+    let url = format!("sqlite://{}", host.deployment.host.data.join("forebay.sqlite").display());
+    forebay_testkit::database::execute(&url, "UPDATE usage_counter SET stored_rows = stored_rows + 200000").unwrap();
+    run(&host, "tenant set acme --quota-rows 1")?;
+    host.admin().wait_for_metric("forebay_tenant_quotas{level=\"runaway\"}", 1.0).await?;
+    for key in 0..5 {
+        for method in ["GET", "DELETE"] {
+            let request = format!("{method} record?pack=scripted&key={key}");
+            assert_eq!(call(&host, &token, &request, json!({})).await?.status, 200, "{request}");
+        }
+    }
+    for request in ["DELETE destinations/acme.hooks", "DELETE tokens/app"] {
+        assert_eq!(call(&host, &token, request, json!({})).await?.status, 200, "{request}");
+    }
+    let entries = host.admin().list_all("/api/v1/audit", "&operation=delete_record").await?;
+    assert!((1..5).contains(&entries.len()), "{entries:?}");
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use super::*;
 const URL_SECRET: &str = "s3cr3t-of-the-url";
 
 /// Has the `scripted` pack perform `ops`, and returns the event once its run has finished.
-async fn script(harness: &Harness, root: &Client, ops: Value) -> anyhow::Result<Value> {
+pub(super) async fn script(harness: &Harness, root: &Client, ops: Value) -> anyhow::Result<Value> {
     let (intake, body) = (harness.deployment.host.intake, json!({"key": "k", "ops": ops}));
     let id = event_ids(&forebay_testkit::http::post(intake, "/in/demo/ordered", &body).await?)?.remove(0);
     let event = async || Ok(root.get(&format!("events/{id}")).await);
@@ -30,7 +30,7 @@ pub(super) fn id(row: &Value) -> &str {
     row["id"].as_str().unwrap()
 }
 
-fn log(harness: &Harness) -> String {
+pub(super) fn log(harness: &Harness) -> String {
     std::fs::read_to_string(&harness.deployment.host.log).unwrap()
 }
 
@@ -159,8 +159,9 @@ async fn removed_pack_cannot_be_put_to_work() -> anyhow::Result<()> {
     let [message, timer] = [0, 1].map(|index| format!("messages/{}", id(&event["messages"][index])));
     wait_for(&root, &message, |message| message["state"] == "failed").await?;
 
+    let failed = script(&harness, &root, json!([{"reject_unless": "fixed"}])).await?;
     root.expect(200, "PATCH tenants/demo", json!({"packs": []})).await;
-    let batches = [("POST runs/replay", &event["runs"][0]), ("POST messages/redrive", &event["messages"][0])];
+    let batches = [("POST runs/replay", &failed["runs"][0]), ("POST messages/redrive", &event["messages"][0])];
     for (line, row) in batches {
         let result = tenant.expect(200, line, json!({"ids": [id(row)]})).await;
         assert_eq!(result["skipped"][0]["error"]["code"], "forbidden", "{line}");

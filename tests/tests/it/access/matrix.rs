@@ -1,7 +1,10 @@
 //! Tries every operation of the API with every kind of wrong token.
 //!
 //! The operations come from the OpenAPI document, which is generated from the router's table. A new operation is
-//! therefore tested at once, and must be limited to admins of all tenants until it is added to [`POLICY`].
+//! therefore tested at once, and must be limited to admins of all tenants until it is added to [`POLICY`]. A new
+//! parameter or body field must be added to `options.txt`.
+
+use std::collections::BTreeSet;
 
 use forebay_testkit::deployment::TENANT as VICTIM;
 use forebay_testkit::github::{Webhook, push_body};
@@ -13,24 +16,25 @@ use serde_json::{Value, json};
 use super::{Client, start};
 
 /// Each role, and the requirements that it meets.
-const ROLES: [(&str, &str); 5] = [
-    ("read", "any read"),
+const ROLES: [(&str, &str); 6] = [
+    ("monitor", "any monitor"),
+    ("read", "any monitor read"),
     ("send", "any send"),
     ("connect", "any connect"),
-    ("operate", "any read send operate"),
-    ("admin", "any read send connect operate admin"),
+    ("operate", "any monitor read send operate"),
+    ("admin", "any monitor read send connect operate admin"),
 ];
 
 /// The required role, whether a tenant's token is admitted, and the operations.
 const POLICY: &[(&str, bool, &str)] = &[
     ("public", true, "health readiness"),
     ("any", true, "whoami openapi"),
-    ("read", false, "metrics stats list_shards list_packs peek_queue list_bindings"),
-    ("read", false, "show_cutover list_legacy_events list_tenants"),
-    ("read", true, "list_rejections list_events show_event export_fixture show_run list_records"),
-    ("read", true, "show_record list_messages show_message list_lanes list_credentials show_credential"),
-    ("read", true, "show_settings list_routes"),
-    ("read", true, "list_destinations show_destination show_tenant list_secrets"),
+    ("monitor", false, "metrics stats list_shards list_packs peek_queue list_bindings show_cutover list_tenants"),
+    ("monitor", true, "list_rejections list_events show_event show_run list_messages show_message list_lanes"),
+    ("monitor", true, "list_credentials show_credential list_routes"),
+    ("monitor", true, "list_destinations show_destination show_tenant list_secrets"),
+    ("read", false, "list_legacy_events"),
+    ("read", true, "export_fixture list_records show_record show_settings"),
     ("send", true, "send_messages cancel_message cancel_messages reschedule_message start_run send_signal"),
     ("connect", true, "create_link"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
@@ -83,7 +87,7 @@ impl Attack {
                 line = line.replace(&format!("{{{name}}}"), value);
             } else if name == "tenant" {
                 tenant = format!("&tenant={VICTIM}");
-            } else if matches!(name, "journal" | "why") {
+            } else if name == "why" {
                 line += &format!("&{name}=true");
             } else if parameter["required"] == true {
                 line += &format!("&{name}={value}");
@@ -197,7 +201,7 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
             if !may_call && is_starter {
                 // The victim's run is that of a webhook.
                 let expected = if *tenant == Some("intruder") { "not_found" } else { "forbidden" };
-                let (_, response) = client.call(&attack.line.replace("&journal=true", ""), Value::Null).await;
+                let (_, response) = client.call(&attack.line, Value::Null).await;
                 assert_eq!(response["error"]["code"], expected, "{context}");
             } else if !may_call {
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
@@ -209,6 +213,9 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
                 assert!(!response.to_string().contains(VICTIM), "{context}: {response}");
             } else if FOR_OWN_MESSAGES.contains(&attack.id.as_str()) && !meets.contains("operate") {
                 // The victim's message is part of a run.
+                assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
+            } else if attack.id == "replay_runs" && tenant.is_some() {
+                // The victim's run has succeeded.
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
             } else {
                 permitted.push((attack, client, context));
@@ -222,6 +229,83 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
         let code = attack.refusal(client).await;
         assert!(code != "forbidden" && code != "unauthorized", "{context}");
         assert!(code != "not_found" || !attack.names_row(), "{context}");
+    }
+    Ok(())
+}
+
+/// Adds the names of the fields that a request body with this schema can have.
+fn add_fields(document: &Value, schema: &Value, names: &mut BTreeSet<String>) {
+    if let Some(reference) = schema["$ref"].as_str() {
+        add_fields(document, document.pointer(&reference[1..]).unwrap(), names);
+    }
+    names.extend(schema["properties"].as_object().into_iter().flat_map(|fields| fields.keys().cloned()));
+    for combinator in ["oneOf", "anyOf", "allOf"] {
+        for part in schema[combinator].as_array().into_iter().flatten() {
+            add_fields(document, part, names);
+        }
+    }
+}
+
+// ACC-16
+#[tokio::test(flavor = "multi_thread")]
+async fn every_option_has_a_stated_role() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let document = root.get("openapi.json").await;
+    let mut declared = BTreeSet::new();
+    for spec in document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap().values()) {
+        let mut names = BTreeSet::new();
+        add_fields(&document, &spec["requestBody"]["content"]["application/json"]["schema"], &mut names);
+        for parameter in spec["parameters"].as_array().into_iter().flatten() {
+            if parameter["in"] == "query" {
+                names.insert(parameter["name"].as_str().unwrap().to_owned());
+            }
+        }
+        for name in names {
+            let option = &spec["x-options"][&name];
+            let tenants = if option["scope"] == "host" { "/all" } else { "" };
+            let role = option["role"].as_str().unwrap_or("same");
+            declared.insert(format!("{} {role}{tenants} {name}", spec["operationId"].as_str().unwrap()));
+        }
+    }
+    let mut stated = BTreeSet::new();
+    for line in include_str!("options.txt").lines().filter(|line| !line.starts_with('#')) {
+        let (rule, names) = line.split_once(": ").unwrap();
+        stated.extend(names.split(' ').map(|name| format!("{} {name}", rule.replace(" handler", " same"))));
+    }
+    let differences = Vec::from_iter(declared.symmetric_difference(&stated));
+    assert!(differences.is_empty(), "decide who may use these, and state it in options.txt: {differences:?}");
+    Ok(())
+}
+
+// ACC-16
+#[tokio::test(flavor = "multi_thread")]
+async fn every_restricted_option_refuses_lesser_tokens() -> anyhow::Result<()> {
+    let (harness, root) = start(&["github"], "").await?;
+    let message = populate(&harness, &root).await?;
+    let mut attacks = Vec::new();
+    for (path, methods) in root.get("openapi.json").await["paths"].as_object().unwrap() {
+        for (method, spec) in methods.as_object().unwrap() {
+            for (name, rule) in spec["x-options"].as_object().into_iter().flatten() {
+                let mut attack = Attack::new(method, path, spec, &message);
+                if spec["parameters"].as_array().into_iter().flatten().any(|parameter| parameter["name"] == *name) {
+                    attack.line += &format!("&{name}=true");
+                } else {
+                    attack.body[name] = true.into();
+                }
+                attacks.push((attack, rule.clone()));
+            }
+        }
+    }
+    assert!(!attacks.is_empty());
+    for (role, meets) in ROLES {
+        for tenant in ["", "--tenant demo"] {
+            let client = root.create_token(&format!("{role} --role {role} {tenant}"));
+            for (attack, rule) in &attacks {
+                let is_allowed =
+                    meets.contains(rule["role"].as_str().unwrap()) && (rule["scope"] != "host" || tenant.is_empty());
+                assert_eq!(attack.refusal(&client).await != "forbidden", is_allowed, "{} {role} {tenant}", attack.line);
+            }
+        }
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use super::leaks::{id, send, wait_for};
 use super::*;
 
 /// Starts the `scripted` pack with `ops`, and returns its run once that waits for a step of this `kind`.
-async fn waiting_run(harness: &Harness, root: &Client, ops: Value, kind: &str) -> anyhow::Result<Value> {
+pub(super) async fn waiting_run(harness: &Harness, root: &Client, ops: Value, kind: &str) -> anyhow::Result<Value> {
     let body = json!({"key": ops.to_string(), "ops": ops});
     let response = forebay_testkit::http::post(harness.deployment.host.intake, "/in/demo/ordered", &body).await?;
     let path = format!("events/{}", event_ids(&response)?[0]);
@@ -16,8 +16,13 @@ async fn waiting_run(harness: &Harness, root: &Client, ops: Value, kind: &str) -
 
 /// Activates a generation of the `scripted` pack that offers the flow `child` and the signal `go` to the API.
 fn offer(harness: &Harness, root: &Client) -> anyhow::Result<()> {
+    activate_with(harness, root, "api = { flows = ['child'], signals = ['go'] }")
+}
+
+/// Activates a generation of the `scripted` pack whose manifest also has `keys`.
+pub(super) fn activate_with(harness: &Harness, root: &Client, keys: &str) -> anyhow::Result<()> {
     let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
-    let manifest = format!("api = {{ flows = ['child'], signals = ['go'] }}\n{}", pack.manifest_text);
+    let manifest = format!("{keys}\n{}", pack.manifest_text);
     let file = harness.deployment.path().join("offering.fpk");
     std::fs::write(&file, PackFile::encode(&manifest, &pack.component)?)?;
     let (code, output) = root.cli(&format!("pack install {} --activate", file.display()));
@@ -26,7 +31,7 @@ fn offer(harness: &Harness, root: &Client) -> anyhow::Result<()> {
 }
 
 /// Returns the requests that are not refused as `forbidden`.
-async fn admitted(client: &Client, requests: &[(String, Value)]) -> Vec<String> {
+pub(super) async fn admitted(client: &Client, requests: &[(String, Value)]) -> Vec<String> {
     let mut admitted = Vec::new();
     for (line, body) in requests {
         let (_, response) = client.call(line, body.clone()).await;
@@ -63,7 +68,7 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
         ("DELETE record?pack=scripted&key=k".to_owned(), Value::Null),
         ("POST lanes/gate".to_owned(), json!({"destination": "timer:scripted", "gate": "open"})),
         (format!("POST runs/{}/skip", id(&run)), Value::Null),
-        (format!("POST runs/{}/cancel?force=true", id(&run)), Value::Null),
+        (format!("POST runs/{}/cancel", id(&run)), Value::Null),
     ]);
     wrongly.extend(admitted(&owner, &requests).await);
     assert_eq!(wrongly, [""; 0]);
@@ -88,8 +93,9 @@ async fn application_reaches_the_successors_of_its_own_runs_only() -> anyhow::Re
             wait_for(&root, &format!("runs/{}?wait_ms=1", id(run)), |run| run["waiting_for"][0].is_object()).await?;
         app.expect(status, &format!("GET runs/{}", id(&last)), Value::Null).await;
     }
-    let cancelled = app.expect(200, &format!("POST runs/{}/cancel?force=true", id(&own)), Value::Null).await;
-    assert_eq!(cancelled["status"], "cancelled");
+    app.expect(403, &format!("POST runs/{}/cancel?force=true", id(&own)), Value::Null).await;
+    app.expect(200, &format!("POST runs/{}/cancel", id(&own)), Value::Null).await;
+    wait_for(&app, &format!("runs/{}?wait_ms=1000", id(&own)), |run| run["finished_at"].is_string()).await?;
     Ok(())
 }
 

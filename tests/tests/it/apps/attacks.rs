@@ -446,6 +446,19 @@ async fn full_account_does_not_fail_the_shared_url() -> anyhow::Result<()> {
     Ok(())
 }
 
+// APP-18
+#[tokio::test(flavor = "multi_thread")]
+async fn strangers_cannot_cost_a_disabled_customer_its_events() -> anyhow::Result<()> {
+    let scene = Scene::start().await?;
+    let owner = scene.host.get("credentials?name=crm&account=42").await?["items"][0]["tenant"].take();
+    scene.host.call(&format!("PATCH tenants/{}", owner.as_str().unwrap()), json!({"state": "disabled"})).await?;
+    for (number, account) in [42, 42, 91, 91, 92, 92, 93, 93, 94, 94, 42].into_iter().enumerate() {
+        let batch = json!(vec![json!({"account": account}); 5_000]).to_string();
+        assert_eq!(scene.post("/in/batches", &number.to_string(), batch).await?.json()?["parked"], 5_000, "{number}");
+    }
+    Ok(())
+}
+
 // ADM-9, ANS-3
 #[tokio::test(flavor = "multi_thread")]
 async fn handshake_signs_neither_with_the_client_secret_nor_a_jwt() -> anyhow::Result<()> {

@@ -1,0 +1,137 @@
+//! Who sees payloads, seeds and traces of other tenants, and what is recorded about it.
+
+use super::leaks::{id, log, script, send, wait_for};
+use super::roles::waiting_run;
+use super::*;
+
+// ACC-17
+#[tokio::test(flavor = "multi_thread")]
+async fn monitor_sees_runs_without_payloads() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    harness.sink.set_reply(Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: "private".into() });
+    let call = json!({"call": {"to": "sink", "path": "/private"}});
+    let ops = json!([call, {"log": "private"}, {"respond": {"body": "private"}}, {"emit": "sink"}, "return_results"]);
+    let event = script(&harness, &root, ops).await?;
+    let run = format!("runs/{}", id(&event["runs"][0]));
+    let message = format!("messages/{}?why=true", id(&root.get("messages").await["items"][0]));
+    for arguments in ["a --role monitor", "b --role monitor,send", "c --role monitor --tenant demo"] {
+        let monitor = root.create_token(arguments);
+        for path in [&run, &message, &format!("events/{}", id(&event))] {
+            assert!(root.get(path).await.to_string().contains("private"), "{path}");
+            let seen = monitor.get(path).await.to_string();
+            assert!(!seen.contains("private"), "{path}: {seen}");
+        }
+        assert_eq!(monitor.get(&run).await["steps"][0]["status"], 200);
+        assert_eq!(monitor.cli(&format!("run show {}", id(&event["runs"][0]))).0, 0);
+    }
+    assert_eq!(root.get("audit?actor=a").await["items"], json!([]));
+    Ok(())
+}
+
+// ACC-18
+#[tokio::test(flavor = "multi_thread")]
+async fn reading_a_payload_is_audited() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let viewer = root.create_token("viewer --role read");
+    let event = script(&harness, &root, json!(["increment", {"emit": "sink"}])).await?;
+    for (operation, path) in [
+        ("show_event", format!("events/{}", id(&event))),
+        ("export_fixture", format!("events/{}/fixture", id(&event))),
+        ("show_run", format!("runs/{}?journal=true", id(&event["runs"][0]))),
+        ("show_message", format!("messages/{}", id(&event["messages"][0]))),
+        ("show_record", "record?tenant=demo&pack=scripted&kind=state&key=k".to_owned()),
+    ] {
+        for _ in 0..3 {
+            viewer.get(&path).await;
+        }
+        let entries = root.get(&format!("audit?actor=viewer&tenant=demo&operation={operation}")).await;
+        // Repeated reads share an entry, unless a period has ended in between.
+        assert!((1..3).contains(&entries["items"].as_array().unwrap().len()), "{operation}: {entries}");
+    }
+
+    let path = harness.deployment.host.data.join("forebay.sqlite");
+    let mut database = SqliteConnection::connect(&format!("sqlite://{}", path.display())).await?;
+    sqlx::raw_sql("DROP TABLE audit_entry").execute(&mut database).await?;
+    let unrecorded = format!("GET runs/{}", id(&event["runs"][0]));
+    viewer.expect(503, &unrecorded, Value::Null).await;
+    root.expect(200, &unrecorded, Value::Null).await;
+    Ok(())
+}
+
+// RND-3
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_admin_exports_a_seed_and_only_a_spent_one() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let operator = root.create_token("operator --role operate");
+    let owner = root.create_token("owner --role admin --tenant demo");
+    let done = script(&harness, &root, json!([])).await?["runs"][0].take();
+    let failed = script(&harness, &root, json!([{"reject_unless": "fixed"}])).await?["runs"][0].take();
+    let waiting = waiting_run(&harness, &root, json!([{"sleep": 3_600_000}]), "sleep").await?;
+    let mut exported = Vec::new();
+    for (client, run) in [(&root, &done), (&operator, &done), (&owner, &done), (&root, &failed), (&root, &waiting)] {
+        let fixture = client.get(&format!("events/{}/fixture", run["event_id"].as_str().unwrap())).await;
+        exported.push(fixture.to_string().contains("random_seed"));
+    }
+    assert_eq!(exported, [true, false, false, false, false]);
+    assert_eq!(root.get("audit").await.to_string().matches("seed_of").count(), 1);
+    Ok(())
+}
+
+// RND-3
+#[tokio::test(flavor = "multi_thread")]
+async fn preview_shows_no_value_that_a_run_has_yet_to_draw() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    root.expect(200, "PATCH rewinds", json!({"held": true})).await;
+    let input = json!({"ops": [{"secure_bytes": 16}, "return_results"]});
+    let run =
+        root.expect(202, "POST runs?tenant=demo", json!({"pack": "scripted", "flow": "child", "input": input})).await;
+    // A pack without the flow differs from the active one, so the preview shows both outcomes.
+    let pack = forebay_wasm::PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
+    let file = harness.deployment.path().join("other.fpk");
+    std::fs::write(
+        &file,
+        forebay_wasm::PackFile::encode(&pack.manifest_text.replace("child", "other"), &pack.component)?,
+    )?;
+    let (_, preview) = root.cli(&format!("pack preview {} --json", file.display()));
+    root.expect(200, "PATCH rewinds", json!({"held": false})).await;
+    let run = wait_for(&root, &format!("runs/{}", id(&run)), |run| run["status"] == "succeeded").await?;
+    assert!(preview.contains("\"bytes ") && !preview.contains(run["result"][0].as_str().unwrap()), "{preview}");
+    Ok(())
+}
+
+// ACC-2
+#[tokio::test(flavor = "multi_thread")]
+async fn cursors_and_positions_reveal_nothing_of_other_tenants() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("viewer --role read --tenant demo");
+    root.expect(200, "PATCH tenants/other", json!({})).await;
+    let oldest = send(&root, "demo", "sink").await;
+    let foreign = root.get(&send(&root, "other", "sink").await).await;
+    let newest = send(&root, "demo", "sink").await;
+    let existing = tenant.call(&format!("GET messages?after={}", id(&foreign)), Value::Null).await;
+    assert_eq!(existing, tenant.call(&format!("GET messages?after=msg_{:032}", 0), Value::Null).await);
+
+    let first = tenant.get("messages?limit=1").await;
+    let cursor = first["next"].as_str().unwrap();
+    root.expect(404, &format!("GET messages/{cursor}"), Value::Null).await;
+    assert!(oldest.ends_with(id(&tenant.get(&format!("messages?after={cursor}")).await["items"][0])));
+    assert_eq!(first["items"][0]["position"], tenant.get(&newest).await["position"]);
+    assert_ne!(first["items"][0]["position"], root.get(&newest).await["position"]);
+    Ok(())
+}
+
+// OBS-15
+#[tokio::test(flavor = "multi_thread")]
+async fn guest_log_has_a_rate_per_tenant() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let round = json!({"seq": [{"repeat": {"times": 4_000, "op": {"log": "flood"}}}, {"sleep": 0}]});
+    script(&harness, &root, json!(vec![round; 8])).await?;
+    root.expect(200, "PATCH tenants/other", json!({})).await;
+    let input = json!({"ops": vec![json!({"log": "neighbour"}); 500]});
+    let request = json!({"pack": "scripted", "flow": "child", "input": input});
+    root.expect(200, "POST runs?tenant=other&wait_ms=60000", request).await;
+    let log = log(&harness);
+    assert!((4_000..32_000).contains(&log.matches("flood").count()) && log.contains("guest log rate exceeded"));
+    assert_eq!(log.matches("neighbour").count(), 500);
+    Ok(())
+}

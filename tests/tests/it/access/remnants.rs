@@ -1,0 +1,61 @@
+//! What a restore or a reused name must not bring back.
+
+use super::*;
+
+// REW-9
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_tokens_wait_for_a_review() -> anyhow::Result<()> {
+    let (mut harness, root) = start(&[], "").await?;
+    let leaked = root.create_token("leaked --role admin");
+    let kept = root.create_token("kept --role send --tenant demo");
+    let backup = harness.deployment.path().join("backup.sqlite");
+    let files = format!("--data {} {}", harness.deployment.host.data.display(), backup.display());
+    assert_eq!(root.cli(&format!("backup {files}")).0, 0);
+    root.expect(200, "DELETE tokens/leaked", Value::Null).await;
+    for flag in ["--hold", ""] {
+        harness.stop().await?;
+        let (_, output) = root.cli(&format!("restore {flag} {files}"));
+        harness.restart().await?;
+        leaked.expect(403, "PATCH rewinds", json!({"held": false})).await;
+        assert!(output.contains("--resume-tokens"), "{output}");
+        assert_eq!(root.cli("rewind --release").0, 0);
+        kept.expect(403, "GET whoami", Value::Null).await;
+        root.expect(200, "DELETE tokens/leaked", Value::Null).await;
+        assert_eq!(root.cli("rewind --resume-tokens").0, 0);
+        kept.get("whoami").await;
+        leaked.expect(401, "GET whoami", Value::Null).await;
+    }
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn reused_name_inherits_no_bindings_or_gates() -> anyhow::Result<()> {
+    let configured = "[destinations.erp]\nurl = 'https://example.com'\n";
+    let (mut harness, root) = start(&[], configured).await?;
+    let settings = json!({"url": "https://example.com"});
+    root.expect(200, "PATCH tenants/rebound", json!({})).await;
+    root.expect(200, "PUT destinations/crm", settings.clone()).await;
+    for name in ["crm", "erp", "sink"] {
+        root.expect(200, &format!("PUT destinations/{name}/bindings/demo"), json!({})).await;
+    }
+    root.expect(202, "POST messages?tenant=demo", json!({"destination": "crm", "body": 1, "delay_ms": 3_600_000}))
+        .await;
+    root.expect(200, "DELETE destinations/crm?pending=wait", Value::Null).await;
+    root.expect(200, "PUT destinations/crm/bindings/rebound", json!({})).await;
+    root.expect(200, "PUT destinations/crm", settings.clone()).await;
+    assert_eq!(root.get("destinations/crm/bindings").await["items"][0]["tenant"], "rebound");
+
+    harness.stop().await?;
+    let config = &harness.deployment.host.config;
+    std::fs::write(config, std::fs::read_to_string(config)?.replace("destinations.erp", "destinations.other"))?;
+    harness.restart().await?;
+    assert_eq!(root.get("destinations/erp/bindings").await["items"], json!([]));
+    assert_eq!(root.get("destinations/sink/bindings").await["items"][0]["tenant"], "demo");
+
+    root.expect(200, "PUT destinations/erp", settings).await;
+    root.expect(200, "POST lanes/gate", json!({"destination": "erp", "gate": "closed"})).await;
+    root.expect(200, "DELETE destinations/erp", Value::Null).await;
+    assert_eq!(root.get("lanes").await["gates"], json!([]));
+    Ok(())
+}
