@@ -22,7 +22,8 @@ CREATE TABLE tenant (
 
 CREATE TABLE pack (
     name              VARCHAR(63) NOT NULL PRIMARY KEY,
-    active_generation BIGINT NOT NULL
+    active_generation BIGINT NOT NULL,
+    moves_runs        BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE generation (
@@ -31,6 +32,7 @@ CREATE TABLE generation (
     digest           BINARY(32) NOT NULL,
     installed_at     BIGINT NOT NULL,
     manifest         MEDIUMTEXT NOT NULL,
+    entry_points     MEDIUMTEXT NOT NULL,
     component_digest BINARY(32) NOT NULL,
     component_bytes  BIGINT NOT NULL,
     activated_at     BIGINT,
@@ -86,6 +88,8 @@ CREATE TABLE event (
     anomalies      BIGINT NOT NULL DEFAULT 0,
     replayed_at    BIGINT,
     payload_digest BINARY(32) NOT NULL,
+    identity_hash  BINARY(32) NOT NULL,
+    chain_route    VARCHAR(63),
     body_bytes     BIGINT NOT NULL,
     header_bytes   BIGINT NOT NULL DEFAULT 0,
     UNIQUE KEY event_id (id),
@@ -193,6 +197,9 @@ CREATE TABLE work_item (
     epoch                 BIGINT NOT NULL DEFAULT 0,
     attempt               BIGINT NOT NULL DEFAULT 0,
     failures              BIGINT NOT NULL DEFAULT 0,
+    crashes               BIGINT NOT NULL DEFAULT 0,
+    origin                BIGINT NOT NULL DEFAULT 0,
+    seed_key              BIGINT NOT NULL DEFAULT 1,
     created_at            BIGINT NOT NULL,
     began_at              BIGINT,
     finished_at           BIGINT,
@@ -217,20 +224,26 @@ CREATE TABLE work_item (
     cancellation          BIGINT NOT NULL DEFAULT 0,
     has_timers            BIGINT NOT NULL DEFAULT 0,
     allows_repeats        BIGINT NOT NULL DEFAULT 0,
+    same_writes_below     BIGINT NOT NULL DEFAULT 0,
     inherited_steps       BIGINT NOT NULL DEFAULT 0,
+    uncopied_step         BIGINT,
     response_step         BIGINT,
     parent_id             BINARY(16),
     parent_step           BIGINT,
     lineage               BLOB,
-    family_id             BINARY(16),
+    ancestry              VARBINARY(2048),
+    shielded_depth        BIGINT NOT NULL DEFAULT 0,
+    blob_group_id         BINARY(16),
     family_size           BIGINT NOT NULL DEFAULT 0,
-    origin_id             BINARY(16),
+    live_descendants      BIGINT NOT NULL DEFAULT 0,
+    chain_id              BINARY(16),
     is_continued          BIGINT NOT NULL DEFAULT 0,
     result                LONGBLOB,
     ready_tenant          VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
     waiting_route         BIGINT AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        BIGINT AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
+    live_ancestry         VARBINARY(2048) AS (CASE WHEN state < 4 THEN ancestry END) VIRTUAL,
     active_projection     BIGINT AS (CASE WHEN projection_active_key IS NOT NULL THEN source_lane_id END) VIRTUAL,
     dead_event            BIGINT AS (
         CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal DIV 16) END
@@ -247,9 +260,10 @@ CREATE TABLE work_item (
     UNIQUE KEY work_item_active_projection (active_projection),
     UNIQUE KEY work_item_action (handoff_action),
     KEY work_item_replays (replay_event),
-    KEY work_item_family (family_id),
+    KEY work_item_blob_group (blob_group_id),
+    KEY work_item_descendants (live_ancestry, cancellation, shielded_depth),
     KEY work_item_wake (wake_at),
-    KEY work_item_successor (origin_id, is_continued),
+    KEY work_item_chain (chain_id, is_continued),
     KEY work_item_dead (dead_event),
     KEY work_item_retention (retention_key)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
@@ -288,6 +302,7 @@ CREATE TABLE step (
     report_uncertain BIGINT NOT NULL,
     request_options  MEDIUMTEXT,
     is_direct        BIGINT NOT NULL,
+    changed_epoch    BIGINT,
     shard            BIGINT,
     expire_at        BIGINT,
     response_max     BIGINT,
@@ -309,6 +324,7 @@ CREATE TABLE step (
     response_headers LONGBLOB,
     response_body    LONGBLOB,
     PRIMARY KEY (work_item_id, number) /*T![clustered_index] NONCLUSTERED */,
+    KEY step_changes (work_item_id, changed_epoch),
     KEY step_attempt (shard, message_id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
@@ -316,7 +332,7 @@ CREATE TABLE stored_blob (
     id              BINARY(16) NOT NULL PRIMARY KEY,
     tenant          VARCHAR(63) NOT NULL,
     pack            VARCHAR(63) NOT NULL,
-    family_id       BINARY(16) NOT NULL,
+    blob_group_id   BINARY(16) NOT NULL,
     work_item_id    BINARY(16) NOT NULL,
     step            BIGINT NOT NULL,
     message_id      BINARY(16) NOT NULL,
@@ -329,6 +345,13 @@ CREATE TABLE stored_blob (
     KEY stored_blob_discarded (state, id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
+CREATE TABLE blob_reference (
+    holder_id BINARY(16) NOT NULL,
+    blob_id   BINARY(16) NOT NULL,
+    PRIMARY KEY (holder_id, blob_id),
+    KEY blob_reference_blob (blob_id)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
 CREATE TABLE deleted_journal (
     work_item_id BINARY(16) NOT NULL,
     PRIMARY KEY (work_item_id)
@@ -338,6 +361,8 @@ CREATE TABLE flow_input (
     work_item_id BINARY(16) NOT NULL,
     started_at   BIGINT NOT NULL,
     settings     LONGBLOB,
+    deferrals    MEDIUMTEXT,
+    start_times  MEDIUMTEXT,
     document     LONGBLOB,
     PRIMARY KEY (work_item_id) /*T![clustered_index] NONCLUSTERED */
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
@@ -550,9 +575,10 @@ CREATE TABLE usage_counter (
 
 CREATE TABLE work_hold (
     tenant    VARCHAR(63) NOT NULL,
-    work_type BIGINT NOT NULL,
+    pack      VARCHAR(63) NOT NULL,
+    origin    BIGINT NOT NULL,
     claims    BIGINT NOT NULL,
-    PRIMARY KEY (tenant, work_type)
+    PRIMARY KEY (tenant, pack, origin)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE shard (
@@ -646,8 +672,7 @@ CREATE TABLE commit_witness (
 
 CREATE TABLE store_identity (
     id          BINARY(16) NOT NULL PRIMARY KEY,
-    original_id BINARY(16),
-    random_key  BINARY(32)
+    original_id BINARY(16)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 INSERT INTO store_identity (id) VALUES (UNHEX(REPLACE(UUID(), '-', '')));

@@ -17,7 +17,8 @@ CREATE TABLE tenant (
 
 CREATE TABLE pack (
     name              TEXT COLLATE "C" NOT NULL PRIMARY KEY,
-    active_generation BIGINT NOT NULL
+    active_generation BIGINT NOT NULL,
+    moves_runs        BIGINT NOT NULL DEFAULT 0
 );
 
 CREATE TABLE generation (
@@ -26,6 +27,7 @@ CREATE TABLE generation (
     digest           BYTEA NOT NULL,
     installed_at     BIGINT NOT NULL,
     manifest         TEXT NOT NULL,
+    entry_points     TEXT NOT NULL,
     component_digest BYTEA NOT NULL,
     component_bytes  BIGINT NOT NULL,
     activated_at     BIGINT,
@@ -81,6 +83,8 @@ CREATE TABLE event (
     anomalies      BIGINT NOT NULL DEFAULT 0,
     replayed_at    BIGINT,
     payload_digest BYTEA NOT NULL,
+    identity_hash  BYTEA NOT NULL,
+    chain_route    TEXT COLLATE "C",
     body_bytes     BIGINT NOT NULL,
     header_bytes   BIGINT NOT NULL DEFAULT 0,
     CONSTRAINT event_id UNIQUE (id),
@@ -193,6 +197,9 @@ CREATE TABLE work_item (
     epoch                 BIGINT NOT NULL DEFAULT 0,
     attempt               BIGINT NOT NULL DEFAULT 0,
     failures              BIGINT NOT NULL DEFAULT 0,
+    crashes               BIGINT NOT NULL DEFAULT 0,
+    origin                BIGINT NOT NULL DEFAULT 0,
+    seed_key              BIGINT NOT NULL DEFAULT 1,
     created_at            BIGINT NOT NULL,
     began_at              BIGINT,
     finished_at           BIGINT,
@@ -217,14 +224,19 @@ CREATE TABLE work_item (
     cancellation          BIGINT NOT NULL DEFAULT 0,
     has_timers            BIGINT NOT NULL DEFAULT 0,
     allows_repeats        BIGINT NOT NULL DEFAULT 0,
+    same_writes_below     BIGINT NOT NULL DEFAULT 0,
     inherited_steps       BIGINT NOT NULL DEFAULT 0,
+    uncopied_step         BIGINT,
     response_step         BIGINT,
     parent_id             BYTEA,
     parent_step           BIGINT,
     lineage               BYTEA,
-    family_id             BYTEA,
+    ancestry              BYTEA,
+    shielded_depth        BIGINT NOT NULL DEFAULT 0,
+    blob_group_id         BYTEA,
     family_size           BIGINT NOT NULL DEFAULT 0,
-    origin_id             BYTEA,
+    live_descendants      BIGINT NOT NULL DEFAULT 0,
+    chain_id              BYTEA,
     is_continued          BIGINT NOT NULL DEFAULT 0,
     result                BYTEA,
     ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
@@ -233,6 +245,7 @@ CREATE TABLE work_item (
     waiting_source        BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN source_lane_id END) STORED,
     waiting_route         BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN route_lane_id END) STORED,
     handoff_action        BIGINT GENERATED ALWAYS AS (CASE WHEN replay_of IS NULL THEN action END) STORED,
+    live_ancestry         BYTEA GENERATED ALWAYS AS (CASE WHEN state < 4 THEN ancestry END) STORED,
     dead_event            BIGINT GENERATED ALWAYS AS (
         CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal >> 4) END
     ) STORED,
@@ -256,9 +269,11 @@ CREATE UNIQUE INDEX work_item_child ON work_item (replay_of) WHERE replay_of IS 
 CREATE UNIQUE INDEX work_item_active_projection ON work_item (source_lane_id) WHERE projection_active_key IS NOT NULL;
 CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff_action IS NOT NULL;
 CREATE INDEX work_item_replays ON work_item (replay_event) WHERE replay_event IS NOT NULL;
-CREATE INDEX work_item_family ON work_item (family_id) WHERE family_id IS NOT NULL;
+CREATE INDEX work_item_blob_group ON work_item (blob_group_id) WHERE blob_group_id IS NOT NULL;
+CREATE INDEX work_item_descendants ON work_item (live_ancestry, cancellation, shielded_depth)
+WHERE live_ancestry IS NOT NULL;
 CREATE INDEX work_item_wake ON work_item (wake_at) WHERE wake_at IS NOT NULL;
-CREATE INDEX work_item_successor ON work_item (origin_id, is_continued) WHERE origin_id IS NOT NULL;
+CREATE INDEX work_item_chain ON work_item (chain_id, is_continued) WHERE chain_id IS NOT NULL;
 CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
 CREATE INDEX work_item_retention ON work_item (retention_key, ordinal) WHERE retention_key IS NOT NULL;
 
@@ -296,6 +311,7 @@ CREATE TABLE step (
     report_uncertain BIGINT NOT NULL,
     request_options  TEXT,
     is_direct        BIGINT NOT NULL,
+    changed_epoch    BIGINT,
     shard            BIGINT,
     expire_at        BIGINT,
     response_max     BIGINT,
@@ -320,12 +336,13 @@ CREATE TABLE step (
 );
 
 CREATE INDEX step_attempt ON step (shard, message_id) WHERE shard IS NOT NULL;
+CREATE INDEX step_changes ON step (work_item_id, changed_epoch) WHERE changed_epoch IS NOT NULL;
 
 CREATE TABLE stored_blob (
     id              BYTEA NOT NULL PRIMARY KEY,
     tenant          TEXT COLLATE "C" NOT NULL,
     pack            TEXT COLLATE "C" NOT NULL,
-    family_id       BYTEA NOT NULL,
+    blob_group_id   BYTEA NOT NULL,
     work_item_id    BYTEA NOT NULL,
     step            BIGINT NOT NULL,
     message_id      BYTEA NOT NULL,
@@ -339,6 +356,14 @@ CREATE INDEX stored_blob_message ON stored_blob (message_id);
 CREATE INDEX stored_blob_tenant ON stored_blob (tenant, state);
 CREATE INDEX stored_blob_discarded ON stored_blob (state, id) WHERE state = 2;
 
+CREATE TABLE blob_reference (
+    holder_id BYTEA NOT NULL,
+    blob_id   BYTEA NOT NULL,
+    PRIMARY KEY (holder_id, blob_id)
+);
+
+CREATE INDEX blob_reference_blob ON blob_reference (blob_id);
+
 CREATE TABLE deleted_journal (
     work_item_id BYTEA NOT NULL PRIMARY KEY
 );
@@ -347,6 +372,8 @@ CREATE TABLE flow_input (
     work_item_id BYTEA NOT NULL,
     started_at   BIGINT NOT NULL,
     settings     BYTEA,
+    deferrals    TEXT,
+    start_times  TEXT,
     document     BYTEA,
     PRIMARY KEY (work_item_id)
 );
@@ -563,9 +590,10 @@ CREATE TABLE usage_counter (
 
 CREATE TABLE work_hold (
     tenant    TEXT COLLATE "C" NOT NULL,
-    work_type BIGINT NOT NULL,
+    pack      TEXT COLLATE "C" NOT NULL,
+    origin    BIGINT NOT NULL,
     claims    BIGINT NOT NULL,
-    PRIMARY KEY (tenant, work_type)
+    PRIMARY KEY (tenant, pack, origin)
 );
 
 CREATE TABLE shard (
@@ -661,8 +689,7 @@ CREATE TABLE commit_witness (
 
 CREATE TABLE store_identity (
     id          BYTEA NOT NULL PRIMARY KEY,
-    original_id BYTEA,
-    random_key  BYTEA
+    original_id BYTEA
 );
 
 INSERT INTO store_identity (id) VALUES (uuid_send(gen_random_uuid()));

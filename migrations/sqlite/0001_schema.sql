@@ -20,7 +20,9 @@ CREATE TABLE tenant (
 CREATE TABLE pack (
     name              TEXT NOT NULL PRIMARY KEY,
     -- 0 if no generation is active.
-    active_generation INTEGER NOT NULL
+    active_generation INTEGER NOT NULL,
+    -- 1 if runs that have not started move to the active generation.
+    moves_runs        INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;
 
 -- An installed version of a pack. Its component is stored before this row.
@@ -30,6 +32,8 @@ CREATE TABLE generation (
     digest           BLOB NOT NULL,
     installed_at     INTEGER NOT NULL,
     manifest         TEXT NOT NULL,
+    -- The `EntryPoints` of the manifest, as JSON.
+    entry_points     TEXT NOT NULL,
     component_digest BLOB NOT NULL,
     component_bytes  INTEGER NOT NULL,
     -- Time of the last activation, or NULL if the generation was never active.
@@ -101,6 +105,10 @@ CREATE TABLE event (
     -- Only set by the legacy protocol. Read as a fence against replaying again.
     replayed_at    INTEGER,
     payload_digest BLOB NOT NULL,
+    -- A digest of what makes it this Event, even if it is stored again. The seeds of its runs derive from it.
+    identity_hash  BLOB NOT NULL,
+    -- For a successor: the route, schedule or flow of its chain's first run, whose ordering applies.
+    chain_route    TEXT,
     body_bytes     INTEGER NOT NULL,
     -- Size of the headers in the receipt.
     header_bytes   INTEGER NOT NULL DEFAULT 0,
@@ -241,6 +249,12 @@ CREATE TABLE work_item (
     epoch                 INTEGER NOT NULL DEFAULT 0,
     attempt               INTEGER NOT NULL DEFAULT 0,
     failures              INTEGER NOT NULL DEFAULT 0,
+    -- Number of consecutive executions that ended with an expired lease.
+    crashes               INTEGER NOT NULL DEFAULT 0,
+    -- 0 route, 1 app, 2 API, 3 schedule, 4 timer, 5 child, 6 successor, 7 connection, 8 replay.
+    origin                INTEGER NOT NULL DEFAULT 0,
+    -- Number of the key from which its seed derives.
+    seed_key              INTEGER NOT NULL DEFAULT 1,
     created_at            INTEGER NOT NULL,
     -- The guest's clock in its first segment.
     began_at              INTEGER,
@@ -283,20 +297,31 @@ CREATE TABLE work_item (
     has_timers            INTEGER NOT NULL DEFAULT 0,
     -- 1 if the item is a replay that may repeat successful writes.
     allows_repeats        INTEGER NOT NULL DEFAULT 0,
+    -- A write below this number matches its stored step even if its content differs, as an operator has decided.
+    same_writes_below     INTEGER NOT NULL DEFAULT 0,
     -- For a replay, it began with its parent's steps below this number.
     inherited_steps       INTEGER NOT NULL DEFAULT 0,
+    -- The first of those that has yet to be copied, if any.
+    uncopied_step         INTEGER,
     -- The step that answers the Event's request.
     response_step         INTEGER,
     -- For a child: the run that started it, the step that awaits it, if any, and its encoded `Lineage`.
     parent_id             BLOB,
     parent_step           INTEGER,
     lineage               BLOB,
-    -- For a child: the Event from which its family descends. The family's blobs are kept while it has a member.
-    family_id             BLOB,
+    -- For a child: the ids of its ancestors' chains, from the root down, and the length of that list for the nearest
+    -- one among itself and its ancestors that was started as a compensation.
+    ancestry              BLOB,
+    shielded_depth        INTEGER NOT NULL DEFAULT 0,
+    -- The group of runs with which it shares blobs, unless that has the id of its Event. They are kept while the group
+    -- has a member.
+    blob_group_id         BLOB,
     -- Number of children that the item and its descendants have started, if it has no parent itself.
     family_size           INTEGER NOT NULL DEFAULT 0,
-    -- For a successor: the first of the runs that have continued as one another.
-    origin_id             BLOB,
+    -- For the first run of a family: an upper bound of the family's unfinished descendants.
+    live_descendants      INTEGER NOT NULL DEFAULT 0,
+    -- For a successor, or the replay of a dead item: the first run of its chain.
+    chain_id              BLOB,
     -- 1 if the item has a successor.
     is_continued          INTEGER NOT NULL DEFAULT 0,
     -- The flow's result, as JSON.
@@ -306,6 +331,7 @@ CREATE TABLE work_item (
     waiting_source        INTEGER AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
     waiting_route         INTEGER AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        INTEGER AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
+    live_ancestry         BLOB AS (CASE WHEN state < 4 THEN ancestry END) VIRTUAL,
     -- The Event's ordinal if the item is dead and has not been replayed.
     dead_event            INTEGER AS (
         CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal >> 4) END
@@ -340,9 +366,11 @@ CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff
 
 -- For listings and retention.
 CREATE INDEX work_item_replays ON work_item (replay_event) WHERE replay_event IS NOT NULL;
-CREATE INDEX work_item_family ON work_item (family_id) WHERE family_id IS NOT NULL;
+CREATE INDEX work_item_blob_group ON work_item (blob_group_id) WHERE blob_group_id IS NOT NULL;
+CREATE INDEX work_item_descendants ON work_item (live_ancestry, cancellation, shielded_depth)
+WHERE live_ancestry IS NOT NULL;
 CREATE INDEX work_item_wake ON work_item (wake_at) WHERE wake_at IS NOT NULL;
-CREATE INDEX work_item_successor ON work_item (origin_id, is_continued) WHERE origin_id IS NOT NULL;
+CREATE INDEX work_item_chain ON work_item (chain_id, is_continued) WHERE chain_id IS NOT NULL;
 CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
 CREATE INDEX work_item_retention ON work_item (retention_key) WHERE retention_key IS NOT NULL;
 
@@ -398,6 +426,8 @@ CREATE TABLE step (
     request_options  TEXT,
     -- 1 if the step has no message, because this row is the record of its only attempt.
     is_direct        INTEGER NOT NULL,
+    -- The run's epoch at the latest change of this row, if it is beyond the first page or was sent again.
+    changed_epoch    INTEGER,
     -- Only set while that attempt has no outcome: the shard that has admitted it, and what its message would need.
     shard            INTEGER,
     expire_at        INTEGER,
@@ -428,13 +458,16 @@ CREATE TABLE step (
 -- Finds the direct attempts that a crashed owner has left without an outcome.
 CREATE INDEX step_attempt ON step (shard, message_id) WHERE shard IS NOT NULL;
 
+-- Finds what a resident run with many open steps has to read again.
+CREATE INDEX step_changes ON step (work_item_id, changed_epoch) WHERE changed_epoch IS NOT NULL;
+
 -- Response bodies in the object store.
 CREATE TABLE stored_blob (
     id              BLOB NOT NULL PRIMARY KEY,
     tenant          TEXT NOT NULL,
     pack            TEXT NOT NULL,
-    -- The Event from which the family of its run descends.
-    family_id       BLOB NOT NULL,
+    -- The group of its run.
+    blob_group_id   BLOB NOT NULL,
     -- The step, and the attempt of its message, whose response this is.
     work_item_id    BLOB NOT NULL,
     step            INTEGER NOT NULL,
@@ -452,6 +485,15 @@ CREATE INDEX stored_blob_message ON stored_blob (message_id);
 CREATE INDEX stored_blob_tenant ON stored_blob (tenant, state);
 CREATE INDEX stored_blob_discarded ON stored_blob (state, id) WHERE state = 2;
 
+-- Blobs that one run has passed to another. The holder is the receiver's Event, or the action of its timer.
+CREATE TABLE blob_reference (
+    holder_id BLOB NOT NULL,
+    blob_id   BLOB NOT NULL,
+    PRIMARY KEY (holder_id, blob_id)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX blob_reference_blob ON blob_reference (blob_id);
+
 -- Deleted WorkItems whose steps are too many for one transaction, and are being deleted in pages.
 CREATE TABLE deleted_journal (
     work_item_id BLOB NOT NULL PRIMARY KEY
@@ -462,6 +504,9 @@ CREATE TABLE flow_input (
     work_item_id BLOB NOT NULL,
     started_at   INTEGER NOT NULL,
     settings     BLOB,
+    -- The `DeferredSteps` of a replay and the `StartTimes` of a drained run, as JSON.
+    deferrals    TEXT,
+    start_times  TEXT,
     document     BLOB,
     PRIMARY KEY (work_item_id)
 ) STRICT;
@@ -542,6 +587,7 @@ CREATE TABLE signal_lock (
 CREATE TABLE wind_down (
     work_item_id BLOB NOT NULL,
     -- 0 the step before `end_step` was aborted, 1 ended, 2 dead-lettered, 3 cancelled, 4 cancelled by force.
+    -- With 5 and 6, the descendants of the chain that the run began are being cancelled in those two ways.
     cause        INTEGER NOT NULL,
     next_step    INTEGER NOT NULL,
     end_step     INTEGER NOT NULL,
@@ -736,10 +782,11 @@ CREATE TABLE usage_counter (
 -- The tenants that may have WorkItems which are held back until the tenant is enabled again.
 CREATE TABLE work_hold (
     tenant    TEXT NOT NULL,
-    work_type INTEGER NOT NULL,
+    pack      TEXT NOT NULL,
+    origin    INTEGER NOT NULL,
     -- Counts the claims that held some, each of which locks this row.
     claims    INTEGER NOT NULL,
-    PRIMARY KEY (tenant, work_type)
+    PRIMARY KEY (tenant, pack, origin)
 ) STRICT, WITHOUT ROWID;
 
 -- A Delay Shard's feed position and lease. `epoch` fences former owners.
@@ -853,9 +900,7 @@ CREATE TABLE commit_witness (
 CREATE TABLE store_identity (
     id          BLOB NOT NULL PRIMARY KEY,
     -- The id before the first `restore`, if there was one. It goes on prefixing the blobs.
-    original_id BLOB,
-    -- Secret from which the secure random bytes of runs are derived. The first host sets it.
-    random_key  BLOB
+    original_id BLOB
 ) STRICT, WITHOUT ROWID;
 
 INSERT INTO store_identity (id) VALUES (randomblob(16));

@@ -110,7 +110,11 @@ impl RouteEntry {
             ordering: route.ordering,
             coalescing: route.coalescing,
             reused_key: route.reused_key,
-            kind: route.signal.clone().map_or(WebhookKind::Provider, WebhookKind::Signal),
+            kind: match (&route.signal, &route.app) {
+                (Some(name), _) => WebhookKind::Signal(name.clone()),
+                (None, Some(_)) => WebhookKind::App,
+                (None, None) => WebhookKind::Provider,
+            },
             events,
             trace: None,
         }

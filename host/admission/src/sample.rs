@@ -76,6 +76,8 @@ impl Sample<'_> {
             dedup_key: new_event.dedup_key.clone(),
             event_type: new_event.event_type.clone(),
             payload_digest: new_event.payload_digest,
+            identity: [0; 32],
+            chain_route: None,
             content_type: webhook.content_type.clone(),
             headers: webhook.headers.clone(),
             body: new_event.body.clone(),

@@ -92,11 +92,23 @@ pub struct Link {
     pub redirect_uri: String,
 }
 
+/// A change of the keys from which the random values and idempotency keys of runs derive.
+#[apply(named_enum!)]
+pub enum SeedKeyChange {
+    /// Runs that are created from now on use a new key. Use this after a leak.
+    Replace,
+    /// Keys that this host cannot decrypt are overwritten, so their runs get other values. Use this only if the original
+    /// `credentials.key` is lost.
+    Reset,
+}
+
 /// Progress of a key rotation.
 #[apply(response!)]
 pub struct Rekeyed {
     /// ID of the current key.
     pub key_id: String,
+    /// Number of the seed key that new runs use.
+    pub seed_key: u32,
     /// Number of credentials and secrets that this request re-encrypted. Repeat the request until it is 0.
     pub rekeyed: usize,
     /// Number of those that still use another key.

@@ -1,6 +1,6 @@
 //! Request and response types for packs and generations.
 
-use forebay_core::model::generation::GenerationStage;
+use forebay_core::model::generation::{GenerationStage, StayReason};
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{self, GenerationNumber};
 use forebay_core::model::time::Timestamp;
@@ -95,6 +95,31 @@ pub struct Activation {
     pub active: Option<GenerationNumber>,
     /// The previously active generation. Equal to `active` if nothing changed.
     pub previous: Option<GenerationNumber>,
+    /// What has become of the work of other generations. Null if the pack is deactivated, or if it could not all be
+    /// looked at in time. Runs then still move just before they start.
+    pub runs: Option<MovedRuns>,
+}
+
+/// What an activation has done with the unfinished runs and timers of other generations.
+#[apply(response!)]
+#[derive(Default, Eq)]
+pub struct MovedRuns {
+    /// Number of those that had not started, and are now on the active generation.
+    pub moved: u64,
+    /// The others. They finish where they are, unless their generation is drained.
+    pub staying: Vec<StayingRuns>,
+}
+
+/// Runs and timers that stay on a generation for the same reason.
+#[apply(response!)]
+#[derive(Eq)]
+pub struct StayingRuns {
+    /// Their generation.
+    pub generation: GenerationNumber,
+    /// Why they stay.
+    pub reason: StayReason,
+    /// Their number.
+    pub count: u64,
 }
 
 /// Request body of `POST /api/v1/packs/{pack}/activate`.
@@ -103,6 +128,9 @@ pub struct Activation {
 pub struct Activate {
     /// The generation to activate.
     pub generation: ActivationTarget,
+    /// Whether runs and timers that have not started, and later successors, stay on their generations too.
+    #[serde(default)]
+    pub keep_runs: bool,
 }
 
 /// The generation that becomes active.
@@ -136,9 +164,13 @@ pub struct Drain {
     /// Whether to end the runs as failed instead of moving them.
     #[serde(default)]
     pub fail: bool,
-    /// Whether to replay runs on `to` even if they could then repeat writes that have succeeded.
+    /// Whether to move runs even if they could then repeat writes that have succeeded.
     #[serde(default)]
     pub allow_repeats: bool,
+    /// Whether a request counts as the recorded one if only its headers, query, body or API version differ. It then keeps its
+    /// recorded result, and is not sent again.
+    #[serde(default)]
+    pub same_writes: bool,
     /// Whether to only report what would happen.
     #[serde(default)]
     pub dry_run: bool,
@@ -153,13 +185,13 @@ pub struct Drain {
 pub struct DrainReport {
     /// Number of runs and timers that were moved as they are, or ended as failed.
     pub rows: u64,
-    /// Number of runs that were replayed on the target, because it starts other steps than they have.
+    /// Number of runs that were moved and repeat their latest steps, because the target starts other ones.
     pub replayed: u64,
     /// Number of runs that stay, because they could repeat a write on the target.
     pub would_repeat: u64,
-    /// Number of runs that stay, because the target fails before it has come as far as they have.
+    /// Number of runs that stay, because the target lacks their route or flow, or cannot continue their journals.
     pub failing: u64,
-    /// Number of runs and timers that are on the generation now. They include those that are executing or were not reached.
+    /// Number of runs and timers that are on the generation now. If these are more than stay, make another pass.
     pub remaining: u64,
     /// The first 10 steps that could be repeated, or that the target does not reach.
     pub conflicts: Vec<crate::StepConflict>,

@@ -4,6 +4,7 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::run_log::LogLevel;
@@ -40,6 +41,12 @@ pub struct Run {
     pub response_step: Option<u32>,
     /// ID of the run that started this one.
     pub parent_id: Option<WorkItemId>,
+    /// The first run of its chain, if it is a successor or the replay of a failed run.
+    pub chain_id: Option<WorkItemId>,
+    /// What has caused it.
+    pub origin: RunOrigin,
+    /// Number of the key from which its random values and idempotency keys derive.
+    pub seed_key: u32,
     /// ID of the run that this one has continued as, while that is retained.
     pub continued_as: Option<WorkItemId>,
     /// Name of the flow, or the route on which the event arrived.

@@ -37,6 +37,9 @@ pub(super) struct ReplayOptions {
     /// Replay even if that repeats a write that has succeeded
     #[arg(long)]
     allow_repeats: bool,
+    /// Keep the recorded result of a request whose headers, query, body or API version have changed
+    #[arg(long)]
+    same_writes: bool,
 }
 
 impl ReplayOptions {
@@ -47,6 +50,7 @@ impl ReplayOptions {
             .param("from_start", self.from_start.then_some(true))
             .param("from_step", self.from_step)
             .param("allow_repeats", self.allow_repeats.then_some(true))
+            .param("same_writes", self.same_writes.then_some(true))
     }
 
     /// Asks the host what would become of the replays.

@@ -10,7 +10,7 @@ use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
-use forebay_api::{Credential, CredentialState, List, Rekeyed};
+use forebay_api::{Credential, CredentialState, List, Rekeyed, SeedKeyChange};
 use forebay_core::model::names::{CredentialName, TenantName};
 use serde_json::Value;
 
@@ -90,8 +90,14 @@ pub(super) enum Command {
         no_wait: bool,
     },
     /// Re-encrypt all credentials and stored secrets with the first key in credentials.key
-    #[command(after_help = "Examples:\n  forebay credential rekey")]
-    Rekey(HostArguments),
+    #[command(after_help = "Examples:\n  forebay credential rekey\n  forebay credential rekey --seed-key replace")]
+    Rekey {
+        /// Also change the key behind the random values of runs: `replace` after a leak, or `reset` if credentials.key is lost
+        #[arg(long, value_name = "CHANGE")]
+        seed_key: Option<SeedKeyChange>,
+        #[command(flatten)]
+        host: HostArguments,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -137,7 +143,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Set(args) => set::run(args).await,
         Command::Authorize(args) => authorize::run(args).await,
         Command::Delete { target, force, no_wait } => delete::run(target, force, no_wait).await,
-        Command::Rekey(host) => rekey(&host).await,
+        Command::Rekey { seed_key, host } => rekey(&host, seed_key).await,
     }
 }
 
@@ -169,16 +175,17 @@ fn read_trimmed(source: impl Read) -> io::Result<String> {
     Ok(secret.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-async fn rekey(host: &HostArguments) -> Result<(), CliError> {
+async fn rekey(host: &HostArguments, mut change: Option<SeedKeyChange>) -> Result<(), CliError> {
     let client = Client::new(host)?;
     let mut total = 0;
     loop {
-        let Rekeyed { key_id, rekeyed, remaining } = client.post("/api/v1/rekey").await?.json()?;
+        let query = Query::new("/api/v1/rekey").param("seed_key", change.take());
+        let Rekeyed { key_id, seed_key, rekeyed, remaining } = client.post(query.as_str()).await?.json()?;
         total += rekeyed;
         match (rekeyed, remaining) {
             (0, 0) => {
-                let text = format!("all credentials use key {key_id}\n");
-                return Ok(print_as(host.json, &Rekeyed { key_id, rekeyed: total, remaining }, &text)?);
+                let text = format!("all credentials use key {key_id}, and new runs use seed key {seed_key}\n");
+                return Ok(print_as(host.json, &Rekeyed { key_id, seed_key, rekeyed: total, remaining }, &text)?);
             }
             (0, _) => {
                 return Err(CliError::Conflict(format!(

@@ -7,7 +7,7 @@ image:
 
 # An existing Secret, mounted as the secrets directory. Its keys:
 #   admin.token      bearer token of the admin API
-#   credentials.key  encrypts stored credentials and secrets
+#   credentials.key  encrypts credentials and the seeds of runs; no flow runs without it
 #   database.url     only with sharedDatabase
 #   objects.access_key_id, objects.secret_access_key  only with objects.location
 #   NAME             any secret that a route or destination refers to

@@ -102,13 +102,13 @@ pub(super) struct LiveRun {
     /// Without its bodies, which only the first segment needs.
     pub(super) input: Input,
     pub(super) execution: Execution,
-    /// Whether the guest has seen outcomes that may not be stored. Only a claim can find out.
-    is_ahead: bool,
+    /// The steps whose outcomes the guest has seen, although they may not be stored. Only a claim can find out.
+    unconfirmed: Vec<u32>,
 }
 
 impl LiveRun {
     pub(super) fn new(item: ClaimedWorkItem, input: Input, execution: Execution) -> Self {
-        Self { item, input: input.into_resumed(execution.seen().clone()), execution, is_ahead: false }
+        Self { item, input: input.into_resumed(execution.seen().clone()), execution, unconfirmed: Vec::new() }
     }
 
     /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed instead.
@@ -120,10 +120,10 @@ impl LiveRun {
             return false;
         }
         // Every claim advances the epoch, so no other execution has changed what this one has stored or received.
-        if claim.epoch == item.epoch + 1 && !self.is_ahead {
-            journal.read_outcomes(cursor).await
+        if claim.epoch == item.epoch + 1 && self.unconfirmed.is_empty() {
+            journal.read_outcomes(cursor, item.epoch).await
         } else {
-            journal.refresh(cursor).await
+            journal.refresh(cursor, item.epoch, &self.unconfirmed).await
         }
     }
 }
@@ -186,7 +186,7 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
 impl Continuation<'_> {
     async fn wait_for_slot(&mut self) -> State {
         let slot = match (self.guard.run.as_mut(), self.resident.answers_expire_at()) {
-            (Some(LiveRun { item, is_ahead: false, .. }), Some(expires_at)) => {
+            (Some(LiveRun { item, unconfirmed, .. }), Some(expires_at)) if unconfirmed.is_empty() => {
                 timeout_at(expires_at, self.runner.occupy(item, Purpose::Answer)).await.ok()
             }
             _ => None,
@@ -205,7 +205,7 @@ impl Continuation<'_> {
         let cursor = run.execution.cursor_mut();
         answers.retain(|answer| !answer.is_withdrawn() && cursor.awaits(answer.number, answer.outcome.record.id));
         let journal = StoredJournal::new(self.runner.deps.service.repository.clone(), run.item.id);
-        if answers.is_empty() || !journal.read_earlier_outcomes(cursor, answers.len()).await {
+        if answers.is_empty() || !journal.read_earlier_outcomes(cursor, run.item.epoch, answers.len()).await {
             return State::Waiting;
         }
         for Answer { number, outcome, .. } in &answers {
@@ -240,7 +240,8 @@ impl Continuation<'_> {
         if let Some(execution) = execution
             && !ends
         {
-            let mut live = LiveRun { item: item.clone(), input, execution, is_ahead: true };
+            let unconfirmed = answers.iter().map(|answer| answer.number).collect();
+            let mut live = LiveRun { item: item.clone(), input, execution, unconfirmed };
             if runner.deps.residents.keep(&mut live, Wait::UnderWay, env.now(), || &*guard) {
                 run = Some(live);
             }
@@ -259,7 +260,7 @@ impl Continuation<'_> {
                 recorder.metrics.progress.record_finish(env.clock.monotonic());
                 if let Some(run) = &mut run {
                     run.execution.confirm(update.as_ref());
-                    run.is_ahead = false;
+                    run.unconfirmed.clear();
                 }
             }
             // The commit may have been applied.

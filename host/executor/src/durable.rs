@@ -117,8 +117,9 @@ impl Start {
     ) -> Result<Self, Failure> {
         let page = std::mem::take(&mut input.journal.steps);
         let is_resumed = input.journal.input.is_some();
-        // Running without a recorded step would send it again.
-        if item.journal_bytes > 0 && page.is_empty() {
+        let amendments = std::mem::take(&mut input.journal.amendments);
+        // Running without a recorded step would send it again. Only a drain removes all steps.
+        if item.journal_bytes > 0 && page.is_empty() && amendments.start_times.is_none() {
             return Err(Failure::new(FailureClass::Host, "the journal is incomplete"));
         }
         let origin = if is_resumed || page.is_empty() {
@@ -129,7 +130,8 @@ impl Start {
         };
         let seen = seen_input(input, flow.manifest(), settings, now);
         let began_at = input.journal.began_at.unwrap_or(now);
-        let cursor = Cursor::new(origin, page, began_at).with_cancellation(item.cancellation);
+        let cursor =
+            Cursor::new(origin, page, began_at).with_cancellation(item.cancellation).with_amendments(amendments);
         Ok(Self { flow, seed, seen, began_at, is_resumed, cursor, log })
     }
 
@@ -269,7 +271,7 @@ impl Execution {
         }
         // Once the flow knows of its cancellation, any other failure is one of its compensation, and must be seen.
         let is_cancelled = if cursor.knows_cancellation() {
-            matches!(self.run.outcome(), Some(Ok(RunOutcome::Cancelled { .. })))
+            cursor.ignores_cancellation() || matches!(self.run.outcome(), Some(Ok(RunOutcome::Cancelled { .. })))
         } else {
             cursor.cancellation() == Cancellation::Requested
         };
@@ -437,7 +439,7 @@ async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str)
     };
     let message = format!(
         "step {number} was {recorded}, and has taken effect. The replay {instead}, so it could repeat that write. If \
-         that is safe, replay with `--allow-repeats`"
+         that is safe, replay with `--allow-repeats`. If the changed request means the same, use `--same-writes`"
     );
     Failure::new(FailureClass::RepeatedWrite, message)
 }
@@ -446,7 +448,8 @@ async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str)
 async fn has_unfinished_request(journal: &dyn JournalSource, mut start: u32) -> Result<bool, Failure> {
     loop {
         let page = journal.page(start).await?;
-        let has_unfinished = page.iter().any(|entry| entry.kind == StepKind::Request && entry.finished.is_none());
+        let has_unfinished =
+            page.iter().any(|entry| entry.kind == StepKind::Request && entry.finished.is_none() && !entry.inherited);
         if has_unfinished || page.len() < PAGE_STEPS as usize {
             return Ok(has_unfinished);
         }

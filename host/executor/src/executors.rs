@@ -194,8 +194,11 @@ impl Executors {
         self.shared.shares[shape.index()].clone()
     }
 
-    /// Returns the pack's loaded generations.
+    /// Returns the generations whose runs can be executed: the loaded ones, or none while a seed key is missing (RND-4).
     pub fn generations(&self) -> Vec<GenerationNumber> {
+        if self.shared.deps.resources.as_ref().is_some_and(|resources| !resources.has_seed_keys()) {
+            return Vec::new();
+        }
         self.shared.deps.generations.numbers(&self.shared.deps.pack)
     }
 

@@ -156,6 +156,7 @@ impl Recorder {
         let store = &self.deps.service.repository;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         let mut maybe_committed = false;
+        let _share = store.leases().share_for(&item.tenant, &finish).await;
         for _ in 0..ATTEMPTS_MAX {
             finish.admissions = permits.iter().map(StepPermit::admission).collect();
             let result = store.leases().finish(finish.clone()).await;

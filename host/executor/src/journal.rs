@@ -29,16 +29,10 @@ impl StoredJournal {
         Self { end, ..self }
     }
 
-    /// Adds the outcomes that have arrived to the cursor of a resident run, which nobody else has executed in the
-    /// meantime. Returns `false` if they cannot be read.
-    pub(super) async fn read_outcomes(&self, cursor: &mut Cursor) -> bool {
-        let mut numbers = cursor.outstanding_numbers();
-        // Few steps of a large join finish between two claims, and a number is much cheaper to read than an entry.
-        if numbers.len() > PAGE_STEPS as usize {
-            let outstanding = query_with_retry(|| self.store.journals().outstanding_steps(self.id, numbers[0])).await;
-            let Ok(outstanding) = outstanding else { return false };
-            numbers.retain(|number| outstanding.binary_search(number).is_err());
-        }
+    /// Adds the outcomes that have arrived to the cursor of a resident run, which nobody else has executed since it was
+    /// claimed with `epoch`. Returns `false` if they cannot be read.
+    pub(super) async fn read_outcomes(&self, cursor: &mut Cursor, epoch: u32) -> bool {
+        let Ok(numbers) = self.possibly_changed(cursor.outstanding_numbers(), epoch, &[]).await else { return false };
         let end = cursor.started();
         let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, end)).await;
         entries.map(|(entries, _)| cursor.add_finished(entries)).is_ok()
@@ -46,18 +40,37 @@ impl StoredJournal {
 
     /// Like [`Self::read_outcomes`], for a run that is about to receive `offered` outcomes without a claim. These must
     /// not overtake the ones that have been recorded for its other steps.
-    pub(super) async fn read_earlier_outcomes(&self, cursor: &mut Cursor, offered: usize) -> bool {
+    pub(super) async fn read_earlier_outcomes(&self, cursor: &mut Cursor, epoch: u32, offered: usize) -> bool {
         let has_other_steps = cursor.outstanding().nth(offered).is_some();
         !has_other_steps
             || matches!(self.store.journals().is_waiting(self.id).await, Ok(true))
-            || self.read_outcomes(cursor).await
+            || self.read_outcomes(cursor, epoch).await
     }
 
-    /// Brings the cursor of a resident run up to date. Returns `false` if the run must be replayed instead.
-    pub(super) async fn refresh(&self, cursor: &mut Cursor) -> bool {
+    /// Brings the cursor of a resident run that was claimed with `epoch` up to date. It has seen outcomes of the steps
+    /// `unconfirmed` that may not be stored. Returns `false` if the run must be replayed instead.
+    pub(super) async fn refresh(&self, cursor: &mut Cursor, epoch: u32, unconfirmed: &[u32]) -> bool {
         let (numbers, start) = cursor.unsettled();
+        let Ok(numbers) = self.possibly_changed(numbers, epoch, unconfirmed).await else { return false };
         let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, start)).await;
-        entries.is_ok_and(|(unsettled, page)| cursor.refresh(unsettled, page))
+        entries.is_ok_and(|(changed, page)| changed.len() == numbers.len() && cursor.refresh_changed(changed, page))
+    }
+
+    /// Returns those of `numbers` that have to be read. Few steps of a large join change between two claims, and reading
+    /// them all each time would be quadratic (STP-13).
+    async fn possibly_changed(
+        &self,
+        mut numbers: Vec<u32>,
+        epoch: u32,
+        unconfirmed: &[u32],
+    ) -> Result<Vec<u32>, LoadError> {
+        if numbers.len() > PAGE_STEPS as usize
+            && let Some(mut changed) = query_with_retry(|| self.store.journals().changed_steps(self.id, epoch)).await?
+        {
+            changed.extend(unconfirmed);
+            numbers.retain(|number| *number < PAGE_STEPS || changed.contains(number));
+        }
+        Ok(numbers)
     }
 }
 

@@ -10,7 +10,7 @@ use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::keys::{Occurrences, RunKeys};
 use forebay_core::model::message::{NewAction, NewMessage, TYPE_HEADER, type_header};
-use forebay_core::model::names::{DestinationName, MessageType};
+use forebay_core::model::names::{DestinationName, MessageType, RouteName};
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber, Manifest};
 use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retry::RetryPolicy;
@@ -98,15 +98,21 @@ impl RouteLanePolicy {
     pub(super) const DEFAULT: RouteLanePolicy =
         RouteLanePolicy { failed_head: FailedHeadPolicy::DEFAULT, coalescing: Coalescing::None };
 
-    /// Returns the policy of the event's route, or `None` if the manifest does not declare the route.
+    /// Returns the policy for the runs of an event, or `None` if the manifest does not declare its route.
     pub(super) fn for_event(manifest: &Manifest, event: &Event) -> Option<Self> {
-        if manifest.schedules.iter().any(|schedule| schedule.name == event.route) {
+        let own = Self::for_route(manifest, &event.route)?;
+        // A successor is in the lanes of its chain's first run. A route that has since been removed has no policy to keep.
+        Some(event.chain_route.as_ref().and_then(|route| Self::for_route(manifest, route)).unwrap_or(own))
+    }
+
+    fn for_route(manifest: &Manifest, name: &RouteName) -> Option<Self> {
+        if manifest.schedule(name).is_some() {
             return Some(Self { coalescing: Coalescing::LatestBySource, ..Self::DEFAULT });
         }
-        if manifest.has_flow(&event.route) {
+        if manifest.has_flow(name) {
             return Some(Self::DEFAULT);
         }
-        let route = manifest.routes.iter().find(|route| route.path == event.route)?;
+        let route = manifest.routes.iter().find(|route| route.path == *name)?;
         Some(Self { failed_head: route.failed_head, coalescing: route.coalescing })
     }
 }
@@ -228,6 +234,8 @@ mod tests {
             dedup_key: "d".to_owned(),
             event_type: None,
             payload_digest: [0; 32],
+            identity: [0; 32],
+            chain_route: None,
             content_type: String::new(),
             headers: Vec::new(),
             body: Bytes::new(),

@@ -27,7 +27,7 @@ use forebay_core::model::message::{DueAction, NewMessage};
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
-use forebay_core::model::step::{StepErrorKind, StepKind};
+use forebay_core::model::step::{Operation, StepErrorKind, StepKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::Entropy;
@@ -274,6 +274,11 @@ impl Rerun {
         Some(&self.execution()?.run().cursor)
     }
 
+    /// Returns what the guest has started in place of a stored step, if that has ended it.
+    pub fn diverging(&self) -> Option<&Operation> {
+        self.execution()?.run().diverging.as_deref()
+    }
+
     /// Returns the fuel that `prepare` and the guest in memory have consumed.
     pub fn fuel(&self) -> u64 {
         self.prepare_fuel + self.execution().map_or(0, |execution| execution.run().fuel)
@@ -364,6 +369,8 @@ impl Rerun {
             lease_until: Timestamp::MAX,
             attempt: *attempt,
             failures: 0,
+            crashes: 0,
+            seed_key: 1,
             reclaimed: false,
             replay: timer.is_some(),
             journal_bytes: 0,

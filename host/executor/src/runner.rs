@@ -7,13 +7,13 @@ use std::time::Duration;
 use forebay_core::model::event::{CONNECTION_KEY_PREFIX, Event};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::message::NewMessage;
+use forebay_core::model::message::{DueAction, NewMessage};
 use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
+use forebay_core::model::work_item::{CRASHES_MAX, ClaimedWorkItem, WorkType};
 use forebay_platform::trace::{Operation, run_span};
 use forebay_store::Disposition;
-use forebay_tenants::Settings;
+use forebay_tenants::{ResourceCache, Settings, TenantError};
 use forebay_wasm::{Deadline, LogBuffer, RandomSeed, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
@@ -98,6 +98,7 @@ impl FlowRunner {
         let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
             Err(failure) => ((Err(failure), None), RouteLanePolicy::DEFAULT),
             Ok(None) => ((Ok(Disposition::Release), None), RouteLanePolicy::DEFAULT),
+            Ok(Some((_, policy))) if item.crashes >= CRASHES_MAX => ((Err(crash_failure(item)), None), policy),
             Ok(Some((_, policy))) if input.is_obsolete => {
                 let note = "the timer was cancelled or replaced".to_owned();
                 ((Ok(outcome::without_output(note, true, FlowChanges::default())), None), policy)
@@ -323,7 +324,9 @@ impl FlowRunner {
 
     async fn seed(&self, item: &ClaimedWorkItem, input: &Input) -> Result<RandomSeed, Failure> {
         let store = &self.deps.service.repository;
-        let mut seed = RandomSeed::derive(store.random_key(), &input.event, input.action.as_ref());
+        let mut seed = derive_seed(self.deps.resources.as_deref(), item.seed_key, &input.event, input.action.as_ref())
+            .await
+            .map_err(|error| Failure::new(FailureClass::NotRun, error.to_string()))?;
         if item.replay {
             seed.redraws = Box::pin(query_with_retry(|| store.journals().redraws(item.id))).await?;
         }
@@ -366,4 +369,36 @@ impl FlowRunner {
     fn monotonic(&self) -> Duration {
         self.deps.env.clock.monotonic()
     }
+}
+
+/// Returns the seed of an original run that uses the seed key `number`. Without `resources`, as in a benchmark, there are no
+/// keys, and the seed is no secret.
+///
+/// # Errors
+///
+/// Fails if this host lacks the key.
+pub async fn derive_seed(
+    resources: Option<&ResourceCache>,
+    number: u32,
+    event: &Event,
+    timer: Option<&DueAction>,
+) -> Result<RandomSeed, TenantError> {
+    match resources {
+        Some(resources) => Ok(RandomSeed::derive(&resources.seed_key(number).await?, event, timer)),
+        None => Ok(RandomSeed::public(event, timer)),
+    }
+}
+
+/// Sets aside a run that keeps killing its host (CLM-14).
+fn crash_failure(item: &ClaimedWorkItem) -> Failure {
+    tracing::error!(
+        crashes = item.crashes,
+        "a run is set aside as failed, because its host keeps dying while it executes"
+    );
+    let message = format!(
+        "its host died or lost its lease during {} executions in a row, so the run may be the cause: check the host's log \
+         and memory before you replay it",
+        item.crashes
+    );
+    Failure::new(FailureClass::HostCrash, message)
 }

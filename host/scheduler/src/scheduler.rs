@@ -25,6 +25,7 @@ use forebay_core::model::queue::QueueClasses;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::{self, Env};
+use forebay_platform::secrets::RECHECK_AFTER;
 use forebay_store::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Store, StoreError};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -444,7 +445,8 @@ impl CentralClaimScheduler {
                 return WakeReason::Work;
             }
             Tick::Contended { .. } => _ = timeout(SHARED_BUDGET_POLL, self.watcher.signalled()).await,
-            Tick::NothingLoaded => self.handle.notified().await,
+            // Nothing announces the file that a missing seed key needs. Looking again costs no query.
+            Tick::NothingLoaded => _ = tokio::time::timeout(RECHECK_AFTER, self.handle.notified()).await,
             Tick::StaleOnly { reason: Reason::BudgetShared, .. }
             | Tick::Denied(Reason::BudgetShared | Reason::Guests) => self.wait_for_shared_capacity().await,
             Tick::StaleOnly { .. } => self.wait_while_degraded().await,

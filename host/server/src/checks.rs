@@ -21,7 +21,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_platform::listener::Certificate;
 use forebay_platform::outbound;
-use forebay_platform::secrets::Secrets;
+use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, Secrets};
 use forebay_publisher::blobs::{self, OBJECTS_CHECK};
 use forebay_publisher::destinations;
 use forebay_publisher::objects::ObjectLocation;
@@ -197,6 +197,15 @@ async fn check_stored_data(
     // A directory that is missing has no key either.
     if let Ok(secrets) = Secrets::open(&directories.secrets, env.clone()).or_else(|_| Secrets::empty(env.clone())) {
         findings = forebay_tenants::check_encryption(&secrets, &reader.resources().await?);
+        // Hosts that may share a database do not generate the file.
+        if config.database_url.is_some()
+            && secrets.encryption_keys() == Ok(None)
+            && !findings.iter().any(Finding::is_problem)
+        {
+            let detail = format!("the secrets directory has no {ENCRYPTION_KEY_FILE}, so no flow would run");
+            let remedy = "write the output of `openssl rand -base64 32` to it, and copy it to every host";
+            findings = vec![Finding::warning("encryption key", detail).with_remedy(remedy)];
+        }
     }
     let load = || reader.blob_catalog(SAMPLE_BLOBS);
     let catalog = load().await?;

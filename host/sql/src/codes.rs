@@ -6,6 +6,7 @@ use forebay_core::model::blob::BlobState;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::lane::LaneKind;
 use forebay_core::model::message::{MessageKind, MessageState};
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::record::RecordKind;
 use forebay_core::model::step::StepKind;
@@ -69,6 +70,17 @@ codes! {
         Processing, "processing" = 3;
         Done, "done" = 4;
         Dead, "dead" = 5;
+    }
+    RunOrigin, "origin" {
+        Route, "origin_route" = 0;
+        App, "origin_app" = 1;
+        Api, "origin_api" = 2;
+        Schedule, "origin_schedule" = 3;
+        Timer, "origin_timer" = 4;
+        Child, "origin_child" = 5;
+        Successor, "origin_successor" = 6;
+        Connection, "origin_connection" = 7;
+        Replay, "origin_replay" = 8;
     }
     Conclusion, "conclusion" {
         Returned, "conclusion_returned" = 0;
@@ -149,6 +161,31 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     ("any_class", "0, 1, 2"),
     // Message states that need an operator's attention.
     ("message_needs_attention", "3, 7"),
+    // Whether a row of `work_item` is on another generation than the one to which its pack moves unstarted runs.
+    (
+        "is_outdated",
+        "(SELECT count(*) FROM pack WHERE pack.name = work_item.pack AND pack.moves_runs = 1 \
+            AND pack.active_generation <> work_item.generation)",
+    ),
+    // The columns of `work_item` that make up a `Kinship`.
+    (
+        "kinship",
+        "work_item.chain_id, work_item.parent_id, work_item.parent_step, work_item.lineage, work_item.ancestry, \
+            work_item.shielded_depth, work_item.blob_group_id",
+    ),
+    // The columns of an `EventOrdering`, from `event`, its `receipt` and its `original` WorkItem.
+    (
+        "event_ordering",
+        "coalesce(event.chain_route, event.route) AS lane_route, event.source_key, \
+            coalesce(receipt.in_route_lane, 0) AS in_route_lane, original.coalesces IS NOT NULL AS is_coalesced, \
+            original.projection_key IS NOT NULL AS is_projected",
+    ),
+    // The new value of `step.changed_epoch`. The first page of a journal is always read, and so needs no index entries.
+    (
+        "changed_epoch",
+        "(CASE WHEN step.number >= 256 OR step.retries > 0 THEN \
+            (SELECT epoch FROM work_item WHERE work_item.id = step.work_item_id) END)",
+    ),
     // Whether a row of `step` is a write that has taken effect. Any child that was started may have.
     (
         "has_written",

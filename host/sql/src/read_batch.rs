@@ -16,6 +16,7 @@ pub struct ReadBatch {
 }
 
 /// Identifies some of the queries in a [`ReadBatch`].
+#[derive(Clone)]
 pub struct ReadHandle(Range<usize>);
 
 /// Results of a [`ReadBatch`].

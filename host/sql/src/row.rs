@@ -8,12 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyStatus};
 use forebay_core::model::failure::FailureClass;
+use forebay_core::model::generation::EntryPoints;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{
     AuditId, BlobId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId,
 };
+use forebay_core::model::journal::{DeferredSteps, StartTimes};
 use forebay_core::model::lane::Blockers;
-use forebay_core::model::lineage::Lineage;
+use forebay_core::model::lineage::{Ancestry, Lineage};
 use forebay_core::model::names::{CredentialName, DestinationName, PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::run_status::RunStatus;
@@ -352,6 +354,10 @@ impl_column! {
     Lineage as &'r [u8]: |blob| Self::decode(blob).ok_or_else(|| corrupt("lineage", format!("{} bytes", blob.len())));
     FailureClass as &'r str: |stored| failure_class(stored).ok_or_else(|| corrupt("failure class", stored));
     TraceContext as &'r str: |stored| Self::parse(stored).ok_or_else(|| corrupt("trace context", stored));
+    EntryPoints as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("entry points", error));
+    DeferredSteps as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("deferred steps", error));
+    StartTimes as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("start times", error));
+    Ancestry as &'r [u8]: |blob| Self::decode(blob).ok_or_else(|| corrupt("ancestry", format!("{} bytes", blob.len())));
     RequestOptions as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("request options", error));
     Vec<Header> as Vec<u8>: |stored| headers(stored);
     Sum as i64: |stored| Ok(Self::clamped(stored));

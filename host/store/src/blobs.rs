@@ -10,9 +10,11 @@
 //! - A blob counts towards its tenant's usage until it is discarded. While it is being written, it counts with the size
 //!   that its writer has reserved (BLB-4).
 //! - Only a stored blob is named in a journal. A writer whose blob was discarded cannot complete it.
-//! - A blob belongs to a *family*: an Event with its runs and replays, and the children that these have started, directly
-//!   or not. It is kept until retention has deleted all of them (BLB-5). Deleting a run does nothing for that.
+//! - A blob belongs to a *group*: a run that is no child, its replays, and the children that these have started, directly
+//!   or not. It is kept until retention has deleted all of them, and its `references` (BLB-5).
 //!   [`Blobs::discard_unused`](crate::handles::Blobs::discard_unused) finds out afterwards, so runs without blobs pay nothing.
+
+pub(crate) mod references;
 
 use forebay_core::model::blob::{Blob, BlobState};
 use forebay_core::model::ids::{BlobId, EventId, HostId, MessageId, WorkItemId};
@@ -35,18 +37,16 @@ const LIVE_HOSTS: &str = "SELECT id FROM host WHERE live_until > {now} ORDER BY 
 const OLDEST: &str = "SELECT id, bytes FROM stored_blob WHERE state = {blob_stored} ORDER BY id LIMIT :limit";
 const NEWEST: &str = "SELECT id, bytes FROM stored_blob WHERE state = {blob_stored} ORDER BY id DESC LIMIT :limit";
 
-/// A child's first run has the ID of its Event, and names the family. Any other Event is the origin of its own.
 const OWNER: &str = "
-    SELECT run.tenant, run.pack, coalesce(original.family_id, run.event_id) AS family_id
+    SELECT run.tenant, run.pack, coalesce(run.blob_group_id, run.event_id) AS blob_group_id
     FROM work_item AS run {join} tenant ON tenant.name = run.tenant AND tenant.deleted_at IS NULL
-    LEFT JOIN work_item AS original ON original.id = run.event_id
     WHERE run.id = :run";
 
 const EARLIER_ATTEMPTS: &str =
     "SELECT id FROM stored_blob WHERE message_id = :message AND failed_attempts < :failed_attempts";
 
 const INSERT: &str = "
-    INSERT INTO stored_blob (id, tenant, pack, family_id, work_item_id, step, message_id, failed_attempts, state, bytes)
+    INSERT INTO stored_blob (id, tenant, pack, blob_group_id, work_item_id, step, message_id, failed_attempts, state, bytes)
     VALUES {batch}";
 
 const LOCK: &str = "
@@ -65,12 +65,13 @@ const WANTED: &str = "
 
 const SET_UPLOAD: &str = "UPDATE stored_blob SET upload_id = :upload_id WHERE id = :id";
 
-/// A blob is unused if its family is gone, if the attempt that was writing it has ended, or if its step has ended with
+/// A blob is unused if its group and its references are gone, if the attempt that was writing it has ended, or if its step has ended with
 /// another outcome.
 const SCAN: &str = "
     SELECT id, state, CASE
-        WHEN NOT EXISTS (SELECT 1 FROM event WHERE event.id = candidate.family_id)
-            AND NOT EXISTS (SELECT 1 FROM work_item WHERE work_item.family_id = candidate.family_id) THEN 1
+        WHEN NOT EXISTS (SELECT 1 FROM event WHERE event.id = candidate.blob_group_id)
+            AND NOT EXISTS (SELECT 1 FROM work_item WHERE work_item.blob_group_id = candidate.blob_group_id)
+            AND NOT EXISTS (SELECT 1 FROM blob_reference WHERE blob_reference.blob_id = candidate.id) THEN 1
         WHEN candidate.state = {blob_writing} AND NOT EXISTS (
             SELECT 1 FROM message WHERE message.id = candidate.message_id AND message.state = {message_publishing}
                 AND message.failed_attempts = candidate.failed_attempts)
@@ -300,8 +301,8 @@ fn cursor(after: Option<BlobId>) -> BlobId {
 async fn insert(tx: &mut Transaction<'_>, id: BlobId, origin: BlobOrigin) -> Result<(), SqlError> {
     let BlobOrigin { run, step, message, failed_attempts } = origin;
     let owners: Vec<(TenantName, PackName, EventId)> =
-        tx.connection.query(query!(OWNER, run)).await?.all(columns!(tenant, pack, family_id))?;
-    let Some((tenant, pack, family_id)) = owners.first() else { return Ok(()) };
+        tx.connection.query(query!(OWNER, run)).await?.all(columns!(tenant, pack, blob_group_id))?;
+    let Some((tenant, pack, blob_group_id)) = owners.first() else { return Ok(()) };
     let earlier = tx.connection.query_all(query!(EARLIER_ATTEMPTS, message, failed_attempts)).await?;
     discard(tx, earlier).await?;
     if tx.connection.query_optional::<BlobRow, _>(query!(BY_ID, id)).await?.is_none() {
@@ -311,7 +312,7 @@ async fn insert(tx: &mut Transaction<'_>, id: BlobId, origin: BlobOrigin) -> Res
             id,
             tenant,
             pack,
-            family_id = *family_id,
+            blob_group_id = *blob_group_id,
             work_item_id = run,
             step,
             message_id = message,

@@ -5,6 +5,7 @@
 
 pub(crate) mod direct;
 pub(crate) mod disposal;
+pub(crate) mod inheritance;
 pub(crate) mod journal;
 pub(crate) mod logs;
 pub(crate) mod records;
@@ -58,13 +59,18 @@ impl Journals<'_> {
         if query == FlowQuery::default() {
             return Ok(LoadedFlows::default());
         }
-        let mut pooled = self.store.read_connection().await?;
-        let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
-        let journals = HeadReads::push(&mut reads, query.journals);
+        let journals = HeadReads::push(&mut reads, query.journals.clone());
         let states = reads.add(query.sources.iter().map(records::select));
-        let timers = reads.add(query.timers.into_iter().map(|message_id| query!(timers::CURRENT, message_id)));
-        let results = reads.fetch(&mut connection).await?;
+        let timers = reads.add(query.timers.iter().map(|&message_id| query!(timers::CURRENT, message_id)));
+        let results = reads.fetch(&mut self.store.read_connection().await?.connection()).await?;
+        let incomplete = journals.incomplete(&results)?;
+        if !incomplete.is_empty() {
+            for id in incomplete {
+                self.complete_inheritance(id).await?;
+            }
+            return Box::pin(self.load_flows(query, now)).await;
+        }
         let mut states: Vec<(RecordId, Record)> = results.read_with(states, columns!(source, state))?;
         states.retain(|(_, state)| state.expire_at.is_none_or(|expire_at| now < expire_at));
         Ok(LoadedFlows {

@@ -30,7 +30,6 @@ mod messages;
 mod packs;
 mod parked;
 mod quotas;
-mod random_key;
 mod rate_limits;
 mod request_shares;
 mod resources;
@@ -68,6 +67,7 @@ pub use flows::journal::ReplayBasis;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
+use forebay_platform::semaphore::FairSemaphore;
 pub use forebay_sql::backup::{
     BLOB_DIRECTORY, Backup, CopyProgress, RESTORE_DIRECTORY, Restored, StoredBlobs, backup, backup_blobs_path,
 };
@@ -103,7 +103,7 @@ pub use messages::{
 };
 pub use packs::{
     ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
-    ServingGeneration,
+    ServingGeneration, StoredManifest,
 };
 pub use parked::{AccountEvents, PARKED_PAGE_MAX, ParkOutcome, ParkRequest, ParkedAccount, ParkedEvent};
 pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
@@ -123,6 +123,7 @@ pub use retention::{EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCateg
 pub use rewind::restore::{AfterRestore, record_restore, restore};
 pub use runs::cancel::{CancelMode, CancelRunOutcome};
 pub use runs::lookup::Callback;
+pub use runs::truncation::JournalTail;
 pub use runs::waiters::RunResponse;
 pub use sharding::ShardId;
 pub use shards::checkpoints::CheckpointRow;
@@ -142,13 +143,16 @@ pub use watchdog::Overview;
 pub use watchdog::messages::{MessageScan, ShardProgress, WatchedMessage};
 pub use watchdog::runs::{LastTick, QueueEnd, QueueProgress, RunCount, WaitingCursor};
 pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
-pub use work::drain::{DRAIN_ROWS_MAX, DrainTarget, RunVersion};
+pub use work::drain::{DRAIN_ROWS_MAX, DrainTarget};
 pub use work::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, Webhook, WebhookKind};
 pub use work::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishOutcome, SuccessorLease};
 pub use work::followers::Follower;
+pub use work::holds::HeldRuns;
+pub use work::moves::{MoveOutcome, RunMove};
 pub use work::replay::{Replay, ReplayCheck, ReplayOutcome};
 pub use work::shares::TenantShares;
 pub use work::sweep::{Sweep, SweepCursor};
+pub use work::unfinished::UnfinishedRun;
 pub use writer::commit::describe_metrics;
 
 use self::monitor::Monitor;
@@ -208,9 +212,10 @@ pub struct Store {
     guard: Arc<RewindGuard>,
     shards: u16,
     lease_clock: LeaseClock,
-    random_key: Arc<[u8; 32]>,
     opened_at: Timestamp,
     short_timers: Arc<Notify>,
+    /// The bytes of large finishes that may be queued for the writer.
+    large_finishes: Arc<FairSemaphore>,
 }
 
 impl Store {
@@ -237,7 +242,6 @@ impl Store {
         let mut connection = schema::open(&dir).await?;
         let shards = shards::layout::open(&mut connection.connection(), options.shards).await?;
         let opened_at = env.now();
-        let random_key = Arc::new(random_key::open(&mut connection.connection(), &env).await?);
         let guard = RewindGuard::create(&mut connection.connection(), 1, options, &env).await?;
         let path = dir.database_path();
         let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
@@ -247,7 +251,16 @@ impl Store {
             WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
         let writer = Arc::new(Writer::for_file(deps, writer_connection, options)?);
         let lease_clock = options.lease_clock;
-        Ok(Self { writer, read_pool, guard, shards, lease_clock, random_key, opened_at, short_timers: Arc::default() })
+        Ok(Self {
+            writer,
+            read_pool,
+            guard,
+            shards,
+            lease_clock,
+            large_finishes: writes::large_finishes(),
+            opened_at,
+            short_timers: Arc::default(),
+        })
     }
 
     async fn open_server(
@@ -262,7 +275,6 @@ impl Store {
         let shards =
             maintenance::transfer::open_layout(&mut session.connection(), &options.data, options.shards).await?;
         let opened_at = env.now();
-        let random_key = Arc::new(random_key::open(&mut session.connection(), &env).await?);
         let slots = writer::class::connections_max(options.writers);
         let guard = RewindGuard::create(&mut session.connection(), slots, options, &env).await?;
         session.close().await;
@@ -284,7 +296,16 @@ impl Store {
         }
         let lease_clock = options.lease_clock;
         let short_timers = Arc::default();
-        let store = Self { writer, read_pool, guard, shards, lease_clock, random_key, opened_at, short_timers };
+        let store = Self {
+            writer,
+            read_pool,
+            guard,
+            shards,
+            lease_clock,
+            large_finishes: writes::large_finishes(),
+            opened_at,
+            short_timers,
+        };
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
         }

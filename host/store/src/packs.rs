@@ -5,7 +5,7 @@ pub(super) mod install;
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
-use forebay_core::model::generation::GenerationStage;
+use forebay_core::model::generation::{EntryPoints, GenerationStage};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
@@ -66,6 +66,15 @@ pub struct GenerationStatus {
     pub unfinished: u64,
     /// Number of actions that have not been handed off yet.
     pub actions: u64,
+}
+
+/// What is stored of a generation's manifest.
+#[derive(Debug, Clone, Default)]
+pub struct StoredManifest {
+    /// Its source.
+    pub text: String,
+    /// What decides whether runs can move between it and another.
+    pub entry_points: EntryPoints,
 }
 
 /// Result of [`Packs::install`](crate::handles::Packs::install).

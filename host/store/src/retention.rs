@@ -11,6 +11,7 @@
 //! Invariants:
 //! - Eligibility is decided under row locks. The initial scan only selects candidates.
 //! - An Event is retained as long as any of its messages is, so references to Events never dangle.
+//! - A run is retained as long as its chain or its family needs it (see `items`).
 //! - A group is deleted atomically, together with its counter updates. Only the steps of a long journal follow later
 //!   (see `flows::disposal`).
 //! - The newest Event, message and replay are retained. Ordinals continue from the largest stored one and must not be

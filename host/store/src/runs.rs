@@ -12,8 +12,10 @@
 
 pub(crate) mod cancel;
 pub(crate) mod children;
+mod descendants;
 pub(crate) mod lookup;
 pub(crate) mod signals;
+pub(crate) mod truncation;
 pub(crate) mod waiters;
 pub(crate) mod wind_down;
 
@@ -25,7 +27,6 @@ use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::step::Relation;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_sql::{SqlError, columns, query, row_struct};
@@ -33,6 +34,7 @@ use sha2::{Digest, Sha256};
 
 use self::children::NewChild;
 use self::signals::{NewWait, Rendezvous};
+use crate::blobs::references;
 use crate::flows::records::StepOnRecords;
 use crate::flows::resume::{self, StepKey};
 use crate::transaction::effects::WindDown;
@@ -40,12 +42,14 @@ use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::work::contention::OnBusy;
 use crate::work::enqueue::EncodedWebhook;
+use crate::work::kinship::Relative;
 use crate::work::materialize;
 use crate::{NewEvent, Webhook, WebhookKind};
 
 /// A source in a projection lane is not held up by a child in its source lane.
 const SOURCES: &str = "
-    SELECT work_item.id, work_item.tenant, work_item.pack, work_type, generation, queue_class, allows_repeats,
+    SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, {kinship}, work_item.tenant,
+        work_item.pack, work_type, generation, queue_class, allows_repeats, same_writes_below > 0 AS same_writes,
         lane.`key` AS source_key
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
     LEFT JOIN lane ON lane.id = source_lane_id AND lane.kind = {source_lane}";
@@ -56,10 +60,12 @@ const SET_RESPONSE: &str = "
 row_struct! {
     /// A run whose steps have effects.
     struct Source {
+        run: Relative,
         tenant: TenantName,
         scope: Scope,
         queue_class: QueueClass,
         allows_repeats: bool,
+        same_writes: bool,
         /// The key of the source lane that it heads.
         source_key: Option<String>,
     }
@@ -85,7 +91,9 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let mut rendezvous = Rendezvous::default();
     apply_steps(tx, &mut rendezvous, now).await?;
     end_runs(tx, now).await?;
+    let families = descendants::take_cancellations(tx);
     wind_down::advance(tx, &mut rendezvous, now).await?;
+    descendants::advance(tx, families, now).await?;
     // Children that were just cancelled have their steps ended by later transactions, which keeps this one bounded.
     end_runs(tx, now).await?;
     wind_down::postpone(tx, now);
@@ -120,12 +128,13 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
                     bytes_max,
                 });
             }
-            Effect::Child { number, id, replay_id, child, limits, trace } => {
+            Effect::Child { number, id, replay_id, child, is_shielded, limits, trace } => {
                 children.push(NewChild {
                     step: (run, number),
                     id,
                     replay_id,
                     child,
+                    is_shielded,
                     limits,
                     trace,
                     source: &sources[&run],
@@ -146,7 +155,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
             }
             Effect::Withdraw(number) => withdrawn.push((run, number)),
             Effect::Abort(number) => aborted.push((run, number)),
-            Effect::Records { number, id: message, call, bytes_max } => {
+            Effect::Records { number, id: message, call, bytes_max, .. } => {
                 let Source { tenant, scope: Scope { pack, .. }, .. } = &sources[&run];
                 record_steps.push(((run, number), StepOnRecords { tenant, pack, message, call, bytes_max }));
             }
@@ -154,13 +163,12 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     }
     tx.connection.buffer(responses);
     rendezvous.add_waits(tx, waits, now);
-    store_events(tx, events, now).await?;
-    let (successors, children) = children.into_iter().partition(|new| new.child.relation == Relation::Successor);
-    children::start(tx, children, now).await?;
-    children::succeed(tx, successors, now).await?;
+    store_events(tx, events.into_iter().map(|event| event.encode(now)).collect()).await?;
+    let growth = children::start(tx, children, now).await?;
     use_records(tx, record_steps, now).await?;
     wind_down::abort(tx, aborted);
-    rendezvous.withdraw(tx, withdrawn, now).await
+    rendezvous.withdraw(tx, withdrawn, now).await?;
+    descendants::cancel_growth(tx, growth, now).await
 }
 
 /// Carries out steps on records one by one, and ends them. The stripes of signals also serve as their locks.
@@ -186,16 +194,20 @@ async fn end_runs(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlErr
 }
 
 /// Stores Events with their WorkItems. Those of a tenant that is being erased are dropped.
-async fn store_events(tx: &mut Transaction<'_>, events: Vec<RunEvent<'_>>, now: Timestamp) -> Result<(), SqlError> {
-    let webhooks = Vec::from_iter(events.into_iter().map(|event| EncodedWebhook::from_run(event.into_webhook(now))));
+async fn store_events(tx: &mut Transaction<'_>, webhooks: Vec<EncodedWebhook>) -> Result<(), SqlError> {
+    for EncodedWebhook { webhook, .. } in &webhooks {
+        for event in &webhook.events {
+            references::add(tx, event.id.as_bytes(), &webhook.tenant, &event.body).await?;
+        }
+    }
     materialize::apply(tx, &Vec::from_iter(&webhooks), OnBusy::Wait).await.map(drop)
 }
 
 impl RunEvent<'_> {
-    fn into_webhook(self, now: Timestamp) -> Webhook {
+    fn encode(self, now: Timestamp) -> EncodedWebhook {
         let work_item_id = WorkItemId::from_bytes(self.id);
         let is_ordered = self.kind == WebhookKind::Start && self.source_key.is_some();
-        Webhook {
+        EncodedWebhook::from_run(Webhook {
             receipt_id: ReceiptId::from_bytes(self.id),
             tenant: self.source.tenant.clone(),
             pack: self.source.scope.pack.clone(),
@@ -220,6 +232,6 @@ impl RunEvent<'_> {
                 payload_digest: Sha256::digest(&self.body).into(),
                 body: self.body,
             }],
-        }
+        })
     }
 }

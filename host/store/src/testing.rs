@@ -200,6 +200,7 @@ impl Fixture {
     pub async fn install(&self, digest: u8) -> InstallOutcome {
         let component = Bytes::from_static(b"\0asm");
         let (manifest, now) = ("[pack]".to_owned(), self.now());
+        let manifest = crate::StoredManifest { text: manifest, ..Default::default() };
         self.store.packs().install(&pack(), [digest; 32], manifest, component, InstallMode::Active, now).await.unwrap()
     }
 

@@ -99,6 +99,7 @@ impl Fixture {
             now: self.now(),
             from_step: None,
             allows_repeats: false,
+            same_writes: false,
         }
     }
 

@@ -3,6 +3,7 @@
 //! The main operations have one module for the public types (`enqueue`, `claim`, `finish`) and one for the batched
 //! transaction (`materialize`, `claiming`, `finalize`).
 
+pub(super) mod create;
 pub(super) mod duplicates;
 pub(super) mod enqueue;
 pub(super) mod events;
@@ -13,6 +14,7 @@ pub(super) mod ordinal;
 pub(super) mod candidate;
 pub(super) mod claim;
 pub(super) mod claiming;
+mod crashes;
 pub(super) mod fairness;
 pub(super) mod followers;
 pub(super) mod holds;
@@ -24,6 +26,7 @@ pub(super) mod readings;
 
 pub(super) mod contention;
 pub(super) mod handoff;
+pub(super) mod kinship;
 pub(super) mod lane;
 pub(super) mod projection;
 pub(super) mod promotion;
@@ -31,5 +34,8 @@ pub(super) mod supersede;
 
 mod dead_heads;
 pub(super) mod drain;
+pub(super) mod moves;
+pub(super) mod rebind;
 pub(super) mod replay;
 pub(super) mod sweep;
+pub(super) mod unfinished;

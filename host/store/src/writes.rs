@@ -9,9 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env;
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_sql::Query;
 use tokio::time::timeout_at;
 
@@ -216,6 +219,27 @@ impl Leases<'_> {
         }
         outcome
     }
+
+    /// Waits until `tenant` may submit a large finish, and returns the permit to keep meanwhile. A small one needs none.
+    ///
+    /// Finishes precede webhooks in a commit, so a queue of large ones would hold up every tenant's intake (SHR-10).
+    pub async fn share_for(self, tenant: &TenantName, finish: &Finish) -> Option<FairPermit> {
+        let bytes = finish.body_bytes();
+        if bytes < LARGE_FINISH_BYTES {
+            return None;
+        }
+        Some(Box::pin(self.store.large_finishes.acquire(Some(tenant), bytes as u64)).await)
+    }
+}
+
+/// A finish that may write or read this much is large.
+const LARGE_FINISH_BYTES: usize = 128 << 10;
+
+/// The total size of the large finishes that are queued or being committed. It leaves room in each group.
+const LARGE_FINISHES_BYTES_MAX: usize = 6 << 20;
+
+pub(crate) fn large_finishes() -> Arc<FairSemaphore> {
+    FairSemaphore::new(LARGE_FINISHES_BYTES_MAX, TenantDirectory::default())
 }
 
 impl Shards<'_> {

@@ -1,118 +1,174 @@
-//! Drains a generation, and checks first whether the new code can continue each run that has steps (RPL-6).
+//! Drains a generation, and checks first whether the new code can continue each run (GEN-3, RPL-6).
 //!
 //! | The target generation… | The run is… |
 //! |---|---|
 //! | starts the same steps | moved with its journal, and goes on waiting for what it was waiting for |
-//! | starts other steps | replayed on the target, which reuses the steps that match |
-//! | could repeat a write | left where it is, or replayed if the operator allows repeats |
-//! | fails before the end of the journal | left where it is |
+//! | starts other steps after the run's last write | moved, and repeats its steps from the first difference on |
+//! | could repeat a write | left where it is, unless the operator allows repeats |
+//! | lacks its route or flow, or fails before the end of the journal | left where it is |
 //!
-//! A run is replayed only if it has not changed since it was checked. One request checks a bounded number of runs, and
-//! returns a cursor for the next.
+//! A run moves only if it has not changed since it was checked. Otherwise it is paused, and checked again. One request
+//! checks a bounded number of runs, and returns a cursor for the next. Runs keep starting others meanwhile, so the caller
+//! repeats its passes until all that remain have a verdict.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{self as api, DrainReport, REPORTED_CONFLICTS_MAX, StepConflict};
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::generation::EntryPoints;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_store::{DrainTarget, Replay, RunVersion};
+use forebay_store::{DrainTarget, MoveOutcome, RunMove, StoreError, UnfinishedRun};
+use forebay_wasm::LoadedGeneration;
+use futures_util::future::try_join_all;
 
 use super::dry_run::{DryRunner, GenerationCache};
 use super::error::RolloutError;
 use super::rehearsal::DrainForecast;
 
 /// Number of runs that one request checks.
-const CHECKED_RUNS_MAX: u32 = 1_024;
+const CHECKED_RUNS_MAX: usize = 4_096;
 /// Time after which a request checks no further run.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(20);
+/// Number of runs that are checked at once, so that their moves share commits.
+const CONCURRENT_RUNS: usize = 32;
+
+/// What has become of one run.
+enum Verdict {
+    Moved,
+    /// It was moved, and repeats some steps, perhaps including this write.
+    Replayed(Option<Box<StepConflict>>),
+    WouldRepeat(Box<StepConflict>),
+    Fails(Box<StepConflict>),
+    /// It has changed during the check.
+    Busy,
+    /// It could not be checked, or has left the generation.
+    Unknown,
+}
+
+/// One request's drain to another generation.
+struct Mover<'a> {
+    runner: &'a DryRunner,
+    request: &'a api::Drain,
+    to: GenerationNumber,
+    flow: Arc<LoadedGeneration>,
+    entry_points: EntryPoints,
+}
 
 impl DryRunner {
     /// Carries out a valid request to drain a generation.
     pub(super) async fn drain(&self, pack: &PackName, request: &api::Drain) -> Result<DrainReport, RolloutError> {
         let from = request.generation;
+        let work = self.store.work();
         let mut report = DrainReport::default();
-        if request.after.is_none() {
-            let target = request.to.map_or(DrainTarget::DeadLetter, DrainTarget::WithoutSteps);
-            report.rows = match request.dry_run {
-                true => self.store.work().count_drainable(pack, from, target).await?,
-                false => self.store.work().drain_generation(pack, from, target, self.env.now()).await?.rows,
-            };
-        }
-        if let Some(to) = request.to {
-            self.drain_journals(pack, to, request, &mut report).await?;
-        }
-        Ok(DrainReport { remaining: self.store.work().undrained(pack, from).await?, ..report })
-    }
-
-    async fn drain_journals(
-        &self,
-        pack: &PackName,
-        to: GenerationNumber,
-        request: &api::Drain,
-        report: &mut DrainReport,
-    ) -> Result<(), RolloutError> {
-        let from = request.generation;
-        let runs = self.store.work().runs_with_steps(pack, from, request.after, CHECKED_RUNS_MAX).await?;
-        report.next = runs.get(CHECKED_RUNS_MAX as usize - 1).map(|run| run.ordinal);
-        if runs.is_empty() {
-            return Ok(());
-        }
-        let flow = GenerationCache::new(self).get((pack.clone(), to)).await?;
-        let deadline = self.env.clock.monotonic() + CHECK_TIME_MAX;
-        let mut compatible = Vec::new();
-        for run in runs {
-            match self.forecast_drain(&flow, run.id).await? {
-                DrainForecast::Continues => compatible.push(run),
-                DrainForecast::Unknown => {}
-                DrainForecast::Fails(conflict) => {
-                    report.failing += 1;
-                    add_conflict(report, *conflict);
-                }
-                DrainForecast::Diverges(Some(conflict)) if !request.allow_repeats => {
-                    report.would_repeat += 1;
-                    add_conflict(report, *conflict);
-                }
-                DrainForecast::Diverges(conflict) => {
-                    let is_replayed = request.dry_run || self.replay_on(pack, to, request, run).await?;
-                    report.replayed += u64::from(is_replayed);
-                    conflict.into_iter().for_each(|conflict| add_conflict(report, *conflict));
-                }
+        match request.to {
+            Some(to) => {
+                let flow = GenerationCache::new(self).get((pack.clone(), to)).await?;
+                let entry_points = EntryPoints::of(flow.manifest());
+                report = Mover { runner: self, request, to, flow, entry_points }.move_page(pack).await?;
             }
-            if self.env.clock.monotonic() > deadline {
-                report.next = Some(run.ordinal);
-                break;
+            None if request.dry_run => report.rows = work.undrained(pack, from).await?,
+            None => {
+                report.rows = work.drain_generation(pack, from, DrainTarget::DeadLetter, self.env.now()).await?.rows
             }
         }
-        report.rows += match request.dry_run {
-            true => compatible.len() as u64,
-            false => self.store.work().move_runs(pack, from, to, &compatible, self.env.now()).await?,
-        };
-        Ok(())
-    }
-
-    async fn replay_on(
-        &self,
-        pack: &PackName,
-        to: GenerationNumber,
-        request: &api::Drain,
-        run: RunVersion,
-    ) -> Result<bool, RolloutError> {
-        let now = self.env.now();
-        let replay = Replay {
-            parent: run.id,
-            child: WorkItemId::new(now, self.env.id_entropy()),
-            generation: Some(to),
-            from_step: None,
-            allows_repeats: request.allow_repeats,
-            now,
-        };
-        Ok(self.store.work().replace_run(pack, request.generation, run, replay).await?)
+        Ok(DrainReport { remaining: work.undrained(pack, from).await?, ..report })
     }
 }
 
-fn add_conflict(report: &mut DrainReport, conflict: StepConflict) {
-    if report.conflicts.len() < REPORTED_CONFLICTS_MAX {
-        report.conflicts.push(conflict);
+impl Mover<'_> {
+    async fn move_page(&self, pack: &PackName) -> Result<DrainReport, StoreError> {
+        let DryRunner { store, env, .. } = self.runner;
+        let api::Drain { generation: from, after, dry_run, .. } = *self.request;
+        let mut report = DrainReport::default();
+        if after.is_none() {
+            report.rows = if dry_run {
+                store.work().count_timers(pack, from).await?
+            } else {
+                store.work().drain_timers(pack, from, DrainTarget::Generation(self.to), env.now()).await?
+            };
+        }
+        let deadline = env.clock.monotonic() + CHECK_TIME_MAX;
+        let positions = store.work().unfinished_positions(pack, from, after, CHECKED_RUNS_MAX).await?;
+        report.next = positions.get(CHECKED_RUNS_MAX - 1).copied();
+        for batch in positions.chunks(CONCURRENT_RUNS) {
+            let runs = store.work().runs_at(batch).await?;
+            for verdict in try_join_all(runs.into_iter().map(|run| self.move_run(run))).await? {
+                verdict.add_to(&mut report);
+            }
+            if env.clock.monotonic() > deadline {
+                report.next = batch.last().copied();
+                break;
+            }
+        }
+        Ok(report)
+    }
+
+    async fn move_run(&self, mut run: UnfinishedRun) -> Result<Verdict, StoreError> {
+        let DryRunner { store, env, .. } = self.runner;
+        let from = self.request.generation;
+        let mut verdict = if run.is_unfinished_on(from) { self.try_move(&run).await? } else { Verdict::Busy };
+        if self.request.dry_run {
+            return Ok(verdict);
+        }
+        if matches!(verdict, Verdict::Busy) {
+            let Some(paused) = store.work().pause_chain(run.id(), from, env.now()).await? else {
+                return Ok(Verdict::Unknown);
+            };
+            tracing::trace!("a drain has paused a busy run");
+            run = paused;
+            verdict = self.try_move(&run).await?;
+        }
+        // A run that is still busy has a request in flight. It stays paused, so that the next pass finds it at rest.
+        if matches!(verdict, Verdict::WouldRepeat(_) | Verdict::Fails(_) | Verdict::Unknown) {
+            store.work().end_pause(&run).await?;
+        }
+        Ok(verdict)
+    }
+
+    async fn try_move(&self, run: &UnfinishedRun) -> Result<Verdict, StoreError> {
+        let api::Drain { allow_repeats, same_writes, dry_run, .. } = *self.request;
+        if let Some(name) = run.entry_point().filter(|name| !self.entry_points.contains(name)) {
+            let reason = format!("generation {} does not declare `{name}`", self.to);
+            let conflict = StepConflict { run_id: run.id(), step: 0, reason, recorded: None, requested: None };
+            return Ok(Verdict::Fails(Box::new(conflict)));
+        }
+        let mut forecast = DrainForecast::Continues { keep: None, repeated: None };
+        if run.has_steps() {
+            forecast = self.runner.forecast_drain(&self.flow, run, same_writes).await?;
+        }
+        let (keep, repeated) = match forecast {
+            DrainForecast::Unknown => return Ok(Verdict::Unknown),
+            DrainForecast::Fails(conflict) => return Ok(Verdict::Fails(conflict)),
+            DrainForecast::Continues { repeated: Some(conflict), .. } if !allow_repeats => {
+                return Ok(Verdict::WouldRepeat(conflict));
+            }
+            DrainForecast::Continues { keep, repeated } => (keep, repeated),
+        };
+        if !dry_run {
+            let now = self.runner.env.now();
+            let allows_repeats = repeated.is_some();
+            let request = RunMove { run: run.clone(), to: self.to, keep, allows_repeats, same_writes, now };
+            if self.runner.store.work().move_run(request).await? == MoveOutcome::Busy {
+                return Ok(Verdict::Busy);
+            }
+        }
+        Ok(if keep.is_some() || repeated.is_some() { Verdict::Replayed(repeated) } else { Verdict::Moved })
+    }
+}
+
+impl Verdict {
+    fn add_to(self, report: &mut DrainReport) {
+        let (count, conflict) = match self {
+            Self::Moved => (&mut report.rows, None),
+            Self::Replayed(conflict) => (&mut report.replayed, conflict),
+            Self::WouldRepeat(conflict) => (&mut report.would_repeat, Some(conflict)),
+            Self::Fails(conflict) => (&mut report.failing, Some(conflict)),
+            Self::Busy | Self::Unknown => return,
+        };
+        *count += 1;
+        if report.conflicts.len() < REPORTED_CONFLICTS_MAX {
+            report.conflicts.extend(conflict.map(|conflict| *conflict));
+        }
     }
 }

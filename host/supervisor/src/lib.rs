@@ -49,6 +49,7 @@ mod verify;
 mod watchdog;
 mod wind_down;
 
+use forebay_core::model::generation::UnstartedRuns;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -342,7 +343,9 @@ impl Supervisor {
     async fn activate_staged(self, staged: Vec<Staged>) {
         for staged in staged {
             let generation = generation_label(&staged.pack, staged.number);
-            while let Err(error) = self.rollouts().activate(&staged.pack, staged.number, Some(staged.replaces)).await {
+            while let Err(error) =
+                self.rollouts().activate(&staged.pack, staged.number, Some(staged.replaces), UnstartedRuns::Move).await
+            {
                 match error {
                     RolloutError::Store(
                         StoreError::Busy { .. } | StoreError::Unavailable(_) | StoreError::Unknown(_),

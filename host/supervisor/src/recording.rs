@@ -7,7 +7,7 @@ use bytes::Bytes;
 use forebay_api::fixture::{Content, Entry, Response, Scenario, StoredEvent, header_map, stub_name};
 use forebay_api::{Run, RunStatus, hex};
 use forebay_core::model::event::Event;
-use forebay_core::model::journal::{JournalHead, RecordedInput, Step, outcome_bytes};
+use forebay_core::model::journal::{Amendments, JournalHead, RecordedInput, Step, outcome_bytes};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
@@ -16,7 +16,7 @@ use forebay_core::model::step::StepKind;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_core::model::work_item::{WorkState, WorkType};
-use forebay_executor::RunInput;
+use forebay_executor::{RunInput, derive_seed};
 use forebay_store::{ReplayBasis, Store, StoreError};
 use forebay_tenants::{ResourceCache, Settings};
 use forebay_wasm::RandomSeed;
@@ -79,9 +79,11 @@ impl Recording {
         let due_at = timer.as_ref().map_or(event.received_at, |timer| timer.due_at);
         let started_at = head.input.as_ref().filter(|_| item.step_count > 0).map_or(due_at, |input| input.started_at);
         let redraws = if item.replay_of.is_some() { store.journals().redraws(item.id).await? } else { Vec::new() };
+        let seed = derive_seed(resources, item.seed_key, event, timer.as_ref()).await;
+        let seed = seed.map_err(|error| StoreError::Unavailable(error.to_string()))?;
         let input = RunInput {
             id: item.id,
-            seed: RandomSeed { redraws, ..RandomSeed::derive(store.random_key(), event, timer.as_ref()) },
+            seed: RandomSeed { redraws, ..seed },
             event: event.clone(),
             timer,
             attempt: item.attempt.max(1),
@@ -102,8 +104,11 @@ impl Recording {
         let (state, settings) = current_input(store, resources.as_deref(), &self.input.event, env.now()).await?;
         let mut input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
         input.seed.redraws.push(store.journals().redraw(input.id, env.now(), basis.handled).await?);
-        let ReplayBasis { handled, last_write, .. } = basis;
-        let head = JournalHead { began_at: self.head.began_at, handled, last_write, ..JournalHead::default() };
+        let ReplayBasis { handled, last_write } = basis;
+        let amendments =
+            Amendments { same_writes_below: self.head.amendments.same_writes_below, ..Amendments::default() };
+        let head =
+            JournalHead { began_at: self.head.began_at, handled, last_write, amendments, ..JournalHead::default() };
         Ok(Some(Self { input, head, ..self }))
     }
 

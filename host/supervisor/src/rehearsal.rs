@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{RequestedStep, StepConflict};
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::JournalPrefix;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::Operation;
 use forebay_executor::{Rerun, StoredJournal, TracedStep};
 use forebay_platform::env;
-use forebay_store::{Replay, ReplayCheck, ReplayOutcome, Store, StoreError};
+use forebay_store::{Replay, ReplayCheck, ReplayOutcome, Store, StoreError, UnfinishedRun};
 use forebay_wasm::LoadedGeneration;
 
 use super::Recording;
@@ -24,6 +26,8 @@ use super::error::RolloutError;
 const RUN_TIME_MAX: Duration = Duration::from_secs(45);
 /// A number that follows the steps of any journal.
 const ALL_STEPS: u32 = u32::MAX;
+/// What is wrong with a write that a flow no longer makes as it was.
+const REPEATED: &str = "has taken effect, and the flow now changes it or goes on without it";
 
 /// What would become of a request to replay a run.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,13 +44,16 @@ pub enum ReplayForecast {
 
 /// What a generation would do with the journal of an unfinished run.
 pub(super) enum DrainForecast {
-    /// It would go on where the run is.
-    Continues,
-    /// It starts other steps, but a replay on it could go on, unless it has this conflict.
-    Diverges(Option<Box<StepConflict>>),
-    /// It fails before it has come as far as the run.
+    /// It can take over.
+    Continues {
+        /// The part of the journal that it matches, unless that is all of it.
+        keep: Option<JournalPrefix>,
+        /// A write that it could then repeat.
+        repeated: Option<Box<StepConflict>>,
+    },
+    /// It cannot.
     Fails(Box<StepConflict>),
-    /// The flow could not be run, or the run cannot be replayed at the moment.
+    /// The flow could not be run.
     Unknown,
 }
 
@@ -56,6 +63,8 @@ enum Rehearsal {
     Proceeds,
     /// It could repeat the write with this number, and has started this step instead.
     Repeats(u32, Option<Box<Operation>>),
+    /// It matches only this part of the run's own journal, and may have started this step after it.
+    Diverges(JournalPrefix, Option<Box<Operation>>),
     /// It fails before it has started the stored step with this number.
     FallsShort(u32, FailureClass),
     /// The host could not run it.
@@ -67,15 +76,13 @@ impl DryRunner {
     pub async fn forecast_replays(&self, batch: Vec<Replay>) -> Result<Vec<ReplayForecast>, RolloutError> {
         let deadline = self.env.clock.monotonic() + TIMEOUT;
         let mut cache = GenerationCache::new(self);
-        let parents =
-            Vec::from_iter(batch.iter().map(|request| (request.parent, request.from_step.unwrap_or(ALL_STEPS))));
         let mut forecasts = Vec::with_capacity(batch.len());
-        for ((id, end), check) in parents.into_iter().zip(self.store.work().check_replays(batch).await?) {
+        for (request, check) in batch.iter().zip(self.store.work().check_replays(batch.clone()).await?) {
             forecasts.push(match check {
                 ReplayCheck::Refused(outcome) => ReplayForecast::Decided(outcome),
                 ReplayCheck::Unguarded => ReplayForecast::Clear,
                 ReplayCheck::Guarded(_) if self.env.clock.monotonic() > deadline => ReplayForecast::Unknown,
-                ReplayCheck::Guarded(generation) => self.forecast_replay(id, end, generation, &mut cache).await?,
+                ReplayCheck::Guarded(generation) => self.forecast_replay(request, generation, &mut cache).await?,
             });
         }
         Ok(forecasts)
@@ -83,47 +90,66 @@ impl DryRunner {
 
     async fn forecast_replay(
         &self,
-        id: WorkItemId,
-        end: u32,
+        request: &Replay,
         generation: GenerationNumber,
         cache: &mut GenerationCache<'_>,
     ) -> Result<ReplayForecast, RolloutError> {
-        let Some(recording) = self.recording(id).await? else { return Ok(ReplayForecast::Unknown) };
+        let Some(recording) = self.recording(request.parent, request.same_writes).await? else {
+            return Ok(ReplayForecast::Unknown);
+        };
         let flow = match cache.get((recording.input.event.pack.clone(), generation)).await {
             Ok(flow) => flow,
             Err(RolloutError::Rejected(_)) => return Ok(ReplayForecast::Unknown),
             Err(error) => return Err(error),
         };
-        Ok(self.rehearse_replay(&flow, recording, end).await?)
+        Ok(self.rehearse_replay(&flow, recording, request.from_step.unwrap_or(ALL_STEPS)).await?)
     }
 
-    /// Predicts what `flow` would do if the run `id` were moved to it.
+    /// Predicts what `flow` would do if `run` were moved to it.
     pub(super) async fn forecast_drain(
         &self,
         flow: &Arc<LoadedGeneration>,
-        id: WorkItemId,
+        run: &UnfinishedRun,
+        same_writes: bool,
     ) -> Result<DrainForecast, StoreError> {
-        let Some(recording) = self.recording(id).await? else { return Ok(DrainForecast::Unknown) };
-        let Some(basis) = self.store.journals().replay_basis(id, ALL_STEPS).await? else {
-            return Ok(DrainForecast::Unknown);
+        let id = run.id();
+        let Some(recording) = self.recording(id, same_writes).await? else { return Ok(DrainForecast::Unknown) };
+        let describe = async |step, what: String| {
+            let instead = self.replacement(flow, recording.clone(), ALL_STEPS, step).await;
+            conflict(&self.store, id, step, &what, instead).await.map(Box::new)
         };
-        Ok(match self.rehearse(flow, recording.clone(), ALL_STEPS).await {
-            Rehearsal::Proceeds => DrainForecast::Continues,
-            Rehearsal::Unknown => DrainForecast::Unknown,
-            // A request in flight may turn out to be a write, and a replay would forget a cancellation.
-            _ if !basis.is_settled => DrainForecast::Unknown,
-            Rehearsal::Repeats(..) | Rehearsal::FallsShort(_, FailureClass::NonDeterministic) => {
-                match self.rehearse_replay(flow, recording, ALL_STEPS).await? {
-                    ReplayForecast::Clear => DrainForecast::Diverges(None),
-                    ReplayForecast::Stops(conflict) => DrainForecast::Diverges(Some(conflict)),
-                    ReplayForecast::Unknown | ReplayForecast::Decided(_) => DrainForecast::Unknown,
-                }
+        let keep = match self.rehearse(flow, recording.clone(), ALL_STEPS).await {
+            Rehearsal::Proceeds => return Ok(DrainForecast::Continues { keep: None, repeated: None }),
+            Rehearsal::Unknown => return Ok(DrainForecast::Unknown),
+            // This is a replay that has not started, and that will discard steps by itself.
+            Rehearsal::Repeats(step, _) => {
+                return Ok(DrainForecast::Continues {
+                    keep: None,
+                    repeated: Some(describe(step, REPEATED.into()).await?),
+                });
             }
             Rehearsal::FallsShort(step, class) => {
                 let what = format!("is not reached, because the flow fails before it ({class})");
-                DrainForecast::Fails(Box::new(conflict(&self.store, id, step, &what, None).await?))
+                return Ok(DrainForecast::Fails(Box::new(conflict(&self.store, id, step, &what, None).await?)));
             }
-        })
+            Rehearsal::Diverges(keep, _) => keep,
+        };
+        // The steps that it would have to repeat would be refused.
+        if run.cancellation() != Cancellation::None {
+            return Ok(DrainForecast::Fails(
+                describe(keep.steps, "differs, and the run is being cancelled".into()).await?,
+            ));
+        }
+        let tail = self.store.journals().tail(id, keep).await?;
+        if tail.is_too_long() {
+            return Ok(DrainForecast::Fails(describe(keep.steps, "differs, and too much follows it".into()).await?));
+        }
+        let what = match tail.first_write {
+            None => return Ok(DrainForecast::Continues { keep: Some(keep), repeated: None }),
+            Some(write) if write == keep.steps => REPEATED.to_owned(),
+            Some(write) => format!("differs, so the flow could repeat step {write}, which may have taken effect"),
+        };
+        Ok(DrainForecast::Continues { keep: Some(keep), repeated: Some(describe(keep.steps, what).await?) })
     }
 
     /// Rehearses a replay that takes over the steps before `end`.
@@ -134,27 +160,44 @@ impl DryRunner {
         end: u32,
     ) -> Result<ReplayForecast, StoreError> {
         let id = recording.input.id;
-        let Some(mut replay) = recording.for_replay(self, end).await? else { return Ok(ReplayForecast::Unknown) };
+        let Some(replay) = recording.for_replay(self, end).await? else { return Ok(ReplayForecast::Unknown) };
         Ok(match self.rehearse(flow, replay.clone(), end).await {
-            Rehearsal::Proceeds | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
+            Rehearsal::Proceeds | Rehearsal::Diverges(..) | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
             Rehearsal::Unknown => ReplayForecast::Unknown,
             Rehearsal::Repeats(step, _) => {
-                let what = "has taken effect, and the flow now changes it or goes on without it";
-                // The new step may contain values that the run has yet to draw, so it is shown with others (RND-3).
-                replay.conceal_seed();
-                let instead = match self.rehearse(flow, replay, end).await {
-                    Rehearsal::Repeats(same, Some(operation)) if same == step => Some(*operation),
-                    _ => None,
-                };
-                ReplayForecast::Stops(Box::new(conflict(&self.store, id, step, what, instead).await?))
+                let instead = self.replacement(flow, replay, end, step).await;
+                ReplayForecast::Stops(Box::new(conflict(&self.store, id, step, REPEATED, instead).await?))
             }
         })
     }
 
-    async fn recording(&self, id: WorkItemId) -> Result<Option<Recording>, StoreError> {
+    /// Returns what `flow` starts in place of the stored `step`, for an operator to see.
+    ///
+    /// That may contain values which the run has yet to draw, so it is shown with others (RND-3).
+    async fn replacement(
+        &self,
+        flow: &Arc<LoadedGeneration>,
+        mut recording: Recording,
+        end: u32,
+        step: u32,
+    ) -> Option<Box<Operation>> {
+        recording.conceal_seed();
+        match self.rehearse(flow, recording, end).await {
+            Rehearsal::Repeats(same, operation) if same == step => operation,
+            Rehearsal::Diverges(keep, operation) if keep.steps == step => operation,
+            _ => None,
+        }
+    }
+
+    async fn recording(&self, id: WorkItemId, same_writes: bool) -> Result<Option<Recording>, StoreError> {
         let Some(item) = self.store.queries().work_item(id).await? else { return Ok(None) };
         let Some(event) = self.store.work().load_events(&[item.event_id]).await?.pop() else { return Ok(None) };
-        Recording::load(&self.store, self.resources.as_deref(), &event, &item, self.env.now()).await
+        let mut recording =
+            Recording::load(&self.store, self.resources.as_deref(), &event, &item, self.env.now()).await?;
+        if same_writes && let Some(recording) = &mut recording {
+            recording.head.amendments.same_writes_below = ALL_STEPS;
+        }
+        Ok(recording)
     }
 
     /// Runs a flow on the steps of `recording` before `end`. Guests may be CPU-bound, so this happens on their runtime.
@@ -190,7 +233,9 @@ impl Rehearsal {
                 let instead = cursor.unsent().find(|(number, _)| *number == step).or_else(|| cursor.unsent().next());
                 Self::Repeats(step, instead.map(|(_, operation)| Box::new(operation.clone())))
             }
-            (FailureClass::NonDeterministic, ..) => Self::FallsShort(cursor.started(), class),
+            (FailureClass::NonDeterministic, ..) => {
+                Self::Diverges(cursor.matching_prefix(), run.diverging().cloned().map(Box::new))
+            }
             (_, _, Some(step)) => Self::FallsShort(step, class),
             (_, _, None) => Self::Proceeds,
         }
@@ -208,7 +253,7 @@ async fn conflict(
     run_id: WorkItemId,
     step: u32,
     what: &str,
-    instead: Option<Operation>,
+    instead: Option<Box<Operation>>,
 ) -> Result<StepConflict, StoreError> {
     let recorded = store.journals().steps(run_id, step..step + 1).await?.pop().map(TracedStep::from);
     Ok(StepConflict {
@@ -216,6 +261,6 @@ async fn conflict(
         step,
         reason: format!("step {step} {what}"),
         recorded: recorded.as_ref().map(RequestedStep::from),
-        requested: instead.map(|operation| RequestedStep::from(&TracedStep::new(operation, None))),
+        requested: instead.map(|operation| RequestedStep::from(&TracedStep::new(*operation, None))),
     })
 }

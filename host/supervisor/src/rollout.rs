@@ -4,20 +4,20 @@
 //! - A pack is validated, compiled and test-loaded before it is stored, and a generation is loaded before it is
 //!   activated. A rejected rollout changes nothing, so the current generation keeps serving.
 //! - Pack files are read, validated and compiled off the serving path, with bounded concurrency.
-//! - Steps are idempotent: reinstalling a file returns its existing number, and activating the active generation is a
-//!   no-op.
+//! - Steps are idempotent: reinstalling a file returns its existing number, and activating the active generation only
+//!   moves the runs that have become able to.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_admission::ActiveGeneration;
-use forebay_api::{Activation, Drain, DrainReport};
+use forebay_api::{Activation, Drain, DrainReport, MovedRuns};
+use forebay_core::model::generation::{EntryPoints, UnstartedRuns};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_platform::env::{self, Env};
-use forebay_store::{ActivateOutcome, Generation, InstallMode, InstallOutcome, Store, StoreError};
+use forebay_store::{ActivateOutcome, Generation, InstallMode, InstallOutcome, Store, StoreError, StoredManifest};
 use forebay_wasm::{LoadError, PackFile, generation_label, parse_manifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -32,6 +32,9 @@ const UPLOADS_MAX: usize = 1;
 
 /// Longer than a preview can hold its permit.
 const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// Time that an activation spends on moving the runs that exist.
+const MOVE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Permit that limits concurrent pack uploads, previews and bulk verifications.
 pub struct UploadPermit(#[allow(dead_code, reason = "held only to be released on drop")] OwnedSemaphorePermit);
@@ -87,7 +90,8 @@ impl Rollouts {
         let PackFile { manifest, manifest_text, component, digest } = file;
         let pack = manifest.name.clone();
         let now = self.env.now();
-        let installed = self.store.packs().install(&pack, digest, manifest_text, component, mode, now).await?;
+        let stored = StoredManifest { text: manifest_text, entry_points: EntryPoints::of(&manifest) };
+        let installed = self.store.packs().install(&pack, digest, stored, component, mode, now).await?;
         tracing::info!(generation = %generation_label(&pack, installed.number), new = installed.is_new, "generation installed");
         Ok(InstalledPack { pack, installed, manifest })
     }
@@ -101,10 +105,11 @@ impl Rollouts {
         pack: &PackName,
         number: GenerationNumber,
         expected: Option<GenerationNumber>,
+        runs: UnstartedRuns,
     ) -> Result<Activation, RolloutError> {
         let rollouts = self.clone();
         let pack = pack.clone();
-        let task = env::spawn("activation", async move { rollouts.switch_to(pack, number, expected).await });
+        let task = env::spawn("activation", async move { rollouts.switch_to(pack, number, expected, runs).await });
         task.await.map_err(|_| StoreError::Unknown("the activation task panicked or was cancelled".to_owned()))?
     }
 
@@ -113,6 +118,7 @@ impl Rollouts {
         pack: PackName,
         number: GenerationNumber,
         expected: Option<GenerationNumber>,
+        runs: UnstartedRuns,
     ) -> Result<Activation, RolloutError> {
         let generation = require_generation(&self.store, &pack, number).await?;
         self.check_route_conflicts(&generation).await?;
@@ -123,12 +129,12 @@ impl Rollouts {
             error => error,
         })?;
         let now = self.env.now();
-        let result = self.store.packs().activate(&pack, Some(number), expected, now).await?;
+        let result = self.store.packs().activate(&pack, Some(number), expected, runs, now).await?;
         self.finish_switch(pack, Some(number), result).await
     }
 
     /// Activates the newest earlier generation that has ever been active.
-    pub async fn rollback(&self, pack: &PackName) -> Result<Activation, RolloutError> {
+    pub async fn rollback(&self, pack: &PackName, runs: UnstartedRuns) -> Result<Activation, RolloutError> {
         let generations = self.store.packs().generations(pack).await?;
         if generations.is_empty() {
             return Err(RolloutError::NotFound(format!("pack `{pack}`")));
@@ -146,19 +152,19 @@ impl Rollouts {
                 "cannot roll back pack `{pack}` from generation {active}: no earlier generation was ever active"
             ))
         })?;
-        self.activate(pack, target, Some(active)).await
+        self.activate(pack, target, Some(active), runs).await
     }
 
     /// Closes a pack's routes. Events that were already admitted are still processed.
     pub async fn deactivate(&self, pack: &PackName) -> Result<Activation, RolloutError> {
         let now = self.env.now();
-        let result = self.store.packs().activate(pack, None, None, now).await?;
+        let result = self.store.packs().activate(pack, None, None, UnstartedRuns::Keep, now).await?;
         self.finish_switch(pack.clone(), None, result).await
     }
 
     /// Deactivates a pack during startup, before this host reconciles for the first time.
     pub(super) async fn unconfigure(&self, pack: &PackName) -> Result<(), StoreError> {
-        self.store.packs().activate(pack, None, None, self.env.now()).await.map(drop)
+        self.store.packs().activate(pack, None, None, UnstartedRuns::Keep, self.env.now()).await.map(drop)
     }
 
     /// Moves a generation's pending work to another generation of the pack or, if the request names none, dead-letters it.
@@ -174,7 +180,7 @@ impl Rollouts {
             if from == to {
                 return Err(RolloutError::Conflict("a generation cannot be drained to itself".to_owned()));
             }
-            check_drain_target(&source, &require_generation(&self.store, pack, to).await?)?;
+            require_generation(&self.store, pack, to).await?;
         }
         let drained = self.dry_runner.drain(pack, request).await?;
         if !request.dry_run {
@@ -207,7 +213,25 @@ impl Rollouts {
         let before = previous.map(|number| number.0);
         tracing::info!(%pack, generation = current, previous = before, "active generation changed");
         self.reconcile_now().await;
-        Ok(Activation { pack, active: number, previous })
+        let runs = if number.is_some() { self.move_unstarted(&pack).await } else { None };
+        Ok(Activation { pack, active: number, previous, runs })
+    }
+
+    /// Moves what has not started to the active generation. Returns `None` if that fails or takes too long, which does not
+    /// undo the activation: the remaining runs move when they are claimed.
+    async fn move_unstarted(&self, pack: &PackName) -> Option<MovedRuns> {
+        match tokio::time::timeout(MOVE_TIME_MAX, self.store.work().rebind(pack, self.env.now())).await {
+            Ok(Ok(runs)) => {
+                let staying: u64 = runs.staying.iter().map(|runs| runs.count).sum();
+                tracing::info!(%pack, moved = runs.moved, staying, "unstarted runs moved to the active generation");
+                return Some(runs);
+            }
+            Ok(Err(error)) => {
+                tracing::warn!(%pack, %error, "failed to move unstarted runs; they move when they are claimed")
+            }
+            Err(_) => tracing::warn!(%pack, "timed out moving unstarted runs; the rest move when they are claimed"),
+        }
+        None
     }
 
     /// Applies a change to this host before the caller responds. If the store is unavailable, the next tick applies it.
@@ -250,28 +274,4 @@ fn to_active_generation(generation: &Generation) -> Result<ActiveGeneration, Loa
 pub(super) async fn parse_pack_file(bytes: Bytes) -> Result<PackFile, LoadError> {
     let task = env::spawn_blocking(move || PackFile::parse(&bytes));
     task.await.unwrap_or_else(|error| Err(LoadError(format!("failed to read the pack file: {error}"))))
-}
-
-/// Route-version validation: work can move to another generation only if that generation declares all routes and flows
-/// of the original one.
-fn check_drain_target(from: &Generation, to: &Generation) -> Result<(), RolloutError> {
-    let old: Manifest = parse_manifest(&from.manifest)?;
-    let new: Manifest = parse_manifest(&to.manifest)?;
-    let names = |manifest: Manifest| {
-        BTreeSet::from_iter(manifest.routes.iter().map(|route| &route.path).chain(manifest.all_flows()).cloned())
-    };
-    let declared = names(new);
-    let missing = names(old).into_iter().filter(|name| !declared.contains(name));
-    let missing = Vec::from_iter(missing.map(|name| format!("`{name}`")));
-    if missing.is_empty() {
-        return Ok(());
-    }
-    Err(RolloutError::Rejected(format!(
-        "generation {} of pack `{}` does not declare {}, which generation {} does: drain to a generation that declares \
-         these routes and flows, or use --fail",
-        to.number,
-        to.pack,
-        missing.join(", "),
-        from.number
-    )))
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_admission::RouteTable;
 use forebay_core::health::Finding;
+use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::pack::{FailedHeadPolicy, GenerationNumber, Manifest};
 use forebay_core::model::work_item::WorkState;
 use forebay_executor::service::WorkItemService;
@@ -53,7 +54,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
 
 /// Deactivates the harness's placeholder pack, which has no valid component.
 async fn deactivate_placeholder(harness: &Harness) {
-    harness.store.packs().activate(&pack(), None, None, harness.now()).await.unwrap();
+    harness.store.packs().activate(&pack(), None, None, UnstartedRuns::Move, harness.now()).await.unwrap();
 }
 
 /// Returns a pack file with an invalid component.

@@ -65,7 +65,9 @@ impl DryRunner {
         let mut runs = Vec::new();
         // A signal has no flow.
         for item in detail.work_items.iter().filter(|_| detail.signal.is_none()) {
-            let Some(recording) = Recording::load(&self.store, None, &detail.event, item, self.env.now()).await? else {
+            let Some(recording) =
+                Recording::load(&self.store, self.resources.as_deref(), &detail.event, item, self.env.now()).await?
+            else {
                 continue;
             };
             let compare = async {

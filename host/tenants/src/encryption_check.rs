@@ -37,8 +37,10 @@ pub fn check_encryption(secrets: &Secrets, resources: &[Resource]) -> Vec<Findin
 }
 
 impl EncryptionCheck {
-    /// Catches up with the key file and the resources of `tenants`, and returns the findings.
+    /// Catches up with the key file and the resources of `tenants`, and returns the findings. This creates the first seed
+    /// key as soon as that is possible.
     pub async fn run(&mut self, tenants: &Tenants) -> Vec<Finding> {
+        let missing_seed_key = tenants.resources.prepare_seed_keys().await;
         let keys = tenants.keyring.current();
         let ids = keys.clone().map(|keys| keys.iter().map(|key| key.id.clone()).collect());
         let state = (ids, tenants.resources.encrypted_revision());
@@ -58,7 +60,7 @@ impl EncryptionCheck {
                 self.checked = Some(state);
             }
         }
-        self.findings.clone()
+        self.findings.iter().cloned().chain(missing_seed_key).collect()
     }
 }
 

@@ -20,6 +20,7 @@ mod quotas;
 mod rate_limiter;
 mod resources;
 mod secrets;
+mod seed_keys;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -95,7 +96,7 @@ impl Tenants {
     /// tokio runtime.
     pub fn new(store: Store, tenants: TenantDirectory, files: Secrets, clients: TokenClients, env: Env) -> Self {
         let keyring = Arc::new(Keyring::new(files, &store, env.clone()));
-        let resources = Arc::new(ResourceCache::new(store.clone(), tenants.clone(), env.clone()));
+        let resources = Arc::new(ResourceCache::new(store.clone(), tenants.clone(), Arc::clone(&keyring), env.clone()));
         let credentials =
             Arc::new(Credentials::new(Arc::clone(&resources), Arc::clone(&keyring), clients, env.clone()));
         let windows = FairSemaphore::new(WINDOW_BYTES_MAX, tenants.clone());

@@ -113,16 +113,17 @@ impl ResourceCache {
     async fn release_held(&self) -> Result<bool, StoreError> {
         let tenants = self.tenants();
         let mut has_more = false;
-        for (tenant, work_type) in self.store.work().holds().await? {
-            let is_deleted = tenants.get(&tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting);
-            if is_deleted || tenants.holds_runs(&tenant, work_type) {
+        for runs in self.store.work().holds().await? {
+            let tenant = &runs.tenant;
+            let is_deleted = tenants.get(tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting);
+            if is_deleted || tenants.holds_runs(tenant, &runs.pack, runs.origin) {
                 continue;
             }
             // The host that held the runs may know more than this one.
             self.sync().await?;
             self.measure(vec![tenant.clone()]).await?;
-            if !tenants.holds_runs(&tenant, work_type) {
-                has_more |= self.store.work().release_held(tenant, work_type).await?;
+            if !tenants.holds_runs(tenant, &runs.pack, runs.origin) {
+                has_more |= self.store.work().release_held(runs).await?;
             }
         }
         Ok(has_more)
@@ -134,7 +135,9 @@ fn log_level(tenant: &TenantName, level: QuotaLevel) {
         QuotaLevel::Ok => return tracing::info!(%tenant, "the tenant is within its storage quota again"),
         QuotaLevel::Near => "the tenant is near its storage quota",
         QuotaLevel::Reached => "the tenant has reached its storage quota; new webhooks, sends and replays are refused",
-        QuotaLevel::Overrun => "the tenant stores twice its quota; input is refused, and its timers and schedules wait",
+        QuotaLevel::Overrun => {
+            "the tenant stores twice its quota; input is refused, and its timers, schedules and successors wait"
+        }
         QuotaLevel::Runaway => "the tenant stores twenty times its quota; input is refused, and all of its runs wait",
     };
     tracing::warn!(%tenant, %level, "{message}");

@@ -22,12 +22,14 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Notify};
 
 use crate::TenantError;
+use crate::keyring::Keyring;
 
 pub(crate) const CREDENTIAL_KIND: &str = "credential";
 pub(crate) const LINK_KIND: &str = "link";
 pub(crate) const SECRET_KIND: &str = "secret";
+pub(crate) const SEED_KEY_KIND: &str = "seed_key";
 /// The kinds of resources that are encrypted.
-pub(crate) const ENCRYPTED_KINDS: [&str; 3] = [CREDENTIAL_KIND, LINK_KIND, SECRET_KIND];
+pub(crate) const ENCRYPTED_KINDS: [&str; 4] = [CREDENTIAL_KIND, LINK_KIND, SECRET_KIND, SEED_KEY_KIND];
 
 /// Number of times that an update is tried while other writers keep winning.
 const UPDATE_ATTEMPTS_MAX: usize = 16;
@@ -40,6 +42,7 @@ const RESOURCES_PER_KIND_MAX: usize = 1_024;
 pub struct ResourceCache {
     pub(crate) store: Store,
     pub(crate) env: Env,
+    pub(crate) keyring: Arc<Keyring>,
     tenants: TenantDirectory,
     /// Number of calls of [`ResourceCache::sync`].
     calls: AtomicU64,
@@ -116,11 +119,12 @@ impl Entry {
 
 impl ResourceCache {
     /// Creates an empty resource cache that keeps `tenants` up to date, and makes the store follow them.
-    pub fn new(store: Store, tenants: TenantDirectory, env: Env) -> Self {
+    pub(crate) fn new(store: Store, tenants: TenantDirectory, keyring: Arc<Keyring>, env: Env) -> Self {
         store.tenants().set_directory(tenants.clone());
         Self {
             store,
             env,
+            keyring,
             tenants,
             calls: AtomicU64::new(0),
             synced: Mutex::default(),
@@ -172,6 +176,11 @@ impl ResourceCache {
             && let Ok(name) = DestinationName::within(key.tenant.as_ref(), &key.name)
         {
             state.destination_changes.record(name);
+        }
+        if key.kind == SEED_KEY_KIND
+            && let Ok(number) = key.name.parse()
+        {
+            self.tenants.add_seed_key(number);
         }
         if key.kind == CREDENTIAL_KIND {
             state.credential_changes.record(key.clone());

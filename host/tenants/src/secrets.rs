@@ -81,7 +81,12 @@ impl Tenants {
             // A resource that was removed in the meantime needs no new key.
             self.resources.update(&entry.resource.key, |entry| entry.map(reseal).transpose()).await?;
         }
-        Ok(Rekeyed { key_id: current, rekeyed: batch.len(), remaining: outdated.len() - batch.len() })
+        Ok(Rekeyed {
+            key_id: current,
+            seed_key: self.resources.tenants().seed_key(),
+            rekeyed: batch.len(),
+            remaining: outdated.len() - batch.len(),
+        })
     }
 
     fn open_secret(&self, entry: &Entry) -> Result<Arc<[Secret]>, TenantError> {

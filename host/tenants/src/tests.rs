@@ -326,7 +326,7 @@ async fn encryption_check_follows_keys_and_rows() {
     let host = &cluster.hosts[1];
     let mut check = EncryptionCheck::default();
     let mut report = async || Vec::from_iter(check.run(host).await.into_iter().map(|found| found.detail)).concat();
-    assert_eq!(report().await, "nothing is stored encrypted");
+    assert_eq!(report().await, "credentials.key decrypts all 1 credentials and secrets", "that is the seed key");
     cluster.set("acme", bearer(TOKEN)).await;
     let file = cluster.fixture.directory.path().join(ENCRYPTION_KEY_FILE);
     let old = std::fs::read_to_string(&file).unwrap();
@@ -339,23 +339,23 @@ async fn encryption_check_follows_keys_and_rows() {
     write_keys(&both);
     cluster.set("globex", bearer(TOKEN)).await;
     for (keys, expected) in [
-        (new.as_str(), "1 of 2 credentials and secrets cannot be decrypted (credential `api` of tenant `acme`)"),
+        (new.as_str(), "2 of 3 credentials and secrets cannot be decrypted (credential `api` of tenant `acme`, shared"),
         (&old, "(credential `api` of tenant `globex`), because credentials.key lacks their key"),
         ("short", "each line of credentials.key must have"),
         ("", "`credentials.key`: is empty"),
-        (&both, "credentials.key decrypts all 2"),
+        (&both, "credentials.key decrypts all 3"),
     ] {
         write_keys(keys);
         let report = report().await;
         assert!(report.contains(expected), "{report}");
     }
 
-    let stored = cluster.fixture.store.resources().since(0).await.unwrap().changed.remove(0);
+    let stored = cluster.fixture.store.resources().since(0).await.unwrap().changed.remove(1);
     let corrupt = ResourceOp::Set(stored.document.replace(r#""data":""#, r#""data":"AAAA"#));
     host.resources.update(&stored.key, |_| Ok(Some(corrupt.clone()))).await.unwrap();
     assert!(report().await.contains("(credential `api` of tenant `acme`), because they are damaged"));
     cluster.set("acme", bearer(TOKEN)).await;
-    assert!(report().await.contains("decrypts all 2"));
+    assert!(report().await.contains("decrypts all 3"));
 }
 
 // CRD-5

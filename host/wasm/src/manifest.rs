@@ -212,9 +212,9 @@ section! {
         #[schemars(range(min = 1, max = 31_536_000))]
         flow_age: Duration = GuestLimits::DEFAULT.flow_age,
         /// Number of ancestors that a child run may have.
-        #[schemars(range(min = 0, max = 256))]
+        #[schemars(range(min = 0, max = 128))]
         child_depth: u32 = GuestLimits::DEFAULT.child_depth,
-        /// Children that a run and all of its descendants may start together.
+        /// Children that a run and its descendants may start together, and that a chain may have unfinished at once.
         #[schemars(range(min = 0, max = 10_000_000))]
         children: u32 = GuestLimits::DEFAULT.children,
     }

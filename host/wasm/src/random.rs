@@ -34,14 +34,12 @@ pub struct RandomSeed {
 }
 
 impl RandomSeed {
-    /// Derives the seed of an original run from the database's key. It reveals nothing about the key or other seeds.
+    /// Derives the seed of an original run from its seed key. It reveals nothing about the key or other seeds.
     ///
-    /// It depends on what makes a webhook a duplicate, so one that a rewind has lost gets the same seed again (STP-14).
+    /// It depends on the identity of the Event, so one that a rewind has lost gets the same seed again (STP-14).
     pub fn derive(key: &[u8; 32], event: &Event, timer: Option<&DueAction>) -> Self {
-        let source = event.source_key.as_deref().unwrap_or_default();
-        let names = [event.tenant.as_str(), event.pack.as_str(), event.route.as_str(), source, event.lasting_key()];
         let timer = timer.map_or(&[][..], |timer| timer.id.untimed());
-        Self::new(hmac(key, [&digest_parts(names.map(str::as_bytes)), timer]))
+        Self::new(hmac(key, [&event.identity, timer]))
     }
 
     /// Returns a seed that is no secret, for tests and simulations, which have no database.

@@ -121,6 +121,8 @@ pub struct Run {
     pub usage: GuestUsage,
     /// For how long the latest segment had to wait for a core, an instance or memory.
     pub waited: Duration,
+    /// What the guest has started in place of a stored step, if that has ended it.
+    pub diverging: Option<Box<Operation>>,
     /// Commands of the latest segment that the cursor has not seen.
     commands: Vec<Command>,
     /// The timer with which the guest waits.
@@ -135,7 +137,17 @@ impl Run {
     pub fn new(cursor: Cursor, first: Segment, limits: GuestLimits) -> Self {
         let Segment { commands, end, fuel, memory_bytes } = first;
         let usage = GuestUsage { fuel, fuel_limit: limits.fuel, memory_bytes, memory_limit_bytes: limits.memory_bytes };
-        Self { cursor, fuel, usage, waited: Duration::ZERO, commands, timer: None, guest: Some(end), limits }
+        Self {
+            cursor,
+            fuel,
+            usage,
+            waited: Duration::ZERO,
+            diverging: None,
+            commands,
+            timer: None,
+            guest: Some(end),
+            limits,
+        }
     }
 
     /// Returns how the flow ended, or `None` if it waits. Only final after [`Self::advance`].
@@ -230,10 +242,15 @@ impl Run {
 
     async fn start(&mut self, operation: &Operation, journal: &dyn JournalSource) -> Result<(), Failure> {
         self.read_ahead(journal).await?;
-        match self.cursor.start(operation, &self.limits) {
+        let stored = match self.cursor.step_to_compare(operation) {
+            Some(number) => Some(journal.step(number).await?.ok_or_else(incomplete)?.operation),
+            None => None,
+        };
+        match self.cursor.start_as(operation, stored.as_ref(), &self.limits) {
             Ok(()) => Ok(()),
             Err(StartError::Limit(failure)) => Err(failure),
             Err(StartError::Diverged(number)) => {
+                self.diverging = Some(Box::new(operation.clone()));
                 Err(divergence(journal, number, &format!("requests {}", describe_operation(operation))).await)
             }
         }

@@ -106,6 +106,8 @@ fn event(pack: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Event 
         dedup_key: "webhook-1".to_owned(),
         event_type: None,
         payload_digest: [0; 32],
+        identity: [0; 32],
+        chain_route: None,
         content_type: "application/json".to_owned(),
         headers: headers.iter().map(header).collect(),
         body: body.into(),

@@ -161,6 +161,8 @@ fn event(pack: &PackFile, headers: &[(&str, &str)], body: Vec<u8>) -> Event {
         dedup_key: "delivery-1".to_owned(),
         event_type: None,
         payload_digest: [0; 32],
+        identity: [0; 32],
+        chain_route: None,
         content_type: "application/json".to_owned(),
         headers: headers.iter().map(header).collect(),
         body: body.into(),

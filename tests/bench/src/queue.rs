@@ -97,7 +97,7 @@ impl Queue {
         let component = Bytes::from_static(b"\0asm");
         let installed = store
             .packs()
-            .install(&pack, [1; 32], String::new(), component, InstallMode::Active, env.now())
+            .install(&pack, [1; 32], Default::default(), component, InstallMode::Active, env.now())
             .await
             .context("failed to install the benchmark pack")?;
         Ok(Self { store, env: env.clone(), pack, generation: installed.number, route, tenant, directory })

@@ -28,9 +28,6 @@ use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, within};
 /// Part of the line that a host logs when the database has lost commits.
 const REWIND_LOG: &str = "back in time";
 
-/// The key with which hosts that share a database encrypt credentials.
-const CREDENTIALS_KEY: &str = "the-credentials-key-of-the-chaos-driver";
-
 /// What the workload needs, besides its destinations.
 pub(crate) const SETTINGS: &str = r#"
 publish.allow_networks = ["127.0.0.0/8"]
@@ -218,7 +215,6 @@ impl Host {
             }
         };
         let mut deployment = Deployment::new(binary.to_path_buf(), packs.clone(), &settings)?;
-        deployment.add_secret("credentials.key", CREDENTIALS_KEY)?;
         let machine = Machine::new(&deployment.host.data)?;
         let mut residency: &[&str] = &[""];
         if campaign.has_faults() {

@@ -18,6 +18,8 @@ pub const TENANT: &str = "demo";
 pub const GITHUB_SECRET: &str = "It's a Secret to Everybody";
 /// Signing secret for outbound messages.
 pub const DESTINATION_SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+/// All deployments have the same key, so that any two can share a database.
+const CREDENTIALS_KEY: &str = "the-credentials-key-of-all-test-hosts";
 const DESTINATION_SECRET_NAME: &str = "notifications";
 
 /// A host's temporary directory and start command.
@@ -34,6 +36,7 @@ impl Deployment {
         let path = |name: &str| dir.path().join(name);
         let secrets = path("secrets");
         std::fs::create_dir(&secrets)?;
+        write_secret(&secrets.join("credentials.key"), CREDENTIALS_KEY)?;
         write_secret(&secrets.join("github"), GITHUB_SECRET)?;
         write_secret(&secrets.join(DESTINATION_SECRET_NAME), DESTINATION_SECRET)?;
         std::fs::write(path("forebay.toml"), format!("tenants = [\"{TENANT}\"]\n{settings}"))?;
@@ -65,7 +68,7 @@ impl Deployment {
 }
 
 fn write_secret(path: &Path, secret: &str) -> anyhow::Result<()> {
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     Ok(file.write_all(secret.as_bytes())?)
 }
 

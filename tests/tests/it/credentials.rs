@@ -126,7 +126,6 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     first.deployment.host.intake = provider.intake;
     for host in [&mut first, &mut second] {
         host.allow_loopback_for_tenants();
-        host.deployment.add_secret("credentials.key", &"k".repeat(32))?;
         host.restart().await?;
     }
     let is_spread = |shards: &Value| {
@@ -219,7 +218,7 @@ async fn tenant_has_its_own_url_key_and_settings() -> anyhow::Result<()> {
 
     let keys = host.deployment.host.secrets.join("credentials.key");
     std::fs::write(&keys, format!("{}\n{}", "n".repeat(32), std::fs::read_to_string(&keys)?))?;
-    assert!(cli(&host, "credential rekey --json", "").await?.contains(r#""rekeyed":1"#));
+    assert!(cli(&host, "credential rekey --json", "").await?.contains(r#""rekeyed":2"#));
     host.stop().await?;
     for file in [host.deployment.host.data.join("forebay.sqlite"), host.deployment.host.log.clone()] {
         assert!(!String::from_utf8_lossy(&std::fs::read(&file)?).contains(KEY), "{}", file.display());

@@ -45,7 +45,6 @@ pub(crate) async fn start(mut host: Harness) -> Result<Harness> {
     let settings =
         std::fs::read_to_string(config)?.replace("[publish]", "[publish]\ntenant_networks = ['127.0.0.0/8']");
     std::fs::write(config, settings)?;
-    host.deployment.add_secret("credentials.key", &"k".repeat(32))?;
     host.restart().await?;
     Ok(host)
 }

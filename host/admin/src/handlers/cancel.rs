@@ -28,14 +28,14 @@ pub(super) fn operations() -> Vec<Operation> {
             .class(Class::Application)
             .option("force", Role::Operate, Scope::Host)
             .audit_values(&["force"])
-            .summary("Cancels a run and its children")
+            .summary("Cancels a run's chain and all its descendants")
             .description("The run is `cancelling` until its flow has compensated. This operation is idempotent.")
             .errors(&[codes::ALREADY_ENDED, codes::CONFLICT]),
         post("/api/v1/runs/cancel", "cancel_runs", cancel_batch)
             .requires(Role::Operate, Scope::Handler)
             .option("force", Role::Operate, Scope::Host)
             .audit_values(&["ids", "force"])
-            .summary("Cancels a batch of runs and their children")
+            .summary("Cancels a batch of runs and their descendants")
             .description("Cancel runs whose state is `blocked` first, or they start when those ahead of them end.")
             .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::ALREADY_ENDED, codes::CONFLICT]),
     ]

@@ -66,6 +66,7 @@ pub(super) fn operations() -> Vec<Operation> {
             )
             .errors(&[codes::CONFLICT]),
         post("/api/v1/rekey", "rekey", rekey)
+            .audit_values(&["seed_key"])
             .summary("Re-encrypts up to 100 credentials and secrets with the current key")
             .errors(&[codes::CONFLICT]),
     ]
@@ -312,6 +313,18 @@ async fn create_link(
     Ok(Json(services.tenants().credentials().create_link(&id, &request, &base).await?))
 }
 
-async fn rekey(State(deps): Deps) -> Reply<api::Rekeyed> {
-    Ok(Json(deps.synced_services().await?.tenants().rekey().await?))
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct RekeyOptions {
+    /// Also changes the key from which the random values of runs derive.
+    #[param(inline)]
+    seed_key: Option<api::SeedKeyChange>,
+}
+
+async fn rekey(State(deps): Deps, Query(options): Query<RekeyOptions>) -> Reply<api::Rekeyed> {
+    let services = deps.synced_services().await?;
+    if let Some(change) = options.seed_key {
+        services.resources().change_seed_key(change).await?;
+    }
+    Ok(Json(services.tenants().rekey().await?))
 }

@@ -181,7 +181,7 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ru
     if target.state.is_terminal() || target.state == WorkState::Blocked {
         return Err(not_claimable(&target, &obstacle(&target)));
     }
-    if deps.store.tenants().directory().holds_runs(&target.tenant, target.work_type) {
+    if deps.store.tenants().directory().holds_runs(&target.tenant, &target.pack, target.origin) {
         let reason = "all work is on hold, or its tenant is disabled or far over its storage quota";
         return Err(not_claimable(&target, reason));
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
+use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::names::{CredentialName, PackName};
 use forebay_core::model::pack::{DeclaredDestination, Manifest};
 use forebay_executor::SERVED_WORK_TYPES;
@@ -33,23 +34,25 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Monitor, Scope::Host)
             .summary("Lists pack generations, newest first"),
         post("/api/v1/packs", "install_pack", install)
-            .audit_values(&["activate"])
+            .audit_values(&["activate", "keep_runs"])
             .timeout(PACK_TIMEOUT)
             .summary("Installs a pack file as a generation")
             .errors(ROLLOUT_ERRORS),
         post("/api/v1/packs/{pack}/activate", "activate_pack", activate)
-            .audit_values(&["generation"])
+            .audit_values(&["generation", "keep_runs"])
             .timeout(PACK_TIMEOUT)
             .summary("Activates a generation, rolls back to the previous one or deactivates the pack")
-            .description("New events use this generation. Existing events finish on the generation that admitted them.")
+            .description("New events use this generation. So do runs and timers that have not started, if it has their flow, or their \
+                 route with the same keys, ordering and use of state.")
             .errors(ROLLOUT_ERRORS),
         post("/api/v1/packs/{pack}/drain", "drain_pack", drain)
-            .audit_values(&["generation", "to", "fail", "allow_repeats", "dry_run"])
+            .audit_values(&["generation", "to", "fail", "allow_repeats", "same_writes", "dry_run"])
             .timeout(PACK_TIMEOUT)
             .summary("Moves a generation's unfinished runs to another generation, or fails them")
             .description(
                 "A run that has steps is first checked against the target. It stays if it could repeat a write there. \
-                 While `next` is set, repeat the request with it as `after`.",
+                 While `next` is set, repeat the request with it as `after`. Then begin again, for as long as `remaining` \
+                 exceeds the sum of `would_repeat` and `failing` over the last pass.",
             )
             .errors(ROLLOUT_ERRORS),
         get("/api/v1/packs/{pack}/queue", "peek_queue", peek)
@@ -76,11 +79,18 @@ struct InstallOptions {
     /// Activate the generation after installing it.
     #[serde(default)]
     activate: bool,
+    /// With `activate`, leave runs and timers that have not started on their generations.
+    #[serde(default)]
+    keep_runs: bool,
+}
+
+fn unstarted_runs(keep_runs: bool) -> UnstartedRuns {
+    if keep_runs { UnstartedRuns::Keep } else { UnstartedRuns::Move }
 }
 
 async fn install(
     State(deps): Deps,
-    Query(InstallOptions { activate }): Query<InstallOptions>,
+    Query(InstallOptions { activate, keep_runs }): Query<InstallOptions>,
     upload: PackUpload,
 ) -> Reply<api::InstallResponse> {
     let supervisor = &deps.services()?.supervisor;
@@ -89,7 +99,7 @@ async fn install(
     let InstalledPack { pack, installed, manifest } = supervisor.rollouts().install(file, &permit).await?;
     drop(permit);
     let activation = match activate {
-        true => Some(supervisor.rollouts().activate(&pack, installed.number, None).await?),
+        true => Some(supervisor.rollouts().activate(&pack, installed.number, None, unstarted_runs(keep_runs)).await?),
         false => None,
     };
     let destinations = describe_destinations(&deps, &manifest);
@@ -109,9 +119,10 @@ async fn activate(
 ) -> Reply<api::Activation> {
     let services = deps.services()?;
     let rollouts = services.supervisor.rollouts();
+    let runs = unstarted_runs(request.keep_runs);
     Ok(Json(match request.generation {
-        ActivationTarget::Number(number) => rollouts.activate(&pack, number, None).await?,
-        ActivationTarget::Keyword(ActivationKeyword::Previous) => rollouts.rollback(&pack).await?,
+        ActivationTarget::Number(number) => rollouts.activate(&pack, number, None, runs).await?,
+        ActivationTarget::Keyword(ActivationKeyword::Previous) => rollouts.rollback(&pack, runs).await?,
         ActivationTarget::Keyword(ActivationKeyword::None) => rollouts.deactivate(&pack).await?,
     }))
 }

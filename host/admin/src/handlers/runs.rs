@@ -42,7 +42,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .option("from_start", Role::Operate, Scope::Host)
             .option("from_step", Role::Operate, Scope::Host)
             .option("allow_repeats", Role::Operate, Scope::Host)
-            .audit_values(&["ids", "generation", "from_start", "from_step", "allow_repeats", "dry_run"])
+            .option("same_writes", Role::Operate, Scope::Host)
+            .audit_values(&["ids", "generation", "from_start", "from_step", "allow_repeats", "same_writes", "dry_run"])
             .timeout(PACK_TIMEOUT)
             .summary("Replays finished runs as new runs, in the given order and each at most once")
             .description(
@@ -169,6 +170,9 @@ struct ReplayOptions {
     /// Let the replays repeat writes that have succeeded. `from_start` does not imply this.
     #[serde(default)]
     allow_repeats: bool,
+    /// Keep the recorded result of a request if only its headers, query, body or API version have changed.
+    #[serde(default)]
+    same_writes: bool,
     /// Only report what would happen.
     #[serde(default)]
     dry_run: bool,
@@ -180,14 +184,15 @@ async fn replay(
     Query(options): Query<ReplayOptions>,
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
 ) -> Reply<api::Replays> {
-    let ReplayOptions { generation, from_start, from_step, allow_repeats: allows_repeats, dry_run } = options;
+    let ReplayOptions { generation, from_start, from_step, allow_repeats: allows_repeats, same_writes, dry_run } =
+        options;
     let from_step = if from_start { Some(0) } else { from_step };
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
     let batch = batch.retain(|id| effects::check_replay(&deps, &caller, id)).await?;
     let now = deps.env.now();
     let requests = Vec::from_iter(batch.ids.iter().map(|&parent| {
         let child = WorkItemId::new(now, deps.env.id_entropy());
-        Replay { parent, child, generation, from_step, allows_repeats, now }
+        Replay { parent, child, generation, from_step, allows_repeats, same_writes, now }
     }));
     let outcomes = match dry_run {
         true => deps.services()?.supervisor.dry_runner().forecast_replays(requests).await?,

@@ -86,9 +86,22 @@ impl MemoryHost {
         &self.signals.callbacks
     }
 
-    /// Cancels a run and its children. Returns `false` if it has already ended.
-    pub(crate) fn cancel(&mut self, index: RunIndex, mode: CancelMode) -> bool {
-        let index = std::iter::successors(Some(index), |run| self.runs[*run].family.successor).last().unwrap_or(index);
+    /// Cancels the chain that begins with a run, and its descendants. Returns `false` if all of them have ended.
+    pub(crate) fn cancel(&mut self, first: RunIndex, mode: CancelMode) -> bool {
+        let chain = Vec::from_iter(std::iter::successors(Some(first), |run| self.runs[*run].family.successor));
+        let mut has_cancelled = self.cancel_run(chain[chain.len() - 1], mode);
+        for index in chain {
+            for (number, child) in self.runs[index].family.children.clone() {
+                if mode == CancelMode::Force || !self.runs[index].journal[number as usize].is_shielded {
+                    has_cancelled |= self.cancel(child, mode);
+                }
+            }
+        }
+        has_cancelled
+    }
+
+    /// Returns `false` if the run has already ended.
+    fn cancel_run(&mut self, index: RunIndex, mode: CancelMode) -> bool {
         let run = &mut self.runs[index];
         if run.has_ended() {
             return false;
@@ -102,8 +115,7 @@ impl MemoryHost {
         // A request that has a response ahead is in flight. The others have not been sent, or are being retried.
         let in_flight = BTreeSet::from_iter(self.agenda.keys().map(|(.., step)| *step).filter(|step| step.0 == index));
         let is_spared = |step: &Step| step.is_shielded && mode == CancelMode::Compensate;
-        let mut children = self.runs[index].family.children.clone();
-        children.retain(|number, _| !is_spared(&self.runs[index].journal[*number as usize]));
+        let children = &self.runs[index].family.children;
         let fails = |step: &&Step| match step.operation.kind() {
             _ if is_spared(step) => false,
             StepKind::Request => !in_flight.contains(&(index, step.number)),
@@ -116,9 +128,6 @@ impl MemoryHost {
             self.woken.insert(index);
         } else {
             self.end(index, Ok(RunOutcome::Unanswered), Ending::Cancelled);
-        }
-        for child in children.into_values() {
-            self.cancel(child, mode);
         }
         true
     }
@@ -166,7 +175,7 @@ impl MemoryHost {
                 Effect::Child { id, child, .. } if child.relation == Relation::Successor => {
                     self.start_successor(run, id, child);
                 }
-                Effect::Records { number, id, call, bytes_max } => {
+                Effect::Records { number, id, call, bytes_max, .. } => {
                     let outcome = self.use_records(id, &call, bytes_max);
                     self.end_step((run, number), outcome);
                 }
@@ -279,7 +288,11 @@ impl MemoryHost {
             Lane::Route(_) => None,
         });
         let root = parent.family.root;
-        let lineage = match parent.family.lineage.child(source_key, &child, self.runs[root].family.size, limits) {
+        let first = parent.family.first;
+        let descendants = self.runs.iter().filter(|run| run.family.first == first && run.family.is_descendant);
+        let live = descendants.filter(|run| !run.has_ended()).count() as u32;
+        let lineage = parent.family.lineage.child(source_key, &child, self.runs[root].family.size, limits);
+        let lineage = match lineage.and_then(|lineage| limits.check_live(live).map(|()| lineage)) {
             Ok(lineage) => lineage,
             Err(refusal) => return self.end_step(step, Err(refusal)),
         };
@@ -290,6 +303,8 @@ impl MemoryHost {
         self.runs[step.0].family.children.insert(step.1, index);
         let family = &mut self.runs[index].family;
         (family.lineage, family.root, family.caller) = (lineage, root, is_awaited.then_some(step));
+        family.first = first;
+        family.is_descendant = true;
         if !is_awaited {
             self.end_step(step, Ok(StepResponse::ok(id.to_string())));
         }
@@ -311,6 +326,8 @@ impl MemoryHost {
         let lineage = predecessor.lineage.successor(id);
         self.runs[index].family.caller = predecessor.caller.take();
         self.runs[index].family.lineage = lineage;
+        self.runs[index].family.first = self.runs[run].family.first;
+        self.runs[index].family.is_descendant = self.runs[run].family.is_descendant;
     }
 
     fn child_event(&self, parent: RunIndex, id: WorkItemId, child: ChildRun) -> Event {

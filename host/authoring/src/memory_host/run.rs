@@ -50,6 +50,10 @@ pub(super) struct Family {
     pub(super) root: RunIndex,
     /// The number of descendants, if this is the root.
     pub(super) size: u32,
+    /// The first run of the whole family.
+    pub(super) first: RunIndex,
+    /// Whether it is a child, or the successor of one.
+    pub(super) is_descendant: bool,
     /// The step that waits for this run.
     pub(super) caller: Option<StepKey>,
     /// The run that this one has continued as.
@@ -68,7 +72,16 @@ impl HostedRun {
             is_obsolete: false,
             has_begun: false,
             journal: Vec::new(),
-            family: Family { lineage, root: index, size: 0, caller: None, successor: None, children: BTreeMap::new() },
+            family: Family {
+                lineage,
+                root: index,
+                size: 0,
+                first: index,
+                is_descendant: false,
+                caller: None,
+                successor: None,
+                children: BTreeMap::new(),
+            },
             created_at: now,
             sent: Vec::new(),
             retried: BTreeMap::new(),

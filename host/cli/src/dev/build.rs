@@ -66,7 +66,8 @@ pub(super) async fn deactivate_all_but(client: &Client, names: &[&PackName]) -> 
 }
 
 async fn deactivate(client: &Client, pack: &PackName) -> Result<(), CliError> {
-    let request = api::Activate { generation: api::ActivationTarget::Keyword(api::ActivationKeyword::None) };
+    let request =
+        api::Activate { generation: api::ActivationTarget::Keyword(api::ActivationKeyword::None), keep_runs: false };
     client.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await.map(drop)
 }
 

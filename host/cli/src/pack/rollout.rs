@@ -1,12 +1,15 @@
 //! Commands that install, list, activate and drain generations on a running host.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use forebay_api::{self as api, ActivationTarget};
-use forebay_core::model::generation::GenerationStage;
+use forebay_authoring::duration::parse_delay_ms;
+use forebay_core::model::generation::{GenerationStage, StayReason};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_platform::env::{self, Env};
 
 use super::{GenerationName, format_destination, read_file};
 use crate::bulk::progress;
@@ -35,8 +38,11 @@ Examples:
   forebay pack show orders --json";
 
 pub(super) const ACTIVATE_HELP: &str = "\
-The host loads the generation first, and nothing changes if that fails. Events already accepted finish on their \
-original generation. Other hosts that share the database switch within seconds.
+The host loads the generation first, and nothing changes if that fails. Other hosts that share the database switch \
+within seconds.
+
+Runs and timers that have not started move to it, and so does the next run of each chain, if it has their flow, or their \
+route with the same keys, ordering and use of state. The command says what stays, and why.
 
 PACK@previous rolls back to the latest earlier generation that was active. PACK@none closes the pack's routes: \
 webhooks then get a 404, which most providers do not retry.
@@ -47,19 +53,23 @@ Examples:
   forebay pack activate orders@none";
 
 pub(super) const DRAIN_HELP: &str = "\
-Use this when a generation keeps failing or can no longer be loaded. Running work is not affected. The target \
-generation must declare the same routes and flows. After `--fail`, replay the runs with `forebay event replay`, and \
-redrive the timers with `forebay message redrive`.
+Use this to bring a fix to runs that have started, or when a generation can no longer be loaded. After `--fail`, \
+replay the runs with `forebay event replay`, and redrive the timers with `forebay message redrive`.
 
-A run that has steps is first checked against the target. If that starts the same steps, the run moves as it is. If not, \
-it is replayed there, unless it could repeat a write that has succeeded: then it stays, and the difference is shown.
+Each run is first checked against the target, and a busy one is paused for that. If the target starts the same steps, the \
+run moves as it is. If not, it repeats its steps from the first difference on, unless they include a write: then it stays, \
+and the difference is shown. A run that moves keeps its ID, its place in its lane and the due times of its sleeps.
 
 Examples:
   forebay pack drain orders@2 --to 3 --dry-run
   forebay pack drain orders@2 --to 3
   forebay pack drain orders@2 --fail
 
-Exit code 4: runs stay because they could repeat a write, or the target fails on them.";
+The exit code is 0 only if nothing is left. Exit code 4: runs stay because they could repeat a write, or the target fails \
+on them. Exit code 7: runs are still busy after --timeout.";
+
+/// Pause between two passes of a drain.
+const PASS_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub(crate) struct InstallArguments {
@@ -69,6 +79,9 @@ pub(crate) struct InstallArguments {
     /// Activate the new generation
     #[arg(long)]
     activate: bool,
+    /// Leave runs and timers that have not started on their generations
+    #[arg(long, requires = "activate")]
+    keep_runs: bool,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -87,6 +100,9 @@ pub(crate) struct ActivateArguments {
     /// Generation to activate; N is a number, `previous` or `none`
     #[arg(value_name = "PACK@N", value_parser = parse_target)]
     target: (PackName, ActivationTarget),
+    /// Leave runs and timers that have not started on their generations
+    #[arg(long)]
+    keep_runs: bool,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -115,6 +131,12 @@ pub(crate) struct DrainArguments {
     /// Also move runs that could then repeat a successful write
     #[arg(long, conflicts_with = "fail")]
     allow_repeats: bool,
+    /// Keep the recorded result of a request whose headers, query, body or API version have changed
+    #[arg(long, conflicts_with = "fail")]
+    same_writes: bool,
+    /// Stop waiting for busy runs after this time without progress
+    #[arg(long = "timeout", value_name = "DURATION", value_parser = parse_delay_ms, default_value = "2m")]
+    timeout_ms: u64,
     /// Report what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -125,7 +147,9 @@ pub(crate) struct DrainArguments {
 pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
     let client = Client::for_packs(&args.host)?;
     let file = read_file(&args.file)?;
-    let response = client.post_file(&format!("/api/v1/packs?activate={}", args.activate), file).await?;
+    let response = client
+        .post_file(&format!("/api/v1/packs?activate={}&keep_runs={}", args.activate, args.keep_runs), file)
+        .await?;
     response.print(&args.host, |installed: api::InstallResponse| {
         let api::InstallResponse { pack, generation, new, activation, destinations } = installed;
         let destinations = format_destinations(&destinations);
@@ -164,40 +188,71 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
     })
 }
 
-pub(super) async fn activate(ActivateArguments { target, host }: ActivateArguments) -> Result<(), CliError> {
+pub(super) async fn activate(ActivateArguments { target, keep_runs, host }: ActivateArguments) -> Result<(), CliError> {
     let (pack, generation) = target;
     let path = format!("/api/v1/packs/{pack}/activate");
-    let response = Client::for_packs(&host)?.post_json(&path, &api::Activate { generation }).await?;
+    let response = Client::for_packs(&host)?.post_json(&path, &api::Activate { generation, keep_runs }).await?;
     response.print(&host, |activation| format!("{}\n", format_activation(&activation)))?;
     print_warnings(&host).await
 }
 
 pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
-    let DrainArguments { generation: GenerationName { pack, number }, to, fail, allow_repeats, dry_run, host } = args;
+    let DrainArguments { generation, to, fail, allow_repeats, same_writes, dry_run, timeout_ms, host } = args;
+    let GenerationName { pack, number } = generation;
     let to = to.map(GenerationNumber);
-    let mut request = api::Drain { generation: number, to, fail, allow_repeats, dry_run, after: None };
+    let mut request = api::Drain { generation: number, to, fail, allow_repeats, same_writes, dry_run, after: None };
     let client = Client::for_packs(&host)?;
     let path = format!("/api/v1/packs/{pack}/drain");
+    let clock = Env::system().clock;
     let mut total = api::DrainReport::default();
+    let mut fewest_undecided = u64::MAX;
+    let mut progressed_at = clock.monotonic();
     loop {
-        let page: api::DrainReport = client.post_json(&path, &request).await?.json()?;
+        drain_pass(&client, &path, &mut request, &mut total).await?;
+        let undecided = total.remaining.saturating_sub(total.would_repeat + total.failing);
+        if undecided < fewest_undecided {
+            fewest_undecided = undecided;
+            progressed_at = clock.monotonic();
+        }
+        if dry_run || undecided == 0 || clock.monotonic() - progressed_at >= Duration::from_millis(timeout_ms) {
+            break;
+        }
+        progress(&format!("waiting for {}", plural(undecided, "busy run")));
+        env::sleep(PASS_INTERVAL).await;
+    }
+    print_as(host.json, &total, &format_drain(&pack, &request, &total))?;
+    if dry_run || total.remaining == 0 {
+        return Ok(());
+    }
+    let message = format!("{} could not be moved", plural(total.remaining, "run"));
+    Err(if total.would_repeat + total.failing > 0 { CliError::Conflict(message) } else { CliError::TimedOut(message) })
+}
+
+/// Goes through the generation's runs once, and adds the results to `total`.
+async fn drain_pass(
+    client: &Client,
+    path: &str,
+    request: &mut api::Drain,
+    total: &mut api::DrainReport,
+) -> Result<(), CliError> {
+    // The runs that stay are checked again in each pass.
+    total.would_repeat = 0;
+    total.failing = 0;
+    loop {
+        let page: api::DrainReport = client.post_json(path, &*request).await?.json()?;
         total.rows += page.rows;
         total.replayed += page.replayed;
         total.would_repeat += page.would_repeat;
         total.failing += page.failing;
         total.remaining = page.remaining;
+        total.conflicts.retain(|known| page.conflicts.iter().all(|conflict| conflict.run_id != known.run_id));
         total.conflicts.extend(page.conflicts);
         total.conflicts.truncate(api::REPORTED_CONFLICTS_MAX);
         request.after = page.next;
         if request.after.is_none() {
-            break;
+            return Ok(());
         }
         progress(&format!("{} checked", total.rows + total.replayed + total.would_repeat + total.failing));
-    }
-    print_as(host.json, &total, &format_drain(&pack, &request, &total))?;
-    match total.would_repeat + total.failing {
-        held @ 1.. if !dry_run => Err(CliError::Conflict(format!("{} could not be moved", plural(held, "run")))),
-        _ => Ok(()),
     }
 }
 
@@ -205,7 +260,7 @@ fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport
     let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
     let from = format_generation(pack, request.generation);
     let would_be = if request.dry_run { "would be " } else { "" };
-    let rows = format!("{} {}", report.rows, if report.rows == 1 { "run or timer" } else { "runs and timers" });
+    let rows = runs_and_timers(report.rows);
     text += &match request.to {
         Some(to) => format!("{rows} {would_be}moved to {pack}@{to}"),
         None => format!("{rows} {would_be}marked as failed"),
@@ -214,14 +269,15 @@ fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport
     text += &match report.remaining {
         _ if request.dry_run => format!(", of {} on {from}\n", report.remaining),
         0 => format!("; {from} is fully drained\n"),
-        remaining if remaining == held => format!("; {remaining} remain on {from}\n"),
-        remaining => format!("; {remaining} remain on {from}: drain again after they finish\n"),
+        remaining if remaining <= held => format!("; {remaining} remain on {from}\n"),
+        remaining => format!("; {remaining} remain on {from}, and some are busy: drain again\n"),
     };
     for (count, what) in [
-        (report.replayed, &*format!("{would_be}replayed there, because the steps differ")),
+        (report.replayed, &*format!("{would_be}moved to repeat the steps that differ")),
         (
             report.would_repeat,
-            "would repeat a write and every later step: let them finish, or pass --allow-repeats if all of that is safe",
+            "would repeat a write and every later step: let them finish, pass --same-writes if the changed requests \
+             mean the same, or pass --allow-repeats if all of that is safe",
         ),
         (report.failing, "would fail on the target: let them finish, or drain to another generation"),
     ] {
@@ -258,12 +314,47 @@ async fn print_warnings(host: &HostArguments) -> Result<(), CliError> {
 }
 
 fn format_activation(activation: &api::Activation) -> String {
-    let api::Activation { pack, active, previous } = activation;
-    match (active, previous) {
+    let api::Activation { pack, active, previous, runs } = activation;
+    let mut text = match (active, previous) {
         (Some(active), Some(previous)) if active == previous => format!("{pack}@{active} is already active"),
         (Some(active), Some(previous)) => format!("{pack}@{active} is active (previous: {pack}@{previous})"),
         (Some(active), None) => format!("{pack}@{active} is active (previous: none)"),
         (None, Some(previous)) => format!("{pack} deactivated (was {pack}@{previous})"),
         (None, None) => format!("{pack} is already inactive"),
+    };
+    match (active, runs) {
+        (Some(active), Some(runs)) => text += &format_moved(pack, *active, runs),
+        (Some(_), None) => text += "\nnot all waiting work could be counted: run the command again to see what stays",
+        (None, _) => {}
     }
+    text
+}
+
+/// Each line begins with a line break.
+fn format_moved(pack: &PackName, active: GenerationNumber, runs: &api::MovedRuns) -> String {
+    if *runs == api::MovedRuns::default() {
+        return String::new();
+    }
+    let mut text = format!("\n{} moved to {pack}@{active}", runs_and_timers(runs.moved));
+    for group in runs.staying.chunk_by(|left, right| left.generation == right.generation) {
+        let from = format_generation(pack, group[0].generation);
+        text += &format!("\nstill on {from}:");
+        for api::StayingRuns { reason, count, .. } in group {
+            let why = match reason {
+                StayReason::Started => "already started",
+                StayReason::Replay => "created by a replay",
+                StayReason::Child => "started by a parent on that generation",
+                StayReason::Rewind => "from before a rewind that nobody has acknowledged",
+                StayReason::Incompatible => "whose flow or route is gone, or has other keys, ordering or state",
+                StayReason::Kept => "kept by --keep-runs",
+            };
+            text += &format!("\n  {count} {why}");
+        }
+        text += &format!("\n  to move these: forebay pack drain {from} --to {active}");
+    }
+    text
+}
+
+fn runs_and_timers(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "run or timer" } else { "runs and timers" })
 }

@@ -39,8 +39,8 @@ Examples:
 Exit code 4: the idempotency key was already used for a different signal."#;
 
 pub(super) const CANCEL_HELP: &str = "\
-The pending and later steps of a cancelled run fail, except those with which its flow compensates. Its children are \
-cancelled too. With filters, the unfinished runs of all matching events are cancelled.
+The pending and later steps of a cancelled run fail, except those with which its flow compensates. Any run of a chain \
+stands for the last one, and the unfinished descendants of all its runs are cancelled too. With filters, the unfinished runs of all matching events are cancelled.
 
 Examples:
   forebay run cancel run_019a…
@@ -185,7 +185,8 @@ pub(super) async fn cancel(
     let response = Client::new(&host)?.post(query(format!("/api/v1/runs/{id}/cancel")).as_str()).await?;
     response.print(&host, |run: api::Run| match run.status {
         RunStatus::Cancelling => format!("cancelling {id}: its flow can compensate. To end it at once, add --force\n"),
-        status => format!("{status} {id}\n"),
+        RunStatus::Cancelled => format!("cancelled {id}\n"),
+        status => format!("{id} has ended as {status}; its unfinished descendants are cancelled\n"),
     })
 }
 

@@ -1,5 +1,6 @@
 //! Blobs: response bodies that are kept in the object store, and that flows pass on by reference.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -59,4 +60,12 @@ pub fn unknown_blob(id: BlobId) -> String {
         "{id} does not exist in this tenant and pack. A blob is deleted with the run that received it, and with that \
          run's parents and children"
     )
+}
+
+/// Returns the IDs of blobs that appear as text in `body`, as they do in the JSON form of a blob.
+pub fn mentioned_blobs(body: &[u8]) -> BTreeSet<BlobId> {
+    const PREFIX: &str = "blob_";
+    const ID_BYTES: usize = PREFIX.len() + 32;
+    let text = String::from_utf8_lossy(body);
+    text.match_indices(PREFIX).filter_map(|(start, _)| text.get(start..start + ID_BYTES)?.parse().ok()).collect()
 }

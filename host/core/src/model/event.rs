@@ -36,10 +36,14 @@ pub struct Event {
     pub tenant: TenantName,
     /// Pack that owns the route.
     pub pack: PackName,
-    /// Generation that admitted the event and will process it.
+    /// Generation that admitted the event. Its runs may use another.
     pub generation: GenerationNumber,
     /// Route that received the event.
     pub route: RouteName,
+    /// For a successor, the route, schedule or flow of its chain's first run, whose ordering applies.
+    pub chain_route: Option<RouteName>,
+    /// A digest of what makes it this Event, even if it is stored again after a rewind (STP-14). It is no secret.
+    pub identity: [u8; 32],
     /// Key of the object that the event describes, if the route orders by source.
     pub source_key: Option<String>,
     /// Deduplication key: webhooks with the same key are the same Event.
@@ -65,8 +69,12 @@ impl Event {
     ///
     /// The stored key of a child is its ID, which begins with a time.
     pub fn lasting_key(&self) -> &str {
-        let key = &self.dedup_key;
-        let is_child = key.starts_with("run_") && *key == WorkItemId::from_bytes(*self.id.as_bytes()).to_string();
-        if is_child { &key[key.len() - 2 * self.id.untimed().len()..] } else { key }
+        lasting_key(self.id, &self.dedup_key)
     }
+}
+
+/// Returns the [`Event::lasting_key`] of the Event with this ID and dedup key.
+pub fn lasting_key(id: EventId, key: &str) -> &str {
+    let is_child = key.starts_with("run_") && key == WorkItemId::from_bytes(*id.as_bytes()).to_string();
+    if is_child { &key[key.len() - 2 * id.untimed().len()..] } else { key }
 }

@@ -62,6 +62,8 @@ pub enum FailureClass {
     ReadRejected,
     /// The flow exceeded its maximum age or journal size. Permanent.
     FlowLimit,
+    /// Its host died during several executions in a row.
+    HostCrash,
     /// Internal host error.
     Host,
     /// The execution never started because no capacity became available in time. Not stored, and not counted against
@@ -112,6 +114,7 @@ impl FailureClass {
             | FailureClass::Memory
             | FailureClass::BadOutput
             | FailureClass::FlowLimit
+            | FailureClass::HostCrash
             | FailureClass::InvalidInput
             | FailureClass::NonDeterministic
             | FailureClass::RepeatedWrite

@@ -84,6 +84,18 @@ impl FlowChanges {
         let new_state = self.state.iter().flat_map(|(_, state)| state).map(|state| state.value.len());
         steps.chain(old_state).chain(new_state).chain(self.result.as_ref().map(Bytes::len)).sum::<usize>()
             + self.log.bytes()
+            + self.read_bytes_max() as usize
+    }
+
+    /// Returns how much its steps on records can read, and so add to the journal in the same transaction.
+    fn read_bytes_max(&self) -> u64 {
+        let mut bytes = 0;
+        for effect in self.journal.iter().flat_map(|update| &update.effects) {
+            if let Effect::Records { read_bytes_max, .. } = effect {
+                bytes += read_bytes_max;
+            }
+        }
+        bytes
     }
 }
 

@@ -9,8 +9,14 @@
 //! The stage is derived, not stored, so it cannot become inconsistent. It depends on whether the generation is active,
 //! whether it ever was, and whether unfinished work references it.
 
-use macro_rules_attribute::apply;
+use std::collections::BTreeMap;
 
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::names::RouteName;
+use super::pack::{KeyRule, Manifest, Route};
 use crate::named_enum;
 
 /// Lifecycle stage of a generation.
@@ -35,6 +41,86 @@ impl GenerationStage {
             (false, 0, true) => GenerationStage::Retired,
             (false, 0, false) => GenerationStage::Staged,
         }
+    }
+}
+
+/// What an activation does with the runs and timers that have not started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnstartedRuns {
+    /// They take the active generation, if that is safe.
+    Move,
+    /// They stay where they are until the next activation, and so do their successors.
+    Keep,
+}
+
+/// Why a run or timer does not move to the active generation by itself.
+#[apply(named_enum!)]
+pub enum StayReason {
+    /// It has stored a step, or is executing.
+    Started,
+    /// It is a replay, whose generation has been chosen.
+    Replay,
+    /// It is a child or a child's successor, and its parent's code relies on its input and result.
+    Child,
+    /// It is from before a rewind that nobody has acknowledged, and so may have written already.
+    Rewind,
+    /// The active generation lacks its flow or route, or has other keys, ordering or use of state for that route.
+    Incompatible,
+    /// The activation was asked to move nothing.
+    Kept,
+}
+
+/// The routes, schedules and flows of a generation, each with a description of what its queued runs rely on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryPoints(BTreeMap<RouteName, Value>);
+
+impl EntryPoints {
+    /// Describes the entry points of a manifest.
+    pub fn of(manifest: &Manifest) -> Self {
+        let has_state = manifest.state.is_some();
+        let mut entries = BTreeMap::new();
+        // The route of a signal has no runs.
+        for route in manifest.routes.iter().filter(|route| route.signal.is_none()) {
+            let Route { dedup_key, source_key, event_list, ordering, coalescing, .. } = route;
+            let description = json!({
+                "dedup_key": dedup_key.as_ref().map(describe_key),
+                "source_key": source_key.as_ref().map(describe_key),
+                "is_split": event_list.is_some(),
+                "ordering": ordering,
+                "coalescing": coalescing,
+                "has_state": has_state,
+            });
+            entries.insert(route.path.clone(), json!({"route": description}));
+        }
+        for schedule in &manifest.schedules {
+            entries.insert(schedule.name.clone(), json!({"schedule": {"has_state": has_state}}));
+        }
+        for flow in manifest.all_flows() {
+            entries.insert(flow.clone(), json!("flow"));
+        }
+        Self(entries)
+    }
+
+    /// Returns `true` if there is an entry point with this name.
+    pub fn contains(&self, name: &RouteName) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// Returns `true` if both generations have the entry point `name`, and treat its events alike.
+    pub fn agrees_with(&self, other: &Self, name: &RouteName) -> bool {
+        self.contains(name) && self.0.get(name) == other.0.get(name)
+    }
+}
+
+fn describe_key(rule: &KeyRule) -> Value {
+    match rule {
+        KeyRule::Header(name) => json!({"header": name.as_str()}),
+        KeyRule::Pointer(pointer) => json!({"pointer": pointer}),
+        KeyRule::Pointers(pointers) => json!({"pointers": pointers}),
+        KeyRule::Body => json!("body"),
+        KeyRule::BodyExcept(fields) => json!({"body_except": fields}),
+        KeyRule::Field(name) => json!({"field": name}),
+        KeyRule::First(rules) => json!({"first": Vec::from_iter(rules.iter().map(describe_key))}),
     }
 }
 

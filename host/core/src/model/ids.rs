@@ -45,6 +45,13 @@ macro_rules! identifier {
                 &self.as_bytes()[TIMESTAMP_BYTES..]
             }
 
+            /// Returns the time with which the ID was created.
+            pub fn time(&self) -> Timestamp {
+                let mut millis = [0; 8];
+                millis[8 - TIMESTAMP_BYTES..].copy_from_slice(&self.as_bytes()[..TIMESTAMP_BYTES]);
+                Timestamp::from_millis(i64::from_be_bytes(millis))
+            }
+
             /// Creates an ID from its storage form.
             pub const fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(Uuid::from_bytes(bytes))

@@ -4,6 +4,7 @@
 //! host. It gets its *position* and its clocks only when an execution hands it to the flow, and these are stored with the
 //! first thing that can depend on it: a later step, or the result of the run. [`Cursor`] makes these decisions.
 
+mod amendments;
 mod cursor;
 mod open;
 #[cfg(test)]
@@ -18,7 +19,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use self::cursor::{Cursor, Next, Origin, StartError};
+pub use self::amendments::{Amendments, DeferredSteps, KeyChoice, StartTimes};
+pub use self::cursor::{Cursor, JournalPrefix, Next, Origin, StartError};
 pub use self::timer::HELD;
 pub use self::turn::TURN_STEPS_MIN;
 use super::header::Header;
@@ -60,6 +62,8 @@ pub struct JournalHead {
     pub handled: u32,
     /// The last step that a replay must not repeat, unless the operator allows it. Only known while `input` is `None`.
     pub last_write: Option<u32>,
+    /// What drains and replays have changed.
+    pub amendments: Amendments,
     /// The first page of steps.
     pub steps: Vec<StepEntry>,
 }
@@ -134,6 +138,8 @@ pub struct StepEntry {
     pub is_write: bool,
     /// See [`Step::is_shielded`].
     pub is_shielded: bool,
+    /// See [`Step::inherited`].
+    pub inherited: bool,
     /// See [`Operation::digest`].
     pub digest: [u8; 32],
     /// `None` while the step is outstanding.
@@ -177,6 +183,8 @@ pub struct JournalUpdate {
     pub truncate: Option<u32>,
     /// Steps to insert or replace.
     pub steps: Vec<Step>,
+    /// The inherited steps that later updates will replace.
+    pub deferred: DeferredSteps,
     /// New receptions of other steps, by number.
     pub receptions: Vec<(u32, Option<Reception>)>,
     /// What the new steps do besides sending messages, followed by the withdrawals.
@@ -214,6 +222,8 @@ pub enum Effect {
         replay_id: WorkItemId,
         /// What to start.
         child: ChildRun,
+        /// Whether it is a compensation, which only a forced cancellation of its ancestors ends.
+        is_shielded: bool,
         /// The bounds of the family.
         limits: FamilyLimits,
         /// The span that started it.
@@ -246,6 +256,8 @@ pub enum Effect {
         call: Bytes,
         /// Maximum size of the response.
         bytes_max: u64,
+        /// How much of that this call can read.
+        read_bytes_max: u64,
     },
 }
 
@@ -320,6 +332,7 @@ impl Step {
             kind: self.operation.kind(),
             is_write: self.operation.is_write(),
             is_shielded: self.is_shielded,
+            inherited: self.inherited,
             digest: self.operation.digest(),
             finished: self
                 .finished

@@ -29,8 +29,10 @@ pub struct RunKeys(pub [u8; 32]);
 /// Something that a run sends, told apart from its identical predecessors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Occurrence {
-    digest: [u8; 32],
-    earlier: u32,
+    /// The digest of what is sent.
+    pub digest: [u8; 32],
+    /// How often the run has sent the same before.
+    pub earlier: u32,
 }
 
 /// Counts how often a run has sent each thing. The limits on its steps and output bound the size.

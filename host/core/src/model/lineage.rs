@@ -1,5 +1,7 @@
 //! A child run's place in its family, and the rules for starting further children (CHD-2, CHD-3).
 
+use std::ops::Range;
+
 use sha2::{Digest, Sha256};
 
 use super::ids::WorkItemId;
@@ -9,7 +11,7 @@ use super::step::{ChildRun, Relation, StepError, StepErrorKind};
 /// What a run needs to know about its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lineage {
-    /// The ancestor that has no parent. It counts the runs of the whole family.
+    /// The nearest ancestor that is no child. It counts all the children that it and its descendants start.
     pub root: WorkItemId,
     /// Number of ancestors.
     depth: u32,
@@ -19,6 +21,44 @@ pub struct Lineage {
 
 type SourceDigest = [u8; 16];
 
+/// The chains from which a run descends, from the root of its family down. A chain has the ID of its first run.
+///
+/// It is stored as one key, so the descendants of a chain are a range of an index, even if the runs in between have been
+/// deleted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Ancestry(Vec<WorkItemId>);
+
+impl Ancestry {
+    /// Returns the ancestry of the children of `chain`, which has this one.
+    pub fn below(&self, chain: WorkItemId) -> Self {
+        Self([&self.0[..], &[chain]].concat())
+    }
+
+    /// Returns the chains, from the root down.
+    pub fn chains(&self) -> &[WorkItemId] {
+        &self.0
+    }
+
+    /// Returns the form that [`Self::decode`] reads.
+    pub fn encode(&self) -> Vec<u8> {
+        self.0.iter().flat_map(|chain| *chain.as_bytes()).collect()
+    }
+
+    /// Returns `None` if `bytes` is malformed.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (chains, []) = bytes.as_chunks() else { return None };
+        Some(Self(chains.iter().copied().map(WorkItemId::from_bytes).collect()))
+    }
+
+    /// Returns the range of the encoded ancestries that begin with this one.
+    pub fn key_range(&self) -> Range<Vec<u8>> {
+        let start = self.encode();
+        // An ID begins with a time, whose first byte is far below this.
+        let end = [&start[..], &[u8::MAX]].concat();
+        start..end
+    }
+}
+
 /// The bounds of a family of runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FamilyLimits {
@@ -26,6 +66,25 @@ pub struct FamilyLimits {
     pub depth: u32,
     /// See [`GuestLimits::children`].
     pub children: u32,
+}
+
+impl FamilyLimits {
+    /// Checks that a family with this many unfinished descendants may get another.
+    ///
+    /// # Errors
+    ///
+    /// The error with which the step that would start it ends.
+    pub fn check_live(self, descendants: u32) -> Result<(), StepError> {
+        if descendants < self.children {
+            return Ok(());
+        }
+        let message = format!(
+            "the family already has {} unfinished children, including those of earlier runs of its chains: let some \
+             end, or raise `limits.children`",
+            self.children
+        );
+        Err(StepError { kind: StepErrorKind::Refused, message })
+    }
 }
 
 impl From<&GuestLimits> for FamilyLimits {

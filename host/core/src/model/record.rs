@@ -173,3 +173,13 @@ pub fn decide_writes(
     let changes = writes.into_iter().map(|write| (write.key, write.value.map(record))).collect();
     (StepResponse::ok(json!({ "version": version }).to_string()), changes)
 }
+
+/// Returns how many bytes the [`RecordCall`] with this JSON can read, if its response may have `response_bytes_max`.
+pub fn read_bytes_max(call: &[u8], response_bytes_max: u64) -> u64 {
+    let records = match serde_json::from_slice(call) {
+        Ok(RecordCall::Get(keys)) => keys.len() as u64,
+        Ok(RecordCall::List { limit, .. }) => u64::from(limit),
+        Ok(RecordCall::Write(_)) | Err(_) => 0,
+    };
+    response_bytes_max.min(records * VALUE_BYTES_MAX)
+}

@@ -9,8 +9,8 @@ use parking_lot::RwLock;
 
 use super::change_log::ChangeLog;
 use super::names::{DestinationName, PackName, TenantName};
+use super::origin::RunOrigin;
 use super::storage::{QuotaLevel, StorageQuota};
-use super::work_item::WorkType;
 use crate::named_enum;
 
 /// Lifecycle state of a tenant.
@@ -71,6 +71,7 @@ struct State {
     /// The tenants whose last measured level was not [`QuotaLevel::Ok`].
     levels: BTreeMap<TenantName, QuotaLevel>,
     is_on_hold: bool,
+    seed_key: u32,
 }
 
 impl TenantDirectory {
@@ -141,14 +142,35 @@ impl TenantDirectory {
         self.0.read().by_state[TenantState::Disabled as usize].contains(tenant)
     }
 
-    /// Returns `true` if the tenant's runs of `work_type` must wait: it is held, disabled or far over its quota.
-    pub fn holds_runs(&self, tenant: &TenantName, work_type: WorkType) -> bool {
-        let from = match work_type {
-            // A timer can set another, without end.
-            WorkType::WorkflowActionApply => QuotaLevel::Overrun,
-            WorkType::ConnectorEvent => QuotaLevel::Runaway,
+    /// Returns `true` if the tenant's runs of this pack and origin must wait: the tenant is on hold, disabled or far over
+    /// its quota, or no longer has the pack.
+    pub fn holds_runs(&self, tenant: &TenantName, pack: &PackName, origin: RunOrigin) -> bool {
+        let level = self.level(tenant);
+        let is_origin_held = match origin {
+            // Each of these can cause another without end. The timeline holds the timers of a suspended tenant.
+            RunOrigin::Timer => level >= QuotaLevel::Overrun,
+            RunOrigin::Successor => level >= QuotaLevel::Overrun || self.is_held(tenant),
+            RunOrigin::Route
+            | RunOrigin::App
+            | RunOrigin::Api
+            | RunOrigin::Schedule
+            | RunOrigin::Child
+            | RunOrigin::Connection
+            | RunOrigin::Replay => level >= QuotaLevel::Runaway,
         };
-        self.is_on_hold() || self.is_disabled(tenant) || self.level(tenant) >= from
+        let has_lost_pack = self.get(tenant).and_then(|tenant| tenant.packs).is_some_and(|packs| !packs.contains(pack));
+        is_origin_held || has_lost_pack || self.is_on_hold() || self.is_disabled(tenant)
+    }
+
+    /// Returns the number of the key from which the seeds of new runs derive. The first has the number 1.
+    pub fn seed_key(&self) -> u32 {
+        self.0.read().seed_key.max(1)
+    }
+
+    /// Records that the seed key with this number is stored.
+    pub fn add_seed_key(&self, number: u32) {
+        let mut state = self.0.write();
+        state.seed_key = state.seed_key.max(number);
     }
 
     /// Returns the limits that apply to the tenant. A configured tenant is the operator's own, and has no default.

@@ -30,6 +30,13 @@ use super::retry::RetryPolicy;
 use super::time::Timestamp;
 use crate::named_enum;
 
+/// After this many consecutive executions during which its host died, a run may be the cause. Only one such run executes
+/// at a time, so that the next crash counts against no other (CLM-14).
+pub const SUSPECT_CRASHES: u32 = 2;
+
+/// After this many, the run fails without being executed again.
+pub const CRASHES_MAX: u32 = 5;
+
 /// Kind of execution.
 #[apply(named_enum!)]
 pub enum WorkType {
@@ -127,6 +134,10 @@ pub struct ClaimedWorkItem {
     pub attempt: u32,
     /// Failures counted against the budget so far.
     pub failures: u32,
+    /// Number of consecutive executions before this one that ended with an expired lease.
+    pub crashes: u32,
+    /// Number of the key from which its seed derives.
+    pub seed_key: u32,
     /// Whether this claim took over an expired lease.
     pub reclaimed: bool,
     /// Whether the item replays another one, in which case its messages are emitted again.

@@ -134,6 +134,7 @@ impl ReadCallError {
             | FailureClass::NonDeterministic
             | FailureClass::RepeatedWrite
             | FailureClass::FlowLimit
+            | FailureClass::HostCrash
             | FailureClass::BadOutput => SuspectedCause::Key,
             FailureClass::Retry { delay: Some(_) }
             | FailureClass::Deadline

@@ -279,7 +279,11 @@ async fn failed_replay_waits_for_steps_that_it_has_not_reached() {
     env.claim(&a).await;
     assert!(env.respond(&a, 0, "a").await);
     assert!(!env.respond(&b, 1, "b").await);
-    env.harness.raw_connection().await.execute("UPDATE step SET digest = zeroblob(32) WHERE number = 0").await;
+    env.harness
+        .raw_connection()
+        .await
+        .execute("UPDATE step SET digest = zeroblob(32), path = '/other' WHERE number = 0")
+        .await;
     env.claim(&b).await;
     assert_eq!(env.progress().await.0, WorkState::Waiting);
     assert!(!env.respond(&b, 2, "c").await);

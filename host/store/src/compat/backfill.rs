@@ -3,6 +3,7 @@
 use forebay_core::compat::LegacyStatus;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, RouteName};
+use forebay_core::model::pack::Coalescing;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::Env;
@@ -12,8 +13,8 @@ use super::ownership::{self, Finished, SET_MIRROR};
 use crate::StoreError;
 use crate::handles::Cutovers;
 use crate::transaction::{Scope, Transaction};
+use crate::work::create::{EventOrdering, NewRun, Origin, create_runs};
 use crate::work::lane::Lanes;
-use crate::work::materialize::{PlannedWorkItem, store_work_items};
 use crate::work::ordinal::{WORK_TYPE, item_ordinal};
 
 /// Maximum number of Events per transaction.
@@ -43,7 +44,7 @@ struct Mirror {
     /// The Event's time of admission and ordinal. Ordinals alone are not ordered across hosts.
     position: (Timestamp, i64),
     status: LegacyStatus,
-    item: PlannedWorkItem,
+    item: NewRun,
 }
 
 impl Cutovers<'_> {
@@ -90,15 +91,20 @@ pub(super) async fn create(
     for Mirror { position: (_, ordinal), status, mut item } in rows {
         if status.work_state().is_terminal() {
             // A finished Event joins no lane.
-            item = PlannedWorkItem { source_key: None, route_lane: None, projection: None, ..item };
-            finished.push(Finished { item: item.ordinal, scope: scope.clone(), state: WorkState::Ready, status });
+            item.ordering = EventOrdering { source_key: None, in_route_lane: false, ..item.ordering };
+            finished.push(Finished {
+                item: item_ordinal(ordinal, WORK_TYPE),
+                scope: scope.clone(),
+                state: WorkState::Ready,
+                status,
+            });
         } else {
             unfinished.push(ordinal);
         }
         items.push(item);
     }
     tx.connection.buffer(unfinished.into_iter().map(|ordinal| query!(SET_MIRROR, ordinal, mirror = "open")));
-    store_work_items(tx, Lanes::default(), items).await?;
+    create_runs(tx, Lanes::default(), items).await?;
     ownership::converge(tx, finished, env.now()).await
 }
 
@@ -110,21 +116,26 @@ fn decode(row: &Row, scope: &Scope, env: &Env) -> Result<Option<Mirror>, SqlErro
     let ordinal = row.get("ordinal")?;
     let id: String = row.get("id")?;
     let route: RouteName = row.get("route")?;
-    let item = PlannedWorkItem {
-        ordinal: item_ordinal(ordinal, WORK_TYPE),
+    let coalescing = match (row.get::<bool>("is_projected")?, row.get::<Option<RouteName>>("coalesces")?) {
+        (true, _) => Coalescing::SourceProjection,
+        (false, Some(_)) => Coalescing::LatestBySource,
+        (false, None) => Coalescing::None,
+    };
+    let item = NewRun {
+        event_ordinal: ordinal,
         id: WorkItemId::new(env.now(), env.id_entropy()),
         event_id: id.parse().map_err(|_| corrupt("id", &id))?,
         tenant: row.get("tenant")?,
         scope: scope.clone(),
-        source_key: row.get("source_key")?,
-        route_lane: row.get::<bool>("in_route_lane")?.then(|| route.clone()),
         queue_class: row.get("queue_class")?,
-        coalesces: row.get("coalesces")?,
-        projection: row.get::<bool>("is_projected")?.then_some(route),
+        ordering: EventOrdering {
+            route,
+            source_key: row.get("source_key")?,
+            in_route_lane: row.get("in_route_lane")?,
+            coalescing,
+        },
+        origin: Origin::Route { is_mirror: true },
         created_at: env.now(),
-        replay_of: None,
-        action: None,
-        is_mirror: true,
     };
     Ok(Some(Mirror { position: (row.get("received_at")?, ordinal), status: row.get("status")?, item }))
 }

@@ -6,11 +6,10 @@ use bytes::Bytes;
 use forebay_core::compat::ExecutionMode;
 use forebay_core::model::header::Header;
 use forebay_core::model::names::PackName;
-use forebay_core::model::pack::Ordering;
+use forebay_core::model::pack::{Coalescing, Ordering};
 use forebay_sql::{Connection, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, query};
 
-use crate::work::projection::{lane_key, projection};
-use crate::work::supersede::coalesces;
+use crate::work::projection::lane_key;
 use crate::{NewEvent, Webhook, WebhookKind};
 
 const LOCK_MODES: &str = "
@@ -44,7 +43,10 @@ impl Offers {
     }
 
     pub(crate) fn mode(&self, webhook: &Webhook) -> ExecutionMode {
-        self.modes.get(&webhook.pack).filter(|_| webhook.kind == WebhookKind::Provider).copied().unwrap_or_default()
+        match (&webhook.kind, self.modes.get(&webhook.pack)) {
+            (WebhookKind::Provider | WebhookKind::App, Some(mode)) => *mode,
+            _ => Default::default(),
+        }
     }
 
     /// Offers a new Event to legacy workers if its pack's mode calls for that.
@@ -55,7 +57,7 @@ impl Offers {
             return;
         }
         let source_key = event.source_key.as_deref();
-        let projected_source = projection(*coalescing, route, source_key).and(source_key);
+        let projected_source = if *coalescing == Coalescing::SourceProjection { source_key } else { None };
         self.inserts.push(query!(
             INSERT,
             ordinal,
@@ -70,7 +72,7 @@ impl Offers {
             mirror = if mode.creates_work_items() { "open" } else { "none" },
             queue_class = event.queue_class,
             in_route_lane = webhook.ordering == Ordering::Route,
-            coalesces = coalesces(*coalescing, route).as_ref(),
+            coalesces = (*coalescing == Coalescing::LatestBySource).then_some(route),
             projection_lane = projected_source.map(|source| lane_key(tenant, pack, route, source).key),
             content_type = webhook.content_type.as_str(),
             headers = to_json(&webhook.headers),

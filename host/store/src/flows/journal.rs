@@ -3,36 +3,34 @@
 //! A step that has a message keeps its own copy of the request, because the message may be deleted before the WorkItem.
 //! `work_item.journal_bytes` is nonzero exactly if the item has steps, so a claim reveals whether to load them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::blob::Blob;
-use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{
-    Finished, HELD, JournalHead, JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception, RecordedInput, Step,
-    StepEntry, StepOutcome, outcome_bytes,
+    Amendments, Finished, HELD, JournalHead, JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception,
+    RecordedInput, Step, StepEntry, StepOutcome, outcome_bytes,
 };
 use forebay_core::model::message::NewMessage;
-use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::step::{ChildRun, Operation, Relation, StepError, StepKind, StepRequest, StepResponse};
-use forebay_core::model::storage::Usage;
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query};
 
+use super::FlowQuery;
 use crate::StoreError;
 use crate::handles::Journals;
 use crate::sharding::ShardId;
 use crate::transaction::Transaction;
 
-const STEPS: &str = "
+pub(crate) const STEPS: &str = "
     SELECT number, retries, inherited, started_after, completion, received_at, elapsed_ms, message_id, idempotency_key,
         kind, is_shielded, started_at, sent_at, target,
         method, path, delay_ms, due_at, answer_status, content_type, request_headers, request_body, report_uncertain,
@@ -42,7 +40,7 @@ const STEPS: &str = "
 
 pub(crate) const ENTRIES: &str = "
     SELECT work_item_id, number, completion, received_at, elapsed_ms, message_id, idempotency_key, kind, is_write,
-        is_shielded, digest, finished_at, sent_at, outcome_bytes, error_kind, error, status, blob_id, blob_bytes,
+        is_shielded, inherited, digest, finished_at, sent_at, outcome_bytes, error_kind, error, status, blob_id, blob_bytes,
         redirected_to, signal_event.expire_at AS signal_expire_at, signal_event.ordinal AS signal_ordinal,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
@@ -56,15 +54,16 @@ const ATTEMPTS: &str = "
     FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :id AND step.number = :number
     LEFT JOIN message ON message.id = step.message_id";
 
-const OUTSTANDING: &str = "
-    SELECT number FROM step WHERE work_item_id = :id AND number >= :start AND finished_at IS NULL ORDER BY number";
+const CHANGED: &str = "
+    SELECT number, retries FROM step {indexed_by:step_changes} WHERE work_item_id = :id AND changed_epoch >= :epoch";
 
 const WAITING: &str = "SELECT id FROM work_item WHERE id = :id AND state = {waiting}";
 
 /// `last_write` follows [`StepEntry::has_written`].
 pub(crate) const HEADS: &str = "
     SELECT work_item.id, work_item.began_at, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
-        work_item_read.bytes, work_item_read.records,
+        work_item_read.bytes, work_item_read.records, work_item.same_writes_below, work_item.uncopied_step,
+        flow_input.deferrals, flow_input.start_times,
         CASE WHEN flow_input.started_at IS NULL THEN (
             SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND step.status < 400)
         END AS handled,
@@ -77,15 +76,11 @@ pub(crate) const HEADS: &str = "
 
 /// The subqueries for `handled` and `last_write` are those of [`HEADS`].
 const REPLAY_BASIS: &str = "
-    SELECT cancellation,
+    SELECT
         (SELECT max(started_after) FROM step
             WHERE step.work_item_id = work_item.id AND number < :end AND step.status < 400) AS handled,
         (SELECT max(number) FROM step
-            WHERE step.work_item_id = work_item.id AND number < :end AND {has_written}) AS last_write,
-        EXISTS (
-            SELECT 1 FROM step
-            WHERE step.work_item_id = work_item.id AND kind = {step_request} AND step.finished_at IS NULL AND inherited = 0
-        ) AS has_open_request
+            WHERE step.work_item_id = work_item.id AND number < :end AND {has_written}) AS last_write
     FROM work_item WHERE id = :id";
 
 const INSERT_STEP: &str = "
@@ -102,35 +97,25 @@ pub(crate) const RECORD: &str = "
         elapsed_ms = :elapsed_ms, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
         error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
         response_headers = :response_headers, response_body = :response_body, shard = NULL, expire_at = NULL,
-        response_max = NULL, blob_max = NULL, call_options = NULL, traceparent = NULL
+        response_max = NULL, blob_max = NULL, call_options = NULL, traceparent = NULL, changed_epoch = {changed_epoch}
     FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
 
 /// A position without an outcome would make every replay diverge, so the transaction fails instead.
 pub(crate) const SET_POSITION: &str = "
-    UPDATE step {index:PRIMARY} SET completion = :completion, received_at = :received_at, elapsed_ms = :elapsed_ms
+    UPDATE step {index:PRIMARY}
+    SET completion = :completion, received_at = :received_at, elapsed_ms = :elapsed_ms, changed_epoch = {changed_epoch}
     FROM {batch} WHERE (work_item_id = :id AND number = :number) AND finished_at IS NOT NULL";
 
 const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 
-const SET_INHERITED: &str = "
-    UPDATE work_item {index:work_item_id}
-    SET journal_bytes = :bytes, has_timers = :has_timers, inherited_steps = :steps, began_at = :began_at
-    FROM {batch} WHERE id = :id";
+pub(crate) const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
 
-const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
+const SET_DEFERRALS: &str = "UPDATE flow_input SET deferrals = :deferrals WHERE work_item_id = :id";
 
-const INHERIT: &str = "
-    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, received_at, elapsed_ms,
-        digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
-        request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct)
-    SELECT :child, number, 0, 1, started_after, completion, received_at, elapsed_ms,
-        digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
-        request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct
-    FROM step AS parent WHERE parent.work_item_id = :parent AND parent.number < :steps";
+const MARK_CHANGED: &str =
+    "UPDATE step SET changed_epoch = {changed_epoch} WHERE work_item_id = :id AND number = :number";
 
 /// The new steps that are attempted directly, by the ID of the message that they do not need.
 pub(crate) type Admissions = HashMap<MessageId, DirectAdmission>;
@@ -149,14 +134,11 @@ pub struct ReplayBasis {
     pub handled: u32,
     /// See [`JournalHead::last_write`].
     pub last_write: Option<u32>,
-    /// Whether the run has no request outstanding, and is not being cancelled.
-    pub is_settled: bool,
 }
 
 from_row!(|row| ReplayBasis {
     handled: row.get::<Option<u32>>("handled")?.unwrap_or(0),
     last_write: row.get("last_write")?,
-    is_settled: !row.get::<bool>("has_open_request")? && row.get::<Cancellation>("cancellation")? == Cancellation::None,
 });
 
 impl Journals<'_> {
@@ -167,11 +149,8 @@ impl Journals<'_> {
 
     /// Returns the head of a WorkItem's journal, which is empty if the item recorded nothing or does not exist.
     pub async fn head(self, id: WorkItemId) -> Result<JournalHead, StoreError> {
-        let mut pooled = self.store.read_connection().await?;
-        let mut connection = pooled.connection();
-        let mut reads = ReadBatch::default();
-        let heads = HeadReads::push(&mut reads, vec![id]);
-        Ok(heads.decode(&reads.fetch(&mut connection).await?)?.remove(&id).unwrap_or_default())
+        let query = FlowQuery { journals: vec![id], ..FlowQuery::default() };
+        Ok(self.load_flows(query, Timestamp::default()).await?.journals.remove(&id).unwrap_or_default())
     }
 
     /// Returns the entries of the steps `numbers`, and the page that begins at step `start`. Takes one round trip.
@@ -196,9 +175,19 @@ impl Journals<'_> {
         Ok((results.read(selected)?, page))
     }
 
-    /// Returns the numbers of the steps from `start` on that have no outcome, in order.
-    pub async fn outstanding_steps(self, id: WorkItemId, start: u32) -> Result<Vec<u32>, StoreError> {
-        self.store.query_all(query!(OUTSTANDING, id, start)).await
+    /// Returns the steps beyond the first page that have got an outcome or a position since the run was claimed with
+    /// `epoch`. Returns `None` if a step has been sent again since, which may have deleted others.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn changed_steps(self, id: WorkItemId, epoch: u32) -> Result<Option<BTreeSet<u32>>, StoreError> {
+        let changed: Vec<(u32, u32)> =
+            self.store.query(query!(CHANGED, id, epoch)).await?.all(columns!(number, retries))?;
+        if changed.iter().any(|(_, retries)| *retries > 0) {
+            return Ok(None);
+        }
+        Ok(Some(changed.into_iter().map(|(number, _)| number).collect()))
     }
 
     /// Returns the latest start of the attempts of a run's requests `numbers`, or [`HELD`] if any is not in flight.
@@ -243,6 +232,13 @@ impl HeadReads {
         Self { heads, pages: reads.add(ids.iter().map(|&id| page(id, 0))) }
     }
 
+    /// Returns the replays whose inherited steps have yet to be copied.
+    pub(super) fn incomplete(&self, results: &ReadResults) -> Result<Vec<WorkItemId>, SqlError> {
+        let heads: Vec<(WorkItemId, Option<u32>)> =
+            results.read_with(self.heads.clone(), columns!(id, uncopied_step))?;
+        Ok(heads.into_iter().filter(|(_, uncopied)| uncopied.is_some()).map(|(id, _)| id).collect())
+    }
+
     pub(super) fn decode(self, results: &ReadResults) -> Result<HashMap<WorkItemId, JournalHead>, SqlError> {
         let mut heads: HashMap<_, _> = results.read_with(self.heads, decode_head)?.into_iter().collect();
         let mut entries: Vec<(WorkItemId, StepEntry)> = results.read_with(self.pages, columns!(work_item_id, entry))?;
@@ -265,7 +261,13 @@ pub(super) fn write(
 ) {
     let mut steps = Vec::new();
     let mut receptions = BTreeMap::new();
+    let mut afterwards = Vec::new();
     for (id, update) in updates {
+        if !update.deferred.0.is_empty() {
+            afterwards.push(query!(SET_DEFERRALS, id, deferrals = serde_json::json!(update.deferred).to_string()));
+        }
+        let retries = update.steps.iter().filter(|step| step.retries > 0);
+        afterwards.extend(retries.map(|step| query!(MARK_CHANGED, id, number = step.number)));
         tx.connection.buffer(update.truncate.map(|length| query!(TRUNCATE, id, length)));
         // Only a retry, or a step that takes the place of an inherited one, can have a row already.
         let replacing = update.steps.iter().filter(|step| step.retries > 0 || update.truncate.is_some());
@@ -284,29 +286,7 @@ pub(super) fn write(
         query!(SET_POSITION, id, number, completion, received_at, elapsed_ms)
     }));
     tx.connection.buffer(steps);
-}
-
-/// A replay that starts with the steps of its locked parent.
-pub(crate) struct Inheritance {
-    pub(crate) tenant: TenantName,
-    pub(crate) parent: WorkItemId,
-    pub(crate) child: WorkItemId,
-    /// It takes over the steps below this number.
-    pub(crate) steps: u32,
-    /// The size of the parent's whole journal. The replay's first suspension corrects it.
-    pub(crate) bytes: u64,
-    pub(crate) has_timers: bool,
-    pub(crate) began_at: Option<Timestamp>,
-}
-
-/// Copies the steps of parents to their children, which must already be inserted.
-pub(crate) fn inherit(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
-    replays.iter().for_each(|replay| tx.usage.add(&replay.tenant, Usage::bytes(replay.bytes)));
-    tx.connection
-        .buffer(replays.iter().map(|&Inheritance { parent, child, steps, .. }| query!(INHERIT, parent, child, steps)));
-    tx.connection.buffer(replays.iter().map(|&Inheritance { child, steps, bytes, has_timers, began_at, .. }| {
-        query!(SET_INHERITED, id = child, steps, bytes, has_timers, began_at)
-    }));
+    tx.connection.buffer(afterwards);
 }
 
 /// Returns the size of the state and settings that a flow saw.
@@ -342,7 +322,12 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), SqlError> {
     let handled = row.get::<Option<u32>>("handled")?.unwrap_or(0);
     let began_at = row.get("began_at")?;
     let last_write = row.get("last_write")?;
-    Ok((row.get("id")?, JournalHead { input, began_at, readings, handled, last_write, steps: Vec::new() }))
+    let amendments = Amendments {
+        same_writes_below: row.get("same_writes_below")?,
+        deferred: row.get::<Option<_>>("deferrals")?.unwrap_or_default(),
+        start_times: row.get("start_times")?,
+    };
+    Ok((row.get("id")?, JournalHead { input, began_at, readings, handled, last_write, amendments, steps: Vec::new() }))
 }
 
 fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, step: Step) -> Query {
@@ -592,6 +577,7 @@ from_row!(|row| StepEntry {
     kind,
     is_write,
     is_shielded,
+    inherited,
     digest,
     finished: decode_finished(row)?,
 });

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use forebay_core::model::cancellation::Cancellation;
-use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, outcome_bytes, timer_outcome};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::step::StepKind;
@@ -25,6 +25,7 @@ use forebay_sql::{ReadBatch, SqlError, columns, database_now, query, row_struct}
 
 use super::journal::FinishedStep;
 use crate::StoreError;
+use crate::blobs::references;
 use crate::handles::Journals;
 use crate::transaction::{Scope, Transaction};
 
@@ -39,7 +40,7 @@ pub(crate) struct EndedTimer {
 }
 
 const LOCK_ITEM: &str = "
-    SELECT id, tenant, pack, work_type, generation, state, cancellation
+    SELECT id, event_id, tenant, pack, work_type, generation, state, cancellation
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
 pub(crate) const OUTSTANDING: &str = "
@@ -67,6 +68,7 @@ const DELETE_WAIT: &str = "DELETE FROM signal_wait WHERE work_item_id = :run AND
 
 row_struct! {
     struct LockedRun {
+        event_id: EventId,
         tenant: TenantName,
         scope: Scope,
         state: WorkState,
@@ -128,10 +130,14 @@ pub(crate) async fn finish_messages(
 ) -> Result<(), SqlError> {
     let key = |timer: &EndedTimer| (timer.step.work_item, timer.step.number);
     let runs = finished.iter().map(|step| step.work_item).collect();
-    let mut open = OpenSteps::lock_with(tx, runs, timers.iter().map(key).collect()).await?;
+    let open = OpenSteps::lock_with(tx, runs, timers.iter().map(key).collect()).await?;
     let mut waits = Vec::new();
     for timer in timers {
-        let Some(OpenStep { kind, .. }) = open.steps.remove(&key(&timer)) else { continue };
+        let Some(&OpenStep { kind, message_id }) = open.steps.get(&key(&timer)) else { continue };
+        // After a drain, another step can have the number of the one that this timer was for.
+        if message_id != timer.step.message {
+            continue;
+        }
         waits.extend((kind == StepKind::Wait).then(|| key(&timer)));
         finished.push(if timer.has_fired {
             FinishedStep { outcome: timer_outcome(kind), ..timer.step }
@@ -195,6 +201,11 @@ impl OpenSteps {
         for (key @ (work_item, number), outcome) in outcomes {
             let Some(OpenStep { kind, message_id }) = self.steps.remove(&key) else { continue };
             waits.extend((kind == StepKind::Wait).then_some(key));
+            if let (StepKind::Call | StepKind::Wait, Ok(response), Some(run)) =
+                (kind, &outcome, self.runs.get(&work_item))
+            {
+                references::add(tx, run.event_id.as_bytes(), &run.tenant, &response.body).await?;
+            }
             timers.extend(kind.has_timer().then_some(message_id));
             finished.push(FinishedStep { work_item, number, message: message_id, outcome, sent_at: None, at: now });
         }

@@ -20,11 +20,9 @@ use super::transaction::in_transaction;
 use crate::StoreError;
 use crate::transaction::authority::Authority;
 use crate::transaction::{Scope, Transaction};
+use crate::work::create::{EventOrdering, NewRun, Origin, create_runs};
 use crate::work::lane::Lanes;
-use crate::work::materialize::{PlannedWorkItem, store_work_items};
-use crate::work::ordinal::{WORK_TYPE, item_ordinal};
-use crate::work::projection::projection;
-use crate::work::supersede::coalesces;
+use crate::work::ordinal::WORK_TYPE;
 
 /// Maximum number of Event ids listed in a [`CoverageGap`]. The count is not limited.
 pub(crate) const GAP_EVENTS_SHOWN_MAX: usize = 20;
@@ -217,7 +215,7 @@ async fn repair_batch(
         event.into_work_item(now, env, rules)
     };
     let items = current.into_iter().map(to_work_item).collect();
-    store_work_items(tx, Lanes::default(), items).await?;
+    create_runs(tx, Lanes::default(), items).await?;
     tx.write_counters();
     Ok(CoverageRepair { repaired: repaired as u64, skipped: (total - repaired) as u64 })
 }
@@ -255,24 +253,19 @@ impl RulesCache<'_> {
 }
 
 impl UncoveredEvent {
-    fn into_work_item(self, now: Timestamp, env: &Env, rules: Option<RouteRules>) -> PlannedWorkItem {
+    fn into_work_item(self, now: Timestamp, env: &Env, rules: Option<RouteRules>) -> NewRun {
         let coalescing = rules.map_or(Coalescing::None, |rules| rules.coalescing);
-        let projection = projection(coalescing, &self.route, self.source_key.as_deref());
-        PlannedWorkItem {
-            ordinal: item_ordinal(self.ordinal, WORK_TYPE),
+        let Self { route, source_key, in_route_lane, is_mirror, .. } = self;
+        NewRun {
             id: WorkItemId::new(now, env.id_entropy()),
             event_id: self.id,
+            event_ordinal: self.ordinal,
             tenant: self.tenant,
             scope: self.scope,
-            source_key: self.source_key,
-            route_lane: self.in_route_lane.then(|| self.route.clone()),
             queue_class: rules.map_or(QueueClass::Default, |rules| rules.queue_class),
-            coalesces: coalesces(coalescing, &self.route),
-            projection,
+            ordering: EventOrdering { route, source_key, in_route_lane, coalescing },
+            origin: Origin::Route { is_mirror },
             created_at: now,
-            replay_of: None,
-            action: None,
-            is_mirror: self.is_mirror,
         }
     }
 }

@@ -155,8 +155,9 @@ const WRITES: [&str; 5] = [
     "UPDATE work_item SET epoch = epoch WHERE ordinal IS NULL",
     "UPDATE lane SET head = head WHERE id IS NULL",
     "UPDATE work_item_counter SET count = count WHERE pack IS NULL",
-    "INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, payload_digest, body_bytes)
-    SELECT ordinal, id, receipt, tenant, route, dedup_key, payload_digest, body_bytes FROM event WHERE ordinal IS NULL",
+    "INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, payload_digest, identity_hash, body_bytes)
+    SELECT ordinal, id, receipt, tenant, route, dedup_key, payload_digest, identity_hash, body_bytes
+    FROM event WHERE ordinal IS NULL",
     "INSERT INTO work_item_counter (pack, work_type, generation, state, conclusion, stripe, count)
     SELECT pack, work_type, generation, state, conclusion, stripe, count FROM work_item_counter WHERE pack IS NULL",
 ];

@@ -5,14 +5,14 @@
 //!   uncertain and can always be retried.
 //! - An action is handed off as exactly one WorkItem. The compare-and-swap on the message ensures this, backed by a
 //!   unique index.
-//! - An action runs on the generation that emitted it, unless an operator has drained that generation.
+//! - An action has the generation that emitted it, until an activation or a drain moves it (GEN-1).
 //! - Its WorkItem joins the lane of its Event's source, where no later event can supersede it.
 
 use std::collections::{BTreeMap, HashMap};
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::DueAction;
-use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
@@ -23,10 +23,9 @@ use sha2::{Digest, Sha256};
 use super::bodies;
 use crate::StoreError;
 use crate::handles::Messages;
-use crate::transaction::{Scope, Transaction, check_row_count};
+use crate::transaction::{Scope, Transaction};
+use crate::work::create::{EventOrdering, NewRun, Origin, create_runs};
 use crate::work::lane::Lanes;
-use crate::work::materialize::{ActionRef, PlannedWorkItem, store_work_items};
-use crate::work::replay;
 
 row_struct! {
     /// The action columns needed to create its WorkItem.
@@ -38,11 +37,9 @@ row_struct! {
         tenant: TenantName,
         pack: PackName,
         pack_generation: GenerationNumber,
-        event_ordinal: Option<i64>,
+        event_ordinal: i64,
         queue_class: QueueClass,
-        source_key: Option<String>,
-        /// The route, if the source has a projection lane instead of a source lane.
-        projected_route: Option<RouteName>,
+        ordering: EventOrdering,
         due_at: Timestamp,
     }
 }
@@ -51,11 +48,11 @@ row_struct! {
 const LOAD: &str = "
     SELECT message.ordinal, message.id, message.generation, message.event_id, message.tenant,
         message.action_pack AS pack, message.action_generation AS pack_generation, message.queue_class, message.due_at,
-        event.ordinal AS event_ordinal, event.source_key,
-        CASE WHEN origin.projection_key IS NOT NULL THEN event.route END AS projected_route
+        event.ordinal AS event_ordinal, {event_ordering}
     FROM {batch} {join} message ON message.ordinal = :ordinal
-    LEFT JOIN event ON event.id = message.event_id
-    LEFT JOIN work_item AS origin ON origin.ordinal = {original_item}";
+    {join} event ON event.id = message.event_id
+    LEFT JOIN receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
 
 const INPUTS: &str = "
     SELECT work_item.id AS work_item_id, message.id, message.action AS name, message.due_at, payload.codec, payload.body
@@ -100,39 +97,34 @@ pub(crate) async fn hand_off(
     if handoff_times.is_empty() {
         return Ok(());
     }
+    // Only its tenant's erasure deletes the Event of a pending action, which then gets no run.
     let mut actions: Vec<ActionRow> =
         tx.connection.query_all(handoff_times.keys().map(|&ordinal| query!(LOAD, ordinal))).await?;
-    check_row_count(actions.len() as u64, handoff_times.len())?;
     actions.sort_unstable_by_key(|action| (action.due_at, action.ordinal));
-    let to_work_item = |action: ActionRow| {
+    let mut runs = Vec::with_capacity(actions.len());
+    for action in actions {
         let at = handoff_times[&action.ordinal];
-        action.into_work_item(tx.sequences.replay(), at)
-    };
-    let items = actions.into_iter().map(to_work_item).collect();
-    store_work_items(tx, Lanes::default(), items).await
+        runs.push(action.into_run(at));
+    }
+    create_runs(tx, Lanes::default(), runs).await
 }
 
 impl ActionRow {
-    fn into_work_item(self, number: i64, at: Timestamp) -> PlannedWorkItem {
-        PlannedWorkItem {
-            ordinal: replay::ordinal(number, WorkType::WorkflowActionApply),
+    fn into_run(self, at: Timestamp) -> NewRun {
+        NewRun {
             id: self.work_item_id(at),
             event_id: self.event_id,
+            event_ordinal: self.event_ordinal,
             tenant: self.tenant,
             scope: Scope {
                 pack: self.pack,
                 work_type: WorkType::WorkflowActionApply,
                 generation: self.pack_generation,
             },
-            source_key: self.source_key,
-            route_lane: None,
             queue_class: self.queue_class,
-            coalesces: None,
-            projection: self.projected_route,
+            ordering: self.ordering,
+            origin: Origin::Timer { action: self.ordinal },
             created_at: at,
-            replay_of: None,
-            is_mirror: false,
-            action: Some(ActionRef { message: self.ordinal, event: self.event_ordinal }),
         }
     }
 

@@ -8,13 +8,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, query};
 use sha2::{Digest, Sha256};
 
-use super::{ActivateOutcome, InstallMode, InstallOutcome};
+use super::{ActivateOutcome, InstallMode, InstallOutcome, StoredManifest};
 use crate::StoreError;
 use crate::handles::Packs;
 use crate::transaction::Transaction;
@@ -30,7 +31,7 @@ const ORPHAN_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 struct Installation {
     pack: PackName,
     digest: [u8; 32],
-    manifest: String,
+    manifest: StoredManifest,
     component_digest: [u8; 32],
     component_bytes: u64,
     mode: InstallMode,
@@ -63,12 +64,14 @@ const NUMBERS: &str = "
         (SELECT coalesce(max(number), 0) + 1 FROM generation WHERE pack = :pack) AS unused";
 
 const INSERT_GENERATION: &str = "
-    INSERT INTO generation (pack, number, digest, installed_at, manifest, component_digest, component_bytes)
+    INSERT INTO generation (pack, number, digest, installed_at, manifest, entry_points, component_digest, component_bytes)
     VALUES {batch}";
 
 const EXISTS: &str = "SELECT EXISTS (SELECT 1 FROM generation WHERE pack = :pack AND number = :number)";
 
 const SET_ACTIVE: &str = "UPDATE pack SET active_generation = :number WHERE name = :pack";
+
+const SET_MOVES_RUNS: &str = "UPDATE pack SET moves_runs = :moves_runs WHERE name = :pack";
 
 const SET_ACTIVATED_AT: &str = "UPDATE generation SET activated_at = :now WHERE pack = :pack AND number = :number";
 
@@ -87,7 +90,7 @@ impl Packs<'_> {
         self,
         pack: &PackName,
         digest: [u8; 32],
-        manifest: String,
+        manifest: StoredManifest,
         component: Bytes,
         mode: InstallMode,
         now: Timestamp,
@@ -108,10 +111,11 @@ impl Packs<'_> {
         pack: &PackName,
         number: Option<GenerationNumber>,
         expected: Option<GenerationNumber>,
+        runs: UnstartedRuns,
         now: Timestamp,
     ) -> Result<ActivateOutcome, StoreError> {
         let pack = pack.clone();
-        self.store.write("activate", move |tx| Box::pin(activate(tx, pack, number, expected, now))).await
+        self.store.write("activate", move |tx| Box::pin(activate(tx, pack, number, expected, runs, now))).await
     }
 
     /// Deletes expired orphans, and stores the chunks of `component`.
@@ -153,13 +157,15 @@ async fn install(
             number,
             digest,
             installed_at = now,
-            manifest,
+            manifest = manifest.text,
+            entry_points = serde_json::json!(manifest.entry_points).to_string(),
             component_digest,
             component_bytes
         ));
     }
     if mode == InstallMode::Active {
         set_active(tx, pack, Some(number), now);
+        tx.connection.buffer(query!(SET_MOVES_RUNS, pack, moves_runs = true));
     }
     Ok(Ok(InstallOutcome { number, is_new: existing.is_none() }))
 }
@@ -169,6 +175,7 @@ async fn activate(
     pack: PackName,
     number: Option<GenerationNumber>,
     expected: Option<GenerationNumber>,
+    runs: UnstartedRuns,
     now: Timestamp,
 ) -> Result<ActivateOutcome, SqlError> {
     let Some(active) = tx.connection.query_optional::<GenerationNumber, _>(query!(LOCK_PACK, pack = &pack)).await?
@@ -184,6 +191,12 @@ async fn activate(
     if expected.is_some() && expected != active {
         return Ok(ActivateOutcome::Conflict { active });
     }
+    // Activating the active generation again still changes this.
+    tx.connection.buffer(query!(
+        SET_MOVES_RUNS,
+        pack = &pack,
+        moves_runs = number.is_some() && runs == UnstartedRuns::Move
+    ));
     if active == number {
         return Ok(ActivateOutcome::AlreadyActive);
     }

@@ -11,6 +11,7 @@ use forebay_sql::{Connection, Lock, SqlError, columns, from_row, query};
 
 use super::items::{self, Item};
 use super::sorted_unique;
+use crate::blobs::references;
 use crate::body::BodyTable;
 use crate::transaction::{Transaction, check_row_count};
 use crate::work::duplicates::EXACT;
@@ -99,6 +100,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let bodies = candidates.iter().map(|event| (event.ordinal, event.body_bytes)).collect();
     BodyTable::Events.delete(&mut tx.connection, bodies);
     tx.connection.buffer(candidates.iter().map(|event| query!(DELETE_SIGNALS, event_id = event.id)));
+    tx.connection.buffer(candidates.iter().map(|event| query!(references::DELETE, holder_id = event.id)));
     let runs = items::remove(tx, candidates.into_iter().flat_map(|event| event.items).collect()).await?;
     let connection = &mut tx.connection;
     let each = || ordinals.iter().copied();
@@ -156,6 +158,8 @@ async fn load_eligible(
         candidate.items.iter().any(|item| item.ordinal == original_item(candidate.ordinal))
             && candidate.items.iter().all(|item| item.is_deletable(cutoffs, min_ordinal) && !busy.contains(&item.id))
     });
+    let needed = items::needed(connection, candidates.iter().flat_map(|candidate| &candidate.items).collect()).await?;
+    candidates.retain(|candidate| !candidate.items.iter().any(|item| needed.contains(&item.id)));
     if lock != Lock::None {
         retain_without_messages(connection, &mut candidates, lock).await?;
     }

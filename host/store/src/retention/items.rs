@@ -1,6 +1,10 @@
 //! Retention eligibility and deletion of WorkItems.
 
+use std::collections::HashSet;
+use std::ops::Range;
+
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
 use forebay_core::model::storage::Usage;
@@ -12,24 +16,44 @@ use crate::transaction::{Scope, Transaction, check_row_count};
 
 pub(super) const BY_ORDINAL: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        conclusion, replay_event, action, tenant, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, ancestry, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 /// Selects an Event's replays, and the WorkItems that apply its actions.
 pub(super) const BY_EVENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        conclusion, replay_event, action, tenant, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, ancestry, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_event = :event FOR UPDATE OF work_item";
 
 pub(super) const BY_ACTION: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        conclusion, replay_event, action, tenant, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, ancestry, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON handoff_action = :message FOR UPDATE OF work_item";
 
 pub(super) const BY_PARENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        conclusion, replay_event, action, tenant, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, ancestry, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_of = :parent FOR UPDATE OF work_item";
+
+/// Selects the finished runs that others still need (RET-6):
+///
+/// 1. The first run of a chain that has later runs or unfinished descendants. It has the chain's ID and start key.
+/// 2. The first and last runs of a child. Without them, a replay of its parent would start the child again.
+/// 3. A signal whose receiver is not done. It shows that a callback URL has been used.
+const NEEDED: &str = "
+    SELECT run.id FROM {batch} {join} work_item AS run {index:work_item_id} ON run.id = :id
+    WHERE (SELECT later.ordinal FROM work_item AS later {index:work_item_chain}
+            WHERE later.chain_id = run.id AND later.event_id <> run.event_id
+            ORDER BY later.chain_id, later.is_continued LIMIT 1) IS NOT NULL
+        OR ((run.chain_id IS NULL OR run.is_continued = 0)
+            AND (SELECT parent.ordinal FROM work_item AS parent WHERE parent.id = run.parent_id) IS NOT NULL)
+        OR (SELECT receiver.state FROM signal_event {join} work_item AS receiver ON receiver.id = signal_event.consumed_by
+            WHERE signal_event.event_id = run.event_id) <> {done}";
+
+/// The part of [`NEEDED`] that is about descendants. MySQL uses a range of an index only if its bounds are constants.
+const HAS_DESCENDANT: &str = "
+    SELECT :id AS id FROM work_item {indexed_by:work_item_descendants} WHERE live_ancestry >= :start AND live_ancestry < :end
+    ORDER BY live_ancestry LIMIT 1 {union_all}";
 
 /// The WorkItem columns that retention needs.
 pub(super) struct Item {
@@ -45,6 +69,7 @@ pub(super) struct Item {
     tenant: TenantName,
     /// Size of its journal, input and reads.
     bytes: u64,
+    ancestry: Option<Ancestry>,
 }
 
 impl Item {
@@ -56,7 +81,17 @@ impl Item {
     }
 }
 
-from_row!(|row| Item { ordinal, id, details: decode_details(row)?, conclusion, replay_event, action, tenant, bytes });
+from_row!(|row| Item {
+    ordinal,
+    id,
+    details: decode_details(row)?,
+    conclusion,
+    replay_event,
+    action,
+    tenant,
+    bytes,
+    ancestry
+});
 
 fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, SqlError> {
     // Never delete a WorkItem written by another program.
@@ -69,6 +104,23 @@ fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, S
         is_in_lane: is_set("source_lane_id")? || is_set("route_lane_id")?,
     };
     Ok(Some((scope, status)))
+}
+
+/// Returns those of `items` that other runs still need.
+pub(super) async fn needed(
+    connection: &mut Connection<'_>,
+    items: Vec<&Item>,
+) -> Result<HashSet<WorkItemId>, SqlError> {
+    let mut lookups = Vec::from_iter(items.iter().map(|item| query!(NEEDED, id = item.id)));
+    for item in items {
+        // Only a run with steps has children, unless its replay has started them.
+        if item.bytes > 0 || item.details.as_ref().is_some_and(|(_, status)| status.is_replayed) {
+            let Range { start, end } = item.ancestry.clone().unwrap_or_default().below(item.id).key_range();
+            lookups.push(query!(HAS_DESCENDANT, id = item.id, start, end));
+        }
+    }
+    let needed: Vec<WorkItemId> = connection.query_all(lookups).await?;
+    Ok(HashSet::from_iter(needed))
 }
 
 /// Returns the lowest WorkItem ordinal. If negative, it belongs to the newest replay.

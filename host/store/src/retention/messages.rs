@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_api::DeletedRows;
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
@@ -15,6 +15,7 @@ use forebay_sql::{Connection, Lock, SqlError, from_row, query};
 
 use super::items::{self, Item};
 use super::sorted_unique;
+use crate::blobs::references;
 use crate::body::BodyTable;
 use crate::body::PART_BYTES;
 use crate::flows::timers;
@@ -135,6 +136,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let with_failures = candidates.iter().filter(|message| message.logged_attempts > 0);
     let with_failures: Vec<i64> = with_failures.map(|message| message.ordinal).collect();
     let actions = candidates.iter().filter_map(|message| message.action_id);
+    tx.connection.buffer(actions.clone().map(|holder_id| query!(references::DELETE, holder_id)));
     tx.connection.buffer(actions.map(|message_id| query!(timers::DELETE_BY_MESSAGE, message_id)));
     let large = candidates.iter().filter(|message| message.bytes > PART_BYTES as u64);
     BodyTable::Messages.delete(&mut tx.connection, large.map(|message| (message.ordinal, message.bytes)).collect());
@@ -180,6 +182,8 @@ struct ReplayChains {
     items: HashMap<i64, Vec<Item>>,
     /// Actions whose chain exceeds [`REPLAYS_MAX`].
     too_long: HashSet<i64>,
+    /// The WorkItems that other runs still need.
+    needed: HashSet<WorkItemId>,
 }
 
 impl ReplayChains {
@@ -189,7 +193,7 @@ impl ReplayChains {
         let mut batch: Vec<Item> = connection.query_all(sorted_unique(actions).into_iter().map(by_action)).await?;
         for _ in 0..REPLAYS_MAX {
             if batch.is_empty() {
-                return Ok(chains);
+                break;
             }
             let parents = sorted_unique(batch.iter().map(|item| item.id));
             chains.add(batch);
@@ -197,6 +201,7 @@ impl ReplayChains {
             batch = connection.query_all(children).await?;
         }
         chains.too_long = batch.iter().filter_map(|item| item.action).collect();
+        chains.needed = items::needed(connection, chains.items.values().flatten().collect()).await?;
         Ok(chains)
     }
 
@@ -216,6 +221,10 @@ impl ReplayChains {
         }
         candidate.items = self.items.remove(&candidate.ordinal).unwrap_or_default();
         let is_complete = !candidate.items.is_empty() && !self.too_long.contains(&candidate.ordinal);
-        is_complete && candidate.items.iter().all(|item| item.is_deletable(cutoffs, min_ordinal))
+        is_complete
+            && candidate
+                .items
+                .iter()
+                .all(|item| item.is_deletable(cutoffs, min_ordinal) && !self.needed.contains(&item.id))
     }
 }

@@ -8,12 +8,12 @@ use std::collections::HashMap;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::Effect;
-use forebay_core::model::step::Relation;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
-use super::children::follow_successors;
+use super::children::follow_chains;
+use super::descendants;
 use crate::StoreError;
 use crate::compat::ownership;
 use crate::handles::Runs;
@@ -68,9 +68,9 @@ impl CancelMode {
 pub enum CancelRunOutcome {
     /// The run has ended as cancelled, now or earlier.
     Cancelled,
-    /// The run will learn of the cancellation, or has, and can compensate.
+    /// The run will learn of the cancellation, or has, and can compensate. Or it has ended, and its descendants will.
     Cancelling,
-    /// The run has already ended in this state.
+    /// The run has already ended, and so have its descendants.
     TooLate,
     /// A legacy worker holds the run's Event, or has finished it.
     Fenced,
@@ -93,7 +93,7 @@ row_struct! {
 }
 
 impl Runs<'_> {
-    /// Cancels up to a few hundred runs, and begins to end their steps and to cancel their children.
+    /// Cancels up to a few hundred runs, and begins to end their steps and to cancel their descendants.
     /// [`Runs::wind_down`](crate::handles::Runs::wind_down) does the rest. The results are in the order of `ids`. A run that has continued as another
     /// stands for that one.
     pub async fn cancel(
@@ -115,18 +115,21 @@ pub(crate) async fn apply_to_last(
     mode: CancelMode,
     now: Timestamp,
 ) -> Result<Vec<CancelRunOutcome>, SqlError> {
-    loop {
-        let outcomes = apply(tx, ids.clone(), mode, now).await?;
-        // The successor of a run that has continued in this very transaction does not exist yet.
-        let continues =
-            |effect: &Effect| matches!(effect, Effect::Child { child, .. } if child.relation == Relation::Successor);
-        if tx.effects.steps.iter().any(|(run, effect)| continues(effect) && ids.contains(run)) {
-            super::apply(tx).await?;
-        }
-        if !follow_successors(tx, &mut ids).await? {
-            return Ok(outcomes);
+    // The successors and children that runs have started in this very transaction do not exist yet.
+    if tx.effects.steps.iter().any(|(_, effect)| matches!(effect, Effect::Child { .. })) {
+        super::apply(tx).await?;
+    }
+    let mut outcomes = apply(tx, ids.clone(), mode, now).await?;
+    while follow_chains(tx, &mut ids).await? {
+        outcomes = apply(tx, ids.clone(), mode, now).await?;
+    }
+    let ancestors = descendants::begin(tx, ids.iter().copied().collect(), mode, now).await?;
+    for (id, outcome) in ids.iter().zip(&mut outcomes) {
+        if *outcome == CancelRunOutcome::TooLate && ancestors.contains(id) {
+            *outcome = CancelRunOutcome::Cancelling;
         }
     }
+    Ok(outcomes)
 }
 
 pub(super) async fn apply(
@@ -183,7 +186,6 @@ async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp)
 }
 
 async fn end(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, mode: CancelMode, now: Timestamp) -> Result<(), SqlError> {
-    // A replay that has not run yet ends in either mode, but may have inherited children.
     let ending = mode.ending();
     for run in &runs {
         tx.count_concluded(&run.scope, Some(run.state), WorkState::Done, Conclusion::Cancelled);

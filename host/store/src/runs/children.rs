@@ -8,68 +8,46 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::StepOutcome;
-use forebay_core::model::lineage::{FamilyLimits, Lineage};
+use forebay_core::model::lineage::FamilyLimits;
+use forebay_core::model::pack::Ordering;
 use forebay_core::model::step::{ChildRun, Relation, StepError, StepErrorKind, StepResponse};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Query, SqlError, columns, query, row_struct};
 
-use super::{RunEvent, Source, store_events};
+use super::{RunEvent, Source, descendants, store_events};
 use crate::flows::resume::{StepKey, finish_steps};
 use crate::handles::Runs;
 use crate::transaction::Transaction;
-use crate::work::lane::LaneIds;
+use crate::work::create::{EventOrdering, Origin};
+use crate::work::enqueue::EncodedWebhook;
+use crate::work::kinship::{ChildLink, Kinship, Relative};
 use crate::work::replay;
 use crate::{Replay, ReplayOutcome, StoreError, WebhookKind};
 
-/// A child's first run has the ID of its Event, and names the family. Any other Event is the origin of its own.
-const LINEAGES: &str = "
-    SELECT work_item.id, work_item.lineage, coalesce(original.family_id, work_item.event_id) AS family_id
-    FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
-    LEFT JOIN work_item AS original ON original.id = work_item.event_id";
+const LOCK_COUNTS: &str = "
+    SELECT id, family_size, live_descendants
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
-const LOCK_FAMILY: &str = "
-    SELECT id, family_size FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
-
-const SET_FAMILY_SIZE: &str = "
-    UPDATE work_item {index:work_item_id} SET family_size = :family_size FROM {batch} WHERE id = :id";
-
-const ADOPT: &str = "
-    UPDATE work_item {index:work_item_id}
-    SET parent_id = :parent_id, parent_step = :parent_step, lineage = :lineage, family_id = :family_id
+const SET_COUNTS: &str = "
+    UPDATE work_item {index:work_item_id} SET family_size = :family_size, live_descendants = :live_descendants
     FROM {batch} WHERE id = :id";
 
-const PARENT: &str = "SELECT parent_id, parent_step, lineage, family_id FROM work_item WHERE id = :id";
+const ORDERINGS: &str = "
+    SELECT work_item.id, work_item.action IS NOT NULL AS is_timer, {event_ordering}
+    FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
+    {join} event ON event.id = work_item.event_id {join} receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
 
-/// The family is that of [`LINEAGES`].
-const PREDECESSOR: &str = "
-    SELECT work_item.ordinal, work_item.route_lane_id, work_item.source_lane_id, work_item.lane_ordinal,
-        coalesce(work_item.origin_id, work_item.id) AS origin_id, work_item.parent_id, work_item.parent_step,
-        work_item.lineage, coalesce(original.family_id, work_item.event_id) AS family_id
-    FROM work_item LEFT JOIN work_item AS original ON original.id = work_item.event_id WHERE work_item.id = :id";
-
-const GIVE_WAY: &str = "UPDATE work_item SET is_continued = 1, parent_step = NULL WHERE ordinal = :ordinal";
-
-const TAKE_OVER: &str = "
-    UPDATE work_item
-    SET route_lane_id = :route_lane, source_lane_id = :source_lane, lane_ordinal = :lane_ordinal,
-        sort_key = :lane_ordinal, origin_id = :origin_id, parent_id = :parent_id, parent_step = :parent_step,
-        lineage = :lineage, family_id = :family_id
-    WHERE id = :id";
-
-const SET_SOURCE: &str = "UPDATE event SET source_key = :source_key WHERE id = :id";
-
-const SET_HEAD: &str =
-    "UPDATE lane SET head = (SELECT ordinal FROM work_item WHERE work_item.id = :id) WHERE id = :lane";
-
-/// Selects the last of the runs that a run has continued as, even if retention has deleted that run or those in between.
-const LAST_SUCCESSOR: &str = "
-    SELECT :id AS run, successor.id FROM {batch} {join} work_item AS successor {index:work_item_successor}
-        ON successor.origin_id = coalesce((SELECT own.origin_id FROM work_item AS own WHERE own.id = :id), :id)
-        AND successor.is_continued = 0 AND successor.id <> :id";
+/// Selects the last run of a run's chain, if that is another, even if retention has deleted those in between.
+const LAST_OF_CHAIN: &str = "
+    SELECT own.id AS run, own.is_continued, later.id
+    FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
+    {join} work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
+        AND later.is_continued = 0 AND later.id <> own.id AND (later.state <> {dead} OR later.replayed_at IS NULL)";
 
 const REPLAYS: &str = "SELECT replay_of AS run, id FROM {batch} {join} work_item ON replay_of = :id";
 
@@ -83,33 +61,25 @@ pub(super) struct NewChild<'a> {
     pub(super) id: WorkItemId,
     pub(super) replay_id: WorkItemId,
     pub(super) child: ChildRun,
+    pub(super) is_shielded: bool,
     pub(super) limits: FamilyLimits,
     pub(super) trace: Option<TraceContext>,
     pub(super) source: &'a Source,
 }
 
-impl<'a> NewChild<'a> {
+impl NewChild<'_> {
     fn is_awaited(&self) -> bool {
         self.child.relation == Relation::Awaited
     }
 
-    /// A source key would put a successor at the end of that source's lane, so it gets its key afterwards.
-    fn event(&self) -> RunEvent<'a> {
+    /// Returns the Event of the new run.
+    fn event(&self, origin: Origin, now: Timestamp) -> EncodedWebhook {
         let Self { id, trace, source, .. } = *self;
-        let ChildRun { flow: route, input: body, source_key, relation } = self.child.clone();
-        let source_key = source_key.filter(|_| relation != Relation::Successor);
-        RunEvent { id: *id.as_bytes(), kind: WebhookKind::Start, route, source_key, body, trace, source }
-    }
-}
-
-row_struct! {
-    /// What a run passes on to its successor.
-    struct Predecessor {
-        ordinal: i64,
-        lanes: LaneIds,
-        lane_ordinal: i64,
-        origin_id: WorkItemId,
-        parent: Parent,
+        let ChildRun { flow: route, input: body, source_key, .. } = self.child.clone();
+        let event = RunEvent { id: *id.as_bytes(), kind: WebhookKind::Start, route, source_key, body, trace, source };
+        let mut event = event.encode(now);
+        event.cause = Some(origin);
+        event
     }
 }
 
@@ -127,64 +97,56 @@ row_struct! {
     }
 }
 
-row_struct! {
-    /// A run's place in its family. All fields are empty unless it is a child.
-    struct Parent {
-        parent_id: Option<WorkItemId>,
-        parent_step: Option<u32>,
-        lineage: Option<Lineage>,
-        family_id: Option<EventId>,
-    }
-}
-
-/// Starts children. Steps that do not wait for theirs end at once, as do those that are refused.
+/// Starts children and successors. Returns the runs by which existing families have grown below their roots, together
+/// with the runs that have started them.
 pub(super) async fn start(
     tx: &mut Transaction<'_>,
-    children: Vec<NewChild<'_>>,
+    steps: Vec<NewChild<'_>>,
     now: Timestamp,
-) -> Result<(), SqlError> {
-    let mut families = Families::lock(tx, children.iter().map(|new| new.step.0).collect()).await?;
+) -> Result<Vec<(WorkItemId, Kinship)>, SqlError> {
+    let (successors, children): (Vec<_>, Vec<_>) =
+        steps.into_iter().partition(|new| new.child.relation == Relation::Successor);
+    let mut growth = Vec::from_iter(successors.iter().map(|new| (new.id, new.source.run.successor(new.id))));
+    // Successors come first, so that a count of live descendants includes them.
+    start_successors(tx, successors, now).await?;
+    let mut families = Families::lock(tx, &children).await?;
     let mut events = Vec::new();
-    let mut adoptions = Vec::new();
     let mut outcomes = Vec::new();
     for new in children {
-        let lineage = match families.admit(&new) {
-            Ok(lineage) => lineage,
+        let parent = &new.source.run;
+        let link = match families.admit(&new) {
+            Ok(link) => link,
             Err(refusal) => {
                 outcomes.push((new.step, Err(refusal)));
                 continue;
             }
         };
+        let kinship = parent.child(link.clone());
         // Only a step that takes the place of an inherited one can have a child already.
         let earlier = if new.id == new.replay_id { None } else { resume(tx, &new, now).await? };
-        let (id, end) = earlier.clone().unwrap_or((new.id, None));
-        adoptions.push(adopt(id, &new, &lineage, families.lineages[&new.step.0].1));
+        match &earlier {
+            Some((id, _)) => adopt(tx, *id, kinship.clone()).await?,
+            None => events.push(new.event(Origin::Child { parent: Box::new(parent.clone()), link }, now)),
+        }
+        let (id, end) = earlier.unwrap_or((new.id, None));
+        // A step that does not wait for its child ends at once.
         let outcome = if new.is_awaited() { end } else { Some(Ok(StepResponse::ok(id.to_string()))) };
         outcomes.extend(outcome.map(|outcome| (new.step, outcome)));
-        if earlier.is_none() {
-            events.push(new.event());
+        if parent.kinship.ancestry.is_some() {
+            growth.extend([(parent.id, parent.kinship.clone()), (id, kinship)]);
         }
     }
     families.save(tx);
-    store_events(tx, events, now).await?;
-    tx.connection.buffer(adoptions);
-    finish_steps(tx, outcomes, now).await
+    store_events(tx, events).await?;
+    finish_steps(tx, outcomes, now).await?;
+    Ok(growth)
 }
 
-fn adopt(id: WorkItemId, new: &NewChild<'_>, lineage: &Lineage, family_id: EventId) -> Query {
-    let (parent_id, number) = new.step;
-    let parent_step = new.is_awaited().then_some(number);
-    query!(ADOPT, id, parent_id, parent_step, lineage = lineage.encode(), family_id)
-}
-
-/// Makes the parent of a locked run, if it has one, wait for the run's replay instead.
-pub(crate) async fn hand_over(tx: &mut Transaction<'_>, run: WorkItemId, replay: WorkItemId) -> Result<(), SqlError> {
-    let Parent { parent_id, parent_step, lineage, family_id } =
-        tx.connection.query_one(query!(PARENT, id = run)).await?;
-    if let (Some(parent_id), Some(lineage)) = (parent_id, lineage) {
-        let adopt =
-            |(id, parent_step)| query!(ADOPT, id, parent_id, parent_step, lineage = lineage.encode(), family_id);
-        tx.connection.buffer([(run, None), (replay, parent_step)].into_iter().map(adopt));
+/// Gives an existing run a new parent. It stays in its chain, and keeps its blobs.
+async fn adopt(tx: &mut Transaction<'_>, id: WorkItemId, kinship: Kinship) -> Result<(), SqlError> {
+    if let Some(child) = Relative::load(&mut tx.connection, BTreeSet::from([id])).await?.remove(&id) {
+        let Kinship { chain_id, blob_group_id, .. } = child.kinship;
+        tx.connection.buffer(Kinship { chain_id, blob_group_id, ..kinship }.assign(id));
     }
     Ok(())
 }
@@ -206,6 +168,7 @@ async fn resume(
             generation,
             from_step: None,
             allows_repeats: new.source.allows_repeats,
+            same_writes: new.source.same_writes,
             now,
         };
         if let [ReplayOutcome::Replayed(replay) | ReplayOutcome::AlreadyReplayed(replay)] =
@@ -219,58 +182,57 @@ async fn resume(
 }
 
 /// Starts the successors of runs that have just ended, and whose lanes are locked (CHD-4).
-pub(super) async fn succeed(
+async fn start_successors(
     tx: &mut Transaction<'_>,
     successors: Vec<NewChild<'_>>,
     now: Timestamp,
 ) -> Result<(), SqlError> {
-    store_events(tx, successors.iter().map(NewChild::event).collect(), now).await?;
-    for NewChild { step: (run, _), id, child, .. } in successors {
-        let Predecessor { ordinal, lanes, lane_ordinal, origin_id, parent } =
-            tx.connection.query_one(query!(PREDECESSOR, id = run)).await?;
-        let Parent { parent_id, parent_step, lineage, family_id } = parent;
-        let lineage = lineage.map(|lineage| lineage.successor(id).encode());
-        let LaneIds { route: route_lane, source: source_lane } = lanes;
-        tx.connection.buffer(child.source_key.map(|source_key| query!(SET_SOURCE, id, source_key)));
-        tx.connection.buffer(query!(GIVE_WAY, ordinal));
-        tx.connection.buffer(query!(
-            TAKE_OVER,
-            id,
-            route_lane,
-            source_lane,
-            lane_ordinal,
-            origin_id,
-            parent_id,
-            parent_step,
-            lineage,
-            family_id
-        ));
-        tx.connection.buffer(lanes.ids().map(|lane| query!(SET_HEAD, id, lane)));
+    let lookups = Vec::from_iter(successors.iter().map(|new| query!(ORDERINGS, id = new.source.run.id)));
+    let rows: Vec<(WorkItemId, bool, EventOrdering)> =
+        tx.connection.query(lookups).await?.all(columns!(id, is_timer, ordering))?;
+    let orderings =
+        HashMap::<_, _>::from_iter(rows.into_iter().map(|(id, is_timer, ordering)| (id, (is_timer, ordering))));
+    let mut events = Vec::new();
+    for new in successors {
+        let predecessor = Box::new(new.source.run.clone());
+        // The Event is missing only while its tenant is being erased.
+        let Some((is_timer, ordering)) = orderings.get(&predecessor.id) else { continue };
+        // The new Event records the chain's ordering, for its own timers and replays.
+        let mut event = new.event(Origin::Successor { predecessor }, now);
+        event.chain_route = Some(ordering.route.clone());
+        event.webhook.coalescing = ordering.coalescing;
+        if ordering.in_route_lane && !is_timer {
+            event.webhook.ordering = Ordering::Route;
+        }
+        events.push(event);
     }
-    Ok(())
+    store_events(tx, events).await
 }
 
 impl Runs<'_> {
-    /// Returns the last of the runs that `run` has continued as, or `run` itself if it has not.
+    /// Returns the last run of the chain of `run`, or `run` itself if it has not continued as another.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
     pub async fn last_successor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
-        let found = self.store.query(query!(LAST_SUCCESSOR, id = run)).await?.optional(|row| row.get("id"))?;
-        Ok(found.unwrap_or(run))
+        match self.store.query(query!(LAST_OF_CHAIN, id = run)).await?.optional(columns!(is_continued, id))? {
+            Some((true, last)) => Ok(last),
+            _ => Ok(run),
+        }
     }
 }
 
-/// Replaces each run with the last of those that it has continued as. Returns `false` if none has.
-pub(super) async fn follow_successors(tx: &mut Transaction<'_>, runs: &mut [WorkItemId]) -> Result<bool, SqlError> {
-    follow(tx, runs, |id| query!(LAST_SUCCESSOR, id)).await
+/// Replaces each run with the last one of its chain. Returns `false` if they all are the last.
+pub(crate) async fn follow_chains(tx: &mut Transaction<'_>, runs: &mut [WorkItemId]) -> Result<bool, SqlError> {
+    follow(tx, runs, |id| query!(LAST_OF_CHAIN, id)).await
 }
 
 /// Replaces each run with the last of its replays and successors, if it has any.
-pub(super) async fn latest_runs(
-    tx: &mut Transaction<'_>,
-    mut runs: Vec<WorkItemId>,
-) -> Result<Vec<WorkItemId>, SqlError> {
-    follow_successors(tx, &mut runs).await?;
+async fn latest_runs(tx: &mut Transaction<'_>, mut runs: Vec<WorkItemId>) -> Result<Vec<WorkItemId>, SqlError> {
+    follow_chains(tx, &mut runs).await?;
     while follow(tx, &mut runs, |id| query!(REPLAYS, id)).await? {
-        follow_successors(tx, &mut runs).await?;
+        follow_chains(tx, &mut runs).await?;
     }
     Ok(runs)
 }
@@ -314,36 +276,57 @@ impl Child {
     }
 }
 
-/// The lineages of some parents, and the sizes of their families, whose roots are locked.
-struct Families {
-    /// Each with the Event from which the family descends.
-    lineages: HashMap<WorkItemId, (Lineage, EventId)>,
-    sizes: BTreeMap<WorkItemId, u32>,
+row_struct! {
+    /// What a run counts for its descendants (CHD-2).
+    #[derive(Default)]
+    struct Counts {
+        /// The children that have been started below it, if it is the root of a [`Lineage`](forebay_core::model::lineage::Lineage).
+        family_size: u32,
+        /// If it is the first run of a family, at least the number of unfinished descendants. Their ends do not lower it,
+        /// so they need not lock this row. Instead, they are counted again when it reaches the limit.
+        live_descendants: u32,
+    }
 }
 
+/// The locked counts of some families.
+struct Families(BTreeMap<WorkItemId, Counts>);
+
 impl Families {
-    async fn lock(tx: &mut Transaction<'_>, parents: BTreeSet<WorkItemId>) -> Result<Self, SqlError> {
-        let rows = tx.connection.query(parents.into_iter().map(|id| query!(LINEAGES, id))).await?;
-        let rows: Vec<(WorkItemId, Option<Lineage>, EventId)> = rows.all(columns!(id, lineage, family_id))?;
-        let lineages: HashMap<_, _> = rows
-            .into_iter()
-            .map(|(id, lineage, family)| (id, (lineage.unwrap_or(Lineage::root(id)), family)))
-            .collect();
-        let roots = BTreeSet::from_iter(lineages.values().map(|(lineage, _)| lineage.root));
-        let sizes = tx.connection.query(roots.into_iter().map(|id| query!(LOCK_FAMILY, id))).await?;
-        Ok(Self { lineages, sizes: BTreeMap::from_iter(sizes.all(columns!(id, family_size))?) })
+    async fn lock(tx: &mut Transaction<'_>, children: &[NewChild<'_>]) -> Result<Self, SqlError> {
+        let mut roots = BTreeSet::new();
+        // By family, the number of live descendants up to which all of its new children are admitted.
+        let mut room = BTreeMap::<WorkItemId, u32>::new();
+        for NewChild { source, limits, .. } in children {
+            roots.extend([source.run.lineage().root, source.run.family()]);
+            let room = room.entry(source.run.family()).or_insert(limits.children);
+            *room = limits.children.min(*room).saturating_sub(1);
+        }
+        let rows = tx.connection.query(roots.into_iter().map(|id| query!(LOCK_COUNTS, id))).await?;
+        let mut counts = BTreeMap::<WorkItemId, Counts>::from_iter(rows.all(columns!(id, counts))?);
+        for (family, room) in room {
+            if counts.get(&family).is_none_or(|counts| counts.live_descendants > room) {
+                counts.entry(family).or_default().live_descendants = descendants::count(tx, family).await?;
+            }
+        }
+        Ok(Self(counts))
     }
 
-    /// Counts a new child and returns its lineage. If retention has deleted the root, only the depth is bounded.
-    fn admit(&mut self, new: &NewChild<'_>) -> Result<Lineage, StepError> {
-        let (parent, _) = &self.lineages[&new.step.0];
-        let size = self.sizes.entry(parent.root).or_default();
-        let lineage = parent.child(new.source.source_key.as_deref(), &new.child, *size, new.limits)?;
-        *size += 1;
-        Ok(lineage)
+    /// Counts a new child, or returns why it is refused.
+    fn admit(&mut self, new: &NewChild<'_>) -> Result<ChildLink, StepError> {
+        let parent = new.source.run.lineage();
+        let started = self.0.entry(parent.root).or_default().family_size;
+        let lineage = parent.child(new.source.source_key.as_deref(), &new.child, started, new.limits)?;
+        let family = self.0.entry(new.source.run.family()).or_default();
+        new.limits.check_live(family.live_descendants)?;
+        family.live_descendants += 1;
+        self.0.entry(parent.root).or_default().family_size += 1;
+        let (_, number) = new.step;
+        Ok(ChildLink { awaiting_step: new.is_awaited().then_some(number), is_shielded: new.is_shielded, lineage })
     }
 
     fn save(self, tx: &mut Transaction<'_>) {
-        tx.connection.buffer(self.sizes.into_iter().map(|(id, family_size)| query!(SET_FAMILY_SIZE, id, family_size)));
+        tx.connection.buffer(self.0.into_iter().map(|(id, Counts { family_size, live_descendants })| {
+            query!(SET_COUNTS, id, family_size, live_descendants)
+        }));
     }
 }

@@ -16,7 +16,7 @@ const ORIGINAL_RUN: &str = "
     SELECT work_item.id FROM event {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
     WHERE event.id = :event";
 
-const ORIGIN: &str = "SELECT origin_id FROM work_item WHERE id = :run AND origin_id IS NOT NULL";
+const CHAIN: &str = "SELECT chain_id FROM work_item WHERE id = :run AND chain_id IS NOT NULL";
 
 const DEDUP_KEY: &str = "
     SELECT dedup_key FROM work_item {join} event ON event.id = work_item.event_id WHERE work_item.id = :run";
@@ -59,7 +59,7 @@ impl Runs<'_> {
 
     /// Returns the first of the runs that have continued as `run`, or `run` itself if it is no successor.
     pub async fn first_predecessor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
-        Ok(self.store.query_optional(query!(ORIGIN, run)).await?.unwrap_or(run))
+        Ok(self.store.query_optional(query!(CHAIN, run)).await?.unwrap_or(run))
     }
 
     /// Returns `true` if the run exists, and its Event came from the API.
@@ -85,6 +85,9 @@ impl Runs<'_> {
                 self.store.query(query!(REPLAY, run)).await?.optional(columns!(id, state, generation))?
         {
             (run, callback.state, callback.generation) = replay;
+        }
+        if run != token.run {
+            self.store.journals().complete_inheritance(run).await?;
         }
         if run != token.run && !self.store.query_one::<bool, _>(query!(HAS_URL, run, number = token.step, url)).await? {
             callback.state = WorkState::Done;

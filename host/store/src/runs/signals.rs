@@ -67,7 +67,8 @@ const RELEASE: &str = "
 /// The body of a released signal stays in the row, where it is counted.
 const WITHDRAW: &str = "
     UPDATE step {index:PRIMARY}
-    SET finished_at = :now, error_kind = :error_kind, error = :error, status = NULL, signal_id = NULL
+    SET finished_at = :now, error_kind = :error_kind, error = :error, status = NULL, signal_id = NULL,
+        changed_epoch = {changed_epoch}
     FROM {batch} WHERE (work_item_id = :run AND number = :number)";
 
 /// A step that has just begun to wait.

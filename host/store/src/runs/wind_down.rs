@@ -5,13 +5,13 @@
 //! | request | has ended | cancelled | cancelled | cancelled |
 //! | sleep, wait | withdrawn | withdrawn | fails as cancelled | withdrawn |
 //! | call | withdrawn | withdrawn | ends with its child | withdrawn |
-//! | child | goes on | goes on | cancelled | cancelled by force |
 //!
-//! `Cancelled` spares shielded steps. `Aborted` cancels a single request, and makes the publisher drop its attempt.
+//! `Cancelled` spares shielded steps. `Aborted` cancels a single request, and makes the publisher drop its attempt. Children
+//! go on, unless `descendants` cancels them.
 //!
-//! A run can have 100,000 steps and as many descendants, so this works in pages. The transaction that ends a run does the
+//! A run can have 100,000 steps, so this works in pages. The transaction that ends a run does the
 //! first, which is usually all. The rest is recorded in the table `wind_down`, from which any host continues. So is a request
-//! that is in flight: its outcome is awaited, and it is cancelled only if it would be retried. A message or a child that
+//! that is in flight: its outcome is awaited, and it is cancelled only if it would be retried. A message that
 //! another transaction has locked is also left for later.
 //!
 //! A run that is done also gives back the signals that it has not received (SIG-3). A dead one keeps them for its replay.
@@ -21,15 +21,12 @@ use std::mem::take;
 use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::journal::child_id;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::step::{StepError, StepKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
-use forebay_sql::{Lock, ReadBatch, SqlError, columns, from_row, query, row_struct};
+use forebay_sql::{ReadBatch, SqlError, columns, from_row, query, row_struct};
 
-use super::cancel::{self, CancelMode};
-use super::children;
 use super::signals::Rendezvous;
 use crate::StoreError;
 use crate::flows::resume::{OpenSteps, StepKey};
@@ -47,16 +44,15 @@ const LOCK_RUN: &str = "
 
 /// The message of an inherited request belongs to the run that was replayed.
 pub(crate) const STEPS: &str = "
-    SELECT work_item_id, number, kind, message_id, idempotency_key, is_shielded, finished_at IS NULL AS is_outstanding,
+    SELECT work_item_id, number, kind, message_id, is_shielded, finished_at IS NULL AS is_outstanding,
         signal_id IS NOT NULL AND completion IS NULL AS holds_signal,
         CASE WHEN step.shard IS NULL THEN (SELECT message.state FROM message WHERE message.id = step.message_id)
         ELSE {message_publishing} END AS message_state
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end
-        AND (kind IN ({step_sleep}, {step_wait}, {step_start}, {step_call}, {step_continue})
-            OR finished_at IS NULL AND inherited = 0)
+        AND (kind IN ({step_sleep}, {step_wait}, {step_call}) OR finished_at IS NULL AND inherited = 0)
     {union_all}";
 
-const TRY_LOCK_MESSAGE: &str = "
+pub(super) const TRY_LOCK_MESSAGE: &str = "
     SELECT id, state FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message SKIP LOCKED";
 
 const ANY: &str = "SELECT work_item_id FROM wind_down ORDER BY work_item_id LIMIT 1";
@@ -88,7 +84,6 @@ row_struct! {
         number: u32,
         kind: StepKind,
         message_id: MessageId,
-        idempotency_key: MessageId,
         is_shielded: bool,
         is_outstanding: bool,
         /// Whether it has consumed a signal that the flow is not known to have received.
@@ -105,9 +100,6 @@ struct Plan {
     messages: Vec<(WorkItemId, MessageId)>,
     withdrawn: BTreeSet<StepKey>,
     failed: Vec<StepKey>,
-    /// Parents, and the children that they have started.
-    cancelled_children: Vec<(WorkItemId, WorkItemId)>,
-    forced_children: Vec<(WorkItemId, WorkItemId)>,
 }
 
 impl Runs<'_> {
@@ -148,7 +140,7 @@ async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, SqlE
     Ok(!due.is_empty())
 }
 
-/// Visits a page of steps. Unfinished wind-downs, and those of the children that it cancels, remain in the transaction.
+/// Visits a page of steps. Unfinished wind-downs remain in the transaction.
 pub(super) async fn advance(
     tx: &mut Transaction<'_>,
     rendezvous: &mut Rendezvous,
@@ -207,11 +199,6 @@ impl Plan {
             return;
         }
         let key = (step.work_item_id, step.number);
-        if step.kind.is_child() && cause >= Ending::Cancelled {
-            let children =
-                if cause == Ending::Forced { &mut self.forced_children } else { &mut self.cancelled_children };
-            children.push((step.work_item_id, child_id(step.idempotency_key)));
-        }
         if step.holds_signal && state == Some(WorkState::Done) {
             self.withdrawn.insert(key);
         }
@@ -228,7 +215,7 @@ impl Plan {
         }
     }
 
-    /// Returns the runs with a message that is in flight, or with a message or child that another transaction has locked.
+    /// Returns the runs with a message that is in flight, or that another transaction has locked.
     async fn carry_out(
         self,
         tx: &mut Transaction<'_>,
@@ -238,16 +225,6 @@ impl Plan {
         rendezvous.withdraw(tx, Vec::from_iter(self.withdrawn), now).await?;
         let errors = self.failed.iter().map(|step| (*step, Err(StepError::run_cancelled()))).collect();
         OpenSteps::lock(tx, self.failed).await?.finish(tx, errors, now).await?;
-        let mut skipped = BTreeSet::new();
-        for (children, mode) in
-            [(self.cancelled_children, CancelMode::Compensate), (self.forced_children, CancelMode::Force)]
-        {
-            let Children { unfinished, finished, busy_parents } = try_lock_children(tx, children).await?;
-            skipped.extend(busy_parents);
-            cancel::apply(tx, unfinished, mode, now).await?;
-            // They may have started children of their own.
-            WindDown::begin(tx, finished.into_iter().map(|child| (child, mode.ending())).collect()).await?;
-        }
         let locked = tx.connection.query(self.messages.iter().map(|&(_, id)| query!(TRY_LOCK_MESSAGE, id))).await?;
         let states = HashMap::<MessageId, MessageState>::from_iter(locked.all(columns!(id, state))?);
         let (idle, busy): (Vec<_>, Vec<_>) = self
@@ -255,38 +232,6 @@ impl Plan {
             .into_iter()
             .partition(|(_, id)| states.get(id).is_some_and(|state| *state != MessageState::Publishing));
         tx.abandoned_steps.extend(idle.into_iter().map(|(_, id)| (id, now)));
-        skipped.extend(busy.into_iter().map(|(run, _)| run));
-        Ok(skipped)
+        Ok(busy.into_iter().map(|(run, _)| run).collect())
     }
-}
-
-/// The children of some runs, or the last of their replays and successors.
-struct Children {
-    /// These are locked.
-    unfinished: Vec<WorkItemId>,
-    finished: Vec<WorkItemId>,
-    /// The parents of those that another transaction holds. It may be ending the child, and waiting for its parent.
-    busy_parents: Vec<WorkItemId>,
-}
-
-async fn try_lock_children(
-    tx: &mut Transaction<'_>,
-    families: Vec<(WorkItemId, WorkItemId)>,
-) -> Result<Children, SqlError> {
-    let (parents, children): (Vec<_>, Vec<_>) = families.into_iter().unzip();
-    let children = children::latest_runs(tx, children).await?;
-    let mut reads = ReadBatch::default();
-    let [locked, all] = [Lock::SkipLocked, Lock::None]
-        .map(|lock| reads.add(children.iter().map(|&id| query!(LOCK_RUN, id).with_lock(lock))));
-    let results = reads.fetch(&mut tx.connection).await?;
-    let unfinished = |handle| -> Result<BTreeSet<WorkItemId>, SqlError> {
-        let runs: Vec<(WorkItemId, WorkState)> = results.read_with(handle, columns!(id, state))?;
-        Ok(runs.into_iter().filter(|(_, state)| !state.is_terminal()).map(|(id, _)| id).collect())
-    };
-    let locked = unfinished(locked)?;
-    let all = unfinished(all)?;
-    let finished = children.iter().copied().filter(|child| !all.contains(child)).collect();
-    let busy = parents.into_iter().zip(children).filter(|(_, child)| all.contains(child) && !locked.contains(child));
-    let busy_parents = busy.map(|(parent, _)| parent).collect();
-    Ok(Children { unfinished: Vec::from_iter(locked), finished, busy_parents })
 }

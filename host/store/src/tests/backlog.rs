@@ -136,8 +136,9 @@ impl RawConnection {
                  SELECT n + 1, {blob}, 'github', 1, {start} + n, '', {blob} FROM number WHERE n < {rows} ORDER BY n"
             ),
             format!(
-                "INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, payload_digest, body_bytes) \
-                 SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, {blob}, 0 FROM receipt"
+                "INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, payload_digest, identity_hash, \
+                 body_bytes) \
+                 SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, {blob}, {blob}, 0 FROM receipt"
             ),
             format!(
                 "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, \

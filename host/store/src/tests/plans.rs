@@ -109,7 +109,7 @@ async fn handoff_projection_and_drain_use_indexes() {
             expect!["SEARCH work_item USING INDEX work_item_waiting_source (waiting_source=?)"],
         ),
         ("supersede", supersede::SUPERSEDE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
-        ("drain: load", drain::LOAD, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        ("drain: load", crate::work::unfinished::LOAD, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
         ("drain: move", drain::MOVE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
         ("drain: dead-letter", drain::MARK_DEAD, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
         (
@@ -170,12 +170,16 @@ async fn journal_statements_use_keys() {
         (
             "position",
             journal::SET_POSITION,
-            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)"],
+            expect![[r#"
+                SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)
+                SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"#]],
         ),
         (
             "outcome",
             journal::RECORD,
-            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)"],
+            expect![[r#"
+                SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)
+                SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"#]],
         ),
         ("wake", resume::WAKE, expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"]),
         ("resize", finalize::RESIZE_JOURNAL, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),

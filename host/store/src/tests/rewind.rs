@@ -1,6 +1,7 @@
 //! Lost commits. Their loss is simulated by moving a witness back, which is all that a store can see of it.
 
 use forebay_api::RewindsUpdate;
+use forebay_core::model::origin::RunOrigin;
 use futures_util::FutureExt as _;
 
 use super::*;
@@ -217,7 +218,11 @@ async fn rewind_that_loses_the_record_of_another_takes_over_its_start_and_its_ho
     let hold = RewindsUpdate { held: Some(true), acknowledge: None, resume_tokens: false };
     fixture.store.rewinds().update(hold, fixture.now()).await.unwrap().unwrap();
     fixture.store.resources().since(0).await.unwrap();
-    assert!(fixture.store.tenants().directory().holds_runs(&"new".parse().unwrap(), WorkType::ConnectorEvent));
+    assert!(fixture.store.tenants().directory().holds_runs(
+        &"new".parse().unwrap(),
+        &crate::testing::pack(),
+        RunOrigin::Route
+    ));
 
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("DELETE FROM resource WHERE kind = 'rewinds'").await;

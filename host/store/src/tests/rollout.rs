@@ -1,17 +1,19 @@
 //! Fixture helpers for pack generation tests.
 
 use bytes::Bytes;
+use forebay_core::model::generation::UnstartedRuns;
 
 use super::*;
 
 impl Fixture {
     pub(super) async fn stage(&self, digest: u8, component: Bytes) -> InstallOutcome {
         let (manifest, now) = ("[pack]".to_owned(), self.now());
+        let manifest = crate::StoredManifest { text: manifest, ..Default::default() };
         self.store.packs().install(&pack(), [digest; 32], manifest, component, InstallMode::Staged, now).await.unwrap()
     }
 
     pub(super) async fn activate(&self, number: GenerationNumber) -> ActivateOutcome {
-        self.store.packs().activate(&pack(), Some(number), None, self.now()).await.unwrap()
+        self.store.packs().activate(&pack(), Some(number), None, UnstartedRuns::Move, self.now()).await.unwrap()
     }
 
     pub(super) async fn stages(&self) -> Vec<(u32, &'static str, u64)> {

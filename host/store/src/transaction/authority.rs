@@ -1,14 +1,15 @@
 //! Checks that a webhook's tenant and generation exist (its authority rows).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Engine, ReadBatch, ReadHandle, ReadResults, SqlError, columns, query, sorted};
 
 use crate::error::StoreError;
 
-const TENANTS: &str = "SELECT name FROM {batch} {join} tenant ON name = :name AND deleted_at IS NULL";
+const TENANTS: &str = "SELECT name, created_at FROM {batch} {join} tenant ON name = :name AND deleted_at IS NULL";
 
 const GENERATIONS: &str = "SELECT pack, number FROM {batch} {join} generation ON pack = :pack AND number = :number";
 
@@ -21,7 +22,8 @@ const GENERATIONS: &str = "SELECT pack, number FROM {batch} {join} generation ON
 /// transaction's first query. They are not locked: erasure waits until such transactions have ended.
 #[derive(Default)]
 pub(crate) struct Authority {
-    tenants: HashSet<TenantName>,
+    /// With the times of their creation.
+    tenants: HashMap<TenantName, Timestamp>,
     generations: HashSet<(PackName, GenerationNumber)>,
 }
 
@@ -48,12 +50,12 @@ impl Authority {
         if engine.is_server() {
             self.tenants.clear();
         }
-        let unknown = tenants.filter(|tenant| !self.tenants.contains(*tenant)).collect();
+        let unknown = tenants.filter(|tenant| !self.tenants.contains_key(*tenant)).collect();
         reads.add(sorted(unknown).into_iter().map(|name| query!(TENANTS, name)))
     }
 
     pub(crate) fn receive(&mut self, results: &ReadResults, handle: ReadHandle) -> Result<(), SqlError> {
-        self.tenants.extend(results.read::<TenantName, _>(handle)?);
+        self.tenants.extend(results.read_with::<(TenantName, Timestamp)>(handle, columns!(name, created_at))?);
         Ok(())
     }
 
@@ -62,8 +64,13 @@ impl Authority {
         self.tenants.remove(tenant);
     }
 
+    /// Returns when a tenant that has passed [`Self::check_tenant`] was created.
+    pub(crate) fn created_at(&self, tenant: &TenantName) -> Timestamp {
+        self.tenants[tenant]
+    }
+
     pub(crate) fn check_tenant(&self, tenant: &TenantName) -> Result<(), StoreError> {
-        if self.tenants.contains(tenant) {
+        if self.tenants.contains_key(tenant) {
             Ok(())
         } else {
             Err(StoreError::Rejected(format!("tenant `{tenant}` not found")))
@@ -81,7 +88,7 @@ impl Authority {
             reads.add(sorted(generations).iter().map(|&(ref pack, number)| query!(GENERATIONS, pack, number)));
         let results = reads.fetch(connection).await?;
         Ok(Self {
-            tenants: results.read(tenants)?.into_iter().collect(),
+            tenants: results.read_with(tenants, columns!(name, created_at))?.into_iter().collect(),
             generations: results.read_with(generations, columns!(pack, number))?.into_iter().collect(),
         })
     }
@@ -108,6 +115,6 @@ pub(crate) async fn retain_existing<T>(
 ) -> Result<(), SqlError> {
     let names = rows.iter().map(tenant).cloned().collect();
     let existing = Authority::load(connection, names, HashSet::new()).await?.tenants;
-    rows.retain(|row| existing.contains(tenant(row)));
+    rows.retain(|row| existing.contains_key(tenant(row)));
     Ok(())
 }

@@ -26,6 +26,10 @@ pub(crate) struct Effects {
     pub(crate) ended: Vec<(WorkItemId, Ending)>,
     /// Runs whose outstanding steps must be ended.
     pub(crate) wind_downs: Vec<WindDown>,
+    /// The number of steps that it has copied for new replays.
+    pub(crate) copied_steps: u32,
+    /// Their size.
+    pub(crate) copied_bytes: u64,
     /// The latest time of the requests that added to this. `None` if there is nothing to do.
     now: Option<Timestamp>,
 }
@@ -47,10 +51,14 @@ pub(crate) enum Ending {
     Finished,
     /// An operator has marked it dead. Its requests are cancelled.
     DeadLettered,
-    /// It is being cancelled, and goes on with its shielded steps. So do its children.
+    /// It is being cancelled, and goes on with its shielded steps.
     Cancelled,
-    /// It was cancelled by force. So are its children.
+    /// It was cancelled by force.
     Forced,
+    /// The descendants of the chain that it began are being cancelled, except for compensations.
+    DescendantsCancelled,
+    /// They are all being cancelled by force.
+    DescendantsForced,
 }
 
 /// The progress of ending the outstanding steps of one run.

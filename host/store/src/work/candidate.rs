@@ -7,6 +7,7 @@ use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::LaneIds;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -36,7 +37,7 @@ pub(crate) const BOUNDS: &str = "
 pub(crate) const READY: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
-        source_lane_id,
+        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -50,7 +51,7 @@ pub(crate) const READY: &str = "
 pub(crate) const READY_OF_TENANT: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
-        source_lane_id,
+        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -63,7 +64,7 @@ pub(crate) const READY_OF_TENANT: &str = "
 pub(crate) const EXPIRED: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
-        source_lane_id,
+        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -76,7 +77,7 @@ pub(crate) const EXPIRED: &str = "
 pub(crate) const BY_ID: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
-        source_lane_id,
+        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item
@@ -151,6 +152,11 @@ row_struct! {
         pub(crate) epoch: u32,
         pub(crate) attempt: u32,
         pub(crate) failures: u32,
+        pub(crate) crashes: u32,
+        pub(crate) origin: RunOrigin,
+        pub(crate) seed_key: u32,
+        /// Whether its pack moves unstarted runs to another generation than this one.
+        pub(crate) is_outdated: bool,
         pub(crate) journal_bytes: u64,
         pub(crate) cancellation: Cancellation,
         /// Whether its Event was offered to legacy workers (see `compat`).

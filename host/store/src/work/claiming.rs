@@ -20,8 +20,8 @@ use forebay_sql::{ReadBatch, SqlError, columns, query};
 use super::candidate::{BY_ID, Candidate, Range, make_ready};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::fairness::ReadyPages;
-use super::holds;
 use super::ordinal::is_replay;
+use super::{crashes, holds, rebind};
 use crate::compat::ownership;
 use crate::transaction::{Results, Scope, Transaction};
 
@@ -39,7 +39,8 @@ const PROCESSING_ROWS: &str =
 
 pub(crate) const ACQUIRE: &str = "
     UPDATE work_item {index:PRIMARY}
-    SET state = {processing}, sort_key = :until, lease_token = :lease, epoch = epoch + 1, attempt = attempt + 1
+    SET state = {processing}, sort_key = :until, lease_token = :lease, epoch = epoch + 1, attempt = attempt + 1,
+        crashes = :crashes
     FROM {batch} WHERE ordinal = :ordinal AND state = :state AND sort_key = :sort_key AND epoch = :epoch
         AND pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
         AND (projection_key IS NULL OR projection_active_key IS NOT NULL)";
@@ -71,6 +72,8 @@ pub(crate) async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Re
         None => find_next(tx, &request).await?,
     };
     let candidates = holds::apply(tx, candidates).await?;
+    let candidates = rebind::before_claim(tx, candidates, request.now).await?;
+    let candidates = crashes::isolate(tx, candidates, request.now).await?;
     acquire(tx, grant, candidates).await
 }
 
@@ -189,9 +192,9 @@ pub(crate) async fn acquire(
     let lease = grant.lease;
     let until = tx.time(grant.now) + grant.lease_duration;
     tx.connection.buffer_exact(candidates.iter().map(|row| {
-        let Candidate { ordinal, state, sort_key, epoch, class, .. } = *row;
+        let Candidate { ordinal, state, sort_key, epoch, class, crashes, .. } = *row;
         let Scope { ref pack, work_type, generation } = row.scope;
-        query!(ACQUIRE, ordinal, state, sort_key, epoch, pack, work_type, generation, class, lease, until)
+        query!(ACQUIRE, ordinal, state, sort_key, epoch, pack, work_type, generation, class, lease, until, crashes)
     }));
     for row in &candidates {
         tx.count_work_item(&row.scope, Some(row.state), WorkState::Processing);
@@ -202,8 +205,9 @@ pub(crate) async fn acquire(
 impl Candidate {
     /// Converts to a claimed item. The lease expiry uses the caller's clock, read before the request.
     fn into_claimed(self, grant: LeaseGrant) -> ClaimedWorkItem {
-        // A follower may be what killed the previous owner, so a reclaimed head runs alone.
-        let starts_streak = self.distance_to_tail > Some(0) && self.state != WorkState::Processing;
+        // A follower may be what killed the previous owner, so a reclaimed head runs alone. The followers of an
+        // outdated head need claims of their own, which may move them.
+        let starts_streak = self.distance_to_tail > Some(0) && self.crashes == 0 && !self.is_outdated;
         ClaimedWorkItem {
             id: self.id,
             event_id: self.event_id,
@@ -215,6 +219,8 @@ impl Candidate {
             lease_until: grant.now + grant.lease_duration,
             attempt: self.attempt + 1,
             failures: self.failures,
+            crashes: self.crashes,
+            seed_key: self.seed_key,
             reclaimed: self.state == WorkState::Processing,
             replay: is_replay(self.ordinal),
             class: self.class,

@@ -13,6 +13,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_sql::headers;
 
+use super::create::Origin;
 use crate::StoreError;
 use crate::body::{self, EncodedBody};
 
@@ -55,6 +56,8 @@ pub struct Webhook {
 pub enum WebhookKind {
     /// A provider's events, which the pack's flow handles.
     Provider,
+    /// The same, from the route of an app.
+    App,
     /// A tick of the pack's own schedule. No quota refuses it.
     Tick,
     /// The input of the flow that the route names.
@@ -157,6 +160,10 @@ pub(crate) struct EncodedWebhook {
     pub(super) bodies: Vec<EncodedBody>,
     /// Whether it is a consequence of work that was already accepted, so that no quota refuses it (QUO-3).
     pub(super) is_accepted: bool,
+    /// The origin of its run, if another run has caused that.
+    pub(crate) cause: Option<Origin>,
+    /// For a successor, the route whose ordering applies to its chain.
+    pub(crate) chain_route: Option<RouteName>,
 }
 
 impl EncodedWebhook {
@@ -164,12 +171,24 @@ impl EncodedWebhook {
     pub(crate) fn new(webhook: Webhook) -> Self {
         let bodies = webhook.events.iter().map(|event| EncodedBody::new(&event.body)).collect();
         let is_accepted = matches!(webhook.kind, WebhookKind::Tick | WebhookKind::Connection);
-        Self { headers: headers::encode_compressed(&webhook.headers).into(), bodies, is_accepted, webhook }
+        let headers = headers::encode_compressed(&webhook.headers).into();
+        Self { headers, bodies, is_accepted, cause: None, chain_route: None, webhook }
     }
 
     /// Like [`Self::new`], for a child or a signal that a run creates.
     pub(crate) fn from_run(webhook: Webhook) -> Self {
         Self { is_accepted: true, ..Self::new(webhook) }
+    }
+
+    /// Returns the origin of the runs of its events. A signal has none, and the result is then not stored.
+    pub(super) fn origin(&self, is_mirror: bool) -> Origin {
+        self.cause.clone().unwrap_or(match self.webhook.kind {
+            WebhookKind::Provider | WebhookKind::Signal(_) => Origin::Route { is_mirror },
+            WebhookKind::App => Origin::App { is_mirror },
+            WebhookKind::Tick => Origin::Schedule,
+            WebhookKind::Start => Origin::Api,
+            WebhookKind::Connection => Origin::Connection,
+        })
     }
 
     /// Compresses `webhook`, on the blocking pool if it is large.

@@ -13,7 +13,7 @@ use crate::handles::Work;
 const EVENTS: &str = "
     SELECT event.ordinal, event.body_bytes, event.id, receipt.id AS receipt_id, tenant, pack, generation, route,
         source_key, dedup_key, event_type, payload_digest, content_type, headers, codec, bytes, received_at,
-        traceparent AS trace
+        traceparent AS trace, identity_hash, chain_route
     FROM {batch}
     {join} event ON event.id = :id AND event.body_bytes <= :body_bytes_max
     {join} receipt ON receipt.ordinal = event.receipt
@@ -62,6 +62,7 @@ pub(crate) async fn load(
 from_row! {
     |row| Event {
         id, receipt_id, tenant, pack, generation, route, source_key, dedup_key, event_type, payload_digest, content_type,
-        headers, received_at, trace, body: row.read::<Part, _>()?.decode()?,
+        headers, received_at, trace, chain_route, identity: row.get("identity_hash")?,
+        body: row.read::<Part, _>()?.decode()?,
     }
 }

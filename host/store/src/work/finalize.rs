@@ -19,6 +19,7 @@ use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::journal::{JournalUpdate, outcome_bytes};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::storage::Usage;
@@ -33,6 +34,7 @@ use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
 use super::readings;
+use crate::blobs::references;
 use crate::flows::direct::InFlight;
 use crate::flows::journal::{Admissions, DirectAdmission, FinishedStep};
 use crate::flows::logs::StoredLogs;
@@ -49,7 +51,7 @@ use crate::transaction::{Results, Scope, Transaction};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
-        woken AS is_woken, wake_at, has_timers, CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
+        origin, woken AS is_woken, wake_at, has_timers, CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
@@ -66,7 +68,7 @@ pub(crate) const FINALIZE: &str = "
         failure_message = coalesce(:failure_message, failure_message),
         journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
         guest_usage = coalesce(:guest_usage, guest_usage), began_at = coalesce(:began_at, began_at), wake_at = :wake_at,
-        lease_token = NULL, blockers = 0,
+        lease_token = NULL, blockers = 0, crashes = 0,
         epoch = CASE WHEN :old_state = {blocked} THEN :epoch + 1 ELSE :epoch END,
         projection_active_key = CASE WHEN :state = {done} OR :source_lane IS NULL THEN NULL ELSE projection_active_key END
     FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
@@ -101,6 +103,7 @@ row_struct! {
         event_id: EventId,
         tenant: TenantName,
         scope: Scope,
+        origin: RunOrigin,
         state: WorkState,
         lanes: LaneIds,
         lane_ordinal: i64,
@@ -237,6 +240,9 @@ pub(crate) async fn finish(
         results[finish] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
     }
     plan.messages.save(tx).await?;
+    for timer in plan.emitted.iter().filter(|emitted| emitted.message.action.is_some()) {
+        references::add(tx, timer.message.id.as_bytes(), &timer.tenant, &timer.message.body).await?;
+    }
     Ok((results, plan.emitted))
 }
 
@@ -337,7 +343,7 @@ impl Plan<'_> {
         let row = self.rows.get(&id)?;
         let is_current = matches!(row.state, WorkState::Waiting | WorkState::Ready)
             && (row.epoch, row.scope.generation) == (finish.epoch, generation)
-            && !tx.tenants.holds_runs(&row.tenant, row.scope.work_type);
+            && !tx.tenants.holds_runs(&row.tenant, &row.scope.pack, row.origin);
         if !is_current || outcomes.is_empty() || !outcomes.iter().all(|outcome| self.awaits(id, outcome)) {
             return None;
         }

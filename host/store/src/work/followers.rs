@@ -21,7 +21,7 @@ use crate::handles::Work;
 /// Selects the first blocked items of a route lane.
 pub(crate) const IN_ROUTE_LANE: &str = "
     SELECT waiting_route AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
-        attempt, failures, route_lane_id, source_lane_id,
+        attempt, failures, seed_key, route_lane_id, source_lane_id,
         coalesces IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
         (SELECT body_bytes FROM event WHERE event.id = event_id) AS body_bytes
     FROM work_item {index:work_item_waiting_route} WHERE waiting_route = :lane_id AND work_type IN ({any_work_type})
@@ -30,7 +30,7 @@ pub(crate) const IN_ROUTE_LANE: &str = "
 /// Like [`IN_ROUTE_LANE`]. The head of a projection lane never starts a streak, so these lanes are not read.
 pub(crate) const IN_SOURCE_LANE: &str = "
     SELECT waiting_source AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
-        attempt, failures, route_lane_id, source_lane_id,
+        attempt, failures, seed_key, route_lane_id, source_lane_id,
         coalesces IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
         (SELECT body_bytes FROM event WHERE event.id = event_id) AS body_bytes
     FROM work_item {index:work_item_waiting_source} WHERE waiting_source = :lane_id AND work_type IN ({any_work_type})
@@ -58,6 +58,7 @@ row_struct! {
         queue_class: QueueClass,
         attempt: u32,
         failures: u32,
+        seed_key: u32,
         lanes: LaneIds,
         /// Whether it can be part of a streak. Coalescing items, mirrors and items with steps cannot.
         is_eligible: bool,
@@ -99,6 +100,7 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
             event_id: row.event_id,
             attempt: row.attempt + 1,
             failures: row.failures,
+            seed_key: row.seed_key,
             replay: is_replay(row.ordinal),
             backlog: None,
             journal_bytes: 0,

@@ -50,7 +50,7 @@ pub(crate) struct PendingClaim {
 pub(crate) const WAITING: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, {ready} AS state,
         lane_ordinal AS sort_key, run_after, created_at, epoch, attempt, failures, journal_bytes, cancellation,
-        mirror AS is_mirror,
+        mirror AS is_mirror, origin, seed_key, crashes, {is_outdated} AS is_outdated,
         route_lane_id, source_lane_id, NULL AS distance_to_tail, coalesces
     FROM work_item WHERE waiting_source = :lane_id AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64";
 
@@ -112,9 +112,9 @@ pub(crate) async fn supersede(
         });
         supersede::apply(tx, superseded.collect());
         // An executor only serves its own classes, so leave an item of another class to the scheduler. So too
-        // one that must be held.
-        if candidate.class == handoff.queue_class && !tx.tenants.holds_runs(&candidate.tenant, handoff.scope.work_type)
-        {
+        // one that must be held, or may have to move.
+        let is_held = tx.tenants.holds_runs(&candidate.tenant, &candidate.scope.pack, candidate.origin);
+        if candidate.class == handoff.queue_class && !is_held && !candidate.is_outdated {
             let SuccessorLease { lease, lease_duration } = handoff.successor;
             let grant = LeaseGrant { lease, lease_duration, now: handoff.now };
             successors.push(PendingClaim { finish_index: handoff.finish_index, candidate, grant });

@@ -15,15 +15,18 @@
 use std::collections::{HashMap, HashSet};
 
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
+use forebay_core::model::event::lasting_key;
 use forebay_core::model::ids::{EventId, ReceiptId};
+use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Ordering, ReusedKey};
+use forebay_core::model::time::Timestamp;
 use forebay_sql::{
     FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, query, row_struct, sorted,
 };
 
 use super::duplicates::{self, Difference, derived_key};
-use super::enqueue::{NewEvent, Webhook};
+use super::enqueue::{EncodedWebhook, NewEvent, Webhook};
 use crate::transaction::{Transaction, check_row_count};
 
 const OWNERS: &str = "
@@ -38,7 +41,7 @@ const OWNERS: &str = "
 
 const INSERT: &str = "
     INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies,
-        payload_digest, body_bytes, header_bytes)
+        payload_digest, body_bytes, header_bytes, identity_hash, chain_route)
     VALUES {batch} ON CONFLICT (tenant, route, dedup_key) DO NOTHING";
 
 const INSERTED: &str = "SELECT ordinal FROM {batch} {join} event ON ordinal = :ordinal AND receipt = :receipt";
@@ -71,15 +74,54 @@ pub(super) struct Arrival<'a> {
     /// Ordinal of the webhook's receipt.
     pub(super) receipt: i64,
     key: EventKey,
+    tenant_created_at: Timestamp,
+    pub(super) chain_route: Option<&'a RouteName>,
     pub(super) anomalies: Anomalies,
     /// The ordinal of its Event, if this arrival created it.
     pub(super) inserted: Option<i64>,
 }
 
 impl<'a> Arrival<'a> {
-    pub(super) fn new(webhook: &'a Webhook, event: &'a NewEvent, receipt: i64) -> Self {
+    pub(super) fn new(
+        encoded: &'a EncodedWebhook,
+        event: &'a NewEvent,
+        receipt: i64,
+        tenant_created_at: Timestamp,
+    ) -> Self {
+        let webhook = &encoded.webhook;
         let key = EventKey::new(webhook, event);
-        Self { webhook, event, receipt, key, anomalies: event.anomalies, inserted: None }
+        let chain_route = encoded.chain_route.as_ref();
+        Self {
+            webhook,
+            event,
+            receipt,
+            key,
+            tenant_created_at,
+            chain_route,
+            anomalies: event.anomalies,
+            inserted: None,
+        }
+    }
+
+    /// Returns a digest of exactly what makes another arrival a duplicate of this one (STP-14). It does not depend on which
+    /// of two payloads got their key first.
+    fn identity(&self) -> [u8; 32] {
+        let Self { webhook, event, .. } = self;
+        let payload: &[u8] = match webhook.reused_key {
+            // The key alone identifies the event, and its body may differ when it is sent or created again.
+            ReusedKey::Variant => &[],
+            ReusedKey::NewEvent | ReusedKey::Refuse => &event.payload_digest,
+        };
+        digest_parts([
+            webhook.tenant.as_str().as_bytes(),
+            // This tells the tenant from an erased one of the same name.
+            &self.tenant_created_at.as_millis().to_be_bytes(),
+            webhook.pack.as_str().as_bytes(),
+            webhook.route.as_str().as_bytes(),
+            event.source_key.as_deref().unwrap_or_default().as_bytes(),
+            lasting_key(event.id, &event.dedup_key).as_bytes(),
+            payload,
+        ])
     }
 
     fn insert(&self) -> Query {
@@ -97,7 +139,9 @@ impl<'a> Arrival<'a> {
             anomalies = self.anomalies.0,
             payload_digest = event.payload_digest,
             body_bytes = event.body.len(),
-            header_bytes = self.webhook.header_bytes()
+            header_bytes = self.webhook.header_bytes(),
+            identity_hash = self.identity(),
+            chain_route = self.chain_route
         )
     }
 }

@@ -8,27 +8,21 @@
 //!
 //! If an existing Event has no WorkItem, the next webhook with its key creates one.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 
-use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::lane::LaneKind;
-use forebay_core::model::names::{PackName, RouteName, TenantName};
-use forebay_core::model::pack::{Coalescing, Ordering};
-use forebay_core::model::queue::QueueClass;
+use forebay_core::model::pack::Ordering;
 use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::{StorageQuota, Usage};
-use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{Query, ReadBatch, SqlError, query};
 
 use super::contention::{Attempt, Attempted, OnBusy};
+use super::create::{EventOrdering, NewRun, Origin, create_runs};
 use super::duplicates::{Difference, Duplicates};
 use super::enqueue::{EncodedWebhook, EnqueueCounts, EnqueueOutcome, Webhook, WebhookKind};
 use super::keys::{Arrival, EventKey, Owner, Owners};
-use super::lane::{LaneKey, LanePosition, Lanes};
-use super::ordinal::{WORK_TYPE, is_replay, item_ordinal};
-use super::projection::{self, projection};
-use super::supersede::coalesces;
+use super::lane::{LaneKey, Lanes};
+use super::ordinal::{WORK_TYPE, item_ordinal};
 use crate::body::{BodyTable, EncodedBody};
 use crate::compat::intake::Offers;
 use crate::transaction::effects::NewSignal;
@@ -39,49 +33,10 @@ const INSERT_RECEIPT: &str = "
     INSERT INTO receipt (ordinal, id, pack, generation, received_at, content_type, headers, in_route_lane, traceparent)
     VALUES {batch}";
 
-const INSERT_WORK_ITEM: &str = "
-    INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id,
-        route_lane_id, blockers, lane_ordinal, run_after, created_at, replay_of, replay_event, queue_class, coalesces,
-        action, projection_key, projection_active_key, mirror)
-    VALUES {batch}";
-
 const INSERT_SIGNAL_ITEM: &str = "
     INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, lane_ordinal,
         run_after, created_at, finished_at, conclusion)
     VALUES {batch}";
-
-/// Links a `workflow_action_apply` WorkItem to its action.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ActionRef {
-    /// The ordinal of the action's message.
-    pub(crate) message: i64,
-    /// The ordinal of the Event that the action came from.
-    pub(crate) event: Option<i64>,
-}
-
-/// A WorkItem to insert at the end of its lanes.
-pub(crate) struct PlannedWorkItem {
-    pub(crate) ordinal: i64,
-    pub(crate) id: WorkItemId,
-    pub(crate) event_id: EventId,
-    pub(crate) tenant: TenantName,
-    pub(crate) scope: Scope,
-    pub(crate) source_key: Option<String>,
-    /// The route whose lane the item joins.
-    pub(crate) route_lane: Option<RouteName>,
-    pub(crate) queue_class: QueueClass,
-    /// If set, a later item with the same source and this route supersedes this one.
-    pub(crate) coalesces: Option<RouteName>,
-    /// If set, the item joins only the lane of this route's projection of its source.
-    pub(crate) projection: Option<RouteName>,
-    pub(crate) created_at: Timestamp,
-    /// For a replay, the parent's id and the Event's ordinal.
-    pub(crate) replay_of: Option<(WorkItemId, i64)>,
-    /// The action that the item applies, if any.
-    pub(crate) action: Option<ActionRef>,
-    /// Whether the Event was offered to legacy workers (see `compat`).
-    pub(crate) is_mirror: bool,
-}
 
 /// Rows to insert for a group of webhooks, apart from the Events.
 #[derive(Default)]
@@ -90,7 +45,7 @@ struct Plan<'a> {
     bodies: Vec<(i64, EncodedBody)>,
     duplicates: Duplicates,
     offers: Offers,
-    work_items: Vec<PlannedWorkItem>,
+    work_items: Vec<NewRun>,
     /// The inserts of the WorkItems of signals.
     signals: Vec<Query>,
 }
@@ -118,7 +73,7 @@ pub(crate) async fn apply(
     let webhooks: Vec<&Webhook> = group.iter().map(|encoded| &encoded.webhook).collect();
     let generations = webhooks.iter().map(|webhook| (webhook.pack.clone(), webhook.generation)).collect();
     tx.authority.refresh(&mut tx.connection, generations).await?;
-    let lane_keys: Vec<Vec<LaneKey>> = webhooks.iter().copied().map(lane_keys).collect();
+    let lane_keys: Vec<Vec<LaneKey>> = group.iter().copied().map(lane_keys).collect();
     // If all webhooks need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
     let (mut owners, mut lanes, offers, usage) = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
@@ -128,7 +83,7 @@ pub(crate) async fn apply(
     let mut admitted = Vec::new();
     let mut arrivals = Vec::new();
     let mut needed = Vec::new();
-    for (webhook, keys) in webhooks.into_iter().zip(lane_keys) {
+    for (encoded @ EncodedWebhook { webhook, .. }, keys) in group.iter().copied().zip(lane_keys) {
         let authorized = tx.authority.check(&webhook.tenant, &webhook.pack, webhook.generation);
         if refused.contains(&results.len()) {
             results.push(authorized.map(|()| Some(EnqueueOutcome::OverQuota)));
@@ -138,7 +93,9 @@ pub(crate) async fn apply(
         if authorized.is_ok() && !is_busy {
             let receipt = tx.sequences.receipt();
             admitted.push((results.len(), arrivals.len()..arrivals.len() + webhook.events.len()));
-            arrivals.extend(webhook.events.iter().map(|event| Arrival::new(webhook, event, receipt)));
+            let tenant_created_at = tx.authority.created_at(&webhook.tenant);
+            arrivals
+                .extend(webhook.events.iter().map(|event| Arrival::new(encoded, event, receipt, tenant_created_at)));
             if offers.mode(webhook).creates_work_items() {
                 needed.extend(keys);
             }
@@ -247,9 +204,9 @@ impl<'a> Plan<'a> {
                 self.duplicates.add(owner.ordinal, arrival.webhook, arrival.event, body, difference);
             }
             if mode.creates_work_items() && !std::mem::replace(&mut owner.has_work_item, true) {
-                let item = PlannedWorkItem::original(owner, arrival, mode.offers_to_legacy());
+                let item = NewRun::original(owner, arrival, encoded.origin(mode.offers_to_legacy()));
                 match encoded.webhook.signal_address(arrival.event) {
-                    Some(address) => self.signals.push(item.insert_signal(tx, owner.ordinal, address)),
+                    Some(address) => self.signals.push(item.insert_signal(tx, address)),
                     None => self.work_items.push(item),
                 }
             }
@@ -281,98 +238,43 @@ impl<'a> Plan<'a> {
         self.offers.store(&mut tx.connection);
         tx.connection.buffer(self.signals);
         self.duplicates.store(tx).await?;
-        store_work_items(tx, lanes, self.work_items).await
+        create_runs(tx, lanes, self.work_items).await
     }
 }
 
-/// Inserts WorkItems at the end of their lanes. `lanes` contains any lanes that are already loaded.
-pub(crate) async fn store_work_items(
-    tx: &mut Transaction<'_>,
-    mut lanes: Lanes,
-    items: Vec<PlannedWorkItem>,
-) -> Result<(), SqlError> {
-    lanes.load(tx, items.iter().flat_map(PlannedWorkItem::lanes).collect()).await?;
-    let mut rows = Vec::with_capacity(items.len());
-    let mut queued = BTreeMap::new();
-    for item in items {
-        let position = lanes.append(tx, item.lanes(), item.ordinal, item.created_at)?;
-        let state = WorkState::with_blockers(position.blockers);
-        tx.count_work_item(&item.scope, None, state);
-        tx.usage.add(&item.tenant, Usage::rows(1));
-        tx.work_changed |= state == WorkState::Ready;
-        if item.projection_key().is_some() && state == WorkState::Blocked {
-            queued.extend(position.lanes.source.map(|lane_id| (lane_id, item.created_at)));
-        }
-        rows.push(item.insert(position));
-    }
-    lanes.save(tx);
-    tx.connection.buffer(rows);
-    projection::supersede(tx, queued).await
-}
-
-impl PlannedWorkItem {
-    /// Plans the first WorkItem of the Event `owner`.
-    fn original(owner: &Owner, Arrival { webhook, event, .. }: &Arrival<'_>, is_mirror: bool) -> Self {
+impl NewRun {
+    /// Describes the first run of the Event `owner`.
+    fn original(owner: &Owner, arrival: &Arrival<'_>, origin: Origin) -> Self {
+        let Arrival { webhook, event, .. } = arrival;
         Self {
-            ordinal: item_ordinal(owner.ordinal, WORK_TYPE),
             id: event.work_item_id,
             event_id: owner.id,
+            event_ordinal: owner.ordinal,
             tenant: webhook.tenant.clone(),
             scope: Scope { pack: owner.pack.clone(), work_type: WORK_TYPE, generation: owner.generation },
-            source_key: owner.source_key.clone(),
-            route_lane: owner.in_route_lane.then(|| webhook.route.clone()),
             queue_class: event.queue_class,
-            coalesces: coalesces(webhook.coalescing, &webhook.route),
-            projection: projection(webhook.coalescing, &webhook.route, owner.source_key.as_deref()),
+            ordering: EventOrdering {
+                route: arrival.chain_route.unwrap_or(&webhook.route).clone(),
+                source_key: owner.source_key.clone(),
+                in_route_lane: owner.in_route_lane,
+                coalescing: webhook.coalescing,
+            },
+            origin,
             created_at: webhook.received_at,
-            replay_of: None,
-            action: None,
-            is_mirror,
         }
-    }
-
-    fn insert(&self, position: LanePosition) -> Query {
-        let state = WorkState::with_blockers(position.blockers);
-        let (replay_of, replay_event) = self.replay_of.unzip();
-        query!(
-            INSERT_WORK_ITEM,
-            ordinal = self.ordinal,
-            id = self.id,
-            event_id = self.event_id,
-            work_type = self.scope.work_type,
-            tenant = &self.tenant,
-            pack = &self.scope.pack,
-            generation = self.scope.generation,
-            state,
-            sort_key = position.ordinal,
-            source_lane_id = position.lanes.source,
-            route_lane_id = position.lanes.route,
-            blockers = position.blockers,
-            lane_ordinal = position.ordinal,
-            run_after = self.created_at,
-            created_at = self.created_at,
-            replay_of,
-            replay_event = replay_event.or(self.action.and_then(|action| action.event)),
-            queue_class = self.queue_class,
-            coalesces = self.coalesces.as_ref(),
-            action = self.action.map(|action| action.message),
-            projection_key = self.projection_key(),
-            projection_active_key = self.projection_key().filter(|_| state == WorkState::Ready),
-            mirror = self.is_mirror
-        )
     }
 
     /// Returns the insert of a signal's item, which is done from the start, and leaves the signal to `runs`.
-    fn insert_signal(self, tx: &mut Transaction<'_>, event: i64, address: SignalAddress) -> Query {
-        let Self { ordinal, id, event_id, tenant, scope, created_at, .. } = self;
+    fn insert_signal(self, tx: &mut Transaction<'_>, address: SignalAddress) -> Query {
+        let Self { event_ordinal, id, event_id, tenant, scope, created_at, .. } = self;
         tx.count_concluded(&scope, None, WorkState::Done, Conclusion::Signal);
         tx.usage.add(&tenant, Usage::rows(1));
         let digest = address.digest(&tenant, &scope.pack);
-        tx.effects.signals.push(NewSignal { event_id, ordinal: event, name: address.name, address: digest });
+        tx.effects.signals.push(NewSignal { event_id, ordinal: event_ordinal, name: address.name, address: digest });
         tx.effects.touch(created_at);
         query!(
             INSERT_SIGNAL_ITEM,
-            ordinal,
+            ordinal = item_ordinal(event_ordinal, WORK_TYPE),
             id,
             event_id,
             work_type = scope.work_type,
@@ -388,49 +290,22 @@ impl PlannedWorkItem {
             conclusion = Conclusion::Signal,
         )
     }
-
-    /// Returns the item's lanes, at most one of each kind.
-    fn lanes(&self) -> impl Iterator<Item = LaneKey> + '_ {
-        let Self { tenant, scope, route_lane, projection, source_key, .. } = self;
-        lanes(tenant, &scope.pack, route_lane.as_ref(), projection.as_ref(), source_key.as_deref())
-    }
-
-    /// Returns the source key if the item is a generation of a projection. Replays and timers only share its lane, and
-    /// are never superseded.
-    fn projection_key(&self) -> Option<&str> {
-        self.source_key.as_deref().filter(|_| self.projection.is_some() && !is_replay(self.ordinal))
-    }
 }
 
-/// Returns the projection lane if there is one, and otherwise the route and source lanes.
-fn lanes<'a>(
-    tenant: &'a TenantName,
-    pack: &'a PackName,
-    route: Option<&'a RouteName>,
-    projection: Option<&'a RouteName>,
-    source: Option<&'a str>,
-) -> impl Iterator<Item = LaneKey> + 'a {
-    let projection_lane =
-        projection.zip(source).map(|(route, source)| projection::lane_key(tenant, pack, route, source));
-    let (route, source) = if projection_lane.is_some() { (None, None) } else { (route, source) };
-    let route = route.map(|route| (LaneKind::Route, route.as_str()));
-    let source = source.map(|source| (LaneKind::Source, source));
-    let lanes = route.into_iter().chain(source).map(|(kind, key)| LaneKey {
-        kind,
-        tenant: tenant.clone(),
-        pack: pack.clone(),
-        key: key.to_owned(),
-    });
-    lanes.chain(projection_lane)
-}
-
-/// Returns the lanes of all events of a webhook.
-fn lane_keys(webhook: &Webhook) -> Vec<LaneKey> {
-    if matches!(webhook.kind, WebhookKind::Signal(_)) {
+/// Returns the lanes at whose ends the runs of a webhook's events queue.
+fn lane_keys(EncodedWebhook { webhook, cause, .. }: &EncodedWebhook) -> Vec<LaneKey> {
+    if matches!(webhook.kind, WebhookKind::Signal(_)) || matches!(cause, Some(Origin::Successor { .. })) {
         return Vec::new();
     }
-    let route = (webhook.ordering == Ordering::Route).then_some(&webhook.route);
-    let projection = (webhook.coalescing == Coalescing::SourceProjection).then_some(&webhook.route);
-    let sources = webhook.events.iter().map(|event| event.source_key.as_deref());
-    sources.flat_map(|source| lanes(&webhook.tenant, &webhook.pack, route, projection, source)).collect()
+    let mut keys = Vec::new();
+    for event in &webhook.events {
+        let ordering = EventOrdering {
+            route: webhook.route.clone(),
+            source_key: event.source_key.clone(),
+            in_route_lane: webhook.ordering == Ordering::Route,
+            coalescing: webhook.coalescing,
+        };
+        keys.extend(ordering.lanes(&webhook.tenant, &webhook.pack));
+    }
+    keys
 }

@@ -23,7 +23,6 @@ use std::collections::BTreeMap;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lane::LaneKind;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
-use forebay_core::model::pack::Coalescing;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query, row_struct};
 
@@ -31,11 +30,6 @@ use super::lane::LaneKey;
 use super::supersede::{self, SupersededItem};
 use crate::compat::ownership;
 use crate::transaction::{Scope, Transaction};
-
-/// Returns the route if it uses source projections and the event has a source. Together they identify the projection.
-pub(crate) fn projection(coalescing: Coalescing, route: &RouteName, source: Option<&str>) -> Option<RouteName> {
-    (coalescing == Coalescing::SourceProjection && source.is_some()).then(|| route.clone())
-}
 
 /// Returns the key of a projection's lane. Route names cannot contain a colon, so keys are unambiguous.
 pub(crate) fn lane_key(tenant: &TenantName, pack: &PackName, route: &RouteName, source: &str) -> LaneKey {

@@ -11,20 +11,20 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, ReadBatch, SqlError, columns, query, row_struct};
 
+use super::create::{EventOrdering, NewRun, Origin, create_runs};
 use super::dead_heads;
+use super::kinship::Relative;
 use super::lane::{LaneIds, Lanes};
-use super::materialize::{ActionRef, PlannedWorkItem, store_work_items};
-use super::ordinal::item_ordinal;
 use crate::StoreError;
-use crate::flows::journal::{self, Inheritance};
+use crate::flows::inheritance::{self, Inheritance};
 use crate::handles::Work;
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Scope, Transaction};
@@ -77,43 +77,29 @@ pub struct Replay {
     pub from_step: Option<u32>,
     /// Whether the child may repeat writes that have succeeded (RPL-6).
     pub allows_repeats: bool,
+    /// Whether a changed write counts as the recorded one, if it has the same target (STP-18).
+    pub same_writes: bool,
     /// Current time.
     pub now: Timestamp,
 }
 
-/// Returns the ordinal for a replay or an action's WorkItem. It is negative, with the work type in the low bits as
-/// usual.
-pub(crate) fn ordinal(number: i64, work_type: WorkType) -> i64 {
-    item_ordinal(-number, work_type)
-}
+const SELECT_EVENTS: &str = "SELECT event_id FROM {batch} {join} work_item ON work_item.id = :id";
 
-/// Number of copied steps at which a transaction is full. A single journal is always copied whole.
-const COPY_STEPS_MAX: u64 = 1_024;
-/// The same for their size.
-const COPY_BYTES_MAX: u64 = 8 << 20;
-
-const JOURNAL_SIZES: &str = "
-    SELECT id, journal_bytes, (SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) AS last_step
-    FROM {batch} {join} work_item ON id = :id";
-
-/// Selects each WorkItem's Event, and whether the Event's original WorkItem is a projection generation, in which case
-/// replays join the projection lane. Both are immutable, so no lock is needed.
-const SELECT_EVENTS: &str = "
-    SELECT event.id, original.projection_key IS NOT NULL AS is_projected
-    FROM {batch}
-    {join} work_item ON work_item.id = :id
-    {join} event ON event.id = work_item.event_id
+/// The ordering never changes, so this needs no lock.
+const ORDERINGS: &str = "
+    SELECT event.id, {event_ordering}
+    FROM {batch} {join} event ON event.id = :id {join} receipt ON receipt.ordinal = event.receipt
     LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
 
 const LOCK_EVENTS: &str = "
-    SELECT event.id, event.ordinal, source_key, route, in_route_lane, replayed_at, :is_projected AS is_projected,
+    SELECT id, ordinal, replayed_at,
         EXISTS (SELECT 1 FROM signal_event WHERE signal_event.event_id = event.id) AS is_signal
-    FROM {batch} {join} event ON event.id = :id {join} receipt ON receipt.ordinal = event.receipt
-    FOR SHARE OF event";
+    FROM {batch} {join} event ON event.id = :id FOR SHARE OF event";
 
 const LOCK_PARENTS: &str = "
-    SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
-        queue_class, action, journal_bytes, has_timers, began_at,
+    SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id, seed_key,
+        {kinship}, queue_class, action, journal_bytes, has_timers, began_at, same_writes_below,
+        uncopied_step IS NULL AS has_all_steps,
         coalesce((SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) + 1, 0) AS step_count
     FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
 
@@ -141,12 +127,7 @@ row_struct! {
     /// The columns of an Event that a replay needs.
     struct EventRow {
         ordinal: i64,
-        source_key: Option<String>,
-        route: RouteName,
-        in_route_lane: bool,
         replayed_at: Option<Timestamp>,
-        /// Whether the original WorkItem is a generation of a projection.
-        is_projected: bool,
         is_signal: bool,
     }
 }
@@ -154,12 +135,9 @@ row_struct! {
 row_struct! {
     /// A WorkItem to replay.
     struct Parent {
-        ordinal: i64,
-        event_id: EventId,
+        run: Relative,
         tenant: TenantName,
         scope: Scope,
-        state: WorkState,
-        lanes: LaneIds,
         queue_class: QueueClass,
         /// Ordinal of the action message that the item applies.
         action: Option<i64>,
@@ -167,12 +145,15 @@ row_struct! {
         has_timers: bool,
         began_at: Option<Timestamp>,
         step_count: u32,
+        same_writes_below: u32,
+        has_all_steps: bool,
     }
 }
 
 /// Rows locked for a batch of replay requests.
 struct LockedRows {
     events: HashMap<EventId, EventRow>,
+    orderings: HashMap<EventId, EventOrdering>,
     parents: HashMap<WorkItemId, Parent>,
     children: HashMap<WorkItemId, WorkItemId>,
     /// See [`first_writes`].
@@ -187,7 +168,7 @@ struct LockedRows {
 #[derive(Default)]
 struct Plan {
     reserved: Vec<(i64, Timestamp)>,
-    children: Vec<PlannedWorkItem>,
+    children: Vec<NewRun>,
     inherited: Vec<Inheritance>,
     /// The children that may repeat writes.
     unguarded: Vec<WorkItemId>,
@@ -197,44 +178,16 @@ struct Plan {
 
 impl Work<'_> {
     /// Replays finished WorkItems that have no child yet. The children join their lanes in the order of `batch`, which
-    /// is also the order of the results. This takes one transaction, unless the journals to copy are large.
+    /// is also the order of the results. This takes one transaction. A large journal is copied when it is first read.
     ///
     /// If a parent is a dead head, it is removed from its lanes. Otherwise it would block the child forever.
     pub async fn replay(self, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, StoreError> {
-        let mut outcomes = Vec::with_capacity(batch.len());
-        for part in self.split_by_journals(batch).await? {
-            outcomes.extend(self.store.write_rows("replay", part.len(), move |tx| Box::pin(apply(tx, part))).await?);
-        }
-        Ok(outcomes)
+        self.store.write_rows("replay", batch.len(), move |tx| Box::pin(apply(tx, batch))).await
     }
 
     /// Returns what [`Self::replay`] would do with `batch`, without changing anything.
     pub async fn check_replays(self, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, StoreError> {
         self.store.write_rows("check_replays", batch.len(), move |tx| Box::pin(check(tx, batch))).await
-    }
-
-    /// Splits `batch` into parts that end once they copy [`COPY_STEPS_MAX`] steps or [`COPY_BYTES_MAX`] bytes.
-    async fn split_by_journals(self, batch: Vec<Replay>) -> Result<Vec<Vec<Replay>>, StoreError> {
-        let inheriting = batch.iter().filter(|request| request.from_step != Some(0));
-        let lookups = Vec::from_iter(inheriting.map(|request| query!(JOURNAL_SIZES, id = request.parent)));
-        let rows = self.store.read_connection().await?.connection().query(lookups).await?;
-        let sizes: Vec<(WorkItemId, Option<u64>, u64)> = rows.all(columns!(id, last_step, journal_bytes))?;
-        let sizes: HashMap<_, _> =
-            sizes.into_iter().map(|(id, last, bytes)| (id, (last.unwrap_or(0), bytes))).collect();
-        let mut parts = Vec::new();
-        let mut part = Vec::new();
-        let mut total = (0, 0);
-        for request in batch {
-            let (steps, bytes) = sizes.get(&request.parent).copied().unwrap_or_default();
-            total = (total.0 + steps, total.1 + bytes);
-            part.push(request);
-            if total.0 >= COPY_STEPS_MAX || total.1 >= COPY_BYTES_MAX {
-                parts.push(std::mem::take(&mut part));
-                total = (0, 0);
-            }
-        }
-        parts.extend((!part.is_empty()).then_some(part));
-        Ok(parts)
     }
 }
 
@@ -288,11 +241,11 @@ impl LockedRows {
     async fn load(tx: &mut Transaction<'_>, batch: &[Replay]) -> Result<Self, SqlError> {
         let parents = BTreeSet::from_iter(batch.iter().map(|request| request.parent));
         let connection = &mut tx.connection;
-        let events = connection.query(parents.iter().map(|&id| query!(SELECT_EVENTS, id))).await?;
-        let events: BTreeMap<EventId, bool> = BTreeMap::from_iter(events.all(columns!(id, is_projected))?);
-        let events = events.into_iter().map(|(id, is_projected)| query!(LOCK_EVENTS, id, is_projected));
+        let events: Vec<EventId> = connection.query_all(parents.iter().map(|&id| query!(SELECT_EVENTS, id))).await?;
+        let event_ids = BTreeSet::from_iter(events);
         let mut reads = ReadBatch::default();
-        let events = reads.add(events);
+        let events = reads.add(event_ids.iter().map(|&id| query!(LOCK_EVENTS, id)));
+        let orderings = reads.add(event_ids.iter().map(|&id| query!(ORDERINGS, id)));
         let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
         let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));
         let results = reads.fetch(connection).await?;
@@ -314,7 +267,8 @@ impl LockedRows {
         }
         let events = HashMap::from_iter(results.read_with(events, columns!(id, event))?);
         let children = HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?);
-        Ok(Self { events, parents, children, first_writes, generations, usage })
+        let orderings = HashMap::from_iter(results.read_with(orderings, columns!(id, ordering))?);
+        Ok(Self { events, orderings, parents, children, first_writes, generations, usage })
     }
 
     fn decide(&mut self, tx: &mut Transaction<'_>, plan: &mut Plan, request: &Replay) -> ReplayOutcome {
@@ -325,22 +279,28 @@ impl LockedRows {
         let parent = &self.parents[&request.parent];
         self.usage.add(&parent.tenant, Usage::row(parent.journal_bytes));
         self.children.insert(request.parent, request.child);
-        plan.add(tx, parent, &self.events[&parent.event_id], request, generation);
+        plan.add(
+            parent,
+            &self.events[&parent.run.event_id],
+            &self.orderings[&parent.run.event_id],
+            request,
+            generation,
+        );
         ReplayOutcome::Replayed(request.child)
     }
 
     /// Returns the generation for a new child, or the reason why there will be none.
     fn admit(&self, tx: &Transaction<'_>, request: &Replay) -> Result<GenerationNumber, ReplayOutcome> {
         let parent = self.parents.get(&request.parent).ok_or(ReplayOutcome::NotFound)?;
-        let event = self.events.get(&parent.event_id).ok_or(ReplayOutcome::NotFound)?;
+        let event = self.events.get(&parent.run.event_id).ok_or(ReplayOutcome::NotFound)?;
         if let Some(child) = self.children.get(&request.parent) {
             return Err(ReplayOutcome::AlreadyReplayed(*child));
         }
         if let Some(replayed_at) = event.replayed_at {
             return Err(ReplayOutcome::Fenced(replayed_at));
         }
-        if !parent.state.is_terminal() {
-            return Err(ReplayOutcome::NotFinished(parent.state));
+        if !parent.run.state.is_terminal() {
+            return Err(ReplayOutcome::NotFinished(parent.run.state));
         }
         if event.is_signal {
             return Err(ReplayOutcome::Signal);
@@ -362,21 +322,23 @@ impl LockedRows {
 impl Parent {
     /// Returns the number below which the child takes over the steps.
     fn steps_passed_on(&self, request: &Replay) -> u32 {
-        let default = if self.state == WorkState::Dead { u32::MAX } else { 0 };
-        if self.journal_bytes > 0 { request.from_step.unwrap_or(default) } else { 0 }
+        let default = if self.run.state == WorkState::Dead { u32::MAX } else { 0 };
+        // A drain can leave a journal without steps.
+        let has_steps = self.journal_bytes > 0 && (self.step_count > 0 || !self.has_all_steps);
+        if has_steps { request.from_step.unwrap_or(default) } else { 0 }
     }
 }
 
 impl Plan {
     fn add(
         &mut self,
-        tx: &mut Transaction<'_>,
         parent: &Parent,
         event: &EventRow,
+        ordering: &EventOrdering,
         request: &Replay,
         generation: GenerationNumber,
     ) {
-        self.reserved.push((parent.ordinal, request.now));
+        self.reserved.push((parent.run.ordinal, request.now));
         self.unguarded.extend(request.allows_repeats.then_some(request.child));
         if let steps @ 1.. = parent.steps_passed_on(request) {
             self.inherited.push(Inheritance {
@@ -387,35 +349,35 @@ impl Plan {
                 bytes: parent.journal_bytes,
                 has_timers: parent.has_timers,
                 began_at: parent.began_at,
+                stored_steps: parent.has_all_steps.then_some(parent.step_count),
+                same_writes_below: steps.min(if request.same_writes {
+                    parent.step_count
+                } else {
+                    parent.same_writes_below
+                }),
             });
         }
-        self.children.push(PlannedWorkItem {
-            ordinal: ordinal(tx.sequences.replay(), parent.scope.work_type),
+        self.children.push(NewRun {
             id: request.child,
-            event_id: parent.event_id,
+            event_id: parent.run.event_id,
+            event_ordinal: event.ordinal,
             tenant: parent.tenant.clone(),
             scope: Scope { generation, ..parent.scope.clone() },
-            source_key: event.source_key.clone(),
-            route_lane: (event.in_route_lane && parent.action.is_none()).then(|| event.route.clone()),
             queue_class: parent.queue_class,
-            // An operator requested the replay, so it must not be superseded.
-            coalesces: None,
-            projection: event.is_projected.then(|| event.route.clone()),
+            ordering: ordering.clone(),
+            origin: Origin::Replay { replayed: Box::new(parent.run.clone()), action: parent.action },
             created_at: request.now,
-            replay_of: Some((request.parent, event.ordinal)),
-            is_mirror: false,
-            action: parent.action.map(|message| ActionRef { message, event: Some(event.ordinal) }),
         });
-        if parent.state == WorkState::Dead && !parent.lanes.is_empty() {
-            self.dead_heads.push((parent.ordinal, parent.lanes));
+        if parent.run.state == WorkState::Dead && !parent.run.lanes.is_empty() {
+            self.dead_heads.push((parent.run.ordinal, parent.run.lanes));
         }
     }
 
     /// Appends the children before removing dead heads, so that they queue behind items that are already waiting.
     async fn store(self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         tx.connection.buffer_exact(self.reserved.into_iter().map(|(ordinal, now)| query!(RESERVE, ordinal, now)));
-        store_work_items(tx, Lanes::default(), self.children).await?;
-        journal::inherit(tx, self.inherited);
+        create_runs(tx, Lanes::default(), self.children).await?;
+        inheritance::begin(tx, self.inherited);
         tx.connection.buffer(self.unguarded.into_iter().map(|id| query!(ALLOW_REPEATS, id)));
         dead_heads::leave_lanes(tx, self.dead_heads).await
     }

@@ -4,8 +4,6 @@
 //! Invariant: only coalescing items and queued projection items are ever superseded.
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::RouteName;
-use forebay_core::model::pack::Coalescing;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::query;
@@ -26,14 +24,6 @@ pub(crate) struct SupersededItem {
     pub(crate) scope: Scope,
     pub(crate) superseded_by: WorkItemId,
     pub(crate) at: Timestamp,
-}
-
-/// Returns the route if later events of a source supersede earlier ones.
-pub(crate) fn coalesces(coalescing: Coalescing, route: &RouteName) -> Option<RouteName> {
-    match coalescing {
-        Coalescing::LatestBySource => Some(route.clone()),
-        Coalescing::None | Coalescing::SourceProjection => None,
-    }
 }
 
 /// Marks the items as superseded.

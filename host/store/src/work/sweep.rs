@@ -94,7 +94,7 @@ const ROUTE_LANES: &str = "
         ORDER BY waiting.waiting_route, waiting.lane_ordinal LIMIT 1)
     {join} lane ON lane.id = :id
     LEFT JOIN work_item AS head ON head.ordinal = lane.head AND head.route_lane_id = lane.id AND head.state <> {done}
-        AND head.lane_ordinal <= first.lane_ordinal
+        AND (head.lane_ordinal <= first.lane_ordinal OR head.origin = {origin_successor})
     LEFT JOIN lane AS other ON other.id = first.source_lane_id";
 
 const SOURCE_LANES: &str = "
@@ -107,7 +107,7 @@ const SOURCE_LANES: &str = "
         ORDER BY waiting.waiting_source, waiting.lane_ordinal LIMIT 1)
     {join} lane ON lane.id = :id
     LEFT JOIN work_item AS head ON head.ordinal = lane.head AND head.source_lane_id = lane.id AND head.state <> {done}
-        AND head.lane_ordinal <= first.lane_ordinal
+        AND (head.lane_ordinal <= first.lane_ordinal OR head.origin = {origin_successor})
     LEFT JOIN lane AS other ON other.id = first.route_lane_id";
 
 /// Returns the ids of the next lanes of `kind` that have blocked items.

@@ -26,7 +26,18 @@ impl Cluster {
         for (digest, name, app) in [(11, "github", "crm"), (12, "b", "crm"), (13, "unused", "crm"), (14, "c", "chat")] {
             let text = format!("name='{name}'\nversion='1'\nconnections=[{{app='{app}',on_disconnect='leave'}}]");
             let (pack, component) = (name.parse().unwrap(), Bytes::from_static(b"\0asm"));
-            store.packs().install(&pack, [digest; 32], text, component, InstallMode::Active, env.now()).await.unwrap();
+            store
+                .packs()
+                .install(
+                    &pack,
+                    [digest; 32],
+                    forebay_store::StoredManifest { text, ..Default::default() },
+                    component,
+                    InstallMode::Active,
+                    env.now(),
+                )
+                .await
+                .unwrap();
         }
         let mut hosts = Vec::new();
         for public_url in [None, Some("https://hooks.example".to_owned())] {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use forebay_admission::RouteTable;
 use forebay_api::Activation;
 use forebay_authoring::testing::example;
+use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::names::PackName;
 use forebay_executor::service::WorkItemService;
 use forebay_store::testing::Fixture;
@@ -39,7 +40,7 @@ impl TestHost {
     }
 
     async fn start_with(fixture: Fixture, packs: Vec<PackFile>) -> Self {
-        fixture.store.packs().activate(&pack(), None, None, fixture.now()).await.unwrap();
+        fixture.store.packs().activate(&pack(), None, None, UnstartedRuns::Move, fixture.now()).await.unwrap();
         let guests = GuestOptions {
             cache_dir: forebay_authoring::testing::shared_cache(),
             instances_max: 4,
@@ -74,7 +75,7 @@ impl TestHost {
 
     pub(super) async fn roll_out(&self, file: Bytes) -> Activation {
         let number = self.install(file).await.unwrap().installed.number;
-        self.supervisor.rollouts().activate(&hostile(), number, None).await.unwrap()
+        self.supervisor.rollouts().activate(&hostile(), number, None, UnstartedRuns::Keep).await.unwrap()
     }
 
     async fn active(&self) -> Option<u32> {
@@ -156,7 +157,7 @@ async fn rollback_activates_earlier_generation() {
     }
     let never_active = host.install(version(4)).await.unwrap();
     assert_eq!(never_active.installed.number, GenerationNumber(4));
-    let rollback = async || host.supervisor.rollouts().rollback(&hostile()).await;
+    let rollback = async || host.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep).await;
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(2), Some(3)));
     host.deliver_until_done(2, "after the rollback").await;
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(1), Some(2)));
@@ -196,7 +197,12 @@ async fn invalid_pack_is_rejected_and_old_generation_serves() {
     // it.
     let pack = PackFile::parse(&with_manifest(|text| text.replace("memory_mib = 16", "memory_mib = 512"))).unwrap();
     let staged = host.supervisor.rollouts().stage(pack, forebay_store::InstallMode::Staged).await.unwrap();
-    let error = host.supervisor.rollouts().activate(&hostile(), staged.installed.number, None).await.unwrap_err();
+    let error = host
+        .supervisor
+        .rollouts()
+        .activate(&hostile(), staged.installed.number, None, UnstartedRuns::Keep)
+        .await
+        .unwrap_err();
     assert!(
         matches!(&error, RolloutError::Rejected(reason) if reason.contains("failed to load generation")),
         "{error}"
@@ -213,10 +219,15 @@ async fn activation_rejects_route_conflict() {
     host.roll_out(version(1)).await;
     let other =
         host.install(with_manifest(|text| text.replace("name = \"hostile\"", "name = \"other\""))).await.unwrap();
-    let error = host.supervisor.rollouts().activate(&other.pack, other.installed.number, None).await.unwrap_err();
+    let error = host
+        .supervisor
+        .rollouts()
+        .activate(&other.pack, other.installed.number, None, UnstartedRuns::Keep)
+        .await
+        .unwrap_err();
     assert!(matches!(&error, RolloutError::Rejected(reason) if reason.contains("both declare the route")), "{error}");
     host.supervisor.rollouts().deactivate(&hostile()).await.unwrap();
-    host.supervisor.rollouts().activate(&other.pack, other.installed.number, None).await.unwrap();
+    host.supervisor.rollouts().activate(&other.pack, other.installed.number, None, UnstartedRuns::Keep).await.unwrap();
     host.supervisor.drain().await;
 }
 
@@ -232,7 +243,7 @@ async fn startup_activates_new_file_but_preserves_rollback() {
     while host.active().await != Some(2) {
         tokio::task::yield_now().await;
     }
-    host.supervisor.rollouts().rollback(&hostile()).await.unwrap();
+    host.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep).await.unwrap();
     host.supervisor.drain().await;
 
     let host = TestHost::start_with(host.fixture, vec![parse(2)]).await;
@@ -259,11 +270,12 @@ async fn drain_requires_target_with_same_routes() {
         to: Some(GenerationNumber(number)),
         fail: false,
         allow_repeats: false,
+        same_writes: false,
         dry_run: false,
         after: None,
     };
-    let error = drain(to(2)).await.unwrap_err().to_string();
-    assert!(error.contains("does not declare `hostile`, which generation 1 does"), "{error}");
+    let refused = drain(to(2)).await.unwrap();
+    assert_eq!((refused.failing, &*refused.conflicts[0].reason), (1, "generation 2 does not declare `hostile`"));
     assert!(matches!(drain(to(1)).await, Err(RolloutError::Conflict(_))));
     assert!(matches!(drain(to(9)).await, Err(RolloutError::NotFound(_))));
     let counted = drain(forebay_api::Drain { dry_run: true, ..to(3) }).await.unwrap();
@@ -294,7 +306,7 @@ async fn activation_propagates_to_all_hosts() {
         second.deliver_until_done(number, &format!("d-{number}")).await;
     }
     assert_eq!(
-        active_and_previous(&second.supervisor.rollouts().rollback(&hostile()).await.unwrap()),
+        active_and_previous(&second.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep).await.unwrap()),
         (Some(2), Some(3))
     );
     first.supervisor.tick().await;

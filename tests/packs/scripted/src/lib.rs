@@ -593,7 +593,9 @@ impl Scope<'_, '_> {
         if !call.multipart.is_empty() {
             request = request.multipart(self.multipart(&call.multipart)?);
         }
-        request = call.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        for (name, value) in &call.headers {
+            request = request.header(name, value.replace("{setting}", &config::get("value").unwrap_or_default()));
+        }
         if let Some(ms) = call.timeout_ms {
             request = request.timeout(Duration::from_millis(ms));
         }

@@ -3,12 +3,19 @@
 //! The cases of a test share a host and run concurrently, so each has its own keys and paths.
 
 mod answers;
+mod bounds;
 mod cancellation;
+mod chains;
 mod children;
+mod deploys;
 mod ordinary_code;
+mod origins;
 mod repeats;
 mod restores;
+mod seeds;
 mod signals;
+
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use forebay_core::model::time::Timestamp;
@@ -21,6 +28,8 @@ use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::{paths, wait};
 use forebay_wasm::PackFile;
 use serde_json::{Value, json};
+use sqlx::sqlite::SqliteConnectOptions;
+use sqlx::{ConnectOptions, Connection};
 
 use super::{TestEnv, call};
 
@@ -85,6 +94,18 @@ fn child(ops: &Value) -> Value {
     json!({"child": {"ops": ops}})
 }
 
+fn start(ops: &Value) -> Value {
+    json!({"start": {"ops": ops}})
+}
+
+fn continue_with(ops: &Value) -> Value {
+    json!({"continue": {"ops": ops}})
+}
+
+fn post(path: &str) -> Value {
+    json!({"call": {"method": "POST", "path": path}})
+}
+
 fn id(value: &Value) -> anyhow::Result<String> {
     Ok(value.as_str().with_context(|| format!("{value} is not an ID"))?.to_owned())
 }
@@ -103,6 +124,15 @@ fn assert_refused(response: &HttpResponse, status: u16, explanation: &str) {
 impl Host {
     async fn start() -> anyhow::Result<Self> {
         Self::launch(TestEnv::prepare(&[LIMITS, ROUTES].concat(), "").await?, "scripted").await
+    }
+
+    /// Like [`Self::start`], with a second host if the test runs on a database server.
+    async fn start_hosts() -> anyhow::Result<Self> {
+        let mut env = TestEnv::prepare(&[LIMITS, ROUTES].concat(), "").await?;
+        let host = &mut env.harness.deployment.host;
+        host.env.push(("FOREBAY_INTAKE_PUBLIC_URL", format!("http://{}", host.intake)));
+        env.start_hosts().await?;
+        Ok(Self { env, pack: "scripted", peer: None })
     }
 
     async fn start_typescript() -> anyhow::Result<Self> {
@@ -151,6 +181,79 @@ impl Host {
         let intake = self.peer.as_ref().unwrap_or(&self.env.harness).deployment.host.intake;
         let response = http::post(intake, &format!("/in/{TENANT}/go"), &json!({"key": key, "n": n})).await?;
         Ok(event_ids(&response)?.remove(0))
+    }
+
+    /// Activates a generation whose manifest is that of the first one after `edit`. Returns what the command prints.
+    async fn deploy(&self, options: &str, edit: impl FnOnce(&str) -> String) -> anyhow::Result<String> {
+        let deployment = &self.env.harness.deployment;
+        let pack = PackFile::parse(&std::fs::read(&deployment.host.packs[0])?)?;
+        let path = deployment.path().join("next.fpk");
+        std::fs::write(&path, PackFile::encode(&edit(&pack.manifest_text), &pack.component)?)?;
+        self.env.forebay(format!("pack install {} --activate {options}", path.display()).trim_end()).await
+    }
+
+    /// Activates a generation in which `{setting}` stands for `value`.
+    async fn deploy_value(&self, value: &str) -> anyhow::Result<String> {
+        self.deploy("", |manifest| format!("{manifest}\n[settings]\nvalue = '{value}'")).await
+    }
+
+    /// Waits until a run has continued, and returns its successor.
+    async fn successor(&self, run: &str) -> anyhow::Result<String> {
+        id(&self.until(run, "the run continues", |run| run["continued_as"].is_string()).await?["continued_as"])
+    }
+
+    async fn exists(&self, run: &str) -> anyhow::Result<bool> {
+        Ok(http::get(self.env.harness.admin().address, &format!("/api/v1/runs/{run}")).await?.status != 404)
+    }
+
+    async fn edit_database(&self, statements: &'static str) -> anyhow::Result<()> {
+        let database = self.env.harness.deployment.host.data.join("forebay.sqlite");
+        let mut connection = SqliteConnectOptions::new().filename(database).connect().await?;
+        sqlx::raw_sql(statements).execute(&mut connection).await?;
+        Ok(connection.close().await?)
+    }
+
+    async fn back_up(&self) -> anyhow::Result<PathBuf> {
+        let deployment = &self.env.harness.deployment;
+        let file = deployment.path().join("backup");
+        self.env.forebay(&format!("backup {} --data {}", file.display(), deployment.host.data.display())).await?;
+        Ok(file)
+    }
+
+    /// Stops the host, and starts it again on a backup.
+    async fn restore(&mut self, file: &Path) -> anyhow::Result<()> {
+        self.env.harness.stop().await?;
+        let data = &self.env.harness.deployment.host.data;
+        self.env.forebay(&format!("restore {} --data {}", file.display(), data.display())).await?;
+        self.env.harness.restart().await
+    }
+
+    /// Lets 40 days pass for everything that has ended, and waits until retention has gone through it.
+    async fn age(&mut self) -> anyhow::Result<()> {
+        let marker = self.begin(json!([])).await?;
+        self.ended(&marker, "succeeded").await?;
+        // The newest event and message are never deleted.
+        self.run(json!([sleep(1)])).await?;
+        self.env.harness.deployment.host.env.push(("FOREBAY_RETENTION_START_AFTER_SECONDS", "0".to_owned()));
+        self.env.harness.stop().await?;
+        self.edit_database(
+            "UPDATE work_item SET finished_at = finished_at - 40 * 86400000;
+             UPDATE message SET finished_at = finished_at - 40 * 86400000",
+        )
+        .await?;
+        self.env.harness.restart().await?;
+        wait::until("retention has passed", async || self.exists(&marker).await, |exists| !exists).await.map(drop)
+    }
+
+    /// Returns the number of runs that have not ended.
+    async fn unfinished(&self) -> anyhow::Result<u64> {
+        let packs = self.env.harness.admin().get("/api/v1/packs").await?;
+        Ok(packs["items"].as_array().into_iter().flatten().filter_map(|item| item["unfinished_runs"].as_u64()).sum())
+    }
+
+    /// Returns the paths of the API's requests, in order.
+    fn paths(&self) -> Vec<String> {
+        self.env.requests.lock().iter().map(|request| request.path.replacen("/api", "", 1)).collect()
     }
 
     async fn show(&self, run: &str) -> anyhow::Result<Value> {

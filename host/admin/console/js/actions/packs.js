@@ -4,11 +4,60 @@ import { post } from "../api.js";
 import { plural } from "../format.js";
 import { actionButton } from "./common.js";
 
+/** Number of passes after which a drain stops waiting for busy runs. */
+const DRAIN_PASSES_MAX = 40;
+const DRAIN_PASS_INTERVAL_MS = 500;
+
+/** @type {Record<Schema<"StayReason">, string>} */
+const STAY_REASONS = {
+  started: "already started",
+  replay: "created by a replay",
+  child: "started by a parent",
+  rewind: "from before an unacknowledged rewind",
+  incompatible: "with a changed or removed route or flow",
+  kept: "kept as you asked",
+};
+
+const UNSTARTED_RUNS = {
+  name: "unstarted",
+  label: "Runs and timers that have not started",
+  value: "move",
+  options: [
+    ["move", "Move them, where that is safe"],
+    ["keep", "Keep them on their generations"],
+  ],
+};
+
+const keepOption = (unstarted) => (unstarted === "keep" ? " --keep-runs" : "");
+
 /** Sets a pack's active generation, and describes the result. @param {Schema<"Activate">["generation"]} generation */
-async function activate(pack, generation) {
-  const { active, previous } = await post("/api/v1/packs/{pack}/activate", { pack }, { generation });
+async function activate(pack, generation, unstarted = "move") {
+  const request = { generation, keep_runs: unstarted === "keep" };
+  const { active, previous, runs } = await post("/api/v1/packs/{pack}/activate", { pack }, request);
   if (active === null) return `Pack ${pack} has no active generation, so its routes are closed.`;
-  return active === previous ? `${pack}@${active} was already active.` : `${pack}@${active} is active.`;
+  let text = active === previous ? `${pack}@${active} was already active.` : `${pack}@${active} is active.`;
+  if (runs?.moved) text += ` ${plural(runs.moved, "run or timer", "runs and timers")} moved to it.`;
+  if (runs?.staying.length) {
+    const groups = runs.staying.map((group) => `${group.count} on @${group.generation} ${STAY_REASONS[group.reason]}`);
+    text += ` Staying until their generation is drained: ${groups.join(", ")}.`;
+  }
+  return text;
+}
+
+/** Goes through a generation's runs once. @param {Schema<"Drain">} request */
+async function drainPass(pack, request) {
+  const total = { drained: 0, held: 0, remaining: 0 };
+  /** @type {number | null} */
+  let after = null;
+  do {
+    /** @type {Schema<"DrainReport">} */
+    const page = await post("/api/v1/packs/{pack}/drain", { pack }, { ...request, after });
+    total.drained += page.rows + page.replayed;
+    total.held += page.would_repeat + page.failing;
+    total.remaining = page.remaining;
+    after = page.next;
+  } while (after !== null);
+  return total;
 }
 
 /** Returns the button that activates a generation. @param {Schema<"Generation">} generation */
@@ -18,10 +67,11 @@ export function activateGeneration(generation) {
     operation: "activate_pack",
     title: `Activate ${name}`,
     paragraphs: [
-      "The generation is loaded first, and nothing changes if that fails. New events will use it. Existing events finish on the generation that admitted them.",
+      "The generation is loaded first, and nothing changes if that fails. New events will use it. Runs that have started finish on their own generation.",
     ],
-    command: `forebay pack activate ${name}`,
-    run: () => activate(generation.pack, generation.generation),
+    fields: [UNSTARTED_RUNS],
+    command: ({ unstarted }) => `forebay pack activate ${name}${keepOption(unstarted)}`,
+    run: ({ unstarted }) => activate(generation.pack, generation.generation, unstarted),
   });
 }
 
@@ -31,10 +81,11 @@ export function rollbackPack(pack) {
     operation: "activate_pack",
     title: `Roll back pack ${pack}`,
     paragraphs: [
-      "Reactivates the newest earlier generation that has been active. Existing events finish on the generation that admitted them.",
+      "Reactivates the newest earlier generation that has been active. Runs that have started finish on their own generation.",
     ],
-    command: `forebay pack activate ${pack}@previous`,
-    run: () => activate(pack, "previous"),
+    fields: [UNSTARTED_RUNS],
+    command: ({ unstarted }) => `forebay pack activate ${pack}@previous${keepOption(unstarted)}`,
+    run: ({ unstarted }) => activate(pack, "previous", unstarted),
   });
 }
 
@@ -61,7 +112,7 @@ export function drainGeneration(generation, otherGenerations) {
     operation: "drain_pack",
     title: `Drain ${name}`,
     paragraphs: [
-      "Moves unfinished work to another generation that declares the same routes, or marks it as failed. Running work is unaffected. That cannot be undone, but failed runs can be replayed.",
+      "Moves unfinished work to another generation, or marks it as failed. A run stays if it could repeat a write there. A drain cannot be undone, but failed runs can be replayed.",
     ],
     fields: [
       {
@@ -73,23 +124,35 @@ export function drainGeneration(generation, otherGenerations) {
           ["fail", "Mark as failed"],
         ],
       },
+      {
+        name: "changed",
+        label: "A request with other headers, query, body or API version",
+        value: "different",
+        options: [
+          ["different", "Is a different request"],
+          ["same", "Is the same, and keeps its recorded result"],
+        ],
+      },
     ],
-    command: ({ target }) => `forebay pack drain ${name} ${target === "fail" ? "--fail" : `--to ${target}`}`,
-    run: async ({ target }) => {
+    command: ({ target, changed }) => {
+      if (target === "fail") return `forebay pack drain ${name} --fail`;
+      return `forebay pack drain ${name} --to ${target}${changed === "same" ? " --same-writes" : ""}`;
+    },
+    run: async ({ target, changed }) => {
       const fail = target === "fail";
-      const request = { generation: generation.generation, to: fail ? undefined : Number(target), fail };
-      let [drained, held, remaining] = [0, 0, 0];
-      /** @type {number | null} */
-      let after = null;
-      do {
-        /** @type {Schema<"DrainReport">} */
-        const page = await post("/api/v1/packs/{pack}/drain", { pack: generation.pack }, { ...request, after });
-        drained += page.rows + page.replayed;
-        held += page.would_repeat + page.failing;
-        [remaining, after] = [page.remaining, page.next];
-      } while (after !== null);
-      const hint = held ? ` ${held} could repeat a write or fail there: run the command to see why.` : "";
-      return `${plural(drained, "run was", "runs were")} drained; ${remaining} remaining on ${name}.${hint}`;
+      const to = fail ? undefined : Number(target);
+      const request = { generation: generation.generation, to, fail, same_writes: changed === "same" };
+      let pass = await drainPass(generation.pack, request);
+      let drained = pass.drained;
+      for (let count = 1; pass.remaining > pass.held && count < DRAIN_PASSES_MAX; count++) {
+        await new Promise((resolve) => setTimeout(resolve, DRAIN_PASS_INTERVAL_MS));
+        pass = await drainPass(generation.pack, request);
+        drained += pass.drained;
+      }
+      let text = `${plural(drained, "run was", "runs were")} drained; ${pass.remaining} remaining on ${name}.`;
+      if (pass.held) text += ` ${pass.held} could repeat a write or fail there: run the command to see why.`;
+      if (pass.remaining > pass.held) text += " Some are still busy: drain again.";
+      return text;
     },
   });
 }

@@ -156,23 +156,34 @@ export function replayRun(item) {
         when: () => wouldRepeat && can("replay_runs.allow_repeats"),
       },
       {
+        name: "same_writes",
+        label: "A request with other headers, query, body or API version",
+        options: [
+          ["", "Is a different request"],
+          ["true", "Is the same, and keeps its recorded result"],
+        ],
+        when: () => wouldRepeat && can("replay_runs.same_writes"),
+      },
+      {
         name: "generation",
         label: "Generation",
         hint: `Leave empty for the active generation. This run used ${item.pack}@${item.generation}.`,
         when: () => can("replay_runs.generation"),
       },
     ],
-    command: ({ generation, from_step, allow_repeats }) =>
+    command: ({ generation, from_step, allow_repeats, same_writes }) =>
       [
         `forebay event replay ${item.id}`,
         generation && `--generation ${generation}`,
         from_step && `--from-step ${from_step}`,
         allow_repeats && "--allow-repeats",
+        same_writes && "--same-writes",
       ]
         .filter(Boolean)
         .join(" "),
-    run: async ({ generation, from_step, allow_repeats }) => {
-      const result = await post("/api/v1/runs/replay", { generation, from_step, allow_repeats }, { ids: [item.id] });
+    run: async ({ generation, from_step, allow_repeats, same_writes }) => {
+      const options = { generation, from_step, allow_repeats, same_writes };
+      const result = await post("/api/v1/runs/replay", options, { ids: [item.id] });
       wouldRepeat ||= result.skipped[0]?.error.code === "would_repeat";
       if (result.conflicts.length > 0) throw conflictError(result.skipped[0].error.message, result.conflicts[0]);
       checkApplied(result);

@@ -69,7 +69,9 @@ export async function run({ id, query, get }) {
       "Details",
       propertyList([
         ["Event", idLink(item.event_id)],
+        ["Origin", item.origin],
         ["Parent", idLink(item.parent_id)],
+        ["First run", idLink(item.chain_id)],
         ["Last successor", item.last_successor === item.continued_as ? null : idLink(item.last_successor)],
         ["Pack", link(generation(item), `/queue/${item.pack}`)],
         ["Tenant", item.tenant],

@@ -17,16 +17,18 @@ use super::timer::{HELD, Timer};
 use super::turn::Turn;
 use super::unsent::{Key, Pacing, Unsent};
 use super::{
-    Completion, Effect, Finished, JournalUpdate, PAGE_STEPS, Reception, Step, StepContext, StepEntry, StepOutcome,
-    operation_bytes, outcome_bytes,
+    Amendments, Completion, Effect, Finished, JournalUpdate, KeyChoice, PAGE_STEPS, Reception, Step, StepContext,
+    StepEntry, StepOutcome, operation_bytes, outcome_bytes,
 };
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
 use crate::model::ids::MessageId;
-use crate::model::keys::{Occurrences, spends_key};
+use crate::model::keys::{Occurrence, Occurrences, spends_key};
 use crate::model::message::NewMessage;
 use crate::model::pack::GuestLimits;
+use crate::model::record::read_bytes_max;
 use crate::model::retry::RetryPolicy;
+use crate::model::same_request::{has_same_target, is_same_request};
 use crate::model::step::{Operation, StepError, StepErrorKind, StepKind};
 use crate::model::time::Timestamp;
 
@@ -39,12 +41,15 @@ pub(super) const FLOW_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 const STEP_BYTES_MAX: u64 = 5 << 20;
 /// Number of new steps at which a transaction is full. The others follow in later ones.
 pub(super) const COMMIT_STEPS_MAX: usize = 1_024;
-/// The same for the size of their requests.
+/// The same for the size of their requests, and of the records that they can read.
 const COMMIT_BYTES_MAX: u64 = 4 << 20;
-/// The same for steps on records, each of which has its own statements and can read a whole response.
+/// The same for steps on records, each of which has its own statements.
 const COMMIT_RECORD_CALLS_MAX: usize = 16;
 /// Number of outstanding requests that a timer looks at. They are the newest, which are the last to be sent.
 const CHECKED_REQUESTS_MAX: usize = 64;
+/// Number of segments in which a cancelled flow may start steps that are refused. One that catches every error in a loop
+/// would otherwise never end.
+const REFUSED_SEGMENTS_MAX: u32 = 100;
 /// Allowance for the bookkeeping of one step.
 const STEP_OVERHEAD_BYTES: u64 = 512;
 
@@ -93,10 +98,26 @@ pub enum Next {
     Failed(Failure),
 }
 
+/// The beginning of a journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JournalPrefix {
+    /// The number of its steps.
+    pub steps: u32,
+    /// The number of its completions.
+    pub completions: u32,
+}
+
+/// What becomes of a stored step when the guest starts one with its number.
+enum Match {
+    Reuse,
+    Replace(KeyChoice),
+}
+
 /// An execution's place in its journal. It decides what the guest receives, and what has to be stored.
 #[derive(Debug, Clone, Default)]
 pub struct Cursor {
     origin: Origin,
+    amendments: Amendments,
     /// Stored steps that the guest has not started yet.
     ahead: VecDeque<StepEntry>,
     /// Whether the store may have further steps.
@@ -151,6 +172,8 @@ pub struct Cursor {
     cancellation: Cancellation,
     /// Whether it has received an error that the cancellation has caused.
     knows_cancellation: bool,
+    /// The segments in which it has started an unshielded step since then.
+    refused_segments: BTreeSet<u32>,
 }
 
 /// A step that ends as it is stored takes the time until the guest resumes, or a loop of them would never time out.
@@ -193,6 +216,23 @@ impl Cursor {
     /// Sets how far the run's cancellation has come. This must precede the first step.
     pub fn with_cancellation(self, cancellation: Cancellation) -> Self {
         Self { cancellation, ..self }
+    }
+
+    /// Sets what drains and replays have changed. This must precede the first step.
+    pub fn with_amendments(self, amendments: Amendments) -> Self {
+        Self { amendments, ..self }
+    }
+
+    /// Returns `true` if the guest has been ended because it went on starting steps after its cancellation.
+    pub fn ignores_cancellation(&self) -> bool {
+        self.refused_segments.len() > REFUSED_SEGMENTS_MAX as usize
+    }
+
+    /// Returns the part of the journal from which a guest that has diverged could go on.
+    pub fn matching_prefix(&self) -> JournalPrefix {
+        // The old code gave these up later on, for a reason that the new code may not have.
+        let withdrawn = self.open.entries().values().find(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn));
+        JournalPrefix { steps: withdrawn.map_or(self.started, |entry| entry.number), completions: self.received }
     }
 
     /// Returns the stored progress of the cancellation. A cursor is outdated if a claim reports another.
@@ -254,69 +294,137 @@ impl Cursor {
         self.is_shielded = is_shielded;
     }
 
+    /// Returns the number of the stored step that [`Self::start_as`] needs, if `operation` may match it although their
+    /// digests differ.
+    pub fn step_to_compare(&self, operation: &Operation) -> Option<u32> {
+        let entry = self.ahead.front()?;
+        let may_match = entry.kind == StepKind::Request || entry.number < self.amendments.same_writes_below;
+        (may_match && entry.kind == operation.kind() && entry.digest != operation.digest()).then_some(entry.number)
+    }
+
     /// Records that the guest has started a step.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the step differs from the run's own stored step, or exceeds a limit. The guest must then be ended.
     pub fn start(&mut self, operation: &Operation, limits: &GuestLimits) -> Result<(), StartError> {
+        self.start_as(operation, None, limits)
+    }
+
+    /// Like [`Self::start`], given the `stored` operation that [`Self::step_to_compare`] has asked for.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::start`].
+    pub fn start_as(
+        &mut self,
+        operation: &Operation,
+        stored: Option<&Operation>,
+        limits: &GuestLimits,
+    ) -> Result<(), StartError> {
         let number = self.started;
+        let digest = operation.digest();
+        let mut replaced = None;
+        if let Some(entry) = self.ahead.pop_front() {
+            let is_same = entry.digest == digest || stored.is_some_and(|stored| self.is_equivalent(stored, operation));
+            match self.match_stored(&entry, is_same)? {
+                // Sizes and later keys must not depend on the generation that executes the run.
+                Match::Reuse => return self.reuse(entry, stored.unwrap_or(operation), limits),
+                Match::Replace(choice) => replaced = Some((choice, entry.idempotency_key)),
+            }
+        }
+        let occurrence = self.count_step(operation, digest, limits)?;
+        let is_refused = self.refuses(operation);
+        // The guest has ended, so it will not receive the refusal of its successor.
+        self.knows_cancellation |= is_refused && operation.kind() == StepKind::Continue;
+        self.unsent.push_back(Unsent {
+            number,
+            started_after: self.received,
+            operation: operation.clone(),
+            key: if let Some((KeyChoice::Kept, key)) = replaced { Key::Kept(key) } else { Key::New(occurrence) },
+            retries: 0,
+            pacing: Pacing::InTurn { began_at: self.turn.began_at },
+            is_shielded: self.is_shielded,
+            error: is_refused.then(StepError::after_cancellation),
+            reception: None,
+            read_bytes_max: match operation {
+                Operation::Records { body, .. } if !operation.is_write() => read_bytes_max(body, limits.response_bytes),
+                _ => 0,
+            },
+            replaces_row: replaced.is_some(),
+            first_started_at: self.amendments.start_times.as_ref().and_then(|times| times.get(occurrence)),
+        });
+        Ok(())
+    }
+
+    fn is_equivalent(&self, stored: &Operation, new: &Operation) -> bool {
+        is_same_request(stored, new) || self.started < self.amendments.same_writes_below && has_same_target(stored, new)
+    }
+
+    /// Decides whether the guest's step is the stored `entry`, or takes its place.
+    fn match_stored(&mut self, entry: &StepEntry, is_same: bool) -> Result<Match, StartError> {
+        let Origin::Inherited { handled, .. } = self.origin else {
+            return match self.amendments.deferred.0.get(&entry.number) {
+                Some(&choice) if entry.inherited => Ok(Match::Replace(if is_same { choice } else { KeyChoice::New })),
+                _ if is_same => Ok(Match::Reuse),
+                _ => Err(StartError::Diverged(entry.number)),
+            };
+        };
+        if !is_same {
+            if entry.has_written() {
+                self.replaced_write.get_or_insert(entry.number);
+            }
+            return Ok(Match::Replace(KeyChoice::New));
+        }
+        Ok(match &entry.finished {
+            Some(end) if end.succeeded() || entry.position().is_some_and(|position| position < handled) => Match::Reuse,
+            // A provider answers a known key with the same rejection again.
+            Some(Finished { status: Some(status), .. }) if spends_key(*status) => Match::Replace(KeyChoice::New),
+            // The parent's request may have taken effect.
+            Some(_) | None => Match::Replace(KeyChoice::Kept),
+        })
+    }
+
+    fn reuse(&mut self, entry: StepEntry, operation: &Operation, limits: &GuestLimits) -> Result<(), StartError> {
+        if let Err(error) = self.count_step(operation, entry.digest, limits) {
+            // The guest has not got past this step.
+            self.ahead.push_front(entry);
+            return Err(error);
+        }
+        if let (Origin::Inherited { .. }, Some(end)) = (self.origin, &entry.finished) {
+            self.size_change += (operation_bytes(operation) + end.bytes).cast_signed();
+        }
+        self.forget_reversible(entry.number, entry.kind);
+        self.insert(entry);
+        Ok(())
+    }
+
+    /// Counts a step against the limits, and advances to the next number.
+    fn count_step(
+        &mut self,
+        operation: &Operation,
+        digest: [u8; 32],
+        limits: &GuestLimits,
+    ) -> Result<Occurrence, StartError> {
         let bytes = operation_bytes(operation);
         self.total_bytes += bytes;
         self.started_bytes += bytes;
+        if self.knows_cancellation && self.refuses(operation) {
+            self.refused_segments.insert(self.received);
+        }
         self.check_step(operation, limits).map_err(StartError::Limit)?;
         self.has_responded |= operation.kind() == StepKind::Respond;
-        self.turn = self.turn.of_step(number, self.clock);
-        let digest = operation.digest();
-        let stored = self.ahead.pop_front().map(|entry| (entry.digest == digest, entry));
-        // A run has one successor, which keeps its keys after a rewind even if its input differs (STP-14).
-        let identity = if operation.kind() == StepKind::Continue { [0; 32] } else { digest };
-        let mut key = Key::New(self.occurrences.add(identity));
-        let reused = match (self.origin, stored) {
-            (Origin::Own, Some((true, entry))) => Some(entry),
-            (Origin::Own, Some((false, _))) => return Err(StartError::Diverged(number)),
-            (Origin::Inherited { handled, .. }, Some((true, entry))) => match &entry.finished {
-                Some(end) if end.succeeded() || entry.position().is_some_and(|position| position < handled) => {
-                    self.size_change += (bytes + end.bytes).cast_signed();
-                    Some(entry)
-                }
-                // A provider answers a known key with the same rejection again.
-                Some(Finished { status: Some(status), .. }) if spends_key(*status) => None,
-                // The parent's request may have taken effect.
-                Some(_) | None => {
-                    key = Key::Kept(entry.idempotency_key);
-                    None
-                }
-            },
-            (Origin::Inherited { .. }, Some((false, entry))) => {
-                self.replaced_write = self.replaced_write.or(entry.has_written().then_some(number));
-                None
-            }
-            (_, None) => None,
-        };
-        match reused {
-            Some(entry) => {
-                self.forget_reversible(number, entry.kind);
-                self.insert(entry);
-            }
-            None => {
-                let is_refused = self.cancellation == Cancellation::Requested
-                    && operation.kind() != StepKind::Timer
-                    && !self.is_shielded;
-                // The guest has ended, so it will not receive the refusal of its successor.
-                self.knows_cancellation |= is_refused && operation.kind() == StepKind::Continue;
-                self.unsent.push_back(Unsent {
-                    number,
-                    started_after: self.received,
-                    operation: operation.clone(),
-                    key,
-                    retries: 0,
-                    pacing: Pacing::InTurn { began_at: self.turn.began_at },
-                    is_shielded: self.is_shielded,
-                    error: is_refused.then(StepError::after_cancellation),
-                    reception: None,
-                });
-            }
-        }
+        self.turn = self.turn.of_step(self.started, self.clock);
         self.started += 1;
         self.settle();
-        Ok(())
+        // A run has one successor, which keeps its keys after a rewind even if its input differs (STP-14).
+        let identity = if operation.kind() == StepKind::Continue { [0; 32] } else { digest };
+        Ok(self.occurrences.add(identity))
+    }
+
+    /// Returns `true` if the run's cancellation prevents a new step with this operation.
+    fn refuses(&self, operation: &Operation) -> bool {
+        self.cancellation == Cancellation::Requested && operation.kind() != StepKind::Timer && !self.is_shielded
     }
 
     /// Records that a step is stored. Unless it only lets time pass, it may depend on what was received before it.
@@ -381,6 +489,12 @@ impl Cursor {
 
     fn check_step(&self, operation: &Operation, limits: &GuestLimits) -> Result<(), Failure> {
         let number = self.started;
+        if self.ignores_cancellation() {
+            return Err(limit(format!(
+                "the flow was ended, because it started steps {REFUSED_SEGMENTS_MAX} more times after its cancellation: let \
+                 that error end its loop"
+            )));
+        }
         if number >= limits.steps {
             return Err(limit(format!("the flow started more than {} steps: raise `limits.steps`", limits.steps)));
         }
@@ -486,14 +600,16 @@ impl Cursor {
         let may_be_overtaken =
             first.signal.is_some() && self.unsent().any(|(_, operation)| operation.kind() == StepKind::Wait);
         let must_wait = may_be_overtaken || reveals_cancellation && self.open.entries().values().any(is_under_way);
-        !must_wait && self.commit_len() == self.unsent.len()
+        // A replay must come across all that it reuses before its first commit, which discards the rest.
+        !must_wait && (self.origin != Origin::Own || self.commit_len() == self.unsent.len())
     }
 
     /// Returns the reception of a stored timer that is the guest's next completion.
     fn recorded_timer(&self) -> Option<Reception> {
-        let reception = self.ahead.front().filter(|entry| entry.kind == StepKind::Timer)?.reception?;
+        let entry = self.ahead.front().filter(|entry| entry.kind == StepKind::Timer)?;
+        let reception = entry.reception?;
         let is_kept = match self.origin {
-            Origin::Own => true,
+            Origin::Own => !(entry.inherited && self.amendments.deferred.0.contains_key(&entry.number)),
             Origin::Inherited { handled, .. } => reception.position < handled,
         };
         (is_kept && reception.position == self.received).then_some(reception)
@@ -591,13 +707,18 @@ impl Cursor {
     ///
     /// Returns `false` if the guest has seen something that contradicts it. The cursor is then unusable.
     pub fn refresh(&mut self, unsettled: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
-        // Another execution may have received a step that this one has withdrawn.
-        if unsettled.len() != self.recent.len() + self.open.entries().len() || !self.withdrawn.is_empty() {
+        unsettled.len() == self.recent.len() + self.open.entries().len() && self.refresh_changed(unsettled, page)
+    }
+
+    /// Like [`Self::refresh`], if only the given ones of the unsettled steps can have changed.
+    pub fn refresh_changed(&mut self, changed: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
+        // Another execution may have received a step that this one has withdrawn, or replaced an inherited one.
+        if !self.withdrawn.is_empty() || self.unsent.iter().any(|unsent| unsent.replaces_row) {
             return false;
         }
-        let mut entries: BTreeMap<u32, StepEntry> = unsettled.into_iter().map(|entry| (entry.number, entry)).collect();
+        let mut entries: BTreeMap<u32, StepEntry> = changed.into_iter().map(|entry| (entry.number, entry)).collect();
         for received in &mut self.recent {
-            let Some(entry) = entries.remove(&received.number) else { return false };
+            let Some(entry) = entries.remove(&received.number) else { continue };
             let is_same_outcome = arrival(&entry) == Some(received.arrival);
             if !is_same_outcome || entry.reception.is_some_and(|stored| stored != received.reception) {
                 return false;
@@ -663,6 +784,9 @@ impl Cursor {
             is_shielded: step.is_shielded,
             error,
             reception: None,
+            read_bytes_max: 0,
+            replaces_row: false,
+            first_started_at: None,
         });
     }
 
@@ -698,7 +822,7 @@ impl Cursor {
     pub fn check_age(&self, context: StepContext<'_>) -> Result<(), Failure> {
         let mut effective = self.unsent.iter().filter(|unsent| unsent.error.is_none() && !unsent.is_closed());
         let is_late = |unsent: &&Unsent| {
-            let end = unsent.operation.due().map(|due| due.at(context.now));
+            let end = unsent.operation.due().map(|due| due.at(unsent.first_started_at.unwrap_or(context.now)));
             context.now >= context.expire_at || end.is_some_and(|end| end > context.expire_at)
         };
         let Some(Unsent { number, .. }) = effective.find(is_late) else { return Ok(()) };
@@ -723,12 +847,20 @@ impl Cursor {
         let storable = self.unsent.len() - usize::from(has_successor);
         let count = self.commit_len().min(storable);
         let is_partial = count < storable;
-        let settled = if is_partial {
+        let deferred = self.unsent.range(count..).take_while(|unsent| unsent.replaces_row);
+        let ends_inheritance = self.origin != Origin::Own;
+        let settled = if is_partial && ends_inheritance {
+            // Steps that are reused can follow those that do not fit.
+            self.settled
+        } else if is_partial {
             self.unsent[count - 1].started_after
         } else {
             self.withdrawn.values().map(|(received, _)| *received).fold(self.settled, u32::max)
         };
         let (mut update, messages) = self.update(context, count, settled);
+        if ends_inheritance {
+            update.deferred.0.extend(deferred.map(|unsent| (unsent.number, unsent.key.choice())));
+        }
         if !is_partial {
             update.effects.extend(self.withdrawn.values().map(|(_, effect)| effect.clone()));
         }
@@ -789,6 +921,10 @@ impl Cursor {
         let mut messages = Vec::with_capacity(count);
         for unsent in self.unsent.iter().take(count) {
             messages.extend(unsent.add_to(&mut update, context));
+            if unsent.replaces_row {
+                // This deletes nothing further, but tells the store that rows are replaced.
+                update.truncate.get_or_insert(self.started);
+            }
         }
         (update, messages)
     }
@@ -822,17 +958,13 @@ impl Cursor {
         self.ahead = VecDeque::new();
     }
 
-    /// Returns the number of unsent steps that fit in one transaction. The one that ends an inheritance takes them
-    /// all, because it deletes the steps that follow its last.
+    /// Returns the number of unsent steps that fit in one transaction.
     fn commit_len(&self) -> usize {
-        if self.origin != Origin::Own {
-            return self.unsent.len();
-        }
         let mut bytes = 0;
         let mut record_calls = 0;
         let has_room = |unsent: &&Unsent| {
             let has_room = bytes < COMMIT_BYTES_MAX && record_calls < COMMIT_RECORD_CALLS_MAX;
-            bytes += operation_bytes(&unsent.operation);
+            bytes += operation_bytes(&unsent.operation) + unsent.read_bytes_max;
             record_calls += usize::from(unsent.operation.kind() == StepKind::Records);
             has_room
         };

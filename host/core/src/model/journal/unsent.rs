@@ -6,8 +6,8 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::{
-    Effect, JournalUpdate, Reception, Step, StepContext, StepOutcome, child_id, operation_bytes, outcome_bytes,
-    timer_outcome,
+    Effect, JournalUpdate, KeyChoice, Reception, Step, StepContext, StepOutcome, child_id, operation_bytes,
+    outcome_bytes, timer_outcome,
 };
 use crate::model::ids::MessageId;
 use crate::model::keys::Occurrence;
@@ -35,6 +35,12 @@ pub(super) struct Unsent {
     pub(super) error: Option<StepError>,
     /// Set for a timer, which the guest receives as it becomes a step.
     pub(super) reception: Option<Reception>,
+    /// How much it can read in the transaction that stores it.
+    pub(super) read_bytes_max: u64,
+    /// Whether an inherited step has a row under this number.
+    pub(super) replaces_row: bool,
+    /// For a sleep or wait, when the run first started it, if that was before a drain.
+    pub(super) first_started_at: Option<Timestamp>,
 }
 
 /// The idempotency key of a step that is not stored.
@@ -43,6 +49,15 @@ pub(super) enum Key {
     New(Occurrence),
     /// That of an earlier message, which carried the same request.
     Kept(MessageId),
+}
+
+impl Key {
+    pub(super) fn choice(self) -> KeyChoice {
+        match self {
+            Self::New(_) => KeyChoice::New,
+            Self::Kept(_) => KeyChoice::Kept,
+        }
+    }
 }
 
 /// When a step's request is due, and where it waits in its lane.
@@ -88,14 +103,14 @@ impl Unsent {
             inherited: false,
             is_shielded: self.is_shielded,
             operation,
-            started_at: context.now,
+            started_at: self.first_started_at.unwrap_or(context.now),
             sent_at: None,
             finished: outcome.map(|outcome| (outcome, context.now)),
         };
         let mut message = None;
         if takes_effect {
             message = context.message(&step, self.pacing);
-            update.effects.extend(context.effect(&step));
+            update.effects.extend(context.effect(&step, self.read_bytes_max));
         }
         update.steps.push(step);
         message
@@ -162,18 +177,19 @@ impl StepContext<'_> {
         }
     }
 
-    fn effect(self, step: &Step) -> Option<Effect> {
+    fn effect(self, step: &Step, read_bytes_max: u64) -> Option<Effect> {
         let number = step.number;
         Some(match &step.operation {
-            Operation::Wait { address, timeout } => {
+            Operation::Wait { address, .. } => {
                 let bytes_max = self.limits.response_bytes;
-                Effect::Wait { number, address: address.clone(), timeout: *timeout, bytes_max }
+                Effect::Wait { number, address: address.clone(), timeout: self.remaining(step), bytes_max }
             }
             Operation::Child(child) => Effect::Child {
                 number,
                 id: child_id(step.idempotency_key),
                 replay_id: child_id(step.message),
                 child: child.clone(),
+                is_shielded: step.is_shielded,
                 limits: self.limits.into(),
                 trace: None,
             },
@@ -181,9 +197,13 @@ impl StepContext<'_> {
                 Effect::Signal { id: step.idempotency_key, address: address.clone(), body: body.clone(), trace: None }
             }
             Operation::Respond(_) => Effect::Respond(number),
-            Operation::Records { body, .. } => {
-                Effect::Records { number, id: step.message, call: body.clone(), bytes_max: self.limits.response_bytes }
-            }
+            Operation::Records { body, .. } => Effect::Records {
+                number,
+                id: step.message,
+                call: body.clone(),
+                bytes_max: self.limits.response_bytes,
+                read_bytes_max,
+            },
             Operation::Request(_) | Operation::Sleep(_) | Operation::Callback | Operation::Timer(_) => return None,
         })
     }
@@ -234,8 +254,16 @@ impl StepContext<'_> {
         }
     }
 
+    /// Returns the end of a sleep or the timeout of a wait, of which a part may have passed before a drain.
+    fn remaining(self, step: &Step) -> Option<Due> {
+        match step.operation.due()? {
+            Due::After(delay) => Some(Due::After(delay.saturating_sub(self.now.since(step.started_at)))),
+            due => Some(due),
+        }
+    }
+
     fn timer_message(self, step: &Step) -> NewMessage {
-        let due = step.operation.due().unwrap_or(Due::At(self.expire_at));
+        let due = self.remaining(step).unwrap_or(Due::At(self.expire_at));
         let tag = StepTag { number: step.number, is_timer: true, ..StepTag::default() };
         NewMessage {
             due_at: due.at(self.now),

@@ -4,6 +4,7 @@ use forebay_core::model::blob::Blob;
 use forebay_core::model::ids::BlobId;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
+use forebay_core::model::step::Operation;
 use forebay_core::model::step::StepResponse;
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::tenant::TenantState;
@@ -167,7 +168,7 @@ async fn blob_is_kept_until_its_whole_family_is_deleted() {
         ids.push(blob.id);
     }
     Execution::resume(&fixture, parent).await.complete("1").await;
-    // The grandchild is started by a replay, which has no parent itself.
+    // The grandchild is started by a replay.
     Execution::resume(&fixture, child).await.fail().await;
     let replay = fixture.replay_first(child).await;
     let mut execution = Execution::resume(&fixture, replay).await;
@@ -178,11 +179,13 @@ async fn blob_is_kept_until_its_whole_family_is_deleted() {
     fixture.replay(Execution::begin(&fixture, None).await.fail().await).await;
 
     assert_eq!(purge(&fixture).await, []);
-    for run in [parent, child, replay] {
-        assert_eq!(fixture.store.blobs().pack_of_run(run).await.unwrap(), None);
-    }
     Execution::claim(&fixture, grandchild).await.complete("1").await;
     ids.sort_unstable();
+    // Each pass deletes one level of the family, from the root down.
+    for run in [parent, child] {
+        assert_eq!(purge(&fixture).await, []);
+        assert_eq!(fixture.store.blobs().pack_of_run(run).await.unwrap(), None);
+    }
     assert_eq!(purge(&fixture).await, ids);
     assert_eq!(usage(&fixture).await.blob_bytes, 0);
 }
@@ -190,20 +193,27 @@ async fn blob_is_kept_until_its_whole_family_is_deleted() {
 // BLB-5, CHD-4
 #[apply(all_engines)]
 #[tokio::test]
-async fn blob_is_kept_for_the_successors_of_its_run() {
+async fn blob_is_kept_for_the_successors_whose_input_names_it() {
     let (fixture, lease) = start_with_shard().await;
-    let first = run_with(&fixture, [request().into()]).await;
+    // The run that begins a chain is kept with its blobs.
+    let root = Execution::begin(&fixture, None).await.start([successor(None)]).complete("null").await;
+    let first =
+        Execution::claim(&fixture, children(&fixture, root).await[0]).await.start([request().into()]).suspend().await;
     let origin = origin(&fixture, first).await;
     admit(&fixture, lease, origin.message, 1).await;
     let blob = store_blob(&fixture, origin, 10).await;
     record(&fixture, lease, origin.message, blob).await;
+    let mut passing = successor(None);
+    if let Operation::Child(child) = &mut passing {
+        child.input = format!(r#"{{"id":"{}"}}"#, blob.id).into();
+    }
     let mut run = first;
     for _ in 0..2 {
-        let ended = Execution::resume(&fixture, run).await.start([successor(None)]).complete("null").await;
+        let ended = Execution::resume(&fixture, run).await.start([passing.clone()]).complete("null").await;
         run = children(&fixture, ended).await[0];
         assert_eq!(purge(&fixture).await, []);
         assert_eq!(fixture.store.blobs().pack_of_run(ended).await.unwrap(), None);
     }
-    Execution::claim(&fixture, run).await.complete("1").await;
+    Execution::claim(&fixture, run).await.start([successor(None)]).complete("null").await;
     assert_eq!(purge(&fixture).await, [blob.id]);
 }

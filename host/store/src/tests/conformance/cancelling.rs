@@ -287,7 +287,11 @@ async fn thousands_of_steps_and_children_are_cancelled_in_pages_across_a_restart
     }
     cancel(&fixture, id, CancelMode::Compensate).await;
     let open = async |fixture: &Fixture| outcomes(fixture, id).await.iter().filter(|text| *text == OPEN).count();
-    assert_eq!(open(&fixture).await, (2_100 - 1_024) / 4 * 3);
+    // A page of the steps has ended, and so has a page of the children.
+    let waits_and_requests = (2_100 - 1_024) / 2;
+    assert!((waits_and_requests..=waits_and_requests + 26).contains(&open(&fixture).await));
+    let live = "SELECT count(*) FROM work_item WHERE live_ancestry IS NOT NULL";
+    assert_eq!(RawConnection::open(&fixture).await.count(live).await, 1_050 - 1_024);
     fixture = fixture.into_reopened().await;
     assert_eq!((wind_down(&fixture).await, open(&fixture).await), (2, 0));
     assert_eq!(fixture.drain().await, [id]);
@@ -306,5 +310,23 @@ async fn cancellation_reaches_the_children_of_a_finished_child() {
     cancel(&fixture, root, CancelMode::Force).await;
     wind_down(&fixture).await;
     assert_eq!(fixture.state(children(&fixture, child).await[0]).await, WorkState::Done);
+    assert_settled(&fixture).await;
+}
+
+// CAN-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn family_cannot_grow_while_it_is_being_cancelled() {
+    let fixture = start().await;
+    let root = run_with(&fixture, vec![spawn(None); 1_024]).await;
+    let child = children(&fixture, root).await[0];
+    Execution::claim(&fixture, child).await.start(vec![spawn(None); 2]).suspend().await;
+    let grandchildren = children(&fixture, child).await;
+    // The first page ends with the root's own children.
+    cancel(&fixture, root, CancelMode::Force).await;
+    Execution::claim(&fixture, grandchildren[0]).await.start([spawn(None), SLEEP]).suspend().await;
+    Execution::claim(&fixture, grandchildren[1]).await.start([successor(None)]).complete("null").await;
+    assert_eq!(fixture.drain().await, []);
+    wind_down(&fixture).await;
     assert_settled(&fixture).await;
 }

@@ -55,17 +55,6 @@ async fn store_identity_is_stable_and_unique() {
     assert_ne!(second.store.identity().await.unwrap(), identity);
 }
 
-// RND-1
-#[apply(all_engines)]
-#[tokio::test]
-async fn random_key_survives_a_restart() {
-    let mut fixture = start().await;
-    let key = *fixture.store.random_key();
-    fixture.store.close().await;
-    fixture.reopen().await;
-    assert!(*fixture.store.random_key() == key && key != [0; 32]);
-}
-
 // TL-6
 #[apply(all_engines)]
 #[tokio::test]

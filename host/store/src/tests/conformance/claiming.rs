@@ -357,3 +357,26 @@ async fn budget_counts_claims_of_the_same_transaction() {
     assert_eq!(claims.into_iter().map(|claim| claim.unwrap().len()).sum::<usize>(), 7);
     assert_eq!(fixture.store.leases().claim(ClaimRequest { only: Some(queue[19]), ..request() }).await.unwrap(), []);
 }
+
+// CLM-14
+#[apply(all_engines)]
+#[tokio::test]
+async fn runs_whose_leases_keep_expiring_are_claimed_one_at_a_time() {
+    let fixture = start().await;
+    for key in ["a", "b", "c"] {
+        fixture.deliver(key, None).await;
+    }
+    for _ in 0..2 {
+        assert_eq!(fixture.claim(8).await.len(), 3);
+        fixture.advance(2 * LEASE);
+    }
+    for _ in 0..3 {
+        let claimed = fixture.claim(8).await;
+        assert_eq!(Vec::from_iter(claimed.iter().map(|item| item.crashes)), [2]);
+        fixture.advance(LEASE / 4);
+        assert_eq!(fixture.claim(8).await, []);
+        fixture.finish(&claimed[0], done(Vec::new())).await;
+        fixture.advance(LEASE / 4);
+    }
+    fixture.assert_counters_match().await;
+}

@@ -140,7 +140,8 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
     for insert in [
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
         "lane_backoff (tenant, destination, started_at, ends_at) SELECT tenant, 'api', 0, 0",
-        "work_hold (tenant, work_type, claims) SELECT tenant, 1, 1",
+        "blob_reference (holder_id, blob_id) SELECT id, id",
+        "work_hold (tenant, pack, origin, claims) SELECT tenant, 'p', 1, 1",
         "run_log (work_item_id, segment, logged_at, bytes, entries) \
          SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 0, 0, id",
         "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",

@@ -1,6 +1,7 @@
 //! Installing, activating and draining pack generations.
 
 use forebay_core::model::generation::GenerationStage;
+use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::names::PackName;
 use forebay_sql::query;
 
@@ -51,10 +52,14 @@ async fn activation_checks_target_and_expected_generation() {
     assert_eq!(fixture.activate(GenerationNumber(9)).await, ActivateOutcome::NotFound);
     let now = fixture.now();
     let unknown: PackName = "unknown".parse().unwrap();
-    assert_eq!(fixture.store.packs().activate(&unknown, None, None, now).await.unwrap(), ActivateOutcome::NotFound);
-    let conflict = fixture.store.packs().activate(&pack(), Some(SECOND), Some(SECOND), now).await.unwrap();
+    assert_eq!(
+        fixture.store.packs().activate(&unknown, None, None, UnstartedRuns::Move, now).await.unwrap(),
+        ActivateOutcome::NotFound
+    );
+    let conflict =
+        fixture.store.packs().activate(&pack(), Some(SECOND), Some(SECOND), UnstartedRuns::Move, now).await.unwrap();
     assert_eq!(conflict, ActivateOutcome::Conflict { active: Some(FIRST) });
-    let deactivated = fixture.store.packs().activate(&pack(), None, None, now).await.unwrap();
+    let deactivated = fixture.store.packs().activate(&pack(), None, None, UnstartedRuns::Move, now).await.unwrap();
     assert_eq!(deactivated, ActivateOutcome::Activated { previous: Some(FIRST) });
     assert!(fixture.store.packs().serving_generations().await.unwrap().is_empty());
     assert_eq!(fixture.activate(FIRST).await, ActivateOutcome::Activated { previous: None });

@@ -4,6 +4,7 @@ use forebay_core::model::journal::{JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_S
 use forebay_core::model::step::StepResponse;
 
 use super::direct::Resident;
+use super::execution::{run_with, send_signal, wait_for};
 use super::flows::{errors, purge_everything, request, response, wait};
 use super::measure::start_measured;
 use super::*;
@@ -106,7 +107,7 @@ async fn drain_cancels_a_large_join_in_pages() {
 // STP-8, STP-13, RET-1
 #[apply(all_engines)]
 #[tokio::test]
-async fn long_journals_are_copied_one_at_a_time_and_deleted_in_pages() {
+async fn long_journals_are_copied_and_deleted_in_pages() {
     let fixture = start().await;
     let mut replays = Vec::new();
     for (key, length, body_bytes) in [("long", 1_100, 1), ("large", 2, 1 << 20), ("short", 2, 1)] {
@@ -114,10 +115,15 @@ async fn long_journals_are_copied_one_at_a_time_and_deleted_in_pages() {
         replays.push(fixture.replay_request(store_run(&fixture, key, steps).await));
     }
     mark_dead(&fixture).await;
-    let before = fixture.store.attempts_and_conflicts().0;
+    let long = replays[0].child;
     let children = Vec::from_iter(replays.iter().map(|replay| ReplayOutcome::Replayed(replay.child)));
     assert_eq!(fixture.store.work().replay(replays).await.unwrap(), children);
-    assert_eq!(fixture.store.attempts_and_conflicts().0 - before, 2);
+    let mut raw = RawConnection::open(&fixture).await;
+    let copied = "SELECT count(*) FROM step WHERE inherited = 1";
+    assert_eq!(raw.count(copied).await, 4);
+    let before = fixture.store.attempts_and_conflicts().0;
+    assert_eq!(fixture.store.journals().head(long).await.unwrap().steps.len(), 256);
+    assert_eq!((raw.count(copied).await, fixture.store.attempts_and_conflicts().0 - before), (1_104, 3));
     // The newest replay is never deleted.
     let (_, newest) = fixture.deliver("newest", None).await;
     fixture.drain().await;
@@ -125,7 +131,6 @@ async fn long_journals_are_copied_one_at_a_time_and_deleted_in_pages() {
     fixture.drain().await;
 
     purge_everything(&fixture).await;
-    let mut raw = RawConnection::open(&fixture).await;
     let mut left = raw.count("SELECT count(*) FROM step").await;
     assert_eq!(left, 2 * 1_102);
     while fixture.store.journals().purge().await.unwrap() {
@@ -133,4 +138,17 @@ async fn long_journals_are_copied_one_at_a_time_and_deleted_in_pages() {
         assert!(before - left <= 1_024);
     }
     assert_eq!(left, 0);
+}
+
+// STP-13
+#[apply(all_engines)]
+#[tokio::test]
+async fn wide_join_reads_only_the_steps_that_have_changed() {
+    let fixture = start().await;
+    let id = run_with(&fixture, (0..600).map(|number| wait_for(&number.to_string()))).await;
+    send_signal(&fixture, "300", "1").await;
+    let epoch = fixture.claim(1).await[0].epoch;
+    send_signal(&fixture, "500", "1").await;
+    let changed = async |epoch| fixture.store.journals().changed_steps(id, epoch).await.unwrap().map(Vec::from_iter);
+    assert_eq!([changed(epoch - 1).await, changed(epoch).await], [Some(vec![300, 500]), Some(vec![500])]);
 }

@@ -382,6 +382,7 @@ async fn same_key_for_another_pack_is_new_event() {
     let fixture = start().await;
     let (first, _) = fixture.deliver("d-1", None).await;
     let (pack, manifest) = ("other".parse().unwrap(), "[pack]".to_owned());
+    let manifest = crate::StoredManifest { text: manifest, ..Default::default() };
     fixture.store.packs().install(&pack, [9; 32], manifest, "wasm".into(), InstallMode::Active, START).await.unwrap();
     let webhook = Webhook { pack, ..fixture.webhook(vec![fixture.event("d-1", None, "d-1")]) };
     let stored = fixture.store.work().enqueue(webhook.clone()).await.unwrap();

@@ -5,6 +5,7 @@ use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::journal::RecordedInput;
 use forebay_core::model::message::AfterAttempt;
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
 use forebay_core::model::record::{Record, RecordId, RecordKind};
@@ -249,10 +250,11 @@ async fn runs_of_a_disabled_tenant_leave_the_queue_until_they_are_released() {
     assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::LeaseLost);
     let queue = fixture.store.queries().peek(&PeekRequest { rows_max: 999, ..fixture.peek_request() }).await.unwrap();
     assert_eq!(queue.items.iter().filter(|item| item.status == RunStatus::Queued && !item.is_claimable).count(), 301);
-    assert_eq!(fixture.store.work().holds().await.unwrap(), [(tenant(), WorkType::ConnectorEvent)]);
+    let hold = || crate::HeldRuns { tenant: tenant(), pack: crate::testing::pack(), origin: RunOrigin::Route };
+    assert_eq!(fixture.store.work().holds().await.unwrap(), [hold()]);
 
     set_tenant(&fixture, TenantState::Active, StorageQuota::NONE);
-    let release = async || fixture.store.work().release_held(tenant(), WorkType::ConnectorEvent).await.unwrap();
+    let release = async || fixture.store.work().release_held(hold()).await.unwrap();
     assert_eq!([release().await, release().await, release().await], [true, false, false]);
     assert_eq!(fixture.store.work().holds().await.unwrap(), []);
     assert_eq!(fixture.finish_next(done(vec![])).await.id, abandoned);

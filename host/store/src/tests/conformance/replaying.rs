@@ -1,5 +1,7 @@
 //! Replaying finished WorkItems.
 
+use forebay_core::model::generation::UnstartedRuns;
+
 use super::*;
 
 fn dead(leaves_lane: bool) -> Disposition {
@@ -207,7 +209,7 @@ async fn replay_runs_on_active_generation_unless_another_is_named() {
     let child = fixture.replay_first(parents[0]).await;
     assert_eq!(ids(&fixture.claim_on(fixed).await), [child]);
 
-    fixture.store.packs().activate(&pack(), None, None, fixture.now()).await.unwrap();
+    fixture.store.packs().activate(&pack(), None, None, UnstartedRuns::Move, fixture.now()).await.unwrap();
     let batch = [None, Some(9), Some(1)]
         .map(|number| Replay { generation: number.map(GenerationNumber), ..fixture.replay_request(parents[1]) });
     let child = batch[2].child;

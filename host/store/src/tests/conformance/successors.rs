@@ -207,18 +207,17 @@ async fn replay_of_a_parent_goes_on_from_the_successor_that_has_failed() {
     assert_settled(&fixture).await;
 }
 
-// CHD-4, RET-1
+// CHD-4, RET-1, RET-6
 #[apply(all_engines)]
 #[tokio::test]
-async fn last_run_outlasts_its_predecessors() {
+async fn first_and_last_run_outlast_those_in_between() {
     let fixture = start().await;
     let (parent, [first, middle, last]) = family(&fixture).await;
     Execution::claim(&fixture, last).await.start([SLEEP]).suspend().await;
     let (_, queued) = fixture.deliver("queued", Some("s")).await;
     purge_everything(&fixture).await;
-    for id in [first, middle] {
-        assert!(fixture.store.queries().work_item(id).await.unwrap().is_none());
-    }
+    assert!(fixture.store.queries().work_item(first).await.unwrap().is_some());
+    assert!(fixture.store.queries().work_item(middle).await.unwrap().is_none());
     assert_eq!(fixture.state(queued).await, WorkState::Blocked);
     assert_eq!(cancel(&fixture, first, CancelMode::Force).await, CancelRunOutcome::Cancelled);
     assert_eq!(outcomes(&fixture, parent).await, ["cancelled"]);

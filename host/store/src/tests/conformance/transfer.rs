@@ -65,7 +65,6 @@ async fn every_table_is_moved_and_new_rows_follow_the_old() {
     database::execute(&file_url(&fixture), "CREATE TABLE notes (text TEXT)").unwrap();
     let witness = fixture.store.rewinds().subscribe_witness().borrow().clone();
     let identity = fixture.store.identity().await.unwrap();
-    let key = *fixture.store.random_key();
     assert_fails(move_to(&fixture, &url).await, "locked by another process");
     fixture.store.close().await;
 
@@ -75,7 +74,7 @@ async fn every_table_is_moved_and_new_rows_follow_the_old() {
     let store = &fixture.store;
     assert_eq!(row_counts(&fixture).await, before);
     assert!(store.rewinds().contains(&witness).await.unwrap());
-    assert_eq!((store.blobs().original_identity().await.unwrap(), *store.random_key()), (identity, key));
+    assert_eq!(store.blobs().original_identity().await.unwrap(), identity);
     assert_ne!(store.identity().await.unwrap(), identity);
     // Neither lease has run out.
     assert!(fixture.claim(10).await.iter().any(|item| item.id == running.id));

@@ -424,12 +424,12 @@ async fn retention_deletes_signals_but_not_a_waiting_run() {
     run.suspend().await;
     purge_everything(&fixture).await;
     let mut raw = RawConnection::open(&fixture).await;
-    assert_eq!(raw.count("SELECT count(*) FROM signal_event").await, 0);
+    assert_eq!(raw.count("SELECT count(*) FROM signal_event").await, 1, "the run's own signal is kept");
     assert_eq!(outcomes(&fixture, id).await, ["1", OPEN]);
 
     cancel(&fixture, id, CancelMode::Force).await;
     purge_everything(&fixture).await;
-    for table in ["step", "signal_wait", "wind_down", "flow_input"] {
+    for table in ["step", "signal_event", "signal_wait", "wind_down", "flow_input"] {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, 0, "{table}");
     }
 }

@@ -1,6 +1,7 @@
 //! Runs a history on one engine and renders results and state for comparison.
 
 use forebay_api::DeletedRows;
+use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::reading::RunRecord;
@@ -263,6 +264,7 @@ impl Runner {
             Step::Install { digest, mode } => {
                 let component = bytes::Bytes::from(vec![*digest; 100]);
                 let manifest = format!("[pack] # {digest}");
+                let manifest = crate::StoredManifest { text: manifest, ..Default::default() };
                 let installed = store.packs().install(&pack(), [*digest; 32], manifest, component, *mode, now).await;
                 if let Ok(InstallOutcome { number, is_new: true }) = installed {
                     self.generations.push(number);
@@ -271,7 +273,13 @@ impl Runner {
             }
             Step::Activate { number, expected } => {
                 let expected = expected.map(|number| self.generation(number));
-                format!("{:?}", store.packs().activate(&pack(), Some(self.generation(*number)), expected, now).await)
+                format!(
+                    "{:?}",
+                    store
+                        .packs()
+                        .activate(&pack(), Some(self.generation(*number)), expected, UnstartedRuns::Move, now)
+                        .await
+                )
             }
             Step::Drain { from, to } => {
                 let target = match to {

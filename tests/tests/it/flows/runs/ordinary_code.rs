@@ -2,14 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{Host, NEVER_MS, call, child, id, sleep, time, wait};
+use super::{Host, NEVER_MS, call, child, id, post, sleep, time, wait};
 
 fn timeout(ms: u64, ops: &Value) -> Value {
     json!({"timeout": {"ms": ms, "ops": ops}})
-}
-
-fn post(path: &str) -> Value {
-    json!({"call": {"method": "POST", "path": path}})
 }
 
 /// Returns a field of each of a run's steps.

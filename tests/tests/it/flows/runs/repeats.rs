@@ -3,11 +3,7 @@
 use serde_json::{Value, json};
 
 use super::super::write_pack;
-use super::{Host, TestEnv, call, child, id, wait};
-
-fn post(path: &str) -> Value {
-    json!({"call": {"method": "POST", "path": path}})
-}
+use super::{Host, TestEnv, call, child, id, post, wait};
 
 impl Host {
     /// Starts a host whose pack has the setting `buggy`.

@@ -1,0 +1,56 @@
+//! What a drain or a replay has changed about the meaning of a run's stored steps.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::keys::Occurrence;
+use crate::model::time::Timestamp;
+
+/// Corrections that every execution of a run applies to its journal. Most runs have none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Amendments {
+    /// Below this number, a step matches the stored one if it has the same target, as an operator has decided (STP-18).
+    pub same_writes_below: u32,
+    /// The inherited steps that a replay has decided to replace.
+    pub deferred: DeferredSteps,
+    /// Set once a drain has truncated the journal.
+    pub start_times: Option<StartTimes>,
+}
+
+/// The inherited steps whose replacements did not fit into a replay's first commit, by number.
+///
+/// Their rows stay until later commits replace them, because steps that the replay has reused follow them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeferredSteps(pub BTreeMap<u32, KeyChoice>);
+
+/// The idempotency key of a step that replaces an inherited one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeyChoice {
+    /// That of the inherited step, which may have taken effect.
+    Kept,
+    /// A new one.
+    New,
+}
+
+/// When the sleeps and waits that a drain has removed were first started. If the new code starts them again, they keep
+/// their due times (GEN-4).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartTimes(BTreeMap<String, Timestamp>);
+
+impl StartTimes {
+    /// Records the start of a step.
+    pub fn insert(&mut self, step: Occurrence, started_at: Timestamp) {
+        self.0.insert(Self::key(step), started_at);
+    }
+
+    /// Returns the recorded start of a step.
+    pub fn get(&self, step: Occurrence) -> Option<Timestamp> {
+        self.0.get(&Self::key(step)).copied()
+    }
+
+    fn key(Occurrence { digest, earlier }: Occurrence) -> String {
+        format!("{:x}.{earlier}", u64::from_be_bytes(digest.as_chunks().0[0]))
+    }
+}

@@ -1,0 +1,108 @@
+//! The bounds of a first execution also hold for a replay, and for a run that kills its host.
+
+use forebay_testkit::receiver::Reply;
+use http::StatusCode;
+use serde_json::{Value, json};
+use sqlx::ConnectOptions;
+use sqlx::sqlite::SqliteConnectOptions;
+
+use super::{Host, id, post};
+use crate::flows::call;
+
+impl Host {
+    /// Activates a generation with the default limits, in which `{setting}` stands for `value`.
+    async fn deploy_unlimited(&self, value: &str) -> anyhow::Result<String> {
+        let limits = "steps = 20\nresponse_kib = 64";
+        self.deploy("", |manifest| format!("{}\n[settings]\nvalue = '{value}'", manifest.replace(limits, ""))).await
+    }
+
+    /// Returns the most steps on records that one commit has carried out. They all have its time.
+    async fn most_record_steps_per_commit(&self) -> anyhow::Result<i64> {
+        let database = self.env.harness.deployment.host.data.join("forebay.sqlite");
+        let mut connection = SqliteConnectOptions::new().filename(database).read_only(true).connect().await?;
+        let most =
+            "SELECT count(*) FROM step WHERE target IN ('get', 'list') GROUP BY finished_at ORDER BY 1 DESC LIMIT 1";
+        Ok(sqlx::query_scalar(most).fetch_one(&mut connection).await?)
+    }
+
+    async fn store_large_record(&self) -> anyhow::Result<()> {
+        self.run(json!([{"write_records": [{"key": "large", "value": "x".repeat(100_000)}]}])).await.map(drop)
+    }
+}
+
+fn at_once(times: usize, op: &Value) -> Value {
+    json!({"repeat": {"times": times, "width": times, "op": op}})
+}
+
+// SHR-10
+#[tokio::test(flavor = "multi_thread")]
+async fn first_commit_of_a_replay_is_bounded() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.deploy_unlimited("bad").await?;
+    host.store_large_record().await?;
+    let run = host
+        .begin(json!([call("/ok"), {"reject_unless": "fixed"}, at_once(64, &json!({"get_records": ["large"]}))]))
+        .await?;
+    let event = id(&host.ended(&run, "failed").await?["event_id"])?;
+    host.deploy_unlimited("fixed").await?;
+    host.env.forebay(&format!("event replay {event}")).await?;
+    assert_eq!(host.env.finished(&event, 1).await?["status"], "succeeded");
+    assert_eq!(host.most_record_steps_per_commit().await?, 16);
+    Ok(())
+}
+
+// SHR-10, STP-7
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_replaces_steps_between_reused_ones_over_several_commits() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    // Each commit is followed by a replay, which must find out what has yet to be replaced.
+    host.env.harness.deployment.host.env.push(("FOREBAY_MEMORY_RESIDENT_MIB", "0".to_owned()));
+    host.env.crash().await?;
+    host.deploy_unlimited("bad").await?;
+    let answer = |status| Reply::Custom { status, headers: Default::default(), body: Default::default() };
+    host.env.answer("/api/flaky", answer(StatusCode::CONFLICT));
+    let pair = json!({"join": [post("/flaky/{index}/ok"), post("/fine/{index}/ok")]});
+    let run = host.begin(json!([at_once(1_100, &pair), {"reject_unless": "fixed"}])).await?;
+    let event = id(&host.ended(&run, "failed").await?["event_id"])?;
+    host.env.answer("/api/flaky", answer(StatusCode::OK));
+    host.deploy_unlimited("fixed").await?;
+    host.env.forebay(&format!("event replay {event}")).await?;
+    assert_eq!(host.env.finished(&event, 1).await?["status"], "succeeded");
+    assert_eq!([host.env.count("/flaky"), host.env.count("/fine")], [(2_200, 1_100), (1_100, 1_100)]);
+    Ok(())
+}
+
+// SHR-10
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_of_one_tenant_never_fill_a_commit() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.deploy_unlimited("").await?;
+    host.store_large_record().await?;
+    let starts = (0..8).map(|_| host.begin(json!([at_once(16, &json!({"list_records": {}}))])));
+    for run in futures_util::future::try_join_all(starts).await? {
+        host.ended(&run, "succeeded").await?;
+    }
+    // Each list can return 1 MiB, and a commit is full at 8 MiB. Two commits can have the same time.
+    assert!(host.most_record_steps_per_commit().await? <= 8);
+    Ok(())
+}
+
+// CLM-14
+#[tokio::test(flavor = "multi_thread")]
+async fn run_whose_host_keeps_dying_is_set_aside_alone() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    let culprit = host.begin(json!([{"spin_until": 100}])).await?;
+    // This one ends only if it is given a third attempt.
+    let neighbour = host.begin(json!([{"spin_until": 3}])).await?;
+    for attempt in 1..=5 {
+        let is_running = |run: &Value| run["status"] == "running" && run["attempt"] == attempt;
+        host.until(&culprit, "the culprit executes", is_running).await?;
+        if attempt < 3 {
+            host.until(&neighbour, "its neighbour executes", is_running).await?;
+        }
+        host.env.crash().await?;
+    }
+    let run = host.until(&culprit, "the culprit fails", |run| run["failure"].is_object()).await?;
+    assert!(run["status"] == "failed" && run["failure"]["class"] == "host_crash", "{run}");
+    host.ended(&neighbour, "succeeded").await.map(drop)
+}
