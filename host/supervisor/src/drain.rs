@@ -92,8 +92,7 @@ impl Mover<'_> {
         let positions = store.work().unfinished_positions(pack, from, after, CHECKED_RUNS_MAX).await?;
         report.next = positions.get(CHECKED_RUNS_MAX - 1).copied();
         for batch in positions.chunks(CONCURRENT_RUNS) {
-            let runs = store.work().runs_at(batch).await?;
-            for verdict in try_join_all(runs.into_iter().map(|run| self.move_run(run))).await? {
+            for verdict in try_join_all(batch.iter().map(|&position| self.move_run(position))).await? {
                 verdict.add_to(&mut report);
             }
             if env.clock.monotonic() > deadline {
@@ -104,10 +103,21 @@ impl Mover<'_> {
         Ok(report)
     }
 
-    async fn move_run(&self, mut run: UnfinishedRun) -> Result<Verdict, StoreError> {
+    async fn read_run(&self, position: i64) -> Result<Option<UnfinishedRun>, StoreError> {
+        Ok(self.runner.store.work().runs_at(&[position]).await?.pop())
+    }
+
+    async fn move_run(&self, position: i64) -> Result<Verdict, StoreError> {
         let DryRunner { store, env, .. } = self.runner;
         let from = self.request.generation;
+        let Some(mut run) = self.read_run(position).await? else { return Ok(Verdict::Unknown) };
         let mut verdict = if run.is_unfinished_on(from) { self.try_move(&run).await? } else { Verdict::Busy };
+        // A run that has ended during its check does not stay. If it has continued, its successor needs the verdict.
+        if matches!(verdict, Verdict::WouldRepeat(_) | Verdict::Fails(_))
+            && !self.read_run(position).await?.is_some_and(|run| run.is_unfinished_on(from))
+        {
+            verdict = Verdict::Busy;
+        }
         if self.request.dry_run {
             return Ok(verdict);
         }
