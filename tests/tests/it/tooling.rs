@@ -519,11 +519,11 @@ async fn drain_moves_only_runs_that_can_go_on() -> anyhow::Result<()> {
     assert!(refusal.contains("POST /pay2") && refusal.contains("1 remain on scripted@1"), "{refusal}");
     assert_eq!(counts(cli_json(&host, &format!("{drain} --allow-repeats")).await?), [0, 1, 0, 0].map(Some));
 
-    for (key, run, runs) in [("a", &same, 1), ("b", &changed, 2), ("c", &parent, 1)] {
+    for (key, run) in [("a", &same), ("b", &changed), ("c", &parent)] {
         cli(&host, &format!("run signal scripted go {key} --tenant demo")).await?;
         let event = ended(&host, run).await?;
         assert!(latest_run(&event)["status"] == "succeeded" && latest_run(&event)["generation"] == 2, "{event}");
-        assert_eq!(event["runs"].as_array().map(Vec::len), Some(runs));
+        assert_eq!(event["runs"].as_array().map(Vec::len), Some(1), "a drain creates no run (GEN-4)");
     }
     assert_eq!(ended(&host, &parent).await?["runs"][0]["note"], r#"["result 3"]"#);
     assert_eq!(host.sink.received().len(), 5);

@@ -36,6 +36,7 @@ macro_rules! rules {
         }
 
         $(
+            // ORG-1
             #[tokio::test(flavor = "multi_thread")]
             async fn $test() {
                 check(Rule::$rule).await;
@@ -44,7 +45,6 @@ macro_rules! rules {
     };
 }
 
-// ORG-1
 rules! {
     Suspended suspended_tenant_has_no_effects,
     Disabled disabled_tenant_runs_nothing,
