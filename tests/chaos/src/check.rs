@@ -5,6 +5,7 @@
 
 mod compensation;
 mod expiry;
+mod families;
 mod rollback;
 mod steps;
 
@@ -16,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use self::rollback::Window;
 use self::steps::FaultTimes;
 use crate::history::{
-    Answer, Campaign, Cause, Effect, Entry, FaultKind, Feature, Language, Operation, OperationId, Receipt, Record,
-    Response, Stage,
+    Answer, Campaign, Cause, Effect, Engine, Entry, FaultKind, Feature, Language, Operation, OperationId, Receipt,
+    Record, Response, Stage,
 };
 
 /// Number of violations of each kind that a report shows.
@@ -70,7 +71,10 @@ const SOAK_COUNTS: [&str; 9] = [
 const UPGRADE_COUNTS: [&str; 1] = ["runs that waited across a replacement"];
 
 /// The further counts of a simulation, over all of its seeds.
-const SIMULATION_COUNTS: [&str; 9] = [
+const SIMULATION_COUNTS: [&str; 12] = [
+    families::MOVED_ROUNDS,
+    families::STAYING_CHILDREN,
+    families::DRAINED_CHILDREN,
     KEPT_KEYS,
     OUTLASTED_TIMEOUTS,
     "bulk flows",
@@ -107,6 +111,8 @@ pub(crate) enum Violation {
     WrongState,
     /// A flow did not see the responses to its own steps.
     WrongAnswer,
+    /// A round of a chain started on code that had been replaced, or a child left its parent's code without a drain.
+    WrongCode,
     /// A timeout fired although no attempt took as long, or did not fire on a request that hung.
     WrongTimeout,
     /// Two requests of a run derive from different responses, or from different orders of them.
@@ -142,6 +148,7 @@ impl Violation {
             Self::Resent => "STP-4",
             Self::WrongState => "STT-1",
             Self::WrongAnswer => "STP-3, CHD-4",
+            Self::WrongCode => "GEN-1, GEN-2",
             Self::WrongTimeout => "SLP-2",
             Self::Diverged => "STP-10, STP-12",
             Self::Phantom => "ADM-5, CAN-1",
@@ -166,6 +173,7 @@ pub(crate) struct Checker {
     is_finished: bool,
     clock: TrustedClock,
     fault_times: FaultTimes,
+    deploys: families::Deploys,
     progress: Progress,
     window: Option<Window>,
     rollbacks: usize,
@@ -204,12 +212,24 @@ struct Progress {
     /// Effects that must still take place, and since when.
     outstanding: BTreeMap<EffectId, i64>,
     streams: HashMap<String, Stream>,
+    family_writes: families::Writes,
     latest_tick: i64,
 }
 
 struct Requirements {
     kinds: Vec<FaultKind>,
     counts: &'static [&'static str],
+}
+
+impl Requirements {
+    fn of(campaign: Campaign, engine: Engine) -> Self {
+        match campaign {
+            Campaign::Chaos => Self { kinds: engine.required_faults(), counts: &[] },
+            Campaign::Soak => Self { kinds: Vec::new(), counts: &SOAK_COUNTS },
+            Campaign::Upgrade => Self { kinds: Vec::new(), counts: &UPGRADE_COUNTS },
+            Campaign::Simulation => Self { kinds: Vec::new(), counts: &SIMULATION_COUNTS },
+        }
+    }
 }
 
 /// The clock that decides when something is due. Hosts trust it even after a step (TL-3).
@@ -322,12 +342,7 @@ impl Checker {
         self.fault_times.observe(entry, *at);
         match entry {
             Entry::Started { engine, campaign, .. } => {
-                self.requirements = Some(match *campaign {
-                    Campaign::Chaos => Requirements { kinds: engine.required_faults(), counts: &[] },
-                    Campaign::Soak => Requirements { kinds: Vec::new(), counts: &SOAK_COUNTS },
-                    Campaign::Upgrade => Requirements { kinds: Vec::new(), counts: &UPGRADE_COUNTS },
-                    Campaign::Simulation => Requirements { kinds: Vec::new(), counts: &SIMULATION_COUNTS },
-                });
+                self.requirements = Some(Requirements::of(*campaign, *engine));
                 self.clock.stepped_by = Some(engine.trusted_clock_step());
             }
             Entry::Submitted(_)
@@ -347,6 +362,9 @@ impl Checker {
                 }
                 self.receive(receipt, *at);
             }
+            Entry::FamilyRequest(request) => self.receive_from_family(request),
+            Entry::Deploying(deploy) => self.deploys.begin(*deploy),
+            Entry::Deployed { was_retried } => self.deploys.acknowledge(self.line, *was_retried),
             Entry::CuttingReplication {} => {
                 self.window = Some(Window { before: self.progress.clone(), records: Vec::new() });
             }

@@ -99,6 +99,14 @@ pub(crate) enum Entry {
     NotFound(OperationId),
     /// A request reached the receiver.
     Received(Receipt),
+    /// A request of the pack `chains` reached the receiver.
+    FamilyRequest(FamilyRequest),
+    /// An activation or a drain of that pack is about to be requested.
+    Deploying(Deploy),
+    /// A host acknowledged it. If it was retried, an earlier attempt may still be on its way.
+    Deployed {
+        was_retried: bool,
+    },
     /// The receiver got a batch read for the events with these IDs.
     Read {
         events: Vec<String>,
@@ -345,6 +353,38 @@ pub(crate) struct Receipt {
     /// The `webhook-id`, or a step's idempotency key.
     pub(crate) key: String,
     pub(crate) response: Response,
+}
+
+/// A request of the pack `chains`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct FamilyRequest {
+    pub(crate) family: u64,
+    pub(crate) round: u64,
+    pub(crate) role: Role,
+    /// Identifies the code that has made it. Unlike the number of a generation, it is not used again after a rewind.
+    pub(crate) release: u64,
+    pub(crate) key: String,
+    pub(crate) is_accepted: bool,
+}
+
+/// Which of a round's requests a [`FamilyRequest`] is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Role {
+    /// The write with which the round begins.
+    Round,
+    /// Its read, which a drain may repeat.
+    Read,
+    /// The write of its child's successor.
+    Child,
+}
+
+/// An activation of `release`, or a drain to it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Deploy {
+    pub(crate) release: u64,
+    /// The release whose runs are moved, if this is a drain.
+    pub(crate) drains: Option<u64>,
 }
 
 /// The body of a request from a host.

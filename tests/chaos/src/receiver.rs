@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 
 use crate::faults::HOSTILE_PREFIX;
-use crate::history::{Cause, Effect, Entry, HANG_MS, History, Receipt, Response, TIMED_OUT, now};
+use crate::history::{Cause, Effect, Entry, FamilyRequest, HANG_MS, History, Receipt, Response, TIMED_OUT, now};
 use crate::soak::{PROBE_PREFIX, provider};
 
 /// Keeps attempts in flight long enough for faults to hit them.
@@ -147,6 +147,20 @@ fn respond(
         let status = if rng.random_bool(failure_rate) { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK };
         let reply = Reply::Custom { status, headers: HeaderMap::new(), body: request.body.clone() };
         return Ok((Entry::Read { events: serde_json::from_slice(&request.body)? }, reply));
+    }
+    if let ["", "api", "family", family, round, role] = request.path.split('/').collect::<Vec<_>>()[..] {
+        let is_accepted = !rng.random_bool(failure_rate);
+        let received = FamilyRequest {
+            family: family.parse()?,
+            round: round.parse()?,
+            role: serde_json::from_value(role.into())?,
+            release: request.headers.get("user-agent").context("no release")?.to_str()?.parse()?,
+            key: request.headers.get("idempotency-key").context("no idempotency key")?.to_str()?.to_owned(),
+            is_accepted,
+        };
+        let status = if is_accepted { StatusCode::OK } else { failure };
+        let reply = Reply::Custom { status, headers: HeaderMap::new(), body: now().to_string().into() };
+        return Ok((Entry::FamilyRequest(received), reply));
     }
     let effect: Effect = serde_json::from_slice(&request.body)?;
     let answer = TIMED_OUT + 1 + u64::from(rng.random::<u32>());

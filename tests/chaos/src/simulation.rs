@@ -13,6 +13,7 @@
 
 mod database;
 mod disk;
+mod families;
 mod faults;
 mod hash_keys;
 mod host;
@@ -83,11 +84,13 @@ fn seeds_break_no_rule() -> anyhow::Result<()> {
     Ok(())
 }
 
-// LAN-5, RET-1, SLP-1
+// CAN-3, LAN-5, RET-1, RET-6, SLP-1
 #[test]
 fn days_pass_without_loss() -> anyhow::Result<()> {
     let long = seeds(|scenario| scenario.lasts_days && scenario.rounds.len() == 1);
-    block_on(search::search(long.take(1), 1)).map(drop)
+    let summary = block_on(search::search(long.take(1), 1))?;
+    ensure!(summary.counts[families::PRUNED_FAMILIES] > 0, "retention has deleted no run of a live chain");
+    Ok(())
 }
 
 #[test]

@@ -11,6 +11,7 @@
 //!   count, steps and timers can repeat or differ. Its key can never stand for another body.
 //! - The new primary may not know of an attempt, and can then still cancel the message.
 //! - A replay need not run.
+//! - A family makes its writes again, possibly with other code.
 
 use super::{Checker, Progress, Violation};
 use crate::history::{Entry, Loss, Record};

@@ -30,6 +30,25 @@ const ROWS: &str = "
     SELECT 'msg_' || lower(hex(idempotency_key)), 0, 0 FROM step WHERE kind = 0
     UNION ALL
     SELECT 'evt_' || lower(hex(id)), id IN (SELECT event_id FROM work_item WHERE cancellation <> 0), 0 FROM event";
+/// The states 4 and 5 of a work item are `done` and `dead`. An ancestry begins with the ID of the family.
+const FAMILY: &str = "
+    SELECT count(*) FILTER (WHERE parent_id IS NULL), count(*) FILTER (WHERE state < 4),
+        count(*) FILTER (WHERE state < 4 AND parent_id IS NOT NULL),
+        max(concat(failure_class, ': ', failure_message)) FILTER (WHERE state = 5)
+    FROM work_item
+    WHERE pack = 'chains' AND lower(hex(coalesce(substr(ancestry, 1, 16), chain_id, id))) = substr(?, -32)";
+
+/// The stored runs of a family.
+#[derive(Debug)]
+pub(super) struct FamilyRuns {
+    /// The runs of its first chain, finished or not.
+    pub(super) rounds: u32,
+    pub(super) unfinished: u32,
+    /// The unfinished runs that have a parent.
+    pub(super) descendants: u32,
+    /// Why one of the runs has failed, if any has.
+    pub(super) failure: Option<String>,
+}
 
 /// A database, which is opened on its first use.
 #[derive(Default)]
@@ -78,6 +97,17 @@ impl Database {
     /// Returns the number of messages that were published before `time`.
     pub(super) fn published_before(&mut self, time: i64) -> Result<u32> {
         self.connection()?.query_row(PUBLISHED_BEFORE, [time], |row| row.get(0))
+    }
+
+    pub(super) fn family(&mut self, first_run: &str) -> Result<FamilyRuns> {
+        self.connection()?.prepare_cached(FAMILY)?.query_row([first_run], |row| {
+            Ok(FamilyRuns {
+                rounds: row.get(0)?,
+                unfinished: row.get(1)?,
+                descendants: row.get(2)?,
+                failure: row.get(3)?,
+            })
+        })
     }
 
     /// Returns all events, messages and requests, by the IDs and keys that clients and receivers know.

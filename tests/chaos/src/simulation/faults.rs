@@ -177,7 +177,7 @@ impl Simulation {
     }
 
     /// Waits until the host has started. A failed write would keep it from that.
-    async fn wait_until_started(&self) {
+    pub(super) async fn wait_until_started(&self) {
         while self.store.lock().is_none() {
             env::sleep(POLL_INTERVAL).await;
         }

@@ -23,6 +23,7 @@ use crate::driver::Listeners;
 const TIMELINE: &str = "timeline";
 /// The file by which a stopped host notices a rewind, in the data directory.
 const WITNESS: &str = "witness";
+const CREDENTIALS_KEY: &str = "the-credentials-key-of-the-simulated-host";
 
 pub(super) struct Host {
     pub(super) process: Arc<Process>,
@@ -55,7 +56,9 @@ impl Host {
         fs::write(&file, configuration)?;
         let config = Config::load(&Sources { file: Some(&file), ..Sources::default() })?;
         create_directory(&root.join("secrets"))?;
-        for (name, secret) in [("github", GITHUB_SECRET), ("notifications", DESTINATION_SECRET)] {
+        let secrets =
+            [("github", GITHUB_SECRET), ("notifications", DESTINATION_SECRET), ("credentials.key", CREDENTIALS_KEY)];
+        for (name, secret) in secrets {
             let mut file =
                 File::options().write(true).create_new(true).mode(0o600).open(root.join("secrets").join(name))?;
             file.write_all(secret.as_bytes())?;

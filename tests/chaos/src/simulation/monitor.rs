@@ -21,7 +21,7 @@ use super::machine::{Machine, WRITER, current_task};
 use super::probes::{FORBIDDEN, INDEX_REPAIR, RARE};
 use super::scenario::Limits;
 use crate::driver::Driver;
-use crate::history::Entry;
+use crate::history::{Entry, FamilyRequest, Receipt};
 
 const SPANS: [&str; 3] = ["webhook", "guest", "attempt"];
 
@@ -144,10 +144,12 @@ impl Monitor {
                 let event = events.iter().find(|event| !durable.claimed_events.contains(*event))?;
                 Some(format!("a batch read for {event} arrived before its claim was synced (SCH-4)"))
             }
-            Entry::Received(receipt) if state.attempts_under_way == 0 => {
-                Some(format!("{} was sent outside the span `attempt`, which is where that is checked", receipt.key))
+            Entry::Received(Receipt { key, .. }) | Entry::FamilyRequest(FamilyRequest { key, .. })
+                if state.attempts_under_way == 0 =>
+            {
+                Some(format!("{key} was sent outside the span `attempt`, which is where that is checked"))
             }
-            Entry::Received(_) => {
+            Entry::Received(_) | Entry::FamilyRequest(_) => {
                 state.attempts_under_way -= 1;
                 None
             }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use forebay_authoring::testing;
 use forebay_testkit::paths::target_directory;
 
-const PACKS: [&str; 2] = ["ledger", "lookup"];
+const PACKS: [&str; 3] = ["ledger", "lookup", "chains"];
 
 /// Builds the packs, unless they are up to date.
 pub(super) fn build_packs() {
@@ -15,7 +15,7 @@ pub(super) fn build_packs() {
 }
 
 /// Returns the files of the packs.
-pub(super) fn packs() -> [PathBuf; 2] {
+pub(super) fn packs() -> [PathBuf; 3] {
     PACKS.map(testing::pack_path)
 }
 

@@ -44,6 +44,8 @@ pub(super) struct Scenario {
     pub(super) rounds: Vec<Vec<FaultKind>>,
     /// Whether the rounds of faults are followed by days of simulated time.
     pub(super) lasts_days: bool,
+    /// Whether families of the pack `chains` run, and are deployed to, during the faults.
+    pub(super) has_families: bool,
     pub(super) tenants: &'static [&'static str],
     clients: Vec<Feature>,
     pause_ms_max: u64,
@@ -139,6 +141,7 @@ impl Scenario {
             clients: clients.filter(|_| rng.random()).chain([Feature::Flow]).collect(),
             pause_ms_max: one_of(rng, &[400, 1_500, 1_500, 3_000]),
             settings,
+            has_families: rng.random_ratio(2, 3),
         }
     }
 

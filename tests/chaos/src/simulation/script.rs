@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
+use tokio_util::sync::CancellationToken;
 
+use super::families::Operator;
 use super::host::Host;
 use super::machine::Machine;
 use super::monitor::Monitor;
@@ -128,10 +130,22 @@ impl Simulation {
             return Ok(());
         }
         let workload_rng = StdRng::from_rng(&mut rng);
-        self.driver.under_load(&self.scenario.workload(), workload_rng, self.inject_rounds(&mut rng)).await?;
+        let workload = self.scenario.workload();
+        let mut operator = Operator::new(self, &mut rng);
+        let stop = CancellationToken::new();
+        if !self.scenario.has_families {
+            stop.cancel();
+        }
+        let faults = async {
+            let _stop_operator = stop.drop_guard_ref();
+            self.inject_rounds(&mut rng).await
+        };
+        tokio::try_join!(self.driver.under_load(&workload, workload_rng, faults), operator.run(&stop))?;
         self.driver.recover().await?;
         if self.scenario.lasts_days {
+            let family = operator.start_dormant().await?;
             self.pass_days(&mut rng).await?;
+            operator.cancel_dormant(&family).await?;
         }
         Ok(())
     }

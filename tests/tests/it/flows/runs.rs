@@ -8,6 +8,7 @@ mod cancellation;
 mod chains;
 mod children;
 mod deploys;
+mod drill;
 mod ordinary_code;
 mod origins;
 mod repeats;

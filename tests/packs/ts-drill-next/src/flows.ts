@@ -1,0 +1,1 @@
+../../ts-drill/src/flows.ts
