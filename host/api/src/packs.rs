@@ -187,9 +187,9 @@ pub struct DrainReport {
     pub rows: u64,
     /// Number of runs that were moved and repeat their latest steps, because the target starts other ones.
     pub replayed: u64,
-    /// Number of runs that stay, because they could repeat a write on the target.
+    /// Number of runs that stay, because they could repeat a write, or a race with a timer, on the target.
     pub would_repeat: u64,
-    /// Number of runs that stay, because the target lacks their route or flow, or cannot continue their journals.
+    /// Number of runs and timers that stay, because the target lacks their route or flow, or cannot continue their journals.
     pub failing: u64,
     /// Number of runs and timers that are on the generation now. If these are more than stay, make another pass.
     pub remaining: u64,

@@ -19,6 +19,7 @@ use super::conflict::format_conflict;
 use super::exit::CliError;
 use super::output::{print_as, sanitize};
 use super::search::{self, EventFilter, MessageFilter};
+use crate::output::plural;
 
 /// Maximum number of selected items, each of which takes about 80 bytes of memory.
 const TARGETS_MAX: usize = 5_000_000;
@@ -199,32 +200,55 @@ impl Bulk {
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
     }
 
-    /// Cancels the unfinished runs of the matching events.
+    /// Cancels the runs of the matching events, with their successors and descendants.
     pub(super) async fn cancel_runs(&self, filter: EventFilter, operation: &Query) -> Result<(), CliError> {
         if filter.status.is_some_and(api::RunStatus::is_terminal) {
             return Err(CliError::Usage("--status must be that of a run that has not ended".to_owned()));
         }
-        let unfinished = |api::EventSummary { queued_for, finished_at, position, run_ids, .. }| {
+        let mut ended = Vec::new();
+        let unfinished = |api::EventSummary { queued_for, finished_at, position, mut run_ids, progress, .. }| {
+            // Only a run with steps can have started another.
+            if finished_at.is_some() && progress.is_some() {
+                ended.append(&mut run_ids);
+            }
             // Blocked runs go first. They would otherwise start as soon as the heads of their lanes are cancelled.
             let position = if queued_for == Some(api::QueueReason::EarlierRun) { 0 } else { position };
             let runs = run_ids.into_iter().filter(move |_| finished_at.is_none());
             runs.map(move |id| Target { position, id: id.to_string() })
         };
         let targets = self.select(filter.into_query(), unfinished).await?;
-        self.apply(operation.as_str(), &targets, "runs", "cancelled").await
+        let result = self.apply(operation.as_str(), &targets, "runs", "cancelled").await;
+        // A conflict only means that some runs were skipped.
+        if matches!(result, Ok(()) | Err(CliError::Conflict(_))) && !ended.is_empty() {
+            self.cancel_families(&ended, operation).await?;
+        }
+        result
+    }
+
+    /// Cancels the successors and descendants of runs that have ended. Most have none, so skipping them is no error.
+    async fn cancel_families(&self, ended: &[WorkItemId], operation: &Query) -> Result<(), CliError> {
+        for (index, batch) in ended.chunks(api::BATCH_IDS_MAX).enumerate().filter(|_| !self.dry_run) {
+            progress(&format!("{} of {} ended runs checked", index * api::BATCH_IDS_MAX, ended.len()));
+            let batch = api::Batch { ids: batch.iter().map(ToString::to_string).collect() };
+            self.client.post_json(operation.as_str(), &batch).await?;
+        }
+        let verb = if self.dry_run { "would be" } else { "are" };
+        let runs = plural(ended.len(), "ended run");
+        note(&format!("any unfinished successors and descendants of {runs} {verb} cancelled too"));
+        Ok(())
     }
 
     /// Returns all matches of a search, in source order.
     async fn select<T: DeserializeOwned, I: IntoIterator<Item = Target>>(
         &self,
         query: Query,
-        to_targets: impl Fn(T) -> I,
+        mut to_targets: impl FnMut(T) -> I,
     ) -> Result<Vec<Target>, CliError> {
         let mut targets = Vec::new();
         let mut after = None;
         loop {
             let page = search::page(&self.client, &query, after, PAGE_ROWS_MAX as usize).await?;
-            targets.extend(page.items.into_iter().flat_map(&to_targets));
+            targets.extend(page.items.into_iter().flat_map(&mut to_targets));
             if targets.len() > TARGETS_MAX {
                 return Err(CliError::Usage(format!(
                     "more than {TARGETS_MAX} matches: start with the oldest, using --until"

@@ -62,7 +62,7 @@ pub(super) struct EventFilter {
     /// Filter by event type
     #[arg(long = "type", help_heading = FILTERS, value_name = "TYPE")]
     event_type: Option<String>,
-    /// Filter by dedup key or source key
+    /// Filter by dedup key, source key or the idempotency key of a start
     #[arg(long, help_heading = FILTERS, value_name = "KEY")]
     key: Option<String>,
     /// Filter by the status of the latest run

@@ -358,6 +358,7 @@ impl Execution {
         };
         let cursor = &self.run.cursor;
         cursor.check_age(context)?;
+        cursor.check_stored_size(item.journal_bytes, context.limits)?;
         if let Some(number) = self.run.endangered_write() {
             let instead = replacement(cursor, number);
             return Err(repeated_write(journal, number, &instead).await);

@@ -143,7 +143,7 @@ pub use watchdog::Overview;
 pub use watchdog::messages::{MessageScan, ShardProgress, WatchedMessage};
 pub use watchdog::runs::{LastTick, QueueEnd, QueueProgress, RunCount, WaitingCursor};
 pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
-pub use work::drain::{DRAIN_ROWS_MAX, DrainTarget};
+pub use work::drain::{DRAIN_ROWS_MAX, DrainTarget, TimerForecast};
 pub use work::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, Webhook, WebhookKind};
 pub use work::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishOutcome, SuccessorLease};
 pub use work::followers::Follower;

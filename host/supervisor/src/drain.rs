@@ -4,7 +4,7 @@
 //! |---|---|
 //! | starts the same steps | moved with its journal, and goes on waiting for what it was waiting for |
 //! | starts other steps after the run's last write | moved, and repeats its steps from the first difference on |
-//! | could repeat a write | left where it is, unless the operator allows repeats |
+//! | could repeat a write, or decide a race with a timer differently | left where it is, unless the operator allows repeats |
 //! | lacks its route or flow, or fails before the end of the journal | left where it is |
 //!
 //! A run moves only if it has not changed since it was checked. Otherwise it is paused, and checked again. One request
@@ -18,7 +18,7 @@ use forebay_api::{self as api, DrainReport, REPORTED_CONFLICTS_MAX, StepConflict
 use forebay_core::model::generation::EntryPoints;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_store::{DrainTarget, MoveOutcome, RunMove, StoreError, UnfinishedRun};
+use forebay_store::{DRAIN_ROWS_MAX, DrainTarget, MoveOutcome, RunMove, StoreError, UnfinishedRun};
 use forebay_wasm::LoadedGeneration;
 use futures_util::future::try_join_all;
 
@@ -82,10 +82,13 @@ impl Mover<'_> {
         let api::Drain { generation: from, after, dry_run, .. } = *self.request;
         let mut report = DrainReport::default();
         if after.is_none() {
+            let limit = if dry_run { usize::MAX } else { DRAIN_ROWS_MAX };
+            let timers = store.work().check_timers(pack, from, &self.entry_points, limit).await?;
+            report.failing = timers.failing;
             report.rows = if dry_run {
-                store.work().count_timers(pack, from).await?
+                timers.movable.len() as u64
             } else {
-                store.work().drain_timers(pack, from, DrainTarget::Generation(self.to), env.now()).await?
+                store.work().drain_actions(&timers.movable, from, DrainTarget::Generation(self.to), env.now()).await?
             };
         }
         let deadline = env.clock.monotonic() + CHECK_TIME_MAX;

@@ -145,7 +145,12 @@ impl DryRunner {
             return Ok(DrainForecast::Fails(describe(keep.steps, "differs, and too much follows it".into()).await?));
         }
         let what = match tail.first_write {
-            None => return Ok(DrainForecast::Continues { keep: Some(keep), repeated: None }),
+            None => match self.store.journals().endangered_race(id, keep, self.env.now()).await? {
+                Some(timer) => {
+                    format!("differs, and the sleep or wait of step {timer} could have another outcome by now")
+                }
+                None => return Ok(DrainForecast::Continues { keep: Some(keep), repeated: None }),
+            },
             Some(write) if write == keep.steps => REPEATED.to_owned(),
             Some(write) => format!("differs, so the flow could repeat step {write}, which may have taken effect"),
         };

@@ -219,6 +219,9 @@ async fn replay(
             }
             ReplayOutcome::OverQuota => return Err(ApiError::QuotaExceeded),
             ReplayOutcome::NotFound => return Err(deps.not_found(RowId::WorkItem(id))),
+            ReplayOutcome::NotFinished(state) if state.is_terminal() => {
+                (codes::NOT_FINISHED, "a write of the run is still in flight: try again when it has ended".to_owned())
+            }
             ReplayOutcome::NotFinished(_) => {
                 (codes::NOT_FINISHED, "the run has not ended, so it cannot be replayed".to_owned())
             }

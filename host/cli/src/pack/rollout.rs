@@ -276,10 +276,13 @@ fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport
         (report.replayed, &*format!("{would_be}moved to repeat the steps that differ")),
         (
             report.would_repeat,
-            "would repeat a write and every later step: let them finish, pass --same-writes if the changed requests \
+            "would repeat a write or a race, and every later step: let them finish, pass --same-writes if the changed requests \
              mean the same, or pass --allow-repeats if all of that is safe",
         ),
-        (report.failing, "would fail on the target: let them finish, or drain to another generation"),
+        (
+            report.failing,
+            "would fail on the target, or find no route there: let them finish, or drain to another generation",
+        ),
     ] {
         if count > 0 {
             text += &format!("{} {what}\n", plural(count, "run"));

@@ -40,7 +40,7 @@ Exit code 4: the idempotency key was already used for a different signal."#;
 
 pub(super) const CANCEL_HELP: &str = "\
 The pending and later steps of a cancelled run fail, except those with which its flow compensates. Any run of a chain \
-stands for the last one, and the unfinished descendants of all its runs are cancelled too. With filters, the unfinished runs of all matching events are cancelled.
+stands for the last one, and the unfinished descendants of all its runs are cancelled too. With filters, this applies to the runs of all matching events.
 
 Examples:
   forebay run cancel run_019a…
@@ -186,7 +186,9 @@ pub(super) async fn cancel(
     response.print(&host, |run: api::Run| match run.status {
         RunStatus::Cancelling => format!("cancelling {id}: its flow can compensate. To end it at once, add --force\n"),
         RunStatus::Cancelled => format!("cancelled {id}\n"),
-        status => format!("{id} has ended as {status}; its unfinished descendants are cancelled\n"),
+        status => {
+            format!("{id} has ended as {status}; the unfinished runs of its chain and its descendants are cancelled\n")
+        }
     })
 }
 

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 
 use forebay_api::{EventSummary, MessageSummary, RunStatus};
 use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::event::API_KEY_PREFIX;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_sql::{Connection, Engine, Query, SqlError, from_row, query};
@@ -176,6 +177,10 @@ const SIGNAL_STATE: &str = "
 /// The replay of a parent takes over its children, and the replay of a child need not have a parent.
 const HAS_PARENT: &str = "AND (original.parent_id = :parent OR work_item.parent_id = :parent)";
 
+/// The idempotency key of a start is stored with a prefix. See `Recipient` in the admission crate.
+const HAS_EVENT_KEY: &str =
+    "AND (event.dedup_key IN (:key, concat(:prefix, receipt.pack, ':', :key)) OR event.source_key = :key)";
+
 fn event_conditions(filter: &EventFilter) -> Vec<Query> {
     let EventFilter { tenant, pack, route, event_type, key, status, failure, parent, signal, .. } = filter;
     let EventFilter { since, until, active_since, .. } = filter;
@@ -188,7 +193,7 @@ fn event_conditions(filter: &EventFilter) -> Vec<Query> {
         since.map(|since| query!("AND receipt.received_at >= :since", since)),
         until.map(|until| query!("AND receipt.received_at < :until", until)),
         event_type.as_deref().map(|event_type| query!("AND event.event_type = :event_type", event_type)),
-        key.as_deref().map(|key| query!("AND (event.dedup_key = :key OR event.source_key = :key)", key)),
+        key.as_deref().map(|key| query!(HAS_EVENT_KEY, key, prefix = format!("{API_KEY_PREFIX}run:"))),
         // These accept a missing WorkItem. That keeps the join an outer one, which cannot move ahead of the scan.
         status.map(|status| query!("AND {run_status} = :status", status = status.as_str())),
         active_since.map(|since| query!("AND coalesce(work_item.finished_at, :since) >= :since", since)),

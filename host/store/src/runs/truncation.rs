@@ -3,7 +3,8 @@
 //! The run stays the same WorkItem, so it keeps its ID, its lanes, its family and its keys. The start times of the removed
 //! sleeps and waits are recorded, and apply if the new code starts them again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{JournalPrefix, StartTimes, Step, operation_bytes};
@@ -13,7 +14,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::step::{StepErrorKind, StepKind};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{SqlError, columns, query, row_struct};
+use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 
 use super::children::follow_chains;
 use super::signals::Rendezvous;
@@ -30,6 +31,21 @@ const TAIL: &str = "
         min(CASE WHEN {has_written} OR kind = {step_respond} OR kind = {step_request} AND is_write = 1
             AND coalesce(status, 500) >= 500 AND coalesce(error_kind, '') <> 'refused' THEN number END) AS first_write
     FROM step WHERE work_item_id = :id AND number >= :start";
+
+/// The sleeps and waits that are removed or still open after the prefix, and that have ended or are about to.
+const DECIDED_TIMERS: &str = "
+    SELECT number, kind, started_after, completion, finished_at IS NOT NULL AS has_ended,
+        coalesce(error_kind, '') = 'withdrawn' AS is_withdrawn
+    FROM step
+    WHERE work_item_id = :id AND kind IN ({step_sleep}, {step_wait})
+        AND (number >= :start OR coalesce(completion, :completions) >= :completions)
+        AND (finished_at IS NOT NULL OR coalesce(due_at, started_at + delay_ms) < :soon)
+    ORDER BY number";
+
+const SEGMENTS: &str = "SELECT DISTINCT started_after FROM step WHERE work_item_id = :id AND number >= :start";
+
+/// The time that a run is given to repeat its steps, and so to win again a race that it has won.
+const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
 const IS_WINDING_DOWN: &str = "SELECT EXISTS (SELECT 1 FROM wind_down WHERE work_item_id = :id)";
 
@@ -64,6 +80,18 @@ row_struct! {
     }
 }
 
+row_struct! {
+    /// A row of [`DECIDED_TIMERS`].
+    struct DecidedTimer {
+        number: u32,
+        kind: StepKind,
+        started_after: u32,
+        completion: Option<u32>,
+        has_ended: bool,
+        is_withdrawn: bool,
+    }
+}
+
 impl JournalTail {
     /// The number of steps that one transaction can remove.
     const STEPS_MAX: u64 = 4_096;
@@ -85,6 +113,45 @@ impl Journals<'_> {
     pub async fn tail(self, id: WorkItemId, prefix: JournalPrefix) -> Result<JournalTail, StoreError> {
         self.store.query_one(query!(TAIL, id, start = prefix.steps)).await
     }
+
+    /// Returns a sleep or wait that could end in another way, or win a race that it has lost, if the run repeated the steps
+    /// that follow `prefix` at the time `now`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn endangered_race(
+        self,
+        id: WorkItemId,
+        prefix: JournalPrefix,
+        now: Timestamp,
+    ) -> Result<Option<u32>, StoreError> {
+        Ok(endangered_race(&mut self.store.read_connection().await?.connection(), id, prefix, now).await?)
+    }
+}
+
+async fn endangered_race(
+    connection: &mut Connection<'_>,
+    id: WorkItemId,
+    JournalPrefix { steps: start, completions }: JournalPrefix,
+    now: Timestamp,
+) -> Result<Option<u32>, SqlError> {
+    let timers: Vec<DecidedTimer> =
+        connection.query_all(query!(DECIDED_TIMERS, id, start, completions, soon = now + CATCH_UP_TIME)).await?;
+    let segments = BTreeSet::from_iter(connection.query_all::<u32, _>(query!(SEGMENTS, id, start)).await?);
+    for timer in timers {
+        // A new wait would find a signal that has come too late for this one.
+        if timer.kind == StepKind::Wait && timer.has_ended && timer.number >= start {
+            return Ok(Some(timer.number));
+        }
+        // The flow went on while the timer was open. This time it would be overdue, unless it was withdrawn and starts afresh.
+        let next_segment = segments.range(timer.started_after + 1..).next();
+        let was_overtaken = next_segment.is_some_and(|&segment| segment <= timer.completion.unwrap_or(u32::MAX));
+        if was_overtaken && !timer.is_withdrawn {
+            return Ok(Some(timer.number));
+        }
+    }
+    Ok(None)
 }
 
 /// A request to truncate the journal of a locked run that is not executing.
@@ -103,7 +170,11 @@ impl Truncation<'_> {
         let tail: JournalTail = tx.connection.query_one(query!(TAIL, id, start = keep.steps)).await?;
         // A wind-down names steps by their numbers, which are about to be reused.
         let is_winding_down: bool = tx.connection.query_one(query!(IS_WINDING_DOWN, id)).await?;
-        if tail.first_write.is_some() && !self.allows_repeats || tail.is_too_long() || is_winding_down {
+        if tail.is_too_long() || is_winding_down {
+            return Ok(false);
+        }
+        let is_safe = tail.first_write.is_none() && endangered_race(&mut tx.connection, id, keep, now).await?.is_none();
+        if !is_safe && !self.allows_repeats {
             return Ok(false);
         }
         let steps: Vec<Step> = tx.connection.query_all(query!(STEPS, id, start = keep.steps, end = u32::MAX)).await?;

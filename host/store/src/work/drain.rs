@@ -12,6 +12,7 @@
 
 use forebay_api::DrainOutcome;
 use forebay_core::model::failure::FailureClass;
+use forebay_core::model::generation::EntryPoints;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
@@ -43,6 +44,15 @@ pub(crate) const MARK_DEAD: &str = "
         failure_class = :class, failure_message = :message
     FROM {batch} WHERE ordinal = :ordinal AND generation = :generation AND state = :state AND epoch = :epoch";
 
+/// The pending timers of a generation, by whether another generation can execute them.
+#[derive(Debug, Default)]
+pub struct TimerForecast {
+    /// Those that it can execute.
+    pub movable: Vec<MessageId>,
+    /// Number of those whose route or flow it lacks.
+    pub failing: u64,
+}
+
 /// The target of a drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainTarget {
@@ -70,27 +80,46 @@ impl Work<'_> {
             let batch = batch.to_vec();
             rows += self.store.write("drain", move |tx| Box::pin(apply(tx, batch, from, target, now))).await?;
         }
-        rows += self.drain_timers(pack, from, target, now).await?;
+        let timers = self.pending_timers(pack, from, i64::MIN, DRAIN_ROWS_MAX).await?;
+        rows += self.drain_actions(&Vec::from_iter(timers.iter().map(|timer| timer.id)), from, target, now).await?;
         Ok(DrainOutcome { rows, remaining: self.undrained(pack, from).await? })
     }
 
-    /// Drains up to [`DRAIN_ROWS_MAX`] timers of generation `from`, and returns their number.
+    /// Checks the timers of generation `from` against the entry points of another, until at least `limit` can move.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn check_timers(
+        self,
+        pack: &PackName,
+        from: GenerationNumber,
+        target: &EntryPoints,
+        limit: usize,
+    ) -> Result<TimerForecast, StoreError> {
+        let mut forecast = TimerForecast::default();
+        let mut after = i64::MIN;
+        while forecast.movable.len() < limit {
+            let page = self.pending_timers(pack, from, after, DRAIN_ROWS_MAX).await?;
+            for timer in &page {
+                if timer.route.as_ref().is_none_or(|route| target.contains(route)) {
+                    forecast.movable.push(timer.id);
+                } else {
+                    forecast.failing += 1;
+                }
+            }
+            let Some(last) = page.get(DRAIN_ROWS_MAX - 1) else { break };
+            after = last.ordinal;
+        }
+        Ok(forecast)
+    }
+
+    /// Drains those of `actions` that are still pending on generation `from`, and returns their number.
     ///
     /// # Errors
     ///
     /// Fails if the database does. Earlier batches stay drained.
-    pub async fn drain_timers(
-        self,
-        pack: &PackName,
-        from: GenerationNumber,
-        target: DrainTarget,
-        now: Timestamp,
-    ) -> Result<u64, StoreError> {
-        let timers = self.pending_timers(pack, from, i64::MIN, DRAIN_ROWS_MAX).await?;
-        self.drain_actions(&Vec::from_iter(timers.into_iter().map(|timer| timer.id)), from, target, now).await
-    }
-
-    pub(super) async fn drain_actions(
+    pub async fn drain_actions(
         self,
         actions: &[MessageId],
         from: GenerationNumber,

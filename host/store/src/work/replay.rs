@@ -36,7 +36,7 @@ pub enum ReplayOutcome {
     Replayed(WorkItemId),
     /// The WorkItem already has a child with this id.
     AlreadyReplayed(WorkItemId),
-    /// The WorkItem is not terminal. Contains its current state.
+    /// The WorkItem is not terminal, or one of its writes is still in flight. Contains its current state.
     NotFinished(WorkState),
     /// The legacy protocol replayed the Event at this time.
     Fenced(Timestamp),
@@ -100,6 +100,10 @@ const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id, seed_key,
         {kinship}, queue_class, action, journal_bytes, has_timers, began_at, same_writes_below,
         uncopied_step IS NULL AS has_all_steps,
+        EXISTS (
+            SELECT 1 FROM step
+            WHERE work_item_id = work_item.id AND kind = {step_request} AND is_write = 1 AND inherited = 0 AND finished_at IS NULL
+        ) AS has_open_write,
         coalesce((SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) + 1, 0) AS step_count
     FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
 
@@ -147,6 +151,7 @@ row_struct! {
         step_count: u32,
         same_writes_below: u32,
         has_all_steps: bool,
+        has_open_write: bool,
     }
 }
 
@@ -300,6 +305,10 @@ impl LockedRows {
             return Err(ReplayOutcome::Fenced(replayed_at));
         }
         if !parent.run.state.is_terminal() {
+            return Err(ReplayOutcome::NotFinished(parent.run.state));
+        }
+        // Only its outcome tells whether the replay must reuse the write or send it.
+        if parent.has_open_write {
             return Err(ReplayOutcome::NotFinished(parent.run.state));
         }
         if event.is_signal {

@@ -8,7 +8,7 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Lock, SqlError, Sum, query, row_struct};
 
 use super::claim::lease_expired;
@@ -122,9 +122,9 @@ impl UnfinishedRun {
         self.cancellation
     }
 
-    /// Returns the route, schedule or flow that a generation must have to execute it. A timer outlives its route.
+    /// Returns the route, schedule or flow that a generation must have to execute it.
     pub fn entry_point(&self) -> Option<&RouteName> {
-        if self.scope.work_type == WorkType::ConnectorEvent { self.route.as_ref() } else { None }
+        self.route.as_ref()
     }
 
     /// Returns `true` if it has a valid lease at `now`.
@@ -151,18 +151,9 @@ impl Work<'_> {
     pub async fn undrained(self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
         // A timer that fires between two reads must not be missed, nor one that the last run sets.
         let Sum(before) = self.store.query_one(query!(COUNT_RUNS, pack, generation)).await?;
-        let timers = self.count_timers(pack, generation).await?;
+        let timers: u64 = self.store.query_one(query!(COUNT_TIMERS, pack, generation)).await?;
         let Sum(after) = self.store.query_one(query!(COUNT_RUNS, pack, generation)).await?;
         Ok(before.max(after) + timers)
-    }
-
-    /// Returns the number of a generation's pending timers.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database cannot be read.
-    pub async fn count_timers(self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
-        self.store.query_one(query!(COUNT_TIMERS, pack, generation)).await
     }
 
     /// Returns the positions of up to `limit` unfinished runs of a generation that follow `after`, in order.

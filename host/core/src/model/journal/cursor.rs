@@ -507,16 +507,17 @@ impl Cursor {
                 "the body of step {number} exceeds {body_max} bytes: 5 MiB less `limits.response_kib`"
             )));
         }
-        self.check_size(limits)
+        check_size(self.total_bytes, limits)
     }
 
-    fn check_size(&self, limits: &GuestLimits) -> Result<(), Failure> {
-        let bytes = self.total_bytes;
-        let bytes_max = limits.journal_bytes;
-        if bytes <= bytes_max {
-            return Ok(());
+    /// Fails if a run whose journal has `stored_bytes` is beyond its limit, and has more new steps than a commit holds.
+    ///
+    /// Outcomes count when the guest receives them, and it receives none until all those steps are stored.
+    pub fn check_stored_size(&self, stored_bytes: u64, limits: &GuestLimits) -> Result<(), Failure> {
+        if self.origin == Origin::Own && self.commit_len() < self.unsent.len() {
+            check_size(stored_bytes, limits)?;
         }
-        Err(limit(format!("the steps total {bytes} bytes, which exceeds {bytes_max}: raise `limits.journal_kib`")))
+        Ok(())
     }
 
     /// Chooses the completion for a guest that waits at the time `now`, with a timer of `delay` or without one.
@@ -565,7 +566,7 @@ impl Cursor {
         let arrival = arrival(&entry).expect("an available step has finished");
         let outcome = entry.finished.and_then(|finished| finished.outcome).expect("the outcome is in memory");
         self.total_bytes += outcome_bytes(&outcome);
-        if let Err(failure) = self.check_size(limits) {
+        if let Err(failure) = check_size(self.total_bytes, limits) {
             return Next::Failed(failure);
         }
         let reception = match entry.reception {
@@ -985,6 +986,14 @@ impl Cursor {
 
 fn arrival(entry: &StepEntry) -> Option<Arrival> {
     entry.finished.as_ref().map(|finished| (entry.message, finished.at, finished.status, finished.bytes))
+}
+
+fn check_size(bytes: u64, limits: &GuestLimits) -> Result<(), Failure> {
+    let bytes_max = limits.journal_bytes;
+    if bytes <= bytes_max {
+        return Ok(());
+    }
+    Err(limit(format!("the steps total {bytes} bytes, which exceeds {bytes_max}: raise `limits.journal_kib`")))
 }
 
 fn limit(message: String) -> Failure {

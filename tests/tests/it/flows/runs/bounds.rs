@@ -106,3 +106,16 @@ async fn run_whose_host_keeps_dying_is_set_aside_alone() -> anyhow::Result<()> {
     assert!(run["status"] == "failed" && run["failure"]["class"] == "host_crash", "{run}");
     host.ended(&neighbour, "succeeded").await.map(drop)
 }
+
+// STP-6
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_reads_stop_at_the_limit_of_the_journal() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.deploy("", |manifest| manifest.replace("steps = 20\nresponse_kib = 64", "journal_kib = 1024")).await?;
+    host.store_large_record().await?;
+    let run = host.begin(json!([at_once(200, &json!({"get_records": ["large"]}))])).await?;
+    let run = host.ended(&run, "failed").await?;
+    assert!(run["failure"].to_string().contains("journal_kib"), "{}", run["failure"]);
+    assert!(run["step_count"].as_u64().is_some_and(|steps| steps <= 32), "{}", run["step_count"]);
+    Ok(())
+}

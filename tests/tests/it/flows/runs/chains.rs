@@ -151,3 +151,39 @@ async fn cancelled_flow_that_catches_every_error_ends() -> anyhow::Result<()> {
     assert!(run["step_count"] == 102 && run["note"].to_string().contains("after its cancellation"), "{run}");
     Ok(())
 }
+
+// CAN-3
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<()> {
+    let host = Host::start_hosts().await?;
+    let asleep = json!([sleep(NEVER_MS)]);
+    let bystander = host.begin(asleep.clone()).await?;
+    for (key, op) in [("chain", continue_with(&asleep)), ("parent", start(&asleep))] {
+        let request = json!({"pack": "scripted", "flow": "child", "idempotency_key": key, "input": {"ops": [op]}});
+        let run = id(&host.api("runs?tenant=demo", request).await?.json()?["id"])?;
+        host.until(&run, "the run has ended", |run| run["finished_at"].is_string()).await?;
+        host.env.forebay(&format!("run cancel --key {key} --force --dry-run")).await?;
+        assert_eq!(host.unfinished().await?, 2);
+        host.env.forebay(&format!("run cancel --key {key} --force")).await?;
+        assert_eq!(host.unfinished().await?, 1);
+    }
+    host.waiting(&bystander, "sleep").await.map(drop)
+}
+
+// RPL-1, RPL-6
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn run_is_not_replayed_while_its_write_is_in_flight() -> anyhow::Result<()> {
+    let host = Host::start_hosts().await?;
+    let latch = host.env.hold("/api/charge");
+    let run = host.begin(json!([post("/charge")])).await?;
+    host.env.await_requests("/api/charge", 1).await?;
+    host.env.forebay(&format!("run cancel {run} --force")).await?;
+    let replay = async || host.api("runs/replay", json!({"ids": [run]})).await?.json();
+    assert_eq!(replay().await?["skipped"][0]["error"]["code"], "not_finished");
+    latch.open();
+    host.until(&run, "the write has ended", |run| run["steps"][0]["finished_at"].is_string()).await?;
+    assert_eq!(replay().await?["skipped"][0]["error"]["code"], "would_repeat");
+    Ok(())
+}

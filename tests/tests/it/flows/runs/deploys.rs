@@ -6,7 +6,7 @@ use forebay_testkit::apply;
 use forebay_tests::wait::until;
 use serde_json::{Value, json};
 
-use super::{Host, NEVER_MS, continue_with, id, post, sleep, start, time, wait};
+use super::{Host, NEVER_MS, continue_with, id, post, sleep, start, time, wait, wait_at_most};
 use crate::flows::{call, one_and_two_hosts, timer};
 
 /// A chain whose runs each make one write, without a pause.
@@ -231,5 +231,48 @@ async fn drain_does_not_succeed_while_a_run_is_left() -> anyhow::Result<()> {
     assert_eq!(host.drain_first("").await?.0, Some(0));
     until("the read is repeated", async || Ok(host.env.count("/slow")), |count| *count == (2, 2)).await?;
     assert_eq!(host.waiting(&run, "wait").await?["attempt"], 1);
+    Ok(())
+}
+
+// GEN-4
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_does_not_undo_what_time_has_decided() -> anyhow::Result<()> {
+    let host = Host::start_hosts().await?;
+    let read = call("/user?v{setting}");
+    let scripts = [
+        json!([read, wait_at_most("late", 1), wait("k")]),
+        json!([read, {"race": [wait("late"), sleep(1)]}, wait("k")]),
+        // To the host, a race whose loser is not withdrawn looks like this.
+        json!([{"join": [sleep(30_000), {"seq": [read, wait("k")]}]}]),
+        // These can move.
+        json!([{"join": [sleep(NEVER_MS), {"seq": [read, wait("k")]}]}]),
+        json!([{"race": [sleep(30_000), read]}, wait("k")]),
+        json!([read, sleep(1), wait("k")]),
+    ];
+    let mut runs = Vec::new();
+    for script in scripts {
+        let run = host.begin(script).await?;
+        host.until(&run, "its last wait has begun", |run| run["waiting_for"].to_string().contains(r#""k""#)).await?;
+        runs.push(run);
+    }
+    host.deploy_value("2").await?;
+    let (code, text) = host.drain_first("").await?;
+    assert!(code == Some(4) && text.contains("could have another outcome"), "{text}");
+    for (run, generation) in runs.iter().zip([1, 1, 1, 2, 2, 2]) {
+        assert_eq!(host.show(run).await?["generation"], generation, "{run}: {text}");
+    }
+    assert_eq!(host.drain_first("--allow-repeats").await?.0, Some(0));
+    Ok(())
+}
+
+// GEN-3
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_leaves_a_timer_whose_route_the_target_lacks() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.env.run("k", json!([timer("later", NEVER_MS, &json!([]))])).await?;
+    host.deploy("", |manifest| manifest.replace(r#"path = "ordered""#, r#"path = "renamed""#)).await?;
+    let (code, text) = host.drain_first("").await?;
+    assert!(code == Some(4) && text.contains("no route"), "{text}");
     Ok(())
 }
