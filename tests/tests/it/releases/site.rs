@@ -99,7 +99,7 @@ impl Site {
         for (name, contents) in files {
             let path = root.join(name);
             create_directory(path.parent().context("a file has no directory")?)?;
-            fs::File::options().write(true).create_new(true).mode(0o600).open(path)?.write_all(contents)?;
+            fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?.write_all(contents)?;
         }
         let host = &mut deployment.host;
         let configuration = std::str::from_utf8(&files[CONFIGURATION])?;
