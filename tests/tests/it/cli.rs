@@ -143,19 +143,22 @@ async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
 async fn doctor_checks_host_and_data_dir() -> anyhow::Result<()> {
     let mut harness = Harness::start(&["github"]).await?;
     let data = harness.deployment.host.data.to_str().expect("path is not UTF-8").to_owned();
+    let secrets = harness.deployment.host.secrets.display().to_string();
     let admin = format!("http://{}", harness.deployment.host.admin);
     let status = |findings: &Value, name: &str| {
         let found = findings["findings"].as_array().into_iter().flatten().find(|finding| finding["name"] == name);
         found.map(|finding| finding["severity"].clone()).unwrap_or_default()
     };
-    let (code, running) = json(&harness, &["doctor", "--data", &data, "--admin", &admin, "--json"]);
+    let (code, running) =
+        json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--admin", &admin, "--json"]);
     assert_eq!(code, Some(0), "{running}");
     assert_eq!((status(&running, "readiness"), status(&running, "database lock")), ("ok".into(), "ok".into()));
 
     assert!(harness.stop().await?.success());
-    let (code, stopped) = json(&harness, &["doctor", "--data", &data, "--admin", &admin, "--json"]);
+    let (code, stopped) =
+        json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--admin", &admin, "--json"]);
     assert_eq!((code, status(&stopped, "host")), (Some(1), "failure".into()), "{stopped}");
-    let (code, offline) = json(&harness, &["doctor", "--data", &data, "--json"]);
+    let (code, offline) = json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--json"]);
     assert_eq!(code, Some(0), "{offline}");
     for name in ["database", "schema", "coverage"] {
         assert_eq!(status(&offline, name), "ok", "{offline}");

@@ -47,9 +47,8 @@ async fn commands_of_root_leave_only_files_of_the_directorys_owner() -> anyhow::
         chown(path, Some(NOBODY), None)?;
     }
     let backup = backup.to_str().unwrap();
-    for arguments in
-        [&["doctor"][..], &["migrate"], &["shard", "resize", "3"], &["backup", backup], &["restore", backup]]
-    {
+    let doctor = ["doctor", "--secrets", harness.deployment.host.secrets.to_str().unwrap()];
+    for arguments in [&doctor[..], &["migrate"], &["shard", "resize", "3"], &["backup", backup], &["restore", backup]] {
         run(&data, arguments)?;
         for entry in std::fs::read_dir(&data)?.flatten() {
             assert_eq!(entry.metadata()?.uid(), NOBODY, "{arguments:?} left {entry:?}");

@@ -91,7 +91,8 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     let set = ["destination", "set", "notifications", &url, "secret=notifications", "--if-version", "0", "--json"];
     let (code, response, error) = run(&harness, &set);
     assert_eq!(code, Some(0), "{error}");
-    assert_eq!((&response["destination"]["origin"], &response["destination"]["version"]), (&"set".into(), &1.into()));
+    // All resources share one sequence of versions, and the seed key has taken the first.
+    assert_eq!((&response["destination"]["origin"], &response["destination"]["version"]), (&"set".into(), &2.into()));
     wait_for_messages(&harness, 1).await?;
     assert!(harness.sink.received()[0].is_signed_with(forebay_testkit::deployment::DESTINATION_SECRET));
     assert_eq!(run(&harness, &set).0, Some(4), "already exists");

@@ -75,12 +75,15 @@ impl TestEnv {
 }
 
 /// Sends webhooks that cause every kind of request and message. Returns their paths and keys, sorted.
+///
+/// The branch `first` overtakes `second`.
 async fn cause_effects(env: &TestEnv, first: &str, second: &str) -> anyhow::Result<Vec<(String, String)>> {
     let earlier = env.harness.sink.received().len();
+    let latch = env.hold(&format!("/api/{second}/1"));
     let branch = |name: &str| json!({"seq": [post(&format!("/{name}/1")), post(&format!("/{name}/2"))]});
     let child = json!({"child": {"ops": [post("/same"), post_drawn("/child", 200)]}});
     let ops = json!([
-        {"join": [branch(first), branch(second)]},
+        {"join": [branch("a"), branch("b")]},
         post("/same"),
         post("/same"),
         post_drawn("/drawn", 200),
@@ -94,6 +97,8 @@ async fn cause_effects(env: &TestEnv, first: &str, second: &str) -> anyhow::Resu
         env.send_to(tenant, json!({"id": id, "key": "k", "ops": ops})).await?;
     }
     event_ids(&env.harness.deliver(&signed("1", "push", "{}")).await?)?;
+    env.await_requests(&format!("/api/{first}/2"), 1).await?;
+    latch.open();
 
     let mut effects = env.take_requests(17).await?;
     let messages = async || Ok(env.harness.sink.received().len() - earlier);
