@@ -78,7 +78,9 @@ impl Residents {
             return false;
         }
         let state_bytes = run.execution.seen().state.as_ref().map_or(0, |state| state.len() as u64);
-        let is_kept = self.0.keep(guard(), RunSize { bytes: run.execution.run().memory_bytes() + state_bytes, cost });
+        let guard = guard();
+        guard.set_timer(run.execution.run().cursor.timer_delay());
+        let is_kept = self.0.keep(guard, RunSize { bytes: run.execution.run().memory_bytes() + state_bytes, cost });
         if is_kept {
             run.execution.park();
         }

@@ -134,7 +134,7 @@ impl Recorder {
         let outcomes = answers.iter().map(|answer| answer.outcome.clone()).collect();
         let continuation = Some(Continuation { generation: item.generation, outcomes });
         for answer in &answers {
-            delay_max = delay_max.min(answer.expires_at.saturating_duration_since(env::instant()));
+            delay_max = delay_max.min(answer.expires_at().saturating_duration_since(env::instant()));
         }
         let finish = Finish { continuation, delay_max, ..self.finish(item, disposition) };
         let result = self.send(item, None, finish, permits).await;

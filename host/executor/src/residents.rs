@@ -125,6 +125,8 @@ pub(super) struct Resident<R> {
     run: Arc<tokio::sync::Mutex<Option<R>>>,
     /// `None` while the run accepts no answers.
     answers: Mutex<Option<Vec<Answer>>>,
+    /// The delay of the timer with which its guest waits.
+    timer: Mutex<Option<Duration>>,
     continue_run: Continue<R>,
 }
 
@@ -178,6 +180,9 @@ impl<R: Send + 'static> Cache<R> {
     /// Lets a run go on with `answer` in the background, or drops it.
     pub(super) fn offer(&self, answer: Answer) {
         let Some(resident) = self.get(answer.run) else { return };
+        if let Some(delay) = *resident.timer.lock() {
+            answer.precede_timer(delay);
+        }
         let is_first = resident.answers.lock().as_mut().is_some_and(|answers| {
             answers.push(answer);
             answers.len() == 1
@@ -196,8 +201,15 @@ impl<R: Send + 'static> Cache<R> {
     ) -> ResidentGuard<R> {
         let run = Arc::new(tokio::sync::Mutex::new(None));
         let guard = Arc::clone(&run).try_lock_owned().expect("the lock is new");
-        let resident =
-            Resident { id, tenant, cache: Arc::downgrade(self), run, answers: Mutex::default(), continue_run };
+        let resident = Resident {
+            id,
+            tenant,
+            cache: Arc::downgrade(self),
+            run,
+            answers: Mutex::default(),
+            timer: Mutex::default(),
+            continue_run,
+        };
         ResidentGuard { resident: Arc::new(resident), run: guard }
     }
 
@@ -355,7 +367,7 @@ impl<R> Resident<R> {
 
     /// Returns when the oldest of the answers that have been offered is withdrawn, or `None` if there are none.
     pub(super) fn answers_expire_at(&self) -> Option<Instant> {
-        Some(self.answers.lock().as_ref()?.first()?.expires_at)
+        Some(self.answers.lock().as_ref()?.first()?.expires_at())
     }
 
     /// Takes the answers that have been offered.
@@ -366,6 +378,13 @@ impl<R> Resident<R> {
     /// Leaves all answers to the publisher until the run is [kept](Cache::keep) again.
     pub(super) fn refuse_answers(&self) {
         *self.answers.lock() = None;
+    }
+}
+
+impl<R> ResidentGuard<R> {
+    /// Notes the delay of the timer with which the run's guest waits, if it has one.
+    pub(super) fn set_timer(&self, delay: Option<Duration>) {
+        *self.resident.timer.lock() = delay;
     }
 }
 

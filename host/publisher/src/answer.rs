@@ -59,15 +59,14 @@ pub struct Answer {
     pub outcome: AttemptOutcome,
     /// The permits that the run's next step may take over.
     pub permit: Option<ReusablePermit>,
-    /// When the publisher withdraws the answer, unless the run has begun its commit.
-    pub expires_at: Instant,
+    expires_at: Arc<Mutex<Instant>>,
     state: Arc<Mutex<State>>,
     recorded: oneshot::Sender<()>,
 }
 
 /// The publisher's side of an [`Answer`].
 pub struct Offer {
-    expires_at: Instant,
+    expires_at: Arc<Mutex<Instant>>,
     state: Arc<Mutex<State>>,
     recorded: oneshot::Receiver<()>,
 }
@@ -88,11 +87,28 @@ pub struct ReusablePermit {
 impl Answer {
     /// Creates an answer without permits, which is withdrawn after `hold`.
     pub fn new(run: WorkItemId, number: u32, outcome: AttemptOutcome, hold: Duration) -> (Self, Offer) {
-        let expires_at = env::deadline(hold);
+        let expires_at = Arc::new(Mutex::new(env::deadline(hold)));
         let state = Arc::new(Mutex::new(State::Offered));
         let (sender, receiver) = oneshot::channel();
-        let offer = Offer { expires_at, state: Arc::clone(&state), recorded: receiver };
+        let offer = Offer { expires_at: Arc::clone(&expires_at), state: Arc::clone(&state), recorded: receiver };
         (Self { run, number, outcome, permit: None, expires_at, state, recorded: sender }, offer)
+    }
+
+    /// Returns when the publisher withdraws the answer, unless the run has begun its commit.
+    pub fn expires_at(&self) -> Instant {
+        *self.expires_at.lock()
+    }
+
+    /// Has the response recorded before a timer of `delay` can run out (SLP-2). Call this as the answer is offered.
+    ///
+    /// The timer wakes the run on any host, to which a response that is not recorded looks like a request in flight.
+    pub fn precede_timer(&self, delay: Duration) {
+        let record = &self.outcome.record;
+        let remaining = delay.saturating_sub(record.ended_at.since(record.sent_at()));
+        // The other half is left for the commit.
+        if remaining / 2 < HOLD_MAX {
+            *self.expires_at.lock() = env::deadline(remaining / 2);
+        }
     }
 
     /// Returns `true` if the publisher has stopped waiting, and records the response itself.
@@ -115,7 +131,8 @@ impl Answer {
 impl Offer {
     /// Waits for the run. Returns `true` if it has recorded the response, and `false` if the caller must.
     pub async fn is_recorded(mut self) -> bool {
-        match timeout_at(self.expires_at, &mut self.recorded).await {
+        let expires_at = *self.expires_at.lock();
+        match timeout_at(expires_at, &mut self.recorded).await {
             Ok(recorded) => recorded.is_ok(),
             Err(_) if leave_offered(&self.state, State::Withdrawn) => {
                 tracing::trace!("a run did not commit its response in time; the publisher records it");

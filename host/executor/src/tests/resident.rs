@@ -74,7 +74,11 @@ impl Instance for ProbeInstance {
                 }
                 _ => {}
             }
-            segment(vec![format!("/after-{body}")], self.0)
+            let mut next = segment(vec![format!("/after-{body}")], self.0);
+            if body == "timed" {
+                next.commands.push(Command::SetTimer(Duration::from_millis(400)));
+            }
+            next
         })
     }
 
@@ -222,6 +226,21 @@ async fn slow_guest_lets_the_outcome_be_recorded_and_keeps_its_progress() {
     env.probe.latch.add_permits(1);
     env.claim(&host).await;
     assert_eq!(env.progress().await, (WorkState::Waiting, paths(&["/first", "/after-slow"]), 1));
+}
+
+// SLP-2, STP-10
+#[tokio::test]
+async fn response_is_not_held_until_the_guests_timer_runs_out() {
+    let env = TestEnv::new("1").await;
+    let host = env.host();
+    env.claim(&host).await;
+    assert!(env.respond(&host, 0, "timed").await);
+    let outcome = AttemptOutcome { lease: env.lease, direct: None, record: env.attempt(1, "slow").await };
+    let (answer, offer) = Answer::new(env.id, 1, outcome, Duration::from_secs(3_600));
+    host.residents.offer(answer);
+    let is_recorded = tokio::time::timeout(Duration::from_secs(60), offer.is_recorded()).await;
+    env.probe.latch.add_permits(1);
+    assert_eq!(is_recorded, Ok(false), "the publisher must get the response back");
 }
 
 // STP-4, STP-11

@@ -140,6 +140,8 @@ pub struct Cursor {
     finished_sent_at: Timestamp,
     /// The same for its outstanding requests, if that has been read since it last suspended.
     outstanding_sent_at: Option<Timestamp>,
+    /// When that read began.
+    attempts_checked_at: Timestamp,
     /// Stored steps that it has started and not received.
     open: OpenSteps,
     /// The latest completions, whose positions may not be stored.
@@ -541,11 +543,16 @@ impl Cursor {
         let is_recorded = first.is_some_and(|first| first.position != UNPLACED);
         let timer = match delay.filter(|_| !is_recorded).map(|delay| self.start_timer(delay)).transpose() {
             Ok(timer) => timer,
-            Err(unchecked) => return Next::CheckAttempts(unchecked),
+            Err(unchecked) => {
+                self.attempts_checked_at = now;
+                return Next::CheckAttempts(unchecked);
+            }
         };
+        // A response may have arrived since the attempts were checked, so a slow host must not count that time.
+        let waited_until = if self.outstanding_sent_at.is_some() { self.attempts_checked_at } else { now };
         // A timer that has fired is stored before the next one can, so a short interval cannot keep the slot.
         if let Some(timer) = timer
-            && timer.has_run_out(first.map_or(now, |first| first.at))
+            && timer.has_run_out(first.map_or(waited_until, |first| first.at))
             && self.unsent.is_empty()
         {
             return self.fire(timer.delay, now, limits);
@@ -628,6 +635,11 @@ impl Cursor {
         let awaited =
             Vec::from_iter(requests.filter(|number| !self.aborted.contains(number)).take(CHECKED_REQUESTS_MAX));
         if awaited.is_empty() { Ok(timer(self.clock)) } else { Err(awaited) }
+    }
+
+    /// Returns the delay of the timer with which the guest has suspended, if any.
+    pub fn timer_delay(&self) -> Option<Duration> {
+        self.timer.map(|timer| timer.delay)
     }
 
     /// Supplies what [`Next::CheckAttempts`] asked for. It is [`HELD`] if any of the requests is not in flight.

@@ -143,3 +143,16 @@ fn step_that_ends_at_once_takes_the_time_until_the_guest_resumes_unless_the_host
         );
     }
 }
+
+// SLP-2
+#[test]
+fn slow_check_of_the_attempts_causes_no_timeout() {
+    let (mut cursor, mut steps) = waiting(1);
+    assert_eq!(cursor.next(&LIMITS, Some(5 * SECOND), at(1)), Next::CheckAttempts(vec![0]));
+    cursor.set_sent_at(at(0));
+    assert_eq!(cursor.next(&LIMITS, Some(5 * SECOND), at(9)), Next::Suspend);
+    assert_eq!(wake_after(&cursor, 9), Some(Duration::ZERO));
+    assert_eq!(wait(&mut cursor.clone(), 5, 9, at(0)), fired(1, 9, 5));
+    respond(&mut cursor, &mut steps, 0, (0, 2));
+    assert_eq!(wait(&mut cursor, 5, 9, HELD), completion(0, 9, 2));
+}
