@@ -27,10 +27,10 @@ impl Connector for Chains {
         let path = format!("/family/{family}/{round}");
         match ctx.flow() {
             Some("round") => {
-                let written_at = api.post(&format!("{path}/round")).header("user-agent", &release).await?.json()?;
+                let written_at = api.post(format!("{path}/round")).header("user-agent", &release).await?.json()?;
                 try_start(ctx, "relay", &(family, round, last_round, written_at)).await?;
                 // This differs between releases, so a drain has to repeat it.
-                let read = api.get(&format!("{path}/read?release={release}")).header("user-agent", &release).await?;
+                let read = api.get(format!("{path}/read?release={release}")).header("user-agent", &release).await?;
                 if last_round == Some(round) {
                     ctx.sleep(FOREVER).await?;
                 }
@@ -42,7 +42,7 @@ impl Connector for Chains {
                 ctx.continue_as("child", &input)
             }
             Some("child") => {
-                api.post(&format!("{path}/child")).header("user-agent", &release).await?;
+                api.post(format!("{path}/child")).header("user-agent", &release).await?;
                 try_start(ctx, "sleeper", &input).await
             }
             _ => ctx.sleep(FOREVER).await,
