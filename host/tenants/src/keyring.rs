@@ -65,7 +65,7 @@ impl Keyring {
         *cache = None;
         if self.may_generate && self.secrets.encryption_keys() == Ok(None) && encrypted(resources).is_empty() {
             match self.secrets.create_encryption_key(&random_token(&self.env)) {
-                Ok(()) => tracing::warn!(file = ENCRYPTION_KEY_FILE, "generated an encryption key; back it up"),
+                Ok(()) => tracing::info!(file = ENCRYPTION_KEY_FILE, "generated an encryption key; back it up"),
                 Err(error) => tracing::debug!(%error, "failed to generate an encryption key"),
             }
         }
