@@ -94,9 +94,14 @@ fn write_pack(harness: &Harness, extra: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-async fn await_one_remote_shard(host: &Harness) -> anyhow::Result<()> {
-    let remote = async || Ok(host.admin().get("/api/v1/lanes").await?["remote_shards"].as_array().map(Vec::len));
-    wait::until("each host owns a shard", remote, |remote| *remote == Some(1)).await.map(drop)
+async fn await_one_active_shard(host: &Harness) -> anyhow::Result<()> {
+    let local_shards = async || {
+        let shards: Vec<Value> = serde_json::from_value(host.admin().get("/api/v1/shards").await?["items"].take())?;
+        Ok(Vec::from_iter(shards.iter().map(|shard| shard["local"].clone()).filter(Value::is_object)))
+    };
+    // Until its shard is publishing, a host stores its steps in the shards of other hosts.
+    let is_active = |shards: &Vec<Value>| matches!(&shards[..], [shard] if shard["blocked_by"].is_null());
+    wait::until("each host publishes from one shard", local_shards, is_active).await.map(drop)
 }
 
 impl TestEnv {
@@ -149,7 +154,7 @@ impl TestEnv {
         second.env.clone_from(&first.env);
         peer.restart().await?;
         for host in self.hosts() {
-            await_one_remote_shard(host).await?;
+            await_one_active_shard(host).await?;
         }
         Ok(())
     }

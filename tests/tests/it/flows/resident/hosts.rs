@@ -4,7 +4,7 @@ use http::HeaderMap;
 use http::header::RETRY_AFTER;
 
 use super::*;
-use crate::flows::await_one_remote_shard;
+use crate::flows::await_one_active_shard;
 
 struct Hosts([TestEnv; 2]);
 
@@ -15,7 +15,7 @@ impl Hosts {
         let start = async || TestEnv::with_api_settings(api_settings, &settings).await;
         let hosts = Self([start().await?, start().await?]);
         for host in &hosts.0 {
-            await_one_remote_shard(&host.harness).await?;
+            await_one_active_shard(&host.harness).await?;
         }
         Ok(hosts)
     }
