@@ -497,6 +497,8 @@ CREATE TABLE message (
     head_start_ms       BIGINT NOT NULL DEFAULT 0,
     step                BIGINT,
     queued_at           BIGINT,
+    failing_since       BIGINT,
+    uncertain_since     BIGINT,
     open_action         BIGINT AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
     open_seq            BIGINT AS (CASE WHEN state < 4 THEN seq END) VIRTUAL,
     attention           BIGINT AS (CASE WHEN state IN (3, 7) THEN state END) VIRTUAL,
@@ -508,6 +510,8 @@ CREATE TABLE message (
     KEY message_open (shard, open_seq),
     KEY message_publishing (shard, state, id),
     KEY message_attention (attention, ordinal),
+    KEY message_failing (failing_since),
+    KEY message_uncertain (uncertain_since),
     KEY message_by_event (event_id),
     KEY message_actions (action_pack, open_action),
     KEY message_retention (retention_key)
@@ -607,13 +611,19 @@ CREATE TABLE shard_layout (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE service_window (
-    shard       BIGINT NOT NULL,
-    started_at  BIGINT NOT NULL,
-    ended_at    BIGINT NOT NULL,
-    claims      BIGINT NOT NULL,
-    gap_max_ms  BIGINT NOT NULL,
-    tenant      VARCHAR(63) NOT NULL,
-    destination VARCHAR(127) NOT NULL,
+    shard               BIGINT NOT NULL,
+    started_at          BIGINT NOT NULL,
+    ended_at            BIGINT NOT NULL,
+    claims              BIGINT NOT NULL,
+    gap_max_ms          BIGINT NOT NULL,
+    discovery_max_ms    BIGINT NOT NULL,
+    tenant              VARCHAR(63) NOT NULL,
+    destination         VARCHAR(127) NOT NULL,
+    lanes               BIGINT NOT NULL,
+    tenants             BIGINT NOT NULL,
+    messages_per_second BIGINT NOT NULL,
+    message_kib         BIGINT NOT NULL,
+    cores               BIGINT NOT NULL,
     PRIMARY KEY (shard, started_at),
     KEY service_window_by_tenant (tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
@@ -651,8 +661,10 @@ CREATE TABLE shard_withdrawal (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE host (
-    id         BINARY(16) NOT NULL PRIMARY KEY,
-    live_until BIGINT NOT NULL
+    id            BINARY(16) NOT NULL PRIMARY KEY,
+    live_until    BIGINT NOT NULL,
+    clock_step_ms BIGINT NOT NULL DEFAULT 0,
+    blocked_lanes TEXT
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE writer (

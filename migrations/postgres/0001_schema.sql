@@ -513,6 +513,8 @@ CREATE TABLE message (
     head_start_ms       BIGINT NOT NULL DEFAULT 0,
     step                BIGINT,
     queued_at           BIGINT,
+    failing_since       BIGINT,
+    uncertain_since     BIGINT,
     open_action         BIGINT GENERATED ALWAYS AS (CASE WHEN state < 4 THEN action_generation END) STORED,
     retention_key       BIGINT GENERATED ALWAYS AS (
         CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END
@@ -526,6 +528,8 @@ CREATE INDEX message_publishing ON message (shard, id) WHERE state = 1;
 CREATE INDEX message_attention ON message (state, ordinal) WHERE state IN (3, 7);
 CREATE INDEX message_by_event ON message (event_id, ordinal);
 CREATE INDEX message_actions ON message (action_pack, open_action, ordinal) WHERE open_action IS NOT NULL;
+CREATE INDEX message_failing ON message (failing_since) WHERE failing_since IS NOT NULL;
+CREATE INDEX message_uncertain ON message (uncertain_since) WHERE uncertain_since IS NOT NULL;
 CREATE INDEX message_retention ON message (retention_key, ordinal) WHERE retention_key IS NOT NULL;
 
 CREATE TABLE message_attempt (
@@ -623,13 +627,19 @@ CREATE TABLE shard_layout (
 );
 
 CREATE TABLE service_window (
-    shard       BIGINT NOT NULL,
-    started_at  BIGINT NOT NULL,
-    ended_at    BIGINT NOT NULL,
-    claims      BIGINT NOT NULL,
-    gap_max_ms  BIGINT NOT NULL,
-    tenant      TEXT COLLATE "C" NOT NULL,
-    destination TEXT COLLATE "C" NOT NULL,
+    shard               BIGINT NOT NULL,
+    started_at          BIGINT NOT NULL,
+    ended_at            BIGINT NOT NULL,
+    claims              BIGINT NOT NULL,
+    gap_max_ms          BIGINT NOT NULL,
+    discovery_max_ms    BIGINT NOT NULL,
+    tenant              TEXT COLLATE "C" NOT NULL,
+    destination         TEXT COLLATE "C" NOT NULL,
+    lanes               BIGINT NOT NULL,
+    tenants             BIGINT NOT NULL,
+    messages_per_second BIGINT NOT NULL,
+    message_kib         BIGINT NOT NULL,
+    cores               BIGINT NOT NULL,
     PRIMARY KEY (shard, started_at)
 );
 
@@ -668,8 +678,10 @@ CREATE TABLE shard_withdrawal (
 );
 
 CREATE TABLE host (
-    id         BYTEA NOT NULL PRIMARY KEY,
-    live_until BIGINT NOT NULL
+    id            BYTEA NOT NULL PRIMARY KEY,
+    live_until    BIGINT NOT NULL,
+    clock_step_ms BIGINT NOT NULL DEFAULT 0,
+    blocked_lanes TEXT
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 CREATE TABLE writer (

@@ -681,6 +681,9 @@ CREATE TABLE message (
     step                INTEGER,
     -- Start of the present wait, unless the sender chose the due time. A value in the future reveals a wrong clock.
     queued_at           INTEGER,
+    -- Start of the first failed attempt, and of the first with an unknown outcome. NULL once the message is terminal.
+    failing_since       INTEGER,
+    uncertain_since     INTEGER,
     -- The generation that the action keeps in use until it is terminal.
     open_action         INTEGER AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
     -- The finish time, negated for dead messages.
@@ -703,6 +706,8 @@ CREATE INDEX message_attention ON message (state) WHERE state IN (3, 7);
 -- For listings, rollouts and retention.
 CREATE INDEX message_by_event ON message (event_id);
 CREATE INDEX message_actions ON message (action_pack, open_action) WHERE open_action IS NOT NULL;
+CREATE INDEX message_failing ON message (failing_since) WHERE failing_since IS NOT NULL;
+CREATE INDEX message_uncertain ON message (uncertain_since) WHERE uncertain_since IS NOT NULL;
 CREATE INDEX message_retention ON message (retention_key) WHERE retention_key IS NOT NULL;
 
 -- Log of unsuccessful attempts, by message ordinal. Slots are reused, which bounds the rows per message.
@@ -821,13 +826,20 @@ CREATE TABLE shard_layout (
 
 -- About a minute of a shard's claims, and the lane that waited longest for one.
 CREATE TABLE service_window (
-    shard       INTEGER NOT NULL,
-    started_at  INTEGER NOT NULL,
-    ended_at    INTEGER NOT NULL,
-    claims      INTEGER NOT NULL,
-    gap_max_ms  INTEGER NOT NULL,
-    tenant      TEXT NOT NULL,
-    destination TEXT NOT NULL,
+    shard               INTEGER NOT NULL,
+    started_at          INTEGER NOT NULL,
+    ended_at            INTEGER NOT NULL,
+    claims              INTEGER NOT NULL,
+    gap_max_ms          INTEGER NOT NULL,
+    discovery_max_ms    INTEGER NOT NULL,
+    tenant              TEXT NOT NULL,
+    destination         TEXT NOT NULL,
+    -- The load of the shard's host.
+    lanes               INTEGER NOT NULL,
+    tenants             INTEGER NOT NULL,
+    messages_per_second INTEGER NOT NULL,
+    message_kib         INTEGER NOT NULL,
+    cores               INTEGER NOT NULL,
     PRIMARY KEY (shard, started_at)
 ) STRICT, WITHOUT ROWID;
 
@@ -873,8 +885,12 @@ CREATE TABLE shard_withdrawal (
 
 -- Heartbeats of the hosts that run the timeline. Only used for shard placement; leases decide ownership.
 CREATE TABLE host (
-    id         BLOB NOT NULL PRIMARY KEY,
-    live_until INTEGER NOT NULL
+    id            BLOB NOT NULL PRIMARY KEY,
+    live_until    INTEGER NOT NULL,
+    -- The step of the database's clock that the host has not accepted, or 0.
+    clock_step_ms INTEGER NOT NULL DEFAULT 0,
+    -- JSON: the host's lanes that have waited longest, and why.
+    blocked_lanes TEXT
 ) STRICT, WITHOUT ROWID;
 
 -- One row for each time that a host has opened the store. The name must sort last: see `commit_witness`.

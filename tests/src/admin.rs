@@ -68,6 +68,21 @@ impl AdminClient {
         Ok(text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()))
     }
 
+    /// Returns the values of all series of the metric `name` whose labels contain `labels`.
+    pub async fn series(&self, name: &str, labels: &str) -> anyhow::Result<Vec<f64>> {
+        let metrics = http::get(self.address, "/metrics").await?;
+        let mut values = Vec::new();
+        for line in std::str::from_utf8(&metrics.body)?.lines() {
+            if let Some((series, value)) = line.rsplit_once(' ')
+                && series.split('{').next() == Some(name)
+                && series.contains(labels)
+            {
+                values.push(value.parse()?);
+            }
+        }
+        Ok(values)
+    }
+
     /// Lists the items of all pages. Each parameter in `filter` starts with `&`.
     pub async fn list_all(&self, path: &str, filter: &str) -> anyhow::Result<Vec<Value>> {
         let mut items = Vec::new();

@@ -18,10 +18,12 @@ use serde_json::Value;
 use crate::admin::{AdminClient, is_idle};
 use crate::{paths, wait};
 
-/// Configuration overrides with short leases and backoff, so that crash recovery is fast.
+/// Configuration overrides with short leases and backoff, so that crash recovery is fast. The wide bounds keep a busy
+/// machine from causing findings.
 const SETTINGS: &str = "[flow]\ndeadline_ms = 2_000\n\
     [inbound]\nretry_initial_ms = 50\nretry_max_ms = 200\nfailures_max = 3\n\
-    [timeline]\nlease_seconds = 2\n";
+    [timeline]\nlease_seconds = 2\n\
+    [envelope]\ndiscovery_ms = 600_000\nservice_gap_ms = 600_000\n";
 /// Destination settings with fast retries and enough attempts to outlast a crash.
 pub const DESTINATION_SETTINGS: &str = "retry_initial_ms = 50\nretry_max_ms = 500\npermanent_statuses = ['400']";
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use forebay_api as api;
+use forebay_core::clock::PendingStep;
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
 use forebay_timeline::Timeline;
 use tokio::sync::Mutex;
@@ -56,6 +57,7 @@ impl Checks {
         let mut findings = Vec::from_iter(self.probe_store(deps).await);
         findings.extend(deps.store.health().failing_operations());
         findings.extend(deps.store.health().check_snapshots());
+        findings.extend(deps.env.guard.pending().iter().map(PendingStep::finding));
         let stage = deps.stage.borrow().clone();
         match stage {
             Stage::Starting => findings.push(Finding::critical("lifecycle", "the host is starting")),
@@ -110,6 +112,7 @@ fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
         let detail = fault.to_string();
         findings.push(Finding::critical(NAME, detail).with_remedy("report this bug with the log"));
     }
+    findings.extend(timeline.service_findings());
     if timeline.is_stalled() {
         let (cause, remedy) = match timeline.is_clock_untrusted() {
             true => ("the clock is not trusted", "check time synchronization, and the latency of the database"),

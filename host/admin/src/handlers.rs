@@ -7,6 +7,7 @@ mod audit;
 mod bindings;
 mod cancel;
 mod catalog;
+mod clock;
 mod credentials;
 mod cutover;
 mod destinations;
@@ -41,6 +42,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         bindings::operations(),
         cancel::operations(),
         catalog::operations(),
+        clock::operations(),
         credentials::operations(),
         cutover::operations(),
         destinations::operations(),

@@ -248,7 +248,7 @@ impl Intake {
             entry: entry.clone(),
             headers: resolve_aliases(&entry.route, parts.headers.clone()),
             body: bytes,
-            now: self.env.now(),
+            time: self.env.time(),
             entropy: self.id_entropy(),
         };
         match self.validate(submission, upload, deadline).await? {

@@ -106,7 +106,7 @@ impl Sample<'_> {
             headers: resolve_aliases(self.route, self.headers.clone()),
             body: self.body.clone(),
             secrets: Arc::new([]),
-            now: self.received_at,
+            time: self.received_at.into(),
             entropy: [self.entropy; 3],
         }
     }

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use forebay_core::clock::WallTime;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::CONTENT_TYPE_BYTES_MAX;
 use forebay_core::model::header::Header;
@@ -13,7 +14,6 @@ use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{AccountRule, AppRoute, KeyRule, Route};
 use forebay_core::model::query::QUERY_HEADER;
-use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::{SignedPart, Verification};
 use forebay_platform::offload::INLINE_BYTES_MAX;
 use forebay_platform::secrets::Secret;
@@ -47,7 +47,7 @@ pub(super) struct Submission {
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
     pub(super) secrets: Arc<[Secret]>,
-    pub(super) now: Timestamp,
+    pub(super) time: WallTime,
     pub(super) entropy: IdEntropy,
 }
 
@@ -91,7 +91,14 @@ impl Submission {
     pub(super) fn validate(self) -> Result<ValidatedRequest, Rejection> {
         let signed =
             SignedRequest { method: Method::POST.as_str(), uri: &self.uri, headers: &self.headers, body: &self.body };
-        match verify(&self.entry.route.verification, signed, &self.secrets, self.now) {
+        let mut now = self.time.trusted;
+        let mut verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
+        // After a step of the clock, the sender may agree with either time (TL-14).
+        if matches!(verdict, Err(Rejection::SignatureStale)) && self.time.shown != now {
+            now = self.time.shown;
+            verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
+        }
+        match verdict {
             Ok(()) => {}
             Err(Rejection::SignatureMissing)
                 if handshake::is_probe(self.entry.route.handshake.as_ref(), &self.body) =>
@@ -105,7 +112,7 @@ impl Submission {
         if let Some(handshake) = &self.entry.route.handshake {
             // During rotation there are several secrets. Respond with the one that the provider signed with.
             let signed_with = |secret: &&Secret| {
-                verify(&self.entry.route.verification, signed, std::slice::from_ref(*secret), self.now).is_ok()
+                verify(&self.entry.route.verification, signed, std::slice::from_ref(*secret), now).is_ok()
             };
             if let Some(reply) =
                 handshake::reply_to_body(handshake, &self.body, || self.secrets.iter().find(signed_with))?
@@ -118,7 +125,7 @@ impl Submission {
         }
         match (&self.entry.route.app, &self.entry.tenant) {
             (Some(app), _) => {
-                let digest = signed_digest(&app.name, &self.entry.route.verification, signed, self.now)?;
+                let digest = signed_digest(&app.name, &self.entry.route.verification, signed, now)?;
                 Ok(ValidatedRequest::Accounts(self.to_accounts(app), digest))
             }
             (None, Some(tenant)) => Ok(ValidatedRequest::Webhook(self.to_webhook(tenant.clone()))),
@@ -131,9 +138,9 @@ impl Submission {
         let (Envelope { content_type, companion, query, anomalies, .. }, parts) = self.open();
         let is_kept = |name: &HeaderName| self.entry.route.keep_headers.contains(name);
         let headers = retained_headers(&self.headers, is_kept, companion, query);
-        let receipt_id = ReceiptId::new(self.now, self.entropy[0]);
+        let receipt_id = ReceiptId::new(self.time.trusted, self.entropy[0]);
         let events = self.events(parts, anomalies, &self.entropy);
-        Webhook { content_type, headers, ..self.entry.webhook(tenant, receipt_id, self.now, events) }
+        Webhook { content_type, headers, ..self.entry.webhook(tenant, receipt_id, self.time.trusted, events) }
     }
 
     /// Like [`Self::to_webhook`], but groups the events by account.
@@ -214,7 +221,7 @@ impl Submission {
     /// Derives the keys and IDs of the events of one receipt. Each also gets the `common` anomalies.
     fn events(&self, parts: Vec<Part>, common: Anomalies, entropy: &IdEntropy) -> Vec<NewEvent> {
         let route = &self.entry.route;
-        let now = self.now;
+        let now = self.time.trusted;
         let to_event = |(position, Part { body, extent, anomaly }): (usize, Part)| {
             let keys = keys::extract(route, &self.headers, &body, extent);
             let [_, event, work_item] = if position == 0 { *entropy } else { derive_entropy(entropy, position) };

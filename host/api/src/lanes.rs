@@ -1,6 +1,6 @@
 //! Request and response types for Destination Lanes and gates.
 
-use forebay_core::lanes::{BlockReason, LimitReason};
+use forebay_core::lanes::{BlockReason, Envelope, HostLoad, LimitReason};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::ShardId;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -68,28 +68,46 @@ pub struct LaneView {
 /// The longest waits of ready lanes for service.
 #[apply(response!)]
 pub struct ServiceGaps {
-    /// Up to 100 periods from all hosts, longest gap first.
+    /// The bounds that are registered on this host.
+    pub envelope: Envelope,
+    /// Up to 100 periods from all hosts, longest wait first. Those of other hosts appear within a minute.
     pub items: Vec<ServiceWindow>,
 }
 
-/// The longest time that a ready lane waited for service, during about a minute on one shard.
+/// The longest waits of ready, healthy lanes, during up to a minute on one shard.
 #[apply(response!)]
 #[derive(Eq)]
 pub struct ServiceWindow {
     /// Shard number.
     pub shard: ShardId,
-    /// Time of the period's first claim.
+    /// Time of the period's first observation.
     pub started_at: Timestamp,
-    /// Time of the period's last claim.
+    /// Time of the period's last observation.
     pub ended_at: Timestamp,
     /// Number of messages that the shard claimed in the period.
     pub claims: u64,
-    /// Duration of the wait, in milliseconds.
+    /// The longest service gap, in milliseconds. It may not have ended in the period.
     pub gap_max_ms: u64,
-    /// Tenant of the lane.
+    /// The longest discovery delay, in milliseconds.
+    pub discovery_max_ms: u64,
+    /// Tenant of the lane that had the longer of the two.
     pub tenant: TenantName,
-    /// Destination of the lane.
+    /// Destination of that lane.
     pub destination: DestinationName,
+    /// The load of the shard's host.
+    pub load: HostLoad,
+}
+
+impl ServiceWindow {
+    /// Returns the longest wait of either kind, in milliseconds.
+    pub fn longest_wait_ms(&self) -> u64 {
+        self.gap_max_ms.max(self.discovery_max_ms)
+    }
+
+    /// Returns `true` if a wait exceeded its bound, whatever the load.
+    pub fn breaches(&self, envelope: &Envelope) -> bool {
+        self.gap_max_ms > envelope.service_gap_ms || self.discovery_max_ms > envelope.discovery_ms
+    }
 }
 
 /// A paused or closed gate.

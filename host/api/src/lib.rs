@@ -23,6 +23,7 @@ macro_rules! response {
 mod access;
 mod batch;
 mod body;
+mod clock;
 mod compat;
 mod connection_flows;
 mod credential_spec;
@@ -60,6 +61,7 @@ use utoipa::ToSchema;
 pub use self::access::*;
 pub use self::batch::*;
 pub use self::body::*;
+pub use self::clock::*;
 pub use self::compat::*;
 pub use self::connection_flows::*;
 pub use self::credential_spec::*;

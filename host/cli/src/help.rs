@@ -9,9 +9,9 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Getting started", &["demo", "pack", "dev"]),
     ("Everyday work", &["serve", "forward", "status", "event", "run", "message"]),
     ("Tenants and access", &["tenant", "destination", "secret", "credential", "token", "audit"]),
-    ("Troubleshooting", &["doctor", "routes", "record", "lane"]),
+    ("Troubleshooting", &["doctor", "routes", "record", "lane", "clock"]),
     ("Maintenance", &["backup", "restore", "rewind", "migrate", "shard", "cutover"]),
-    ("Setup", &["config", "completions"]),
+    ("Setup", &["config", "certify", "completions"]),
 ];
 
 const EXIT_CODES: &str = "\

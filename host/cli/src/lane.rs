@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use clap::Subcommand;
 use forebay_api as api;
+use forebay_core::lanes::Envelope;
 use forebay_core::lanes::LimitReason;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, ParseNameError, TenantName};
@@ -144,19 +145,22 @@ fn lane_table(lanes: &api::Lanes) -> String {
     table.render() + &footer(lanes)
 }
 
-fn gap_table(gaps: &api::ServiceGaps) -> String {
-    let mut table = Table::new(["LONGEST GAP", "LANE", "SHARD", "FROM", "TO", "CLAIMS"]);
-    for gap in &gaps.items {
+fn gap_table(api::ServiceGaps { envelope, items }: &api::ServiceGaps) -> String {
+    let mut table = Table::new(["LONGEST GAP", "DISCOVERY", "LANE", "SHARD", "FROM", "CLAIMS", "BOUNDS", "LOAD"]);
+    for window in items {
         table.row([
-            &format!("{} ms", gap.gap_max_ms),
-            &lane_name(Some(&gap.tenant), &gap.destination),
-            &gap.shard.0,
-            &gap.started_at,
-            &gap.ended_at,
-            &gap.claims,
+            &format!("{} ms", window.gap_max_ms),
+            &format!("{} ms", window.discovery_max_ms),
+            &lane_name(Some(&window.tenant), &window.destination),
+            &window.shard.0,
+            &window.started_at,
+            &window.claims,
+            &if window.breaches(envelope) { "breached" } else { "met" },
+            &display_or(&join_any(envelope.excesses(&window.load), ", "), "within the envelope"),
         ]);
     }
-    table.render()
+    let Envelope { service_gap_ms, discovery_ms, .. } = envelope;
+    format!("{}the bounds are {service_gap_ms} ms for a gap and {discovery_ms} ms for discovery\n", table.render())
 }
 
 async fn show(target: LaneSelector, host: &HostArguments) -> Result<(), CliError> {

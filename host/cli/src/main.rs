@@ -6,8 +6,10 @@
 mod audit;
 mod backup;
 mod bulk;
+mod certify;
 mod choice;
 mod client;
+mod clock;
 mod completions;
 mod config;
 mod conflict;
@@ -130,10 +132,14 @@ enum Command {
     Restore(backup::RestoreArguments),
     /// Show what a restore or failover has lost, and release held work
     Rewind(rewind::Arguments),
+    /// Show the time that a host trusts, or accept a step of a clock
+    Clock(clock::Arguments),
     /// Diagnose setup problems and suggest fixes
     Doctor(doctor::Arguments),
     /// Validate a configuration or print the reference
     Config(config::Arguments),
+    /// Test on this machine that lanes are served within their bounds
+    Certify(certify::Arguments),
     /// Print a shell completion script
     Completions(completions::Arguments),
 }
@@ -188,8 +194,10 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Backup(args) => backup::backup(args).await,
         Command::Restore(args) => backup::restore(args).await,
         Command::Rewind(args) => rewind::run(args).await,
+        Command::Clock(args) => clock::run(args).await,
         Command::Doctor(args) => doctor::run(args).await,
         Command::Config(args) => config::run(args),
+        Command::Certify(args) => certify::run(args).await,
         Command::Completions(args) => completions::run(&args, Cli::command()),
     }
 }

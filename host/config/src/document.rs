@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use forebay_core::lanes::WEIGHT_MAX;
+use forebay_core::lanes::{Envelope, WEIGHT_MAX};
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::operational_events::OperationalEventOptions;
@@ -24,8 +24,8 @@ use super::forward::{RawForward, check_destinations};
 use super::objects::{CheckpointsConfig, ObjectsConfig, RawObjects};
 use super::operational_events::RawOperationalEvents;
 use super::sections::{
-    CompilerConfig, FlowConfig, InboundConfig, IntakeConfig, LogConfig, MemoryConfig, PublishConfig, QuotaConfig,
-    RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
+    CompilerConfig, EnvelopeConfig, FlowConfig, InboundConfig, IntakeConfig, LogConfig, MemoryConfig, PublishConfig,
+    QuotaConfig, RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
 };
 use super::sources::Sources;
 
@@ -48,6 +48,7 @@ pub(super) struct RawConfig {
     database: RawDatabase,
     store: StoreConfig,
     timeline: TimelineConfig,
+    envelope: EnvelopeConfig,
     checkpoints: CheckpointsConfig,
     objects: RawObjects,
     publish: PublishConfig,
@@ -112,6 +113,8 @@ pub struct Config {
     pub store: StoreConfig,
     /// Delay Shard settings.
     pub timeline: TimelineConfig,
+    /// The registered bounds on the waits of lanes.
+    pub envelope: Envelope,
     /// Shard checkpoint settings.
     pub checkpoints: CheckpointsConfig,
     /// The object store.
@@ -228,6 +231,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         database_url: raw.database.url.map(|url| Secret::new(url.into_bytes())),
         store: raw.store,
         timeline: raw.timeline,
+        envelope: raw.envelope.into(),
         checkpoints: raw.checkpoints,
         objects,
         publish: raw.publish,

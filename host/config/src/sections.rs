@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forebay_core::lanes::Profile;
+use forebay_core::lanes::{Envelope, HostLoad, Profile};
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
 use forebay_core::model::storage::{QUOTA_MIB_MAX, QUOTA_ROWS_MAX, StorageQuota};
 use forebay_settings::schema::SOCKET_ADDRESS;
@@ -92,7 +92,7 @@ section! {
         /// `forebay dev` uses 100.
         #[schemars(range(min = 0, max = 100))]
         pub replay_percent: u8 = 0,
-        /// Log per-stage timings for every event at `debug` level.
+        /// Log the duration of each stage at `info` level, whenever a run starts or continues.
         pub stage_timing: bool = false,
         /// Maximum backoff after the first failure. Doubles with each further failure.
         #[serde(rename = "retry_initial_ms", with = "Millis")]
@@ -153,9 +153,54 @@ section! {
         #[serde(rename = "lease_seconds", with = "Seconds")]
         #[schemars(range(min = 2, max = 3_600))]
         pub lease: Duration = Duration::from_secs(6),
+        /// Time for which a step of the host's or the database's clock must last before the new time is trusted.
+        /// Until then, work is sent, expired and deleted only if both times allow it. With `0`, every step is trusted.
+        #[serde(rename = "clock_step_seconds", with = "Seconds")]
+        #[schemars(range(min = 0, max = 86_400))]
+        pub clock_step: Duration = Duration::from_secs(300),
         /// Shard weights, as `shard=weight` entries (`0=4`). They divide each tenant's share while shards compete
         /// for in-flight permits. Weights range from 1 to 1,000 and default to 1.
         pub shard_weights: Vec<String> = Vec::new(),
+    }
+}
+
+section! {
+    /// The registered bounds on the waits of ready lanes, and the load of one host up to which they apply. They limit
+    /// nothing: the host reports a breach, and `forebay certify` tests them on your machine.
+    pub struct EnvelopeConfig {
+        /// Longest time from a lane becoming ready until it joins the round robin.
+        #[schemars(range(min = 1, max = 3_600_000))]
+        pub discovery_ms: u64 = Envelope::CERTIFIED.discovery_ms,
+        /// Longest wait of a ready, healthy lane in the round robin.
+        #[schemars(range(min = 1, max = 3_600_000))]
+        pub service_gap_ms: u64 = Envelope::CERTIFIED.service_gap_ms,
+        /// Lanes that have messages due or in flight at one time.
+        #[schemars(range(min = 2, max = 10_000))]
+        pub lanes: u32 = Envelope::CERTIFIED.load.lanes,
+        /// Tenants that have such lanes at one time.
+        #[schemars(range(min = 1, max = 1_000))]
+        pub tenants: u32 = Envelope::CERTIFIED.load.tenants,
+        /// Messages and steps that are sent per second, on average over up to a minute.
+        #[schemars(range(min = 1, max = 100_000))]
+        pub messages_per_second: u32 = Envelope::CERTIFIED.load.messages_per_second,
+        /// Size of the largest message or request.
+        #[schemars(range(min = 1, max = 512))]
+        pub message_kib: u32 = Envelope::CERTIFIED.load.message_kib,
+        /// Fewest cores that the host may use.
+        #[schemars(range(min = 1, max = 1_024))]
+        pub cores: u32 = Envelope::CERTIFIED.load.cores,
+    }
+}
+
+impl From<EnvelopeConfig> for Envelope {
+    fn from(config: EnvelopeConfig) -> Self {
+        let EnvelopeConfig { discovery_ms, service_gap_ms, lanes, tenants, messages_per_second, message_kib, cores } =
+            config;
+        Self {
+            load: HostLoad { lanes, tenants, messages_per_second, message_kib, cores },
+            discovery_ms,
+            service_gap_ms,
+        }
     }
 }
 

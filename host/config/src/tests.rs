@@ -165,7 +165,7 @@ fn unknown_keys_report_line_and_suggestion() {
               forebay.toml line 4: `inbound.worker_per_pack` is not a known key; did you mean `inbound.workers_per_pack`?
               forebay.toml line 5: `flows` is not a known key; did you mean `flow`?
               forebay.toml line 9: `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
-              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, compiler, database, destinations, flow, forward, inbound, intake, log, memory, objects, operational_events, proxy, publish, quota, retention, shutdown, store, tenants, timeline
+              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, compiler, database, destinations, envelope, flow, forward, inbound, intake, log, memory, objects, operational_events, proxy, publish, quota, retention, shutdown, store, tenants, timeline
               ignoring unknown environment variable FOREBAY_INBOUND_WORKER_PER_PACK; did you mean `FOREBAY_INBOUND_WORKERS_PER_PACK`?
               ignoring unknown environment variable FOREBAY_DESTINATIONS_CRM_URL: destinations are set in the configuration file
               ignoring unknown environment variable FOREBAY_FOO"#]],

@@ -1,5 +1,6 @@
 //! Domain types and scheduling decisions, free of I/O.
 
+pub mod clock;
 pub mod compat;
 pub mod health;
 pub mod http;

@@ -211,8 +211,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
-              summary: A message with an unknown outcome is waiting for an operator
-              description: Run `forebay message show --state uncertain` and resolve it.
+              summary: The outcome of an attempt has been unknown for 15 minutes
+              description: Run `forebay message show` with `--state uncertain` or `--state retrying`, and resolve it.
 
   - interval: 1m
     input_series:
@@ -368,9 +368,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: forebay_timeline_blocked_messages{job="forebay", instance="a", reason="capability"}
+      - series: forebay_timeline_due_not_admitted{job="forebay", instance="a", reason="capability"}
         values: 0+0x30 3+0x40
-      - series: forebay_timeline_blocked_messages{job="forebay", instance="a", reason="lane_paused"}
+      - series: forebay_timeline_due_not_admitted{job="forebay", instance="a", reason="lane_paused"}
         values: 9+0x70
     alert_rule_test:
       - {alertname: ForebayDestinationUnknown, eval_time: 30m}
@@ -395,3 +395,33 @@ tests:
             exp_annotations:
               summary: An old snapshot in PostgreSQL is slowing down claims and deliveries
               description: Run `forebay doctor`, which names what holds it, and end that.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_clock_step_seconds{job="forebay", instance="a", clock="database"}
+        values: 0+0x30 -3600+0x4 0+0x30
+    alert_rule_test:
+      - {alertname: ForebayClockStepped, eval_time: 30m}
+      - alertname: ForebayClockStepped
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay, instance: a, clock: database}
+            exp_annotations:
+              summary: Host a has seen the database clock step, and will soon trust it
+              description: Run `forebay clock`. Correct the clock now, or accept it with `--accept`.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_timeline_breaches{job="forebay", instance="a", load="within"}
+        values: 0+0x30 1+0x40
+      - series: forebay_timeline_breaches{job="forebay", instance="a", load="beyond"}
+        values: 0+0x70
+    alert_rule_test:
+      - {alertname: ForebayServiceBoundBreached, eval_time: 30m}
+      - alertname: ForebayServiceBoundBreached
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay, load: within}
+            exp_annotations:
+              summary: A ready lane has waited longer than its bound, with a load within the envelope
+              description: Run `forebay lane show --gaps`.

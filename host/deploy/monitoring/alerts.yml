@@ -117,8 +117,8 @@ groups:
         expr: max by (job) (forebay_oldest_uncertain_seconds) > 900
         labels: {severity: warning}
         annotations:
-          summary: A message with an unknown outcome is waiting for an operator
-          description: Run `forebay message show --state uncertain` and resolve it.
+          summary: The outcome of an attempt has been unknown for 15 minutes
+          description: Run `forebay message show` with `--state uncertain` or `--state retrying`, and resolve it.
 
       - alert: ForebayTenantQuota
         expr: max by (job, level) (forebay_tenant_quotas) > 0
@@ -155,7 +155,7 @@ groups:
           description: Messages are kept. Run `forebay lane show --degraded`.
 
       - alert: ForebayDestinationUnknown
-        expr: sum by (job) (forebay_timeline_blocked_messages{reason="capability"}) > 0
+        expr: sum by (job) (forebay_timeline_due_not_admitted{reason="capability"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -177,6 +177,20 @@ groups:
         annotations:
           summary: Host {{ $labels.instance }} distrusts its clock and sends nothing
           description: Check time synchronization and the latency to the database.
+
+      - alert: ForebayClockStepped
+        expr: abs(forebay_clock_step_seconds) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Host {{ $labels.instance }} has seen the {{ $labels.clock }} clock step, and will soon trust it
+          description: Run `forebay clock`. Correct the clock now, or accept it with `--accept`.
+
+      - alert: ForebayServiceBoundBreached
+        expr: max by (job, load) (forebay_timeline_breaches) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A ready lane has waited longer than its bound, with a load {{ $labels.load }} the envelope
+          description: Run `forebay lane show --gaps`.
 
       - alert: ForebayResourceExhausted
         expr: forebay_pressure == 2

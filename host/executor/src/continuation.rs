@@ -18,6 +18,7 @@
 //! journal by then, it keeps that progress, but takes no further answers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use forebay_core::model::journal::{Finished, JournalUpdate};
 use forebay_core::model::pack::Coalescing;
@@ -34,7 +35,7 @@ use super::durable::Execution;
 use super::finish::{RecordResult, Recorder, commit_delay_max};
 use super::input::Input;
 use super::journal::StoredJournal;
-use super::metrics::Tally;
+use super::metrics::{Processing, StageTimes, Tally};
 use super::occupancy::{OccupiedSlot, Purpose};
 use super::residents::{Cache, ResidencyOptions, Resident, ResidentGuard, RunSize};
 use super::runner::{Entry, Executed, ExecutionRight, FlowRunner};
@@ -156,6 +157,7 @@ struct Stopped {
     /// Kept until the commit has ended. If the store is the bottleneck, new runs then stay in its queue, instead of
     /// starting only to wait in a lane, which costs a message and often a replay.
     slot: OccupiedSlot,
+    processing: Processing,
 }
 
 /// A resident run that is locked for going on with its answers.
@@ -164,13 +166,16 @@ struct Continuation<'a> {
     recorder: &'a Recorder,
     resident: &'a Resident<LiveRun>,
     guard: ResidentGuard<LiveRun>,
+    /// The monotonic time at which the first answer was offered.
+    answered_at: Duration,
 }
 
 /// Executes `resident` with the answers that have been offered to it, and commits what follows from them.
 pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<Resident<LiveRun>>) {
+    let answered_at = runner.monotonic();
     let guard = resident.lock().await;
     let span = guard.run.as_ref().map_or_else(Span::none, |run| runner.log_span(&run.item));
-    let mut continuation = Continuation { runner, recorder, resident: &resident, guard };
+    let mut continuation = Continuation { runner, recorder, resident: &resident, guard, answered_at };
     let advance = async {
         let mut state = State::Answered;
         loop {
@@ -219,22 +224,27 @@ impl Continuation<'_> {
         }
         let Some(LiveRun { item, mut input, execution, .. }) = self.guard.run.take() else { return State::Waiting };
         let entry = Entry::Resident(Box::new(execution));
-        match self.runner.execute(ExecutionRight::Answers(&slot), &item, &mut input, entry).await {
-            Some(executed) => State::Committing(Box::new(Stopped { item, input, executed, answers, slot })),
+        let processing = self.recorder.metrics.begin_processing();
+        let right = ExecutionRight::Answers { slot: &slot, answered_at: self.answered_at };
+        match self.runner.execute(right, &item, &mut input, entry).await {
+            Some(executed) => State::Committing(Box::new(Stopped { item, input, executed, answers, slot, processing })),
             None => State::Waiting,
         }
     }
 
-    async fn commit(&mut self, Stopped { item, input, executed, answers, slot }: Stopped) -> State {
+    async fn commit(&mut self, Stopped { item, input, executed, answers, slot, processing }: Stopped) -> State {
         let Self { runner, recorder, guard, .. } = self;
-        let Executed { disposition, policy, span, execution, .. } = executed;
+        let Executed { disposition, policy, times, span, execution } = executed;
         let delay_max = commit_delay_max(execution.as_ref());
         let can_commit = !answers.iter().any(Answer::is_withdrawn)
             && match disposition {
                 Disposition::Wait { .. } => true,
                 // A successor is coalesced by a handoff, which needs a lease.
                 Disposition::Done { .. } => policy.coalescing != Coalescing::LatestBySource,
-                Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => false,
+                Disposition::Retry { .. }
+                | Disposition::Dead { .. }
+                | Disposition::Release
+                | Disposition::Postpone { .. } => false,
             };
         let ends = can_commit && matches!(disposition, Disposition::Done { .. });
         let env = &runner.deps.env;
@@ -250,11 +260,15 @@ impl Continuation<'_> {
         }
         let update = run.as_ref().and_then(|_| journal_update(&disposition));
         let tally = Tally::from(&disposition);
+        let finish_start = runner.monotonic();
         let result = if can_commit {
             recorder.record_answered(&item, disposition, answers, delay_max).await
         } else {
             RecordResult::NotRecorded
         };
+        // A guest that is ahead of its journal does not compute this segment again, so its time counts here in any case.
+        let times = StageTimes { finish: runner.monotonic().saturating_sub(finish_start), ..times };
+        recorder.metrics.record_stages(item.event_id, &times, runner.deps.options.stage_timing);
         match result {
             RecordResult::Applied { .. } => {
                 recorder.metrics.record_outcome(tally);
@@ -272,7 +286,7 @@ impl Continuation<'_> {
                 span::discard(&span);
             }
         }
-        drop((span, slot));
+        drop((span, processing, slot));
         *guard.run = run;
         State::Waiting
     }

@@ -249,7 +249,7 @@ impl Executors {
         let mut assign_slot = |item: ClaimedWorkItem| {
             let lease = self.shared.leases.register(&item, expires_at);
             let slot = slots.take_one(&item.tenant);
-            ClaimedRow::new(item, claim, lease, slot)
+            ClaimedRow::new(item, claim, lease, slot, &self.shared.metrics)
         };
         let rows: Vec<ClaimedRow> = claimed.into_iter().map(&mut assign_slot).collect();
         let ExecutorDeps { runtime, residents, .. } = &*self.shared.deps;
@@ -542,7 +542,7 @@ impl Shared {
             let Ok(Some(Executed { disposition: result, times, span, .. })) = execution else { break };
             tracing::trace!(parent: &log_span, "a streak has executed a follower");
             row.streak.results.push((item.id, result));
-            stages.push((item.event_id, times, span, log_span));
+            stages.push((item.event_id, StageTimes { claim: None, ..times }, span, log_span));
         }
         self.streaks.end(&mut row.streak);
         let finish_start = self.monotonic();
@@ -584,7 +584,7 @@ impl Shared {
         failed_head: FailedHeadPolicy,
     ) -> (RecordResult, usize) {
         let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
-        let released = matches!(disposition, Disposition::Release);
+        let released = matches!(disposition, Disposition::Release | Disposition::Postpone { .. });
         let result = self.recorder.record(&row, disposition, permits, None, failed_head).await;
         let recorded = match result {
             // A release returns the row to the queue and does not count as progress.
@@ -621,8 +621,10 @@ impl Shared {
             tracing::trace!("the slot is handed to the latest run of its source");
             let claim = ClaimTimes { sent, sent_at, completed: self.monotonic() };
             let lease_guard = self.leases.register(&item, sent + lease_duration);
-            let next =
-                ClaimedRow { handoffs: row.handoffs + 1, ..ClaimedRow::new(*item, claim, lease_guard, row.slot) };
+            let next = ClaimedRow {
+                handoffs: row.handoffs + 1,
+                ..ClaimedRow::new(*item, claim, lease_guard, row.slot, &self.metrics)
+            };
             let runtime = self.deps.runtime.clone();
             env::spawn_on(&runtime, "executor handoff", self.start_one(next));
         }

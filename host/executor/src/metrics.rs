@@ -10,7 +10,9 @@ use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_platform::traffic::{Count, Latency};
 use forebay_store::Disposition;
-use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
+use metrics::{
+    Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+};
 
 /// Registers the descriptions of the execution metrics.
 pub(super) fn describe() {
@@ -22,6 +24,7 @@ pub(super) fn describe() {
     describe_counter!("forebay_body_budget_waits_total", "Executions that waited for the body memory budget");
     describe_counter!("forebay_resumptions_total", "Runs resumed after a step: by its response, a claim or a replay");
     describe_counter!("forebay_messages_emitted_total", "Messages and actions emitted by flows");
+    describe_gauge!("forebay_processing_rows", "Runs that this host is executing or has claimed, by pack");
     describe_histogram!("forebay_stage_seconds", Unit::Seconds, "Execution duration, by stage");
 }
 
@@ -45,9 +48,19 @@ pub(super) struct ExecutorMetrics {
     suspended: Counter,
     pub(super) released: Counter,
     messages: Counter,
+    processing: Gauge,
     /// In the order of [`StageTimes::by_name`].
     stages: [Histogram; 7],
     pack: PackName,
+}
+
+/// Counts a run as being processed, until it is dropped.
+pub(super) struct Processing(Gauge);
+
+impl Drop for Processing {
+    fn drop(&mut self) {
+        self.0.decrement(1);
+    }
 }
 
 /// Time an event spent in each processing stage.
@@ -56,12 +69,12 @@ pub(super) struct StageTimes {
     /// Wall-clock time from admission to claim. Only a run's first execution has it: a later one would add the time
     /// that the run has spent on its steps, its backoff or before its replay.
     pub(super) queued: Option<Duration>,
-    /// Duration of the claim request.
-    pub(super) claim: Duration,
-    /// Time from claim to loaded input, including waits for memory and for a thread.
+    /// Duration of the claim request, or `None` if the run went on with a response.
+    pub(super) claim: Option<Duration>,
+    /// Time from the claim or response until the guest could go on, including waits for memory and for a slot.
     pub(super) load: Duration,
-    /// Duration of `prepare`.
-    pub(super) prepare: Duration,
+    /// Duration of `prepare`, which only precedes the first segment.
+    pub(super) prepare: Option<Duration>,
     /// Duration of the batch reads, or `None` if there were none.
     pub(super) read: Option<Duration>,
     /// Duration of `run` or `apply`. Zero if the event was ignored.
@@ -75,9 +88,9 @@ impl StageTimes {
     fn by_name(&self) -> [(&'static str, Option<Duration>); 7] {
         [
             ("queued", self.queued),
-            ("claim", Some(self.claim)),
+            ("claim", self.claim),
             ("load", Some(self.load)),
-            ("prepare", Some(self.prepare)),
+            ("prepare", self.prepare),
             ("read", self.read),
             ("run", Some(self.run)),
             ("finish", Some(self.finish)),
@@ -106,9 +119,9 @@ impl From<&Disposition> for Tally {
             Disposition::Done { .. } => Outcome::Done(disposition.conclusion()),
             Disposition::Wait { .. } => Outcome::Suspended,
             Disposition::Retry { failure, .. } | Disposition::Dead { failure, .. } => Outcome::Failed(failure.class),
-            Disposition::Release => Outcome::Released,
+            Disposition::Release | Disposition::Postpone { .. } => Outcome::Released,
         };
-        Self { outcome, messages: disposition.messages().len() }
+        Self { outcome, messages: disposition.messages().iter().filter(|message| message.step.is_none()).count() }
     }
 }
 
@@ -139,9 +152,15 @@ impl ExecutorMetrics {
             suspended: executions("suspended"),
             released: executions("released"),
             messages: counter!("forebay_messages_emitted_total", "pack" => name()),
+            processing: gauge!("forebay_processing_rows", "pack" => name()),
             stages: StageTimes::default().by_name().map(|(name, _)| stage(name)),
             pack: pack.clone(),
         }
+    }
+
+    pub(super) fn begin_processing(&self) -> Processing {
+        self.processing.increment(1);
+        Processing(self.processing.clone())
     }
 
     /// Counts an execution and its messages.
@@ -181,12 +200,12 @@ impl ExecutorMetrics {
             }
         }
         if log {
-            tracing::debug!(
+            tracing::info!(
                 %event,
                 queued = ?times.queued.unwrap_or_default(),
-                claim = ?times.claim,
+                claim = ?times.claim.unwrap_or_default(),
                 load = ?times.load,
-                prepare = ?times.prepare,
+                prepare = ?times.prepare.unwrap_or_default(),
                 read = ?times.read.unwrap_or_default(),
                 run = ?times.run,
                 finish = ?times.finish,

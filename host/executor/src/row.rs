@@ -7,6 +7,7 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::semaphore::FairPermit;
 
 use super::leases::LeaseGuard;
+use super::metrics::{ExecutorMetrics, Processing};
 use super::slots::Slot;
 use super::streak::Streak;
 
@@ -28,6 +29,7 @@ pub(super) struct ClaimedRow {
     pub(super) lease: LeaseGuard,
     /// Acquired before the Event is loaded.
     pub(super) body_permit: Option<FairPermit>,
+    pub(super) _processing: Processing,
     pub(super) slot: Slot,
     /// Number of handoffs since the slot was reserved.
     pub(super) handoffs: u32,
@@ -37,12 +39,19 @@ pub(super) struct ClaimedRow {
 }
 
 impl ClaimedRow {
-    pub(super) fn new(item: ClaimedWorkItem, claim: ClaimTimes, lease: LeaseGuard, slot: Slot) -> Self {
+    pub(super) fn new(
+        item: ClaimedWorkItem,
+        claim: ClaimTimes,
+        lease: LeaseGuard,
+        slot: Slot,
+        metrics: &ExecutorMetrics,
+    ) -> Self {
         Self {
             item,
             claim,
             lease,
             body_permit: None,
+            _processing: metrics.begin_processing(),
             slot,
             handoffs: 0,
             streak: Streak::default(),

@@ -10,11 +10,12 @@ use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::message::{DueAction, NewMessage};
 use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
+use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::work_item::{CRASHES_MAX, ClaimedWorkItem, WorkType};
 use forebay_platform::trace::{Operation, run_span};
 use forebay_store::Disposition;
 use forebay_tenants::{ResourceCache, Settings, TenantError};
-use forebay_wasm::{Deadline, LogBuffer, RandomSeed, RunOutcome};
+use forebay_wasm::{CROWDED_OUT_AFTER, Deadline, LogBuffer, RandomSeed, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
@@ -54,7 +55,7 @@ pub(super) enum ExecutionRight<'a> {
     /// A lease on the run or on the head of its streak. The run waits for a slot.
     Claim(&'a ClaimedRow),
     /// The responses to its steps, which only this host can record, and the slot that it has waited for.
-    Answers(&'a OccupiedSlot),
+    Answers { slot: &'a OccupiedSlot, answered_at: Duration },
 }
 
 /// Where an execution begins.
@@ -87,12 +88,17 @@ impl FlowRunner {
         let row = if let ExecutionRight::Claim(row) = right { Some(row) } else { None };
         let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
         let is_first = item.attempt == 1 && item.journal_bytes == 0 && !item.replay;
-        let times = row.map_or_else(StageTimes::default, |ClaimedRow { claim, .. }| StageTimes {
-            queued: is_first.then(|| claim.sent_at.since(queued_at)),
-            claim: claim.completed.saturating_sub(claim.sent),
-            load: self.monotonic().saturating_sub(claim.completed),
-            ..StageTimes::default()
-        });
+        let times = match right {
+            ExecutionRight::Claim(ClaimedRow { claim, .. }) => StageTimes {
+                queued: is_first.then(|| claim.sent_at.since(queued_at)),
+                claim: Some(claim.completed.saturating_sub(claim.sent)),
+                load: self.monotonic().saturating_sub(claim.completed),
+                ..StageTimes::default()
+            },
+            ExecutionRight::Answers { answered_at, .. } => {
+                StageTimes { load: self.monotonic().saturating_sub(answered_at), ..StageTimes::default() }
+            }
+        };
         let mut timing = span::start(item, &input.event, times);
         let mut log = LogBuffer::default();
         let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
@@ -109,7 +115,14 @@ impl FlowRunner {
                     Entry::Resident(execution) => execution.log.clone(),
                 };
                 let flow_run = self.run_flow(&flow, item, input, (right, entry), &log, &mut timing);
-                (self.isolate(row.map(|row| &row.lease), flow_run).await?, policy)
+                let (outcome, execution) = self.isolate(row.map(|row| &row.lease), flow_run).await?;
+                match outcome {
+                    // Host overload is not the event's fault, so it does not consume an attempt.
+                    Err(failure) if failure.class == FailureClass::NotRun => {
+                        ((Ok(self.give_way(&*flow, &timing.times)), execution), policy)
+                    }
+                    outcome => ((outcome, execution), policy),
+                }
             }
         };
         let ExecutorDeps { options, env, .. } = &*self.deps;
@@ -129,6 +142,23 @@ impl FlowRunner {
         let Timing { times, operation: mut span } = timing;
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })
+    }
+
+    /// Decides how a run that the host had no capacity for returns to the queue.
+    fn give_way(&self, flow: &dyn Flow, times: &StageTimes) -> Disposition {
+        let ExecutorDeps { options, env, .. } = &*self.deps;
+        let held_for = times.prepare.unwrap_or_default() + times.read.unwrap_or_default() + times.run;
+        if held_for < self.deadline_of(flow) * CROWDED_OUT_AFTER {
+            return Disposition::Release;
+        }
+        // It is among the oldest in the queue, and would be claimed again at once. The jitter breaks its crowd up (SHR-6).
+        let delay = RetryPolicy { initial: 2 * held_for, ..options.retry }.jittered(1, &env.id_entropy());
+        tracing::info!(?held_for, ?delay, "the cores are overloaded; the run gives its slot back and is postponed");
+        Disposition::Postpone { run_after: env.now() + delay }
+    }
+
+    fn deadline_of(&self, flow: &dyn Flow) -> Duration {
+        flow.manifest().limits.deadline.min(self.deps.options.deadline_max)
     }
 
     /// Opens the span whose IDs the log lines about `item` carry.
@@ -210,8 +240,6 @@ impl FlowRunner {
         };
         let failure = match result {
             Ok(Ok(concluded)) => return Some(concluded),
-            // Host overload is not the event's fault, so it does not consume an attempt.
-            Ok(Err(failure)) if failure.class == FailureClass::NotRun => return Some((Ok(Disposition::Release), None)),
             Ok(Err(failure)) => failure,
             Err(_) => {
                 // The panic message may contain payload data, so it is left to the panic hook and not stored.
@@ -240,7 +268,7 @@ impl FlowRunner {
                 claimed_slot = self.occupy(item, Purpose::Claim).await;
                 (&claimed_slot, true)
             }
-            ExecutionRight::Answers(slot) => (slot, false),
+            ExecutionRight::Answers { slot, .. } => (slot, false),
         };
         timing.times.load += self.monotonic().saturating_sub(wait_start);
         let mut execution = match entry {
@@ -288,7 +316,7 @@ impl FlowRunner {
         timing: &mut Timing,
     ) -> Result<Execution, Failure> {
         let flow = &Arc::clone(&start.flow);
-        let limit = flow.manifest().limits.deadline.min(self.deps.options.deadline_max);
+        let limit = self.deadline_of(&**flow);
         let deadline = Deadline::after(limit);
         let execution = async {
             let prepare_start = self.monotonic();
@@ -300,7 +328,7 @@ impl FlowRunner {
                 timing.operation.begin_stage("prepare");
                 let reads = start.prepare(slot, item, input, deadline.clone()).await;
                 let prepared_at = self.monotonic();
-                timing.times.prepare = prepared_at.saturating_sub(prepare_start);
+                timing.times.prepare = Some(prepared_at.saturating_sub(prepare_start));
                 let reads = reads?;
                 if !reads.is_empty() {
                     timing.operation.begin_stage("read");
@@ -366,7 +394,7 @@ impl FlowRunner {
         ticket.read(request).await
     }
 
-    fn monotonic(&self) -> Duration {
+    pub(super) fn monotonic(&self) -> Duration {
         self.deps.env.clock.monotonic()
     }
 }

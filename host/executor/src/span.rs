@@ -34,7 +34,7 @@ pub(super) fn start(item: &ClaimedWorkItem, event: &Event, times: StageTimes) ->
             forebay.generation = i64::from(item.generation.0),
             forebay.attempt = i64::from(item.attempt),
             forebay.queue_ms = times.queued.map(millis),
-            forebay.claim_ms = millis(times.claim),
+            forebay.claim_ms = times.claim.map(millis),
             forebay.load_ms = millis(times.load),
             forebay.outcome = Empty,
             forebay.discarded = Empty,
@@ -54,7 +54,7 @@ pub(super) fn conclude(span: &mut Operation, disposition: &mut Disposition) {
         Disposition::Wait { .. } => "suspended",
         Disposition::Retry { .. } => "retrying",
         Disposition::Dead { .. } => "failed",
-        Disposition::Release => "released",
+        Disposition::Release | Disposition::Postpone { .. } => "released",
     };
     span.span().record("forebay.outcome", outcome);
     span.begin_stage("finish");
@@ -64,7 +64,7 @@ pub(super) fn conclude(span: &mut Operation, disposition: &mut Disposition) {
         }
         Disposition::Wait { messages, changes, .. } => adopt(span, messages, changes.journal.as_mut()),
         Disposition::Retry { failure, .. } | Disposition::Dead { failure, .. } => span.fail(failure.class.as_str()),
-        Disposition::Release => {}
+        Disposition::Release | Disposition::Postpone { .. } => {}
     }
 }
 

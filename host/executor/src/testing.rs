@@ -258,7 +258,7 @@ impl Harness {
     /// Returns executors with a frozen clock, to simulate a suspended process.
     pub fn suspended_executors(&self, slots: u32) -> Executors {
         let clock = Arc::new(ManualClock::at(self.now()));
-        let env = Env { clock, entropy: Arc::clone(&self.env.entropy) };
+        let env = Env::new(clock, Arc::clone(&self.env.entropy));
         let options = ExecuteOptions { slots, ..ExecuteOptions::default() };
         Executors::new(ExecutorDeps { env, ..self.deps(options) })
     }

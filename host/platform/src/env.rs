@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "this module wraps the disallowed methods")]
 
+mod guard;
 mod resources;
 mod restart;
 pub(crate) mod simulator;
@@ -15,7 +16,9 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use forebay_core::clock::{ClockName, Reading, WallTime};
 use forebay_core::model::time::Timestamp;
+pub use guard::ClockGuard;
 use rand::TryRng;
 use rand::rngs::SysRng;
 pub use resources::{descriptors, disk, memory, memory_limit, thread_cpu_time, thread_faulted_bytes};
@@ -32,22 +35,36 @@ use tokio_util::either::Either;
 /// An injectable clock and source of randomness.
 #[derive(Clone)]
 pub struct Env {
-    /// Source of time.
+    /// Source of time. Read its wall clock through [`Env::now`].
     pub clock: Arc<dyn Clock>,
     /// Source of random bytes.
     pub entropy: Arc<dyn Entropy>,
+    /// Judges the readings of this clock, and those of the database's.
+    pub guard: ClockGuard,
 }
 
 impl Env {
+    /// Creates an environment that follows every step of its clock.
+    pub fn new(clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>) -> Self {
+        Self { clock, entropy, guard: ClockGuard::default() }
+    }
+
     /// Returns an environment backed by the system clock and RNG.
     pub fn system() -> Self {
-        let real = || Self { clock: Arc::new(SystemClock { origin: since_boot() }), entropy: Arc::new(SystemEntropy) };
+        let real = || Self::new(Arc::new(SystemClock { origin: since_boot() }), Arc::new(SystemEntropy));
         simulator::installed().map_or_else(real, Simulator::env)
     }
 
-    /// Returns the current wall-clock time.
+    /// Returns the trusted wall-clock time, which ignores a step of the clock until that is accepted.
     pub fn now(&self) -> Timestamp {
-        self.clock.now()
+        self.time().trusted
+    }
+
+    /// Returns the trusted time together with the one that the clock shows.
+    pub fn time(&self) -> WallTime {
+        let before = self.clock.monotonic();
+        let shown = self.clock.now();
+        self.guard.observe(ClockName::Host, Reading { shown, before, after: self.clock.monotonic() })
     }
 
     /// Returns the random bytes for a new identifier.

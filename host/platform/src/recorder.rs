@@ -23,6 +23,13 @@ pub fn install() -> Result<PrometheusHandle, String> {
     HANDLE.get_or_init(|| build().map_err(|error| error.to_string())).clone()
 }
 
+/// Renders the metrics that `record` sets, and forgets them. The global recorder keeps every series for good.
+pub fn render_once(record: impl FnOnce()) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, record);
+    recorder.handle().render()
+}
+
 fn build() -> Result<PrometheusHandle, BuildError> {
     PrometheusBuilder::new()
         .set_buckets(&COUNT_BUCKETS)?

@@ -68,6 +68,10 @@ impl Adapter for HttpDestination {
     }
 
     fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Hold> {
+        // This comes first, because access counts against the rate limit.
+        if let Some(blobs) = &self.http.blobs {
+            blobs.load.admit(tenant, &self.destination.name).inspect_err(Hold::count)?;
+        }
         self.tenants.try_access(run, tenant, &self.destination, Traffic::Messages)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The store's catalog decides which blobs exist and who may use them. This module moves their contents, at
 //! `{location}/{store}/{id}`. `writer` stores a response, `attachments` builds a request's body, and `cleanup` deletes.
-//! `inspection` checks that the hosts share the location.
+//! `inspection` checks that the hosts share the location, and `load` holds requests back while the store is busy.
 //!
 //! Invariants:
 //! - A blob is returned to the publisher only when its object and its row are durable (BLB-2).
@@ -14,6 +14,7 @@ mod attachments;
 mod cleanup;
 mod import;
 mod inspection;
+mod load;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -38,7 +39,7 @@ use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::{Store, StoreError};
 pub use import::import;
 pub use inspection::{OBJECTS_CHECK, inspect};
-use metrics::{counter, describe_counter};
+use metrics::{counter, describe_counter, describe_gauge};
 use object_store::aws::AmazonS3;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
@@ -47,6 +48,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout_at;
 pub(crate) use writer::{NewBlob, WriteError};
 
+use self::load::ObjectLoad;
 use crate::objects::ObjectLocation;
 
 /// Memory that the tenants share for the buffers of transfers. The responses to writes have as much again.
@@ -66,6 +68,7 @@ const FAILURES: &str = "forebay_blob_failures_total";
 
 /// Registers the descriptions of this module's metrics.
 pub fn describe() {
+    describe_gauge!(load::OPERATIONS, "Operations on blobs that are in progress, or waiting for a buffer");
     describe_counter!(BYTES, "Bytes of blobs that were written to the object store or read from it, by direction");
     describe_counter!(BLOBS, "Blobs that were stored, refused as too large, or deleted, by event");
     describe_counter!(FAILURES, "Operations on blobs that failed for a reason within the host, by cause");
@@ -132,6 +135,7 @@ enum Backend {
 pub struct Blobs {
     objects: Arc<dyn ObjectStore>,
     backend: Backend,
+    pub(crate) load: ObjectLoad,
     /// For transfers that can be repeated if they get no buffer.
     buffers: Arc<FairSemaphore>,
     /// For the responses to writes, which would be lost.
@@ -164,6 +168,7 @@ impl Blobs {
         Ok(Arc::new(Self {
             objects,
             backend,
+            load: ObjectLoad::default(),
             buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants().directory()),
             write_response_buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants().directory()),
             is_isolated: AtomicBool::new(false),
@@ -212,6 +217,7 @@ impl Blobs {
         size: Option<u64>,
     ) -> Result<FairPermit, Unavailable> {
         let bytes = size.unwrap_or(u64::MAX).min(self.part_bytes() as u64) + FILE_PART_BYTES as u64;
+        let _operation = self.load.begin_operation();
         let permit = timeout_at(env::deadline(OPERATION_TIMEOUT), buffers.acquire(Some(tenant), bytes)).await;
         permit
             .map_err(|_| self.fail(Unavailable::Busy, format_args!("tenant `{tenant}` timed out waiting for a buffer")))
@@ -223,6 +229,7 @@ impl Blobs {
         id: BlobId,
         operation: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, Unavailable> {
+        let _operation = self.load.begin_operation();
         match timeout_at(env::deadline(OPERATION_TIMEOUT), operation).await {
             Ok(Ok(output)) => Ok(output),
             Ok(Err(object_store::Error::NotFound { .. })) => Err(self.fail(Unavailable::Missing, id)),

@@ -50,6 +50,7 @@ async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>)
     let Some((blobs, run)) = blobs.zip(payload.work_item_id).filter(|_| call.blob_bytes_max > 0) else {
         return Err(ReadError::TooLarge(call.describe_size_limit()));
     };
+    let _transfer = blobs.load.begin_transfer(attempt.identity.tenant, &attempt.destination.name);
     let new = NewBlob {
         tenant: attempt.identity.tenant,
         origin: BlobOrigin {

@@ -64,7 +64,7 @@ pub(super) struct HttpAdapter {
     pub(super) dialer: Dialer,
     /// The client for requests outside the base URL, unless that is this one.
     outside: Option<Arc<HttpAdapter>>,
-    blobs: Option<Arc<Blobs>>,
+    pub(super) blobs: Option<Arc<Blobs>>,
     response_memory: Arc<FairSemaphore>,
     env: Env,
 }
@@ -126,7 +126,9 @@ impl HttpAdapter {
             upload: None,
             send_deadline,
         };
+        let _transfer;
         if let Some(call) = call.filter(|call| !call.options.attachments.is_empty()) {
+            _transfer = attempt.blobs.map(|blobs| blobs.load.begin_transfer(tenant, &destination.name));
             match Box::pin(attempt.attach(call)).await {
                 Ok(upload) => attempt.upload = Some(upload),
                 Err(report) => return *report,

@@ -2,9 +2,7 @@
 
 use forebay_core::lanes::Shape;
 use forebay_core::model::names::PackName;
-use metrics::{
-    Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
-};
+use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
 
 use super::limiter::Admission;
 
@@ -16,7 +14,6 @@ pub(super) fn describe() {
     describe_counter!("forebay_claim_failures_total", "Claim requests that failed or timed out");
     describe_counter!("forebay_claim_decisions_total", "Claim limiter decisions, by shape, decision and reason");
     describe_histogram!("forebay_claim_seconds", Unit::Seconds, "Claim request duration");
-    describe_gauge!("forebay_processing_rows", "Runs in flight on this host, by pack");
 }
 
 /// Cached metric handles for one pack.
@@ -27,7 +24,6 @@ pub(super) struct ClaimMetrics {
     pub(super) reclaimed: Counter,
     pub(super) failures: Counter,
     pub(super) duration: Histogram,
-    pub(super) processing: Gauge,
     last_decision: (&'static str, &'static str),
 }
 
@@ -40,7 +36,6 @@ impl ClaimMetrics {
             reclaimed: counter!("forebay_reclaimed_rows_total", "pack" => name()),
             failures: counter!("forebay_claim_failures_total", "pack" => name()),
             duration: histogram!("forebay_claim_seconds", "pack" => name()),
-            processing: gauge!("forebay_processing_rows", "pack" => name()),
             last_decision: ("", ""),
             pack: pack.clone(),
         }

@@ -386,7 +386,6 @@ impl CentralClaimScheduler {
     /// Collects the limiter inputs for a claim that could fill `free_slots`.
     async fn pressure(&self, free_slots: u32) -> Pressure {
         let local_rows = self.executors.slots().in_use();
-        self.metrics.processing.set(local_rows);
         let mut pressure = Pressure {
             free_slots,
             local_rows,

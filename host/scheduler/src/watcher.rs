@@ -6,7 +6,6 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_store::{QueueMark, Store, StoreError};
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -91,9 +90,7 @@ impl QueueWatcher {
 
     /// Waits until the first delay or lease that had not expired at `polled_at` does.
     async fn wait_for_expiry(&self, polled_at: Timestamp) {
-        let clock = Arc::clone(&self.env.clock);
-        let next =
-            self.query(|store, pack| async move { store.leases().next_claimable_at(&pack, polled_at, &*clock).await });
+        let next = self.query(|store, pack| async move { store.leases().next_claimable_at(&pack, polled_at).await });
         match next.await.flatten() {
             Some(next) => env::sleep((next + TIMER_SLACK).since(self.env.now())).await,
             None => std::future::pending().await,

@@ -36,7 +36,7 @@ pub use directories::DERIVED_DIRECTORIES;
 pub use forebay_config::{Config, ConfigError, FlagOverride, Sources, reference};
 use forebay_core::health::Finding;
 use forebay_core::model::ids::HostId;
-use forebay_platform::env::Env;
+use forebay_platform::env::{ClockGuard, Env};
 use forebay_platform::listener::{self, Certificate, Listener};
 use forebay_platform::net::Acceptor;
 use forebay_platform::recorder;
@@ -104,7 +104,7 @@ impl App {
     ///
     /// Returns once intake accepts webhooks. Packs may still be compiling.
     pub async fn start(config: Config, launch: LaunchOptions) -> Result<RunningApp, StartError> {
-        let env = Env::system();
+        let env = Env { guard: ClockGuard::new(config.timeline.clock_step), ..Env::system() };
         let metrics = recorder::install().map_err(StartError::Component)?;
         describe_metrics();
         checks::require(checks::configuration(&config)).map_err(StartError::Configuration)?;

@@ -178,6 +178,7 @@ pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: 
             .iter()
             .map(|(shard, weight)| (forebay_store::ShardId(*shard), *weight))
             .collect(),
+        envelope: config.envelope,
         clock_uncertainty_max: CLOCK_UNCERTAINTY_MAX,
         checkpoints: checkpoints(config, directories),
     }

@@ -227,6 +227,18 @@ pub async fn migrate(url: &DatabaseUrl) -> Result<MigrationReport, SqlError> {
     Ok(report)
 }
 
+/// Returns `true` if the database at `url` has no tables.
+///
+/// # Errors
+///
+/// Fails if the server cannot be reached.
+pub async fn is_empty_database(url: &DatabaseUrl) -> Result<bool, SqlError> {
+    let mut session = session(url).await?;
+    let tables = migrations::tables(&mut session.connection()).await?;
+    session.close().await;
+    Ok(tables.is_empty())
+}
+
 /// Opens a connection with the server's default session settings.
 pub async fn session(url: &DatabaseUrl) -> Result<Session, SqlError> {
     Session::connect(Arc::new(SessionOptions::new(Primary::new(url)))).await.map_err(|error| connect_error(&error))

@@ -98,7 +98,8 @@ impl Activity {
             let before = env.now();
             let tick_ends_at = env::deadline(TICK);
             let was_noticed = timeout_at(tick_ends_at, self.noticed.notified()).await.is_ok();
-            if was_noticed || !(before..before + TICK_MAX).contains(&env.now()) {
+            let has_jumped = !(before..before + TICK_MAX).contains(&env.now());
+            if was_noticed || has_jumped || !env.guard.pending().is_empty() {
                 quiet_at = env::deadline(QUIET_AFTER);
             }
             let is_quiet = env::has_passed(quiet_at);

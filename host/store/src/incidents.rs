@@ -84,7 +84,7 @@ async fn raise(
     repeat: Duration,
     now: Timestamp,
 ) -> Result<(), SqlError> {
-    let now = tx.time(now);
+    let now = tx.time(now).now;
     keys.sort_unstable();
     keys.dedup();
     let mut existing: Vec<TenantName> = keys.iter().filter_map(|key| key.tenant.parse().ok()).collect();
@@ -101,7 +101,7 @@ async fn report(
     messages: SendRequest,
     interval: Duration,
 ) -> Result<bool, SqlError> {
-    let now = tx.time(messages.now);
+    let now = tx.time(messages.now).now;
     let last: Timestamp = tx.connection.query_one(query!(LAST_REPORT)).await?;
     // A report from the future means that the clock was set back, which must not silence later ones.
     if last != pending.last_report || now.since(last).max(last.since(now)) < interval {

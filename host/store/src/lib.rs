@@ -39,6 +39,7 @@ mod runs;
 mod sharding;
 mod shards;
 mod signatures;
+mod time;
 mod transaction;
 mod watchdog;
 mod work;
@@ -77,6 +78,7 @@ use forebay_sql::read_pool::{ReadConnection, ReadPool};
 use forebay_sql::row::Rows;
 use forebay_sql::schema::{self, DataDir};
 pub use forebay_sql::schema::{check_unlocked, is_missing};
+pub use forebay_sql::server::is_empty_database;
 use forebay_sql::server::{Isolation, Server};
 pub use forebay_sql::timeouts::TransactionTimeouts;
 pub use forebay_sql::transfer::{MoveProgress, MoveStage};
@@ -127,12 +129,12 @@ pub use runs::truncation::JournalTail;
 pub use runs::waiters::RunResponse;
 pub use sharding::ShardId;
 pub use shards::checkpoints::CheckpointRow;
-pub use shards::database_time::DatabaseTime;
 pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX};
 pub use shards::gates::{Backoff, GateChange, GateOrigin};
-pub use shards::hosts::{HOSTS_MAX, Heartbeat, Membership};
+pub use shards::hosts::{BlockedLane, HOSTS_MAX, Heartbeat, Membership};
 pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use shards::{ShardLease, ShardRow};
+pub use time::{DatabaseTime, StoreTime};
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::timeout_at;
 pub use transaction::emitted::SendKey;
@@ -212,6 +214,7 @@ pub struct Store {
     guard: Arc<RewindGuard>,
     shards: u16,
     lease_clock: LeaseClock,
+    env: Env,
     opened_at: Timestamp,
     short_timers: Arc<Notify>,
     /// The bytes of large finishes that may be queued for the writer.
@@ -227,13 +230,12 @@ impl Store {
     /// the database is corrupt, or `shards` differs from the stored count.
     pub async fn open(options: StoreOptions, env: Env) -> Result<Self, StoreError> {
         let dir = DataDir::lock(&options.data)?;
-        let clock = env.clone();
         let store = match &options.database_url {
             Some(url) => Self::open_server(dir, url, &options, env).await?,
             None => env::threaded(Box::pin(Self::open_file(dir, &options, env))).await?,
         };
         let Notifiers { activity, peers, .. } = store.writer.notifiers.clone();
-        store.writer.spawn("store-activity", activity.run(peers, clock));
+        store.writer.spawn("store-activity", activity.run(peers, store.env.clone()));
         store.rewinds().check_saved_witness().await?;
         Ok(store)
     }
@@ -247,8 +249,13 @@ impl Store {
         let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
         let read_pool = Arc::new(read_pool);
         let writer_connection = WriterConnection::for_file(connection, &path).await?;
-        let deps =
-            WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
+        let deps = WriterDeps {
+            dir,
+            shards,
+            read_pool: Arc::clone(&read_pool),
+            witness: Arc::clone(&guard.witness),
+            env: env.clone(),
+        };
         let writer = Arc::new(Writer::for_file(deps, writer_connection, options)?);
         let lease_clock = options.lease_clock;
         Ok(Self {
@@ -257,6 +264,7 @@ impl Store {
             guard,
             shards,
             lease_clock,
+            env,
             large_finishes: writes::large_finishes(),
             opened_at,
             short_timers: Arc::default(),
@@ -277,12 +285,18 @@ impl Store {
         let opened_at = env.now();
         let slots = writer::class::connections_max(options.writers);
         let guard = RewindGuard::create(&mut session.connection(), slots, options, &env).await?;
+        shards::hosts::inherit_clock_step(&mut session.connection(), options.lease_clock, &env).await?;
         session.close().await;
         let server = Arc::new(server);
         let read_pool =
             Arc::new(ReadPool::for_server(&server, options.read_connections, options.read_timeout, env.clone()));
-        let deps =
-            WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
+        let deps = WriterDeps {
+            dir,
+            shards,
+            read_pool: Arc::clone(&read_pool),
+            witness: Arc::clone(&guard.witness),
+            env: env.clone(),
+        };
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
         writer.spawn("store-primary", health::follow_primary(Arc::clone(server.primary())));
         if server.engine() == Engine::Postgres {
@@ -302,6 +316,7 @@ impl Store {
             guard,
             shards,
             lease_clock,
+            env,
             large_finishes: writes::large_finishes(),
             opened_at,
             short_timers,

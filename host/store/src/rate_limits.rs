@@ -43,9 +43,10 @@ const ENSURE: &str = "
 
 const LOCK: &str = "SELECT id, debt, updated_at FROM {batch} {join} rate_bucket ON id = :id FOR UPDATE OF rate_bucket";
 
+/// A compare-and-swap, so that a limit stays exact on an engine that loses a lock.
 const SAVE: &str = "
-    INSERT INTO rate_bucket (id, debt, updated_at) VALUES {batch}
-    ON CONFLICT (id) DO UPDATE SET debt = excluded.debt, updated_at = excluded.updated_at";
+    UPDATE rate_bucket SET debt = :debt, updated_at = :updated_at
+    FROM {batch} WHERE id = :id AND debt = :old_debt AND updated_at = :old_updated_at";
 
 const UNUSED: &str = "SELECT id FROM rate_bucket WHERE updated_at < :before ORDER BY id LIMIT :limit";
 
@@ -72,17 +73,55 @@ pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     batches: Vec<Vec<RateReservation>>,
 ) -> Result<Results<Vec<Duration>>, SqlError> {
-    let ids: BTreeSet<String> = batches.iter().flatten().map(RateReservation::bucket_id).collect();
+    let loaded = lock(tx, batches.iter().flatten().map(RateReservation::bucket_id).collect()).await?;
+    let mut buckets = loaded.clone();
+    let mut reserve = |reservation: RateReservation| {
+        let bucket = buckets.entry(reservation.bucket_id()).or_default();
+        bucket.reserve(reservation.limit, reservation.requests, tx.time(reservation.now).now)
+    };
+    let waits = batches.into_iter().map(|batch| Ok(batch.into_iter().map(&mut reserve).collect())).collect();
+    save(tx, &loaded, buckets);
+    Ok(waits)
+}
+
+async fn lock(tx: &mut Transaction<'_>, ids: BTreeSet<String>) -> Result<BTreeMap<String, Bucket>, SqlError> {
     let Bucket { debt, updated_at } = Bucket::default();
     tx.connection.buffer(ids.iter().map(|id| query!(ENSURE, id = id.as_str(), debt, updated_at)));
     let rows = tx.connection.query(ids.into_iter().map(|id| query!(LOCK, id))).await?;
-    let mut buckets: BTreeMap<String, Bucket> = rows.all(columns!(id, bucket))?.into_iter().collect();
-    let mut reserve = |reservation: RateReservation| {
-        let bucket = buckets.entry(reservation.bucket_id()).or_default();
-        bucket.reserve(reservation.limit, reservation.requests, tx.time(reservation.now))
-    };
-    let waits = batches.into_iter().map(|batch| Ok(batch.into_iter().map(&mut reserve).collect())).collect();
-    tx.connection
-        .buffer(buckets.into_iter().map(|(id, Bucket { debt, updated_at })| query!(SAVE, id, debt, updated_at)));
-    Ok(waits)
+    Ok(rows.all(columns!(id, bucket))?.into_iter().collect())
+}
+
+/// Writes `buckets`. The transaction fails unless they are still as they were `loaded`.
+fn save(tx: &mut Transaction<'_>, loaded: &BTreeMap<String, Bucket>, buckets: BTreeMap<String, Bucket>) {
+    tx.connection.buffer_exact(buckets.into_iter().map(|(id, Bucket { debt, updated_at })| {
+        let old = loaded.get(&id).copied().unwrap_or_default();
+        query!(SAVE, id, debt, updated_at, old_debt = old.debt, old_updated_at = old.updated_at)
+    }));
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_testkit::{all_engines, apply};
+
+    use super::{lock, query, save};
+    use crate::tests::start;
+
+    // CRD-6
+    #[apply(all_engines)]
+    #[tokio::test]
+    async fn reservation_fails_if_another_gets_past_the_lock() {
+        let fixture = start().await;
+        for is_overtaken in [false, true] {
+            let reservation = fixture.store.write("reserve", move |tx| {
+                Box::pin(async move {
+                    let loaded = lock(tx, ["a".to_owned(), "b".to_owned()].into()).await?;
+                    tx.connection
+                        .buffer(is_overtaken.then(|| query!("UPDATE rate_bucket SET debt = 1 WHERE id = 'b'")));
+                    save(tx, &loaded, loaded.clone());
+                    Ok(())
+                })
+            });
+            assert_eq!(reservation.await.is_err(), is_overtaken);
+        }
+    }
 }

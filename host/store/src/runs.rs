@@ -87,7 +87,7 @@ struct RunEvent<'a> {
 pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let Some(now) = tx.effects.now() else { return Ok(()) };
     tx.load_time().await?;
-    let now = tx.time(now);
+    let now = tx.time(now).now;
     let mut rendezvous = Rendezvous::default();
     apply_steps(tx, &mut rendezvous, now).await?;
     end_runs(tx, now).await?;

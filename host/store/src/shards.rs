@@ -4,7 +4,6 @@
 //! still record outcomes. Publish Admission additionally requires an unexpired lease (see `messages`).
 
 pub(super) mod checkpoints;
-pub(super) mod database_time;
 pub(super) mod destinations;
 pub(super) mod gates;
 pub(super) mod hosts;
@@ -137,10 +136,10 @@ impl ShardRow {
     fn apply(&mut self, request: ShardRequest, tx: &Transaction<'_>) -> Option<ShardLease> {
         let until = match request {
             ShardRequest::Acquire { host, lease_duration, now, .. } => {
-                if self.owner.is_some_and(|owner| owner != host && self.lease_until > tx.time(now)) {
+                if self.owner.is_some_and(|owner| owner != host && self.lease_until > tx.time(now).lease) {
                     return None;
                 }
-                let lease_until = tx.time(now) + lease_duration;
+                let lease_until = tx.time(now).lease + lease_duration;
                 *self = Self { owner: Some(host), epoch: self.epoch + 1, lease_until, ..*self };
                 now + lease_duration
             }
@@ -148,7 +147,7 @@ impl ShardRow {
                 if !self.is_held_by(&lease) {
                     return None;
                 }
-                self.lease_until = tx.time(now) + lease_duration;
+                self.lease_until = tx.time(now).lease + lease_duration;
                 now + lease_duration
             }
             ShardRequest::Release { lease } => {

@@ -112,7 +112,7 @@ pub fn env(clock: &Arc<ManualClock>) -> Env {
 
 /// Like [`env()`], but with a separate seed for each host.
 fn host_env(clock: &Arc<ManualClock>, host: u64) -> Env {
-    Env { clock: Arc::clone(clock) as _, entropy: Arc::new(SeededEntropy::new(host)) }
+    Env::new(Arc::clone(clock) as _, Arc::new(SeededEntropy::new(host)))
 }
 
 /// Returns a successful disposition that emits `messages`.
@@ -437,7 +437,13 @@ impl Store {
     /// Marks `host` as live for `duration`.
     pub async fn list_host(&self, host: HostId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
         self.shards()
-            .heartbeat(Heartbeat { host: Some((host, duration)), leases: vec![], lease_duration: duration, now })
+            .heartbeat(Heartbeat {
+                host: Some((host, duration)),
+                leases: vec![],
+                lease_duration: duration,
+                blocked: vec![],
+                now,
+            })
             .await
     }
 
@@ -453,7 +459,10 @@ impl Store {
         lease_duration: Duration,
         now: Timestamp,
     ) -> Result<Option<ShardLease>, StoreError> {
-        Ok(self.shards().heartbeat(Heartbeat { host: None, leases: vec![lease], lease_duration, now }).await?.renewed
-            [0])
+        Ok(self
+            .shards()
+            .heartbeat(Heartbeat { host: None, leases: vec![lease], lease_duration, blocked: vec![], now })
+            .await?
+            .renewed[0])
     }
 }

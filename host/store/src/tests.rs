@@ -56,7 +56,7 @@ use forebay_sql::codes::Coded as _;
 use forebay_sql::dialect::Engine;
 
 /// Creates a fixture on the current test's engine.
-async fn start() -> Fixture {
+pub(crate) async fn start() -> Fixture {
     start_with(|_| {}).await
 }
 

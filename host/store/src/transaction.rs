@@ -10,7 +10,10 @@ pub(crate) mod milestone;
 pub(crate) mod usage;
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Duration;
 
+use forebay_core::clock::WallTime;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::PackName;
@@ -18,6 +21,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState, WorkType};
+use forebay_platform::env::Env;
 use forebay_sql::sequences::Sequences;
 use forebay_sql::{Class, Connection, SqlError, from_row, query};
 
@@ -30,16 +34,25 @@ use self::milestone::Milestone;
 use self::usage::UsageByTenant;
 use crate::error::StoreError;
 use crate::sharding::Partitions;
+use crate::time::{DatabaseTime, StoreTime};
 
 /// Settings that are fixed for the duration of a transaction.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct TxContext {
     /// Number of Delay Shards.
     pub(crate) shard_count: u16,
     /// Counter stripe that this writer updates, to avoid contending with other writers.
     pub(crate) stripe: i64,
-    /// Whether leases use the database's time, which has then been requested on the connection.
-    pub(crate) database_clock: bool,
+    pub(crate) clock: TxClock,
+}
+
+/// Where a transaction gets its time.
+#[derive(Clone)]
+pub(crate) enum TxClock {
+    /// From each request. The host's clock shows `step_ms` more than that.
+    Host { step_ms: i64 },
+    /// From the database, of which it has been requested at this monotonic time.
+    Database { env: Env, sent_at: Duration },
 }
 
 /// One result per request, in request order.
@@ -97,6 +110,7 @@ pub(crate) struct Transaction<'c> {
     pub(crate) incidents: IncidentDeltas,
     /// Changes to what the tenants store.
     pub(crate) usage: UsageByTenant,
+    database_time: OnceLock<StoreTime>,
     work_items: BTreeMap<(Scope, WorkState, Conclusion), i64>,
     messages: BTreeMap<(MessageState, MessageKind), i64>,
 }
@@ -134,24 +148,37 @@ impl<'c> Transaction<'c> {
             resources_changed: false,
             incidents: IncidentDeltas::default(),
             usage: UsageByTenant::default(),
+            database_time: OnceLock::new(),
             work_items: BTreeMap::new(),
             messages: BTreeMap::new(),
         }
     }
 
-    /// Returns the time for leases and sort keys. Prefers the database's clock over the caller's `now`, so that a host with
-    /// a skewed clock cannot steal a lease.
+    /// Returns the store's time. Prefers the database's clock over the caller's `now`, so that a host with a skewed clock
+    /// can neither steal a lease nor shorten a delay.
     ///
     /// # Panics
     ///
     /// The database's time arrives with the first query. Panics before that, unless [`Self::load_time`] was called.
-    pub(crate) fn time(&self, now: Timestamp) -> Timestamp {
-        if self.context.database_clock { self.connection.time().expect("the database's time is loaded") } else { now }
+    pub(crate) fn time(&self, now: Timestamp) -> StoreTime {
+        match self.context.clock {
+            TxClock::Host { step_ms } => StoreTime::of_host(WallTime::stepped(now, step_ms)),
+            TxClock::Database { .. } => self.database_time().expect("the database's time is loaded"),
+        }
+    }
+
+    /// Returns the database's time, if the store uses it and it has arrived.
+    pub(crate) fn database_time(&self) -> Option<StoreTime> {
+        let TxClock::Database { env, sent_at } = &self.context.clock else { return None };
+        let shown = self.connection.time()?;
+        Some(
+            *self.database_time.get_or_init(|| StoreTime::of_database(DatabaseTime::observe(env, shown, *sent_at).now)),
+        )
     }
 
     /// Makes [`Self::time`] available. Costs a round trip only if the transaction has not made one yet.
     pub(crate) async fn load_time(&mut self) -> Result<(), SqlError> {
-        if self.context.database_clock && self.connection.time().is_none() {
+        if matches!(self.context.clock, TxClock::Database { .. }) && self.connection.time().is_none() {
             self.connection.flush().await?;
         }
         Ok(())

@@ -15,8 +15,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_sql::{Connection, FromRow, Query, ReadBatch, ReadHandle, ReadResults, SqlError, query};
 
-use crate::StoreError;
 use crate::handles::Watchdog;
+use crate::{StoreError, StoreTime};
 
 /// Matches no row, but fails on a read-only server.
 const REQUIRE_PRIMARY: &str = "UPDATE mark SET value = value WHERE name = ''";
@@ -40,8 +40,8 @@ const RELEASE_SHARDS: &str = "UPDATE shard SET owner = NULL";
 /// The state of the store as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Overview {
-    /// The time that leases and due times use.
-    pub now: Timestamp,
+    /// The store's time.
+    pub time: StoreTime,
     /// When the newest webhook or message was stored, on the clock of the host that stored it.
     pub stored_at: Option<Timestamp>,
     /// The last expiry of a heartbeat or shard lease.
@@ -55,14 +55,14 @@ struct PrimaryReads {
     results: ReadResults,
     handles: std::vec::IntoIter<ReadHandle>,
     /// The database's time, if leases use its clock.
-    database_now: Option<Timestamp>,
+    database_time: Option<StoreTime>,
 }
 
 impl PrimaryReads {
     async fn fetch(connection: &mut Connection<'_>, groups: Vec<Vec<Query>>) -> Result<Self, SqlError> {
         let mut reads = ReadBatch::default();
         let handles = Vec::from_iter(groups.into_iter().map(|group| reads.add(group))).into_iter();
-        Ok(Self { results: reads.fetch(connection).await?, handles, database_now: connection.time() })
+        Ok(Self { results: reads.fetch(connection).await?, handles, database_time: None })
     }
 
     /// Decodes the rows of the next group.
@@ -77,7 +77,7 @@ impl Watchdog<'_> {
         let leases = vec![query!(LAST_HEARTBEAT), query!(LAST_SHARD_LEASE)];
         let mut reads = self.read_primary(vec![newest_rows(), leases, vec![query!(VERSIONS)]]).await?;
         Ok(Overview {
-            now: reads.database_now.unwrap_or(now),
+            time: reads.database_time.unwrap_or_else(|| StoreTime::of_host(self.store.host_time(now))),
             stored_at: reads.take::<Timestamp, _>()?.into_iter().max(),
             leased_until: reads.take::<Timestamp, _>()?.into_iter().max(),
             version: reads.take::<u64, _>()?.into_iter().sum(),
@@ -100,7 +100,7 @@ impl Watchdog<'_> {
     ) -> Result<(), StoreError> {
         self.store
             .write("shorten_shard_leases", move |tx| {
-                let until = tx.time(now) + lease;
+                let until = tx.time(now).lease + lease;
                 let latest = until + CLOCK_TOLERANCE;
                 tx.connection.buffer(query!(END_WITHDRAWALS, latest = latest + withdrawal));
                 tx.connection.buffer(query!(SHORTEN_HEARTBEATS, until, latest));
@@ -130,7 +130,10 @@ impl Watchdog<'_> {
             .write("watchdog", move |tx| {
                 tx.inspections += 1;
                 tx.connection.buffer(query!(REQUIRE_PRIMARY).upkeep());
-                Box::pin(PrimaryReads::fetch(&mut tx.connection, groups))
+                Box::pin(async move {
+                    let reads = PrimaryReads::fetch(&mut tx.connection, groups).await?;
+                    Ok(PrimaryReads { database_time: tx.database_time(), ..reads })
+                })
             })
             .await
     }

@@ -11,6 +11,7 @@ mod keys;
 pub(super) mod materialize;
 pub(super) mod ordinal;
 
+mod budget;
 pub(super) mod candidate;
 pub(super) mod claim;
 pub(super) mod claiming;

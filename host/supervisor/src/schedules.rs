@@ -86,7 +86,7 @@ impl ScheduleRunner {
         active: &[ActiveGeneration],
         tenants: &TenantDirectory,
     ) -> Result<(), StoreError> {
-        let now = self.env.now();
+        let now = self.env.time().earliest();
         let mut inputs = (tenants.revision(), Vec::new());
         for ActiveGeneration { pack, number, manifest } in active {
             inputs.1.extend(
@@ -104,7 +104,7 @@ impl ScheduleRunner {
             self.settled = Some(inputs);
         } else if self.store.uses_database_clock() {
             // A host whose clock is ahead must not fire early.
-            let now = self.store.database_time(&*self.env.clock).await?.now;
+            let now = self.store.database_time().await?.now.earliest();
             due = self.due_ticks(active, tenants, &names, now);
         }
         for batch in due.chunks(BATCH_MAX) {

@@ -18,7 +18,9 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, Stage, Stopwatch};
 use forebay_platform::env;
-use forebay_store::{LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, WaitingCursor};
+use forebay_store::{
+    LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, StoreTime, WaitingCursor,
+};
 use forebay_timeline::{ShardWatchdog, Timeline};
 use forebay_wasm::latest_tick;
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
@@ -127,9 +129,9 @@ impl Watchdog {
         let local_time = self.supervisor.shared.deps.env.now();
         let overview = self.store.watchdog().overview(local_time).await?;
         self.check_clock(&overview, local_time).await?;
-        let now = overview.now;
+        let time = overview.time;
 
-        let shards = self.shards.round(now).await?;
+        let shards = self.shards.round(time).await?;
         shards.repairs.iter().for_each(|stage| counter!(REPAIRS, "stage" => stage.as_str()).increment(1));
         if shards.corrected > 0 {
             self.report_clock(format!(
@@ -140,15 +142,15 @@ impl Watchdog {
         let mut overdue = shards.overdue;
 
         let mut queues = self.store.watchdog().queue_progress(&mut self.waiting).await?;
-        self.shorten_run_waits(&queues, now).await?;
-        overdue.extend(self.check_queues(&queues, now));
+        self.shorten_run_waits(&queues, time).await?;
+        overdue.extend(self.check_queues(&queues, time));
         let steps = self.check_steps(std::mem::take(&mut queues.stuck)).await;
-        let ticks = self.check_schedules(now.min(local_time)).await?;
+        let ticks = self.check_schedules(time.earliest.min(local_time)).await?;
         let reads = self.check_reads(&overview).await;
         for (stage, age) in [(Stage::Steps, steps), (Stage::Schedules, ticks), (Stage::Reads, reads)] {
             overdue.push(Overdue { stage, subject: "this host".to_owned(), age });
         }
-        self.round_at = env::deadline(self.next_due(&queues, shards.next_due, now).since(now));
+        self.round_at = env::deadline(self.next_due(&queues, shards.next_due, time.now).since(time.now));
         Ok(overdue)
     }
 
@@ -186,12 +188,12 @@ impl Watchdog {
     }
 
     /// Measures the packs that have claimable runs while no host executes any of theirs.
-    fn check_queues(&mut self, queues: &QueueProgress, now: Timestamp) -> Vec<Overdue> {
+    fn check_queues(&mut self, queues: &QueueProgress, time: StoreTime) -> Vec<Overdue> {
         let shared = &self.supervisor.shared;
-        let is_leased = |end: &QueueEnd| end.state == WorkState::Processing && end.waits_until() >= Some(now);
+        let is_leased = |end: &QueueEnd| end.state == WorkState::Processing && end.remaining(time).is_some();
         // A failed precondition, and a generation that is not loaded, have findings of their own.
         let is_claimable = |end: &&QueueEnd| {
-            end.waits_until() < Some(now)
+            end.remaining(time).is_none()
                 && !end.is_mirror
                 && !shared.options.tenants.is_held(&end.tenant)
                 && shared.generations.get(&end.pack, end.generation).is_some()
@@ -262,7 +264,7 @@ impl Watchdog {
 
     /// Looks for traces of a wrong clock. `local_time` was read before `overview`.
     async fn check_clock(&mut self, overview: &Overview, local_time: Timestamp) -> Result<(), StoreError> {
-        let now = overview.now;
+        let now = overview.time.now;
         let skew = local_time.since(now).max(now.since(self.supervisor.shared.deps.env.now()));
         let lead = overview.stored_at.map_or(Duration::ZERO, |at| at.since(now));
         let monotonic = self.supervisor.shared.deps.env.clock.monotonic();
@@ -287,16 +289,16 @@ impl Watchdog {
     }
 
     /// Shortens the retry delays and leases of runs that exceed their maximum.
-    async fn shorten_run_waits(&mut self, queues: &QueueProgress, now: Timestamp) -> Result<(), StoreError> {
+    async fn shorten_run_waits(&mut self, queues: &QueueProgress, time: StoreTime) -> Result<(), StoreError> {
         let options = &self.supervisor.shared.options.execute;
         let retry_max = options.retry.max;
         let lease = options.lease;
         let is_too_long = |end: &QueueEnd| {
             let longest = if end.state == WorkState::Processing { lease } else { retry_max };
-            end.waits_until() > Some(now + longest + CLOCK_TOLERANCE)
+            end.remaining(time) > Some(longest + CLOCK_TOLERANCE)
         };
         if queues.ends.iter().any(is_too_long)
-            && let runs @ 1.. = self.store.watchdog().shorten_run_waits(retry_max, lease, now).await?
+            && let runs @ 1.. = self.store.watchdog().shorten_run_waits(retry_max, lease, time.now).await?
         {
             self.report_clock(format!(
                 "a clock was ahead, or a limit was lowered: shortened {runs} retry delays or leases of runs"

@@ -62,6 +62,9 @@ pub enum HoldReason {
     /// The grant is reserved for the connect flows. Unlike the others, this hold does not apply to all requests.
     #[error("the tenant is connecting, and only its connect flows may use the new grant until they have ended")]
     Connecting,
+    /// The object store is busy, and the tenant has its share of transfers with the destination.
+    #[error("waiting for the host's object store")]
+    ObjectStore,
     /// The credential or binding is missing or unusable. The message says what to do.
     #[error("{0}")]
     Unusable(String),
@@ -76,6 +79,11 @@ impl From<TenantError> for Hold {
 impl Hold {
     /// The `retry_in` of [`HoldReason::Connecting`].
     pub const CONNECTING_WAIT: Duration = Duration::from_secs(1);
+
+    /// Counts this hold in the metrics.
+    pub fn count(&self) {
+        counter!("forebay_requests_held_total", "reason" => <&'static str>::from(&self.reason)).increment(1);
+    }
 
     pub(crate) fn unusable(message: String) -> Self {
         Self { retry_in: HOLD_MAX, reason: HoldReason::Unusable(message) }
@@ -98,11 +106,7 @@ impl Tenants {
             self.limiter.try_acquire(tenant, &destination.name, traffic, limits).map_err(rate_limited)?;
             Ok(access)
         });
-        if let Err(hold) = &result {
-            let reason: &'static str = (&hold.reason).into();
-            counter!("forebay_requests_held_total", "reason" => reason).increment(1);
-        }
-        result
+        result.inspect_err(Hold::count)
     }
 
     /// Returns `true` if the store confirms that there is no binding. This host may not have seen a new one yet.
@@ -115,7 +119,7 @@ impl Tenants {
         match self.resolve(None, tenant, destination, Traffic::Messages).err()?.reason {
             HoldReason::Unusable(message) => Some(message),
             reason @ HoldReason::Connecting => Some(reason.to_string()),
-            HoldReason::RateLimit | HoldReason::Refresh => None,
+            HoldReason::RateLimit | HoldReason::Refresh | HoldReason::ObjectStore => None,
         }
     }
 

@@ -13,17 +13,17 @@ mod direct;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use forebay_core::lanes::{AttemptHealth, Load, Offer, Permit, Turn, message_cost};
+use forebay_core::lanes::{AttemptHealth, Load, Offer, Permit, Pick, Turn, message_cost};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_tenants::Hold;
 
-use super::clock::Interval;
+use super::clock::{EXPIRY_RECHECK, Interval};
 use super::database::IndexError;
 use super::index::{Index, IndexBatch};
 use super::keys::{ClaimKey, LaneNumber};
-use super::schedule::{self, Choice, Schedule};
+use super::schedule::{self, Choice, Schedule, ServiceGap};
 use super::values::{self, Entry};
 use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, Settlement, ShardPermits};
 
@@ -57,6 +57,7 @@ enum ClaimState {
 #[derive(Debug)]
 struct DirectClaim {
     lane: LaneNumber,
+    claimed_at: Timestamp,
     /// `None` once the run's next step has taken its place.
     permit: Option<Permit>,
 }
@@ -102,7 +103,7 @@ pub(super) struct PendingClaim {
     /// The time at which the message became eligible.
     pub eligible_at: Timestamp,
     /// How long the lane waited for service. Zero except for the first message of a visit.
-    pub service_gap: Duration,
+    pub service_gap: ServiceGap,
 }
 
 /// Action to take on a message's index entry when its claim finishes.
@@ -180,6 +181,13 @@ impl Claims {
         let queued = self.claims.values().filter(|claim| claim.is_active());
         let direct = self.direct.iter().map(|(id, claim)| (*id, claim.lane));
         queued.map(|claim| (claim.entry.id, claim.entry.lane)).chain(direct).collect()
+    }
+
+    /// Returns the lane of each active claim that was made before `time`.
+    pub(super) fn lanes_claimed_before(&self, time: Timestamp) -> impl Iterator<Item = LaneNumber> {
+        let queued = self.claims.values().filter(move |claim| claim.is_active() && claim.claimed_at < time);
+        let direct = self.direct.values().filter(move |claim| claim.claimed_at < time);
+        queued.map(|claim| claim.entry.lane).chain(direct.map(|claim| claim.lane))
     }
 
     /// Returns `true` if the step with this ID has a direct claim.
@@ -454,7 +462,10 @@ fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now
         if let Some(until) = backoff_until {
             schedule.throttle(lane, until.min(now + LANE_BACKOFF_MAX), now);
         }
-        schedule.record_attempt(lane, matches!(after, AfterAttempt::RetryAt(_) | AfterAttempt::Dead), now);
+        if !matches!(after, AfterAttempt::RetryAt(_) | AfterAttempt::Dead) {
+            // In a serial lane, the next message can be sent now.
+            schedule.mark_recent(lane);
+        }
     }
 }
 
@@ -539,7 +550,7 @@ impl Claims {
         let mut cursor = batch.cursor(current);
         batch.mark_dirty(current);
         while self.has_capacity(pending.len()) {
-            let Some(head) = cursor.head(batch)?.filter(|head| head.eligible_at <= now.earliest) else {
+            let Some(head) = cursor.head(batch)?.filter(|head| head.eligible_at <= now.certainly_reached()) else {
                 schedule.deactivate(current);
                 break;
             };
@@ -547,6 +558,8 @@ impl Claims {
                 break;
             }
             let (head, pick) = match schedule.choose(batch, head, now.earliest)? {
+                // The choice goes by the trusted time alone.
+                Choice::Send(entry, _) if entry.eligible_at > now.certainly_reached() => (head, Pick::Oldest),
                 Choice::Send(entry, pick) => (entry, pick),
                 Choice::Searching => {
                     if schedule.offer(turn, message_cost(0)) == Offer::Accepted {
@@ -560,7 +573,7 @@ impl Claims {
             if !schedule.check_reconciled(number, head.position()) {
                 break;
             }
-            let may_have_expired = head.expire_at.is_some_and(|expire_at| expire_at <= now.latest);
+            let may_have_expired = now.may_have_expired(head.expire_at);
             if !may_have_expired && schedule.park_if_blocked(number, now.earliest) {
                 break;
             }
@@ -571,8 +584,16 @@ impl Claims {
             }
             if may_have_expired {
                 schedule.charge(turn, cost);
-                batch.mark_expiring(&head)?;
-                continue;
+                if now.step_ms == 0 {
+                    batch.mark_expiring(&head)?;
+                    continue;
+                }
+                // Either time may turn out to be right, so the message stays queued, and keeps its place if it is ordered.
+                batch.remove(&head)?;
+                batch.schedule(&head.postponed_to(now.certainly_reached() + EXPIRY_RECHECK));
+                // Cursors do not see what their own batch has enqueued.
+                turn.end();
+                break;
             }
             let queued = batch.lane(number).pending();
             let Some((permit, in_flight_permit)) = schedule.claim(&head, pick, queued, permits, turn, now.earliest)

@@ -1,8 +1,10 @@
 //! A clock that reports the current time as an interval with bounded uncertainty.
 //!
 //! Between wall clock samples, time is extrapolated from the monotonic clock. A sample that disagrees with the
-//! extrapolation is a jump. A jump gates the clock until the new time has been stable for [`STABILIZATION`], so briefly
-//! setting the clock forward does not publish anything early.
+//! extrapolation is a jump. A jump gates the clock until the new time has been stable for [`STABILIZATION`].
+//!
+//! Samples have the trusted time, so a large step becomes a jump only once the host has accepted it (`core::clock`).
+//! Until then it widens the interval in which messages are due and expire, and lanes go on by the trusted time.
 //!
 //! Hosts that share a database sample the database clock, so that they agree on the time. The query's round trip is the
 //! sample's uncertainty. A standalone host samples the system clock.
@@ -15,12 +17,12 @@
 //!   latest   = sample.latest   + elapsed + divergence       divergence = elapsed x DRIFT
 //! ```
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::clock::WallTime;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
-use forebay_platform::env::{Clock, Env};
+use forebay_platform::env::Env;
 use forebay_store::{DatabaseTime, Store};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -41,15 +43,44 @@ const STEP_MAX: Duration = Duration::from_millis(5);
 const REFERENCE_AGE: Duration = Duration::from_secs(60);
 /// Time without jumps required before the clock is trusted, both at startup and after a jump.
 const STABILIZATION: Duration = Duration::from_millis(500);
+/// Interval at which a message is looked at again, if it has expired by only one of the two times of a step.
+pub(super) const EXPIRY_RECHECK: Duration = Duration::from_secs(1);
 const WALL_RESOLUTION: Duration = Duration::from_millis(1);
 
-/// Bounds on the current wall clock time.
+/// Bounds on the trusted time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Interval {
     pub earliest: Timestamp,
     pub latest: Timestamp,
     /// Monotonic time at which the bounds hold.
     pub at: Duration,
+    /// The pending step of the clock, or zero.
+    pub step_ms: i64,
+}
+
+impl Interval {
+    /// Returns the time that has been reached even if a pending step is right. Messages are due and expire by it.
+    pub(super) fn certainly_reached(self) -> Timestamp {
+        WallTime::stepped(self.earliest, self.step_ms).earliest()
+    }
+
+    /// Returns the trusted time at which `time` will certainly have been reached.
+    pub(super) fn when_reached(self, time: Timestamp) -> Timestamp {
+        time + self.earliest.since(self.certainly_reached())
+    }
+
+    /// Returns `true` if it may be too late to send a message.
+    pub(super) fn may_have_expired(self, expire_at: Option<Timestamp>) -> bool {
+        expire_at.is_some_and(|expire_at| expire_at <= WallTime::stepped(self.latest, self.step_ms).latest())
+    }
+
+    /// Returns `true` if a queued message would be eligible but for a pending step.
+    pub(super) fn holds_back(self, eligible_at: Timestamp, expire_at: Option<Timestamp>) -> bool {
+        if self.step_ms != 0 && self.may_have_expired(expire_at) {
+            return eligible_at <= self.earliest + EXPIRY_RECHECK;
+        }
+        self.certainly_reached() < eligible_at && eligible_at <= self.earliest
+    }
 }
 
 /// Reason why the clock is not trusted.
@@ -77,7 +108,7 @@ pub(super) struct Sample(Interval);
 /// A wall clock with jump detection and bounded uncertainty.
 pub(super) struct TrustedClock {
     /// The host's own clocks.
-    local: Arc<dyn Clock>,
+    local: Env,
     source: TimeSource,
     width_max: Duration,
     anchor: Option<Anchor>,
@@ -85,6 +116,8 @@ pub(super) struct TrustedClock {
     last_trusted: Option<Sample>,
     /// The highest time that any sample has shown.
     peak: Timestamp,
+    /// The pending step as of the latest sample, even one that was too slow to become the anchor.
+    step_ms: i64,
 }
 
 /// Basis for extrapolating the current time.
@@ -97,15 +130,10 @@ struct Anchor {
 }
 
 /// Samples the database clock until `stop` is cancelled. On failure the previous sample is kept and goes stale.
-pub(super) async fn watch_database(
-    store: Store,
-    env: Env,
-    samples: watch::Sender<Option<Sample>>,
-    stop: CancellationToken,
-) {
+pub(super) async fn watch_database(store: Store, samples: watch::Sender<Option<Sample>>, stop: CancellationToken) {
     let mut failing = false;
     while !stop.is_cancelled() {
-        match store.database_time(&*env.clock).await {
+        match store.database_time().await {
             Ok(time) => {
                 failing = false;
                 let sample = Sample::from_database(time);
@@ -130,12 +158,12 @@ pub(super) async fn watch_database(
 
 impl TrustedClock {
     /// Creates a clock that is untrusted while its interval is wider than `width_max`.
-    pub(super) fn new(local: Arc<dyn Clock>, source: TimeSource, width_max: Duration) -> Self {
-        Self { local, source, width_max, anchor: None, last_trusted: None, peak: Timestamp::from_millis(0) }
+    pub(super) fn new(local: Env, source: TimeSource, width_max: Duration) -> Self {
+        Self { local, source, width_max, anchor: None, last_trusted: None, peak: Timestamp::from_millis(0), step_ms: 0 }
     }
 
     pub(super) fn monotonic(&self) -> Duration {
-        self.local.monotonic()
+        self.local.clock.monotonic()
     }
 
     /// Returns bounds on the current time, taking a new sample if one is due or available.
@@ -170,6 +198,12 @@ impl TrustedClock {
         }
     }
 
+    /// Like [`Self::estimate`], as an interval without any width but that of a pending step.
+    pub(super) fn estimate_interval(&mut self) -> Interval {
+        let now = self.estimate();
+        Interval { earliest: now, latest: now, at: self.monotonic(), step_ms: self.step_ms }
+    }
+
     /// Returns `true` if the clock is trusted, without taking a new sample.
     pub(super) fn is_trusted(&self) -> bool {
         self.interval(self.monotonic()).is_ok()
@@ -184,8 +218,9 @@ impl TrustedClock {
         let now = self.monotonic();
         self.anchor.is_none_or(|Anchor { sample, stable_from, .. }| {
             let is_unconfirmed = sample.0.at < stable_from && now >= stable_from;
-            let was_set_back = self.local.now() < sample.extrapolate(now).earliest;
-            is_unconfirmed || was_set_back || now.saturating_sub(sample.0.at) >= SAMPLE_INTERVAL
+            let wall = self.local.time();
+            let has_moved = wall.trusted < sample.extrapolate(now).earliest || wall.step_ms() != self.step_ms;
+            is_unconfirmed || has_moved || now.saturating_sub(sample.0.at) >= SAMPLE_INTERVAL
         })
     }
 
@@ -194,7 +229,7 @@ impl TrustedClock {
         let mut tries = 1;
         loop {
             let before = self.monotonic();
-            let wall = self.local.now();
+            let wall = self.local.time();
             let at = self.monotonic();
             let elapsed = at.saturating_sub(before);
             if elapsed <= self.width_max / 2 || tries == SAMPLE_TRIES_MAX {
@@ -205,6 +240,7 @@ impl TrustedClock {
     }
 
     fn observe(&mut self, sample: Sample) {
+        self.step_ms = sample.0.step_ms;
         self.peak = self.peak.max(sample.0.earliest);
         let new_anchor = Anchor { sample, references: [sample; 2], stable_from: sample.0.at + STABILIZATION };
         let anchor = match self.anchor {
@@ -245,7 +281,7 @@ impl TrustedClock {
         if anchor.sample.0.at < anchor.stable_from {
             return Err(ClockUntrusted::Stabilizing { until: now + SAMPLE_INTERVAL });
         }
-        Ok(interval)
+        Ok(Interval { step_ms: self.step_ms, ..interval })
     }
 }
 
@@ -255,9 +291,14 @@ impl Sample {
     }
 
     /// Creates a sample from `wall`, which was read between the monotonic times `before` and `at`.
-    fn between(before: Duration, wall: Timestamp, at: Duration) -> Self {
+    fn between(before: Duration, wall: WallTime, at: Duration) -> Self {
         let elapsed = at.saturating_sub(before);
-        Self(Interval { earliest: wall, latest: wall + WALL_RESOLUTION + elapsed, at })
+        Self(Interval {
+            earliest: wall.trusted,
+            latest: wall.trusted + WALL_RESOLUTION + elapsed,
+            at,
+            step_ms: wall.step_ms(),
+        })
     }
 
     fn width(&self) -> Duration {
@@ -281,6 +322,7 @@ impl Sample {
             earliest: Timestamp::from_millis(self.0.earliest.as_millis().saturating_add(earliest)),
             latest: Timestamp::from_millis(self.0.latest.as_millis().saturating_add(latest)),
             at: now,
+            step_ms: self.0.step_ms,
         }
     }
 }

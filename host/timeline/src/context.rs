@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::lanes::{ResourcePressure, WorkPlan};
+use forebay_core::lanes::{Envelope, ResourcePressure, WorkPlan};
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::retry::RetryPolicy;
@@ -25,6 +25,7 @@ use super::feed;
 use super::gates::{self, Gates};
 use super::placement::Placement;
 use super::renewals::Renewals;
+use super::reports::LaneReports;
 use super::watchers::spawn_watcher;
 use forebay_publisher::Publisher;
 
@@ -49,6 +50,8 @@ pub struct TimelineOptions {
     pub tenants: TenantDirectory,
     /// Scheduling weight per shard within each tenant, at most [`forebay_core::lanes::WEIGHT_MAX`]. Defaults to 1.
     pub shard_weights: BTreeMap<ShardId, u32>,
+    /// The bounds with which the waits of lanes are compared.
+    pub envelope: Envelope,
     /// Clock uncertainty above which publishing is suspended.
     pub clock_uncertainty_max: Duration,
     /// Index checkpoint configuration.
@@ -67,6 +70,7 @@ pub(super) struct ShardContext {
     pub memory: Arc<MemoryBudget>,
     pub checkpoints: Arc<Checkpoints>,
     pub evidence: Arc<ServiceEvidence>,
+    pub reports: Arc<LaneReports>,
     pub backoffs: Arc<BackoffWriter>,
     pub placement: Placement,
     pub renewals: Arc<Renewals>,
@@ -114,12 +118,11 @@ pub(super) fn watch_gates(
 }
 
 /// Returns the time source, spawning a sampler if the database clock is used.
-pub(super) fn time_source(store: &Store, env: &Env, stop: &CancellationToken) -> TimeSource {
+pub(super) fn time_source(store: &Store, stop: &CancellationToken) -> TimeSource {
     if !store.uses_database_clock() {
         return TimeSource::System;
     }
     let store = store.clone();
-    let env = env.clone();
-    let task = move |samples, stop| clock::watch_database(store.clone(), env.clone(), samples, stop);
+    let task = move |samples, stop| clock::watch_database(store.clone(), samples, stop);
     TimeSource::Database(spawn_watcher("database clock", None, stop, task))
 }

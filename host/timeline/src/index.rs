@@ -24,6 +24,7 @@
 //! The ready set is not persisted. It is derived from the queue heads when the index is opened.
 
 mod batch;
+mod due_count;
 mod lanes;
 mod overflow;
 mod queue;
@@ -36,6 +37,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(super) use batch::IndexBatch;
+pub(super) use due_count::DueCount;
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::destination_lane::{Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
@@ -373,9 +375,12 @@ impl Index {
         after: Option<Position>,
         items_max: usize,
     ) -> Result<Vec<Entry>, IndexError> {
-        let from = match after {
-            Some(position) => keys::successor(keys::due(number, position)),
-            None => keys::due(number, Position::FIRST),
+        // A lane that is being loaded has no start yet.
+        let start = self.lanes.lanes.get(number.index()).and_then(|lane| lane.queue.start);
+        let from = match (after, start) {
+            (Some(position), _) => keys::successor(keys::due(number, position)),
+            (None, Some(start)) => start.key(number),
+            (None, None) => keys::due(number, Position::FIRST),
         };
         let scan = self.database.scan(ColumnFamily::Timeline, &from, keys::due_end(number));
         scan.items(|key, value| Entry::decode_due(number, keys::decode_due(key)?.id, value)).take(items_max).collect()

@@ -43,6 +43,7 @@ mod quarantine;
 mod reconcile_progress;
 mod recovery;
 mod renewals;
+mod reports;
 mod request;
 mod schedule;
 mod session;
@@ -60,17 +61,18 @@ pub use actor::PANIC_RESTART_POLICY;
 pub use capacity::ResourceFloors;
 pub use checkpoint::CheckpointOptions;
 pub use context::TimelineOptions;
-use forebay_api::{FaultRecovery, LaneView, ShardFault, ShardView};
+use forebay_api::{FaultRecovery, LaneView, ServiceGaps, ShardFault, ShardView};
 use forebay_core::health::{Finding, Severity};
 use forebay_core::lanes::{BlockReason, PressureLevel, Resource, ResourcePressure, WorkPlan};
 use forebay_core::model::destination::{Destinations, delivery_policy};
 use forebay_core::model::ids::HostId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::DestinationName;
+use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::Overdue;
 use forebay_platform::env::{self, Env};
 use forebay_rocksdb_unity as _;
-use forebay_store::{CheckpointRow, ShardId, Store};
+use forebay_store::{CheckpointRow, ShardId, Store, StoreError};
 pub use metrics::describe;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -82,6 +84,7 @@ use self::context::{ShardContext, Subscriptions};
 use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
 use self::evidence::ServiceEvidence;
 use self::placement::{HostHeartbeat, Placement};
+use self::reports::LaneReports;
 use self::request::ShardRequest;
 use self::shard::Shard;
 use self::status::ShardStatus;
@@ -101,6 +104,7 @@ pub struct Timeline {
     destinations: watch::Receiver<Arc<Destinations>>,
     wake: watch::Sender<u64>,
     evidence: Arc<ServiceEvidence>,
+    reports: Arc<LaneReports>,
     pressure: watch::Receiver<ResourcePressure>,
     lease: Duration,
     store: Store,
@@ -157,8 +161,9 @@ impl Timeline {
         let checkpoints = Checkpoints::open(options.checkpoints.clone(), store.clone(), env.clone());
         let checkpoints = Arc::new(checkpoints.await.map_err(TimelineError)?);
         let (wake, wake_rx) = watch::channel(0);
-        let evidence = Arc::new(ServiceEvidence::new(store.clone()));
-        env::spawn("service evidence", Arc::clone(&evidence).run(stop.clone()));
+        let reports = Arc::<LaneReports>::default();
+        let evidence = Arc::new(ServiceEvidence::new(store.clone(), options.envelope, Arc::clone(&reports)));
+        env::spawn("service evidence", Arc::clone(&evidence).run(env.clone(), stop.clone()));
         let monitor = ResourceMonitor {
             dir: options.directory.clone(),
             floors: options.floors,
@@ -179,6 +184,7 @@ impl Timeline {
             host_id,
             ttl: options.lease,
             renewals: Arc::default(),
+            reports: Arc::clone(&reports),
             wake: wake_rx,
         };
         let pressure = subscriptions.pressure.clone();
@@ -191,7 +197,8 @@ impl Timeline {
         env::spawn("backoff writer", stop.clone().run_until_cancelled_owned(Arc::clone(&backoffs).run()));
         let ctx = Arc::new(ShardContext {
             backoffs,
-            time: context::time_source(&store, &env, &stop),
+            reports: Arc::clone(&reports),
+            time: context::time_source(&store, &stop),
             renewals: Arc::clone(&heartbeat.renewals),
             placement: Placement::start(heartbeat, &stop),
             options: options.clone(),
@@ -213,7 +220,7 @@ impl Timeline {
             shards.push(ShardHandle { status, done });
         }
         let store = ctx.store.clone();
-        Ok(Self { shards: shards.into(), destinations, wake, evidence, pressure, lease: options.lease, store })
+        Ok(Self { shards: shards.into(), destinations, wake, evidence, reports, pressure, lease: options.lease, store })
     }
 
     /// Returns the lanes from which runs get permits for their new steps.
@@ -272,6 +279,25 @@ impl Timeline {
             Finding::new("backpressure", severity, format_args!("delivery is suspended: {cause}")).with_remedy(remedy)
         };
         Resource::ALL.into_iter().filter(is_exhausted).map(describe).collect()
+    }
+
+    /// Describes the waits of the last hour that exceeded their registered bounds, on any host (DRR-9).
+    pub fn service_findings(&self) -> Vec<Finding> {
+        self.evidence.findings()
+    }
+
+    /// Returns up to `windows_max` of the periods since a time in which ready lanes waited longest.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read.
+    pub async fn service_gaps(&self, since: Timestamp, windows_max: u32) -> Result<ServiceGaps, StoreError> {
+        self.evidence.longest(since, windows_max).await
+    }
+
+    /// Returns the gauges of each shard's worst lanes, in the Prometheus text format.
+    pub fn render_lane_metrics(&self) -> String {
+        self.reports.render()
     }
 
     /// Returns the latest fault of each shard whose actor has panicked since startup.

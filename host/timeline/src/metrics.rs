@@ -1,8 +1,8 @@
-//! Timeline metrics. Label values are limited to shard ids, enums and a bounded number of endpoint names.
+//! Timeline metrics. Label values are limited to shard ids and enums. `reports` has the series of lanes.
 
 mod totals;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::RestoredFrom;
@@ -15,26 +15,21 @@ use metrics::{
 use parking_lot::Mutex;
 pub(super) use totals::LaneTotals;
 
-use self::totals::MessageCounts;
 use super::claims::PendingClaim;
 use super::index::RebuildReason;
 use super::index_stats::IndexStats;
+use super::reports::LaneReports;
 
 const APPLIED_LAG: &str = "forebay_timeline_applied_lag";
 const LATENESS: &str = "forebay_timeline_lateness_seconds";
-const BLOCKED_LANES: &str = "forebay_timeline_due_not_admitted";
-const BLOCKED_MESSAGES: &str = "forebay_timeline_blocked_messages";
+const DUE_NOT_ADMITTED: &str = "forebay_timeline_due_not_admitted";
 const DISCOVERY: &str = "forebay_timeline_discovery_seconds";
 const SERVICE_GAP: &str = "forebay_timeline_service_gap_seconds";
 const CIRCUITS: &str = "forebay_timeline_circuits";
-const OLDEST_RETRY: &str = "forebay_timeline_oldest_retry_seconds";
+const OPEN_GAP: &str = "forebay_timeline_open_gap_seconds";
 const OLDEST_UNRESOLVED: &str = "forebay_timeline_oldest_unresolved_seconds";
 const CLOCK_UNTRUSTED: &str = "forebay_timeline_clock_untrusted";
 const AT_CAPACITY: &str = "forebay_timeline_at_capacity";
-const PENDING: &str = "forebay_timeline_lane_pending";
-const IN_FLIGHT: &str = "forebay_timeline_lane_in_flight";
-const PENDING_BYTES: &str = "forebay_timeline_lane_pending_bytes";
-const IN_FLIGHT_BYTES: &str = "forebay_timeline_lane_in_flight_bytes";
 const UNRESOLVED: &str = "forebay_timeline_unresolved";
 const REBUILDS: &str = "forebay_timeline_rebuilds_total";
 const RESTORES: &str = "forebay_timeline_restores_total";
@@ -58,24 +53,17 @@ const EXPIRED: &str = "forebay_timeline_expired_total";
 pub fn describe() {
     super::capacity::describe();
     super::checkpoint::describe();
+    super::evidence::describe();
     describe_gauge!(APPLIED_LAG, "Feed changes that the shard has not applied yet");
     describe_histogram!(LATENESS, Unit::Seconds, "Time from a message becoming eligible to being claimed");
-    describe_gauge!(BLOCKED_LANES, "Blocked lanes whose head is due or in retry backoff, by primary reason");
-    describe_gauge!(
-        BLOCKED_MESSAGES,
-        "Messages queued in the lanes counted by forebay_timeline_due_not_admitted, due or not, by reason"
-    );
+    describe_gauge!(DUE_NOT_ADMITTED, "Messages that are due and have not been claimed, by primary reason");
     describe_histogram!(DISCOVERY, Unit::Seconds, "Time from a lane becoming ready to being activated");
     describe_histogram!(SERVICE_GAP, Unit::Seconds, "Time that a ready lane waits for service");
     describe_gauge!(CIRCUITS, "Lanes by circuit state");
     describe_gauge!(OLDEST_UNRESOLVED, Unit::Seconds, "Age of the oldest admitted attempt without a recorded outcome");
-    describe_gauge!(OLDEST_RETRY, Unit::Seconds, "Longest time that any lane has been failing without a success");
+    describe_gauge!(OPEN_GAP, Unit::Seconds, "Longest service gap that has not ended yet");
     describe_gauge!(CLOCK_UNTRUSTED, "1 while publishing is suspended because the clock is not trusted");
     describe_gauge!(AT_CAPACITY, "1 while the shard is at its claim limit or admissions are failing");
-    describe_gauge!(PENDING, "Messages queued in a lane, due or not");
-    describe_gauge!(IN_FLIGHT, "Claimed messages in a lane that have no outcome yet");
-    describe_gauge!(PENDING_BYTES, Unit::Bytes, "Size of the messages queued in a lane");
-    describe_gauge!(IN_FLIGHT_BYTES, Unit::Bytes, "Size of the claimed messages in a lane that have no outcome yet");
     describe_gauge!(UNRESOLVED, "Admitted messages whose outcome could not be recorded yet");
     describe_counter!(REBUILDS, "Local indexes that could not be reused, by reason");
     describe_counter!(RESTORES, "Indexes restored from a checkpoint or rebuilt from the store");
@@ -99,13 +87,13 @@ pub fn describe() {
 /// Cached metric handles of one shard.
 pub(super) struct ShardMetrics {
     shard: String,
-    /// Tenant and destination labels exported by the last update.
-    exported_labels: Mutex<BTreeSet<(String, String)>>,
+    id: ShardId,
+    reports: Arc<LaneReports>,
     applied_lag: Gauge,
     lateness: Histogram,
     discovery: Histogram,
     service_gap: Histogram,
-    oldest_retry: Gauge,
+    open_gap: Gauge,
     oldest_unresolved: Gauge,
     clock_untrusted: Gauge,
     checkpoint_age: Gauge,
@@ -123,16 +111,17 @@ pub(super) struct ShardMetrics {
 }
 
 impl ShardMetrics {
-    pub(super) fn new(shard: ShardId) -> Self {
+    pub(super) fn new(shard: ShardId, reports: Arc<LaneReports>) -> Self {
         let name = || shard.0.to_string();
         Self {
             shard: name(),
-            exported_labels: Mutex::default(),
+            id: shard,
+            reports,
             applied_lag: gauge!(APPLIED_LAG, "shard" => name()),
             lateness: histogram!(LATENESS),
             discovery: histogram!(DISCOVERY),
             service_gap: histogram!(SERVICE_GAP),
-            oldest_retry: gauge!(OLDEST_RETRY, "shard" => name()),
+            open_gap: gauge!(OPEN_GAP, "shard" => name()),
             oldest_unresolved: gauge!(OLDEST_UNRESOLVED, "shard" => name()),
             clock_untrusted: gauge!(CLOCK_UNTRUSTED, "shard" => name()),
             checkpoint_age: gauge!(CHECKPOINT_AGE, "shard" => name()),
@@ -157,9 +146,7 @@ impl ShardMetrics {
     /// Records the lateness and service gap of a claim.
     pub(super) fn record_claim(&self, claim: &PendingClaim, now: Timestamp) {
         self.lateness.record(now.since(claim.eligible_at).as_secs_f64());
-        if !claim.service_gap.is_zero() {
-            self.service_gap.record(claim.service_gap.as_secs_f64());
-        }
+        self.service_gap.record(claim.service_gap.total);
     }
 
     /// Records the delay between a lane becoming ready and being discovered.
@@ -242,9 +229,9 @@ impl ShardMetrics {
 
     /// Sets all gauges that are aggregated over lanes.
     pub(super) fn set_lane_totals(&self, totals: LaneTotals) {
-        self.oldest_retry.set(totals.failing_for.as_secs_f64());
-        self.set_endpoints(&totals.by_endpoint());
+        self.open_gap.set(totals.open_gap);
         self.set_state_counts(&totals);
+        self.reports.set(self.id, totals.endpoints.into_values().collect());
     }
 
     /// Resets all gauges when this host stops owning the shard.
@@ -257,27 +244,10 @@ impl ShardMetrics {
         self.set_lane_totals(LaneTotals::default());
     }
 
-    /// Sets the per-endpoint gauges, zeroing those of endpoints that are no longer present.
-    fn set_endpoints(&self, endpoints: &BTreeMap<(&str, &str), MessageCounts>) {
-        let mut exported_labels = self.exported_labels.lock();
-        exported_labels.retain(|(tenant, destination)| {
-            let is_present = endpoints.contains_key(&(tenant.as_str(), destination.as_str()));
-            if !is_present {
-                self.set_endpoint(tenant, destination, MessageCounts::default());
-            }
-            is_present
-        });
-        for ((tenant, destination), counts) in endpoints {
-            self.set_endpoint(tenant, destination, *counts);
-            exported_labels.insert(((*tenant).to_owned(), (*destination).to_owned()));
-        }
-    }
-
     fn set_state_counts(&self, totals: &LaneTotals) {
-        for (reason, blocked) in &totals.reasons {
+        for (reason, messages) in &totals.reasons {
             let labels = [("shard", self.shard.clone()), ("reason", reason.as_str().to_owned())];
-            gauge!(BLOCKED_LANES, &labels).set(f64::from(blocked.lanes));
-            gauge!(BLOCKED_MESSAGES, &labels).set(blocked.messages as f64);
+            gauge!(DUE_NOT_ADMITTED, &labels).set(*messages as f64);
         }
         for (circuit, count) in &totals.circuits {
             let labels = [("shard", self.shard.clone()), ("state", (*circuit).to_owned())];
@@ -290,14 +260,5 @@ impl ShardMetrics {
         self.oldest_unresolved.set(oldest.as_secs_f64());
         self.at_capacity.set(f64::from(u8::from(at_capacity)));
         self.unresolved.set(unresolved as f64);
-    }
-
-    fn set_endpoint(&self, tenant: &str, destination: &str, counts: MessageCounts) {
-        let labels =
-            [("shard", self.shard.clone()), ("tenant", tenant.to_owned()), ("destination", destination.to_owned())];
-        gauge!(PENDING, &labels).set(counts.pending as f64);
-        gauge!(IN_FLIGHT, &labels).set(f64::from(counts.in_flight));
-        gauge!(PENDING_BYTES, &labels).set(counts.pending_bytes as f64);
-        gauge!(IN_FLIGHT_BYTES, &labels).set(counts.in_flight_bytes as f64);
     }
 }

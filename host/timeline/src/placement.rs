@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::renewals::{HeldLease, LeaseState, Renewals};
+use crate::reports::LaneReports;
 use crate::watchers::spawn_watcher;
 
 /// Heartbeat interval, as a fraction of the heartbeat TTL.
@@ -51,6 +52,7 @@ pub(super) struct HostHeartbeat {
     pub host_id: HostId,
     pub ttl: Duration,
     pub renewals: Arc<Renewals>,
+    pub reports: Arc<LaneReports>,
     /// Notified when the clock may have advanced.
     pub wake: watch::Receiver<u64>,
 }
@@ -93,14 +95,23 @@ impl Placement {
 }
 
 /// Keeps a database outage from moving shards. All heartbeats expire during one, and the first host to return would
-/// otherwise take the shards of the others, and with them their attempts in flight.
+/// otherwise take the shards of the others, and with them their attempts in flight. A step of the database's clock has
+/// the same effect, and so has its end.
 #[derive(Default)]
 struct OutageGrace {
     last_heartbeat: Option<Duration>,
+    had_clock_step: bool,
     until: Option<Duration>,
 }
 
 impl OutageGrace {
+    /// Begins the grace period if a step of the clock has begun or ended since the previous heartbeat.
+    fn observe_clock(&mut self, hosts: &Membership, now: Duration, period: Duration) {
+        if std::mem::replace(&mut self.had_clock_step, hosts.has_clock_step) != hosts.has_clock_step {
+            self.until = Some(now + period);
+        }
+    }
+
     /// Records a heartbeat at the monotonic time `now`. Returns `false` while other hosts may still be returning.
     fn may_reassign(&mut self, now: Duration, period: Duration) -> bool {
         if self.last_heartbeat.replace(now).is_some_and(|last| now > last + period) {
@@ -157,10 +168,9 @@ impl HostHeartbeat {
             let result = if host.is_none() && leases.is_empty() {
                 Ok(Membership::default())
             } else {
-                self.store
-                    .shards()
-                    .heartbeat(Heartbeat { host, leases, lease_duration: self.ttl, now: self.env.now() })
-                    .await
+                let blocked = self.reports.blocked_lanes();
+                let heartbeat = Heartbeat { host, leases, lease_duration: self.ttl, blocked, now: self.env.now() };
+                self.store.shards().heartbeat(heartbeat).await
             };
             let was_failing = std::mem::replace(&mut is_failing, result.is_err());
             let now = self.env.clock.monotonic();
@@ -171,7 +181,9 @@ impl HostHeartbeat {
                         let held = lease.map(|lease| HeldLease::new(lease, self.ttl, requested_at));
                         holder.send_replace(held.map_or(LeaseState::Lost, LeaseState::Held));
                     }
-                    if host.is_some() && !is_leaving && outage.may_reassign(now, self.ttl.mul_f64(OUTAGE_FRACTION)) {
+                    let grace = self.ttl.mul_f64(OUTAGE_FRACTION);
+                    outage.observe_clock(&hosts, now, grace);
+                    if host.is_some() && !is_leaving && outage.may_reassign(now, grace) {
                         self.update_assignment(&hosts, &assignment_tx);
                     }
                     // The shards of a host that has died are taken over as soon as their leases end.

@@ -10,18 +10,21 @@
 //! The two unordered lanes of an endpoint are *siblings*. They share its limits, so a change in one can block or unblock
 //! the other.
 
+mod changes;
 mod doubt;
 mod endpoints;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) use changes::PendingChanges;
 pub(super) use doubt::Choice;
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, Endpoint, LimitReason, Load, MESSAGE_COST_MAX,
-    Offer, Permit, Pick, StreamSpec, Turn, TurnLimits, message_cost,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, LimitReason, Load, MESSAGE_COST_MAX, Offer,
+    Permit, Pick, StreamSpec, Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
@@ -29,6 +32,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, MessageEntry};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
+pub(super) use waits::ServiceGap;
 
 use self::endpoints::{Endpoints, Key};
 use super::database::IndexError;
@@ -82,8 +86,8 @@ struct ScheduledLane {
     is_released: bool,
     /// Time of activation or last service. `None` while inactive.
     unserved_since: Option<Timestamp>,
-    /// Start of the current run of failures within this session.
-    failing_since: Option<Timestamp>,
+    /// When the lane became ready, or will, while it is waiting to be discovered.
+    ready_since: Option<Timestamp>,
     /// The head that had to wait, while the lane is deferred.
     deferred_head: Option<MessageId>,
     /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh (TEN-6).
@@ -106,6 +110,10 @@ pub(super) struct Schedule {
     deferred: BTreeMap<EndpointNumber, BTreeSet<(Position, LaneNumber)>>,
     /// Position up to which the ready set has been scanned.
     cursor: (Timestamp, LaneNumber),
+    /// No wait is measured from before this time.
+    measured_from: Timestamp,
+    /// The discovery delays that have not been reported yet.
+    discoveries: Vec<(LaneNumber, Duration)>,
 }
 
 impl Schedule {
@@ -122,6 +130,8 @@ impl Schedule {
             tenants,
             deferred: BTreeMap::new(),
             cursor: start,
+            measured_from: start.0,
+            discoveries: Vec::new(),
         }
     }
 
@@ -193,6 +203,7 @@ impl Schedule {
 
     /// Deactivates a blocked lane, requesting reconciliation if it is waiting for that.
     fn block(&mut self, number: LaneNumber, reason: BlockReason) {
+        self.lanes[number].ready_since = None;
         self.deactivate(number);
         if reason == BlockReason::Recovering {
             self.reconciliation.request(number);
@@ -377,34 +388,9 @@ impl Schedule {
         self.lanes[number].lane.resolve_claim();
     }
 
-    /// Updates the lane's run of failures after an attempt.
-    pub(super) fn record_attempt(&mut self, number: LaneNumber, failed: bool, now: Timestamp) {
-        let since = &mut self.lanes[number].failing_since;
-        *since = if failed { since.or(Some(now)) } else { None };
-        if !failed {
-            // In a serial lane, the next message can be sent now.
-            self.mark_recent(number);
-        }
-    }
-
-    /// Returns the start of the lane's current run of failures.
-    pub(super) fn failing_since(&self, number: LaneNumber) -> Option<Timestamp> {
-        self.lanes[number].failing_since
-    }
-
     /// Returns `true` if the lane has no claims.
     pub(super) fn is_idle_lane(&self, number: LaneNumber) -> bool {
         !self.lanes[number].lane.is_busy()
-    }
-
-    /// Records that a lane was served and returns how long it waited.
-    ///
-    /// The wait starts at the lane's activation, its last service or the end of its endpoint's suspension, whichever is
-    /// latest.
-    pub(super) fn record_service(&mut self, number: LaneNumber, now: Timestamp) -> Duration {
-        let since = self.lanes[number].unserved_since.replace(now);
-        let resumed_at = self.endpoints.resumed_at(self.lane_endpoint(number));
-        since.map_or(Duration::ZERO, |since| now.since(since.max(resumed_at)))
     }
 
     /// Removes a lane from the round robin.
@@ -415,10 +401,11 @@ impl Schedule {
     }
 
     fn activate(&mut self, number: LaneNumber, now: Timestamp) {
+        let ready_since = self.lanes[number].ready_since.take();
         if self.lanes[number].deferred_head.is_some() {
             return;
         }
-        self.lanes[number].unserved_since.get_or_insert(now);
+        self.record_activation(number, ready_since, now);
         self.endpoints.drr.activate(Key::Lane(number));
         self.endpoints.sync_parking(self.lane_endpoint(number));
     }
@@ -479,7 +466,7 @@ impl Schedule {
     }
 
     /// Returns `true` for a lane of a runtime tenant or an owned destination. Their number is not bounded by the
-    /// configuration, so they get no metric labels, and exist only while they are in use.
+    /// configuration, so they exist only while they are in use.
     pub(super) fn is_transient(&self, name: &LaneName) -> bool {
         name.destination.is_owned() || !self.tenants.is_configured(&name.tenant)
     }
@@ -553,7 +540,7 @@ impl Schedule {
             endpoint,
             is_released: *name == *RELEASED,
             unserved_since: None,
-            failing_since: None,
+            ready_since: None,
             deferred_head: None,
             tenant_id: self.tenants.id(&name.tenant),
         };
@@ -586,6 +573,7 @@ impl Schedule {
                 Some(_) | None => batch.lane(number).eligible_from(),
             };
             batch.set_ready(number, next);
+            self.record_ready_time(number, next, now);
             match next {
                 Some(at) if (at, number) <= self.cursor => match blocked {
                     Some(reason) => self.block(number, reason),
@@ -614,19 +602,11 @@ impl Schedule {
     }
 
     /// Activates lanes whose ready time is at or before `earliest`.
-    pub(super) fn discover(
-        &mut self,
-        index: &Index,
-        earliest: Timestamp,
-        record_delay: impl Fn(Duration),
-    ) -> Discovery {
+    pub(super) fn discover(&mut self, index: &Index, earliest: Timestamp) -> Discovery {
         // Rewind if the clock moved backwards, so that lanes are rediscovered when they become due again.
         self.cursor = self.cursor.min((earliest, LaneNumber(u32::MAX)));
         let page = index.ready(self.cursor, earliest, DISCOVERY_BATCH_MAX);
-        for (at, number) in &page.items {
-            if self.block_reason(*number, earliest).is_none() {
-                record_delay(earliest.since(*at));
-            }
+        for (_, number) in &page.items {
             if !index.lane(*number).is_head_retried() {
                 self.mark_recent(*number);
             }
@@ -656,148 +636,4 @@ const UNKNOWN_DESTINATION_WEIGHT: u32 = 1;
 fn circuit_policy(policy: Option<&DeliveryPolicy>) -> CircuitPolicy {
     let ramp_messages = policy.map_or(CIRCUIT_POLICY.ramp_messages, |policy| policy.limits.messages.max(1));
     CircuitPolicy { ramp_messages, ..CIRCUIT_POLICY }
-}
-
-/// Changes to destinations, gates and tenants not yet applied to endpoints and their lanes.
-#[derive(Debug, Default)]
-pub(super) struct PendingChanges {
-    /// Endpoints to update. The value is `true` if the URL changed.
-    endpoints: BTreeMap<EndpointNumber, bool>,
-    /// Partially updated endpoint, and the offset of its next lane.
-    cursor: Option<(EndpointNumber, usize)>,
-}
-
-impl PendingChanges {
-    pub(super) fn is_empty(&self) -> bool {
-        self.endpoints.is_empty() && self.cursor.is_none()
-    }
-
-    fn extend(&mut self, endpoints: impl Iterator<Item = EndpointNumber>) {
-        endpoints.for_each(|endpoint| _ = self.endpoints.entry(endpoint).or_default());
-    }
-}
-
-/// Applies destination and gate changes to a running schedule.
-///
-/// In-flight messages keep counting against the new limits. Removing a destination stops new claims, and adding it back
-/// resumes them. Messages never move between lanes here: a change that requires that triggers an index rebuild.
-impl Schedule {
-    /// In-memory equivalent of [`Index::has_ordering_conflict`].
-    pub(super) fn has_ordering_conflict(&self, index: &Index, destinations: &Destinations) -> bool {
-        let has_messages = |number| index.lane(number).pending() > 0 || !self.is_idle_lane(number);
-        index.changed_orderings(destinations).any(|(destination, previous_ordering)| {
-            let mut lanes = self.endpoints.of_destination(destination).flat_map(|number| self.endpoints.lanes(number));
-            lanes.any(|number| *previous_ordering == Ordering::None || has_messages(*number))
-        })
-    }
-
-    /// Adds the endpoints of all destinations that differ between `previous` and `destinations` to `changes`.
-    pub(super) fn queue_changes(
-        &self,
-        changes: &mut PendingChanges,
-        previous: &Destinations,
-        destinations: &Destinations,
-    ) {
-        for destination in destinations.changed_since(previous) {
-            let new = destinations.get(destination);
-            let old = previous.get(destination);
-            let url_changed = new.map(|destination| &destination.url) != old.map(|destination| &destination.url);
-            for endpoint in self.endpoints.of_destination(destination) {
-                *changes.endpoints.entry(endpoint).or_default() |= url_changed;
-            }
-        }
-    }
-
-    /// Applies limits, gates, weights and policies to up to `updates_max` endpoints and lanes. Returns how many.
-    pub(super) fn apply_changes(
-        &mut self,
-        batch: &mut IndexBatch<'_>,
-        changes: &mut PendingChanges,
-        destinations: &Destinations,
-        updates_max: usize,
-        now: Timestamp,
-    ) -> usize {
-        let mut updates = 0;
-        while updates < updates_max {
-            // Between two turns, the feed can reuse released lanes, which shrinks or removes their endpoint.
-            let (endpoint, from) = match changes.cursor.take() {
-                Some((endpoint, from)) if from >= self.endpoints.lanes(endpoint).len() => continue,
-                Some(cursor) => cursor,
-                None => {
-                    let Some((endpoint, url_changed)) = changes.endpoints.pop_first() else { break };
-                    if self.endpoints.lanes(endpoint).is_empty() {
-                        continue;
-                    }
-                    self.update_endpoint(endpoint, url_changed, destinations, now);
-                    updates += 1;
-                    (endpoint, 0)
-                }
-            };
-            let limits =
-                delivery_policy(destinations, self.endpoints.destination(endpoint)).map(|policy| policy.limits);
-            let lanes = self.endpoints.lanes(endpoint);
-            let end = lanes.len().min(from + (updates_max - updates));
-            let mut is_newly_gated = false;
-            let mut is_new_tenant = false;
-            for &number in &lanes[from..end] {
-                let ScheduledLane { lane, tenant_id, failing_since, .. } = &mut self.lanes[number];
-                let name = &batch.lane(number).name;
-                let gate = effective_gate(&self.gates, &self.tenants, name);
-                let id = self.tenants.id(&name.tenant);
-                if std::mem::replace(tenant_id, id) != id {
-                    (is_new_tenant, *failing_since) = (true, None);
-                }
-                is_newly_gated |= lane.gate() == Gate::Open && gate != Gate::Open;
-                lane.set_gate(gate);
-                lane.set_limits(limits);
-                batch.mark_dirty(number);
-            }
-            updates += end - from;
-            changes.cursor = (end < lanes.len()).then_some((endpoint, end));
-            let first_lane = lanes[0];
-            if is_newly_gated {
-                self.endpoints.request_recall(endpoint);
-            }
-            if is_new_tenant {
-                self.endpoints.update(endpoint, now, Endpoint::reset);
-            }
-            self.adopt_backoff(batch, first_lane, now);
-        }
-        updates
-    }
-
-    fn update_endpoint(
-        &mut self,
-        endpoint: EndpointNumber,
-        url_changed: bool,
-        destinations: &Destinations,
-        now: Timestamp,
-    ) {
-        let policy = delivery_policy(destinations, self.endpoints.destination(endpoint));
-        if policy.is_none() {
-            self.endpoints.request_recall(endpoint);
-        }
-        self.endpoints.update(endpoint, now, |endpoint| {
-            endpoint.set_limits(policy.map_or(LaneLimits::ZERO, |policy| policy.limits));
-            endpoint.set_policy(circuit_policy(policy.as_ref()));
-            if url_changed {
-                endpoint.reset();
-            }
-        });
-        let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
-        self.endpoints.set_weights(endpoint, &self.tenants, weight);
-    }
-
-    /// Replaces the gate snapshot, and adds the endpoints whose gates or tenants have changed to `changes`.
-    pub(super) fn set_gates(&mut self, changes: &mut PendingChanges, gates: Arc<Gates>) {
-        if !Arc::ptr_eq(&gates, &self.gates) {
-            changes.extend(gates.changed_since(&self.gates).flat_map(|name| self.endpoints.of_destination(name)));
-            changes.extend(gates.throttled_since(&self.gates).flat_map(|name| self.endpoints.of_tenant(name)));
-        }
-        match self.tenants.catch_up(&mut self.revision) {
-            Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_tenant(name))),
-            None => changes.extend(self.endpoints.all()),
-        }
-        self.gates = gates;
-    }
 }

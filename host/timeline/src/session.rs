@@ -22,6 +22,7 @@ mod config;
 mod end;
 mod expiry;
 mod inbox;
+mod observer;
 mod queues;
 mod reconcile;
 mod resolve;
@@ -31,7 +32,6 @@ mod time;
 mod view;
 mod work;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) use checkpointer::Checkpointer;
@@ -54,11 +54,12 @@ use self::backpressure::Backpressure;
 use self::catch_up::CatchUp;
 use self::claim::Claimer;
 use self::expiry::Expirer;
+use self::observer::{Observer, REPORT_INTERVAL};
 use self::queues::Queues;
 use self::reconcile::Reconciler;
 use self::resolve::Resolver;
 use self::sweep::Sweep;
-use self::view::{Inspection, QUERY_BATCH_MAX, TotalsScan};
+use self::view::{Inspection, QUERY_BATCH_MAX};
 use self::work::record_bytes;
 use super::clock::{ClockUntrusted, Interval, TrustedClock};
 use super::context::ShardContext;
@@ -129,7 +130,9 @@ pub(super) struct Session<'s> {
     sweep: Sweep,
     checkpointer: Checkpointer,
     inspection: Inspection,
-    totals: TotalsScan,
+    observer: Observer<'s>,
+    /// Monotonic time at which the shard's own gauges are next updated.
+    gauges_at: Duration,
 }
 
 impl<'s> Session<'s> {
@@ -142,8 +145,7 @@ impl<'s> Session<'s> {
         checkpointer: Checkpointer,
         inbox: Inbox,
     ) -> Result<Self, IndexError> {
-        let mut clock =
-            TrustedClock::new(Arc::clone(&ctx.env.clock), ctx.time.clone(), ctx.options.clock_uncertainty_max);
+        let mut clock = TrustedClock::new(ctx.env.clone(), ctx.time.clone(), ctx.options.clock_uncertainty_max);
         let queues = Queues::load(restored.index, &ctx.options, config.destinations(), clock.estimate())?;
         let shard = lease.lease().shard;
         let claimer = Claimer::new(shard, ctx, metrics, inbox.settlement_tx.clone());
@@ -168,7 +170,8 @@ impl<'s> Session<'s> {
             sweep: Sweep::default(),
             checkpointer,
             inspection: Inspection::default(),
-            totals: TotalsScan::default(),
+            observer: Observer::new(shard, metrics, &ctx.evidence),
+            gauges_at: Duration::ZERO,
         })
     }
 
@@ -269,6 +272,7 @@ impl<'s> Session<'s> {
             self.claimer.timer.wake_if_due(now.earliest);
             self.expirer.timer.wake_if_due(now.earliest);
         }
+        self.observer.tick(&mut self.queues, now);
         let next = match (self.next_class(now.is_some()), time) {
             (Some(class), _) => {
                 self.run_turn(class, held.lease, now).await?;
@@ -309,7 +313,8 @@ impl<'s> Session<'s> {
         let feed = !self.inbox.pages.is_empty() && can_apply_feed;
         let expiry = may_publish && self.expirer.timer.is_ready(monotonic);
         let due = may_publish && self.claimer.timer.is_ready(monotonic);
-        let query = !self.inbox.requests.is_empty() || self.inspection.is_requested() || self.totals.is_due(monotonic);
+        let gauges = self.observer.are_totals_due(monotonic) || monotonic >= self.gauges_at;
+        let query = !self.inbox.requests.is_empty() || self.inspection.is_requested() || gauges;
         let lease = self.lease.has_changed();
         // Pending configuration changes refer to lanes and endpoints by number.
         let gc = may_publish && !self.config.has_changes() && self.sweep.is_due(&self.queues.index, monotonic);
@@ -484,24 +489,22 @@ impl<'s> Session<'s> {
     /// Handles new requests and advances the reports. Returns the number of requests and lanes processed.
     fn query_turn(&mut self) -> Result<usize, IndexError> {
         let lease = self.lease.lease();
-        let now = self.clock.estimate();
-        let monotonic = self.clock.monotonic();
-        let mut processed = self.handle_requests(now)?;
-        processed += self.inspection.advance(&self.queues, lease.shard, self.blocked, now, QUERY_BATCH_MAX - processed);
+        let now = self.clock.estimate_interval();
+        let mut budget = QUERY_BATCH_MAX - self.handle_requests(now)?;
+        budget -= self.inspection.advance(&self.queues, lease.shard, self.blocked, now.earliest, budget);
         if self.inspection.is_complete {
             self.inspection.reply(&self.shard_view());
         }
-        let (visited, totals) =
-            self.totals.advance(&self.queues, self.blocked, now, monotonic, QUERY_BATCH_MAX - processed);
-        if let Some(totals) = totals {
+        budget -= self.observer.advance_totals(&mut self.queues, self.blocked, &self.clock, now, budget)?;
+        if now.at >= self.gauges_at {
+            self.gauges_at = now.at + REPORT_INTERVAL;
             self.ctx.publisher.recall_timed_out(lease);
-            self.metrics.set_lane_totals(totals);
-            self.update_shard_gauges(now);
+            self.update_shard_gauges(now.earliest);
         }
-        Ok(processed + visited)
+        Ok(QUERY_BATCH_MAX - budget)
     }
 
-    fn handle_requests(&mut self, now: Timestamp) -> Result<usize, IndexError> {
+    fn handle_requests(&mut self, now: Interval) -> Result<usize, IndexError> {
         let mut handled = 0;
         while handled < REQUESTS_MAX
             && let Some(request) = self.inbox.requests.take()
@@ -526,9 +529,10 @@ impl<'s> Session<'s> {
         Ok(handled)
     }
 
-    fn audit(&mut self, rows: &[MessageEntry], now: Timestamp) -> Result<Audit, IndexError> {
-        let is_serving = matches!(self.blocked, None | Some(BlockReason::Capacity));
-        let verdicts = rows.iter().map(|row| audit::verdict(&mut self.queues, row, self.blocked, now));
+    fn audit(&mut self, rows: &[MessageEntry], now: Interval) -> Result<Audit, IndexError> {
+        // A pending step of the clock is a reason to wait that neither the rows nor the lanes record.
+        let is_serving = matches!(self.blocked, None | Some(BlockReason::Capacity)) && now.step_ms == 0;
+        let verdicts = rows.iter().map(|row| audit::verdict(&mut self.queues, row, self.blocked, now.earliest));
         let verdicts = if is_serving { Some(verdicts.collect::<Result<_, _>>()?) } else { None };
         Ok(Audit {
             epoch: self.lease.lease().epoch,

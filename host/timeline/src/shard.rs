@@ -83,9 +83,9 @@ impl Shard {
             id,
             path: ctx.options.directory.join(format!("shard-{:05}", id.0)),
             status: Arc::new(ShardStatus::new(id, ctx.store.clone())),
+            metrics: ShardMetrics::new(id, Arc::clone(&ctx.reports)),
             ctx,
             subscriptions,
-            metrics: ShardMetrics::new(id),
             resources: ActorResources::default(),
         }
     }

@@ -212,6 +212,7 @@ impl Harness {
             },
             tenants: self.tenants.clone(),
             shard_weights: BTreeMap::new(),
+            envelope: forebay_core::lanes::Envelope::CERTIFIED,
             clock_uncertainty_max: Duration::from_millis(100),
             checkpoints: CheckpointOptions {
                 location: forebay_publisher::objects::ObjectLocation::Directory(self.checkpoint_dir.clone()),

@@ -251,6 +251,25 @@ const BULK: u8 = 5;
 pub(super) struct Backlog {
     pub messages: u64,
     pub bytes: u64,
+    /// How many of them have been attempted before.
+    pub retries: u64,
+}
+
+impl Backlog {
+    pub(super) fn add(&mut self, entry: &Entry) {
+        self.messages += 1;
+        self.bytes += u64::from(entry.bytes);
+        self.retries += u64::from(entry.retried);
+    }
+
+    /// Returns what remains once `entry` has left, or `None` if the backlog is empty.
+    pub(super) fn without(self, entry: &Entry) -> Option<Self> {
+        Some(Self {
+            messages: self.messages.checked_sub(1)?,
+            bytes: self.bytes.saturating_sub(u64::from(entry.bytes)),
+            retries: self.retries.saturating_sub(u64::from(entry.retried)),
+        })
+    }
 }
 
 /// A decoded LANE value.
@@ -274,7 +293,8 @@ pub(super) fn encode_vacant_lane(name: &LaneName) -> Vec<u8> {
 
 /// Encodes a LANE value.
 pub(super) fn encode_lane(name: &LaneName, [pending, members]: [Backlog; 2]) -> Vec<u8> {
-    let mut value = [pending.messages, pending.bytes, members.messages, members.bytes].map(u64::to_be_bytes).concat();
+    let counts = [pending.messages, pending.bytes, pending.retries, members.messages, members.bytes, members.retries];
+    let mut value = counts.map(u64::to_be_bytes).concat();
     for component in [name.tenant.as_str(), name.destination.as_str()] {
         value.push(u8::try_from(component.len()).expect("names are at most 63 bytes"));
         value.extend_from_slice(component.as_bytes());
@@ -298,8 +318,8 @@ pub(super) fn encode_lane(name: &LaneName, [pending, members]: [Backlog; 2]) -> 
 /// Decodes a LANE value. Returns `None` if it is malformed.
 pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
     let mut fields = FieldReader::new(value);
-    let pending = Backlog { messages: fields.u64()?, bytes: fields.u64()? };
-    let members = Backlog { messages: fields.u64()?, bytes: fields.u64()? };
+    let pending = Backlog { messages: fields.u64()?, bytes: fields.u64()?, retries: fields.u64()? };
+    let members = Backlog { messages: fields.u64()?, bytes: fields.u64()?, retries: fields.u64()? };
     let tenant = TenantName::from_str(fields.string()?).ok()?;
     let destination = DestinationName::from_str(fields.string()?).ok()?;
     let kind = fields.u8()?;

@@ -17,7 +17,7 @@ use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::step::TIMEOUT_MAX;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, STALL_AFTER, Stage, Stopwatch};
-use forebay_store::{MessageScan, Overview, ShardId, ShardProgress, Store, StoreError, WatchedMessage};
+use forebay_store::{MessageScan, Overview, ShardId, ShardProgress, Store, StoreError, StoreTime, WatchedMessage};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
@@ -113,7 +113,7 @@ struct Check<'a> {
     store: &'a Store,
     status: &'a ShardStatus,
     progress: ShardProgress,
-    now: Timestamp,
+    time: StoreTime,
     round: ShardRound,
 }
 
@@ -123,8 +123,8 @@ impl ShardWatchdog {
         Self { watches: timeline.shards.iter().map(|_| Watch::default()).collect(), timeline, store }
     }
 
-    /// Runs one round. `now` is the store's time.
-    pub async fn round(&mut self, now: Timestamp) -> Result<ShardRound, StoreError> {
+    /// Runs one round.
+    pub async fn round(&mut self, time: StoreTime) -> Result<ShardRound, StoreError> {
         let scans = self.scans();
         let (shards, pages) = self.store.watchdog().shard_progress(&scans).await?;
         let mut rows = vec![Vec::new(); self.watches.len()];
@@ -138,7 +138,7 @@ impl ShardWatchdog {
         for ((watch, handle), (progress, rows)) in
             self.watches.iter_mut().zip(self.timeline.shards.iter()).zip(shards.into_iter().zip(rows))
         {
-            let check = Check { store: &self.store, status: &handle.status, progress, now, round: Default::default() };
+            let check = Check { store: &self.store, status: &handle.status, progress, time, round: Default::default() };
             checks.push(check.run(watch, rows));
         }
         let mut total = ShardRound::default();
@@ -174,9 +174,9 @@ impl ShardWatchdog {
     /// Shortens the heartbeats and leases that were written while the clock was ahead. Returns whether there were any.
     pub async fn shorten_leases(&self, overview: &Overview) -> Result<bool, StoreError> {
         let lease = self.timeline.lease;
-        let is_ahead = overview.leased_until > Some(overview.now + lease + CLOCK_TOLERANCE);
+        let is_ahead = overview.leased_until > Some(overview.time.lease + lease + CLOCK_TOLERANCE);
         if is_ahead {
-            self.store.watchdog().shorten_shard_leases(lease, WITHDRAWAL_TTL, overview.now).await?;
+            self.store.watchdog().shorten_shard_leases(lease, WITHDRAWAL_TTL, overview.time.now).await?;
         }
         Ok(is_ahead)
     }
@@ -190,7 +190,7 @@ impl ShardWatchdog {
 impl Check<'_> {
     async fn run(mut self, watch: &mut Watch, page: Vec<WatchedMessage>) -> Result<ShardRound, StoreError> {
         let row = self.progress.row;
-        let is_unowned = row.owner.is_none() || row.lease_until <= self.now;
+        let is_unowned = row.owner.is_none() || row.lease_until <= self.time.lease;
         self.report(Stage::Shards, watch.unowned.observe(is_unowned.then_some(row.epoch)));
         watch.last_seq = row.last_seq;
         self.check_direct_attempts(watch);
@@ -203,13 +203,14 @@ impl Check<'_> {
             }
             None => page,
         };
-        let early = rows.iter().filter(|row| waits_for_wrong_clock(row, self.now)).map(|row| row.entry.clone());
+        let early =
+            rows.iter().filter(|row| waits_for_wrong_clock(row, self.time.latest())).map(|row| row.entry.clone());
         let early: Vec<MessageEntry> = early.collect();
-        self.round.corrected = self.store.watchdog().requeue_messages(early, self.now).await?;
+        self.round.corrected = self.store.watchdog().requeue_messages(early, self.time.now).await?;
         let pending = rows.iter().filter(|row| row.entry.state.is_pending()).map(|row| row.entry.eligible_at);
-        self.round.next_due = pending.filter(|due_at| *due_at > self.now).min();
+        self.round.next_due = pending.filter(|due_at| *due_at > self.time.now).min();
         let mut seen = HashSet::new();
-        rows.retain(|row| is_due(&row.entry, self.now) && seen.insert(row.entry.id));
+        rows.retain(|row| is_due(&row.entry, self.time.now) && seen.insert(row.entry.id));
 
         let audit = self.audit(&rows).await;
         let mut repair = self.check_feed(watch, audit.as_ref());
@@ -238,7 +239,7 @@ impl Check<'_> {
             || watch.feed.is_running()
             || watch.attempt.is_running()
         {
-            self.round.next_due = Some(self.now);
+            self.round.next_due = Some(self.time.now);
         }
         let stalls = self.round.overdue.iter().filter(|overdue| overdue.is_stall());
         *self.status.stall.lock() = stalls.max_by_key(|stall| stall.age).cloned();
@@ -312,7 +313,7 @@ impl Check<'_> {
         let mut heads = HashSet::new();
         for (row, verdict) in rows.into_iter().zip(verdicts) {
             let is_overlong = row.entry.state == MessageState::Publishing
-                && row.admitted_at.is_some_and(|at| at + ATTEMPT_TIME_MAX < self.now);
+                && row.admitted_at.is_some_and(|at| at + ATTEMPT_TIME_MAX < self.time.now);
             let head = match *verdict {
                 Verdict::Unknown => None,
                 Verdict::Claimed if is_overlong => None,
@@ -360,7 +361,7 @@ impl Check<'_> {
         let aged = watch.suspects.iter().filter(|suspects| suspects.age >= STALL_AFTER);
         let unsequenced = aged.flat_map(|suspects| &suspects.messages).filter(|suspect| suspect.row.cursor < 0);
         let unsequenced: Vec<MessageEntry> = unsequenced.map(|suspect| suspect.row.entry.clone()).collect();
-        self.store.watchdog().requeue_messages(unsequenced, self.now).await?;
+        self.store.watchdog().requeue_messages(unsequenced, self.time.now).await?;
         self.status.request_repair(repair);
         self.round.repairs.push(stage);
         Ok(())

@@ -14,6 +14,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::pack::GuestLimits;
 use forebay_platform::env;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -22,7 +23,7 @@ use wasmtime::{AsContextMut, Engine, Store, StoreContextMut};
 
 use super::blobs::BlobSource;
 use super::contract::Connector;
-use super::cores::{Caller, Cores};
+use super::cores::{Caller, Cores, Stopped};
 use super::deadline::Deadline;
 use super::failure::{classify, classify_instantiation, deadline as deadline_failure};
 use super::imports::{CallState, LinkedComponent};
@@ -71,16 +72,20 @@ impl PermitSource {
         deadline.excluding(self.acquire_until(deadline.instant())).await
     }
 
-    /// Runs `guest`, whose instance has `charge`, on the tenant's turns. Returns `None` if it outlasts `deadline`.
+    /// Runs `guest`, whose instance has `charge`, on the tenant's turns.
     pub(super) async fn compute<T>(
         &self,
         charge: &Charge,
         deadline: &Deadline,
+        limits: &GuestLimits,
         guest: impl Future<Output = T>,
-    ) -> Option<T> {
+    ) -> Result<T, Failure> {
         let mut guest = pin!(guest);
         let watched = poll_fn(|context| charge.watch_image(|| guest.as_mut().poll(context)));
-        self.pool.cores.compute(&self.caller, deadline, watched).await
+        self.pool.cores.compute(&self.caller, deadline, watched).await.map_err(|stopped| match stopped {
+            Stopped::Deadline => deadline_failure(deadline.limit(), limits, ""),
+            Stopped::CrowdedOut => Failure::new(FailureClass::NotRun, "timed out waiting for a core"),
+        })
     }
 
     /// Acquires the permits, instantiates the component, and passes the instance to `invoke`.
@@ -101,7 +106,7 @@ impl PermitSource {
         state.memory.charge = Some(Arc::clone(&charge));
         let guest =
             async { Ok(invoke(Call::instantiate(&self.pool.engine, linked, state, deadline, permits).await?).await) };
-        self.compute(&charge, deadline, guest).await.unwrap_or_else(|| Err(deadline_failure(&limits, "")))
+        self.compute(&charge, deadline, &limits, guest).await?
     }
 
     async fn acquire_until(&self, deadline: Instant) -> Result<Permits, Failure> {

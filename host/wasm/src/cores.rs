@@ -10,6 +10,10 @@
 //!   neither hold up its other work, nor prolong its hold on another pack's slots.
 //! - A queue's turns alternate between its oldest call and the one that has computed least. Loops thus reach their
 //!   deadlines one after another and free their slots, while new calls overtake them.
+//!
+//! Waiting for a turn spends no deadline, so a crowd of loops could hold its slots for as long as all of them take
+//! together. A call is therefore *crowded out* after [`CROWDED_OUT_AFTER`] deadlines of real time. One call at a time is
+//! allowed *overtime* instead, so that an overloaded host still finishes something.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -23,9 +27,9 @@ use forebay_core::model::queue::QueueClass;
 use forebay_platform::env::{self, Work};
 use futures_util::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::coop::unconstrained;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::deadline::Deadline;
 
@@ -33,6 +37,8 @@ use super::deadline::Deadline;
 const TICK: Duration = Duration::from_millis(5);
 /// Time beyond the deadline in which a guest traps by itself, and so produces a backtrace.
 const GRACE: Duration = TICK.saturating_mul(2);
+/// Number of deadlines, in real time, after which a call stops waiting for turns.
+pub const CROWDED_OUT_AFTER: u32 = 3;
 
 /// Returns the default number of guests that compute at once: one per core, and at least two.
 pub fn turns_max() -> usize {
@@ -47,10 +53,20 @@ pub(super) struct Caller {
     pub(super) class: QueueClass,
 }
 
+/// Why a call was dropped before it had returned.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Stopped {
+    /// It has used up its deadline.
+    Deadline,
+    /// It has had too few turns to get there, which is not its fault.
+    CrowdedOut,
+}
+
 /// Grants turns on the cores.
 pub(super) struct Cores {
     /// Number of turns that the long calls of one tenant may hold.
     long_turns_max: usize,
+    overtime: Semaphore,
     state: Mutex<State>,
 }
 
@@ -102,16 +118,20 @@ impl Cores {
     /// Creates a scheduler for `turns` concurrent turns.
     pub(super) fn new(turns: usize) -> Arc<Self> {
         let state = State { free: turns.max(1), clock: Duration::ZERO, accounts: BTreeMap::new() };
-        Arc::new(Self { long_turns_max: turns.saturating_sub(1).max(1), state: Mutex::new(state) })
+        Arc::new(Self {
+            long_turns_max: turns.saturating_sub(1).max(1),
+            overtime: Semaphore::new(1),
+            state: Mutex::new(state),
+        })
     }
 
-    /// Polls `guest` only during turns. Returns `None` if it outlasts `deadline`, which the waits for turns do not spend.
+    /// Polls `guest` only during turns. The waits for them do not spend `deadline`.
     pub(super) async fn compute<T>(
         self: &Arc<Self>,
         caller: &Caller,
         deadline: &Deadline,
         guest: impl Future<Output = T>,
-    ) -> Option<T> {
+    ) -> Result<T, Stopped> {
         let tenant = caller.tenant.as_str();
         let _span = tracing::trace_span!("guest", tenant, pack = %caller.pack, class = ?caller.class);
         let mut guest = pin!(guest);
@@ -121,9 +141,12 @@ impl Cores {
         // Calls that share a deadline can keep its clock stopped for each other, so each also counts its own time.
         let used_max = deadline.instant().saturating_duration_since(progress.started_at) + GRACE;
         let mut request = self.request(caller, progress);
+        let crowded_out_at = progress.started_at + deadline.limit() * CROWDED_OUT_AFTER;
+        let mut overtime = None;
         loop {
             // Tokio's budget could otherwise set the task aside while it holds the turn.
-            let mut turn = deadline.excluding(unconstrained(request)).await.expect("every request is granted");
+            let wait = unconstrained(self.wait_for_turn(request, crowded_out_at, &mut overtime));
+            let mut turn = deadline.excluding(wait).await?;
             let started_at = env::instant();
             env::spend(Work::Guest).await;
             let cpu_time_before = env::thread_cpu_time();
@@ -144,12 +167,12 @@ impl Cores {
                 (Some(before), Some(after)) => after.saturating_sub(before),
                 _ => env::instant() - started_at,
             };
-            if output.is_some() {
-                return output;
+            if let Some(output) = output {
+                return Ok(output);
             }
             progress.used += turn.length;
             if progress.used > used_max {
-                return None;
+                return Err(Stopped::Deadline);
             }
             if is_preempted {
                 // The call must be in the queue when its turn is passed on, or it could never have two in a row.
@@ -158,10 +181,26 @@ impl Cores {
                 deadline.excluding(yield_once()).await;
             } else {
                 drop(turn);
-                deadline.timeout(GRACE, wakeup.0.notified()).await?;
+                deadline.timeout(GRACE, wakeup.0.notified()).await.ok_or(Stopped::Deadline)?;
                 request = self.request(caller, progress);
             }
         }
+    }
+
+    /// Waits for the turn of `request`. After `crowded_out_at`, that takes the permit for overtime.
+    async fn wait_for_turn<'a>(
+        &'a self,
+        mut request: oneshot::Receiver<Turn>,
+        crowded_out_at: Instant,
+        overtime: &mut Option<SemaphorePermit<'a>>,
+    ) -> Result<Turn, Stopped> {
+        if overtime.is_none() {
+            if let Ok(turn) = timeout_at(crowded_out_at, &mut request).await {
+                return Ok(turn.expect("every request is granted"));
+            }
+            *overtime = Some(self.overtime.try_acquire().map_err(|_| Stopped::CrowdedOut)?);
+        }
+        Ok(request.await.expect("every request is granted"))
     }
 
     fn request(self: &Arc<Self>, caller: &Caller, progress: Progress) -> oneshot::Receiver<Turn> {
@@ -420,9 +459,12 @@ mod tests {
         let deadline = Deadline::after(Duration::from_secs(60));
         let before = deadline.instant();
         let release = env::sleep(4 * TICK).map(|()| drop(turn));
-        assert_eq!(tokio::join!(cores.compute(caller, &deadline, async {}), release).0, Some(()));
+        assert_eq!(tokio::join!(cores.compute(caller, &deadline, async {}), release).0, Ok(()));
         assert!(deadline.instant() >= before + 4 * TICK);
-        assert_eq!(cores.compute(caller, &Deadline::after(TICK), std::future::pending::<()>()).await, None);
+        assert_eq!(
+            cores.compute(caller, &Deadline::after(TICK), std::future::pending::<()>()).await,
+            Err(Stopped::Deadline)
+        );
         assert!(cores.state.lock().accounts.is_empty());
     }
 }

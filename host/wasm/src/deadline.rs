@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 pub struct Deadline(Arc<[Arc<Mutex<Countdown>>]>);
 
 struct Countdown {
+    limit: Duration,
     /// Excludes the current pause.
     ends_at: Instant,
     /// Number of waits in progress.
@@ -30,7 +31,7 @@ impl Deadline {
     /// Creates a deadline with `limit` remaining.
     pub fn after(limit: Duration) -> Self {
         let now = env::instant();
-        let countdown = Countdown { ends_at: now + limit, pauses: 0, paused_at: now, waited: Duration::ZERO };
+        let countdown = Countdown { limit, ends_at: now + limit, pauses: 0, paused_at: now, waited: Duration::ZERO };
         Self(Arc::new([Arc::new(Mutex::new(countdown))]))
     }
 
@@ -44,6 +45,11 @@ impl Deadline {
     pub fn instant(&self) -> Instant {
         let now = env::instant();
         self.0.iter().map(|countdown| countdown.lock().end(now)).max().unwrap_or(now)
+    }
+
+    /// Returns the time that it allowed in all.
+    pub fn limit(&self) -> Duration {
+        self.0.iter().map(|countdown| countdown.lock().limit).max().unwrap_or_default()
     }
 
     /// Returns for how long the host has kept the guest waiting, apart from a wait that is in progress.
@@ -83,7 +89,7 @@ impl Deadline {
             let pauses = countdown.pauses.saturating_add_signed(change);
             let ends_at = countdown.end(now);
             let waited = countdown.waited + (ends_at - countdown.ends_at);
-            *countdown = Countdown { ends_at, pauses, paused_at: now, waited };
+            *countdown = Countdown { ends_at, pauses, paused_at: now, waited, ..*countdown };
         }
     }
 }

@@ -2,11 +2,14 @@
 //!
 //! A bare `unreachable` trap is never reported without further explanation.
 
+use std::time::Duration;
+
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::GuestLimits;
 use wasmtime::{PoolConcurrencyLimitError, Trap, WasmBacktrace};
 
 use super::contract::Stop;
+use super::deadline::Deadline;
 use super::imports::CallState;
 use super::limits::GrowthDenial;
 
@@ -28,7 +31,10 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
         frames => message("") + frames,
     };
     match error.downcast_ref::<Trap>() {
-        Some(Trap::Interrupt) => Failure::new(FailureClass::Deadline, locate(&|stack| deadline(limits, stack).message)),
+        Some(Trap::Interrupt) => {
+            let limit = state.deadline.as_ref().map_or(limits.deadline, Deadline::limit);
+            Failure::new(FailureClass::Deadline, locate(&|stack| deadline(limit, limits, stack).message))
+        }
         Some(Trap::OutOfFuel) => Failure::new(FailureClass::OutOfFuel, locate(&|stack| out_of_fuel(limits, stack))),
         Some(trap) => match (state.memory.last_denial(), &state.crash) {
             (Some(denial), Some(crash)) => {
@@ -70,15 +76,18 @@ fn out_of_fuel(limits: &GuestLimits, stack: &str) -> String {
     format!("out of fuel after {} units{stack}: reduce the work, or try `limits.fuel = {suggestion}`", limits.fuel)
 }
 
-/// Returns a deadline failure. `stack` is the guest's backtrace, or empty if the guest was not running.
-pub(super) fn deadline(limits: &GuestLimits, stack: &str) -> Failure {
-    let millis = limits.deadline.as_millis();
-    let message = format!(
-        "flow timed out after {millis} ms{stack}: reduce the work, or try `limits.deadline_ms = {}`, which the host's \
-         `flow.deadline_ms` must allow",
-        3 * millis
-    );
-    Failure::new(FailureClass::Deadline, message)
+/// Returns the failure of a guest that has exceeded `limit`. `stack` is its backtrace, or empty if it was not running.
+pub(super) fn deadline(limit: Duration, declared: &GuestLimits, stack: &str) -> Failure {
+    let millis = limit.as_millis();
+    let remedy = if limit < declared.deadline {
+        "raise the host's `flow.deadline_ms`, which is below the pack's `limits.deadline_ms`".to_owned()
+    } else {
+        format!("try `limits.deadline_ms = {}`, which the host's `flow.deadline_ms` must allow", 3 * millis)
+    };
+    Failure::new(
+        FailureClass::Deadline,
+        format!("flow timed out after {millis} ms{stack}: reduce the work, or {remedy}"),
+    )
 }
 
 /// Describes a denied memory or table growth.

@@ -25,7 +25,7 @@ use crate::blobs::{BlobAccess, blob_failure};
 use crate::call::{Call, PermitSource, Permits, begin_segment, end_segment};
 use crate::contract::{PACKAGE, Stop, VERSION, lower_completion, lower_event, lower_readings, steps};
 use crate::deadline::Deadline;
-use crate::failure::{classify, deadline as deadline_failure};
+use crate::failure::classify;
 use crate::imports::CallState;
 use crate::memory::Charge;
 use crate::operation::take_successor;
@@ -151,8 +151,8 @@ impl Instance for Guest {
             let source = self.source.clone();
             let limits = self.limits;
             let charge = Arc::clone(&self.charge);
-            let segment = source.compute(&charge, &deadline, self.execute()).await;
-            segment.unwrap_or_else(|| Err(deadline_failure(&limits, "")).into())
+            let segment = source.compute(&charge, &deadline, &limits, self.execute()).await;
+            segment.unwrap_or_else(|failure| Err(failure).into())
         })
     }
 

@@ -62,7 +62,7 @@ pub use self::check::{ComponentInterfaces, short_name};
 pub use self::codecs::{decode_text, is_plain_json};
 pub use self::compile::{CompileLimits, compiler_entry_point};
 pub use self::contract::ReadResponse;
-pub use self::cores::turns_max;
+pub use self::cores::{CROWDED_OUT_AFTER, turns_max};
 pub use self::deadline::Deadline;
 pub use self::digest::ignored_digest;
 pub use self::forward::FORWARD_BYTES_MAX;

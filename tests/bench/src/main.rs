@@ -1,4 +1,4 @@
-//! Forebay's benchmarks. They report results along with the machine, and never assert on timings.
+//! Forebay's benchmarks. They report results along with the machine, and only `envelope` asserts on timings.
 //!
 //! Those that take packs run the host as a separate process, except for `guest`. The load generator and the receiver
 //! share its machine, so their cost is included in the results.
@@ -9,6 +9,7 @@ mod disk_probe;
 mod drain;
 mod drr;
 mod edit_loop;
+mod envelope;
 mod flow;
 mod guest;
 mod hostile;
@@ -96,6 +97,8 @@ enum Benchmark {
     Timeline(timeline::Arguments),
     /// Measure how a tarpit, a failure storm and a flood delay quiet lanes
     Neighbours(neighbours::Arguments),
+    /// Certify the bounds on the waits of lanes, on SQLite and on PostgreSQL
+    Envelope(envelope::Arguments),
     /// Run the minimal server used by `intake --baseline`
     #[command(hide = true)]
     ServeBaseline {
@@ -148,6 +151,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::Drr(args) => drr::run(&args, env),
         Benchmark::Timeline(args) => timeline::run(args, env).await,
         Benchmark::Neighbours(args) => neighbours::run(args, env).await,
+        Benchmark::Envelope(args) => envelope::run(args).await,
         Benchmark::ServeBaseline { data } => {
             baseline::serve(&data, forebay_testkit::deployment::GITHUB_SECRET.as_bytes()).await
         }

@@ -232,10 +232,12 @@ impl Requirements {
     }
 }
 
-/// The clock that decides when something is due. Hosts trust it even after a step (TL-3).
+/// The clock that decides when something is due. Hosts follow a small step, and one during which they start (TL-14).
 #[derive(Default)]
 struct TrustedClock {
     stepped_by: Option<FaultKind>,
+    /// Whether every host runs from before each large step until after it, so that those excuse nothing.
+    is_guarded: bool,
     lead_ms: i64,
     /// The latest time that it can have shown so far.
     reached: i64,
@@ -339,11 +341,16 @@ impl Checker {
     }
 
     fn apply(&mut self, Record { at, entry }: &Record) {
-        self.fault_times.observe(entry, *at);
+        let is_ignored_step = self.clock.is_guarded
+            && matches!(entry, Entry::FaultStarted(fault) | Entry::FaultEnded { fault, .. } if fault.is_large_step());
+        if !is_ignored_step {
+            self.fault_times.observe(entry, *at);
+        }
         match entry {
             Entry::Started { engine, campaign, .. } => {
                 self.requirements = Some(Requirements::of(*campaign, *engine));
                 self.clock.stepped_by = Some(engine.trusted_clock_step());
+                self.clock.is_guarded = matches!(campaign, Campaign::Simulation);
             }
             Entry::Submitted(_)
             | Entry::Acknowledged(_)
@@ -381,7 +388,7 @@ impl Checker {
                     self.report(Violation::SilentStall, "all hosts are ready, but work does not arrive".to_owned());
                 }
             }
-            Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.stepped_by => {
+            Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.stepped_by && !is_ignored_step => {
                 self.clock.lead_ms = fault.step_ms.max(0);
             }
             Entry::FaultStarted(_) | Entry::Read { .. } => {}

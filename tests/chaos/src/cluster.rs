@@ -35,13 +35,15 @@ publish.tenant_networks = ["127.0.0.0/8"]
 forward.forwarded = { verify = "github", secret = "github", to = ["ordered"], order_by = "/stream" }
 "#;
 
-/// Leases are as short as the configuration allows, so that faults of a few seconds outlast them.
+/// Leases are as short as the configuration allows, so that faults of a few seconds outlast them. A host that has
+/// started during a step of the clock must accept the correction before the next round.
 const SETTINGS_FOR_FAULTS: &str = "
 checkpoints.interval_seconds = 5
 flow.deadline_ms = 2_000
 inbound.retry_initial_ms = 50
 inbound.retry_max_ms = 200
 timeline.lease_seconds = 2
+timeline.clock_step_seconds = 5
 shutdown.timeout_seconds = 3
 store.shards = 2
 ";

@@ -464,6 +464,13 @@ pub(crate) struct Fault {
     pub(crate) step_ms: i64,
 }
 
+impl Fault {
+    /// Returns `true` for a step of a clock that a running host does not follow (TL-14).
+    pub(crate) fn is_large_step(&self) -> bool {
+        self.step_ms.abs() > 2_000
+    }
+}
+
 /// See `docs/reference/reliability.md` for each fault and its evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -3,9 +3,12 @@
 //! The `scripted` pack performs the operations listed in each event, and notes their results.
 
 mod blobs;
+#[cfg(target_os = "linux")]
+mod clock;
 mod connections;
 mod http_rules;
 mod keys;
+mod monitoring;
 mod presets;
 mod resident;
 mod runs;
@@ -139,8 +142,12 @@ impl TestEnv {
         if Backend::current() == Backend::Sqlite {
             return self.harness.restart().await;
         }
+        self.start_two_hosts(Backend::current().create_database()).await
+    }
+
+    async fn start_two_hosts(&mut self, database_url: String) -> anyhow::Result<()> {
         self.harness.deployment.host.env.extend([
-            ("FOREBAY_DATABASE_URL", Backend::current().create_database()),
+            ("FOREBAY_DATABASE_URL", database_url),
             ("FOREBAY_STORE_SHARDS", "2".to_owned()),
             // On a busy machine, a shorter lease could expire and move a shard.
             ("FOREBAY_TIMELINE_LEASE_SECONDS", "15".to_owned()),
@@ -170,6 +177,35 @@ impl TestEnv {
     async fn send_to(&self, tenant: &str, body: Value) -> anyhow::Result<String> {
         let (intake, path) = (self.harness.deployment.host.intake, format!("/in/{tenant}/ordered"));
         Ok(event_ids(&forebay_testkit::http::post(intake, &path, &body).await?)?.remove(0))
+    }
+
+    fn set_env(&mut self, settings: &[(&'static str, &str)]) {
+        self.harness.deployment.host.env.extend(settings.iter().map(|(name, value)| (*name, (*value).to_owned())));
+    }
+
+    /// Stores `count` copies of a message through the send API, and returns their IDs.
+    async fn send_messages(&self, tenant: &str, count: usize, mut message: Value) -> anyhow::Result<Vec<String>> {
+        message["body"] = 1.into();
+        let path = format!("/api/v1/messages?tenant={tenant}");
+        let response = self.harness.admin().post(&path, json!({"messages": vec![message; count]})).await?.json()?;
+        let items = response["items"].as_array().with_context(|| response.to_string())?;
+        items.iter().map(|item| Ok(serde_json::from_value(item["messages"][0]["id"].clone())?)).collect()
+    }
+
+    /// Returns the sum of a metric's series over all hosts. See [`forebay_tests::admin::AdminClient::series`].
+    async fn sum(&self, name: &str, labels: &str) -> anyhow::Result<f64> {
+        let mut sum = 0.0;
+        for host in self.hosts() {
+            sum += host.admin().series(name, labels).await?.iter().sum::<f64>();
+        }
+        Ok(sum)
+    }
+
+    async fn await_sum(&self, name: &str, labels: &str, expected: u32) -> anyhow::Result<()> {
+        let description = format!("{name}{{{labels}}} is {expected}");
+        wait::until(&description, async || self.sum(name, labels).await, |sum| *sum == f64::from(expected))
+            .await
+            .map(drop)
     }
 
     /// Waits until the work item with this index satisfies `condition`, and returns it.

@@ -103,7 +103,11 @@ async fn tenant_is_created_suspended_and_erased() -> Result<()> {
 
     assert_eq!(run(&host, "tenant delete acme --yes --no-wait")?["state"], "deleting");
     assert_eq!(script(&host, "acme", json!([])).await?, 404);
-    assert!(!String::from_utf8_lossy(&http::get(host.deployment.host.admin, "/metrics").await?.body).contains("acme"));
+    // Only the bounded series of the worst lanes may name a tenant that was created at runtime.
+    let metrics = http::get(host.deployment.host.admin, "/metrics").await?.body;
+    for line in String::from_utf8_lossy(&metrics).lines().filter(|line| line.contains("acme")) {
+        assert!(line.starts_with("forebay_timeline_lane_"), "{line}");
+    }
     host.kill().await?;
     host.restart().await?;
     wait::until(

@@ -118,24 +118,38 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
             None => diagnosis,
         });
     }
-    // This host does not own the shard, so only its ownership in the store is available.
+    diagnose_remote(deps, message).await
+}
+
+/// Diagnoses a message in a shard of another host, from what that host says in its heartbeat.
+async fn diagnose_remote(deps: &AdminDeps, message: &StoredMessage) -> Result<Diagnosis, ApiError> {
+    let &StoredMessage { ref entry, shard, .. } = message;
     let row = deps.store.shards().list().await?.into_iter().find(|row| row.shard == shard);
-    let owner = row.and_then(|row| row.owner);
-    Ok(match owner {
-        Some(owner) => Diagnosis {
-            reason: None,
-            explanation: format!(
-                "Shard {} is owned by another host, {owner}. Only the owner can diagnose the message.",
-                shard.0
-            ),
-            advice: Some("Repeat the request on that host by passing its admin address with --admin.".to_owned()),
-        },
-        None => Diagnosis {
+    let Some(owner) = row.and_then(|row| row.owner) else {
+        return Ok(Diagnosis {
             reason: Some(BlockReason::Recovering),
             explanation: "The shard has no owner.".to_owned(),
             advice: Some("See forebay status shards".to_owned()),
+        });
+    };
+    let mut reasons = Vec::from_iter((entry.eligible_at > deps.env.now()).then_some(BlockReason::RetryBackoff));
+    for lane in deps.store.shards().blocked_lanes(owner).await? {
+        // A host that lacks a destination lacks it for every tenant and shard, and its report may not name them all.
+        let applies = lane.reason == BlockReason::Capability || (lane.shard == shard && lane.tenant == entry.tenant);
+        if applies && lane.destination == entry.destination {
+            reasons.push(lane.reason);
+        }
+    }
+    let diagnosis = match reasons.into_iter().min() {
+        Some(reason) => diagnose_blocked(reason, entry),
+        None => Diagnosis {
+            reason: None,
+            explanation: "It has reported no reason for this lane to wait.".to_owned(),
+            advice: Some("Repeat the request on that host by passing its admin address with --admin.".to_owned()),
         },
-    })
+    };
+    let explanation = format!("Shard {} is owned by another host, {owner}. {}", shard.0, diagnosis.explanation);
+    Ok(Diagnosis { explanation, ..diagnosis })
 }
 
 /// Diagnoses a hold on all work, on the tenant or on its timers.
@@ -263,8 +277,8 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
             ),
         ),
         BlockReason::ClockUntrusted => (
-            "The clock is not trusted, so publishing is suspended to avoid early delivery.".to_owned(),
-            "Check time synchronization on this machine and on the database server.".to_owned(),
+            "The clock is not trusted, so the message may not be due yet, or may have expired.".to_owned(),
+            "Check time synchronization on this machine and on the database server, and see forebay clock".to_owned(),
         ),
         BlockReason::Recovering if entry.seq == UNSEQUENCED => (
             "The message is in the outbox, and the shard's owner has not moved it to the feed yet.".to_owned(),
@@ -276,7 +290,8 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
         ),
         BlockReason::Capability => (
             format!(
-                "This host has no usable destination `{destination}`: it was never set, was removed, or is misconfigured."
+                "The shard's host has no usable destination `{destination}`: it was never set, was removed, or is \
+                 misconfigured."
             ),
             format!(
                 "See forebay destination show {destination}. To set it for every host: forebay destination set \
@@ -292,7 +307,8 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
             format!("To retry now: forebay message reschedule {} --in 0s", entry.id),
         ),
         BlockReason::Throttled => {
-            ("The destination is throttling requests, or its rate limit has been reached.".to_owned(), show_lane)
+            ("The destination is throttling requests, its rate limit has been reached, or its transfers fill the object \
+             store.".to_owned(), show_lane)
         }
         BlockReason::LaneFull => (
             "The lane has reached its in-flight limit.".to_owned(),

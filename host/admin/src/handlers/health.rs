@@ -7,6 +7,8 @@ use axum::Json;
 use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use forebay_api::{self as api, QueueReason};
+use forebay_core::clock::ClockName;
+use futures_util::future::try_join;
 use http::{StatusCode, header};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
@@ -27,6 +29,8 @@ const MESSAGES: &str = "forebay_messages";
 const QUEUED_RUNS: &str = "forebay_queued_runs";
 const REQUESTS: &str = "forebay_requests";
 const OLDEST_UNCERTAIN: &str = "forebay_oldest_uncertain_seconds";
+const OLDEST_RETRY: &str = "forebay_oldest_retry_seconds";
+const CLOCK_STEP: &str = "forebay_clock_step_seconds";
 const REWIND_SINCE: &str = "forebay_rewind_since_timestamp_seconds";
 const REWIND_UNTIL: &str = "forebay_rewind_until_timestamp_seconds";
 const HELD: &str = "forebay_held";
@@ -41,8 +45,10 @@ pub(crate) fn describe() {
     describe_gauge!(
         OLDEST_UNCERTAIN,
         metrics::Unit::Seconds,
-        "Age of the oldest uncertain message awaiting manual resolution, or 0 if there is none"
+        "Age of the oldest attempt with an unknown outcome whose message has not ended, or 0"
     );
+    describe_gauge!(OLDEST_RETRY, "Age of the oldest failed attempt whose message has not ended, or 0");
+    describe_gauge!(CLOCK_STEP, "The step of a clock that this host has not accepted, or 0");
     describe_gauge!(REWIND_SINCE, "Start of what unacknowledged rewinds may have lost, or 0 if there are none");
     describe_gauge!(REWIND_UNTIL, "End of what unacknowledged rewinds may have lost, or 0 if there are none");
     describe_gauge!(HELD, "1 while delivery and flows are held on all hosts");
@@ -91,10 +97,12 @@ async fn metrics(State(deps): Deps) -> Response {
         Ok(Ok(stats)) => record_stats(&stats),
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
-    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.queries().oldest_uncertain()).await {
-        Ok(Ok(since)) => {
-            let age = since.map_or(Duration::ZERO, |since| deps.env.now().since(since));
-            gauge!(OLDEST_UNCERTAIN).set(age.as_secs_f64());
+    let oldest = try_join(deps.store.queries().oldest_uncertain(), deps.store.queries().oldest_failing());
+    match tokio::time::timeout(PROBE_TIMEOUT, oldest).await {
+        Ok(Ok((uncertain, failing))) => {
+            for (name, since) in [(OLDEST_UNCERTAIN, uncertain), (OLDEST_RETRY, failing)] {
+                gauge!(name).set(since.map_or(Duration::ZERO, |since| deps.env.now().since(since)));
+            }
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
@@ -107,7 +115,16 @@ async fn metrics(State(deps): Deps) -> Response {
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
-    ([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], deps.metrics.render()).into_response()
+    let steps = deps.env.guard.pending();
+    for clock in ClockName::ALL {
+        let step_ms = steps.iter().find(|step| step.clock == clock).map_or(0, |step| step.step_ms);
+        gauge!(CLOCK_STEP, "clock" => clock.as_str()).set(step_ms as f64 / 1e3);
+    }
+    let mut text = deps.metrics.render();
+    if let Ok(services) = deps.services() {
+        text += &services.timeline.render_lane_metrics();
+    }
+    ([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response()
 }
 
 fn record_stats(stats: &api::Stats) {

@@ -66,9 +66,7 @@ async fn list(State(deps): Deps, Query(options): Query<ListOptions>) -> Reply<ap
     });
     let items = shards.collect();
     let gaps = match options.gap_hours.map(|hours| deps.env.now() - Duration::from_hours(hours.into())) {
-        Some(since) => {
-            Some(api::ServiceGaps { items: deps.store.shards().service_windows(since, GAPS_LISTED_MAX).await? })
-        }
+        Some(since) => Some(deps.services()?.timeline.service_gaps(since, GAPS_LISTED_MAX).await?),
         None => None,
     };
     Ok(Json(api::Shards { items, gaps }))

@@ -313,7 +313,7 @@ fn accounts_on(route: Route, body: &str) -> Vec<(String, bool)> {
         query: String::new(),
         body: body.to_owned().into(),
         secrets: Arc::new([]),
-        now: NOW,
+        time: NOW.into(),
         entropy: Default::default(),
     };
     let groups = submission.to_accounts(submission.entry.route.app.as_ref().unwrap());

@@ -29,6 +29,12 @@ impl Timestamp {
         self.0
     }
 
+    /// Returns the time that is `millis` later, or earlier if that is negative.
+    #[must_use]
+    pub const fn shifted(self, millis: i64) -> Self {
+        Self(self.0.saturating_add(millis))
+    }
+
     /// Returns the time elapsed since `earlier`, saturating at zero.
     pub fn since(self, earlier: Timestamp) -> Duration {
         Duration::from_millis(u64::try_from(self.0.saturating_sub(earlier.0)).unwrap_or(0))

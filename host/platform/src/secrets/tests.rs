@@ -18,7 +18,7 @@ impl Fixture {
     fn new() -> Self {
         let directory = TempDir::new().unwrap();
         let clock = Arc::new(ManualClock::at(Timestamp::from_millis(0)));
-        let env = Env { clock: clock.clone(), entropy: Arc::new(SeededEntropy::new(1)) };
+        let env = Env::new(clock.clone(), Arc::new(SeededEntropy::new(1)));
         let secrets = Secrets::open(directory.path(), env).unwrap();
         Self { directory, clock, secrets }
     }

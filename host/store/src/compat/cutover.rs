@@ -8,7 +8,7 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::Env;
-use forebay_sql::{Connection, Engine, Query, SqlError, Sum, columns, database_now, query, row_struct};
+use forebay_sql::{Connection, Engine, Query, SqlError, Sum, columns, query, row_struct};
 
 use super::backfill::{self, BATCH_EVENTS, BATCHES_MAX};
 use crate::StoreError;
@@ -125,7 +125,7 @@ impl Cutovers<'_> {
     pub async fn status(self, pack: &PackName, now: Timestamp) -> Result<Cutover, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now);
+        let now = self.store.time(&mut connection, now).await?.lease;
         Ok(status(&mut connection, pack, query!(EVENTS, pack), now).await?)
     }
 
@@ -186,7 +186,7 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
     match step {
         CutoverStep::Start | CutoverStep::Finish => {
             let events = query!(OPEN_EVENTS, pack = &pack);
-            let now = tx.time(env.now());
+            let now = tx.time(env.now()).lease;
             let blockers = status(&mut tx.connection, &pack, events, now).await?.blockers;
             if !blockers.is_empty() {
                 return Ok(Progress::Refused(blockers.join("; ")));

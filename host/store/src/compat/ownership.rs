@@ -74,7 +74,7 @@ impl Verdicts {
         let locked: HashMap<i64, LegacyExecution> =
             HashMap::from_iter(results.read_with(locked, columns!(ordinal, execution))?);
         let leases: HashMap<i64, u64> = HashMap::from_iter(results.read_with(leases, columns!(ordinal, lease_ms))?);
-        let now = tx.time(now);
+        let now = tx.time(now).lease;
         let decide = |(item, epoch): (i64, u32)| {
             let event = locked.get(&event_of(item)).copied();
             let verdict = match (event, leases.get(&event_of(item))) {
@@ -154,7 +154,7 @@ pub(crate) async fn arbitrate(
     for (row, _) in &postponed {
         tx.count_work_item(&row.scope, Some(row.state), WorkState::Delayed);
     }
-    let due_at = tx.time(now) + RECHECK_DELAY;
+    let due_at = tx.time(now).now + RECHECK_DELAY;
     tx.connection.buffer_exact(postponed.into_iter().map(|(row, note)| {
         query!(POSTPONE, ordinal = row.ordinal, state = row.state, epoch = row.epoch, due_at, note)
     }));

@@ -83,7 +83,7 @@ async fn acquire(
 ) -> Result<Option<SchedulerLease>, SqlError> {
     tx.connection.buffer(query!(CREATE, pack = &pack, owner));
     let fence: u64 = tx.connection.query_one(query!(LOCK, pack = &pack)).await?;
-    let now = tx.time(now);
+    let now = tx.time(now).lease;
     if tx.connection.modify(query!(ACQUIRE, pack = &pack, owner, now, until = now + duration)).await? == 0 {
         return Ok(None);
     }
@@ -97,7 +97,7 @@ async fn touch(
     now: Timestamp,
 ) -> Result<bool, SqlError> {
     tx.connection.query(query!(LOCK, pack = &pack)).await?;
-    let now = tx.time(now);
+    let now = tx.time(now).lease;
     let until = duration.map(|duration| now + duration);
     Ok(tx.connection.modify(query!(TOUCH, pack = &pack, owner, fence, now, until)).await? == 1)
 }

@@ -14,7 +14,7 @@ use forebay_core::model::header::Header;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{Query, SqlError, columns, database_now, from_row, query};
+use forebay_sql::{Query, SqlError, columns, from_row, query};
 
 use super::guard::{self, SchemaStage};
 use crate::StoreError;
@@ -100,7 +100,7 @@ impl Cutovers<'_> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let stage = SchemaStage::detect(&mut connection).await?;
-        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now);
+        let now = self.store.time(&mut connection, now).await?.lease;
         let mut select = query!(UNFINISHED, pack).then(stage.guard());
         if stage != SchemaStage::NoWorkItems {
             // The guard already implies this. Stating it lets the planner use an index that is in arrival order.
@@ -185,12 +185,12 @@ impl Claimer {
         guards: Query,
     ) -> Result<Option<u32>, SqlError> {
         let Some(attempts) = tx.connection.query_optional(query!(TRY_LOCK, ordinal)).await? else { return Ok(None) };
-        let check = query!(MATCHES, ordinal, pack).then(guard::is_due(tx.time(self.now))).then(guards);
+        let check = query!(MATCHES, ordinal, pack).then(guard::is_due(tx.time(self.now).lease)).then(guards);
         Ok(tx.connection.query_optional::<bool, _>(check).await?.map(|_| attempts))
     }
 
     async fn lease(&self, tx: &mut Transaction<'_>, ordinal: i64, attempts: u32) -> Result<ClaimedEvent, SqlError> {
-        let now = tx.time(self.now);
+        let now = tx.time(self.now).lease;
         tx.connection.buffer_exact(query!(LEASE, ordinal, attempts, worker = self.worker.as_str(), now));
         tx.connection.query_one(query!(CLAIMED, ordinal)).await
     }
@@ -203,7 +203,7 @@ impl Claimer {
     ) -> Result<Option<LegacyClaim>, SqlError> {
         let ordinal: Option<i64> = tx.connection.query_optional(query!(ORDINAL, id)).await?;
         let Some(ordinal) = ordinal else { return Ok(None) };
-        let now = tx.time(self.now);
+        let now = tx.time(self.now).lease;
         let (status, error, retry_at) = match action {
             LegacyAction::Heartbeat => (LegacyStatus::Processing, None, now),
             LegacyAction::Release => (LegacyStatus::Pending, None, now),

@@ -21,7 +21,7 @@ use forebay_core::model::step::StepKind;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
-use forebay_sql::{ReadBatch, SqlError, columns, database_now, query, row_struct};
+use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
 
 use super::journal::FinishedStep;
 use crate::StoreError;
@@ -99,7 +99,7 @@ impl Journals<'_> {
             return Ok(None);
         };
         let mut pooled = self.store.read_connection().await?;
-        let delay = wake_at.since(database_now(&mut pooled.connection(), self.store.lease_clock).await?.unwrap_or(now));
+        let delay = wake_at.since(self.store.time(&mut pooled.connection(), now).await?.now);
         drop(pooled);
         if delay.is_zero() {
             self.store.write_rows("wake_runs", WAKE_PAGE_RUNS, move |tx| Box::pin(wake_due(tx, now))).await?;
@@ -114,7 +114,7 @@ impl Journals<'_> {
 }
 
 async fn wake_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
-    let due = query!(LOCK_DUE, now = tx.time(now), limit = WAKE_PAGE_RUNS);
+    let due = query!(LOCK_DUE, now = tx.time(now).now, limit = WAKE_PAGE_RUNS);
     let due: Vec<WorkItemId> = tx.connection.query_all(due).await?;
     tx.connection.buffer(due.iter().map(|&id| query!(CLEAR_WAKE, id)));
     let runs = OpenSteps::lock_with(tx, due.iter().copied().collect(), Vec::new()).await?;

@@ -66,11 +66,13 @@ pub(crate) async fn emit(
         // delivery.
         let mut queued_at = None;
         if let Some(delay) = emitted.message.due_after {
-            emitted.message.due_at = tx.time(emitted.now) + delay;
+            let time = tx.time(emitted.now);
+            // Without a delay, the message is due whichever time is right (TL-14).
+            emitted.message.due_at = if delay.is_zero() { time.earliest } else { time.now + delay };
             // The delay of a request is the backoff of its retry, which the watchdog may shorten. A sleep is the flow's own
             // choice, and must never end early (SLP-1).
             let is_backoff = emitted.message.step.as_ref().is_some_and(|step| !step.tag.is_timer);
-            queued_at = (delay.is_zero() || is_backoff).then(|| tx.time(emitted.now));
+            queued_at = (delay.is_zero() || is_backoff).then_some(time.now);
         }
         let shard = match emitted.admitted_in {
             Some(shard) => shard,

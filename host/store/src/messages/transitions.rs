@@ -40,6 +40,7 @@ use super::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
     actions,
 };
+use crate::StoreTime;
 use crate::flows::journal::FinishedStep;
 use crate::flows::resume::{self, EndedTimer};
 use crate::sharding::{Partitions, ShardId};
@@ -59,7 +60,7 @@ const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
         CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id,
-        logged_attempts, queued_at, tenant, destination, event_id IS NULL AS is_sent,
+        logged_attempts, queued_at, failing_since, uncertain_since, tenant, destination, event_id IS NULL AS is_sent,
         CASE WHEN step IS NOT NULL THEN (
             SELECT own.is_aborted FROM step AS own
             WHERE own.work_item_id = message.work_item_id AND own.number = (message.step >> 3))
@@ -71,7 +72,8 @@ const UPDATE: &str = "
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
-        success_response = :response, queued_at = :queued_at
+        success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
+        uncertain_since = :uncertain_since
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
@@ -81,7 +83,8 @@ const RESEQUENCE: &str = "
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
-        success_response = :response, queued_at = :queued_at, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
+        success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
+        uncertain_since = :uncertain_since, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
         generation = :generation, due_at = :due_at, shard = :shard
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
@@ -106,6 +109,9 @@ struct Entry {
     logged_before: u32,
     /// The time from which a host computed the present wait, unless the sender chose it (TL-12).
     queued_at: Option<Timestamp>,
+    /// The start of the first attempt that failed, and of the first whose outcome is unknown.
+    failing_since: Option<Timestamp>,
+    uncertain_since: Option<Timestamp>,
     /// The attempt that succeeded in this transaction. Never loaded, because such a row does not change again.
     success: Option<AttemptTrace>,
     /// Position in an ordered lane. Negative until the generation is sequenced.
@@ -229,6 +235,8 @@ impl FromRow<Self> for Entry {
             logged_attempts: row.get("logged_attempts")?,
             logged_before: row.get("logged_attempts")?,
             queued_at: row.get("queued_at")?,
+            failing_since: row.get("failing_since")?,
+            uncertain_since: row.get("uncertain_since")?,
             success: None,
             lane_seq: row.get("lane_seq")?,
             action_generation: row.get("action_generation")?,
@@ -249,6 +257,10 @@ impl FromRow<Self> for Entry {
 macro_rules! update {
     ($sql:ident, $entry:ident $(, $name:ident = $value:expr)*) => {{
         let (duration_ms, response) = $entry.success.map(|trace| (trace.duration_ms, trace.response)).unzip();
+        // The indexes on these two must hold only unfinished messages.
+        let is_finished = $entry.lifecycle.state.is_terminal();
+        let [failing_since, uncertain_since] =
+            if is_finished { [None; 2] } else { [$entry.failing_since, $entry.uncertain_since] };
         query!(
             $sql,
             ordinal = $entry.ordinal,
@@ -266,6 +278,8 @@ macro_rules! update {
             failed_attempts = $entry.failed_attempts,
             logged_attempts = $entry.logged_attempts,
             queued_at = $entry.queued_at,
+            failing_since,
+            uncertain_since,
             duration_ms,
             response,
             $($name = $value,)*
@@ -283,7 +297,7 @@ pub(crate) struct MessageSet<'s> {
     shard_count: u16,
     shards: &'s mut ShardSet,
     /// The database's time, if leases use its clock.
-    database_now: Option<Timestamp>,
+    database_time: Option<StoreTime>,
     /// Whether other hosts may own shards.
     is_shared: bool,
 }
@@ -329,14 +343,14 @@ impl<'s> MessageSet<'s> {
             partitions: tx.partitions.clone(),
             shard_count: tx.context.shard_count,
             shards,
-            database_now: tx.connection.time(),
+            database_time: tx.database_time(),
             is_shared,
         }
     }
 
     /// Returns the time for due and expiry decisions: the database's if available, else the caller's.
     pub(super) fn time(&self, now: Timestamp) -> Timestamp {
-        self.database_now.unwrap_or(now)
+        self.database_time.map_or(now, |time| time.now)
     }
 
     /// Returns the message if it belongs to the lease's shard and the lease has not been lost.
@@ -347,7 +361,7 @@ impl<'s> MessageSet<'s> {
 
     /// Returns `true` if `lease` allows Publish Admission. The transaction then commits only if it is still current.
     pub(crate) fn can_admit(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
-        let shared_now = self.is_shared.then(|| self.time(now));
+        let shared_now = self.is_shared.then(|| self.database_time.map_or(now, |time| time.lease));
         self.shards.fence(lease).is_some_and(|shard| shard.can_admit(lease, shared_now))
     }
 
@@ -374,7 +388,7 @@ impl<'s> MessageSet<'s> {
         let OwnerRequest { lease, items, now } = request;
         let can_admit = self.can_admit(&lease, now);
         let refusal = if self.shards.fence(&lease).is_some() { Admission::LeaseExpired } else { Admission::Fenced };
-        let database_now = self.database_now;
+        let database_now = self.database_time.map(|time| time.earliest);
         let partitions = self.partitions.clone();
         let shard_count = self.shard_count;
         let admit = |item: AdmissionRequest| {
@@ -429,6 +443,11 @@ impl<'s> MessageSet<'s> {
                 entry.step_outcome = outcome.step_outcome.map(|step| (step, sent_at, outcome.ended_at));
             } else {
                 entry.failed_attempts += 1;
+                let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
+                entry.failing_since.get_or_insert(started_at);
+                if uncertain || entry.lifecycle.state == MessageState::Uncertain {
+                    entry.uncertain_since.get_or_insert(started_at);
+                }
                 // The log can be a hundred times as large as its message (QUO-4).
                 if entry.logged_attempts > 0 && tenants.level(&entry.tenant) >= QuotaLevel::Overrun {
                     return true;
@@ -437,7 +456,6 @@ impl<'s> MessageSet<'s> {
                 let index = entry.logged_attempts;
                 let number = entry.failed_attempts;
                 entry.logged_attempts += 1;
-                let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
                 self.failures.push(FailedAttempt { ordinal, index, number, started_at, status, error, trace });
             }
             true

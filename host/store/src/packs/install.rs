@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A generation is only inserted once its whole component is stored, which the inserting transaction verifies.
 //! - Activations of one pack are serialized by its row. Materialization does not lock that row, so a webhook can still
-//!   commit on the previous generation. This is the contract's deviation from MAT-2.
+//!   commit on the previous generation. See MAT-2.
 
 use std::time::Duration;
 

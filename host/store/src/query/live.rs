@@ -7,11 +7,11 @@
 use forebay_api::{self as api};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{Connection, Query, SqlError, database_now, query};
+use forebay_sql::{Connection, Query, SqlError, query};
 
 use super::stats::{ExactStats, Precision};
 use crate::handles::Queries;
-use crate::{StoreError, compat};
+use crate::{StoreError, StoreTime, compat};
 
 /// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
 ///
@@ -20,8 +20,8 @@ const EXACT: &str = "
     SELECT 'work_items' AS kind, state, conclusion AS variant, claimable, count(*) AS total FROM (
         SELECT state, conclusion, CASE
             WHEN state IN ({waiting}, {blocked}, {done}, {dead}) THEN 0
-            WHEN state = {delayed} AND sort_key > :now THEN 0
-            WHEN state = {processing} AND sort_key >= :now THEN 0
+            WHEN state = {delayed} AND sort_key > :due_by THEN 0
+            WHEN state = {processing} AND sort_key >= :lease THEN 0
             WHEN projection_key IS NOT NULL AND projection_active_key IS NULL THEN 0
             WHEN EXISTS (
                 SELECT 1 FROM lane
@@ -101,8 +101,8 @@ impl Queries<'_> {
     ) -> Result<ExactStats, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now);
-        Ok(read(&mut connection, pack, precision, now).await?)
+        let time = self.store.time(&mut connection, now).await?;
+        Ok(read(&mut connection, pack, precision, time).await?)
     }
 }
 
@@ -110,16 +110,16 @@ pub(crate) async fn read(
     connection: &mut Connection<'_>,
     pack: Option<&PackName>,
     precision: Precision,
-    now: Timestamp,
+    StoreTime { now: due_by, lease, .. }: StoreTime,
 ) -> Result<ExactStats, SqlError> {
     let query = match precision {
-        Precision::Exact => query!(EXACT, pack, now),
+        Precision::Exact => query!(EXACT, pack, due_by, lease),
         Precision::Cheap => {
             let count = |label: Query, condition: Query| {
                 label.then(query!(CHEAP_RANGE, pack)).then(condition).then(query!("LIMIT 10000) AS capped"))
             };
-            let due = query!("AND scope.state = {delayed} AND work_item.sort_key <= :now", now);
-            let stale = query!("AND scope.state = {processing} AND work_item.sort_key < :now", now);
+            let due = query!("AND scope.state = {delayed} AND work_item.sort_key <= :due_by", due_by);
+            let stale = query!("AND scope.state = {processing} AND work_item.sort_key < :lease", lease);
             let held = query!("AND scope.state = {delayed} AND work_item.sort_key >= {held_from}");
             query!(CHEAP, pack)
                 .then(count(query!("UNION ALL SELECT 'claimable', {delayed},"), due))
@@ -127,7 +127,7 @@ pub(crate) async fn read(
                 .then(count(query!("UNION ALL SELECT 'held', {delayed},"), held))
         }
     };
-    compat::stats::read(connection, query, pack, precision, now).await
+    compat::stats::read(connection, query, pack, precision, lease).await
 }
 
 impl From<ExactStats> for api::Stats {

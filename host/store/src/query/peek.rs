@@ -6,12 +6,12 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
-use forebay_sql::{Row, SqlError, Sum, columns, database_now, query};
+use forebay_sql::{Row, SqlError, Sum, columns, query};
 
-use crate::StoreError;
 use crate::handles::Queries;
 use crate::work::claim::lease_expired;
 use crate::work::holds::is_held;
+use crate::{StoreError, StoreTime};
 
 /// Maximum number of rows returned by a peek.
 pub const PEEK_ROWS_MAX: u32 = 1_000;
@@ -61,7 +61,7 @@ impl Queries<'_> {
     pub async fn peek(self, request: &PeekRequest) -> Result<Queue, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(request.now);
+        let time = self.store.time(&mut connection, request.now).await?;
         let limit = request.rows_max.min(PEEK_ROWS_MAX);
         let pack = &request.pack;
         let scopes = connection.query(query!(SCOPES, pack)).await?;
@@ -72,7 +72,7 @@ impl Queries<'_> {
             for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
                 let ranges = QueueClass::ALL
                     .map(|queue_class| query!(RANGE, pack, work_type, generation, state, queue_class, limit));
-                items.extend(connection.query(ranges).await?.all(|row| decode(row, &request.loaded, now))?);
+                items.extend(connection.query(ranges).await?.all(|row| decode(row, &request.loaded, time))?);
             }
         }
         let counts = request.work_types.iter().map(|&work_type| query!(BLOCKED, pack, work_type));
@@ -94,7 +94,7 @@ enum Tier {
 }
 
 /// Decodes an item, and a key that sorts it into claim order.
-fn decode(row: &Row, loaded: &[GenerationNumber], now: Timestamp) -> Result<(impl Ord + use<>, QueuedRun), SqlError> {
+fn decode(row: &Row, loaded: &[GenerationNumber], time: StoreTime) -> Result<(impl Ord + use<>, QueuedRun), SqlError> {
     let generation = row.get("generation")?;
     let claimable = |reason: &str| {
         if loaded.contains(&generation) {
@@ -109,7 +109,7 @@ fn decode(row: &Row, loaded: &[GenerationNumber], now: Timestamp) -> Result<(imp
     // A due row sorts by lane ordinal, as if it had never been delayed.
     let by_lane = (Tier::Due, Some(row.get::<TenantName>("tenant")?), row.get("lane_ordinal")?);
     let (status, position, at, explanation) = match row.get("state")? {
-        WorkState::Processing if lease_expired(at.as_millis(), now.as_millis()) => {
+        WorkState::Processing if lease_expired(at.as_millis(), time.lease.as_millis()) => {
             (RunStatus::Running, by_time(Tier::Stale), Some(at), claimable("lease expired"))
         }
         WorkState::Processing => {
@@ -119,7 +119,9 @@ fn decode(row: &Row, loaded: &[GenerationNumber], now: Timestamp) -> Result<(imp
             let reason = "all work is on hold, or the tenant is disabled or far over its quota";
             (RunStatus::Queued, by_time(Tier::Held), None, reason.to_owned())
         }
-        WorkState::Delayed if at <= now => (RunStatus::Retrying, by_lane, Some(at), claimable("retry delay elapsed")),
+        WorkState::Delayed if at <= time.now => {
+            (RunStatus::Retrying, by_lane, Some(at), claimable("retry delay elapsed"))
+        }
         WorkState::Delayed => {
             (RunStatus::Retrying, by_time(Tier::Delayed), Some(at), "last attempt failed; waiting to retry".to_owned())
         }

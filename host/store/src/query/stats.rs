@@ -58,12 +58,8 @@ const COUNTERS: &str = "
     UNION ALL
     SELECT 1, state, kind, sum(count) FROM message_counter GROUP BY state, kind";
 
-/// Written per engine, so that each can use an index that covers uncertain messages.
-const OLDEST_UNCERTAIN: &str =
-    "SELECT min(admitted_at) FROM message WHERE state IN ({message_needs_attention}) AND state = {message_uncertain}";
-const OLDEST_UNCERTAIN_MYSQL: &str = "
-    SELECT min(message.admitted_at)
-    FROM shard {join} message ON message.shard = shard.id AND message.state = {message_uncertain}";
+const OLDEST_UNCERTAIN: &str = "SELECT (SELECT {min}(uncertain_since) FROM message WHERE uncertain_since IS NOT NULL)";
+const OLDEST_FAILING: &str = "SELECT (SELECT {min}(failing_since) FROM message WHERE failing_since IS NOT NULL)";
 
 impl Default for Stats {
     /// Returns statistics with a zero count for every state.
@@ -153,11 +149,14 @@ impl Queries<'_> {
         Ok(stats)
     }
 
-    /// Returns the admission time of the oldest uncertain attempt.
+    /// Returns the start of the oldest attempt with an unknown outcome whose message is still held or retried.
     pub async fn oldest_uncertain(self) -> Result<Option<Timestamp>, StoreError> {
-        let query =
-            self.store.read_pool.engine().unless_mysql(query!(OLDEST_UNCERTAIN), query!(OLDEST_UNCERTAIN_MYSQL));
-        self.store.query_one(query).await
+        self.store.query_one(query!(OLDEST_UNCERTAIN)).await
+    }
+
+    /// Returns the start of the oldest failed attempt whose message has not ended.
+    pub async fn oldest_failing(self) -> Result<Option<Timestamp>, StoreError> {
+        self.store.query_one(query!(OLDEST_FAILING)).await
     }
 }
 

@@ -25,7 +25,7 @@ use forebay_core::model::record::RecordId;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_sql::{Connection, Lock, SqlError, columns, database_now, from_row, query, row_struct};
+use forebay_sql::{Connection, Lock, SqlError, columns, from_row, query, row_struct};
 
 use super::{events, messages};
 use crate::flows::records;
@@ -221,7 +221,7 @@ impl Retention<'_> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let rows = connection.query_all(query!(MESSAGES, before, limit = SCAN_ROWS)).await?;
-        Ok((rows, database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now)))
+        Ok((rows, self.store.time(&mut connection, now).await?.now))
     }
 
     /// Cancels live messages. A tenant's name can be reused once it is erased, so this first confirms that the deletion

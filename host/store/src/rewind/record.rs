@@ -140,7 +140,7 @@ impl Record {
 
         let identity: [u8; 16] = tx.connection.query_one(query!(IDENTITY)).await?;
         let key = IncidentKey::new(IncidentKind::Rewind, "", data_encoding::HEXLOWER.encode(&identity));
-        tx.incidents.count_without_example(key, tx.time(self.host_now));
+        tx.incidents.count_without_example(key, tx.time(self.host_now).now);
         tx.connection.buffer(query!(SET_COUNT, number));
         self.save(tx).await
     }

@@ -132,7 +132,7 @@ pub(super) fn abort(tx: &mut Transaction<'_>, steps: Vec<StepKey>) {
 }
 
 async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, SqlError> {
-    let due = query!(LOCK_DUE, now = tx.time(now), limit = PAGE_RUNS);
+    let due = query!(LOCK_DUE, now = tx.time(now).now, limit = PAGE_RUNS);
     let due: Vec<WindDown> = tx.connection.query_all(due).await?;
     tx.connection.buffer(due.iter().map(|&WindDown { run, cause, end_step, .. }| query!(DELETE, run, cause, end_step)));
     tx.effects.wind_downs.extend(&due);

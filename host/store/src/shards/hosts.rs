@@ -1,22 +1,30 @@
 //! Heartbeats: the one periodic write of a host.
 //!
 //! A heartbeat renews the host's shard leases, keeps it in the list of live hosts and returns that list. On a server it
-//! is also the store's beat (see `rewind` and `activity`).
+//! is also the store's beat (see `rewind` and `activity`). It tells the other hosts what only this one knows: whether it
+//! trusts the database's clock, and why its lanes wait.
 //!
 //! Membership is not a lease. At worst, a host with an outdated view tries to acquire an owned shard and is rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::clock::{ClockName, Reading, WallTime};
+use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::HostId;
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_platform::env::Env;
 use forebay_sql::witness::LiveWitness;
-use forebay_sql::{SqlError, columns, query};
+use forebay_sql::{Connection, LeaseClock, SqlError, database_now, query, row_struct};
+use serde::{Deserialize, Serialize};
 
 use super::{ShardLease, ShardRequest, ShardSet, layout, withdrawals};
-use crate::ShardId;
+use crate::handles::Shards;
 use crate::rewind::{self, Beat};
-use crate::transaction::{Results, Transaction};
+use crate::transaction::{Results, Transaction, TxClock};
+use crate::{ShardId, StoreError, StoreTime};
 
 /// Maximum number of hosts in a [`Membership`].
 pub const HOSTS_MAX: u32 = 1_024;
@@ -28,6 +36,8 @@ pub struct Membership {
     pub live: Vec<HostId>,
     /// Time until the first of the other hosts' heartbeats expires.
     pub next_expiry: Option<Duration>,
+    /// Whether a step of the database's clock is pending.
+    pub has_clock_step: bool,
     /// Shards that a host has withdrawn from.
     pub withdrawn: Vec<(ShardId, HostId)>,
     /// For each of [`Heartbeat::leases`], the extended lease, or `None` if it has been lost.
@@ -43,19 +53,86 @@ pub struct Heartbeat {
     pub leases: Vec<ShardLease>,
     /// Their new duration.
     pub lease_duration: Duration,
+    /// The lanes of the host that have waited longest, at most [`BlockedLane::REPORTED_MAX`].
+    pub blocked: Vec<BlockedLane>,
     /// The caller's time.
     pub now: Timestamp,
 }
 
-const UPSERT: &str = "
-    INSERT INTO host (id, live_until) VALUES {batch} ON CONFLICT (id) DO UPDATE SET live_until = excluded.live_until";
+/// Why the due messages of one tenant and destination wait in a shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedLane {
+    /// The shard.
+    pub shard: ShardId,
+    /// The tenant.
+    pub tenant: TenantName,
+    /// The destination.
+    pub destination: DestinationName,
+    /// The reason.
+    pub reason: BlockReason,
+}
 
-const SELECT_ALL: &str = "SELECT id, live_until FROM host ORDER BY id LIMIT :limit";
+impl BlockedLane {
+    /// Maximum number of them in a heartbeat.
+    pub const REPORTED_MAX: usize = 32;
+}
+
+row_struct! {
+    struct HostRow {
+        id: HostId,
+        live_until: Timestamp,
+        clock_step_ms: i64,
+    }
+}
+
+const UPSERT: &str = "
+    INSERT INTO host (id, live_until, clock_step_ms, blocked_lanes) VALUES {batch}
+    ON CONFLICT (id) DO UPDATE
+    SET live_until = excluded.live_until, clock_step_ms = excluded.clock_step_ms, blocked_lanes = excluded.blocked_lanes";
+
+const SELECT_ALL: &str = "SELECT id, live_until, clock_step_ms FROM host ORDER BY id LIMIT :limit";
+
+const BLOCKED_LANES: &str = "SELECT blocked_lanes FROM host WHERE id = :id AND blocked_lanes IS NOT NULL";
 
 const DELETE: &str = "DELETE FROM host WHERE id = :id";
 
 /// Number of heartbeat durations after which a dead host's row is deleted.
 const PRUNE_AFTER_PERIODS: u32 = 10;
+
+impl Shards<'_> {
+    /// Returns the blocked lanes that a host has named in its latest heartbeat.
+    pub async fn blocked_lanes(self, id: HostId) -> Result<Vec<BlockedLane>, StoreError> {
+        let json: Option<String> = self.store.query_optional(query!(BLOCKED_LANES, id)).await?;
+        // A newer release may give reasons that this one does not know.
+        Ok(json.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
+    }
+}
+
+/// Makes a starting host doubt the database's clock if the latest heartbeats show that it has just stepped (TL-14).
+pub(crate) async fn inherit_clock_step(
+    connection: &mut Connection<'_>,
+    lease_clock: LeaseClock,
+    env: &Env,
+) -> Result<(), SqlError> {
+    let before = env.clock.monotonic();
+    let Some(shown) = database_now(connection, lease_clock).await? else { return Ok(()) };
+    let reading = Reading { shown, before, after: env.clock.monotonic() };
+    let own = WallTime { trusted: env.now(), shown };
+    let hosts: Vec<HostRow> = connection.query_all(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
+    let latest_near = |now: Timestamp| {
+        let near = now - CLOCK_TOLERANCE..=now + CLOCK_TOLERANCE;
+        hosts.iter().filter(|host| near.contains(&host.live_until)).max_by_key(|host| host.live_until)
+    };
+    let is_far_off = own.latest().since(own.earliest()) > 2 * CLOCK_TOLERANCE;
+    let step_ms = match latest_near(shown) {
+        Some(host) => host.clock_step_ms,
+        // No host has seen the database's present time, whereas this host's clock continues where they left off.
+        None if is_far_off && latest_near(own.trusted).is_some() => own.step_ms(),
+        None => 0,
+    };
+    env.guard.update(|steps| steps.inherit(ClockName::Database, reading, step_ms));
+    Ok(())
+}
 
 /// Records heartbeats and returns the membership for each.
 pub(crate) async fn apply(
@@ -64,14 +141,14 @@ pub(crate) async fn apply(
     heartbeats: Vec<(Heartbeat, Arc<LiveWitness>)>,
 ) -> Result<Results<(Membership, Option<Beat>)>, SqlError> {
     let mut results = Vec::with_capacity(heartbeats.len());
-    for (Heartbeat { host, leases, lease_duration, now }, witness) in heartbeats {
+    for (Heartbeat { host, leases, lease_duration, blocked, now }, witness) in heartbeats {
         if !leases.is_empty() {
             shards.load_with(tx, |_| ()).await?;
             layout::verify(tx).await?;
         }
         let beat = if tx.connection.engine().is_server() { Some(rewind::beat(tx, witness).await?) } else { None };
         let mut membership = match host {
-            Some((id, duration)) => list(tx, id, duration, now).await?,
+            Some((id, duration)) => list(tx, id, duration, &blocked, now).await?,
             None => Membership::default(),
         };
         let renew = |lease| shards.apply(tx, ShardRequest::Renew { lease, lease_duration, now }).ok().flatten();
@@ -86,19 +163,29 @@ async fn list(
     tx: &mut Transaction<'_>,
     id: HostId,
     duration: Duration,
+    blocked: &[BlockedLane],
     now: Timestamp,
 ) -> Result<Membership, SqlError> {
-    let hosts = tx.connection.query(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
-    let hosts: Vec<(HostId, Timestamp)> = hosts.all(columns!(id, live_until))?;
-    let now = tx.time(now);
+    let hosts: Vec<HostRow> = tx.connection.query_all(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
+    let StoreTime { now: trusted, lease: now, .. } = tx.time(now);
+    let clock_step_ms = WallTime { trusted, shown: now }.step_ms();
     let mut membership = Membership { withdrawn: withdrawals::current(tx, now).await?, ..Membership::default() };
     let live_until = now + duration;
     let is_live = live_until > now;
-    let was_live = hosts.iter().any(|(host, until)| *host == id && *until > now);
-    let upsert = query!(UPSERT, id, live_until);
+    let was_live = hosts.iter().any(|host| host.id == id && host.live_until > now);
+    let blocked_lanes = (!blocked.is_empty()).then(|| serde_json::to_string(blocked).expect("names are serializable"));
+    let upsert = query!(UPSERT, id, live_until, clock_step_ms, blocked_lanes);
     tx.connection.buffer(if is_live == was_live { upsert.upkeep() } else { upsert });
     membership.live.extend(is_live.then_some(id));
-    for (host, until) in hosts.into_iter().filter(|(host, _)| *host != id) {
+    membership.has_clock_step = clock_step_ms != 0;
+    if let TxClock::Database { env, .. } = &tx.context.clock
+        && membership.has_clock_step
+    {
+        let peers = hosts.iter().filter(|host| host.id != id && host.clock_step_ms == 0 && host.live_until > now);
+        let heartbeats = peers.map(|host| (host.id, host.live_until)).collect();
+        env.guard.update(|steps| steps.compare_with_peers(heartbeats, live_until, env.clock.monotonic()));
+    }
+    for HostRow { id: host, live_until: until, .. } in hosts.into_iter().filter(|host| host.id != id) {
         if until > now {
             membership.live.push(host);
             membership.next_expiry = membership.next_expiry.into_iter().chain([until.since(now)]).min();

@@ -36,7 +36,7 @@ impl Shards<'_> {
         let reason = failure::truncate_message(reason);
         self.store
             .write("withdraw", move |tx| {
-                let until_time = tx.time(now) + duration;
+                let until_time = tx.time(now).lease + duration;
                 tx.connection.buffer(query!(UPSERT, shard, host, until_time, reason));
                 Box::pin(async { Ok(()) })
             })

@@ -12,7 +12,7 @@ use super::*;
 use crate::query::listing;
 use crate::query::live;
 use crate::retention;
-use crate::transaction::{Transaction, TxContext};
+use crate::transaction::{Transaction, TxClock, TxContext};
 use crate::work::contention::{Attempt, Attempted};
 use crate::work::{claiming, finalize};
 
@@ -215,7 +215,9 @@ impl Fixture {
 
     pub(super) async fn cheap_stats_cost(&self) -> u64 {
         self.measure(async |tx, meter| {
-            live::read(&mut tx.connection, None, crate::query::stats::Precision::Cheap, self.now()).await.unwrap();
+            live::read(&mut tx.connection, None, crate::query::stats::Precision::Cheap, self.now().into())
+                .await
+                .unwrap();
             meter.lap(tx).await
         })
         .await
@@ -292,7 +294,7 @@ impl Fixture {
         }
         let mut connection = raw.connection();
         connection.begin();
-        let context = TxContext { shard_count: 1, stripe: 0, database_clock: false };
+        let context = TxContext { shard_count: 1, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
         let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
         let mut meter = Meter::start(&mut tx, &steps).await;
         let sample = operations(&mut tx, &mut meter).await;

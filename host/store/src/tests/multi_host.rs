@@ -304,16 +304,16 @@ async fn repair_racing_resent_webhooks_creates_one_item_each() {
 async fn only_shared_store_provides_database_time() {
     let embedded = Fixture::new().await;
     assert!(!embedded.store.uses_database_clock());
-    assert!(embedded.store.database_time(&*embedded.env.clock).await.is_err());
+    assert!(embedded.store.database_time().await.is_err());
 
     let shared = start_host(LeaseClock::Database).await;
     assert!(shared.store.uses_database_clock());
     let system = Env::system();
     let before = system.now();
-    let time = shared.store.database_time(&*system.clock).await.unwrap();
+    let time = shared.store.database_time().await.unwrap();
     assert!(time.sent_at <= time.received_at);
     // The server runs on this machine and shares its clock.
-    assert!(before <= time.now && time.now <= system.now(), "{time:?}");
+    assert!((before..=system.now()).contains(&time.now.shown), "{time:?}");
 }
 
 // SCH-3
@@ -327,10 +327,10 @@ async fn row_that_became_claimable_since_the_last_poll_is_reported() {
     let polled_at = host.now();
     let request = ClaimRequest { lease_duration: Duration::from_millis(1), ..host.claim_request(1) };
     let expires_at = host.store.leases().claim(request).await.unwrap()[0].lease_until;
-    while host.store.database_time(&*host.clock).await.unwrap().now <= expires_at {}
+    while host.store.database_time().await.unwrap().now.shown <= expires_at {}
     host.advance(HOUR);
 
-    let next = async |from| host.store.leases().next_claimable_at(&pack(), from, &*host.clock).await.unwrap();
+    let next = async |from| host.store.leases().next_claimable_at(&pack(), from).await.unwrap();
     assert!(next(polled_at).await.is_some_and(|at| polled_at < at && at < host.now()));
     assert_eq!(next(host.now()).await, None);
 }

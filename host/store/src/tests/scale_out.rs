@@ -4,7 +4,7 @@ use forebay_sql::sequences::Sequences;
 
 use super::multi_host::start_host;
 use super::*;
-use crate::transaction::{Transaction, TxContext};
+use crate::transaction::{Transaction, TxClock, TxContext};
 use crate::work::contention::{Attempt, Attempted, OnBusy};
 use crate::work::enqueue::EncodedWebhook;
 use crate::work::promotion::{Departure, LockedLanes};
@@ -15,7 +15,12 @@ async fn begin(raw: &mut RawConnection) -> Transaction<'_> {
     let (mut connection, sequences) = (raw.connection(), Sequences::default());
     sequences.reserve(&mut connection, 100, None).await.unwrap();
     connection.begin();
-    Transaction::new(connection, sequences, TxContext { shard_count: 2, stripe: 3, database_clock: false }, 0)
+    Transaction::new(
+        connection,
+        sequences,
+        TxContext { shard_count: 2, stripe: 3, clock: TxClock::Host { step_ms: 0 } },
+        0,
+    )
 }
 
 async fn commit(mut tx: Transaction<'_>) {

@@ -15,7 +15,7 @@ use forebay_sql::{Query, SqlError, columns, query, row_struct};
 
 use crate::handles::Watchdog;
 use crate::transaction::{Scope, Transaction};
-use crate::{ScheduleId, StoreError};
+use crate::{ScheduleId, StoreError, StoreTime};
 
 /// Number of waiting runs that one call checks per generation and queue class.
 const WAITING_ROWS_MAX: usize = 32;
@@ -145,6 +145,13 @@ impl QueueEnd {
     pub fn waits_until(&self) -> Option<Timestamp> {
         (self.state != WorkState::Ready).then_some(Timestamp::from_millis(self.sort_key))
     }
+
+    /// Returns the time until the run can be claimed, or `None` if it can be now.
+    pub fn remaining(&self, time: StoreTime) -> Option<Duration> {
+        let now = if self.state == WorkState::Processing { time.lease } else { time.now };
+        let until = self.waits_until()?;
+        (until >= now).then(|| until.since(now))
+    }
 }
 
 impl QueueProgress {
@@ -222,10 +229,11 @@ impl Watchdog<'_> {
         self.store
             .write("shorten_run_waits", move |tx| {
                 Box::pin(async move {
-                    let now = tx.time(now);
-                    let latest = now + CLOCK_TOLERANCE;
-                    let retries = shorten(tx, WorkState::Delayed, latest + retry_max, now).await?;
-                    Ok(retries + shorten(tx, WorkState::Processing, latest + lease, now + lease).await?)
+                    let time = tx.time(now);
+                    let latest_retry = time.latest() + retry_max + CLOCK_TOLERANCE;
+                    let retries = shorten(tx, WorkState::Delayed, latest_retry, time.now).await?;
+                    let until = time.lease + lease;
+                    Ok(retries + shorten(tx, WorkState::Processing, until + CLOCK_TOLERANCE, until).await?)
                 })
             })
             .await

@@ -9,8 +9,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClasses;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkType;
-use forebay_platform::env::Clock;
-use forebay_sql::{Sum, columns, database_now, query};
+use forebay_sql::{Sum, columns, query};
 
 use super::shares::TenantShares;
 use crate::StoreError;
@@ -99,7 +98,7 @@ impl Leases<'_> {
     pub async fn processing_rows(self, pack: &PackName, now: Timestamp) -> Result<ProcessingRows, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let now = database_now(&mut connection, self.store.lease_clock).await?.unwrap_or(now);
+        let now = self.store.time(&mut connection, now).await?.lease;
         let (Sum(rows), stale) =
             connection.query(query!(PROCESSING_ROWS, pack, now)).await?.one(columns!(total, stale))?;
         Ok(ProcessingRows { rows, stale })
@@ -108,22 +107,17 @@ impl Leases<'_> {
     /// Returns the earliest time at or after `from` at which a delay or lease of `pack` expires.
     ///
     /// Rows that are already claimable are ignored: this host may be unable to run them, and they would mask later
-    /// ones. `from` and the result are times on `clock`.
-    pub async fn next_claimable_at(
-        self,
-        pack: &PackName,
-        from: Timestamp,
-        clock: &dyn Clock,
-    ) -> Result<Option<Timestamp>, StoreError> {
+    /// ones. `from` and the result are times on the host's clock.
+    pub async fn next_claimable_at(self, pack: &PackName, from: Timestamp) -> Result<Option<Timestamp>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let database_now = database_now(&mut connection, self.store.lease_clock).await?;
-        // `clock` is read second, so the offset is never too large. A larger one would skip the rows that have just become
-        // claimable, and wake the caller before the next one is.
-        let offset_ms = database_now.map_or(0, |now| now.as_millis() - clock.now().as_millis());
+        let database = self.store.read_database_time(&mut connection).await?;
+        // The host's clock is read second, so the offset is never too large. A larger one would skip the rows that have
+        // just become claimable, and wake the caller before the next one is.
+        let offset_ms = database.map_or(0, |time| time.now.trusted.as_millis() - self.store.env.now().as_millis());
         let from = from.as_millis() + offset_ms;
         let at: Option<Timestamp> = connection.query_one(query!(NEXT_CLAIMABLE, pack, from)).await?;
-        Ok(at.map(|at| Timestamp::from_millis(at.as_millis() - offset_ms)))
+        Ok(at.map(|at| at.shifted(-offset_ms)))
     }
 }
 

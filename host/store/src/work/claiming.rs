@@ -17,6 +17,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_sql::{ReadBatch, SqlError, columns, query};
 
+use super::budget::BudgetRead;
 use super::candidate::{BY_ID, Candidate, Range, make_ready};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::fairness::ReadyPages;
@@ -28,14 +29,6 @@ use crate::transaction::{Results, Scope, Transaction};
 /// Maximum number of due rows promoted per range and claim. Exceeds the claim size, so that promotion keeps up when
 /// many rows are due at once.
 const DUE_ROWS_MAX: usize = 2 * CLAIM_ROWS_MAX as usize;
-
-/// Serializes the claims of a pack that has a budget. No compare-and-swap backs this lock.
-const LOCK_BUDGET: &str = "
-    INSERT INTO claim_budget (pack, claims) VALUES (:pack, 1)
-    ON CONFLICT (pack) DO UPDATE SET claims = claim_budget.claims + 1";
-
-const PROCESSING_ROWS: &str =
-    "SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = :pack AND state = {processing}";
 
 pub(crate) const ACQUIRE: &str = "
     UPDATE work_item {index:PRIMARY}
@@ -89,10 +82,10 @@ async fn find_by_id(
     };
     // The operator asked for this item alone.
     candidate.distance_to_tail = None;
-    let now = tx.time(request.now).as_millis();
+    let time = tx.time(request.now);
     let is_eligible = match candidate.state {
-        WorkState::Processing => lease_expired(candidate.sort_key, now),
-        WorkState::Delayed => candidate.sort_key <= now && new_claims_max > 0,
+        WorkState::Processing => lease_expired(candidate.sort_key, time.lease.as_millis()),
+        WorkState::Delayed => candidate.sort_key <= time.now.as_millis() && new_claims_max > 0,
         WorkState::Ready => new_claims_max > 0,
         WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => false,
     };
@@ -113,16 +106,18 @@ async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<V
         return Ok(Vec::new());
     }
     let mut found = ClaimCandidates::read(tx, request, ranges.clone()).await?;
-    let now = tx.time(request.now).as_millis();
+    let time = tx.time(request.now);
     // A lease is valid through its last millisecond.
-    let stale = found.stale.iter().map(|range| range.lock_expired(WorkState::Processing, now - 1, request.rows()));
+    let expired_by = time.lease.as_millis() - 1;
+    let stale = found.stale.iter().map(|range| range.lock_expired(WorkState::Processing, expired_by, request.rows()));
     let mut candidates: Vec<Candidate> = tx.connection.query_all(stale).await?;
     let mut is_contended = candidates.is_empty() && !found.stale.is_empty();
     candidates.sort_unstable_by_key(Candidate::order);
     candidates.truncate(request.rows());
     let spare = request.rows() - candidates.len();
     if spare.min(found.new_claims_max) > 0 && !found.due.is_empty() {
-        let due = found.due.iter().map(|range| range.lock_expired(WorkState::Delayed, now, DUE_ROWS_MAX));
+        let due =
+            found.due.iter().map(|range| range.lock_expired(WorkState::Delayed, time.now.as_millis(), DUE_ROWS_MAX));
         let due = tx.connection.query(due).await?.all(columns!(ordinal, epoch, scope))?;
         is_contended |= due.is_empty();
         make_ready(tx, due);
@@ -152,25 +147,24 @@ impl ClaimCandidates {
     async fn read(tx: &mut Transaction<'_>, request: &ClaimRequest, ranges: Vec<Range>) -> Result<Self, SqlError> {
         let mut found = Self { new_claims_max: if request.stale_only { 0 } else { request.rows() }, ..Self::default() };
         let mut reads = ReadBatch::default();
-        let budget = request.budget.filter(|_| !request.stale_only).map(|budget| {
-            reads.add(query!(LOCK_BUDGET, pack = &request.pack));
-            (budget, reads.add(query!(PROCESSING_ROWS, pack = &request.pack)))
-        });
+        let budget = match request.budget {
+            Some(rows_max) if !request.stale_only => Some(BudgetRead::request(&mut reads, &request.pack, rows_max)),
+            Some(_) | None => None,
+        };
         let read_range = |range: &Range| (reads.add(range.lock_ready(found.new_claims_max)), reads.add(range.bounds()));
         let handles: Vec<_> = ranges.iter().map(read_range).collect();
         let results = reads.fetch(&mut tx.connection).await?;
-        if let Some((budget, counted)) = budget {
-            let processing =
-                results.read::<i64, _>(counted)?.iter().sum::<i64>() + tx.uncounted_processing_rows(&request.pack);
-            found.new_claims_max =
-                found.new_claims_max.min(usize::try_from(i64::from(budget) - processing).unwrap_or(0));
+        if let Some(budget) = budget {
+            found.new_claims_max = found.new_claims_max.min(budget.reserve(tx, &results)?);
         }
         for (range, (page, bounds)) in ranges.into_iter().zip(handles) {
-            let now = tx.time(request.now).as_millis();
+            let time = tx.time(request.now);
             let (expiry, due_at, last_tenant): (Option<i64>, Option<i64>, Option<TenantName>) =
                 results.read_with(bounds, columns!(expires_at, due_at, last_tenant))?.pop().unwrap_or_default();
-            found.stale.extend(expiry.is_some_and(|until| lease_expired(until, now)).then(|| range.clone()));
-            found.due.extend(due_at.is_some_and(|at| at <= now).then(|| range.clone()));
+            found.stale.extend(
+                expiry.is_some_and(|until| lease_expired(until, time.lease.as_millis())).then(|| range.clone()),
+            );
+            found.due.extend(due_at.is_some_and(|at| at <= time.now.as_millis()).then(|| range.clone()));
             let rows = results.read(page)?;
             found.has_locked_rows |= rows.is_empty() && last_tenant.is_some();
             found.ready.push(range, rows, last_tenant);
@@ -190,7 +184,7 @@ pub(crate) async fn acquire(
         return Ok(Vec::new());
     }
     let lease = grant.lease;
-    let until = tx.time(grant.now) + grant.lease_duration;
+    let until = tx.time(grant.now).lease + grant.lease_duration;
     tx.connection.buffer_exact(candidates.iter().map(|row| {
         let Candidate { ordinal, state, sort_key, epoch, class, crashes, .. } = *row;
         let Scope { ref pack, work_type, generation } = row.scope;

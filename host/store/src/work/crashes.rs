@@ -43,8 +43,12 @@ pub(super) async fn isolate(
     if suspects.is_empty() {
         return Ok(candidates);
     }
-    let now = tx.time(now);
-    if !tx.connection.query_one::<bool, _>(query!(HAS_LEASED_SUSPECT, now, suspect = SUSPECT_CRASHES)).await? {
+    let time = tx.time(now);
+    if !tx
+        .connection
+        .query_one::<bool, _>(query!(HAS_LEASED_SUSPECT, now = time.lease, suspect = SUSPECT_CRASHES))
+        .await?
+    {
         suspects.sort_by_key(|suspect| suspect.crashes);
         candidates.push(suspects.remove(0));
     }
@@ -53,7 +57,7 @@ pub(super) async fn isolate(
         tx.work_changed = true;
     }
     tx.connection.buffer_exact(suspects.into_iter().map(|Candidate { ordinal, state, epoch, crashes, .. }| {
-        query!(POSTPONE, ordinal, state, epoch, crashes, due_at = now + RETRY_AFTER)
+        query!(POSTPONE, ordinal, state, epoch, crashes, due_at = time.now + RETRY_AFTER)
     }));
     Ok(candidates)
 }

@@ -145,7 +145,7 @@ async fn apply(
     now: Timestamp,
 ) -> Result<u64, SqlError> {
     let mut rows = UnfinishedRun::lock(tx, ordinals).await?;
-    rows.retain(|row| row.scope.generation == from && !row.is_executing(tx.time(now)));
+    rows.retain(|row| row.scope.generation == from && !row.is_executing(tx.time(now).lease));
     match target {
         DrainTarget::Generation(to) => move_to(tx, &rows, to),
         DrainTarget::DeadLetter => {

@@ -213,7 +213,7 @@ pub(crate) async fn finish(
     let is_waking_busy_parent =
         Vec::from_iter(finishes().map(|finish| parents_to_wake(finish, &rows).any(|id| busy_parents.contains(&id))));
     let lanes = LockedLanes::lock(tx, &departures, on_busy).await?;
-    let database_now = tx.connection.time();
+    let database_now = tx.database_time().map(|time| time.now);
     let mut plan = Plan {
         rows,
         lanes,
@@ -280,7 +280,7 @@ fn may_leave_lanes(disposition: &Disposition) -> bool {
     match disposition {
         Disposition::Done { .. } => true,
         Disposition::Retry { leaves_lane, .. } | Disposition::Dead { leaves_lane, .. } => *leaves_lane,
-        Disposition::Wait { .. } | Disposition::Release => false,
+        Disposition::Wait { .. } | Disposition::Release | Disposition::Postpone { .. } => false,
     }
 }
 
@@ -387,7 +387,7 @@ impl Plan<'_> {
         for message in std::mem::take(messages) {
             let lease = leases.get(&message.id).filter(|lease| {
                 message.due_after == Some(Duration::ZERO)
-                    && message.expire_at.is_none_or(|expire_at| tx.time(finish.now) < expire_at)
+                    && message.expire_at.is_none_or(|expire_at| tx.time(finish.now).now < expire_at)
                     && lease.shard == tx.partitions.shard_of(tenant, &message, tx.context.shard_count)
                     && self.messages.can_admit(lease, finish.now)
             });
@@ -412,7 +412,9 @@ impl Plan<'_> {
     /// Adds a row's update and its messages. Returns `true` if its lanes must advance.
     fn update(&mut self, row: LockedItem, mut disposition: Disposition, now: Timestamp) -> bool {
         // Claims compare the delay with the database's clock, so the host's clock must not affect its length.
-        if let (Disposition::Retry { run_after, .. }, Some(database_now)) = (&mut disposition, self.database_now) {
+        if let Disposition::Retry { run_after, .. } | Disposition::Postpone { run_after } = &mut disposition
+            && let Some(database_now) = self.database_now
+        {
             *run_after = database_now + run_after.since(now);
         }
         let (mut update, messages) = ItemUpdate::new(row, disposition, now);
@@ -585,6 +587,11 @@ impl ItemUpdate {
                 update.failure = Some(failure);
             }
             Disposition::Release => update.attempt = update.attempt.saturating_sub(1),
+            Disposition::Postpone { run_after } => {
+                update.attempt = update.attempt.saturating_sub(1);
+                update.state = WorkState::Delayed;
+                update.sort_key = run_after.as_millis();
+            }
         }
         (update, Vec::new())
     }
@@ -683,7 +690,7 @@ pub(crate) async fn renew(
     let mut leases = Vec::new();
     for renewal in &renewals {
         tx.load_time().await?;
-        let until = tx.time(renewal.now) + renewal.lease_duration;
+        let until = tx.time(renewal.now).lease + renewal.lease_duration;
         leases.extend(renewal.rows.iter().map(|&(id, lease, epoch)| (id, query!(RENEW, id, lease, epoch, until))));
     }
     // Finishes and the outcomes of steps lock the same rows, in this order.

@@ -126,6 +126,11 @@ pub enum Disposition {
     },
     /// The item was not executed. Reverts the claim, except for the epoch increment.
     Release,
+    /// Like [`Disposition::Release`], but the item waits before it is claimed again. It keeps its place in its lanes.
+    Postpone {
+        /// Earliest time of the next claim.
+        run_after: Timestamp,
+    },
 }
 
 /// Result of [`Leases::finish`](crate::handles::Leases::finish).
@@ -161,7 +166,7 @@ impl Disposition {
             | Disposition::Retry { changes, .. }
             | Disposition::Dead { changes, .. } => changes.as_deref(),
             Disposition::Wait { changes, .. } => Some(changes),
-            Disposition::Release => None,
+            Disposition::Release | Disposition::Postpone { .. } => None,
         }
     }
 
@@ -173,7 +178,7 @@ impl Disposition {
             | Disposition::Retry { changes, .. }
             | Disposition::Dead { changes, .. } => changes.get_or_insert_default(),
             Disposition::Wait { changes, .. } => changes,
-            Disposition::Release => return,
+            Disposition::Release | Disposition::Postpone { .. } => return,
         };
         changes.began_at = began_at;
         changes.log = log;
@@ -184,7 +189,10 @@ impl Disposition {
     pub fn messages(&self) -> &[NewMessage] {
         match self {
             Disposition::Done { messages, .. } | Disposition::Wait { messages, .. } => messages,
-            Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => &[],
+            Disposition::Retry { .. }
+            | Disposition::Dead { .. }
+            | Disposition::Release
+            | Disposition::Postpone { .. } => &[],
         }
     }
 }

@@ -19,6 +19,7 @@ use super::holds::is_held;
 use super::kinship::Relative;
 use super::unfinished::UnfinishedRun;
 use crate::StoreError;
+use crate::StoreTime;
 use crate::handles::Work;
 use crate::runs::truncation::Truncation;
 use crate::runs::{self, children};
@@ -131,8 +132,8 @@ async fn move_run(tx: &mut Transaction<'_>, request: RunMove) -> Result<MoveOutc
     let Some(mut row) = UnfinishedRun::lock(tx, vec![checked.run.ordinal]).await?.pop() else {
         return Ok(MoveOutcome::Busy);
     };
-    let now = tx.time(now);
-    if row.is_executing(now) || !row.has_steps_of(&checked) {
+    let StoreTime { now, lease, .. } = tx.time(now);
+    if row.is_executing(lease) || !row.has_steps_of(&checked) {
         return Ok(MoveOutcome::Busy);
     }
     if let Some(keep) = keep {
@@ -173,7 +174,7 @@ async fn pause(
         return Ok(None);
     }
     if row.is_paused() || !matches!(row.run.state, WorkState::Blocked | WorkState::Delayed) {
-        interrupt(tx, &mut row, Some(tx.time(now) + PAUSE));
+        interrupt(tx, &mut row, Some(tx.time(now).now + PAUSE));
     }
     Ok(Some(row))
 }

@@ -132,7 +132,7 @@ async fn apply(
     let mut rows = UnfinishedRun::lock(tx, ordinals).await?;
     rows.retain(|row| row.scope.generation == generation);
     let Some(rule) = Rule::load(&mut tx.connection, &pack, generation).await? else { return Ok(BTreeMap::new()) };
-    let verdicts = BTreeMap::from_iter(rows.iter().map(|row| (row.run.ordinal, rule.for_run(row, tx.time(now)))));
+    let verdicts = BTreeMap::from_iter(rows.iter().map(|row| (row.run.ordinal, rule.for_run(row, tx.time(now).lease))));
     rows.retain(|row| verdicts[&row.run.ordinal].is_ok());
     move_to(tx, &rows, rule.target.number);
     Ok(verdicts)

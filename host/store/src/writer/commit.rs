@@ -25,7 +25,7 @@ use super::requests::{Group, RetryMode};
 use super::task::{Task, TaskDeps};
 use crate::LeaseClock;
 use crate::error::StoreError;
-use crate::transaction::{Transaction, TxContext};
+use crate::transaction::{Transaction, TxClock, TxContext};
 
 const CONFLICTS: &str = "forebay_store_conflicts_total";
 
@@ -196,6 +196,7 @@ impl Task {
     ) -> Result<Changes, AttemptError> {
         let TaskDeps { shard_count, lease_clock, .. } = self.deps;
         let stripe = self.stripe;
+        let env = self.deps.env.clone();
         let partitions = self.deps.partitions.borrow().clone();
         let tenants = self.deps.tenants.borrow().clone();
         #[cfg(any(test, feature = "test-util"))]
@@ -213,11 +214,13 @@ impl Task {
         let mut connection = conn.connection();
         connection.begin();
         let witness = witness.begin(&mut connection);
-        let database_clock = connection.engine().is_server() && lease_clock == LeaseClock::Database;
-        if database_clock {
+        let clock = if connection.engine().is_server() && lease_clock == LeaseClock::Database {
             connection.request_time();
-        }
-        let context = TxContext { shard_count, stripe, database_clock };
+            TxClock::Database { sent_at: env.clock.monotonic(), env }
+        } else {
+            TxClock::Host { step_ms: env.time().step_ms() }
+        };
+        let context = TxContext { shard_count, stripe, clock };
         let mut tx = Transaction::new(connection, sequences, context, pending.conflicts);
         tx.authority = authority;
         tx.partitions = partitions;

@@ -19,7 +19,7 @@ impl ClaimTurn<'_, '_> {
     /// Opens the lane of a step. Returns `None` if the step cannot be attempted directly, whatever the lane's state.
     fn lane_of(&mut self, step: &ClaimedMessage, class: QueueClass, destinations: &Destinations) -> Option<LaneNumber> {
         delivery_policy(destinations, &step.destination)?;
-        if step.expire_at.is_some_and(|expire_at| expire_at <= self.now.latest) {
+        if self.now.may_have_expired(step.expire_at) {
             return None;
         }
         let mode = destinations.ordering_of(&step.destination);
@@ -85,13 +85,13 @@ impl Claims {
             else {
                 continue;
             };
-            let claim = NewClaim::Direct(DirectClaim { lane, permit: Some(permit) });
+            let claim = NewClaim::Direct(DirectClaim { lane, claimed_at: now, permit: Some(permit) });
             turn.pending.push(PendingClaim {
                 message,
                 in_flight_permit,
                 claim,
                 eligible_at: now,
-                service_gap: Duration::ZERO,
+                service_gap: turn.schedule.record_service(lane, now),
             });
         }
     }

@@ -148,7 +148,7 @@ impl Harness {
     }
 
     fn claim_at(&mut self, now: Timestamp) -> Vec<(MessageId, u32)> {
-        self.schedule.discover(&self.index, now, |_| {});
+        self.schedule.discover(&self.index, now);
         self.schedule.wake(now);
         self.pick(now).into_iter().map(|message| (message.id, key_of(&message).generation)).collect()
     }
@@ -159,7 +159,7 @@ impl Harness {
 
     fn pick_and_observe(&mut self, at: Timestamp, observe: impl Fn(&PendingClaim)) -> Vec<ClaimedMessage> {
         let mut batch = self.index.begin();
-        let now = Interval { earliest: at, latest: at, at: Duration::ZERO };
+        let now = Interval { earliest: at, latest: at, at: Duration::ZERO, step_ms: 0 };
         let mut claim_turn = ClaimTurn::new(&mut batch, &mut self.schedule, &self.limiter, now);
         self.claims.pick(&mut claim_turn, || false).unwrap();
         let pending = claim_turn.pending;

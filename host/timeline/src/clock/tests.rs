@@ -1,4 +1,6 @@
-use forebay_platform::env::ManualClock;
+use std::sync::Arc;
+
+use forebay_platform::env::{Clock, ManualClock};
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt, SeedableRng, TryRng};
 
@@ -9,7 +11,7 @@ const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
 
 fn stable() -> (Arc<ManualClock>, TrustedClock) {
     let clock = Arc::new(ManualClock::at(START));
-    let mut trusted = TrustedClock::new(clock.clone(), TimeSource::System, WIDTH_MAX);
+    let mut trusted = TrustedClock::new(Env { clock: clock.clone(), ..Env::system() }, TimeSource::System, WIDTH_MAX);
     assert!(matches!(trusted.read(), Err(ClockUntrusted::Stabilizing { .. })));
     clock.advance(STABILIZATION);
     assert!(trusted.read().is_ok());
@@ -107,7 +109,7 @@ fn brief_forward_jumps_are_never_trusted() {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let clock = Arc::new(ManualClock::at(START));
-    let mut trusted = TrustedClock::new(clock.clone(), TimeSource::System, WIDTH_MAX);
+    let mut trusted = TrustedClock::new(Env { clock: clock.clone(), ..Env::system() }, TimeSource::System, WIDTH_MAX);
     let mut true_time = START;
     for _ in 0..5_000 {
         let step = Duration::from_millis(rng.random_range(1..400));
@@ -135,7 +137,11 @@ fn brief_forward_jumps_are_never_trusted() {
 #[test]
 fn wide_interval_gates_clock() {
     let clock = Arc::new(ManualClock::at(START));
-    let mut trusted = TrustedClock::new(clock.clone(), TimeSource::System, Duration::from_micros(500));
+    let mut trusted = TrustedClock::new(
+        Env { clock: clock.clone(), ..Env::system() },
+        TimeSource::System,
+        Duration::from_micros(500),
+    );
     let _ = trusted.read();
     clock.advance(STABILIZATION);
     assert_eq!(trusted.read(), Err(ClockUntrusted::Uncertain), "the limit is below the 1 ms resolution");
@@ -160,7 +166,8 @@ impl DatabaseClock {
     fn new() -> Self {
         let (samples, receiver) = watch::channel(None);
         let clock = Arc::new(ManualClock::at(START));
-        let trusted = TrustedClock::new(clock.clone(), TimeSource::Database(receiver), WIDTH_MAX);
+        let trusted =
+            TrustedClock::new(Env { clock: clock.clone(), ..Env::system() }, TimeSource::Database(receiver), WIDTH_MAX);
         Self { samples, clock, trusted }
     }
 
@@ -186,7 +193,7 @@ impl DatabaseClock {
         self.clock.advance(round_trip / 2);
         let now = self.clock.now();
         self.clock.advance(round_trip / 2);
-        let time = DatabaseTime { now, sent_at: requested_at, received_at: self.clock.monotonic() };
+        let time = DatabaseTime { now: now.into(), sent_at: requested_at, received_at: self.clock.monotonic() };
         self.samples.send_replace(Some(Sample::from_database(time)));
         let _ = self.read();
     }
@@ -270,7 +277,11 @@ fn unreachable_database_gates_clock() {
 fn estimate_extrapolates_from_last_trusted_sample() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let manual = Arc::new(ManualClock::at(Timestamp::from_millis(1_700_000_000_000)));
-    let mut clock = TrustedClock::new(manual.clone(), TimeSource::System, Duration::from_millis(100));
+    let mut clock = TrustedClock::new(
+        Env { clock: manual.clone(), ..Env::system() },
+        TimeSource::System,
+        Duration::from_millis(100),
+    );
     for _ in 0..10 {
         let _ = clock.read();
         manual.advance(Duration::from_millis(100));

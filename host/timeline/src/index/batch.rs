@@ -10,7 +10,7 @@ use forebay_store::Witness;
 use rocksdb::WriteBatch;
 use tokio::sync::watch;
 
-use super::lanes::{Lane, Lanes, RELEASED};
+use super::lanes::{Eligibility, Lane, Lanes, RELEASED};
 use super::queue::CACHED_MAX;
 use crate::database::{Database, IndexError, Scan};
 use crate::keys::{self, ClaimKey, ColumnFamily, LaneNumber, OverflowKey, Position};
@@ -297,6 +297,11 @@ impl<'a> IndexBatch<'a> {
     }
 
     fn enqueue(&mut self, entry: &Entry) {
+        let lane = self.lanes.get_mut(entry.lane);
+        if lane.pending() == 0 {
+            lane.eligibility = Eligibility::NONE;
+        }
+        lane.eligibility.include(entry.eligible_at);
         match entry.overflow_key() {
             Some(key) => self.add_member(key, entry),
             None => self.insert_due(entry),

@@ -11,7 +11,7 @@ use forebay_core::share::Ledger;
 
 use super::queue::LaneQueue;
 use crate::keys::{ClaimKey, LaneNumber, OverflowKey};
-use crate::values::{Backlog, Entry};
+use crate::values::Backlog;
 
 /// Number of per-key lanes that the tenants of a shard share. Further keys go to their endpoint's overflow lane.
 const KEY_LANES_MAX: u64 = 16_384;
@@ -31,6 +31,7 @@ pub(crate) struct Lane {
     pub(super) queue: LaneQueue,
     /// All messages of an overflow lane. Its queue has only the first of each ordering key.
     pub(super) members: Backlog,
+    pub(super) eligibility: Eligibility,
     /// The lane's key in the ready set.
     pub(super) ready_at: Option<Timestamp>,
     /// The backlogs stored in the LANE key. `None` if that key is missing or still has a previous name.
@@ -40,10 +41,37 @@ pub(crate) struct Lane {
     pub is_vacant: bool,
 }
 
+/// Bounds on the times at which a lane's messages are eligible. Removing a message does not narrow them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Eligibility {
+    pub(super) first: Timestamp,
+    pub(super) last: Timestamp,
+}
+
+impl Eligibility {
+    const UNKNOWN: Self = Self { first: Timestamp::from_millis(i64::MIN), last: Timestamp::MAX };
+    /// The bounds of a lane without messages.
+    pub(super) const NONE: Self = Self { first: Self::UNKNOWN.last, last: Self::UNKNOWN.first };
+
+    pub(super) fn include(&mut self, at: Timestamp) {
+        self.first = self.first.min(at);
+        self.last = self.last.max(at);
+    }
+}
+
 impl Lane {
     pub(super) fn new(name: LaneName) -> Self {
         let (queue, members) = Default::default();
-        Self { name, queue, members, ready_at: None, persisted: None, is_dirty: false, is_vacant: false }
+        Self {
+            name,
+            queue,
+            members,
+            eligibility: Eligibility::UNKNOWN,
+            ready_at: None,
+            persisted: None,
+            is_dirty: false,
+            is_vacant: false,
+        }
     }
 
     /// Returns the backlogs of the queue and of the members.
@@ -76,10 +104,18 @@ impl Lane {
         self.eligible_from() == Some(Timestamp::MAX)
     }
 
-    /// Returns `true` if the head is cached and is waiting for a retry.
-    pub(crate) fn is_head_in_backoff(&self, now: Timestamp) -> bool {
-        let is_in_backoff = |head: &Entry| head.retried && now < head.eligible_at && head.eligible_at < Timestamp::MAX;
-        self.queue.head().is_some_and(is_in_backoff)
+    /// Returns the number of queued messages that have been attempted before.
+    pub(crate) fn retries(&self) -> u64 {
+        self.queue.backlog.retries.max(self.members.retries)
+    }
+
+    /// Returns an upper bound on the number of eligible messages that wait for no earlier one.
+    pub(crate) fn eligible_heads_max(&self, now: Timestamp) -> u64 {
+        if self.name.ordering.is_serial() {
+            u64::from(self.eligible_from().is_some_and(|from| from <= now))
+        } else {
+            self.queue.backlog.messages
+        }
     }
 
     /// Returns a lower bound on the next eligibility time, or `None` if the queue is empty.

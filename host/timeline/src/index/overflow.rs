@@ -33,17 +33,14 @@ impl IndexBatch<'_> {
         let member = keys::member(key.lane, position);
         self.database.put(&mut self.writes, ColumnFamily::Timeline, &member, &entry.encode_due());
         self.changed_keys.entry(key).or_default().added.insert(position, *entry);
-        let members = &mut self.lanes.get_mut(key.lane).members;
-        members.messages += 1;
-        members.bytes += u64::from(entry.bytes);
+        self.lanes.get_mut(key.lane).members.add(entry);
     }
 
     pub(super) fn remove_member(&mut self, key: OverflowKey, entry: &Entry) -> Result<(), IndexError> {
         let position = entry.member_position();
         self.database.delete(&mut self.writes, ColumnFamily::Timeline, &keys::member(key.lane, position));
         let members = &mut self.lanes.get_mut(key.lane).members;
-        members.messages = members.messages.checked_sub(1).ok_or(CORRUPT)?;
-        members.bytes = members.bytes.saturating_sub(u64::from(entry.bytes));
+        *members = members.without(entry).ok_or(CORRUPT)?;
         let changes = self.changed_keys.entry(key).or_default();
         if changes.added.remove(&position).is_some() {
             return Ok(());

@@ -108,16 +108,14 @@ impl LaneQueue {
         if let Some(cursors) = self.cursors.as_mut().filter(|_| !entry.retried) {
             cursors.include(entry.position());
         }
-        self.backlog.messages += 1;
-        self.backlog.bytes += u64::from(entry.bytes);
+        self.backlog.add(entry);
     }
 
     /// Records a removal. Returns `false` if the queue was already empty.
     #[must_use]
     pub(super) fn remove(&mut self, entry: &Entry) -> bool {
-        let Some(len) = self.backlog.messages.checked_sub(1) else { return false };
-        self.backlog.messages = len;
-        self.backlog.bytes = self.backlog.bytes.saturating_sub(u64::from(entry.bytes));
+        let Some(backlog) = self.backlog.without(entry) else { return false };
+        self.backlog = backlog;
         let position = entry.position();
         if let Ok(index) = self.cache.binary_search_by_key(&position, Entry::position) {
             self.cache.remove(index);

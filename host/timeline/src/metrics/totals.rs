@@ -1,119 +1,127 @@
-//! Aggregates lane state for a shard's gauges.
+//! Sums up a shard's lanes for its gauges, over as many turns as that takes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forebay_core::lanes::{BlockReason, Circuit};
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::destination_lane::LaneName;
 
-use crate::index::Lane;
+use crate::clock::Interval;
+use crate::database::IndexError;
+use crate::index::{DueCount, Index, Lane};
 use crate::keys::LaneNumber;
+use crate::reports::{EndpointReport, LaneSums};
 use crate::schedule::{EndpointNumber, Schedule};
-
-/// Maximum number of endpoints per shard with their own labels. The rest are aggregated as `other`.
-const LABELED_ENDPOINTS_MAX: usize = 64;
 
 /// Running totals over a shard's lanes.
 #[derive(Debug)]
 pub(crate) struct LaneTotals {
-    /// Totals of the endpoints that have their own labels.
-    labeled: BTreeMap<EndpointNumber, LabeledCounts>,
-    other: Option<MessageCounts>,
-    pub(super) reasons: BTreeMap<BlockReason, BlockedCounts>,
+    /// The next lane, and what has been counted of it.
+    cursor: (LaneNumber, DueCount),
+    pub(super) endpoints: BTreeMap<EndpointNumber, EndpointReport>,
+    /// The messages that are due and not admitted.
+    pub(super) reasons: BTreeMap<BlockReason, u64>,
     pub(super) circuits: BTreeMap<&'static str, u32>,
-    /// The longest time that any lane has been failing without a success.
-    pub(super) failing_for: Duration,
-}
-
-/// Number of lanes blocked for one primary reason, and of all messages queued in them.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct BlockedCounts {
-    pub lanes: u32,
-    pub messages: u64,
-}
-
-/// Queued and in-flight message counts and sizes.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct MessageCounts {
-    pub pending: u64,
-    pub pending_bytes: u64,
-    pub in_flight: u32,
-    pub in_flight_bytes: u64,
-}
-
-#[derive(Debug)]
-struct LabeledCounts {
-    tenant: String,
-    destination: String,
-    counts: MessageCounts,
+    /// The longest service gap that has not ended.
+    pub(super) open_gap: Duration,
+    /// The same among healthy lanes.
+    pub(crate) open_healthy_gap: Option<(Duration, LaneName)>,
 }
 
 impl Default for LaneTotals {
     fn default() -> Self {
         Self {
-            labeled: BTreeMap::new(),
-            other: None,
-            reasons: BlockReason::ALL.into_iter().map(|reason| (reason, BlockedCounts::default())).collect(),
+            cursor: Default::default(),
+            endpoints: BTreeMap::new(),
+            reasons: BlockReason::ALL.into_iter().map(|reason| (reason, 0)).collect(),
             circuits: Circuit::LABELS.into_iter().map(|label| (label, 0)).collect(),
-            failing_for: Duration::ZERO,
+            open_gap: Duration::ZERO,
+            open_healthy_gap: None,
         }
     }
 }
 
 impl LaneTotals {
-    /// Adds a lane to the totals. `blocked` is the shard-wide block reason, if any.
-    pub(crate) fn add(
+    /// Looks at up to `budget` more lanes and messages, and returns their number. `blocked` applies to the whole shard.
+    pub(crate) fn advance(
+        &mut self,
+        index: &mut Index,
+        schedule: &Schedule,
+        blocked: Option<BlockReason>,
+        now: Interval,
+        budget: usize,
+    ) -> Result<usize, IndexError> {
+        let mut spent = 0;
+        while spent < budget && !self.is_complete(index) {
+            let number = self.cursor.0;
+            let count = &mut self.cursor.1;
+            spent += index.count_due(number, count, now, budget - spent)?.max(1);
+            if !count.is_complete {
+                break;
+            }
+            let (_, count) = std::mem::replace(&mut self.cursor, (LaneNumber(number.0 + 1), DueCount::default()));
+            let lane = index.lane(number);
+            if !lane.is_vacant {
+                let reason = schedule.block_reason(number, now.earliest).into_iter().chain(blocked).min();
+                let reason = self.add_due(lane, &count, reason.unwrap_or(BlockReason::Fairness), now);
+                let lag = count.oldest.map(|oldest| (now.certainly_reached().since(oldest), reason));
+                self.add_lane(number, lane, schedule, lag, now);
+            }
+        }
+        Ok(spent)
+    }
+
+    /// Returns `true` once every lane has been added.
+    pub(crate) fn is_complete(&self, index: &Index) -> bool {
+        self.cursor.0.index() >= index.lanes().len()
+    }
+
+    /// Adds each due message of a lane under the reason that `message why` gives for it (OBS-4). Returns the reason of
+    /// the first that is eligible.
+    fn add_due(&mut self, lane: &Lane, count: &DueCount, lane_reason: BlockReason, now: Interval) -> BlockReason {
+        let first_in_order = count.eligible.min(lane.eligible_heads_max(now.earliest));
+        let groups = [
+            (first_in_order, BlockReason::Fairness),
+            (count.eligible - first_in_order, BlockReason::OrderingHead),
+            (count.held_by_clock, BlockReason::ClockUntrusted),
+            (lane.retries().saturating_sub(count.retries), BlockReason::RetryBackoff),
+        ];
+        for (messages, own_reason) in groups {
+            *self.reasons.entry(own_reason.min(lane_reason)).or_default() += messages;
+        }
+        if first_in_order > 0 { lane_reason } else { lane_reason.min(BlockReason::OrderingHead) }
+    }
+
+    fn add_lane(
         &mut self,
         number: LaneNumber,
         lane: &Lane,
         schedule: &Schedule,
-        blocked: Option<BlockReason>,
-        now: Timestamp,
+        lag: Option<(Duration, BlockReason)>,
+        now: Interval,
     ) {
         *self.circuits.entry(schedule.circuit(number).as_str()).or_default() += 1;
-        // An unresolved head is never eligible, but the messages behind it may be overdue.
-        let head_reason = (lane.is_head_unresolved() && lane.pending() > 1).then_some(BlockReason::OrderingHead);
-        let backoff_reason = lane.is_head_in_backoff(now).then_some(BlockReason::RetryBackoff);
-        let is_eligible = lane.eligible_from().is_some_and(|from| from <= now);
-        if is_eligible || head_reason.is_some() || backoff_reason.is_some() {
-            let reasons = [schedule.block_reason(number, now), head_reason, blocked, backoff_reason];
-            let primary = reasons.into_iter().flatten().min().unwrap_or(BlockReason::Fairness);
-            let reason_counts = self.reasons.entry(primary).or_default();
-            reason_counts.lanes += 1;
-            reason_counts.messages += lane.pending();
+        let gap = schedule.open_gap(number, now.earliest);
+        self.open_gap = self.open_gap.max(gap.total);
+        if gap.while_healthy > self.open_healthy_gap.as_ref().map_or(Duration::ZERO, |(longest, _)| *longest) {
+            self.open_healthy_gap = Some((gap.while_healthy, lane.name.clone()));
         }
-        if let Some(since) = schedule.failing_since(number) {
-            self.failing_for = self.failing_for.max(now.since(since));
+        let in_flight = schedule.lane(number).in_flight_messages();
+        if lane.pending() == 0 && in_flight == 0 && schedule.is_transient(&lane.name) {
+            return;
         }
-        let counts = if schedule.is_transient(&lane.name) {
-            self.other.get_or_insert_default()
-        } else {
-            self.counts_mut(schedule.lane_endpoint(number), lane)
-        };
-        counts.pending += lane.pending();
-        counts.pending_bytes += lane.pending_bytes();
-        counts.in_flight_bytes += schedule.lane(number).in_flight_bytes();
-        counts.in_flight += schedule.lane(number).in_flight_messages();
-    }
-
-    fn counts_mut(&mut self, endpoint: EndpointNumber, lane: &Lane) -> &mut MessageCounts {
-        if self.labeled.len() >= LABELED_ENDPOINTS_MAX && !self.labeled.contains_key(&endpoint) {
-            return self.other.get_or_insert_default();
-        }
-        let labeled = self.labeled.entry(endpoint).or_insert_with(|| LabeledCounts {
-            tenant: lane.name.tenant.as_str().to_owned(),
-            destination: lane.name.destination.as_str().to_owned(),
-            counts: MessageCounts::default(),
+        let endpoint = self.endpoints.entry(schedule.lane_endpoint(number)).or_insert_with(|| EndpointReport {
+            tenant: lane.name.tenant.clone(),
+            destination: lane.name.destination.clone(),
+            sums: LaneSums::default(),
         });
-        &mut labeled.counts
-    }
-
-    /// Returns message counts by tenant and destination. Unlabeled endpoints are combined as `other`.
-    pub(super) fn by_endpoint(&self) -> BTreeMap<(&str, &str), MessageCounts> {
-        let labeled = self.labeled.values().map(|labeled| {
-            let LabeledCounts { tenant, destination, counts } = labeled;
-            ((tenant.as_str(), destination.as_str()), *counts)
+        endpoint.sums.add(LaneSums {
+            pending: lane.pending(),
+            pending_bytes: lane.pending_bytes(),
+            in_flight,
+            in_flight_bytes: schedule.lane(number).in_flight_bytes(),
+            busy_lanes: u32::from(lag.is_some() || in_flight > 0),
+            lag,
         });
-        labeled.chain(self.other.map(|other| (("other", "other"), other))).collect()
     }
 }

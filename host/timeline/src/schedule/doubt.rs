@@ -107,7 +107,7 @@ impl Schedule {
     }
 
     /// Notes that a lane probably has a new message to send.
-    pub(super) fn mark_recent(&mut self, number: LaneNumber) {
+    pub(crate) fn mark_recent(&mut self, number: LaneNumber) {
         let recent = self.endpoints.recent_lanes(self.lanes[number].endpoint);
         if recent.back() != Some(&number) {
             if recent.len() == RECENT_LANES_MAX {

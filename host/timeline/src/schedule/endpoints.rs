@@ -43,6 +43,8 @@ struct ScheduledEndpoint {
     is_suspended: bool,
     /// End of the last suspension.
     resumed_at: Timestamp,
+    /// When it was last seen to wait for a permit while it had a slow attempt.
+    saturated_at: Timestamp,
     /// End of the latest stored backoff that was applied. A change of URL lifts that for good.
     adopted_backoff: Option<Timestamp>,
     lanes: Vec<LaneNumber>,
@@ -122,6 +124,7 @@ impl Endpoints {
                 is_waiting_for_permit: false,
                 is_suspended: false,
                 resumed_at: Timestamp::from_millis(i64::MIN),
+                saturated_at: Timestamp::from_millis(i64::MIN),
                 adopted_backoff: None,
                 lanes: Vec::new(),
                 unordered_lanes: [None; 2],
@@ -273,9 +276,22 @@ impl Endpoints {
         &self.endpoints[number.0].spec.destination
     }
 
-    /// Returns the end of the endpoint's last suspension.
-    pub(super) fn resumed_at(&self, number: EndpointNumber) -> Timestamp {
-        self.endpoints[number.0].resumed_at
+    /// Returns the end of the endpoint's last suspension, or `None` while it is suspended or closed.
+    pub(super) fn open_since(&self, number: EndpointNumber) -> Option<Timestamp> {
+        let state = &self.endpoints[number.0];
+        (!state.is_suspended && !self.is_closed(number)).then_some(state.resumed_at)
+    }
+
+    /// Notes that the endpoint has a slow attempt. If it needs more permits meanwhile, it is waiting for its destination.
+    pub(crate) fn record_slow_attempt(&mut self, number: EndpointNumber, now: Timestamp) {
+        let state = &mut self.endpoints[number.0];
+        if state.requested.is_some() {
+            state.saturated_at = now;
+        }
+    }
+
+    pub(super) fn saturated_at(&self, number: EndpointNumber) -> Timestamp {
+        self.endpoints[number.0].saturated_at
     }
 
     pub(super) fn has_active_lanes(&self, number: EndpointNumber) -> bool {

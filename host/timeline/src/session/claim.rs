@@ -99,8 +99,8 @@ impl<'s> Claimer<'s> {
         let bytes = pending.iter().map(|pending| pending.message.bytes as usize).sum();
         let claimed = Amount { records: pending.len(), bytes };
         if claimed.records > 0 {
-            pending.iter().for_each(|pending| metrics.record_claim(pending, now.earliest));
-            ctx.evidence.record(lease.shard, &pending, now.earliest);
+            pending.iter().for_each(|pending| metrics.record_claim(pending, now.certainly_reached()));
+            ctx.evidence.record_claims(lease.shard, &pending, now.earliest);
             let messages = queues.claims.activate(pending);
             let latest = TimeUpperBound::new(now.latest, now.at);
             ctx.publisher.publish(lease, lease_deadline, messages, latest, self.settlement_tx.clone());
@@ -138,7 +138,7 @@ impl<'s> Claimer<'s> {
         })?;
         let claimed = pending.len();
         pending.iter().for_each(|pending| self.metrics.record_claim(pending, now.earliest));
-        evidence.record(lease.shard, &pending, now.earliest);
+        evidence.record_claims(lease.shard, &pending, now.earliest);
         let latest = TimeUpperBound::new(now.latest, now.at);
         for (reply, count) in replies {
             let steps = queues.claims.activate(pending.drain(..count).collect());
@@ -150,12 +150,12 @@ impl<'s> Claimer<'s> {
 
     /// Activates the lanes that are due at `now` and schedules the next claim turn.
     fn activate_due_lanes(&mut self, queues: &mut Queues, now: Interval) {
-        let discovery =
-            queues.schedule.discover(&queues.index, now.earliest, |delay| self.metrics.record_discovery(delay));
+        let discovery = queues.schedule.discover(&queues.index, now.certainly_reached());
         queues.schedule.wake(now.earliest);
         match discovery {
             Discovery::Partial => self.timer.wake_now(),
             Discovery::Complete { next_at } => {
+                let next_at = next_at.map(|at| now.when_reached(at));
                 self.timer.wake_at([next_at, queues.schedule.endpoints.next_resume_at()].into_iter().flatten().min());
             }
         }

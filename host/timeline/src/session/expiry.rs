@@ -46,11 +46,11 @@ impl<'s> Expirer<'s> {
             self.schedule_retry(clock.monotonic());
             return Ok(0);
         }
-        let page = queues.index.expiring(now.earliest, EXPIRY_BATCH_MAX)?;
+        let page = queues.index.expiring(now.certainly_reached(), EXPIRY_BATCH_MAX)?;
         if page.has_more {
             self.timer.wake_now();
         } else {
-            self.timer.wake_at(page.next_at);
+            self.timer.wake_at(page.next_at.map(|at| now.when_reached(at)));
         }
         if page.items.is_empty() {
             return Ok(0);

@@ -144,8 +144,8 @@ impl<'s> Reconciler<'s> {
         if !self.store.uses_database_clock() {
             return Ok(env.now());
         }
-        let time = self.store.database_time(&*env.clock).await?;
-        Ok(time.now + (time.received_at - time.sent_at))
+        let time = self.store.database_time().await?;
+        Ok(time.now.latest() + (time.received_at - time.sent_at))
     }
 }
 

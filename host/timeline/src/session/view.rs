@@ -1,6 +1,4 @@
-//! Reports on lanes and messages, for operators and gauges. Those that cover all lanes may span several turns.
-
-use std::time::Duration;
+//! Reports on lanes and messages, for operators. Those that cover all lanes may span several turns.
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::{BlockReason, Circuit};
@@ -10,14 +8,11 @@ use forebay_store::ShardId;
 use tokio::sync::oneshot;
 
 use super::queues::Queues;
+use crate::clock::Interval;
 use crate::database::IndexError;
 use crate::index::{Index, Lane};
 use crate::keys::LaneNumber;
-use crate::metrics::LaneTotals;
 use crate::schedule::Schedule;
-
-/// Interval between gauge updates.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of requests and lanes processed per turn.
 pub(super) const QUERY_BATCH_MAX: usize = 1_024;
@@ -72,45 +67,6 @@ impl Inspection {
             // The caller may have timed out.
             let _ = reply.send((shard.clone(), views.clone()));
         }
-    }
-}
-
-/// Periodically sums all lanes for the gauges.
-#[derive(Default)]
-pub(super) struct TotalsScan {
-    partial: LaneTotals,
-    /// Next lane to visit.
-    cursor: LaneNumber,
-    /// Monotonic time at which a scan is due. Advances only when one completes.
-    due_at: Duration,
-}
-
-impl TotalsScan {
-    pub(super) fn is_due(&self, monotonic: Duration) -> bool {
-        monotonic >= self.due_at
-    }
-
-    /// Adds up to `lanes_max` more lanes if due. Returns the number visited, and the totals after the last lane.
-    pub(super) fn advance(
-        &mut self,
-        queues: &Queues,
-        blocked: Option<BlockReason>,
-        now: Timestamp,
-        monotonic: Duration,
-        lanes_max: usize,
-    ) -> (usize, Option<LaneTotals>) {
-        if !self.is_due(monotonic) {
-            return (0, None);
-        }
-        let (visited, next) = visit_lanes(&queues.index, self.cursor, lanes_max, |number, lane| {
-            self.partial.add(number, lane, &queues.schedule, blocked, now);
-        });
-        self.cursor = next.unwrap_or_default();
-        if next.is_some() {
-            return (visited, None);
-        }
-        self.due_at = monotonic + REPORT_INTERVAL;
-        (visited, Some(std::mem::take(&mut self.partial)))
     }
 }
 
@@ -178,8 +134,9 @@ pub(super) fn block_reason(
     queues: &mut Queues,
     message: &MessageEntry,
     blocked: Option<BlockReason>,
-    now: Timestamp,
+    time: Interval,
 ) -> Result<BlockReason, IndexError> {
+    let now = time.earliest;
     let Some(entry) = queues.index.entry(message.id)? else {
         // The message has not arrived through the feed yet.
         return Ok(blocked.unwrap_or(BlockReason::Recovering));
@@ -195,6 +152,7 @@ pub(super) fn block_reason(
         lane_reason,
         is_behind_head.then_some(BlockReason::OrderingHead),
         blocked,
+        time.holds_back(entry.eligible_at, entry.expire_at).then_some(BlockReason::ClockUntrusted),
         is_in_backoff.then_some(BlockReason::RetryBackoff),
     ];
     Ok(reasons.into_iter().flatten().min().unwrap_or(BlockReason::Fairness))

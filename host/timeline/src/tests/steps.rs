@@ -476,7 +476,7 @@ async fn step_of_an_unconfirmed_commit_is_recovered() {
         drop(permit);
         let mut watchdog = ShardWatchdog::new(executor.host.timeline.clone(), executor.harness.store.clone());
         for _ in 0..if is_late { 2 } else { 0 } {
-            watchdog.round(executor.harness.now()).await.unwrap();
+            watchdog.round(executor.harness.now().into()).await.unwrap();
         }
         let record = executor.offer().await.outcome.record;
         assert_eq!((record.id, record.attempt), (step.id, 2));
@@ -542,7 +542,7 @@ async fn watchdog_accounts_for_a_direct_attempt() {
     assert!(executor.advance(&executor.harness.run_of("acme").await, "hold", None).await.1);
     let mut watchdog = ShardWatchdog::new(executor.host.timeline.clone(), executor.harness.store.clone());
     for _ in 0..20 {
-        assert_eq!(watchdog.round(executor.harness.now()).await.unwrap().overdue, []);
+        assert_eq!(watchdog.round(executor.harness.now().into()).await.unwrap().overdue, []);
     }
     assert_eq!(executor.harness.store.journals().direct_attempts(ShardId(0)).await.unwrap().len(), 1);
     executor.stop().await;

@@ -23,7 +23,7 @@ impl Watched {
     }
 
     async fn round(&mut self) -> ShardRound {
-        self.watchdog.round(self.harness.now()).await.unwrap()
+        self.watchdog.round(self.harness.now().into()).await.unwrap()
     }
 
     /// Waits until the indexes hold `count` queued messages.

@@ -93,6 +93,7 @@ async fn infeasible_work_plan_is_rejected() {
         restart_policy: PANIC_RESTART_POLICY,
         tenants: TenantDirectory::default(),
         shard_weights: BTreeMap::new(),
+        envelope: forebay_core::lanes::Envelope::CERTIFIED,
         clock_uncertainty_max: SECOND,
         checkpoints: CheckpointOptions {
             location: forebay_publisher::objects::ObjectLocation::Directory("checkpoints".into()),

@@ -92,7 +92,7 @@ async fn each_segment_has_its_own_deadline_and_turn() {
     for segment in [waiting, other] {
         let failure = ended(resume(segment, Duration::ZERO).await).unwrap_err();
         assert_eq!(failure.class, FailureClass::Deadline);
-        assert!(failure.message.contains("try `limits.deadline_ms = "), "{failure}");
+        assert!(failure.message.contains("timed out after 0 ms"), "{failure}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! Injects faults into the simulated host, its machine and its receiver.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -68,9 +69,8 @@ pub(super) const TARGETS: [&str; 10] = [
 const TARGET_TIMEOUT: Duration = Duration::from_secs(1);
 /// Duration of some pauses. It exceeds every lease.
 const LONG_PAUSE_MS: u64 = 25_000;
-/// The host sits a small step of its clock out. It must correct the waits that it computed during a large one (TL-12).
-pub(super) const SMALL_STEP_MS_MAX: i64 = 8_000;
-const LARGE_STEP_MS_MAX: i64 = 6 * 3_600_000;
+/// The sizes of a clock's steps. The host follows the smallest, and must ignore the others (TL-14).
+const STEPS_MS: [Range<i64>; 3] = [1..1_900, 2_100..8_000, 8_000..400 * 86_400_000];
 /// Time for which a silent receiver holds its responses back. It exceeds the deadline of messages.
 const SILENT_FOR: Duration = Duration::from_secs(8);
 /// After this long, nothing that a dead host has sent is still on its way.
@@ -81,14 +81,18 @@ const WITNESS_DELAY: Duration = Duration::from_millis(2_500);
 /// Returns a fault of this kind, which begins soon.
 pub(super) fn choose(kind: FaultKind, rng: &mut StdRng) -> Fault {
     let is_long = kind == FaultKind::Pause && rng.random_ratio(1, 4);
-    let step_ms_max = if rng.random_ratio(1, 3) { LARGE_STEP_MS_MAX } else { SMALL_STEP_MS_MAX };
     Fault {
         kind,
         host: 0,
         delay_ms: rng.random_range(0..500),
         duration_ms: if is_long { LONG_PAUSE_MS } else { rng.random_range(50..1_500) },
-        step_ms: if kind == FaultKind::ClockStep { rng.random_range(-step_ms_max..step_ms_max) } else { 0 },
+        step_ms: if kind == FaultKind::ClockStep { choose_step_ms(rng) } else { 0 },
     }
+}
+
+fn choose_step_ms(rng: &mut StdRng) -> i64 {
+    let sizes = STEPS_MS.choose(rng).expect("there are sizes").clone();
+    rng.random_range(sizes) * if rng.random() { 1 } else { -1 }
 }
 
 impl Simulation {
@@ -136,8 +140,10 @@ impl Simulation {
                 *machine.stalled.lock() = None;
             }
             FaultKind::ClockStep => {
+                // A host believes the clock with which it starts, so it is not restarted during a large step.
+                let _host = if fault.is_large_step() { Some(self.host.lock().await) } else { None };
                 machine.clock_step_ms.store(fault.step_ms, Ordering::Relaxed);
-                env::sleep(duration).await;
+                env::sleep(3 * duration).await;
                 machine.clock_step_ms.store(0, Ordering::Relaxed);
             }
             FaultKind::Pressure => {

@@ -178,7 +178,7 @@ impl Simulator for Machine {
     fn env(&self) -> Env {
         let step_ms = if current_task().is_some() { Arc::clone(&self.clock_step_ms) } else { Arc::default() };
         let clock = SimulatedClock { started_at: self.started_at, step_ms };
-        Env { clock: Arc::new(clock), entropy: Arc::clone(&self.entropy) as _ }
+        Env::new(Arc::new(clock), Arc::clone(&self.entropy) as _)
     }
 
     fn cores(&self) -> usize {

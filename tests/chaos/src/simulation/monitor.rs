@@ -15,10 +15,10 @@ use tracing::{Event, Metadata, Subscriber};
 
 use super::database::{Database, Durable};
 use super::disk::DISK;
-use super::faults::{SMALL_STEP_MS_MAX, TARGETS};
+use super::faults::TARGETS;
 use super::limits::{self, Usage};
 use super::machine::{Machine, WRITER, current_task};
-use super::probes::{FORBIDDEN, INDEX_REPAIR, RARE};
+use super::probes::{FORBIDDEN, RARE};
 use super::scenario::Limits;
 use crate::driver::Driver;
 use crate::history::{Entry, FamilyRequest, Receipt};
@@ -48,7 +48,6 @@ struct State {
     sightings: BTreeMap<&'static str, usize>,
     /// The attempts that have begun, less those that have arrived.
     attempts_under_way: usize,
-    was_clock_far_ahead: bool,
 }
 
 impl Monitor {
@@ -103,8 +102,6 @@ impl Monitor {
         while history.position() > state.position {
             let entry = history.since(state.position)[0].entry.clone();
             state.position += 1;
-            state.was_clock_far_ahead |=
-                matches!(entry, Entry::FaultStarted(fault) if fault.step_ms > SMALL_STEP_MS_MAX);
             let line = serde_json::to_string(&entry).expect("entries are serializable");
             self.machine.trace.record(self.machine.elapsed(), &line, "");
             if let Some(description) = self.premature(&entry, &mut state) {
@@ -225,8 +222,7 @@ impl Subscriber for Monitor {
         if let Some(probe) = RARE.into_iter().find(|probe| message.starts_with(probe)) {
             *self.state.lock().probes.entry(probe).or_default() += 1;
         }
-        let is_needless_repair = message.starts_with(INDEX_REPAIR) && !self.state.lock().was_clock_far_ahead;
-        if is_needless_repair || FORBIDDEN.iter().any(|forbidden| message.starts_with(forbidden)) {
+        if FORBIDDEN.iter().any(|forbidden| message.starts_with(forbidden)) {
             self.report_malfunction(format!("the host logged: {message}{details}"));
         }
     }

@@ -1,7 +1,7 @@
 //! The lines of the host's log that a simulation looks for. A probe is an ordinary `tracing` event, of any level.
 
 /// The rare branches that a search must reach, by the start of their messages.
-pub(super) const RARE: [&str; 25] = [
+pub(super) const RARE: [&str; 26] = [
     "a resident run is out of date",
     "a run did not commit its response in time",
     "a run is ahead of its journal",
@@ -14,6 +14,7 @@ pub(super) const RARE: [&str; 25] = [
     "an unconfirmed commit had recorded the outcome",
     "an unconfirmed commit may have admitted steps",
     "clock jump detected",
+    "clock step undone",
     "failed to renew leases",
     "gave up recording outcome",
     "generation drained",
@@ -30,17 +31,15 @@ pub(super) const RARE: [&str; 25] = [
 ];
 
 /// What the host logs when it repairs damage that none of the faults can do. Its clients would notice nothing.
-pub(super) const FORBIDDEN: [&str; 8] = [
+pub(super) const FORBIDDEN: [&str; 10] = [
     "background task exited unexpectedly",
     "claim scheduler exited unexpectedly",
     "claim settled twice",
+    "clock step accepted",
     "corrupt shard index quarantined",
     "repaired stuck lanes",
     "resumed a run that was waiting for steps that had finished",
     "settlement channel is full",
+    "shard disagrees with the database",
     "shard index failed",
 ];
-
-/// This is forbidden too, unless the clock has been far ahead. An index that then loses the outcomes of that time still
-/// waits for it, which only the watchdog can notice (TL-12).
-pub(super) const INDEX_REPAIR: &str = "shard disagrees with the database";

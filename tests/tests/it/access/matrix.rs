@@ -29,7 +29,11 @@ const ROLES: [(&str, &str); 6] = [
 const POLICY: &[(&str, bool, &str)] = &[
     ("public", true, "health readiness"),
     ("any", true, "whoami openapi"),
-    ("monitor", false, "metrics stats list_shards list_packs peek_queue list_bindings show_cutover list_tenants"),
+    (
+        "monitor",
+        false,
+        "metrics stats list_shards get_clock list_packs peek_queue list_bindings show_cutover list_tenants",
+    ),
     ("monitor", true, "list_rejections list_events show_event show_run list_messages show_message list_lanes"),
     ("monitor", true, "list_credentials show_credential list_routes"),
     ("monitor", true, "list_destinations show_destination show_tenant list_secrets"),
@@ -38,7 +42,7 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("send", true, "send_messages cancel_message cancel_messages reschedule_message start_run send_signal"),
     ("connect", true, "create_link"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
-    ("operate", false, "claim_legacy_event update_legacy_event update_rewinds"),
+    ("operate", false, "claim_legacy_event update_legacy_event update_rewinds accept_clock"),
     ("operate", true, "skip_run replay_runs delete_record set_gate"),
     ("operate", true, "redrive_messages resolve_message cancel_run cancel_runs"),
     ("admin", true, "set_credential remove_credential patch_credential patch_settings"),

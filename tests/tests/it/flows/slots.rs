@@ -46,7 +46,7 @@ impl TestEnv {
     /// Starts hosts whose packs have no limit on fuel. Each has the name of its route, whose events select a class.
     async fn with_packs(names: &[&str], entry: Entry, settings: &[(&'static str, &str)]) -> anyhow::Result<Self> {
         let mut env = Self::prepare("", "").await?;
-        env.harness.deployment.host.env.extend(settings.iter().map(|(name, value)| (*name, (*value).to_owned())));
+        env.set_env(settings);
         let component = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?.component;
         let write = |name: &&str| -> anyhow::Result<PathBuf> {
             let manifest = format!(
@@ -92,7 +92,7 @@ impl TestEnv {
         Ok(events)
     }
 
-    fn logs(&self) -> anyhow::Result<Vec<String>> {
+    pub(super) fn logs(&self) -> anyhow::Result<Vec<String>> {
         self.hosts().map(|host| Ok(std::fs::read_to_string(&host.deployment.host.log)?)).collect()
     }
 
@@ -207,6 +207,28 @@ async fn waiting_for_a_core_fails_no_run() -> anyhow::Result<()> {
     for entry in [Entry::Claim, Entry::Response] {
         let env = TestEnv::with_packs(&["a"], entry, &[(DEADLINE, "700")]).await?;
         env.assert_done_in_one_attempt(&env.crowd(entry, "interactive", 48, compute(BRIEF)).await?).await?;
+    }
+    Ok(())
+}
+
+// SHR-6
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result<()> {
+    for entry in ENTRIES {
+        let settings = [(DEADLINE, "300"), (SLOTS, "1024"), ("FOREBAY_INBOUND_RETRY_MAX_MS", "60000")];
+        let env = TestEnv::with_packs(&["a"], entry, &settings).await?;
+        let events = env.crowd(entry, "interactive", (16 * turns_max()).min(64), compute(ENDLESS)).await?;
+        let runs = async || try_join_all(events.iter().map(|event| env.item(event, 0, |_| true))).await;
+        let is_postponed =
+            |run: &Value| run["status"] == "retrying" && run["failures"] == 0 && run["failure"].is_null();
+        let have_all_failed = |runs: &[Value]| runs.iter().all(|run| run["failures"] != 0);
+        let runs =
+            wait::until("a run gives way", runs, |runs| runs.iter().any(is_postponed) || have_all_failed(runs)).await?;
+        assert!(!have_all_failed(&runs), "each kept its slot until its deadline after a {entry:?}");
+        // One of them is always allowed to finish.
+        let timeouts = async || env.sum("forebay_executions_total", "deadline").await;
+        wait::until("loops reach their deadline", timeouts, |timeouts| *timeouts >= 2.0).await?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use forebay_sql::sequences::Sequences;
 
 use super::*;
-use crate::transaction::{Transaction, TxContext};
+use crate::transaction::{Transaction, TxClock, TxContext};
 use crate::work::candidate::{BOUNDS, BY_ID, EXPIRED, READY, READY_OF_TENANT, TENANTS_AFTER};
 use crate::work::claiming;
 
@@ -176,10 +176,7 @@ async fn delayed_item_keeps_its_position_once_due() {
     fixture.advance(Duration::from_millis(4_999));
     assert!(fixture.claim(10).await.is_empty(), "not due yet");
     let (_, later) = fixture.deliver("d-2", None).await;
-    assert_eq!(
-        fixture.store.leases().next_claimable_at(&pack(), fixture.now(), &*fixture.clock).await.unwrap(),
-        Some(run_after)
-    );
+    assert_eq!(fixture.store.leases().next_claimable_at(&pack(), fixture.now()).await.unwrap(), Some(run_after));
     fixture.advance(Duration::from_millis(1));
     assert_eq!(ids(&fixture.claim(10).await), [delayed, later]);
 }
@@ -192,10 +189,7 @@ async fn reclaim_fences_previous_owner() {
     let (_, id) = fixture.deliver("d-1", Some("repo")).await;
     fixture.deliver("d-2", Some("repo")).await;
     let loser = fixture.claim(1).await.pop().unwrap();
-    assert_eq!(
-        fixture.store.leases().next_claimable_at(&pack(), START, &*fixture.clock).await.unwrap(),
-        Some(loser.lease_until)
-    );
+    assert_eq!(fixture.store.leases().next_claimable_at(&pack(), START).await.unwrap(), Some(loser.lease_until));
     fixture.advance(LEASE);
     assert!(fixture.claim(1).await.is_empty(), "the lease deadline is inclusive");
     fixture.advance(Duration::from_millis(1));
@@ -233,7 +227,7 @@ async fn next_claimable_at_ignores_earlier_deadlines() {
     fixture.store.work().enqueue(webhook).await.unwrap();
     let leased = fixture.store.leases().claim(newer).await.unwrap().pop().unwrap();
 
-    let next = async |from| fixture.store.leases().next_claimable_at(&pack(), from, &*fixture.clock).await.unwrap();
+    let next = async |from| fixture.store.leases().next_claimable_at(&pack(), from).await.unwrap();
     assert_eq!(next(START).await, Some(abandoned.lease_until));
     assert_eq!(next(fixture.now()).await, Some(leased.lease_until), "the overdue row should be skipped");
     assert_eq!(next(leased.lease_until).await, Some(leased.lease_until));
@@ -292,7 +286,7 @@ async fn claim_statements_do_not_read_events() {
     let by_id = ClaimRequest { only: Some(backlog[7]), ..fixture.claim_request(1) };
 
     let mut raw = RawConnection::open_read_committed(&fixture).await;
-    let context = TxContext { shard_count: 1, stripe: 0, database_clock: false };
+    let context = TxContext { shard_count: 1, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
     let mut tx = Transaction::new(raw.connection(), Sequences::default(), context, 0);
     tx.connection.sent = Some(Vec::new());
     tx.connection.begin();

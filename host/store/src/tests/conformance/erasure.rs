@@ -57,6 +57,8 @@ async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
         ended_at: now,
         claims: 1,
         gap_max_ms: 1,
+        discovery_max_ms: 1,
+        load: Default::default(),
         tenant: tenant.clone(),
         destination: destination(),
     };

@@ -111,7 +111,7 @@ async fn waits_from_a_clock_that_was_ahead_are_shortened() {
 #[tokio::test]
 async fn retry_of_a_host_whose_clock_is_ahead_is_measured_on_the_database_clock() {
     let fixture = start_with(|options| options.lease_clock = LeaseClock::Database).await;
-    let now = fixture.store.database_time(&*fixture.env.clock).await.unwrap().now;
+    let now = fixture.store.database_time().await.unwrap().now.shown;
     fixture.clock.jump_to(now + 2 * HOUR);
     let (_, id) = fixture.deliver("a", None).await;
     fixture

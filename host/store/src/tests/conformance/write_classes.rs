@@ -1,6 +1,7 @@
 //! Isolation between the writer's classes, connections and requests.
 
 use forebay_api::ServiceWindow;
+use forebay_core::lanes::Envelope;
 use forebay_core::model::message::AfterAttempt;
 use forebay_sql::connection::CommitError;
 use futures_util::future::join_all;
@@ -11,7 +12,7 @@ use super::publishing::{admit, record, schedule_message};
 use super::*;
 use crate::shards::hosts::Heartbeat;
 use crate::shards::{ShardRequest, ShardSet};
-use crate::transaction::{Transaction, TxContext};
+use crate::transaction::{Transaction, TxClock, TxContext};
 use crate::writer::requests::{Group, Reply, Request, RetryMode};
 
 /// Runs `during` while a maintenance transaction, such as a slow retention page, is open.
@@ -114,7 +115,7 @@ async fn frozen_owner_neither_blocks_a_takeover_nor_commits_after_it() {
     let fixture = start().await;
     let (_, lease) = schedule_message(&fixture).await;
     let mut frozen = RawConnection::open(&fixture).await;
-    let context = TxContext { shard_count: 2, stripe: 0, database_clock: false };
+    let context = TxContext { shard_count: 2, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
     let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);
     tx.connection.begin();
     let mut shards = ShardSet::default();
@@ -134,13 +135,19 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     let fixture = start().await;
     let (_, lease) = schedule_message(&fixture).await;
     let renewal = ShardRequest::Renew { lease, lease_duration: 4 * LEASE, now: START };
-    let heartbeat =
-        Heartbeat { host: Some((fixture.host_id(), LEASE)), leases: vec![], lease_duration: LEASE, now: START };
+    let heartbeat = Heartbeat {
+        host: Some((fixture.host_id(), LEASE)),
+        leases: vec![],
+        lease_duration: LEASE,
+        blocked: vec![],
+        now: START,
+    };
     let mut group = Group::default();
     group.push(Request::Shard(renewal, Reply::channel(None).0));
     group.push(Request::Heartbeat((heartbeat, Arc::clone(&fixture.store.guard.witness)), Reply::channel(None).0));
     let mut frozen = RawConnection::open_read_committed(&fixture).await;
-    let context = TxContext { shard_count: fixture.store.shard_count(), stripe: 0, database_clock: false };
+    let context =
+        TxContext { shard_count: fixture.store.shard_count(), stripe: 0, clock: TxClock::Host { step_ms: 0 } };
     let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);
     tx.connection.begin();
     Box::pin(group.apply(&mut tx, RetryMode::Once)).await.unwrap();
@@ -202,7 +209,17 @@ async fn service_windows_are_listed_by_gap_and_kept_for_a_week() {
     let window = |(day, gap_max_ms): (u64, u64)| {
         let at = START + Duration::from_secs(day * 86_400);
         let (shard, tenant, destination) = (ShardId(0), tenant(), "sink".parse().unwrap());
-        ServiceWindow { shard, started_at: at, ended_at: at, claims: 1, gap_max_ms, tenant, destination }
+        ServiceWindow {
+            shard,
+            started_at: at,
+            ended_at: at,
+            claims: 1,
+            gap_max_ms,
+            discovery_max_ms: 1,
+            tenant,
+            destination,
+            load: Envelope::CERTIFIED.load,
+        }
     };
     for day_and_gap in [(0, 900), (2, 5), (3, 70), (8, 10)] {
         fixture.store.shards().record_service_windows(vec![window(day_and_gap)]).await.unwrap();

@@ -405,10 +405,7 @@ impl Runner {
             ("cheap statistics", format!("{:?}", store.queries().stats().await)),
             ("exact statistics", format!("{:?}", store.queries().exact_stats(None, now).await)),
             ("peek", format!("{:?}", store.queries().peek(&peek).await)),
-            (
-                "next claimable time",
-                format!("{:?}", store.leases().next_claimable_at(&pack(), now, &*self.fixture.clock).await),
-            ),
+            ("next claimable time", format!("{:?}", store.leases().next_claimable_at(&pack(), now).await)),
             ("processing rows", format!("{:?}", store.leases().processing_rows(&pack(), now).await)),
             (
                 "the newest events",

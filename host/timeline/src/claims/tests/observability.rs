@@ -7,6 +7,7 @@ use super::*;
 use crate::index::RebuildReason;
 use crate::index_stats::IndexStats;
 use crate::metrics::LaneTotals;
+use crate::reports::LaneReports;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -24,11 +25,17 @@ impl Harness {
         self.pick_and_observe(at, |pending| metrics.record_claim(pending, at)).len()
     }
 
-    /// Updates the lane gauges in a single pass.
-    fn report(&self, metrics: &ShardMetrics, blocked: Option<BlockReason>, now: Timestamp) {
+    fn discover(&mut self, now: Timestamp, metrics: &ShardMetrics) {
+        self.schedule.discover(&self.index, now);
+        self.schedule.take_discoveries().for_each(|(_, delay)| metrics.record_discovery(delay));
+    }
+
+    /// Updates the lane gauges, in many small turns.
+    fn report(&mut self, metrics: &ShardMetrics, blocked: Option<BlockReason>, now: Timestamp) {
+        let now = Interval { earliest: now, latest: now, at: Duration::ZERO, step_ms: 0 };
         let mut totals = LaneTotals::default();
-        for (number, lane) in (0..).map(LaneNumber).zip(self.index.lanes()).filter(|(_, lane)| !lane.is_vacant) {
-            totals.add(number, lane, &self.schedule, blocked, now);
+        while !totals.is_complete(&self.index) {
+            assert!(totals.advance(&mut self.index, &self.schedule, blocked, now, 2).unwrap() <= 2);
         }
         metrics.set_lane_totals(totals);
     }
@@ -91,8 +98,9 @@ fn harness_with_blocked_lanes() -> Harness {
 fn render(report: impl FnOnce(&ShardMetrics)) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, || {
-        report(&ShardMetrics::new(ShardId(7)));
-        recorder.handle().render()
+        let reports = std::sync::Arc::<LaneReports>::default();
+        report(&ShardMetrics::new(ShardId(7), reports.clone()));
+        recorder.handle().render() + &reports.render()
     })
 }
 
@@ -112,23 +120,12 @@ fn blocked_lines(counts: &[(&str, u32)]) -> Vec<String> {
 // OBS-1, OBS-4
 #[test]
 fn reports_block_reasons_and_circuit_states() {
-    let harness = harness_with_blocked_lanes();
+    let mut harness = harness_with_blocked_lanes();
     let output = render(|metrics| harness.report(metrics, None, NOW));
-    let lane_reasons = [
-        "lane_closed",
-        "lane_paused",
-        "ordering_head",
-        "capability",
-        "circuit_open",
-        "throttled",
-        "lane_full",
-        "fairness",
-    ];
+    let lane_reasons =
+        ["lane_closed", "lane_paused", "ordering_head", "capability", "throttled", "lane_full", "fairness"];
     assert_has_lines(&output, &blocked_lines(&lane_reasons.map(|reason| (reason, 1))));
-    let messages = |reason: &str, count: u32| {
-        format!("forebay_timeline_blocked_messages{{shard=\"7\",reason=\"{reason}\"}} {count}")
-    };
-    assert_has_lines(&output, &[messages("circuit_open", 10), messages("lane_closed", 1), messages("recovering", 0)]);
+    assert_has_lines(&output, &blocked_lines(&[("circuit_open", 10)]));
     let absent_reasons = ["clock_untrusted", "recovering", "capacity", "retry_backoff"];
     assert_has_lines(&output, &blocked_lines(&absent_reasons.map(|reason| (reason, 0))));
     let circuits = [("closed", 7), ("open", 1), ("half_open", 0), ("ramping", 0)];
@@ -138,7 +135,7 @@ fn reports_block_reasons_and_circuit_states() {
     // Shard-wide reasons are ranked together with lane-level ones.
     let output = render(|metrics| harness.report(metrics, Some(BlockReason::ClockUntrusted), NOW));
     let counts =
-        [("lane_closed", 1), ("lane_paused", 1), ("ordering_head", 1), ("clock_untrusted", 5), ("capability", 0)];
+        [("lane_closed", 1), ("lane_paused", 1), ("ordering_head", 1), ("clock_untrusted", 14), ("capability", 0)];
     assert_has_lines(&output, &blocked_lines(&counts));
     let output = render(|metrics| harness.report(metrics, Some(BlockReason::Capacity), NOW));
     assert_has_lines(&output, &blocked_lines(&[("capability", 1), ("lane_full", 1), ("capacity", 1), ("fairness", 0)]));
@@ -146,7 +143,7 @@ fn reports_block_reasons_and_circuit_states() {
 
 // OBS-1, OBS-4
 #[test]
-fn reports_retry_backoff_and_failure_age() {
+fn reports_retry_backoff_and_the_messages_behind_it() {
     let mut harness =
         Harness::with_destinations([Destination { ordering: Ordering::Exact, ..destination("ordered") }], 64);
     for number in 1..=3 {
@@ -166,33 +163,36 @@ fn reports_retry_backoff_and_failure_age() {
         },
     );
     let output = render(|metrics| harness.report(metrics, None, NOW + 60 * SECOND));
-    assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 1), ("ordering_head", 0), ("fairness", 0)]));
+    assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 1), ("ordering_head", 2), ("fairness", 0)]));
     let lines = [
-        "forebay_timeline_blocked_messages{shard=\"7\",reason=\"retry_backoff\"} 3",
         "forebay_timeline_lane_pending{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 3",
         "forebay_timeline_lane_pending_bytes{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 300",
         "forebay_timeline_lane_in_flight_bytes{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 0",
-        "forebay_timeline_oldest_retry_seconds{shard=\"7\"} 60",
     ];
     assert_has_lines(&output, &lines.map(str::to_owned));
     let later = NOW + 3_600 * SECOND;
     let output = render(|metrics| harness.report(metrics, None, later));
     assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 0), ("fairness", 1)]));
-    harness.claim_at(later);
-    let (after, lane_until) = (AfterAttempt::Published, None);
-    harness.settle(
-        1,
-        1,
-        ClaimResult::Outcome {
-            after,
-            backoff_until: lane_until,
-            health: AttemptHealth::Healthy,
-            load: Load::Unknown,
-            gone: false,
-        },
-    );
-    let output = render(|metrics| harness.report(metrics, None, later));
-    assert_has_lines(&output, &["forebay_timeline_oldest_retry_seconds{shard=\"7\"} 0".to_owned()]);
+}
+
+// OBS-1, OBS-4
+#[test]
+fn due_messages_are_counted_among_future_ones_in_every_kind_of_lane() {
+    for (ordering, key_lanes) in [(Ordering::None, 8), (Ordering::Exact, 8), (Ordering::Exact, 1)] {
+        let mut harness = Harness::with_destinations([Destination { ordering, ..destination("sink") }], 64);
+        harness.index.set_key_lanes_max(key_lanes);
+        for number in 1..=60 {
+            // The times are in another order than the messages.
+            let eligible_at = NOW + u32::from(number) * 7 % 60 * SECOND;
+            let ordering_key = Some(format!("key-{}", number % 4));
+            let row = row(number, number.into(), 1, MessageState::Scheduled);
+            harness.apply(&[MessageEntry { eligible_at, ordering_key, ..row }]);
+        }
+        for (now, due) in [(NOW - SECOND, 0), (NOW + 6 * SECOND, 7), (NOW + 30 * SECOND, 31), (NOW + 99 * SECOND, 60)] {
+            let output = render(|metrics| harness.report(metrics, Some(BlockReason::LanePaused), now));
+            assert_has_lines(&output, &blocked_lines(&[("lane_paused", due)]));
+        }
+    }
 }
 
 // OBS-1, DRR-3
@@ -202,7 +202,7 @@ fn service_gap_excludes_idle_time() {
     harness.emit("sink", 1, None);
     harness.emit("sink", 2, None);
     let output = render(|metrics| {
-        harness.schedule.discover(&harness.index, NOW, |delay| metrics.record_discovery(delay));
+        harness.discover(NOW, metrics);
         // The second and third turns claim one message each. The fourth finds the lane empty.
         for (seconds, count) in [(0, 0), (3, 1), (5, 1), (9, 0)] {
             let limit = usize::from(seconds > 0);
@@ -213,8 +213,8 @@ fn service_gap_excludes_idle_time() {
         harness.emit("sink", 4, None);
         assert_eq!(harness.serve(2, NOW + SECOND, metrics), 2);
     });
-    // The gaps are 3 s, 2 s and 1 s. The fourth message shares a visit with the third and records none.
-    let lines = ["forebay_timeline_service_gap_seconds_sum 6", "forebay_timeline_service_gap_seconds_count 3"];
+    // The gaps are 3 s, 2 s and 1 s. The fourth message shares a visit with the third and waits for nothing.
+    let lines = ["forebay_timeline_service_gap_seconds_sum 6", "forebay_timeline_service_gap_seconds_count 4"];
     assert_has_lines(&output, &lines.map(str::to_owned));
 }
 
@@ -250,7 +250,7 @@ fn reports_pressure_index_stats_and_actor_exits() {
 // OBS-1
 #[test]
 fn reset_clears_all_shard_gauges() {
-    let harness = harness_with_blocked_lanes();
+    let mut harness = harness_with_blocked_lanes();
     let output = render(|metrics| {
         metrics.set_applied_lag(42);
         metrics.set_capacity(true, 3, 9 * SECOND);
@@ -258,10 +258,7 @@ fn reset_clears_all_shard_gauges() {
         harness.report(metrics, None, NOW);
         metrics.reset();
     });
-    assert!(
-        output.contains("forebay_timeline_lane_pending{shard=\"7\",tenant=\"acme\",destination=\"storm\"} 0"),
-        "{output}"
-    );
+    assert!(!output.contains("forebay_timeline_lane_pending"), "{output}");
     let gauges = output.lines().filter(|line| line.contains("shard=\"7\""));
     let (ages, others): (Vec<_>, Vec<_>) = gauges.partition(|line| line.contains("checkpoint_age"));
     assert!(others.len() > 30 && others.iter().all(|line| line.ends_with(" 0")), "{others:?}");
@@ -276,7 +273,7 @@ fn records_lateness_discovery_and_service_gap() {
     harness.emit("sink", 2, None);
     let output = render(|metrics| {
         let claim = |harness: &mut Harness, now| {
-            harness.schedule.discover(&harness.index, now, |delay| metrics.record_discovery(delay));
+            harness.discover(now, metrics);
             harness.pick_and_observe(now, |pending| metrics.record_claim(pending, now)).len()
         };
         // The lane is discovered 3 s after it became ready, and served immediately.
@@ -290,7 +287,7 @@ fn records_lateness_discovery_and_service_gap() {
         "forebay_timeline_lateness_seconds_sum 11",
         "forebay_timeline_lateness_seconds_count 2",
         "forebay_timeline_service_gap_seconds_sum 5",
-        "forebay_timeline_service_gap_seconds_count 1",
+        "forebay_timeline_service_gap_seconds_count 2",
     ];
     assert_has_lines(&output, &lines.map(str::to_owned));
 }

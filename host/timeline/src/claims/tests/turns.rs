@@ -62,9 +62,9 @@ fn round_robin_gets_one_visit_after_timeout() {
     let names = ["first", "second"].map(str::to_owned);
     let mut harness = harness(&names, 64, InFlightLimits { messages: 64, bytes: 8 << 20 });
     harness.apply(&[row_to("first", 1, SMALL), row_to("second", 2, SMALL)]);
-    harness.schedule.discover(&harness.index, NOW, |_| {});
+    harness.schedule.discover(&harness.index, NOW);
     let mut batch = harness.index.begin();
-    let now = Interval { earliest: NOW, latest: NOW, at: Duration::ZERO };
+    let now = Interval { earliest: NOW, latest: NOW, at: Duration::ZERO, step_ms: 0 };
     let mut claim_turn = ClaimTurn::new(&mut batch, &mut harness.schedule, &harness.limiter, now);
     harness.claims.pick(&mut claim_turn, || true).unwrap();
     assert_eq!(claim_turn.pending.len(), 1, "one visit is allowed despite the timeout");
@@ -122,7 +122,7 @@ fn turn_byte_budget_covers_granted_permits() {
         harness.settle_id(row.id, 1, PUBLISHED);
     }
     loop {
-        harness.schedule.discover(&harness.index, NOW, |_| {});
+        harness.schedule.discover(&harness.index, NOW);
         harness.schedule.wake(NOW);
         let claimed: u64 = harness.pick(NOW).iter().map(|message| u64::from(message.bytes)).sum();
         if claimed == 0 {

@@ -1,0 +1,25 @@
+//! Response types for the state of a host's clocks.
+
+use forebay_core::clock::ClockName;
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+
+/// What a host believes of its clocks.
+#[apply(response!)]
+pub struct Clock {
+    /// The trusted time. On a database server, it comes from that server's clock.
+    pub now: Timestamp,
+    /// The steps that were pending when the request arrived.
+    pub steps: Vec<ClockStep>,
+}
+
+/// A sudden change of a clock, which may be an error or a correction.
+#[apply(response!)]
+pub struct ClockStep {
+    /// The clock that has stepped.
+    pub clock: ClockName,
+    /// The time that it shows minus the trusted time, in milliseconds.
+    pub step_ms: i64,
+    /// Milliseconds until the host accepts the step without any confirmation.
+    pub accepted_in_ms: u64,
+}

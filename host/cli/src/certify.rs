@@ -1,0 +1,199 @@
+//! `forebay certify`: puts a temporary host under the load of its envelope, and checks the registered bounds (DRR-9).
+//!
+//! The verdict rests on two independent records: the host's own evidence, and the times at which a receiver saw the
+//! messages arrive. A scheduler that starves a lane cannot pass by failing to notice.
+
+mod load;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::Args;
+use forebay_api as api;
+use forebay_core::lanes::Envelope;
+use forebay_platform::env;
+use forebay_server::{App, Config, LaunchOptions, RunningApp, Sources, shared_database, telemetry};
+use serde::Serialize;
+use serde_json::json;
+use tempfile::TempDir;
+
+use self::load::{Arrivals, Load};
+use super::client::Client;
+use super::exit::CliError;
+use super::output::{Table, print_as};
+use super::serve::{ShutdownSignals, load_config};
+
+const HELP: &str = "\
+Starts a host in a temporary directory, and sends it the load of `[envelope]` for an API that answers in 200 ms. Three \
+more tenants have a backlog, a destination that hangs, and one that is saturated. Set TMPDIR to a directory on the disk \
+that your host uses, and run nothing else meanwhile.
+
+Examples:
+  forebay certify
+  forebay certify --config /etc/forebay.toml --seconds 300
+  forebay certify --empty-database postgres://forebay:…@db/scratch
+
+Exit code 1: a bound was exceeded, or the load was not reached.";
+
+/// The lowest default of `publish.in_flight_max`. With more permits, the lanes would not have to take turns.
+const IN_FLIGHT_MAX: usize = 512;
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Arguments for `forebay certify`.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(super) struct Arguments {
+    /// Configuration file; only `[envelope]`, `[store]` and `publish.in_flight_max` are used
+    #[arg(long, value_name = "FILE", env = "FOREBAY_CONFIG")]
+    config: Option<PathBuf>,
+    /// Use this database instead of SQLite; it must have no tables, and you can drop it afterwards
+    #[arg(long, value_name = "URL")]
+    empty_database: Option<String>,
+    /// Duration of the load
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(5..=3_600))]
+    seconds: u64,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// One figure, and the bound that it must meet.
+#[derive(Serialize)]
+struct Check {
+    name: &'static str,
+    measured: u64,
+    #[serde(flatten)]
+    bound: Bound,
+    passed: bool,
+}
+
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Bound {
+    AtLeast(u64),
+    AtMost(u64),
+}
+
+impl Check {
+    fn new(name: &'static str, measured: u64, bound: Bound) -> Self {
+        let passed = match bound {
+            Bound::AtLeast(min) => measured >= min,
+            Bound::AtMost(max) => measured <= max,
+        };
+        Self { name, measured, bound, passed }
+    }
+}
+
+pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
+    let own = load_config(Sources { file: args.config.as_deref(), ..Sources::from_environment() })?;
+    let envelope = own.envelope;
+    let load = Load::prepare(envelope.load).await?;
+    let config = host_config(own, &load, args.empty_database).await?;
+    let shutdown_timeout = config.shutdown.timeout;
+    let dir = TempDir::with_prefix("forebay-certify-")
+        .context("failed to create a temporary directory; set TMPDIR to a writable one")?;
+    let secrets = dir.path().join("secrets");
+    std::fs::create_dir(&secrets)?;
+    telemetry::init_logging(&config.log);
+    let mut signals = ShutdownSignals::listen()?;
+    let launch = LaunchOptions { data: dir.path().join("data"), secrets: Some(secrets), packs: Vec::new() };
+    let host = App::start(config, launch).await.map_err(anyhow::Error::from)?;
+    let checks = tokio::select! {
+        checks = measure(&host, &load, Duration::from_secs(args.seconds)) => checks,
+        () = signals.next() => Err(CliError::Failed("the test was interrupted".to_owned())),
+    };
+    load.end_hangs();
+    // The verdict stands even if an overloaded host is slow to stop.
+    let _ = host.shutdown(shutdown_timeout).await;
+    report(&checks?, &envelope, args.json)
+}
+
+/// Returns the configuration of the temporary host. It takes nothing from the operator's `own` that leads to their data.
+async fn host_config(own: Config, load: &Load, database: Option<String>) -> Result<Config, CliError> {
+    let mut document = json!({
+        "tenants": load.tenants(),
+        "destinations": load.destinations(),
+        "intake": { "listen": "127.0.0.1:0" },
+        "admin": { "listen": "127.0.0.1:0" },
+        "publish": {
+            "allow_networks": ["127.0.0.0/8"],
+            "in_flight_max": own.publish.in_flight_max.unwrap_or(IN_FLIGHT_MAX),
+        },
+        "log": { "level": "error" },
+    });
+    if let Some(url) = database {
+        document["database"] = json!({ "url": url });
+    }
+    let mut config = load_config(Sources { document: Some(document), ..Sources::default() })?;
+    config.envelope = own.envelope;
+    config.store = own.store;
+    // A host that joined a real database would take over some of its shards.
+    if let Some(url) = shared_database(&config).map_err(|error| CliError::Usage(error.to_string()))?
+        && !forebay_store::is_empty_database(&url).await.map_err(anyhow::Error::from)?
+    {
+        return Err(CliError::Usage("--empty-database has tables: create a new database for each test".to_owned()));
+    }
+    Ok(config)
+}
+
+async fn measure(host: &RunningApp, load: &Load, duration: Duration) -> Result<Vec<Check>, CliError> {
+    let url = format!("http://{}", host.admin_addr()).parse().context("invalid admin address")?;
+    let client = Client::with_url(&url, None)?.without_token();
+    let deadline = env::deadline(STARTUP_TIMEOUT);
+    while let Some(finding) = client.readiness().await?.findings.into_iter().find(|finding| finding.is_critical()) {
+        if env::has_passed(deadline) {
+            return Err(CliError::Failed(format!("the host did not become ready: {finding}")));
+        }
+        env::sleep(STARTUP_POLL_INTERVAL).await;
+    }
+    let arrivals = load.run(&client, duration).await?;
+    let gaps = client.get("/api/v1/shards?gap_hours=2").await?.field("gaps")?.json()?;
+    Ok(judge(&gaps, &arrivals))
+}
+
+fn judge(api::ServiceGaps { envelope, items }: &api::ServiceGaps, arrivals: &Arrivals) -> Vec<Check> {
+    let highest = |figure: fn(&api::ServiceWindow) -> u64| items.iter().map(figure).max().unwrap_or(0);
+    let at_least = |amount: u32| Bound::AtLeast(amount.into());
+    let Envelope { load, discovery_ms, service_gap_ms } = *envelope;
+    // The receiver cannot tell the two waits apart. What it sees also includes the commits before and after them.
+    let both = Bound::AtMost(discovery_ms + service_gap_ms);
+    vec![
+        Check::new("lanes", highest(|window| window.load.lanes.into()), at_least(load.lanes)),
+        Check::new("tenants", highest(|window| window.load.tenants.into()), at_least(load.tenants)),
+        Check::new("message_kib", highest(|window| window.load.message_kib.into()), at_least(load.message_kib)),
+        Check::new("messages_per_second", arrivals.per_second, at_least(load.messages_per_second)),
+        Check::new("discovery_ms", highest(|window| window.discovery_max_ms), Bound::AtMost(discovery_ms)),
+        Check::new("service_gap_ms", highest(|window| window.gap_max_ms), Bound::AtMost(service_gap_ms)),
+        Check::new("receiver_lateness_ms", arrivals.lateness_max.as_millis() as u64, both),
+        Check::new("receiver_gap_ms", arrivals.gap_max.as_millis() as u64, both),
+    ]
+}
+
+fn report(checks: &[Check], envelope: &Envelope, json: bool) -> Result<(), CliError> {
+    let mut table = Table::new(["CHECK", "MEASURED", "REQUIRED", "RESULT"]);
+    for Check { name, measured, bound, passed } in checks {
+        let required = match bound {
+            Bound::AtLeast(min) => format!("at least {min}"),
+            Bound::AtMost(max) => format!("at most {max}"),
+        };
+        table.row([name, measured, &required, &if *passed { "passed" } else { "FAILED" }]);
+    }
+    let is_certified = checks.iter().all(|check| check.passed);
+    let cores = env::cores();
+    let mut text = table.render();
+    if is_certified {
+        text += &format!("the envelope is certified for this machine, with {cores} cores\n");
+    }
+    print_as(
+        json,
+        &json!({ "certified": is_certified, "cores": cores, "envelope": envelope, "checks": checks }),
+        &text,
+    )?;
+    if !is_certified {
+        let remedy = "use a faster machine or database, or register a lower load or wider bounds in `[envelope]`";
+        return Err(CliError::Failed(format!("the envelope is not certified: {remedy}")));
+    }
+    Ok(())
+}

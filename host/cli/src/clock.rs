@@ -1,0 +1,47 @@
+//! `forebay clock`: shows the time that a host trusts, and accepts a step of a clock.
+
+use std::fmt::Write;
+
+use clap::Args;
+use forebay_api as api;
+
+use super::client::{Client, HostArguments};
+use super::exit::CliError;
+
+const HELP: &str = "\
+After a step of its own clock or the database's, a host sends, expires and deletes only what both the old and the new \
+time allow. It accepts the new time by itself after `timeline.clock_step_seconds`. If that time is wrong, correct the \
+clock before then, and do not restart the host.
+
+Examples:
+  forebay clock
+  forebay clock --accept";
+
+/// Arguments for `forebay clock`.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(super) struct Arguments {
+    /// Trust the new time now; this sends or expires whatever it makes due
+    #[arg(long)]
+    accept: bool,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+pub(super) async fn run(Arguments { accept, host }: Arguments) -> Result<(), CliError> {
+    let client = Client::new(&host)?;
+    let response =
+        if accept { client.post("/api/v1/clock/accept").await? } else { client.get("/api/v1/clock").await? };
+    response.print(&host, |api::Clock { now, steps }| {
+        let mut text = format!("the trusted time is {now}\n");
+        if steps.is_empty() {
+            text.push_str("no step of a clock is pending\n");
+        }
+        for api::ClockStep { clock, step_ms, accepted_in_ms } in steps {
+            let when = if accept { "now".to_owned() } else { format!("in at most {} s", accepted_in_ms / 1_000) };
+            let seconds = step_ms as f64 / 1e3;
+            let _ = writeln!(text, "the {clock}'s clock has stepped by {seconds:+.0} s, which is accepted {when}");
+        }
+        text
+    })
+}

@@ -1,0 +1,107 @@
+use super::ClockName::{Database, Host};
+use super::*;
+
+const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
+const DAY_MS: i64 = 86_400_000;
+
+/// Returns the reading at this second of a clock that is `error_ms` ahead.
+fn reading(second: u64, error_ms: i64) -> Reading {
+    let at = Duration::from_secs(second);
+    Reading { shown: (START + at).shifted(error_ms), before: at, after: at }
+}
+
+fn started() -> ClockSteps {
+    let mut steps = ClockSteps::new(Duration::from_secs(300));
+    for name in ClockName::ALL {
+        steps.observe(name, reading(0, 0));
+    }
+    steps
+}
+
+impl ClockSteps {
+    /// Returns the step that is pending after a reading.
+    fn read(&mut self, name: ClockName, second: u64, error_ms: i64) -> i64 {
+        self.observe(name, reading(second, error_ms)).step_ms()
+    }
+}
+
+// TL-14
+#[test]
+fn step_is_pending_until_it_is_undone_or_has_lasted() {
+    for step_ms in [DAY_MS, -DAY_MS, 3_000, -3_000] {
+        let mut steps = started();
+        assert_eq!(steps.read(Host, 1, step_ms), step_ms);
+        assert_eq!(steps.read(Host, 4, 0), 0);
+        assert_eq!([10, 309, 310].map(|second| steps.read(Host, second, step_ms)), [step_ms, step_ms, 0]);
+        let events = Vec::from_iter(steps.take_events().into_iter().map(|(_, _, event)| event));
+        assert_eq!(
+            events,
+            [StepEvent::Began, StepEvent::Undone, StepEvent::Began, StepEvent::Accepted("it has lasted")]
+        );
+    }
+}
+
+// TL-14
+#[test]
+fn second_step_begins_the_wait_again() {
+    let mut steps = started();
+    steps.read(Host, 1, DAY_MS);
+    assert_eq!([299, 598, 599].map(|second| steps.read(Host, second, -DAY_MS)), [-DAY_MS, -DAY_MS, 0]);
+}
+
+// TL-14
+#[test]
+fn suspend_drift_leap_second_and_slow_query_are_no_steps() {
+    let mut steps = started();
+    assert_eq!(steps.read(Host, 1, -1_000), 0);
+    assert_eq!(steps.read(Host, 86_400, 20_000), 0);
+    steps.observe(Database, Reading { after: Duration::from_secs(60), ..reading(1, 0) });
+    assert_eq!(steps.read(Database, 61, 0), 0);
+    assert_eq!(steps.take_events(), []);
+}
+
+// TL-14
+#[test]
+fn correction_that_the_other_clock_confirms_is_accepted_at_once() {
+    for (wrong, right) in [(Host, Database), (Database, Host)] {
+        let mut steps = ClockSteps::new(Duration::from_secs(300));
+        steps.read(wrong, 0, DAY_MS);
+        steps.read(right, 0, 0);
+        assert_eq!(steps.read(wrong, 1, 300), 0);
+    }
+}
+
+// TL-14
+#[test]
+fn clocks_that_step_together_wait_a_tenth_as_long() {
+    let mut steps = started();
+    for (second, pending) in [(1, DAY_MS), (30, DAY_MS), (31, 0)] {
+        assert_eq!(ClockName::ALL.map(|name| steps.read(name, second, DAY_MS)), [pending; 2]);
+    }
+}
+
+// TL-14
+#[test]
+fn reading_from_before_a_change_does_not_reverse_it() {
+    let mut steps = started();
+    steps.read(Database, 2, DAY_MS);
+    assert_eq!(steps.read(Database, 1, 0), 0);
+    assert!(steps.pending(Database).is_some());
+    steps.read(Database, 4, 0);
+    assert_eq!(steps.read(Database, 3, DAY_MS), DAY_MS);
+    assert_eq!(steps.pending(Database), None);
+}
+
+// TL-14
+#[test]
+fn only_a_heartbeat_from_after_the_step_confirms_it() {
+    let peer = HostId::from_bytes([1; 16]);
+    let mut steps = ClockSteps::new(Duration::from_secs(300));
+    steps.inherit(Database, reading(0, -5_000), -5_000);
+    for (live_until, pending) in
+        [(START, -5_000), (START, -5_000), (START.shifted(5_000), -5_000), (START.shifted(1), 0)]
+    {
+        steps.compare_with_peers(vec![(peer, live_until)], START, Duration::ZERO);
+        assert_eq!(steps.read(Database, 1, -5_000), pending);
+    }
+}

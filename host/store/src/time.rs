@@ -1,0 +1,114 @@
+//! The store's time: that of the database server, which all its hosts share, or else the host's own.
+//!
+//! Invariants:
+//! - Every reading of the database's clock that decides about work passes the host's clock guard (TL-14).
+//! - Leases and heartbeats use that clock as it is. Hosts accept a step at different moments, and would meanwhile take
+//!   each other's leases for expired.
+
+use std::time::Duration;
+
+use forebay_core::clock::{ClockName, Reading, WallTime};
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::Env;
+use forebay_sql::{Connection, SqlError, database_now};
+
+use crate::{LeaseClock, Store, StoreError};
+
+/// One moment, as each kind of decision sees it. The values differ only while a step of the clock is pending.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoreTime {
+    /// The trusted time, from which delays are computed.
+    pub now: Timestamp,
+    /// The time that has certainly been reached.
+    pub earliest: Timestamp,
+    /// The time of leases and heartbeats.
+    pub lease: Timestamp,
+}
+
+/// A reading of the database's clock, bracketed by two local monotonic times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DatabaseTime {
+    /// The database's time, in whole milliseconds, rounded down.
+    pub now: WallTime,
+    /// Monotonic time at which the query was sent.
+    pub sent_at: Duration,
+    /// Monotonic time at which the response arrived.
+    pub received_at: Duration,
+}
+
+impl StoreTime {
+    pub(crate) fn of_database(time: WallTime) -> Self {
+        Self { now: time.trusted, earliest: time.earliest(), lease: time.shown }
+    }
+
+    /// No other host sees the leases of a host that uses its own clock, so they can ignore a step.
+    pub(crate) fn of_host(time: WallTime) -> Self {
+        Self { now: time.trusted, earliest: time.earliest(), lease: time.trusted }
+    }
+
+    /// Returns the latest time that any host may trust. Another one may have accepted a step already.
+    pub fn latest(self) -> Timestamp {
+        self.now.max(self.lease)
+    }
+}
+
+impl From<Timestamp> for StoreTime {
+    fn from(now: Timestamp) -> Self {
+        Self::of_host(now.into())
+    }
+}
+
+impl DatabaseTime {
+    /// Judges what the database's clock has `shown` to a query that was sent at `sent_at`.
+    pub(crate) fn observe(env: &Env, shown: Timestamp, sent_at: Duration) -> Self {
+        let received_at = env.clock.monotonic();
+        let now = env.guard.observe(ClockName::Database, Reading { shown, before: sent_at, after: received_at });
+        Self { now, sent_at, received_at }
+    }
+}
+
+impl Store {
+    /// Returns `true` if the database is shared and leases use its clock.
+    pub fn uses_database_clock(&self) -> bool {
+        self.is_shared() && self.lease_clock == LeaseClock::Database
+    }
+
+    /// Reads the database's clock.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Rejected`] unless [`Store::uses_database_clock`] is `true`.
+    pub async fn database_time(&self) -> Result<DatabaseTime, StoreError> {
+        let read = async |connection: &mut Connection<'_>| Ok(self.read_database_time(connection).await?);
+        let time = self.read_with_timeout("database_time", read).await?;
+        time.ok_or_else(|| StoreError::Rejected("the store does not use the database clock".to_owned()))
+    }
+
+    /// Returns the store's time, which is the caller's `now` unless it uses the database's clock.
+    pub(crate) async fn time(&self, connection: &mut Connection<'_>, now: Timestamp) -> Result<StoreTime, SqlError> {
+        Ok(match self.read_database_time(connection).await? {
+            Some(time) => StoreTime::of_database(time.now),
+            None => StoreTime::of_host(self.host_time(now)),
+        })
+    }
+
+    /// Adds the pending step of the host's clock to its trusted time `now`.
+    pub(crate) fn host_time(&self, now: Timestamp) -> WallTime {
+        WallTime::stepped(now, self.env.time().step_ms())
+    }
+
+    /// Returns the earliest time of all clocks, so that a fast one cannot delete anything early.
+    pub(crate) async fn retention_time(&self, now: Timestamp) -> Result<Timestamp, StoreError> {
+        let time = self.time(&mut self.read_connection().await?.connection(), now).await?;
+        Ok(time.earliest.min(self.host_time(now).earliest()))
+    }
+
+    pub(crate) async fn read_database_time(
+        &self,
+        connection: &mut Connection<'_>,
+    ) -> Result<Option<DatabaseTime>, SqlError> {
+        let sent_at = self.env.clock.monotonic();
+        let shown = database_now(connection, self.lease_clock).await?;
+        Ok(shown.map(|shown| DatabaseTime::observe(&self.env, shown, sent_at)))
+    }
+}

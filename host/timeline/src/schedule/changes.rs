@@ -1,0 +1,153 @@
+//! Applies changes of destinations, gates and tenants to a running schedule, a few lanes at a time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use forebay_core::lanes::Endpoint;
+use forebay_core::model::destination::{Destinations, LaneLimits, delivery_policy};
+use forebay_core::model::destination_lane::{Gate, Ordering};
+use forebay_core::model::time::Timestamp;
+
+use super::{EndpointNumber, Schedule, ScheduledLane, UNKNOWN_DESTINATION_WEIGHT, circuit_policy, effective_gate};
+use crate::gates::Gates;
+use crate::index::{Index, IndexBatch};
+
+/// Changes to destinations, gates and tenants not yet applied to endpoints and their lanes.
+#[derive(Debug, Default)]
+pub(crate) struct PendingChanges {
+    /// Endpoints to update. The value is `true` if the URL changed.
+    endpoints: BTreeMap<EndpointNumber, bool>,
+    /// Partially updated endpoint, and the offset of its next lane.
+    cursor: Option<(EndpointNumber, usize)>,
+}
+
+impl PendingChanges {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.endpoints.is_empty() && self.cursor.is_none()
+    }
+
+    fn extend(&mut self, endpoints: impl Iterator<Item = EndpointNumber>) {
+        endpoints.for_each(|endpoint| _ = self.endpoints.entry(endpoint).or_default());
+    }
+}
+
+/// In-flight messages keep counting against the new limits. Removing a destination stops new claims, and adding it back
+/// resumes them. Messages never move between lanes here: a change that requires that triggers an index rebuild.
+impl Schedule {
+    /// In-memory equivalent of [`Index::has_ordering_conflict`].
+    pub(crate) fn has_ordering_conflict(&self, index: &Index, destinations: &Destinations) -> bool {
+        let has_messages = |number| index.lane(number).pending() > 0 || !self.is_idle_lane(number);
+        index.changed_orderings(destinations).any(|(destination, previous_ordering)| {
+            let mut lanes = self.endpoints.of_destination(destination).flat_map(|number| self.endpoints.lanes(number));
+            lanes.any(|number| *previous_ordering == Ordering::None || has_messages(*number))
+        })
+    }
+
+    /// Adds the endpoints of all destinations that differ between `previous` and `destinations` to `changes`.
+    pub(crate) fn queue_changes(
+        &self,
+        changes: &mut PendingChanges,
+        previous: &Destinations,
+        destinations: &Destinations,
+    ) {
+        for destination in destinations.changed_since(previous) {
+            let new = destinations.get(destination);
+            let old = previous.get(destination);
+            let url_changed = new.map(|destination| &destination.url) != old.map(|destination| &destination.url);
+            for endpoint in self.endpoints.of_destination(destination) {
+                *changes.endpoints.entry(endpoint).or_default() |= url_changed;
+            }
+        }
+    }
+
+    /// Applies limits, gates, weights and policies to up to `updates_max` endpoints and lanes. Returns how many.
+    pub(crate) fn apply_changes(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        changes: &mut PendingChanges,
+        destinations: &Destinations,
+        updates_max: usize,
+        now: Timestamp,
+    ) -> usize {
+        let mut updates = 0;
+        while updates < updates_max {
+            // Between two turns, the feed can reuse released lanes, which shrinks or removes their endpoint.
+            let (endpoint, from) = match changes.cursor.take() {
+                Some((endpoint, from)) if from >= self.endpoints.lanes(endpoint).len() => continue,
+                Some(cursor) => cursor,
+                None => {
+                    let Some((endpoint, url_changed)) = changes.endpoints.pop_first() else { break };
+                    if self.endpoints.lanes(endpoint).is_empty() {
+                        continue;
+                    }
+                    self.update_endpoint(endpoint, url_changed, destinations, now);
+                    updates += 1;
+                    (endpoint, 0)
+                }
+            };
+            let limits =
+                delivery_policy(destinations, self.endpoints.destination(endpoint)).map(|policy| policy.limits);
+            let lanes = self.endpoints.lanes(endpoint);
+            let end = lanes.len().min(from + (updates_max - updates));
+            let mut is_newly_gated = false;
+            let mut is_new_tenant = false;
+            for &number in &lanes[from..end] {
+                let ScheduledLane { lane, tenant_id, .. } = &mut self.lanes[number];
+                let name = &batch.lane(number).name;
+                let gate = effective_gate(&self.gates, &self.tenants, name);
+                let id = self.tenants.id(&name.tenant);
+                is_new_tenant |= std::mem::replace(tenant_id, id) != id;
+                is_newly_gated |= lane.gate() == Gate::Open && gate != Gate::Open;
+                lane.set_gate(gate);
+                lane.set_limits(limits);
+                batch.mark_dirty(number);
+            }
+            updates += end - from;
+            changes.cursor = (end < lanes.len()).then_some((endpoint, end));
+            let first_lane = lanes[0];
+            if is_newly_gated {
+                self.endpoints.request_recall(endpoint);
+            }
+            if is_new_tenant {
+                self.endpoints.update(endpoint, now, Endpoint::reset);
+            }
+            self.adopt_backoff(batch, first_lane, now);
+        }
+        updates
+    }
+
+    fn update_endpoint(
+        &mut self,
+        endpoint: EndpointNumber,
+        url_changed: bool,
+        destinations: &Destinations,
+        now: Timestamp,
+    ) {
+        let policy = delivery_policy(destinations, self.endpoints.destination(endpoint));
+        if policy.is_none() {
+            self.endpoints.request_recall(endpoint);
+        }
+        self.endpoints.update(endpoint, now, |endpoint| {
+            endpoint.set_limits(policy.map_or(LaneLimits::ZERO, |policy| policy.limits));
+            endpoint.set_policy(circuit_policy(policy.as_ref()));
+            if url_changed {
+                endpoint.reset();
+            }
+        });
+        let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
+        self.endpoints.set_weights(endpoint, &self.tenants, weight);
+    }
+
+    /// Replaces the gate snapshot, and adds the endpoints whose gates or tenants have changed to `changes`.
+    pub(crate) fn set_gates(&mut self, changes: &mut PendingChanges, gates: Arc<Gates>) {
+        if !Arc::ptr_eq(&gates, &self.gates) {
+            changes.extend(gates.changed_since(&self.gates).flat_map(|name| self.endpoints.of_destination(name)));
+            changes.extend(gates.throttled_since(&self.gates).flat_map(|name| self.endpoints.of_tenant(name)));
+        }
+        match self.tenants.catch_up(&mut self.revision) {
+            Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_tenant(name))),
+            None => changes.extend(self.endpoints.all()),
+        }
+        self.gates = gates;
+    }
+}

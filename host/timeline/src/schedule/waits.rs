@@ -1,0 +1,87 @@
+//! Measures how long ready lanes wait (DRR-3).
+//!
+//! ```text
+//!   applied and due ──discovery delay──▶ in the round robin ──service gap──▶ claim ──service gap──▶ claim
+//! ```
+//!
+//! The time until the feed applies a message is a separate signal, the apply lag. A lane that is blocked is not ready, and
+//! has a reason instead of a wait.
+
+use std::time::Duration;
+
+use forebay_core::model::time::Timestamp;
+
+use super::Schedule;
+use crate::keys::LaneNumber;
+
+/// The time since a ready lane joined the round robin, or was last served.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ServiceGap {
+    pub total: Duration,
+    /// The part since its endpoint last held its share of the permits with slow attempts. Only this has a bound.
+    pub while_healthy: Duration,
+}
+
+impl Schedule {
+    /// Returns a lane's gap so far, which is zero unless it is ready.
+    pub(crate) fn open_gap(&self, number: LaneNumber, now: Timestamp) -> ServiceGap {
+        let lane = &self.lanes[number];
+        let Some((unserved_since, resumed_at)) = lane.unserved_since.zip(self.endpoints.open_since(lane.endpoint))
+        else {
+            return ServiceGap::default();
+        };
+        let since = unserved_since.max(resumed_at).max(self.measured_from);
+        let healthy_since = since.max(self.endpoints.saturated_at(lane.endpoint));
+        ServiceGap { total: now.since(since), while_healthy: now.since(healthy_since) }
+    }
+
+    /// Records that a lane was served, and returns the gap that this ends.
+    pub(crate) fn record_service(&mut self, number: LaneNumber, now: Timestamp) -> ServiceGap {
+        let gap = self.open_gap(number, now);
+        // A direct step does not put its lane into the round robin.
+        if let Some(since) = &mut self.lanes[number].unserved_since {
+            *since = now;
+        }
+        gap
+    }
+
+    /// Measures no waits until [`Self::restart_waits`], because the shard as a whole is blocked.
+    pub(crate) fn suspend_waits(&mut self) {
+        self.measured_from = Timestamp::MAX;
+        self.discoveries.clear();
+    }
+
+    /// Begins all waits at `now`.
+    pub(crate) fn restart_waits(&mut self, now: Timestamp) {
+        self.measured_from = now;
+    }
+
+    /// Returns the lanes that have joined the round robin since the last call, each with its discovery delay.
+    pub(crate) fn take_discoveries(&mut self) -> impl Iterator<Item = (LaneNumber, Duration)> {
+        self.discoveries.drain(..)
+    }
+
+    /// Notes that a lane has changed, and is ready from `at`.
+    pub(super) fn record_ready_time(&mut self, number: LaneNumber, at: Option<Timestamp>, now: Timestamp) {
+        let since = &mut self.lanes[number].ready_since;
+        *since = match at {
+            // A due time may be long before its message arrives, or before its lane is opened.
+            Some(at) if at <= now => Some(since.map_or(now, |since| since.min(now))),
+            later => later,
+        };
+    }
+
+    /// Ends the discovery of a lane, unless it is in the round robin already.
+    pub(super) fn record_activation(&mut self, number: LaneNumber, ready_since: Option<Timestamp>, now: Timestamp) {
+        let lane = &mut self.lanes[number];
+        if lane.unserved_since.is_some() {
+            return;
+        }
+        lane.unserved_since = Some(now);
+        if let Some(since) = ready_since
+            && self.endpoints.open_since(lane.endpoint).is_some()
+        {
+            self.discoveries.push((number, now.since(since.max(self.measured_from))));
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Reports the waits and the sizes of a shard's lanes, to the metrics and to the evidence.
+
+use std::time::Duration;
+
+use forebay_core::lanes::BlockReason;
+use forebay_store::ShardId;
+
+use super::SLOW_AFTER;
+use super::queues::Queues;
+use crate::clock::{Interval, TrustedClock};
+use crate::database::IndexError;
+use crate::evidence::{ServiceEvidence, Wait};
+use crate::metrics::{LaneTotals, ShardMetrics};
+
+/// Interval between gauge updates.
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// After summing up the lanes, the session pauses for this many times as long as that took.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Interval at which the claims are searched for slow attempts, while any endpoint waits for a permit.
+const SLOW_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Observes one session. All times are monotonic.
+pub(super) struct Observer<'s> {
+    shard: ShardId,
+    metrics: &'s ShardMetrics,
+    evidence: &'s ServiceEvidence,
+    /// Whether waits were measured in the previous tick.
+    was_measuring: bool,
+    slow_check_at: Duration,
+    totals: LaneTotals,
+    /// When the next totals are due, and how long has been spent on them.
+    totals_at: Duration,
+    totals_time: Duration,
+}
+
+impl<'s> Observer<'s> {
+    pub(super) fn new(shard: ShardId, metrics: &'s ShardMetrics, evidence: &'s ServiceEvidence) -> Self {
+        Self {
+            shard,
+            metrics,
+            evidence,
+            was_measuring: false,
+            slow_check_at: Duration::ZERO,
+            totals: LaneTotals::default(),
+            totals_at: Duration::ZERO,
+            totals_time: Duration::ZERO,
+        }
+    }
+
+    /// Runs before every turn. `serving` is the time if the shard may claim.
+    pub(super) fn tick(&mut self, queues: &mut Queues, serving: Option<Interval>) {
+        let Queues { index, schedule, claims } = queues;
+        // After a step back, lanes become ready by another time than the one that would measure their waits.
+        let Some(now) = serving.filter(|now| now.step_ms >= 0) else {
+            self.was_measuring = false;
+            schedule.suspend_waits();
+            return;
+        };
+        if !std::mem::replace(&mut self.was_measuring, true) {
+            schedule.restart_waits(now.earliest);
+        }
+        for (number, delay) in schedule.take_discoveries() {
+            self.metrics.record_discovery(delay);
+            if !delay.is_zero() {
+                self.evidence.record_wait(self.shard, &index.lane(number).name, Wait::Discovery(delay), now.earliest);
+            }
+        }
+        if now.at >= self.slow_check_at && schedule.endpoints.has_waiters() {
+            self.slow_check_at = now.at + SLOW_CHECK_INTERVAL;
+            for number in claims.lanes_claimed_before(now.earliest - SLOW_AFTER) {
+                schedule.endpoints.record_slow_attempt(schedule.lane_endpoint(number), now.earliest);
+            }
+        }
+    }
+
+    pub(super) fn are_totals_due(&self, monotonic: Duration) -> bool {
+        monotonic >= self.totals_at
+    }
+
+    /// Adds up to `budget` lanes and messages to the totals if they are due, and returns that number.
+    pub(super) fn advance_totals(
+        &mut self,
+        queues: &mut Queues,
+        blocked: Option<BlockReason>,
+        clock: &TrustedClock,
+        now: Interval,
+        budget: usize,
+    ) -> Result<usize, IndexError> {
+        let started_at = clock.monotonic();
+        if !self.are_totals_due(started_at) {
+            return Ok(0);
+        }
+        let spent = self.totals.advance(&mut queues.index, &queues.schedule, blocked, now, budget)?;
+        self.totals_time += clock.monotonic().saturating_sub(started_at);
+        if self.totals.is_complete(&queues.index) {
+            self.totals_at =
+                now.at + (std::mem::take(&mut self.totals_time) * PAUSE_FACTOR).clamp(REPORT_INTERVAL, PAUSE_MAX);
+            if let Some((gap, lane)) = &self.totals.open_healthy_gap {
+                self.evidence.record_wait(self.shard, lane, Wait::ServiceGap(*gap), now.earliest);
+            }
+            self.metrics.set_lane_totals(std::mem::take(&mut self.totals));
+        }
+        Ok(spent)
+    }
+}
