@@ -439,7 +439,7 @@ async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str)
         Err(failure) => return failure,
     };
     let message = format!(
-        "step {number} was {recorded}, and has taken effect. The replay {instead}, so it could repeat that write. If \
+        "step {number} was {recorded}, and may have taken effect. The replay {instead}, so it could repeat that write. If \
          that is safe, replay with `--allow-repeats`. If the changed request means the same, use `--same-writes`"
     );
     Failure::new(FailureClass::RepeatedWrite, message)

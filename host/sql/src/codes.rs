@@ -186,10 +186,10 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "(CASE WHEN step.number >= 256 OR step.retries > 0 THEN \
             (SELECT epoch FROM work_item WHERE work_item.id = step.work_item_id) END)",
     ),
-    // Whether a row of `step` is a write that has taken effect. Any child that was started may have.
+    // Whether a row of `step` is a write that has, or may have, taken effect.
     (
         "has_written",
-        "(is_write = 1 AND (status < 400 \
+        "(is_write = 1 AND (status < 400 OR coalesce(error_kind, '') IN ('uncertain', 'too_large') \
             OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
     ),
     // The `MessageKind` of a row of `message`. See `encodings` for the bits of `step`.

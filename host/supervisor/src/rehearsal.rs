@@ -27,7 +27,7 @@ const RUN_TIME_MAX: Duration = Duration::from_secs(45);
 /// A number that follows the steps of any journal.
 const ALL_STEPS: u32 = u32::MAX;
 /// What is wrong with a write that a flow no longer makes as it was.
-const REPEATED: &str = "has taken effect, and the flow now changes it or goes on without it";
+const REPEATED: &str = "may have taken effect, and the flow now changes it or goes on without it";
 
 /// What would become of a request to replay a run.
 #[derive(Debug, Clone, PartialEq)]
@@ -250,7 +250,7 @@ impl Rehearsal {
 /// Describes the write that a replay would repeat because it takes over no step from number `start` on.
 pub async fn repeated_anew(store: &Store, run: WorkItemId, step: u32, start: u32) -> Result<StepConflict, StoreError> {
     let place = if start == 0 { String::new() } else { format!(" from step {start}") };
-    conflict(store, run, step, &format!("has taken effect, and the replay starts over{place}"), None).await
+    conflict(store, run, step, &format!("may have taken effect, and the replay starts over{place}"), None).await
 }
 
 async fn conflict(

@@ -490,9 +490,9 @@ async fn forecast_of_a_replay_from_a_step_guards_the_writes_on_both_sides() -> a
     let replay = async |event: &Value, flags| cli(&host, &format!("event replay {} {flags}", text(&event["id"]))).await;
 
     let refusal = replay(&changed, "--from-step 1").await.unwrap_err().to_string();
-    assert!(refusal.contains("step 0 has taken effect") && refusal.contains("POST /pay2"), "{refusal}");
+    assert!(refusal.contains("step 0 may have taken effect") && refusal.contains("POST /pay2"), "{refusal}");
     let refusal = replay(&same, "--from-step 2").await.unwrap_err().to_string();
-    assert!(refusal.contains("step 3 has taken effect, and the replay starts over from step 2"), "{refusal}");
+    assert!(refusal.contains("step 3 may have taken effect, and the replay starts over from step 2"), "{refusal}");
     replay(&same, "--from-step 2 --allow-repeats").await?;
     assert_eq!(ended(&host, &same["runs"][0]).await?["runs"][1]["status"], "succeeded");
     assert_eq!(host.sink.received().len(), 8);

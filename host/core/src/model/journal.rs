@@ -348,12 +348,13 @@ impl StepEntry {
         self.reception.map(|reception| reception.position)
     }
 
-    /// Returns `true` if the step is a write that has taken effect. A child may have, even if it has failed.
+    /// Returns `true` if the step is a write that has, or may have, taken effect. A child may have even if it has failed.
     pub fn has_written(&self) -> bool {
         if matches!(self.kind, StepKind::Start | StepKind::Call) {
             return self.error_kind() != Some(StepErrorKind::Refused);
         }
-        self.is_write && self.finished.as_ref().is_some_and(Finished::succeeded)
+        let is_response_lost = matches!(self.error_kind(), Some(StepErrorKind::Uncertain | StepErrorKind::TooLarge));
+        self.is_write && (is_response_lost || self.finished.as_ref().is_some_and(Finished::succeeded))
     }
 
     fn error_kind(&self) -> Option<StepErrorKind> {

@@ -75,6 +75,29 @@ async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
 
 // RPL-6
 #[tokio::test(flavor = "multi_thread")]
+async fn write_whose_response_is_lost_is_repeated_only_with_its_key() -> anyhow::Result<()> {
+    let host = Host::buggy().await?;
+    let once = |path: &str| json!({"call": {"method": "POST", "path": path, "report_uncertain": true}});
+    let uncertain = host.fail_after("uncertain", once("/changed/{setting}/hangup")).await?;
+    let large = host.fail_after("large", post("/changed/{setting}/huge")).await?;
+    let same = host.fail_after("same", once("/same/hangup,ok")).await?;
+    // The replay would repeat the failed read first, and forget the write's key meanwhile.
+    let ops = json!([call("/find/404"), once("/create/hangup"), {"reject_unless": "fixed"}]);
+    let later = host.begin_ordered("later", ops).await?;
+    host.ended(&later, "failed").await?;
+    host.fix().await?;
+
+    for run in [uncertain, large, later, format!("{same} --from-start")] {
+        host.exits_with(4, &format!("event replay {run}")).await?;
+    }
+    host.exits_with(0, &format!("event replay {same}")).await?;
+    host.env.harness.settle().await?;
+    assert_eq!(["/changed", "/create", "/same"].map(|path| host.env.count(path)), [(2, 2), (1, 1), (2, 1)]);
+    Ok(())
+}
+
+// RPL-6
+#[tokio::test(flavor = "multi_thread")]
 async fn drain_leaves_a_run_that_would_repeat_a_write() -> anyhow::Result<()> {
     let host = Host::buggy().await?;
     let mut runs = Vec::new();
