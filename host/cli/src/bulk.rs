@@ -150,7 +150,9 @@ impl Bulk {
         if let Some(newest) = resume.map(|id| id.to_string()) {
             targets.retain(|target| target.id <= newest);
         }
-        if let Some(newest) = targets.iter().map(|target| &target.id).max().filter(|_| !self.dry_run) {
+        if !self.dry_run
+            && let Some(newest) = targets.iter().map(|target| &target.id).max()
+        {
             note(&format!("if this command fails or is interrupted, repeat it with --resume {newest}"));
         }
         let mut report = Report { dry_run: self.dry_run, matched: targets.len(), ..Report::default() };
@@ -227,10 +229,12 @@ impl Bulk {
 
     /// Cancels the successors and descendants of runs that have ended. Most have none, so skipping them is no error.
     async fn cancel_families(&self, ended: &[WorkItemId], operation: &Query) -> Result<(), CliError> {
-        for (index, batch) in ended.chunks(api::BATCH_IDS_MAX).enumerate().filter(|_| !self.dry_run) {
-            progress(&format!("{} of {} ended runs checked", index * api::BATCH_IDS_MAX, ended.len()));
-            let batch = api::Batch { ids: batch.iter().map(ToString::to_string).collect() };
-            self.client.post_json(operation.as_str(), &batch).await?;
+        if !self.dry_run {
+            for (index, batch) in ended.chunks(api::BATCH_IDS_MAX).enumerate() {
+                progress(&format!("{} of {} ended runs checked", index * api::BATCH_IDS_MAX, ended.len()));
+                let batch = api::Batch { ids: batch.iter().map(ToString::to_string).collect() };
+                self.client.post_json(operation.as_str(), &batch).await?;
+            }
         }
         let verb = if self.dry_run { "would be" } else { "are" };
         let runs = plural(ended.len(), "ended run");
@@ -280,15 +284,17 @@ impl Bulk {
         verb: &str,
     ) -> Result<(), CliError> {
         let matched = report.matched;
-        for batch in targets.chunks(api::BATCH_IDS_MAX).filter(|_| !self.dry_run) {
-            progress(&format!("{} of {matched} {verb}", report.applied));
-            let batch = api::Batch { ids: batch.iter().map(|target| target.id.clone()).collect() };
-            let response = self.client.post_json(path, &batch).await.inspect_err(|_| {
-                note(&format!("stopped after {} of {matched}", report.applied));
-            })?;
-            let result: api::BatchResult = response.json()?;
-            report.applied += result.applied;
-            report.skip(result.skipped);
+        if !self.dry_run {
+            for batch in targets.chunks(api::BATCH_IDS_MAX) {
+                progress(&format!("{} of {matched} {verb}", report.applied));
+                let batch = api::Batch { ids: batch.iter().map(|target| target.id.clone()).collect() };
+                let response = self.client.post_json(path, &batch).await.inspect_err(|_| {
+                    note(&format!("stopped after {} of {matched}", report.applied));
+                })?;
+                let result: api::BatchResult = response.json()?;
+                report.applied += result.applied;
+                report.skip(result.skipped);
+            }
         }
         let counts = Vec::from_iter(report.skipped.iter().map(|(code, count)| format!("{count} {code}"))).join(", ");
         let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
