@@ -73,7 +73,8 @@ impl QuotaConfig {
 section! {
     /// Execution of runs.
     pub struct InboundConfig {
-        /// Maximum concurrent flows per pack. Values above the default are allowed but logged as unsafe. With `0`, the
+        /// Executors per pack. While some tenants hold all of them, others can use as many again. For an exact limit, set
+        /// `max_processing_rows`. Values above the default are allowed but logged as unsafe. With `0`, the
         /// host only accepts webhooks: they are processed by other hosts that share the database, or after a restart
         /// with executors.
         #[schemars(range(min = 0, max = 1_024))]

@@ -24,6 +24,7 @@ use crate::health::Finding;
 use crate::model::ids::HostId;
 use crate::model::time::Timestamp;
 use crate::named_enum;
+use crate::watchdog::CLOCK_TOLERANCE;
 
 /// A clock is followed through changes up to this size, which include a leap second.
 pub const STEP_MIN: Duration = Duration::from_secs(2);
@@ -34,6 +35,8 @@ const JOINT_STEP_DIVISOR: u32 = 10;
 /// A clock may drift by one part in this many between two readings. That is the maximum slew rate on Linux:
 /// <https://man7.org/linux/man-pages/man2/adjtimex.2.html> (`ADJ_FREQUENCY`).
 const DRIFT_DIVISOR: u32 = 2_000;
+/// After a longer silence, a heartbeat no longer says which of two clocks is right.
+const REBOOT_MAX: Duration = Duration::from_secs(600);
 
 /// A wall clock that a host reads.
 #[apply(named_enum!)]
@@ -176,7 +179,10 @@ impl ClockSteps {
         // A slow query can return a reading from before the latest change, which must not reverse it.
         if reading.before >= clock.changed_at {
             self.events.extend(clock.follow(seen, reading.after).map(|(step_ms, event)| (name, step_ms, event)));
-            if let Some(reason) = self.confirmation(name, reading.after) {
+            let age = reading.after.saturating_sub(clock.changed_at);
+            if let Some((wait, reason)) = self.acceptance(name)
+                && age >= wait
+            {
                 self.accept(name, reason, reading.after);
             }
         }
@@ -191,15 +197,6 @@ impl ClockSteps {
         }
         let before_step = Offset::of(Reading { shown: reading.shown.shifted(-step_ms), ..reading });
         self.clocks[name as usize] = Some(WatchedClock::new(before_step, reading.after));
-        // The other clock may have made the same step, and must then not confirm it at once.
-        if let Some(other) = &mut self.clocks[1 - name as usize]
-            && step_ms != 0
-            && other.trusted.is_near(Offset::of(reading), AGREEMENT)
-        {
-            let shown = std::mem::replace(&mut other.trusted, before_step);
-            other.step = Some(Step { shown, heartbeats: None });
-            other.changed_at = reading.after;
-        }
         self.observe(name, reading);
     }
 
@@ -233,7 +230,7 @@ impl ClockSteps {
     pub fn pending(&self, name: ClockName) -> Option<PendingStep> {
         let clock = self.clocks[name as usize].as_ref()?;
         let step_ms = clock.step.as_ref()?.shown.low - clock.trusted.low;
-        let accepted_in = (clock.changed_at + self.accept_after).saturating_sub(clock.read_at);
+        let accepted_in = (clock.changed_at + self.acceptance(name)?.0).saturating_sub(clock.read_at);
         Some(PendingStep { clock: name, step_ms, accepted_in })
     }
 
@@ -242,21 +239,40 @@ impl ClockSteps {
         std::mem::take(&mut self.events)
     }
 
-    /// Returns the reason to accept the pending step of a clock, if there is one.
-    fn confirmation(&self, name: ClockName, monotonic: Duration) -> Option<&'static str> {
-        let clock = self.clocks[name as usize].as_ref()?;
-        let shown = clock.step.as_ref()?.shown;
-        let age = monotonic.saturating_sub(clock.changed_at);
-        if age >= self.accept_after {
-            return Some("it has lasted");
-        }
-        let other = self.clocks[1 - name as usize].as_ref()?;
-        let agrees = match &other.step {
-            None => other.trusted.is_near(shown, AGREEMENT),
-            Some(step) => step.shown.is_near(shown, AGREEMENT) && age >= self.accept_after / JOINT_STEP_DIVISOR,
-        };
-        agrees.then_some("a second clock agrees")
+    /// Returns the age at which the pending step of a clock is accepted, and the reason.
+    fn acceptance(&self, name: ClockName) -> Option<(Duration, &'static str)> {
+        let shown = self.clocks[name as usize].as_ref()?.step.as_ref()?.shown;
+        Some(match &self.clocks[1 - name as usize] {
+            Some(WatchedClock { step: None, trusted, .. }) if trusted.is_near(shown, AGREEMENT) => {
+                (Duration::ZERO, "a second clock agrees")
+            }
+            Some(WatchedClock { step: Some(step), .. }) if step.shown.is_near(shown, AGREEMENT) => {
+                (self.accept_after / JOINT_STEP_DIVISOR, "both clocks have made it")
+            }
+            _ => (self.accept_after, "it has lasted"),
+        })
     }
+}
+
+/// Returns the step that the database's clock has made before a host started, or zero if the clock is to be believed.
+///
+/// `own` and `shown` are the times of the host and the database. Each heartbeat is its expiry by the database's clock, and
+/// the step that its host had pending. A heartbeat alone proves nothing, because its step may have been undone since.
+pub fn step_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timestamp, i64)]) -> i64 {
+    let distance = |left: Timestamp, right: Timestamp| left.since(right).max(right.since(left));
+    for &(_, step_ms) in heartbeats {
+        let skew = distance(own, shown.shifted(-step_ms));
+        if skew < distance(own, shown) && skew <= CLOCK_TOLERANCE {
+            return step_ms;
+        }
+    }
+    // No host has recorded a step. There was one if none has seen the present time, and this host's clock continues theirs.
+    let is_known = heartbeats.iter().any(|&(until, _)| distance(until, shown) <= CLOCK_TOLERANCE);
+    let continues = heartbeats.iter().any(|&(until, _)| (until - CLOCK_TOLERANCE..=until + REBOOT_MAX).contains(&own));
+    if continues && !is_known && distance(own, shown) > 2 * CLOCK_TOLERANCE {
+        return WallTime { trusted: own, shown }.step_ms();
+    }
+    0
 }
 
 impl WatchedClock {

@@ -224,7 +224,7 @@ impl Continuation<'_> {
         }
         let Some(LiveRun { item, mut input, execution, .. }) = self.guard.run.take() else { return State::Waiting };
         let entry = Entry::Resident(Box::new(execution));
-        let processing = self.recorder.metrics.begin_processing();
+        let processing = self.recorder.metrics.begin_processing(item.id);
         let right = ExecutionRight::Answers { slot: &slot, answered_at: self.answered_at };
         match self.runner.execute(right, &item, &mut input, entry).await {
             Some(executed) => State::Committing(Box::new(Stopped { item, input, executed, answers, slot, processing })),

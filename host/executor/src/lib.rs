@@ -115,7 +115,7 @@ pub struct ExecuteOptions {
     pub retry: RetryPolicy,
     /// Base of callback URLs (`intake.public_url`). Without it, a flow cannot create one.
     pub public_url: Option<String>,
-    /// Whether to log each event's stage durations at debug level (`inbound.stage_timing`).
+    /// Whether to log each event's stage durations (`inbound.stage_timing`).
     pub stage_timing: bool,
 }
 

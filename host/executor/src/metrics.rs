@@ -1,18 +1,20 @@
 //! Executor metrics, stage timings and drain progress.
 
-use forebay_core::model::work_item::Conclusion;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::EventId;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::PackName;
+use forebay_core::model::work_item::Conclusion;
 use forebay_platform::traffic::{Count, Latency};
 use forebay_store::Disposition;
 use metrics::{
     Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
+use parking_lot::Mutex;
 
 /// Registers the descriptions of the execution metrics.
 pub(super) fn describe() {
@@ -48,18 +50,33 @@ pub(super) struct ExecutorMetrics {
     suspended: Counter,
     pub(super) released: Counter,
     messages: Counter,
-    processing: Gauge,
+    processing: Arc<ProcessingRuns>,
     /// In the order of [`StageTimes::by_name`].
     stages: [Histogram; 7],
     pack: PackName,
 }
 
+/// The runs that are being processed. One that is claimed while it continues with a response has two guards.
+struct ProcessingRuns {
+    gauge: Gauge,
+    guards: Mutex<HashMap<WorkItemId, u32>>,
+}
+
 /// Counts a run as being processed, until it is dropped.
-pub(super) struct Processing(Gauge);
+pub(super) struct Processing {
+    runs: Arc<ProcessingRuns>,
+    run: WorkItemId,
+}
 
 impl Drop for Processing {
     fn drop(&mut self) {
-        self.0.decrement(1);
+        let mut guards = self.runs.guards.lock();
+        let Some(count) = guards.get_mut(&self.run) else { return };
+        *count -= 1;
+        if *count == 0 {
+            guards.remove(&self.run);
+            self.runs.gauge.decrement(1);
+        }
     }
 }
 
@@ -152,15 +169,23 @@ impl ExecutorMetrics {
             suspended: executions("suspended"),
             released: executions("released"),
             messages: counter!("forebay_messages_emitted_total", "pack" => name()),
-            processing: gauge!("forebay_processing_rows", "pack" => name()),
+            processing: Arc::new(ProcessingRuns {
+                gauge: gauge!("forebay_processing_rows", "pack" => name()),
+                guards: Mutex::default(),
+            }),
             stages: StageTimes::default().by_name().map(|(name, _)| stage(name)),
             pack: pack.clone(),
         }
     }
 
-    pub(super) fn begin_processing(&self) -> Processing {
-        self.processing.increment(1);
-        Processing(self.processing.clone())
+    pub(super) fn begin_processing(&self, run: WorkItemId) -> Processing {
+        let mut guards = self.processing.guards.lock();
+        let count = guards.entry(run).or_default();
+        *count += 1;
+        if *count == 1 {
+            self.processing.gauge.increment(1);
+        }
+        Processing { runs: Arc::clone(&self.processing), run }
     }
 
     /// Counts an execution and its messages.

@@ -47,11 +47,11 @@ impl ClaimedRow {
         metrics: &ExecutorMetrics,
     ) -> Self {
         Self {
+            _processing: metrics.begin_processing(item.id),
             item,
             claim,
             lease,
             body_permit: None,
-            _processing: metrics.begin_processing(),
             slot,
             handoffs: 0,
             streak: Streak::default(),

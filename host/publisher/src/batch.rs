@@ -20,6 +20,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use forebay_core::lanes::Load;
 use forebay_core::model::destination_lane::Gate;
@@ -57,6 +58,7 @@ pub(super) struct Engine {
     /// Indexed by [`SizeClass`].
     pub(super) admission_queues: [AdmissionQueue; 2],
     pub(super) admission_wait: Histogram,
+    pub(super) lateness: Histogram,
     pub(super) routes: Routes,
     pub(super) runs: OnceLock<Recipient>,
     pub(super) runtime: Handle,
@@ -183,7 +185,7 @@ impl Engine {
         for (claim, admission) in claims.into_iter().zip(admissions) {
             match admission {
                 Admission::Admitted { attempt } => {
-                    self.admission_wait.record(now.saturating_sub(claim.claimed_at).as_secs_f64());
+                    self.record_admission(&claim, now);
                     admitted.push(AdmittedClaim { claim, attempt });
                 }
                 Admission::Stale => claim.settle(ClaimResult::Stale),
@@ -192,6 +194,12 @@ impl Engine {
             }
         }
         admitted
+    }
+
+    /// Lateness counts here and not at the claim, because a message that is held back is claimed again and again.
+    pub(super) fn record_admission(&self, claim: &Claim, monotonic: Duration) {
+        self.lateness.record(claim.message.lateness);
+        self.admission_wait.record(monotonic.saturating_sub(claim.claimed_at));
     }
 
     /// Requests admission from the store, retrying if a commit is unconfirmed. The error is the result of all claims.

@@ -61,7 +61,7 @@ impl StepPermit {
             return claim.settle(ClaimResult::Recalled);
         }
         engine.direct_steps.increment(1);
-        engine.admission_wait.record(engine.env.clock.monotonic().saturating_sub(claim.claimed_at).as_secs_f64());
+        engine.record_admission(&claim, engine.env.clock.monotonic());
         let attempt = Arc::clone(&engine).attempt(lease, claim, 1, Some(payload), latest);
         env::spawn_on(&engine.runtime, "publish attempt", attempt);
     }

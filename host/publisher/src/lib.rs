@@ -181,6 +181,7 @@ impl Publisher {
                 env,
                 admission_queues: SizeClass::ALL.map(|_| AdmissionQueue::new()),
                 admission_wait: histogram!(metrics::ADMISSION_WAIT),
+                lateness: histogram!(metrics::LATENESS),
                 routes,
                 runs: OnceLock::new(),
                 runtime: Handle::current(),

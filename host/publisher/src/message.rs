@@ -24,6 +24,8 @@ pub struct ClaimedMessage {
     pub bytes: u32,
     /// Expiry time, if any.
     pub expire_at: Option<Timestamp>,
+    /// For how long it had been eligible when it was claimed.
+    pub lateness: Duration,
 }
 
 /// The row that records the attempt of a claim.

@@ -14,6 +14,7 @@ const DENIED: &str = "forebay_publish_denied_total";
 /// Destination label shared by all timers, since packs can be installed at any time.
 const TIMER: &str = "timer";
 pub(super) const ADMISSION_WAIT: &str = "forebay_publish_admission_wait_seconds";
+pub(super) const LATENESS: &str = "forebay_timeline_lateness_seconds";
 pub(super) const DIRECT_STEPS: &str = "forebay_direct_steps_total";
 pub(super) const IN_FLIGHT: &str = "forebay_publish_in_flight";
 
@@ -23,6 +24,7 @@ pub fn describe() {
     describe_histogram!(SECONDS, metrics::Unit::Seconds, "Duration of publish attempts");
     describe_counter!(DENIED, "Publish attempts rejected by the address guard");
     describe_gauge!(IN_FLIGHT, "Messages between claim and outcome");
+    describe_histogram!(LATENESS, metrics::Unit::Seconds, "Time from being eligible to the claim that was admitted");
     describe_histogram!(ADMISSION_WAIT, metrics::Unit::Seconds, "Time from claim to Publish Admission");
     describe_counter!(DIRECT_STEPS, "Steps that were admitted as they were stored, and sent without queueing");
 }

@@ -155,6 +155,7 @@ fn to_claim(message: &NewMessage) -> ClaimedMessage {
         destination: message.destination.clone(),
         bytes: 2,
         expire_at: message.expire_at,
+        lateness: Duration::ZERO,
     }
 }
 

@@ -279,8 +279,8 @@ pub(super) fn log_startup(config: &Config, [intake, admin]: [SocketAddr; 2], sha
         guests_mib = guest_budget(config) >> 20,
         publish_in_flight_max = ConnectionLimits::current(config).in_flight,
         shards,
-        destinations = config.destinations.len(),
-        tenants = config.tenants.len(),
+        configured_destinations = config.destinations.len(),
+        configured_tenants = config.tenants.len(),
         "server started"
     );
     let guests_mib = guest_budget(config) >> 20;

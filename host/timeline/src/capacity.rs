@@ -28,12 +28,14 @@ const CHANNELS_EXHAUSTED_FACTOR: usize = 4;
 
 const DESCRIPTORS_FREE: &str = "forebay_descriptors_free";
 const CHANNELS: &str = "forebay_publish_channels";
+const CHANNELS_MAX: &str = "forebay_publish_channels_max";
 const OUTCOMES_WAITING: &str = "forebay_publish_outcomes_waiting";
 const CACHE_BYTES: &str = "forebay_timeline_memory_bytes";
 
 /// Registers the descriptions of this module's metrics.
 pub(super) fn describe() {
     describe_gauge!(DESCRIPTORS_FREE, "File descriptors still available to the process");
+    describe_gauge!(CHANNELS_MAX, "Open connections to destinations at which claims stop");
     describe_gauge!(CHANNELS, "Open connections to destinations, active or idle");
     describe_gauge!(OUTCOMES_WAITING, "Finished attempts waiting for their outcome to be recorded");
     describe_gauge!(CACHE_BYTES, Unit::Bytes, "Memory used by the block cache and write buffers of all shards");
@@ -87,6 +89,7 @@ impl ResourceMonitor {
         let memory: Gauge = gauge!(CACHE_BYTES);
         memory.set(self.memory.used_bytes() as f64);
         let threshold = |factor: usize| channels_max.saturating_mul(factor) as u64;
+        gauge!(CHANNELS_MAX).set(threshold(CHANNELS_EXHAUSTED_FACTOR) as f64);
         let channels = PressureLevel::from_usage(
             channels as u64,
             threshold(CHANNELS_TIGHT_FACTOR),

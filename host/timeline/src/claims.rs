@@ -100,8 +100,6 @@ pub(super) struct PendingClaim {
     pub message: ClaimedMessage,
     in_flight_permit: InFlightPermit,
     claim: NewClaim,
-    /// The time at which the message became eligible.
-    pub eligible_at: Timestamp,
     /// How long the lane waited for service. Zero except for the first message of a visit.
     pub service_gap: ServiceGap,
 }
@@ -604,8 +602,8 @@ impl Claims {
             let claim =
                 NewClaim::Queued(Claim::new(head, batch.epoch(), now.earliest, ClaimState::Active(Some(permit))));
             let service_gap = schedule.record_service(number, now.earliest);
-            let message = claimed_message(batch, &head);
-            pending.push(PendingClaim { message, in_flight_permit, claim, eligible_at: head.eligible_at, service_gap });
+            let message = claimed_message(batch, &head, now.certainly_reached());
+            pending.push(PendingClaim { message, in_flight_permit, claim, service_gap });
             if schedule.is_parked(number) {
                 break;
             }
@@ -614,7 +612,7 @@ impl Claims {
     }
 }
 
-fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry) -> ClaimedMessage {
+fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry, now: Timestamp) -> ClaimedMessage {
     let name = &batch.lane(entry.lane).name;
     ClaimedMessage {
         id: entry.id,
@@ -623,6 +621,7 @@ fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry) -> ClaimedMessage {
         destination: name.destination.clone(),
         bytes: entry.bytes,
         expire_at: entry.expire_at,
+        lateness: now.since(entry.eligible_at),
     }
 }
 

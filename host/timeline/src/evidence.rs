@@ -188,8 +188,10 @@ impl ServiceEvidence {
     pub(super) async fn run(self: Arc<Self>, env: Env, stop: CancellationToken) {
         let mut has_breach = false;
         loop {
+            // A clock that was ahead has left windows in the future.
+            let period = env.now() - BREACH_SHOWN_FOR..=env.now() + WINDOW;
             // The store reports its own failures, and the previous findings stay.
-            if let Ok(breaches) = self.store.shards().breaches(&self.envelope, env.now() - BREACH_SHOWN_FOR).await {
+            if let Ok(breaches) = self.store.shards().breaches(&self.envelope, period).await {
                 self.report(breaches);
             }
             let ends_at = env::deadline(WINDOW);

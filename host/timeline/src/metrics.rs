@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use forebay_api::RestoredFrom;
 use forebay_core::lanes::{RESOURCE_COUNT, Resource, ResourcePressure, WorkClass};
-use forebay_core::model::time::Timestamp;
 use forebay_store::ShardId;
 use metrics::{
     Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
@@ -21,7 +20,6 @@ use super::index_stats::IndexStats;
 use super::reports::LaneReports;
 
 const APPLIED_LAG: &str = "forebay_timeline_applied_lag";
-const LATENESS: &str = "forebay_timeline_lateness_seconds";
 const DUE_NOT_ADMITTED: &str = "forebay_timeline_due_not_admitted";
 const DISCOVERY: &str = "forebay_timeline_discovery_seconds";
 const SERVICE_GAP: &str = "forebay_timeline_service_gap_seconds";
@@ -55,7 +53,6 @@ pub fn describe() {
     super::checkpoint::describe();
     super::evidence::describe();
     describe_gauge!(APPLIED_LAG, "Feed changes that the shard has not applied yet");
-    describe_histogram!(LATENESS, Unit::Seconds, "Time from a message becoming eligible to being claimed");
     describe_gauge!(DUE_NOT_ADMITTED, "Messages that are due and have not been claimed, by primary reason");
     describe_histogram!(DISCOVERY, Unit::Seconds, "Time from a lane becoming ready to being activated");
     describe_histogram!(SERVICE_GAP, Unit::Seconds, "Time that a ready lane waits for service");
@@ -90,7 +87,6 @@ pub(super) struct ShardMetrics {
     id: ShardId,
     reports: Arc<LaneReports>,
     applied_lag: Gauge,
-    lateness: Histogram,
     discovery: Histogram,
     service_gap: Histogram,
     open_gap: Gauge,
@@ -118,7 +114,6 @@ impl ShardMetrics {
             id: shard,
             reports,
             applied_lag: gauge!(APPLIED_LAG, "shard" => name()),
-            lateness: histogram!(LATENESS),
             discovery: histogram!(DISCOVERY),
             service_gap: histogram!(SERVICE_GAP),
             open_gap: gauge!(OPEN_GAP, "shard" => name()),
@@ -143,9 +138,8 @@ impl ShardMetrics {
         self.applied_lag.set(changes as f64);
     }
 
-    /// Records the lateness and service gap of a claim.
-    pub(super) fn record_claim(&self, claim: &PendingClaim, now: Timestamp) {
-        self.lateness.record(now.since(claim.eligible_at).as_secs_f64());
+    /// Records the service gap that a claim has ended.
+    pub(super) fn record_claim(&self, claim: &PendingClaim) {
         self.service_gap.record(claim.service_gap.total);
     }
 

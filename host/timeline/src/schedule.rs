@@ -37,7 +37,7 @@ pub(super) use waits::ServiceGap;
 use self::endpoints::{Endpoints, Key};
 use super::database::IndexError;
 use super::gates::Gates;
-use super::index::{Index, IndexBatch, RELEASED};
+use super::index::{Index, IndexBatch, Lane, RELEASED};
 use super::keys::{LaneNumber, Position};
 use super::reconcile_progress::ReconcileProgress;
 use super::values::{Entry, belongs_in_queue};
@@ -186,12 +186,24 @@ impl Schedule {
 
     /// Returns the highest-priority reason why a lane is blocked at `now`, if any.
     pub(super) fn block_reason(&self, number: LaneNumber, now: Timestamp) -> Option<BlockReason> {
+        self.reason_if_reconciled(number, now).into_iter().chain(self.lane_block_reason(number)).min()
+    }
+
+    /// Returns the reason to show. A lane is reconciled only once its head is due, so until then it does not wait for that.
+    pub(super) fn reported_reason(&self, number: LaneNumber, lane: &Lane, now: Timestamp) -> Option<BlockReason> {
+        if lane.eligible_from().is_some_and(|at| at > now) {
+            return self.reason_if_reconciled(number, now);
+        }
+        self.block_reason(number, now)
+    }
+
+    fn reason_if_reconciled(&self, number: LaneNumber, now: Timestamp) -> Option<BlockReason> {
         let endpoint = self.lane_endpoint(number);
         let closed_reason = self.endpoints.is_closed(endpoint).then_some(BlockReason::Recovering);
         let destination_reason =
             closed_reason.or(self.endpoints.is_waiting_for_permit(endpoint).then_some(BlockReason::Capacity));
         let lane_reason = self.lanes[number].lane.block_reason(self.endpoints.endpoint(endpoint), now);
-        [lane_reason, self.lane_block_reason(number), destination_reason].into_iter().flatten().min()
+        [lane_reason, destination_reason].into_iter().flatten().min()
     }
 
     /// Like [`Self::block_reason`], but ignores the reasons that park a whole endpoint.

@@ -93,6 +93,7 @@ impl StepLanes {
                 destination: message.destination.clone(),
                 bytes: u32::try_from(message.bytes()).unwrap_or(u32::MAX),
                 expire_at: message.expire_at,
+                lateness: Duration::ZERO,
             };
             let step = NewStep { message: claim, head_start: message.head_start };
             shards.entry(self.store.shard_of_new(tenant, message)).or_default().push(step);

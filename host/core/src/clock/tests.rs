@@ -105,3 +105,36 @@ fn only_a_heartbeat_from_after_the_step_confirms_it() {
         assert_eq!(steps.read(Database, 1, -5_000), pending);
     }
 }
+
+// TL-14
+#[test]
+fn starting_host_doubts_the_database_only_if_its_own_clock_does() {
+    const DAY: i64 = 86_400;
+    // In seconds: the host's time, the database's, a heartbeat's expiry and step, and the result.
+    let cases = [
+        ("undone", [5, 5, 26, 20, 0]),
+        ("undone, backwards", [5, 5, -14, -20, 0]),
+        ("undone, and down for as long", [DAY, DAY, DAY, DAY, 0]),
+        ("still there", [5, 25, 26, 20, 20]),
+        ("still there after an hour", [3_600, DAY + 3_600, DAY, DAY, DAY]),
+        ("made during a reboot", [120, DAY + 120, 6, 0, DAY]),
+        ("the host's clock is wrong", [DAY, 5, 6, 0, 0]),
+        ("the host has booted with an old date", [-DAY, 3_600, 6, 0, 0]),
+        ("an outage", [DAY, DAY, 6, 0, 0]),
+    ];
+    for (name, seconds) in cases {
+        let [own, shown, until, step, expected] = seconds.map(|seconds| seconds * 1_000);
+        let heartbeats = [(START.shifted(until), step)];
+        assert_eq!(step_before_start(START.shifted(own), START.shifted(shown), &heartbeats), expected, "{name}");
+    }
+}
+
+// TL-14
+#[test]
+fn countdown_of_a_step_that_both_clocks_have_made_is_shorter() {
+    let mut steps = ClockSteps::new(Duration::from_secs(300));
+    for (clock, step_ms) in [(Host, 0), (Database, 0), (Host, 9_000), (Database, 9_000)] {
+        steps.read(clock, 0, step_ms);
+    }
+    assert_eq!(steps.pending(Database).unwrap().accepted_in, Duration::from_secs(30));
+}

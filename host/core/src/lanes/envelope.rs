@@ -32,7 +32,7 @@ pub struct Envelope {
 impl Envelope {
     /// The envelope that this release is certified for. See `docs/reference/envelope.md`.
     pub const CERTIFIED: Self = Self {
-        load: HostLoad { lanes: 1_000, tenants: 50, messages_per_second: 1_000, message_kib: 4, cores: 2 },
+        load: HostLoad { lanes: 1_000, tenants: 50, messages_per_second: 500, message_kib: 4, cores: 2 },
         discovery_ms: 500,
         service_gap_ms: 3_000,
     };

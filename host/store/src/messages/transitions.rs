@@ -259,8 +259,9 @@ macro_rules! update {
         let (duration_ms, response) = $entry.success.map(|trace| (trace.duration_ms, trace.response)).unzip();
         // The indexes on these two must hold only unfinished messages.
         let is_finished = $entry.lifecycle.state.is_terminal();
-        let [failing_since, uncertain_since] =
-            if is_finished { [None; 2] } else { [$entry.failing_since, $entry.uncertain_since] };
+        let is_held = $entry.lifecycle.state == MessageState::Uncertain;
+        let failing_since = if is_finished || is_held { None } else { $entry.failing_since };
+        let uncertain_since = if is_finished { None } else { $entry.uncertain_since };
         query!(
             $sql,
             ordinal = $entry.ordinal,

@@ -9,12 +9,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::clock::{ClockName, Reading, WallTime};
+use forebay_core::clock::{ClockName, Reading, WallTime, step_before_start};
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env::Env;
 use forebay_sql::witness::LiveWitness;
 use forebay_sql::{Connection, LeaseClock, SqlError, database_now, query, row_struct};
@@ -117,19 +116,10 @@ pub(crate) async fn inherit_clock_step(
     let before = env.clock.monotonic();
     let Some(shown) = database_now(connection, lease_clock).await? else { return Ok(()) };
     let reading = Reading { shown, before, after: env.clock.monotonic() };
-    let own = WallTime { trusted: env.now(), shown };
+    let own = env.now();
     let hosts: Vec<HostRow> = connection.query_all(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
-    let latest_near = |now: Timestamp| {
-        let near = now - CLOCK_TOLERANCE..=now + CLOCK_TOLERANCE;
-        hosts.iter().filter(|host| near.contains(&host.live_until)).max_by_key(|host| host.live_until)
-    };
-    let is_far_off = own.latest().since(own.earliest()) > 2 * CLOCK_TOLERANCE;
-    let step_ms = match latest_near(shown) {
-        Some(host) => host.clock_step_ms,
-        // No host has seen the database's present time, whereas this host's clock continues where they left off.
-        None if is_far_off && latest_near(own.trusted).is_some() => own.step_ms(),
-        None => 0,
-    };
+    let heartbeats = Vec::from_iter(hosts.iter().map(|host| (host.live_until, host.clock_step_ms)));
+    let step_ms = step_before_start(own, shown, &heartbeats);
     env.guard.update(|steps| steps.inherit(ClockName::Database, reading, step_ms));
     Ok(())
 }

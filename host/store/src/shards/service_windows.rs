@@ -1,5 +1,6 @@
 //! Durable evidence of how long ready lanes waited for service (DRR-3).
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use forebay_api::ServiceWindow;
@@ -35,7 +36,8 @@ const BREACHES: &str = "
     SELECT shard, started_at, ended_at, claims, gap_max_ms, discovery_max_ms, tenant, destination,
         lanes, tenants, messages_per_second, message_kib, cores
     FROM service_window
-    WHERE shard = :shard AND started_at >= :since AND (gap_max_ms > :gap_ms OR discovery_max_ms > :discovery_ms)
+    WHERE shard = :shard AND started_at >= :since AND started_at <= :until
+        AND (gap_max_ms > :gap_ms OR discovery_max_ms > :discovery_ms)
     {union_all}";
 
 from_row!(HostLoad { lanes, tenants, messages_per_second, message_kib, cores });
@@ -57,11 +59,16 @@ impl Shards<'_> {
         self.store.query_all(query!(WORST, since, limit = rows_max)).await
     }
 
-    /// Returns the windows that began at or after `since`, and in which a wait exceeded its bound in `envelope`.
-    pub async fn breaches(self, envelope: &Envelope, since: Timestamp) -> Result<Vec<ServiceWindow>, StoreError> {
+    /// Returns the windows that began during `period`, and in which a wait exceeded its bound in `envelope`.
+    pub async fn breaches(
+        self,
+        envelope: &Envelope,
+        period: RangeInclusive<Timestamp>,
+    ) -> Result<Vec<ServiceWindow>, StoreError> {
+        let (since, until) = period.into_inner();
         let Envelope { service_gap_ms: gap_ms, discovery_ms, .. } = *envelope;
         let shards = (0..self.store.shard_count()).map(ShardId);
-        self.store.query_all(shards.map(|shard| query!(BREACHES, shard, since, gap_ms, discovery_ms))).await
+        self.store.query_all(shards.map(|shard| query!(BREACHES, shard, since, until, gap_ms, discovery_ms))).await
     }
 
     /// Stores service windows, and deletes those of the same shards that are a week older.

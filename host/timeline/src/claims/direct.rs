@@ -90,7 +90,6 @@ impl Claims {
                 message,
                 in_flight_permit,
                 claim,
-                eligible_at: now,
                 service_gap: turn.schedule.record_service(lane, now),
             });
         }

@@ -62,7 +62,7 @@ impl LaneTotals {
             let (_, count) = std::mem::replace(&mut self.cursor, (LaneNumber(number.0 + 1), DueCount::default()));
             let lane = index.lane(number);
             if !lane.is_vacant {
-                let reason = schedule.block_reason(number, now.earliest).into_iter().chain(blocked).min();
+                let reason = schedule.reported_reason(number, lane, now.earliest).into_iter().chain(blocked).min();
                 let reason = self.add_due(lane, &count, reason.unwrap_or(BlockReason::Fairness), now);
                 let lag = count.oldest.map(|oldest| (now.certainly_reached().since(oldest), reason));
                 self.add_lane(number, lane, schedule, lag, now);

@@ -99,7 +99,7 @@ impl<'s> Claimer<'s> {
         let bytes = pending.iter().map(|pending| pending.message.bytes as usize).sum();
         let claimed = Amount { records: pending.len(), bytes };
         if claimed.records > 0 {
-            pending.iter().for_each(|pending| metrics.record_claim(pending, now.certainly_reached()));
+            pending.iter().for_each(|pending| metrics.record_claim(pending));
             ctx.evidence.record_claims(lease.shard, &pending, now.earliest);
             let messages = queues.claims.activate(pending);
             let latest = TimeUpperBound::new(now.latest, now.at);
@@ -137,7 +137,7 @@ impl<'s> Claimer<'s> {
             Ok((replies, turn.pending))
         })?;
         let claimed = pending.len();
-        pending.iter().for_each(|pending| self.metrics.record_claim(pending, now.earliest));
+        pending.iter().for_each(|pending| self.metrics.record_claim(pending));
         evidence.record_claims(lease.shard, &pending, now.earliest);
         let latest = TimeUpperBound::new(now.latest, now.at);
         for (reply, count) in replies {

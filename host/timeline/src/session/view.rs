@@ -125,7 +125,7 @@ fn lane_view(
         limit,
         limit_reason,
         eligible_from: lane.eligible_from().filter(|_| !lane.is_head_unresolved()),
-        blocked_by: [schedule.block_reason(number, now), head_reason, blocked].into_iter().flatten().min(),
+        blocked_by: [schedule.reported_reason(number, lane, now), head_reason, blocked].into_iter().flatten().min(),
     }
 }
 
@@ -145,7 +145,7 @@ pub(super) fn block_reason(
         // A claimed message is waiting for admission or resolution, not for its lane.
         return Ok(blocked.unwrap_or(BlockReason::Capacity));
     }
-    let lane_reason = queues.schedule.block_reason(entry.lane, now);
+    let lane_reason = queues.schedule.reported_reason(entry.lane, queues.index.lane(entry.lane), now);
     let is_behind_head = queues.index.head_id(&entry)? != Some(message.id);
     let is_in_backoff = message.state == MessageState::RetryWait && message.eligible_at > now;
     let reasons = [

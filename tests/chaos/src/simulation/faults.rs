@@ -141,7 +141,11 @@ impl Simulation {
             }
             FaultKind::ClockStep => {
                 // A host believes the clock with which it starts, so it is not restarted during a large step.
-                let _host = if fault.is_large_step() { Some(self.host.lock().await) } else { None };
+                let _host;
+                if fault.is_large_step() {
+                    _host = self.host.lock().await;
+                    self.wait_until_started().await;
+                }
                 machine.clock_step_ms.store(fault.step_ms, Ordering::Relaxed);
                 env::sleep(3 * duration).await;
                 machine.clock_step_ms.store(0, Ordering::Relaxed);

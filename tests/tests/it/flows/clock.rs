@@ -172,10 +172,24 @@ async fn restarted_host_believes_its_clock_unless_heartbeats_contradict_it() -> 
     test.clock.set_offset(DAY_SECONDS)?;
     test.env.harness.restart().await?;
     let Some(peer) = &mut test.env.peer else { return test.await_state(&scheduled[1], "published").await };
-    // The first host has its own clock to go by. The second may share the server's clock, and learns from the first.
-    peer.deployment.host.env.extend(test.clock.env());
     peer.restart().await?;
     test.assert_untouched(&scheduled).await
+}
+
+// TL-14
+#[apply(each_clock)]
+#[tokio::test(flavor = "multi_thread")]
+async fn step_that_is_undone_during_a_restart_is_forgotten() -> anyhow::Result<()> {
+    let mut test = ClockEnv::start(&[]).await?;
+    test.step(20).await?;
+    if let Some(mut peer) = test.env.peer.take() {
+        peer.stop().await?;
+    }
+    test.env.harness.stop().await?;
+    test.clock.set_offset(0)?;
+    test.env.harness.restart().await?;
+    assert_eq!(test.env.harness.admin().get("/api/v1/clock").await?["steps"], json!([]));
+    Ok(())
 }
 
 // TL-14

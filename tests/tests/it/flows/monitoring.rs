@@ -16,6 +16,18 @@ const PENDING: &str = "forebay_timeline_lane_pending";
 const HOUR_MS: u64 = 3_600_000;
 
 impl TestEnv {
+    async fn await_paused_lane(&self) -> anyhow::Result<()> {
+        let is_paused = async || {
+            for host in self.hosts() {
+                if host.admin().get("/api/v1/lanes").await?["items"][0]["blocked_by"] == "lane_paused" {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        };
+        wait::until("the lane's owner has paused it", is_paused, |is_paused| *is_paused).await.map(drop)
+    }
+
     async fn await_at_least(&self, name: &str, labels: &str, least: f64) -> anyhow::Result<f64> {
         wait::until(name, async || self.sum(name, labels).await, |sum| *sum >= least).await
     }
@@ -28,6 +40,9 @@ async fn due_messages_are_counted_by_reason_without_future_ones() -> anyhow::Res
     let mut env = TestEnv::prepare("", "ordering = 'exact'\nin_flight_messages = 2").await?;
     env.start_hosts().await?;
     env.forebay("lane set sink paused").await?;
+    // Another host learns of the gate only when it next polls.
+    env.send_messages(TENANT, 1, json!({"destination": "sink", "delay_ms": HOUR_MS})).await?;
+    env.await_paused_lane().await?;
     let _latch = env.hold("/api");
     let lanes = [
         (json!({"destination": "sink"}), "lane_paused", 7),
@@ -40,7 +55,7 @@ async fn due_messages_are_counted_by_reason_without_future_ones() -> anyhow::Res
         env.send_messages(TENANT, 50, message).await?;
         env.await_sum(DUE, reason, waiting).await?;
     }
-    env.await_sum(PENDING, "", 3 * 57 - 3).await?;
+    env.await_sum(PENDING, "", 1 + 3 * 57 - 3).await?;
     assert_eq!(env.sum(DUE, "").await?, 18.0);
     // A queued step counts like a message.
     env.send("k", json!([call_sink()])).await?;
@@ -294,13 +309,58 @@ async fn admission_limiter_pools_and_channels_report_what_happened() -> anyhow::
     env.await_sum("forebay_claimed_rows_total", "", 2).await?;
     env.await_at_least("forebay_claim_decisions_total", r#"decision="deny",reason="budget_exhausted""#, 1.0).await?;
     env.await_sum("forebay_store_pool_connections", "writer", 1).await?;
-    assert!(env.logs()?.concat().contains("max_processing_rows=2"));
+    for expected in ["max_processing_rows=2", r#"pool="writer" connections=1"#] {
+        assert!(env.logs()?.concat().contains(expected), "{expected}");
+    }
 
     // With this budget, only one of its predecessor's two leases can be reclaimed.
     env.set_env(&[("FOREBAY_INBOUND_MAX_PROCESSING_ROWS", "1")]);
     env.crash().await?;
     env.await_sum("forebay_stale_rows", "", 1).await?;
     env.await_sum("forebay_reclaimed_rows_total", "", 1).await
+}
+
+// OBS-1
+#[tokio::test(flavor = "multi_thread")]
+async fn run_that_is_claimed_during_a_later_segment_counts_once() -> anyhow::Result<()> {
+    let mut env = TestEnv::prepare("fuel = 1_000_000_000_000\ndeadline_ms = 300_000", "").await?;
+    env.set_env(&[("FOREBAY_FLOW_DEADLINE_MS", "300000")]);
+    env.start_hosts().await?;
+    env.send("k", json!([call("/a"), {"compute": u64::MAX}])).await?;
+    env.await_sum("forebay_claimed_rows_total", "", 2).await?;
+    env.await_sum("forebay_runs", "running", 1).await?;
+    assert_eq!(env.await_at_least("forebay_processing_rows", "", 1.0).await?, 1.0);
+    Ok(())
+}
+
+// OBS-1
+#[tokio::test(flavor = "multi_thread")]
+async fn held_messages_are_neither_late_again_and_again_nor_retrying() -> anyhow::Result<()> {
+    let env =
+        TestEnv::start_with("", "[destinations.held]\nurl = 'http://127.0.0.1:1'\nrate_limit = '1/3600s'").await?;
+    env.send_messages(TENANT, 2, json!({"destination": "held"})).await?;
+    env.await_sum("forebay_publish_attempts_total", "", 1).await?;
+    env.await_at_least("forebay_requests_held_total", "rate_limit", 2.0).await?;
+    assert_eq!(env.sum("forebay_timeline_lateness_seconds_count", "").await?, 1.0);
+
+    let env = TestEnv::start_with("", "uncertain = 'hold'").await?;
+    env.send("k", json!([{"call": {"method": "POST", "path": "/hangup"}}])).await?;
+    env.await_at_least("forebay_oldest_uncertain_seconds", "", 0.001).await?;
+    assert_eq!(env.sum("forebay_oldest_retry_seconds", "").await?, 0.0);
+    Ok(())
+}
+
+// OBS-1, OBS-4
+#[tokio::test(flavor = "multi_thread")]
+async fn ordered_retry_keeps_its_reason_across_a_restart() -> anyhow::Result<()> {
+    let keys = "url = 'http://127.0.0.1:1'\nordering = 'exact'\nretry_initial_ms = 86400000\nretry_max_ms = 86400000";
+    let mut env = TestEnv::start_with("", &format!("[destinations.down]\n{keys}")).await?;
+    env.send_messages(TENANT, 2, json!({"destination": "down", "ordering_key": "k"})).await?;
+    env.await_sum(DUE, "retry_backoff", 1).await?;
+    env.harness.stop().await?;
+    env.harness.restart().await?;
+    env.await_sum(DUE, "retry_backoff", 1).await?;
+    env.await_sum(DUE, "ordering_head", 1).await
 }
 
 // WRK-3

@@ -22,7 +22,7 @@ impl Harness {
     /// Claims up to `limit` messages and returns the count.
     fn serve(&mut self, limit: usize, at: Timestamp, metrics: &ShardMetrics) -> usize {
         self.claims.max = self.claims.claims.len() + limit;
-        self.pick_and_observe(at, |pending| metrics.record_claim(pending, at)).len()
+        self.pick_and_observe(at, |pending| metrics.record_claim(pending)).len()
     }
 
     fn discover(&mut self, now: Timestamp, metrics: &ShardMetrics) {
@@ -272,9 +272,14 @@ fn records_lateness_discovery_and_service_gap() {
     harness.emit("sink", 1, None);
     harness.emit("sink", 2, None);
     let output = render(|metrics| {
-        let claim = |harness: &mut Harness, now| {
+        let claim = |harness: &mut Harness, now: Timestamp| {
             harness.discover(now, metrics);
-            harness.pick_and_observe(now, |pending| metrics.record_claim(pending, now)).len()
+            harness
+                .pick_and_observe(now, |pending| {
+                    assert_eq!(pending.message.lateness, now.since(NOW));
+                    metrics.record_claim(pending);
+                })
+                .len()
         };
         // The lane is discovered 3 s after it became ready, and served immediately.
         assert_eq!(claim(&mut harness, NOW + 3 * SECOND), 1);
@@ -284,8 +289,6 @@ fn records_lateness_discovery_and_service_gap() {
     });
     let lines = [
         "forebay_timeline_discovery_seconds_sum 3",
-        "forebay_timeline_lateness_seconds_sum 11",
-        "forebay_timeline_lateness_seconds_count 2",
         "forebay_timeline_service_gap_seconds_sum 5",
         "forebay_timeline_service_gap_seconds_count 2",
     ];
