@@ -5,6 +5,7 @@
 use forebay_platform::env::{self, Env};
 use forebay_testkit::local_servers;
 use forebay_testkit::residency::Residency;
+use forebay_tests::browser::Browser;
 use rustix::process::Signal;
 
 use super::*;
@@ -153,10 +154,8 @@ async fn open_gap_is_visible_and_every_claim_is_a_sample() -> anyhow::Result<()>
     Ok(())
 }
 
-// DRR-5, DRR-9
-#[apply(one_and_two_hosts)]
-#[tokio::test(flavor = "multi_thread")]
-async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Result<()> {
+/// Starts a host, and freezes it for longer than its bound on discovery.
+async fn start_with_breach() -> anyhow::Result<TestEnv> {
     let mut env = TestEnv::prepare("", "ordering = 'exact'").await?;
     env.set_env(&[("FOREBAY_ENVELOPE_DISCOVERY_MS", "500"), ("FOREBAY_ENVELOPE_CORES", "1")]);
     if Backend::current() != Backend::Sqlite {
@@ -173,6 +172,25 @@ async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Re
     env.harness.host()?.signal(Signal::STOP)?;
     env::sleep(Duration::from_millis(1_500)).await;
     env.harness.host()?.signal(Signal::CONT)?;
+    Ok(env)
+}
+
+// DRR-9
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn console_shows_a_breach() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let env = start_with_breach().await?;
+    browser.open(&format!("http://{}/console/", env.harness.deployment.host.admin)).await?;
+    browser.wait_for_text("The load was within the envelope").await?;
+    browser.close().await
+}
+
+// DRR-5, DRR-9
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Result<()> {
+    let mut env = start_with_breach().await?;
     await_finding(&env.harness, "envelope", "the bound is 500 ms. The load was within the envelope").await?;
     assert!(env.sum("forebay_timeline_breaches", "within").await? >= 1.0);
     assert!(env.forebay("lane show --gaps").await?.contains("breached  within the envelope"));
@@ -357,8 +375,7 @@ async fn ordered_retry_keeps_its_reason_across_a_restart() -> anyhow::Result<()>
     let mut env = TestEnv::start_with("", &format!("[destinations.down]\n{keys}")).await?;
     env.send_messages(TENANT, 2, json!({"destination": "down", "ordering_key": "k"})).await?;
     env.await_sum(DUE, "retry_backoff", 1).await?;
-    env.harness.stop().await?;
-    env.harness.restart().await?;
+    env.crash().await?;
     env.await_sum(DUE, "retry_backoff", 1).await?;
     env.await_sum(DUE, "ordering_head", 1).await
 }
