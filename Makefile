@@ -90,9 +90,9 @@ test-residency: ## Repeat the flow suites with runs that are replayed after ever
 
 # One engine at a time, because two cores cannot keep up with more unoptimized hosts.
 .PHONY: test-faults
-test-faults: ENGINES ?= sqlite mariadb patroni mariadb-replication galera
+test-faults: ENGINES ?= sqlite mariadb oceanbase patroni mariadb-replication galera
 test-faults: ## Inject each kind of fault of the chaos campaign at least once (ENGINES='postgres patroni')
-	@.ci/setup debug packs node postgres mariadb galera patroni
+	@.ci/setup debug packs node postgres mariadb galera patroni $(filter oceanbase,$(ENGINES))
 	@tests/chaos/run build
 	@for engine in $(ENGINES); do ENGINES=$$engine tests/chaos/run short; done
 

@@ -86,10 +86,15 @@ impl Driver {
         Ok(self.run(queries).await?.iter().map(|output| output.affected).sum())
     }
 
+    /// Errors keep the server's message, because only statements that inspect or set up a connection take this path.
     async fn run(&mut self, queries: Vec<Query>) -> Result<Vec<Output>, SqlError> {
         let commands = Command::from_queries(queries);
         let engine = self.engine();
-        Ok(self.send(Request::new(engine, &commands)).await.into_outputs(engine, &commands)?)
+        let mut response = self.send(Request::new(engine, &commands)).await;
+        if let Some(failed) = commands.get(response.outputs.len()) {
+            response.error = response.error.map(|error| error.in_statement(failed.text()));
+        }
+        Ok(response.into_outputs(engine, &commands)?)
     }
 
     pub(crate) async fn close(self) {

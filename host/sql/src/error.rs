@@ -6,6 +6,9 @@ use std::io;
 use sqlx::mysql::MySqlDatabaseError;
 use tokio_postgres::error::Severity;
 
+/// Stands for a server's error that sqlx has discarded, together with its number.
+const UNREADABLE: &str = "the server's error message is not UTF-8";
+
 /// The kind of a failure, which decides how the store reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
@@ -129,6 +132,19 @@ impl SqlError {
         self.class() == Class::Forbidden
     }
 
+    /// Returns `true` if the server has reported an error that could not be decoded.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        self.message() == UNREADABLE
+    }
+
+    /// Names the `statement` that failed, and keeps the server's message. The request must have contained no data.
+    pub(crate) fn in_statement(mut self, statement: &str) -> Self {
+        if !std::mem::take(&mut self.0.replacement).is_empty() {
+            self.0.message = format!("{} in `{:.120}`", self.0.message, statement.trim());
+        }
+        self
+    }
+
     /// Replaces a server's message that may quote data, and names the `statement` that failed.
     pub(crate) fn redact(mut self, statement: &str) -> Self {
         let replacement = std::mem::take(&mut self.0.replacement);
@@ -173,6 +189,10 @@ impl From<sqlx::Error> for SqlError {
                 }
             },
             sqlx::Error::Io(error) => error.into(),
+            // After the login, this module of sqlx decodes no other text. The connection stays usable.
+            sqlx::Error::Protocol(reason) if reason.contains("utf-8") && reason.contains("sqlx_core::io::buf") => {
+                Self::new(Class::Other, UNREADABLE)
+            }
             sqlx::Error::Tls(_) | sqlx::Error::Protocol(_) => Self::new(Class::Disconnected, error.to_string()),
             sqlx::Error::Decode(_) | sqlx::Error::ColumnDecode { .. } => Self::new(Class::Corrupt, error.to_string()),
             sqlx::Error::ColumnNotFound(name) => Self::no_column(name),
@@ -216,7 +236,7 @@ impl From<rusqlite::Error> for SqlError {
 /// Returns the class of a MySQL error, and a replacement for its message.
 fn mysql_class(number: u16) -> (Class, &'static str) {
     match number {
-        1020 | 8002 | 8022 | 9007 => (Class::Conflict, "write conflict"),
+        1020 | 6235 | 8002 | 8022 | 9007 => (Class::Conflict, "write conflict"),
         1062 => (Class::Conflict, "duplicate key"),
         1205 | 3572 => (Class::Conflict, "lock wait timeout"),
         1213 => (Class::Conflict, "deadlock"),
@@ -229,6 +249,11 @@ fn mysql_class(number: u16) -> (Class, &'static str) {
         1044 | 1142 | 1143 | 1290 | 1792 | 1836 | 8121 => (Class::Forbidden, ""),
         1053 | 1152 | 1158..=1161 | 1927 | 2000..=2999 | 4031 => (Class::Disconnected, ""),
         1021 | 1030 | 1037 | 1041 | 1047 | 1114 | 1197 | 1317 | 1665 | 1969 | 3024 => (Class::Unavailable, ""),
+        // OceanBase has timed out, run out of memory or ended the transaction. None is a conflict, because a commit that
+        // reports one of them may have happened.
+        4012 | 4013 | 6002 => (Class::Unavailable, "timeout, lack of memory or aborted transaction"),
+        // These name only a system variable and its value.
+        1193 | 1229 | 1231 | 1232 | 1238 | 1621 => (Class::Other, ""),
         _ => (Class::Other, "statement failed"),
     }
 }
@@ -266,6 +291,15 @@ fn sqlite_class(code: i32, message: &str) -> Class {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // SQL-2
+    #[test]
+    fn oceanbase_timeout_is_not_retried_as_a_conflict() {
+        assert_eq!(mysql_class(6235).0, Class::Conflict);
+        for number in [4012, 4013, 6002] {
+            assert_eq!(mysql_class(number).0, Class::Unavailable, "{number}");
+        }
+    }
 
     #[test]
     fn detected_error_is_not_attributed_to_the_database() {

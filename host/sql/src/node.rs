@@ -34,13 +34,18 @@ const POSTGRES_GUARD: &str = "
     SELECT 1 / CAST(current_setting('transaction_read_only') = 'off'
         AND CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) = :started_at AS int4)";
 
-/// Overrides the two settings that would hide rows from the inspection or leave its writes uncommitted.
-const MYSQL_SETUP: &str = "SET SESSION autocommit = 1, sql_select_limit = 18446744073709551615";
+/// Overrides the two settings that would hide rows from the inspection or leave its writes uncommitted. OceanBase
+/// refuses a limit above `i64::MAX`.
+const MYSQL_SETUP: &str = "SET SESSION autocommit = 1, sql_select_limit = 9223372036854775807";
+
+/// OceanBase ends every statement after 10 seconds, which is too short for a migration or the wait for its lock. That is
+/// also its only bound on lock waits, so these get InnoDB's default. The unit is microseconds.
+const OCEANBASE_SETUP: &str = "SET SESSION ob_query_timeout = 86400000000, ob_trx_lock_timeout = 50000000";
 
 const MYSQL_VARIABLES: &str = "
     SHOW VARIABLES WHERE Variable_name IN ('hostname', 'port', 'server_id', 'server_uid', 'server_uuid',
         'read_only', 'innodb_read_only', 'transaction_read_only', 'tx_read_only', 'tidb_super_read_only',
-        'tidb_txn_mode', 'wsrep_on', 'wsrep_provider', 'wsrep_cluster_address',
+        'tidb_txn_mode', 'ob_query_timeout', 'wsrep_on', 'wsrep_provider', 'wsrep_cluster_address',
         'group_replication_group_name', 'group_replication_single_primary_mode')";
 
 const GALERA_STATUS: &str = "
@@ -101,6 +106,9 @@ impl Node {
     async fn mysql(driver: &mut Driver) -> Result<Self, SqlError> {
         let mut variables = Variables::default();
         variables.load(driver, vec![query!(MYSQL_SETUP), query!(MYSQL_VARIABLES)]).await?;
+        if !variables.get("ob_query_timeout").is_empty() {
+            driver.modify(vec![query!(OCEANBASE_SETUP)]).await?;
+        }
         let name = format!("{}:{}", variables.get("hostname"), variables.get("port"));
         let expected = ["hostname", "port", "server_id"].map(|name| variables.get(name)).join("/");
         let mut node = Self {

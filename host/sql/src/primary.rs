@@ -105,6 +105,8 @@ pub(crate) struct Link {
 enum Failure {
     /// No server answered, or it rejected the login.
     Unreachable(String),
+    /// The server accepted the login, but rejected a statement that inspects it or sets up the session.
+    Incompatible(String),
     /// The server cannot be the primary.
     Refused(String),
     /// The server is not the primary now, but may be in a moment.
@@ -218,7 +220,7 @@ impl Primary {
     async fn open(&self, address: Address, setup: &[String]) -> Result<Link, Failure> {
         let changes = self.changes();
         let mut driver = Driver::connect(&self.url.options(address)).await?;
-        let node = Node::inspect(&mut driver).await?;
+        let node = Node::inspect(&mut driver).await.map_err(Failure::from_setup)?;
         if let Some(failure) = admit(&node, &mut driver, setup).await? {
             {
                 let mut state = self.state.lock();
@@ -270,12 +272,16 @@ impl Primary {
 }
 
 /// Sets up a connection to `node`, unless there is a reason to refuse it.
-async fn admit(node: &Node, driver: &mut Driver, setup: &[String]) -> Result<Option<Failure>, SqlError> {
+async fn admit(node: &Node, driver: &mut Driver, setup: &[String]) -> Result<Option<Failure>, Failure> {
     if let Some(defect) = &node.defect {
         return Ok(Some(Failure::Refused(defect.clone())));
     }
     if !setup.is_empty() {
-        driver.send(Request::Script(setup.join(";"))).await.into_rows()?;
+        let response = driver.send(Request::Script(setup.join(";"))).await;
+        if let Some(error) = response.error {
+            let statement = setup.get(response.outputs.len()).map_or("", String::as_str);
+            return Err(Failure::from_setup(error.in_statement(statement)));
+        }
     }
     let Some(member) = &node.member else { return Ok(None) };
     Ok(match member.claim(driver).await? {
@@ -415,6 +421,16 @@ fn primary_changed() -> SqlError {
     SqlError::new(Class::Disconnected, "the primary has changed")
 }
 
+impl Failure {
+    /// Converts the error of a statement that follows a successful login.
+    fn from_setup(error: SqlError) -> Self {
+        // 1226 is the user's limit on queries per hour.
+        let is_transient = matches!(error.class(), Class::Conflict | Class::Disconnected | Class::Unavailable)
+            || error.code() == Some("1226");
+        if is_transient { error.into() } else { Self::Incompatible(error.to_string()) }
+    }
+}
+
 impl From<SqlError> for Failure {
     fn from(error: SqlError) -> Self {
         let message = error.message().to_owned();
@@ -424,7 +440,11 @@ impl From<SqlError> for Failure {
             Some("57P03" | "1047") => "; try again when it is ready",
             Some("53300" | "1040" | "1203" | "1226") => "; raise the server's connection limit",
             Some("1142") => "; run `forebay migrate` as a user that can create tables",
-            Some(_) => "; check the user, password, database name and sslmode in the URL",
+            Some("28000" | "28P01" | "3D000" | "1044" | "1045" | "1049" | "1698" | "3159") => {
+                "; check the user, password, database name and sslmode in the URL"
+            }
+            // A login also applies settings, which the server may refuse.
+            Some(_) => "",
             None if error.class() == Class::MissingFile => "; check the file paths in the URL",
             _ if message.contains("certificate") => {
                 "; set sslrootcert to the server's CA, and use a hostname that its certificate lists"
@@ -438,12 +458,18 @@ impl From<SqlError> for Failure {
 /// Describes a failed search.
 fn summarize(failures: &[(String, Failure)]) -> (Class, String) {
     let describe = |(address, failure): &(String, Failure)| {
-        let (Failure::Unreachable(reason) | Failure::Refused(reason) | Failure::Contested(reason)) = failure;
+        let (Failure::Unreachable(reason)
+        | Failure::Incompatible(reason)
+        | Failure::Refused(reason)
+        | Failure::Contested(reason)) = failure;
         format!("{address}: {reason}")
     };
     let details = failures.iter().map(describe).collect::<Vec<_>>().join(" | ");
     if failures.iter().all(|(_, failure)| matches!(failure, Failure::Unreachable(_))) {
         return (Class::Unavailable, format!("the database server cannot be reached: {details}"));
+    }
+    if failures.iter().any(|(_, failure)| matches!(failure, Failure::Incompatible(_))) {
+        return (Class::NotPrimary, format!("the database server refused to set up a session: {details}"));
     }
     let remedy = if failures.iter().any(|(_, failure)| matches!(failure, Failure::Contested(_))) {
         "if this lasts, give every host the same `database.url`, which lists all nodes of the cluster"

@@ -31,7 +31,7 @@ const POSTGRES: &str = "
 /// Neither statement needs a privilege.
 const MYSQL_VARIABLES: [&str; 2] = [
     "SHOW GLOBAL VARIABLES WHERE Variable_name LIKE 'rpl_semi_sync%'
-        OR Variable_name IN ('log_bin', 'wsrep_on', 'group_replication_group_name', 'tidb_txn_mode')",
+        OR Variable_name IN ('log_bin', 'wsrep_on', 'group_replication_group_name', 'tidb_txn_mode', 'ob_query_timeout')",
     "SHOW GLOBAL STATUS WHERE Variable_name LIKE 'Rpl_semi_sync%'
         OR Variable_name IN ('Slaves_connected', 'wsrep_cluster_size')",
 ];
@@ -175,6 +175,13 @@ impl Binlog {
         const REMEDY: &str = "turn on semi-synchronous replication, unless that loss is acceptable";
         if !self.get("tidb_txn_mode").is_empty() {
             return ok("TiDB commits on a majority of its replicas: a failover within the cluster loses nothing");
+        }
+        // It reports a binary log, but does not replicate through one.
+        if !self.get("ob_query_timeout").is_empty() {
+            return Finding::warning(
+                NAME,
+                "OceanBase's replicas are not inspected, so what a failover can lose is unknown",
+            );
         }
         if let Some(nodes @ 2..) = self.number("wsrep_cluster_size").filter(|_| self.get("wsrep_on") == "on") {
             return ok(format_args!(

@@ -156,12 +156,22 @@ impl Command<'_> {
         if matches!(self, Self::Guard(_)) && matches!(error.code(), Some("1690" | "22012")) {
             return SqlError::new(Class::NotPrimary, "the server is read-only or no longer the primary");
         }
+        // OceanBase quotes a duplicate binary key as raw bytes. Whatever the error was, it has stopped the request before
+        // its commit, so a retry is safe.
+        if self.is_write() && error.is_unreadable() {
+            return SqlError::new(
+                Class::Conflict,
+                format!("probably a duplicate key in `{:.120}`: {error}", self.text()),
+            );
+        }
         let in_check = completed == usize::from(self.has_separate_check(engine));
         let provoked = in_check && error.code() == Some(engine.select("1", "1690", "22P02"));
         match self.expected_rows().filter(|_| provoked) {
             Some(rows) if engine == Engine::Sqlite => self.row_count_error(rows),
             Some(rows) => SqlError::new(Class::Conflict, self.describe_mismatch(rows)),
             None if engine == Engine::Sqlite => error,
+            // The MySQL family receives one text, and could quote the statements that follow.
+            None if engine == Engine::Postgres && matches!(self, Self::Setup(_)) => error.in_statement(self.text()),
             None => error.redact(self.text()),
         }
     }

@@ -61,6 +61,9 @@ const MYSQL_SCAN_STRATEGIES: [&str; 3] = ["block_nested_loop", "semijoin", "mate
 /// Idle transaction timeouts (in seconds) of MariaDB and TiDB, respectively.
 const IDLE_TIMEOUTS: [&str; 2] = ["idle_transaction_timeout", "tidb_idle_transaction_timeout"];
 
+/// OceanBase's lock wait timeout, in microseconds. It accepts `innodb_lock_wait_timeout`, but ignores it.
+const OCEANBASE_LOCK_TIMEOUT: &str = "ob_trx_lock_timeout";
+
 /// Bounds queries whose callers set no timeout. A connection that stops responding would otherwise never leave the pool.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -75,8 +78,8 @@ const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
     idle: None,
 };
 
-/// Transaction isolation level on the MySQL family. PostgreSQL always uses `READ COMMITTED`, because its locking reads
-/// cannot see past a snapshot.
+/// Transaction isolation level on the MySQL family. PostgreSQL and OceanBase always use `READ COMMITTED`, because their
+/// locking reads cannot see past a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Isolation {
     /// `READ COMMITTED`. Used for state transitions, which either lock their rows or compare-and-swap them.
@@ -110,7 +113,9 @@ impl Server {
         if url.engine() != Engine::Postgres {
             let mut session = session(url).await?;
             let names = MYSQL_SETTINGS.map(|(name, _)| name);
-            let names = [&names[..], &IDLE_TIMEOUTS, &["max_allowed_packet", "optimizer_switch"]].concat();
+            let names =
+                [&names[..], &IDLE_TIMEOUTS, &[OCEANBASE_LOCK_TIMEOUT, "max_allowed_packet", "optimizer_switch"]]
+                    .concat();
             let queries = names.into_iter().map(|name| query!("SHOW VARIABLES WHERE Variable_name = :name", name));
             let decode = |row: &Row| Ok((row.get::<String>("Variable_name")?, row.get::<Option<String>>("Value")?));
             variables.extend(session.connection().query(queries).await?.all(decode)?);
@@ -144,6 +149,10 @@ impl Server {
 
     fn is_tidb(&self) -> bool {
         self.primary.url().has_tidb_dialect() || self.variables.contains_key("tidb_txn_mode")
+    }
+
+    fn is_oceanbase(&self) -> bool {
+        self.variables.contains_key(OCEANBASE_LOCK_TIMEOUT)
     }
 
     fn number(&self, variable: &str) -> Option<u64> {
@@ -194,6 +203,7 @@ impl Server {
         }
         let level = match isolation {
             Isolation::ReadCommitted => "READ COMMITTED",
+            Isolation::Snapshot if self.is_oceanbase() => "READ COMMITTED",
             Isolation::Snapshot => "REPEATABLE READ",
         };
         let settings = MYSQL_SETTINGS.iter().filter(|(name, _)| self.variables.contains_key(*name));
@@ -203,6 +213,10 @@ impl Server {
         options.on_connect.extend(enabled.map(|flag| format!("SET SESSION optimizer_switch = '{flag}=off'")));
         options.on_connect.push(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
         options.on_connect.push(format!("SET SESSION innodb_lock_wait_timeout = {lock_wait}"));
+        if self.is_oceanbase() {
+            let micros = self.timeouts.lock_wait.as_micros();
+            options.on_connect.push(format!("SET SESSION {OCEANBASE_LOCK_TIMEOUT} = {micros}"));
+        }
         options.on_connect.extend(send.map(|send| format!("SET SESSION net_write_timeout = {send}")));
         let wait_timeout = format!("SET SESSION wait_timeout = {}", MYSQL_IDLE_MAX.as_secs());
         options.on_connect.push(wait_timeout.clone());

@@ -315,12 +315,7 @@ async fn drop_commit_response(proxies: &[Proxy]) -> Evidence {
 }
 
 async fn crash_database(mut server: OwnedMutexGuard<DatabaseServer>) -> anyhow::Result<Evidence> {
-    let crash = move || {
-        let start = server.log()?.len();
-        server.kill_and_restart()?;
-        Ok(server.log()?[start..].lines().find(|line| line.contains("recovery")).map(str::to_owned))
-    };
-    env::spawn_blocking(crash).await?
+    env::spawn_blocking(move || server.crash()).await?
 }
 
 async fn fill_database_disk(database: &Database, duration: Duration) -> anyhow::Result<Evidence> {

@@ -26,6 +26,7 @@ pub(crate) enum Engine {
     Postgres,
     Mariadb,
     Mysql,
+    Oceanbase,
     Patroni,
     MariadbReplication,
     Galera,
@@ -513,7 +514,7 @@ impl Engine {
     /// Returns the topology of a replicated database.
     pub(crate) fn topology(self) -> Option<Topology> {
         match self {
-            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql => None,
+            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql | Self::Oceanbase => None,
             Self::Patroni => Some(Topology::Patroni(Replication::Asynchronous)),
             Self::MariadbReplication => Some(Topology::MariaDb(Replication::Asynchronous)),
             Self::Galera => Some(Topology::Galera),
@@ -523,7 +524,7 @@ impl Engine {
 
     pub(crate) fn nodes(self) -> usize {
         match self {
-            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql => 1,
+            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql | Self::Oceanbase => 1,
             Self::Patroni | Self::MariadbReplication => 2,
             Self::Galera | Self::GroupReplication => 3,
         }
@@ -535,6 +536,7 @@ impl Engine {
             Self::Postgres => Some(Product::Postgres),
             Self::Mariadb => Some(Product::MariaDb),
             Self::Mysql => Some(Product::MySql),
+            Self::Oceanbase => Some(Product::OceanBase),
             _ => None,
         }
     }
@@ -552,7 +554,7 @@ impl Engine {
     pub(crate) fn replication_faults(self) -> Vec<FaultKind> {
         use FaultKind::*;
         match self {
-            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql => Vec::new(),
+            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql | Self::Oceanbase => Vec::new(),
             Self::Patroni | Self::MariadbReplication => vec![Switchover, SynchronousFailover, AsynchronousFailover],
             Self::Galera | Self::GroupReplication => vec![WriterLoss, NodeLoss],
         }
@@ -568,7 +570,7 @@ impl Engine {
         if self.topology().is_none() {
             kinds.push(HostileTenant);
         }
-        if matches!(self, Self::Postgres | Self::Mariadb | Self::Mysql) {
+        if matches!(self, Self::Postgres | Self::Mariadb | Self::Mysql | Self::Oceanbase) {
             kinds.extend([DatabaseCrash, DatabaseClockStep]);
         }
         // InnoDB preallocates so much space that this workload rarely grows a file.

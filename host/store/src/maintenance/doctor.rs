@@ -53,8 +53,7 @@ pub async fn inspect(options: &StoreOptions, env: &Env) -> Inspection {
     if let Err(error) = result {
         let mut finding = Finding::critical("database", &error);
         if matches!(error, StoreError::Unavailable(_)) {
-            finding = finding
-                .with_remedy("check that the server is running, and the hostname, user and password in `database.url`");
+            finding = finding.with_remedy("check that the server is running, and that `database.url` is right");
         }
         inspection.findings.push(finding);
     }

@@ -66,6 +66,26 @@ async fn verification_never_falls_back_to_plaintext() {
     assert!(error.contains("TLS") || error.contains("certificate"), "{error}");
 }
 
+#[apply(local_servers)]
+#[tokio::test]
+async fn refused_setup_statement_reports_its_cause() {
+    let direct = create_database_url();
+    // These are sent at different stages: with the login, before the inspection, and for the session or transaction.
+    let (parameters, settings) = match Backend::current() {
+        Backend::Postgres => ("&options=-cwork_mem%3D8MB", vec!["work_mem", "force_generic_plan"]),
+        _ => ("", vec!["time_zone", "sql_select_limit", "STRICT_ALL_TABLES"]),
+    };
+    for setting in settings {
+        let (proxy, url) = Proxy::for_url(&direct).unwrap();
+        let url = format!("{url}?sslmode=disable{parameters}").parse().unwrap();
+        proxy.garble_next(setting.as_bytes());
+        let timeouts = TransactionTimeouts::for_lease(Duration::from_secs(6));
+        let error = server::Server::open(&url, timeouts).await.err().expect(setting).to_string();
+        // Only the server's own message can quote the garbled text.
+        assert!(error.contains("????") && !error.contains("password"), "{setting}: {error}");
+    }
+}
+
 // SQL-3
 #[test]
 fn invalid_url_is_explained_without_its_password() {

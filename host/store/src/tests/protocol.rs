@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use forebay_sql::connection::CommitError;
+use forebay_sql::server::{Isolation, Server};
 use forebay_sql::{ReadBatch, query};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -68,6 +69,10 @@ async fn values_round_trip_under_any_quoting_rules() {
     let mut rng = StdRng::seed_from_u64(14);
     connection.begin();
     for setting in ["SELECT 1"].iter().chain(settings) {
+        // This build of OceanBase has no such character set.
+        if setting.ends_with("gbk") && Backend::current() == Backend::OceanBase {
+            continue;
+        }
         connection.execute_raw(setting).await.unwrap();
         for rows in (1..=3).cycle().take(30).chain([500]) {
             let samples: Vec<Sample> = (0..rows).map(|n| sample(&mut rng, n)).collect();
@@ -195,12 +200,48 @@ async fn tidb_errors_are_classified() {
 async fn probe_enables_optional_locks() {
     let engine = start().await.store.read_pool.engine();
     match Backend::current() {
-        Backend::MariaDb | Backend::MySql => {
+        Backend::MariaDb | Backend::MySql | Backend::OceanBase => {
             assert_eq!(engine, Engine::MySql { shared_locks: true, skip_locked: true })
         }
         Backend::Tidb => assert_eq!(engine, Engine::MYSQL_BASIC),
         _ => {}
     }
+}
+
+// SQL-2
+#[apply(forebay_testkit::server_dialects)]
+#[tokio::test]
+async fn lock_wait_ends_in_a_conflict() {
+    let timeouts = TransactionTimeouts { idle: None, ..TransactionTimeouts::for_lease(Duration::from_secs(6)) };
+    let server = Server::open(&create_database_url().parse().unwrap(), timeouts).await.unwrap();
+    let mut holder = server.connect(Isolation::ReadCommitted).await.unwrap();
+    let mut waiter = server.connect(Isolation::ReadCommitted).await.unwrap();
+    let mut holder = holder.connection();
+    let mut waiter = waiter.connection();
+    holder.modify(query!(INSERT, name = "n-0", at = 0_i64)).await.unwrap();
+    holder.begin();
+    holder.modify(swap(0, 0)).await.unwrap();
+    waiter.begin();
+    // By default, every server waits for at least 10 s.
+    let error = tokio::time::timeout(Duration::from_secs(8), waiter.modify(swap(0, 0))).await.unwrap().unwrap_err();
+    assert!(error.is_conflict(), "{error}");
+}
+
+// MAT-3
+#[apply(forebay_testkit::server_dialects)]
+#[tokio::test]
+async fn locking_read_after_a_plain_read_is_current() {
+    let fixture = start().await;
+    let mut reader = RawConnection::open(&fixture).await;
+    let mut writer = RawConnection::open(&fixture).await;
+    writer.connection().modify(query!(INSERT, name = "n-0", at = 0_i64)).await.unwrap();
+    let mut reader = reader.connection();
+    reader.begin();
+    reader.query(query!("SELECT created_at FROM tenant WHERE name = 'n-0'")).await.unwrap();
+    writer.connection().modify(swap(0, 0)).await.unwrap();
+    let read = reader.query_one::<i64, _>(query!("SELECT created_at FROM tenant WHERE name = 'n-0' FOR UPDATE")).await;
+    assert_eq!(read.unwrap(), 1);
+    reader.rollback().await.unwrap();
 }
 
 // SQL-2
@@ -211,7 +252,7 @@ async fn probe_rejects_tables_without_transactions() {
     let parsed: DatabaseUrl = url.parse().unwrap();
     forebay_sql::server::migrate(&parsed).await.unwrap();
     database::execute(&url, "ALTER TABLE sequence ENGINE = MyISAM").unwrap();
-    let server = forebay_sql::server::Server::for_repair(&parsed).await.unwrap();
+    let server = Server::for_repair(&parsed).await.unwrap();
     let error = server.probe().await.err().unwrap();
     assert!(error.to_string().contains("use InnoDB"), "{error}");
 }

@@ -17,6 +17,7 @@ thread_local! {
 
 static MARIADB: LazyLock<SharedServer> = LazyLock::new(|| start(Product::MariaDb));
 static MYSQL: LazyLock<SharedServer> = LazyLock::new(|| start(Product::MySql));
+static OCEANBASE: LazyLock<SharedServer> = LazyLock::new(|| start(Product::OceanBase));
 static POSTGRES: LazyLock<SharedServer> = LazyLock::new(|| start(Product::Postgres));
 static PGBOUNCER: LazyLock<PgBouncer> =
     LazyLock::new(|| PgBouncer::start_for(&POSTGRES.url("postgres")).expect("failed to start PgBouncer"));
@@ -39,6 +40,8 @@ pub enum Backend {
     MySql,
     /// The TiDB dialect, on a MySQL server.
     Tidb,
+    /// One node of OceanBase.
+    OceanBase,
     /// PostgreSQL.
     Postgres,
     /// PostgreSQL behind PgBouncer in transaction pooling mode.
@@ -59,6 +62,7 @@ impl Backend {
             Self::Sqlite | Self::External => None,
             Self::MariaDb => Some(Product::MariaDb),
             Self::MySql | Self::Tidb => Some(Product::MySql),
+            Self::OceanBase => Some(Product::OceanBase),
             Self::Postgres | Self::PgBouncer => Some(Product::Postgres),
         }
     }
@@ -93,6 +97,7 @@ impl Backend {
             Self::Sqlite => panic!("SQLite has no server"),
             Self::MariaDb => &MARIADB,
             Self::MySql | Self::Tidb => &MYSQL,
+            Self::OceanBase => &OCEANBASE,
             Self::Postgres | Self::PgBouncer => &POSTGRES,
             Self::External => &EXTERNAL,
         }
@@ -116,7 +121,7 @@ macro_rules! all_engines {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres,
-             on_pgbouncer PgBouncer, on_external External] $($test)*
+             on_pgbouncer PgBouncer, on_oceanbase OceanBase, on_external External] $($test)*
         }
     };
 }
@@ -127,12 +132,13 @@ macro_rules! server_engines {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres, on_pgbouncer PgBouncer,
-             on_external External] $($test)*
+             on_oceanbase OceanBase, on_external External] $($test)*
         }
     };
 }
 
-/// Runs a test on each [`Product`]. For tests that need a server of their own, or one without TLS or a pooler.
+/// Runs a test on each [`Product`] but OceanBase. For tests that need a server of their own, or one without TLS or a
+/// pooler.
 #[macro_export]
 macro_rules! local_servers {
     ($($test:tt)*) => {
@@ -182,6 +188,7 @@ macro_rules! backend_test {
     ($test:ident MariaDb $name:ident []) => { $crate::backend_test! { $test MariaDb $name ["needs mariadb"] } };
     ($test:ident MySql $name:ident []) => { $crate::backend_test! { $test MySql $name ["needs mysql"] } };
     ($test:ident Tidb $name:ident []) => { $crate::backend_test! { $test Tidb $name ["needs mysql"] } };
+    ($test:ident OceanBase $name:ident []) => { $crate::backend_test! { $test OceanBase $name ["needs oceanbase"] } };
     ($test:ident Postgres $name:ident []) => { $crate::backend_test! { $test Postgres $name ["needs postgres"] } };
     ($test:ident PgBouncer $name:ident []) => { $crate::backend_test! { $test PgBouncer $name ["needs postgres pgbouncer"] } };
     ($test:ident External $name:ident []) => { $crate::backend_test! { $test External $name ["needs TEST_DATABASE_URL"] } };
@@ -200,7 +207,7 @@ macro_rules! server_dialects {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres, on_pgbouncer PgBouncer,
-             on_external External] $($test)*
+             on_oceanbase OceanBase, on_external External] $($test)*
         }
     };
 }

@@ -1,4 +1,4 @@
-//! MariaDB, MySQL and PostgreSQL servers with default settings, except for capacity.
+//! MariaDB, MySQL, OceanBase and PostgreSQL servers with default settings, except for capacity.
 //!
 //! Clients connect over TCP as an ordinary user with a password. The superuser connects through a Unix socket.
 
@@ -27,6 +27,8 @@ pub enum Product {
     MariaDb,
     /// MySQL. It is not looked for on the `PATH`, because MariaDB also installs a `mysqld`. `MYSQLD` may name it.
     MySql,
+    /// seekdb, the single-node build of OceanBase. `SEEKDB` may name it. TLS, snapshots and failovers are not implemented.
+    OceanBase,
     /// PostgreSQL.
     Postgres,
 }
@@ -43,6 +45,7 @@ impl Product {
         let binary = match self {
             Self::MariaDb => find_binary("mariadbd"),
             Self::MySql => return needs::configurable_program("mysql", "MYSQLD", "mysql/bin/mysqld"),
+            Self::OceanBase => return needs::configurable_program("oceanbase", "SEEKDB", "oceanbase/bin/seekdb"),
             // Its other programs are next to the file that a link leads to.
             Self::Postgres => find_binary("postgres").and_then(|path| path.canonicalize().ok()),
         };
@@ -153,6 +156,22 @@ impl DatabaseServer {
         self.launch()
     }
 
+    /// Like [`Self::kill_and_restart`]. Returns a line of the log that shows the recovery, if there is one.
+    pub fn crash(&mut self) -> anyhow::Result<Option<String>> {
+        if self.product != Product::OceanBase {
+            let start = self.log()?.len();
+            self.kill_and_restart()?;
+            return Ok(self.log()?[start..].lines().find(|line| line.contains("recovery")).map(str::to_owned));
+        }
+        // OceanBase writes its diagnostics to a file of its own, which it rotates.
+        let path = self.data_dir().join("log/seekdb.log");
+        self.kill();
+        std::fs::write(&path, "")?;
+        self.launch()?;
+        let log = std::fs::read(path)?;
+        Ok(String::from_utf8_lossy(&log).lines().find(|line| line.contains("[Replay Tx]")).map(str::to_owned))
+    }
+
     /// Copies the data of all databases. The server keeps its connections.
     pub fn snapshot(&self) -> anyhow::Result<Snapshot> {
         let copy = self.home.sibling()?;
@@ -224,6 +243,9 @@ impl DatabaseServer {
         let (home, port) = (self.home.path.display(), self.address.port());
         match self.product {
             Product::Postgres => format!("postgres://root@localhost:{port}/{database}?host={home}&sslmode=disable"),
+            Product::OceanBase => {
+                format!("mysql://root@localhost/{database}?socket={home}/data/run/sql.sock&ssl-mode=disabled")
+            }
             _ => format!("mysql://root@localhost/{database}?socket={home}/socket&ssl-mode=disabled"),
         }
     }
@@ -247,6 +269,8 @@ impl DatabaseServer {
                 "--no-defaults --datadir=~/data --auth-root-authentication-method=normal --skip-test-db",
             ),
             Product::MySql => (self.product.binary()?, "--no-defaults --datadir=~/data --initialize-insecure"),
+            // It initializes itself when it first starts.
+            Product::OceanBase => return Ok(std::fs::create_dir(self.data_dir())?),
             Product::Postgres => (
                 self.product.binary()?.with_file_name("initdb"),
                 "--pgdata=~/data --username=root --auth-local=trust --auth-host=scram-sha-256 --encoding=UTF8 --no-sync",
@@ -266,6 +290,7 @@ impl DatabaseServer {
                 "--ssl=on --ssl-cert-file=~/server.pem --ssl-key-file=~/server.key",
                 "QUIT",
             ),
+            Product::OceanBase => return self.launch_oceanbase(),
             _ => (MYSQL_FAMILY, "--ssl-ca=~/ca.pem --ssl-cert=~/server.pem --ssl-key=~/server.key", "KILL"),
         };
         let specific = match self.product {
@@ -273,12 +298,23 @@ impl DatabaseServer {
             Product::MariaDb => "--innodb-log-file-size=256M",
             Product::MySql if self.options.tls => "--mysqlx=off",
             Product::MySql => "--mysqlx=off --tls-version=",
-            Product::Postgres => "",
+            Product::OceanBase | Product::Postgres => "",
         };
         let (tls, port) = (if self.options.tls { tls } else { "" }, self.address.port());
         let mut arguments = self.expand(&format!("{base} {specific} {tls} --port={port} --max-connections=1000"));
         arguments.extend_from_slice(&self.options.arguments);
         self.launch_program(&self.product.binary()?, &arguments, signal)
+    }
+
+    fn launch_oceanbase(&mut self) -> anyhow::Result<()> {
+        // By default, it reports to its vendor.
+        let mut arguments = vec!["TELEMETRY_ENABLED=false".to_owned(), self.product.binary()?.display().to_string()];
+        arguments.extend(self.expand("--nodaemon --base-dir ~/data"));
+        arguments.push(format!("--port={}", self.address.port()));
+        arguments.extend_from_slice(&self.options.arguments);
+        self.launch_program(Path::new("env"), &arguments, "KILL")?;
+        // It listens on all interfaces, and its superuser has no password. It ignores this setting as an argument.
+        self.execute("SET GLOBAL ob_tcp_invited_nodes = '127.0.0.1'")
     }
 
     /// Starts `program`, which is the server or starts it, and waits until the server accepts queries.

@@ -81,9 +81,11 @@ impl SharedServer {
     fn start_for(product: Product, owner: Pid) -> anyhow::Result<Self> {
         let (arguments, database, grant) = match product {
             Product::Postgres => ("--max-wal-size=128MB", "postgres", format!("ALTER USER {USER} SUPERUSER")),
+            Product::OceanBase => ("", "mysql", format!("GRANT ALL ON *.* TO {USER} WITH GRANT OPTION")),
             _ => ("--skip-log-bin", "mysql", format!("GRANT ALL ON *.* TO {USER} WITH GRANT OPTION")),
         };
-        let options = ServerOptions { arguments: vec![arguments.to_owned()], ..ServerOptions::default() };
+        let arguments = arguments.split_whitespace().map(str::to_owned).collect();
+        let options = ServerOptions { arguments, ..ServerOptions::default() };
         let server = DatabaseServer::start_with(product, options)?;
         server.execute(&grant)?;
         let url = server.url(database);
@@ -185,7 +187,8 @@ impl SharedServer {
             for table in sqlx::query_scalar::<_, String>(tables).fetch_all(&mut connection).await? {
                 reset += &format!("DELETE FROM `{table}`;");
                 let select = format!("SELECT * FROM {name}.`{table}`");
-                if sqlx::query(AssertSqlSafe(select.as_str())).fetch_optional(&mut connection).await?.is_some() {
+                // Not prepared, because OceanBase allows a session only 50 prepared statements.
+                if !sqlx::raw_sql(AssertSqlSafe(select.as_str())).fetch_all(&mut connection).await?.is_empty() {
                     reset += &format!("INSERT INTO `{table}` {select};");
                 }
             }

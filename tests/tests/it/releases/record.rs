@@ -118,6 +118,7 @@ async fn dump(product: Product, url: &str) -> anyhow::Result<String> {
             // Unlike `COPY`, inserts can be loaded without `psql`.
             return run(Command::new("pg_dump").args(["--no-owner", "--rows-per-insert=100", url])).await;
         }
+        Product::OceanBase => anyhow::bail!("releases record no database from OceanBase"),
         Product::MariaDb => ("mariadb-dump".into(), ""),
         Product::MySql => (
             std::env::var_os("MYSQLDUMP").context("MYSQLDUMP is not set: run `make freeze`")?,
