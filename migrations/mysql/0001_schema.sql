@@ -23,7 +23,9 @@ CREATE TABLE tenant (
 CREATE TABLE pack (
     name              VARCHAR(63) NOT NULL PRIMARY KEY,
     active_generation BIGINT NOT NULL,
-    moves_runs        BIGINT NOT NULL DEFAULT 0
+    moves_runs        BIGINT NOT NULL DEFAULT 0,
+    last_generation   BIGINT NOT NULL DEFAULT 0,
+    removed_at        BIGINT
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE generation (
@@ -36,8 +38,17 @@ CREATE TABLE generation (
     component_digest BINARY(32) NOT NULL,
     component_bytes  BIGINT NOT NULL,
     activated_at     BIGINT,
+    used_at          BIGINT NOT NULL DEFAULT 0,
+    closed_at        BIGINT,
     PRIMARY KEY (pack, number),
     UNIQUE KEY generation_digest (pack, digest)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE startup_file (
+    pack   VARCHAR(63) NOT NULL,
+    digest BINARY(32) NOT NULL,
+    number BIGINT NOT NULL,
+    PRIMARY KEY (pack, digest)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE component_chunk (
@@ -81,6 +92,7 @@ CREATE TABLE event (
     id             BINARY(16) NOT NULL,
     receipt        BIGINT NOT NULL,
     tenant         VARCHAR(63) NOT NULL,
+    pack_name      VARCHAR(63) NOT NULL DEFAULT '',
     route          VARCHAR(63) NOT NULL,
     dedup_key      VARBINARY(512) NOT NULL,
     source_key     VARBINARY(512),
@@ -93,8 +105,13 @@ CREATE TABLE event (
     body_bytes     BIGINT NOT NULL,
     header_bytes   BIGINT NOT NULL DEFAULT 0,
     UNIQUE KEY event_id (id),
-    UNIQUE KEY event_webhook (tenant, route, dedup_key),
-    KEY event_by_receipt (receipt)
+    UNIQUE KEY event_webhook (dedup_key, tenant, route),
+    KEY event_by_receipt (receipt),
+    KEY event_by_tenant (tenant, id),
+    KEY event_by_pack (pack_name, id),
+    KEY event_by_route (route, id),
+    KEY event_by_source (source_key, id),
+    KEY event_by_type (event_type, id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE event_duplicate (
@@ -108,6 +125,30 @@ CREATE TABLE event_duplicate (
     codec       BIGINT,
     bytes       LONGBLOB,
     PRIMARY KEY (ordinal, fingerprint, part)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE erased_event (
+    key_hash     BINARY(32) NOT NULL,
+    payload_hash BINARY(32) NOT NULL,
+    source_hash  BINARY(32) NOT NULL,
+    id           BINARY(16) NOT NULL,
+    receipt_id   BINARY(16) NOT NULL,
+    tenant       VARCHAR(63) NOT NULL,
+    pack         VARCHAR(63) NOT NULL,
+    generation   BIGINT NOT NULL,
+    parent_id    BINARY(16),
+    erased_at    BIGINT NOT NULL,
+    PRIMARY KEY (key_hash),
+    KEY erased_event_id (id),
+    KEY erased_event_tenant (tenant),
+    KEY erased_event_age (erased_at)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE erasure (
+    chain_id BINARY(16) NOT NULL,
+    tenant   VARCHAR(63) NOT NULL,
+    ancestry VARBINARY(2048),
+    PRIMARY KEY (chain_id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE event_body (
@@ -218,6 +259,7 @@ CREATE TABLE work_item (
     projection_active_key VARBINARY(512),
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
+    journal_pruned        BIGINT NOT NULL DEFAULT 0,
     input_bytes           BIGINT NOT NULL DEFAULT 0,
     woken                 BIGINT NOT NULL DEFAULT 0,
     wake_at               BIGINT,
@@ -238,16 +280,24 @@ CREATE TABLE work_item (
     live_descendants      BIGINT NOT NULL DEFAULT 0,
     chain_id              BINARY(16),
     is_continued          BIGINT NOT NULL DEFAULT 0,
+    tags                  VARBINARY(2064),
     result                LONGBLOB,
     ready_tenant          VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
     waiting_route         BIGINT AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        BIGINT AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
     live_ancestry         VARBINARY(2048) AS (CASE WHEN state < 4 THEN ancestry END) VIRTUAL,
-    active_projection     BIGINT AS (CASE WHEN projection_active_key IS NOT NULL THEN source_lane_id END) VIRTUAL,
-    dead_event            BIGINT AS (
-        CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal DIV 16) END
+    status_key            BIGINT AS (
+        CASE WHEN replayed_at IS NOT NULL THEN 6 WHEN state = 5 THEN 5
+        WHEN state = 2 AND cancellation = 0 AND sort_key < 250000000000000 THEN 3
+        WHEN work_type <> 1 OR conclusion = 3 THEN NULL WHEN state = 4 THEN 7 + conclusion
+        WHEN cancellation <> 0 THEN 4 WHEN state = 3 THEN 1 WHEN state = -1 THEN 2 ELSE 0 END
     ) VIRTUAL,
+    journal_key           BIGINT AS (
+        CASE WHEN state = 4 AND conclusion = 0 AND journal_bytes > 0 AND journal_pruned = 0 AND replayed_at IS NULL
+        THEN finished_at END
+    ) VIRTUAL,
+    active_projection     BIGINT AS (CASE WHEN projection_active_key IS NOT NULL THEN source_lane_id END) VIRTUAL,
     retention_key         BIGINT AS (
         CASE WHEN ordinal < 0 THEN NULL WHEN state = 4 OR (state = 5 AND replayed_at IS NOT NULL) THEN finished_at
         WHEN state = 5 THEN -finished_at END
@@ -264,9 +314,21 @@ CREATE TABLE work_item (
     KEY work_item_descendants (live_ancestry, cancellation, shielded_depth),
     KEY work_item_wake (wake_at),
     KEY work_item_chain (chain_id, is_continued),
-    KEY work_item_dead (dead_event),
-    KEY work_item_retention (retention_key)
+    KEY work_item_retention (retention_key),
+    KEY work_item_journal (journal_key, ordinal),
+    KEY work_item_status (status_key, event_id),
+    KEY work_item_failure (failure_class, event_id),
+    KEY work_item_parent (parent_id, event_id),
+    KEY work_item_ancestry (ancestry)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE run_tag (
+    tag          VARBINARY(128) NOT NULL,
+    event_id     BINARY(16) NOT NULL,
+    work_item_id BINARY(16) NOT NULL,
+    PRIMARY KEY (work_item_id, tag),
+    KEY run_tag_event (tag, event_id)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE work_item_read (
     ordinal BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
@@ -342,7 +404,8 @@ CREATE TABLE stored_blob (
     upload_id       TEXT,
     KEY stored_blob_message (message_id),
     KEY stored_blob_tenant (tenant, state),
-    KEY stored_blob_discarded (state, id)
+    KEY stored_blob_discarded (state, id),
+    KEY stored_blob_run (work_item_id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE blob_reference (
@@ -354,6 +417,7 @@ CREATE TABLE blob_reference (
 
 CREATE TABLE deleted_journal (
     work_item_id BINARY(16) NOT NULL,
+    kept_step    BIGINT NOT NULL DEFAULT -1,
     PRIMARY KEY (work_item_id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
@@ -404,8 +468,12 @@ CREATE TABLE signal_event (
     expire_at   BIGINT NOT NULL,
     is_consumed BIGINT NOT NULL,
     consumed_by BINARY(16),
+    sent_by     BINARY(16),
     PRIMARY KEY (event_id),
-    KEY signal_event_queue (address, is_consumed, expire_at, ordinal)
+    KEY signal_event_queue (address, is_consumed, expire_at, ordinal),
+    KEY signal_event_state (is_consumed, event_id),
+    KEY signal_event_receiver (consumed_by),
+    KEY signal_event_sender (sent_by)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE signal_wait (
@@ -453,7 +521,8 @@ CREATE TABLE work_item_counter (
     conclusion BIGINT NOT NULL DEFAULT 0,
     stripe     BIGINT NOT NULL,
     count      BIGINT NOT NULL,
-    PRIMARY KEY (pack, work_type, generation, state, conclusion, stripe)
+    PRIMARY KEY (pack, work_type, generation, state, conclusion, stripe),
+    KEY work_item_counter_state (state)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE claim_budget (
@@ -472,7 +541,7 @@ CREATE TABLE message (
     event_type          VARBINARY(128),
     tenant              VARCHAR(63) NOT NULL,
     destination         VARCHAR(127) NOT NULL,
-    ordering_key        BLOB,
+    ordering_key        VARBINARY(1024),
     state               BIGINT NOT NULL,
     generation          BIGINT NOT NULL,
     attempt             BIGINT NOT NULL,
@@ -500,8 +569,16 @@ CREATE TABLE message (
     failing_since       BIGINT,
     uncertain_since     BIGINT,
     open_action         BIGINT AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
+    kind_key            BIGINT AS (
+        CASE WHEN step IS NULL THEN 0 WHEN (step & 4) = 0 THEN 1 ELSE 2 END
+    ) VIRTUAL,
+    failure_key         BIGINT AS (
+        CASE WHEN status >= 300 THEN status DIV 100 WHEN status IS NULL AND error IS NOT NULL THEN 0 END
+    ) VIRTUAL,
+    failing_event       BINARY(16) AS (
+        CASE WHEN failing_since IS NOT NULL AND (step & 4) = 0 THEN event_id END
+    ) VIRTUAL,
     open_seq            BIGINT AS (CASE WHEN state < 4 THEN seq END) VIRTUAL,
-    attention           BIGINT AS (CASE WHEN state IN (3, 7) THEN state END) VIRTUAL,
     retention_key       BIGINT AS (
         CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END
     ) VIRTUAL,
@@ -509,12 +586,20 @@ CREATE TABLE message (
     UNIQUE KEY message_seq (shard, seq),
     KEY message_open (shard, open_seq),
     KEY message_publishing (shard, state, id),
-    KEY message_attention (attention, ordinal),
     KEY message_failing (failing_since),
     KEY message_uncertain (uncertain_since),
-    KEY message_by_event (event_id),
     KEY message_actions (action_pack, open_action),
-    KEY message_retention (retention_key)
+    KEY message_retention (retention_key),
+    KEY message_timers (action_pack, action_generation),
+    KEY message_by_event (event_id, created_at, ordinal),
+    KEY message_by_kind (kind_key, created_at, ordinal),
+    KEY message_by_state (state, created_at, ordinal),
+    KEY message_by_tenant (tenant, created_at, ordinal),
+    KEY message_by_destination (destination, created_at, ordinal),
+    KEY message_by_type (event_type, created_at, ordinal),
+    KEY message_by_ordering (ordering_key, created_at, ordinal),
+    KEY message_by_failure (failure_key, created_at, ordinal),
+    KEY message_failing_event (failing_event, work_item_id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE message_attempt (
@@ -542,7 +627,8 @@ CREATE TABLE message_payload (
     headers         MEDIUMBLOB NOT NULL,
     body_bytes      BIGINT NOT NULL,
     codec           BIGINT NOT NULL,
-    body            LONGBLOB NOT NULL
+    body            LONGBLOB NOT NULL,
+    KEY message_payload_key (idempotency_key(128))
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE message_body (
@@ -803,5 +889,8 @@ CREATE TABLE audit_entry (
     details    MEDIUMTEXT NOT NULL,
     status     BIGINT,
     charged_to BIGINT,
-    bytes      BIGINT NOT NULL DEFAULT 0
+    bytes      BIGINT NOT NULL DEFAULT 0,
+    KEY audit_by_tenant (tenant, id),
+    KEY audit_by_actor (actor, id),
+    KEY audit_by_operation (operation, id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;

@@ -18,7 +18,9 @@ CREATE TABLE tenant (
 CREATE TABLE pack (
     name              TEXT COLLATE "C" NOT NULL PRIMARY KEY,
     active_generation BIGINT NOT NULL,
-    moves_runs        BIGINT NOT NULL DEFAULT 0
+    moves_runs        BIGINT NOT NULL DEFAULT 0,
+    last_generation   BIGINT NOT NULL DEFAULT 0,
+    removed_at        BIGINT
 );
 
 CREATE TABLE generation (
@@ -31,8 +33,17 @@ CREATE TABLE generation (
     component_digest BYTEA NOT NULL,
     component_bytes  BIGINT NOT NULL,
     activated_at     BIGINT,
+    used_at          BIGINT NOT NULL DEFAULT 0,
+    closed_at        BIGINT,
     PRIMARY KEY (pack, number),
     CONSTRAINT generation_digest UNIQUE (pack, digest)
+);
+
+CREATE TABLE startup_file (
+    pack   TEXT COLLATE "C" NOT NULL,
+    digest BYTEA NOT NULL,
+    number BIGINT NOT NULL,
+    PRIMARY KEY (pack, digest)
 );
 
 CREATE TABLE component_chunk (
@@ -76,6 +87,7 @@ CREATE TABLE event (
     id             BYTEA NOT NULL,
     receipt        BIGINT NOT NULL,
     tenant         TEXT COLLATE "C" NOT NULL,
+    pack_name      TEXT COLLATE "C" NOT NULL DEFAULT '',
     route          TEXT COLLATE "C" NOT NULL,
     dedup_key      TEXT COLLATE "C" NOT NULL,
     source_key     TEXT COLLATE "C",
@@ -88,11 +100,15 @@ CREATE TABLE event (
     body_bytes     BIGINT NOT NULL,
     header_bytes   BIGINT NOT NULL DEFAULT 0,
     CONSTRAINT event_id UNIQUE (id),
-    CONSTRAINT event_webhook UNIQUE (tenant, route, dedup_key)
+    CONSTRAINT event_webhook UNIQUE (dedup_key, tenant, route)
 );
 
-CREATE INDEX event_by_tenant ON event (tenant, ordinal);
 CREATE INDEX event_by_receipt ON event (receipt);
+CREATE INDEX event_by_tenant ON event (tenant, id);
+CREATE INDEX event_by_pack ON event (pack_name, id);
+CREATE INDEX event_by_route ON event (route, id);
+CREATE INDEX event_by_source ON event (source_key, id) WHERE source_key IS NOT NULL;
+CREATE INDEX event_by_type ON event (event_type, id) WHERE event_type IS NOT NULL;
 
 CREATE TABLE event_duplicate (
     ordinal     BIGINT NOT NULL,
@@ -105,6 +121,31 @@ CREATE TABLE event_duplicate (
     codec       BIGINT,
     bytes       BYTEA,
     PRIMARY KEY (ordinal, fingerprint, part)
+);
+
+CREATE TABLE erased_event (
+    key_hash     BYTEA NOT NULL,
+    payload_hash BYTEA NOT NULL,
+    source_hash  BYTEA NOT NULL,
+    id           BYTEA NOT NULL,
+    receipt_id   BYTEA NOT NULL,
+    tenant       TEXT COLLATE "C" NOT NULL,
+    pack         TEXT COLLATE "C" NOT NULL,
+    generation   BIGINT NOT NULL,
+    parent_id    BYTEA,
+    erased_at    BIGINT NOT NULL,
+    PRIMARY KEY (key_hash)
+);
+
+CREATE INDEX erased_event_id ON erased_event (id);
+CREATE INDEX erased_event_tenant ON erased_event (tenant);
+CREATE INDEX erased_event_age ON erased_event (erased_at);
+
+CREATE TABLE erasure (
+    chain_id BYTEA NOT NULL,
+    tenant   TEXT COLLATE "C" NOT NULL,
+    ancestry BYTEA,
+    PRIMARY KEY (chain_id)
 );
 
 CREATE TABLE event_body (
@@ -218,6 +259,7 @@ CREATE TABLE work_item (
     projection_active_key TEXT COLLATE "C",
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
+    journal_pruned        BIGINT NOT NULL DEFAULT 0,
     input_bytes           BIGINT NOT NULL DEFAULT 0,
     woken                 BIGINT NOT NULL DEFAULT 0,
     wake_at               BIGINT,
@@ -238,6 +280,7 @@ CREATE TABLE work_item (
     live_descendants      BIGINT NOT NULL DEFAULT 0,
     chain_id              BYTEA,
     is_continued          BIGINT NOT NULL DEFAULT 0,
+    tags                  BYTEA,
     result                BYTEA,
     ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
         CASE WHEN state = 1 THEN tenant ELSE '' END
@@ -246,8 +289,15 @@ CREATE TABLE work_item (
     waiting_route         BIGINT GENERATED ALWAYS AS (CASE WHEN state = 0 THEN route_lane_id END) STORED,
     handoff_action        BIGINT GENERATED ALWAYS AS (CASE WHEN replay_of IS NULL THEN action END) STORED,
     live_ancestry         BYTEA GENERATED ALWAYS AS (CASE WHEN state < 4 THEN ancestry END) STORED,
-    dead_event            BIGINT GENERATED ALWAYS AS (
-        CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal >> 4) END
+    status_key            BIGINT GENERATED ALWAYS AS (
+        CASE WHEN replayed_at IS NOT NULL THEN 6 WHEN state = 5 THEN 5
+        WHEN state = 2 AND cancellation = 0 AND sort_key < 250000000000000 THEN 3
+        WHEN work_type <> 1 OR conclusion = 3 THEN NULL WHEN state = 4 THEN 7 + conclusion
+        WHEN cancellation <> 0 THEN 4 WHEN state = 3 THEN 1 WHEN state = -1 THEN 2 ELSE 0 END
+    ) STORED,
+    journal_key           BIGINT GENERATED ALWAYS AS (
+        CASE WHEN state = 4 AND conclusion = 0 AND journal_bytes > 0 AND journal_pruned = 0 AND replayed_at IS NULL
+        THEN finished_at END
     ) STORED,
     retention_key         BIGINT GENERATED ALWAYS AS (
         CASE WHEN ordinal < 0 THEN NULL WHEN state = 4 OR (state = 5 AND replayed_at IS NOT NULL) THEN finished_at
@@ -274,8 +324,21 @@ CREATE INDEX work_item_descendants ON work_item (live_ancestry, cancellation, sh
 WHERE live_ancestry IS NOT NULL;
 CREATE INDEX work_item_wake ON work_item (wake_at) WHERE wake_at IS NOT NULL;
 CREATE INDEX work_item_chain ON work_item (chain_id, is_continued) WHERE chain_id IS NOT NULL;
-CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
 CREATE INDEX work_item_retention ON work_item (retention_key, ordinal) WHERE retention_key IS NOT NULL;
+CREATE INDEX work_item_journal ON work_item (journal_key, ordinal) WHERE journal_key IS NOT NULL;
+CREATE INDEX work_item_status ON work_item (status_key, event_id) WHERE status_key IS NOT NULL;
+CREATE INDEX work_item_failure ON work_item (failure_class, event_id) WHERE failure_class IS NOT NULL;
+CREATE INDEX work_item_parent ON work_item (parent_id, event_id) WHERE parent_id IS NOT NULL;
+CREATE INDEX work_item_ancestry ON work_item (ancestry) WHERE ancestry IS NOT NULL;
+
+CREATE TABLE run_tag (
+    tag          TEXT COLLATE "C" NOT NULL,
+    event_id     BYTEA NOT NULL,
+    work_item_id BYTEA NOT NULL,
+    PRIMARY KEY (work_item_id, tag)
+);
+
+CREATE INDEX run_tag_event ON run_tag (tag, event_id);
 
 CREATE TABLE work_item_read (
     ordinal BIGINT PRIMARY KEY,
@@ -355,6 +418,7 @@ CREATE TABLE stored_blob (
 CREATE INDEX stored_blob_message ON stored_blob (message_id);
 CREATE INDEX stored_blob_tenant ON stored_blob (tenant, state);
 CREATE INDEX stored_blob_discarded ON stored_blob (state, id) WHERE state = 2;
+CREATE INDEX stored_blob_run ON stored_blob (work_item_id);
 
 CREATE TABLE blob_reference (
     holder_id BYTEA NOT NULL,
@@ -365,7 +429,8 @@ CREATE TABLE blob_reference (
 CREATE INDEX blob_reference_blob ON blob_reference (blob_id);
 
 CREATE TABLE deleted_journal (
-    work_item_id BYTEA NOT NULL PRIMARY KEY
+    work_item_id BYTEA NOT NULL PRIMARY KEY,
+    kept_step    BIGINT NOT NULL DEFAULT -1
 );
 
 CREATE TABLE flow_input (
@@ -417,10 +482,14 @@ CREATE TABLE signal_event (
     expire_at   BIGINT NOT NULL,
     is_consumed BIGINT NOT NULL,
     consumed_by BYTEA,
+    sent_by     BYTEA,
     PRIMARY KEY (event_id)
 );
 
 CREATE INDEX signal_event_queue ON signal_event (address, is_consumed, expire_at, ordinal);
+CREATE INDEX signal_event_state ON signal_event (is_consumed, event_id);
+CREATE INDEX signal_event_receiver ON signal_event (consumed_by) WHERE consumed_by IS NOT NULL;
+CREATE INDEX signal_event_sender ON signal_event (sent_by) WHERE sent_by IS NOT NULL;
 
 CREATE TABLE signal_wait (
     work_item_id BYTEA NOT NULL,
@@ -472,6 +541,8 @@ CREATE TABLE work_item_counter (
     PRIMARY KEY (pack, work_type, generation, state, conclusion, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
+CREATE INDEX work_item_counter_state ON work_item_counter (state);
+
 CREATE TABLE claim_budget (
     pack   TEXT COLLATE "C" NOT NULL PRIMARY KEY,
     claims BIGINT NOT NULL
@@ -488,7 +559,7 @@ CREATE TABLE message (
     event_type          TEXT COLLATE "C",
     tenant              TEXT COLLATE "C" NOT NULL,
     destination         TEXT COLLATE "C" NOT NULL,
-    ordering_key        TEXT,
+    ordering_key        TEXT COLLATE "C",
     state               BIGINT NOT NULL,
     generation          BIGINT NOT NULL,
     attempt             BIGINT NOT NULL,
@@ -516,6 +587,15 @@ CREATE TABLE message (
     failing_since       BIGINT,
     uncertain_since     BIGINT,
     open_action         BIGINT GENERATED ALWAYS AS (CASE WHEN state < 4 THEN action_generation END) STORED,
+    kind_key            BIGINT GENERATED ALWAYS AS (
+        CASE WHEN step IS NULL THEN 0 WHEN (step & 4) = 0 THEN 1 ELSE 2 END
+    ) STORED,
+    failure_key         BIGINT GENERATED ALWAYS AS (
+        CASE WHEN status >= 300 THEN status / 100 WHEN status IS NULL AND error IS NOT NULL THEN 0 END
+    ) STORED,
+    failing_event       BYTEA GENERATED ALWAYS AS (
+        CASE WHEN failing_since IS NOT NULL AND (step & 4) = 0 THEN event_id END
+    ) STORED,
     retention_key       BIGINT GENERATED ALWAYS AS (
         CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END
     ) STORED,
@@ -525,12 +605,20 @@ CREATE TABLE message (
 
 CREATE INDEX message_open ON message (shard, seq) WHERE state < 4;
 CREATE INDEX message_publishing ON message (shard, id) WHERE state = 1;
-CREATE INDEX message_attention ON message (state, ordinal) WHERE state IN (3, 7);
-CREATE INDEX message_by_event ON message (event_id, ordinal);
 CREATE INDEX message_actions ON message (action_pack, open_action, ordinal) WHERE open_action IS NOT NULL;
 CREATE INDEX message_failing ON message (failing_since) WHERE failing_since IS NOT NULL;
 CREATE INDEX message_uncertain ON message (uncertain_since) WHERE uncertain_since IS NOT NULL;
 CREATE INDEX message_retention ON message (retention_key, ordinal) WHERE retention_key IS NOT NULL;
+CREATE INDEX message_timers ON message (action_pack, action_generation) WHERE action_pack IS NOT NULL;
+CREATE INDEX message_by_event ON message (event_id, created_at, ordinal) WHERE event_id IS NOT NULL;
+CREATE INDEX message_by_kind ON message (kind_key, created_at, ordinal);
+CREATE INDEX message_by_state ON message (state, created_at, ordinal);
+CREATE INDEX message_by_tenant ON message (tenant, created_at, ordinal);
+CREATE INDEX message_by_destination ON message (destination, created_at, ordinal);
+CREATE INDEX message_by_type ON message (event_type, created_at, ordinal) WHERE event_type IS NOT NULL;
+CREATE INDEX message_by_ordering ON message (ordering_key, created_at, ordinal) WHERE ordering_key IS NOT NULL;
+CREATE INDEX message_by_failure ON message (failure_key, created_at, ordinal) WHERE failure_key IS NOT NULL;
+CREATE INDEX message_failing_event ON message (failing_event, work_item_id) WHERE failing_event IS NOT NULL;
 
 CREATE TABLE message_attempt (
     ordinal     BIGINT NOT NULL,
@@ -546,7 +634,7 @@ CREATE TABLE message_attempt (
 
 CREATE TABLE message_payload (
     ordinal         BIGINT PRIMARY KEY,
-    idempotency_key TEXT NOT NULL,
+    idempotency_key TEXT COLLATE "C" NOT NULL,
     method          TEXT,
     path            TEXT,
     response_max    BIGINT,
@@ -559,6 +647,8 @@ CREATE TABLE message_payload (
     codec           BIGINT NOT NULL,
     body            BYTEA NOT NULL
 );
+
+CREATE INDEX message_payload_key ON message_payload (idempotency_key);
 
 CREATE TABLE message_body (
     id    BIGINT PRIMARY KEY,
@@ -814,13 +904,17 @@ CREATE TABLE scheduler_lease (
 CREATE TABLE audit_entry (
     id         BYTEA NOT NULL PRIMARY KEY,
     created_at BIGINT NOT NULL,
-    actor      TEXT NOT NULL,
+    actor      TEXT COLLATE "C" NOT NULL,
     address    TEXT NOT NULL,
-    operation  TEXT NOT NULL,
+    operation  TEXT COLLATE "C" NOT NULL,
     path       TEXT NOT NULL,
-    tenant     TEXT,
+    tenant     TEXT COLLATE "C",
     details    TEXT NOT NULL,
     status     BIGINT,
     charged_to BIGINT,
     bytes      BIGINT NOT NULL DEFAULT 0
 );
+
+CREATE INDEX audit_by_tenant ON audit_entry (tenant, id) WHERE tenant IS NOT NULL;
+CREATE INDEX audit_by_actor ON audit_entry (actor, id);
+CREATE INDEX audit_by_operation ON audit_entry (operation, id);

@@ -22,7 +22,11 @@ CREATE TABLE pack (
     -- 0 if no generation is active.
     active_generation INTEGER NOT NULL,
     -- 1 if runs that have not started move to the active generation.
-    moves_runs        INTEGER NOT NULL DEFAULT 0
+    moves_runs        INTEGER NOT NULL DEFAULT 0,
+    -- The highest number that a generation has had.
+    last_generation   INTEGER NOT NULL DEFAULT 0,
+    -- Set from the removal of the pack until it is installed or activated again.
+    removed_at        INTEGER
 ) STRICT, WITHOUT ROWID;
 
 -- An installed version of a pack. Its component is stored before this row.
@@ -38,9 +42,21 @@ CREATE TABLE generation (
     component_bytes  INTEGER NOT NULL,
     -- Time of the last activation, or NULL if the generation was never active.
     activated_at     INTEGER,
+    -- When it was last installed, deactivated or chosen as the target of a drain.
+    used_at          INTEGER NOT NULL DEFAULT 0,
+    -- Set while it takes no new work, which precedes its deletion.
+    closed_at        INTEGER,
     PRIMARY KEY (pack, number),
     UNIQUE (pack, digest)
 ) STRICT;
+
+-- The pack files that hosts have been started with. They are not installed again once their generations are deleted.
+CREATE TABLE startup_file (
+    pack   TEXT NOT NULL,
+    digest BLOB NOT NULL,
+    number INTEGER NOT NULL,
+    PRIMARY KEY (pack, digest)
+) STRICT, WITHOUT ROWID;
 
 -- Components in chunks, keyed by the SHA-256 of the whole component.
 CREATE TABLE component_chunk (
@@ -52,7 +68,7 @@ CREATE TABLE component_chunk (
 ) STRICT;
 
 -- The last ordinal of the most recent block reserved by any host. SQLite reserves no blocks, and only records here
--- the ordinals in use before an erasure.
+-- the ordinals in use before a deletion.
 CREATE TABLE sequence (
     name TEXT NOT NULL PRIMARY KEY,
     last INTEGER NOT NULL
@@ -97,6 +113,8 @@ CREATE TABLE event (
     id             BLOB NOT NULL,
     receipt        INTEGER NOT NULL,
     tenant         TEXT NOT NULL,
+    -- The receipt's pack, for searches.
+    pack_name      TEXT NOT NULL DEFAULT '',
     route          TEXT NOT NULL,
     dedup_key      TEXT NOT NULL,
     source_key     TEXT,
@@ -113,13 +131,18 @@ CREATE TABLE event (
     -- Size of the headers in the receipt.
     header_bytes   INTEGER NOT NULL DEFAULT 0,
     UNIQUE (id),
-    UNIQUE (tenant, route, dedup_key)
+    UNIQUE (dedup_key, tenant, route)
 ) STRICT;
-
-CREATE INDEX event_by_tenant ON event (tenant);
 
 -- Used to delete a receipt together with its last Event.
 CREATE INDEX event_by_receipt ON event (receipt);
+
+-- For searches. An id starts with its time, so each lists the newest Events with a value first.
+CREATE INDEX event_by_tenant ON event (tenant, id);
+CREATE INDEX event_by_pack ON event (pack_name, id);
+CREATE INDEX event_by_route ON event (route, id);
+CREATE INDEX event_by_source ON event (source_key, id) WHERE source_key IS NOT NULL;
+CREATE INDEX event_by_type ON event (event_type, id) WHERE event_type IS NOT NULL;
 
 -- Duplicates of the Event `ordinal`, grouped by content. Exact duplicates have a fingerprint of zeros.
 CREATE TABLE event_duplicate (
@@ -136,6 +159,36 @@ CREATE TABLE event_duplicate (
     bytes       BLOB,
     PRIMARY KEY (ordinal, fingerprint, part)
 ) STRICT;
+
+-- What deduplication needs of an erased Event. The hashes are keyed with a secret that the database does not reveal.
+CREATE TABLE erased_event (
+    -- Of the tenant, route and dedup key.
+    key_hash     BLOB NOT NULL,
+    payload_hash BLOB NOT NULL,
+    source_hash  BLOB NOT NULL,
+    id           BLOB NOT NULL,
+    receipt_id   BLOB NOT NULL,
+    tenant       TEXT NOT NULL,
+    pack         TEXT NOT NULL,
+    generation   INTEGER NOT NULL,
+    -- The row is kept as long as this run, whose replay would otherwise start the child again.
+    parent_id    BLOB,
+    erased_at    INTEGER NOT NULL,
+    PRIMARY KEY (key_hash)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX erased_event_id ON erased_event (id);
+CREATE INDEX erased_event_tenant ON erased_event (tenant);
+CREATE INDEX erased_event_age ON erased_event (erased_at);
+
+-- The chains that are being erased, each with its descendants.
+CREATE TABLE erasure (
+    chain_id BLOB NOT NULL,
+    tenant   TEXT NOT NULL,
+    -- As in `work_item`.
+    ancestry BLOB,
+    PRIMARY KEY (chain_id)
+) STRICT, WITHOUT ROWID;
 
 -- Bodies in parts of 1 MiB. `id` is the Event's ordinal times 4096, plus the position of the part.
 CREATE TABLE event_body (
@@ -285,6 +338,8 @@ CREATE TABLE work_item (
     action                INTEGER,
     -- Size of the item's steps, or 0 if it has none.
     journal_bytes         INTEGER NOT NULL DEFAULT 0,
+    -- 1 if retention has deleted its steps, apart from `response_step`.
+    journal_pruned        INTEGER NOT NULL DEFAULT 0,
     -- Size of its `flow_input`, result and log, and of the reads that `journal_bytes` does not include.
     input_bytes           INTEGER NOT NULL DEFAULT 0,
     -- 1 if a step finished while the item was processing, so that it must not start to wait.
@@ -324,6 +379,8 @@ CREATE TABLE work_item (
     chain_id              BLOB,
     -- 1 if the item has a successor.
     is_continued          INTEGER NOT NULL DEFAULT 0,
+    -- Its tags, one per line. `run_tag` is their index.
+    tags                  BLOB,
     -- The flow's result, as JSON.
     result                BLOB,
     -- Groups ready rows by tenant in the claim index. Delayed and processing rows stay in time order.
@@ -332,9 +389,18 @@ CREATE TABLE work_item (
     waiting_route         INTEGER AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        INTEGER AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
     live_ancestry         BLOB AS (CASE WHEN state < 4 THEN ancestry END) VIRTUAL,
-    -- The Event's ordinal if the item is dead and has not been replayed.
-    dead_event            INTEGER AS (
-        CASE WHEN state = 5 AND replayed_at IS NULL THEN coalesce(replay_event, ordinal >> 4) END
+    -- The status under which searches find the item's Event: 0 queued, 1 running, 2 waiting, 3 retrying, 4 cancelling,
+    -- 5 failed, 6 replayed, 7 succeeded, 8 ignored, 9 cancelled. A timer's run counts only if it retries or has failed.
+    status_key            INTEGER AS (
+        CASE WHEN replayed_at IS NOT NULL THEN 6 WHEN state = 5 THEN 5
+        WHEN state = 2 AND cancellation = 0 AND sort_key < 250000000000000 THEN 3
+        WHEN work_type <> 1 OR conclusion = 3 THEN NULL WHEN state = 4 THEN 7 + conclusion
+        WHEN cancellation <> 0 THEN 4 WHEN state = 3 THEN 1 WHEN state = -1 THEN 2 ELSE 0 END
+    ) VIRTUAL,
+    -- The finish time of a successful run that still has its journal. A replay may need the steps of its parent.
+    journal_key           INTEGER AS (
+        CASE WHEN state = 4 AND conclusion = 0 AND journal_bytes > 0 AND journal_pruned = 0 AND replayed_at IS NULL
+        THEN finished_at END
     ) VIRTUAL,
     -- The finish time, negated for unhandled failures. Replays and actions are found through their Event.
     retention_key         INTEGER AS (
@@ -371,8 +437,22 @@ CREATE INDEX work_item_descendants ON work_item (live_ancestry, cancellation, sh
 WHERE live_ancestry IS NOT NULL;
 CREATE INDEX work_item_wake ON work_item (wake_at) WHERE wake_at IS NOT NULL;
 CREATE INDEX work_item_chain ON work_item (chain_id, is_continued) WHERE chain_id IS NOT NULL;
-CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
 CREATE INDEX work_item_retention ON work_item (retention_key) WHERE retention_key IS NOT NULL;
+CREATE INDEX work_item_journal ON work_item (journal_key) WHERE journal_key IS NOT NULL;
+CREATE INDEX work_item_status ON work_item (status_key, event_id) WHERE status_key IS NOT NULL;
+CREATE INDEX work_item_failure ON work_item (failure_class, event_id) WHERE failure_class IS NOT NULL;
+CREATE INDEX work_item_parent ON work_item (parent_id, event_id) WHERE parent_id IS NOT NULL;
+CREATE INDEX work_item_ancestry ON work_item (ancestry) WHERE ancestry IS NOT NULL;
+
+-- Finds Events by the tags of their runs.
+CREATE TABLE run_tag (
+    tag          TEXT NOT NULL,
+    event_id     BLOB NOT NULL,
+    work_item_id BLOB NOT NULL,
+    PRIMARY KEY (work_item_id, tag)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX run_tag_event ON run_tag (tag, event_id);
 
 -- Reads of a run, keyed by the WorkItem's ordinal, so that it can be re-executed. Runs without reads have no row.
 CREATE TABLE work_item_read (
@@ -484,6 +564,7 @@ CREATE TABLE stored_blob (
 CREATE INDEX stored_blob_message ON stored_blob (message_id);
 CREATE INDEX stored_blob_tenant ON stored_blob (tenant, state);
 CREATE INDEX stored_blob_discarded ON stored_blob (state, id) WHERE state = 2;
+CREATE INDEX stored_blob_run ON stored_blob (work_item_id);
 
 -- Blobs that one run has passed to another. The holder is the receiver's Event, or the action of its timer.
 CREATE TABLE blob_reference (
@@ -494,9 +575,11 @@ CREATE TABLE blob_reference (
 
 CREATE INDEX blob_reference_blob ON blob_reference (blob_id);
 
--- Deleted WorkItems whose steps are too many for one transaction, and are being deleted in pages.
+-- Journals that have too many steps for one transaction, and are being deleted in pages.
 CREATE TABLE deleted_journal (
-    work_item_id BLOB NOT NULL PRIMARY KEY
+    work_item_id BLOB NOT NULL PRIMARY KEY,
+    -- The step that stays, or -1.
+    kept_step    INTEGER NOT NULL DEFAULT -1
 ) STRICT, WITHOUT ROWID;
 
 -- The source state and settings that a WorkItem's flow saw.
@@ -558,10 +641,15 @@ CREATE TABLE signal_event (
     is_consumed INTEGER NOT NULL,
     -- The run that has consumed it.
     consumed_by BLOB,
+    -- The run that has sent it.
+    sent_by     BLOB,
     PRIMARY KEY (event_id)
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX signal_event_queue ON signal_event (address, is_consumed, expire_at, ordinal);
+CREATE INDEX signal_event_state ON signal_event (is_consumed, event_id);
+CREATE INDEX signal_event_receiver ON signal_event (consumed_by) WHERE consumed_by IS NOT NULL;
+CREATE INDEX signal_event_sender ON signal_event (sent_by) WHERE sent_by IS NOT NULL;
 
 -- The steps that wait for a signal.
 CREATE TABLE signal_wait (
@@ -622,6 +710,9 @@ CREATE TABLE work_item_counter (
     count      INTEGER NOT NULL,
     PRIMARY KEY (pack, work_type, generation, state, conclusion, stripe)
 ) STRICT, WITHOUT ROWID;
+
+-- Finds the generations that have work without reading the counters of finished runs.
+CREATE INDEX work_item_counter_state ON work_item_counter (state);
 
 -- Every claim of a pack with `max_processing_rows` updates this row before it counts. Other packs have no row.
 CREATE TABLE claim_budget (
@@ -686,6 +777,18 @@ CREATE TABLE message (
     uncertain_since     INTEGER,
     -- The generation that the action keeps in use until it is terminal.
     open_action         INTEGER AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
+    -- As `message_counter.kind`.
+    kind_key            INTEGER AS (
+        CASE WHEN step IS NULL THEN 0 WHEN (step & 4) = 0 THEN 1 ELSE 2 END
+    ) VIRTUAL,
+    -- The first digit of the status with which the last attempt failed, or 0 if it had no response.
+    failure_key         INTEGER AS (
+        CASE WHEN status >= 300 THEN status / 100 WHEN status IS NULL AND error IS NOT NULL THEN 0 END
+    ) VIRTUAL,
+    -- The Event of a run that waits for this request to be retried.
+    failing_event       BLOB AS (
+        CASE WHEN failing_since IS NOT NULL AND (step & 4) = 0 THEN event_id END
+    ) VIRTUAL,
     -- The finish time, negated for dead messages.
     retention_key       INTEGER AS (
         CASE WHEN state IN (4, 5, 6, 8) THEN finished_at WHEN state = 7 THEN -finished_at END
@@ -700,15 +803,23 @@ CREATE INDEX message_open ON message (shard, seq) WHERE state < 4;
 -- Finds messages that a crashed owner admitted without recording an outcome.
 CREATE INDEX message_publishing ON message (shard, id) WHERE state = 1;
 
--- Uncertain and dead messages, which need an operator's attention.
-CREATE INDEX message_attention ON message (state) WHERE state IN (3, 7);
-
--- For listings, rollouts and retention.
-CREATE INDEX message_by_event ON message (event_id);
+-- For rollouts, statistics and retention.
 CREATE INDEX message_actions ON message (action_pack, open_action) WHERE open_action IS NOT NULL;
 CREATE INDEX message_failing ON message (failing_since) WHERE failing_since IS NOT NULL;
 CREATE INDEX message_uncertain ON message (uncertain_since) WHERE uncertain_since IS NOT NULL;
 CREATE INDEX message_retention ON message (retention_key) WHERE retention_key IS NOT NULL;
+CREATE INDEX message_timers ON message (action_pack, action_generation) WHERE action_pack IS NOT NULL;
+
+-- For searches. A message's id has the time of its Event, so these are ordered by `created_at` and then by ordinal.
+CREATE INDEX message_by_event ON message (event_id, created_at) WHERE event_id IS NOT NULL;
+CREATE INDEX message_by_kind ON message (kind_key, created_at);
+CREATE INDEX message_by_state ON message (state, created_at);
+CREATE INDEX message_by_tenant ON message (tenant, created_at);
+CREATE INDEX message_by_destination ON message (destination, created_at);
+CREATE INDEX message_by_type ON message (event_type, created_at) WHERE event_type IS NOT NULL;
+CREATE INDEX message_by_ordering ON message (ordering_key, created_at) WHERE ordering_key IS NOT NULL;
+CREATE INDEX message_by_failure ON message (failure_key, created_at) WHERE failure_key IS NOT NULL;
+CREATE INDEX message_failing_event ON message (failing_event, work_item_id) WHERE failing_event IS NOT NULL;
 
 -- Log of unsuccessful attempts, by message ordinal. Slots are reused, which bounds the rows per message.
 CREATE TABLE message_attempt (
@@ -742,6 +853,8 @@ CREATE TABLE message_payload (
     codec           INTEGER NOT NULL,
     body            BLOB NOT NULL
 ) STRICT;
+
+CREATE INDEX message_payload_key ON message_payload (idempotency_key);
 
 -- The parts of a message's body after the first, laid out like `event_body`.
 CREATE TABLE message_body (
@@ -1070,3 +1183,7 @@ CREATE TABLE audit_entry (
     charged_to INTEGER,
     bytes      INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;
+
+CREATE INDEX audit_by_tenant ON audit_entry (tenant, id) WHERE tenant IS NOT NULL;
+CREATE INDEX audit_by_actor ON audit_entry (actor, id);
+CREATE INDEX audit_by_operation ON audit_entry (operation, id);

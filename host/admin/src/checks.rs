@@ -58,6 +58,7 @@ impl Checks {
         findings.extend(deps.store.health().failing_operations());
         findings.extend(deps.store.health().check_snapshots());
         findings.extend(deps.env.guard.pending().iter().map(PendingStep::finding));
+        findings.extend(deps.retention.finding());
         let stage = deps.stage.borrow().clone();
         match stage {
             Stage::Starting => findings.push(Finding::critical("lifecycle", "the host is starting")),

@@ -108,7 +108,8 @@ impl AdminDeps {
             RowId::Message(id) => (format!("message {id}"), policy.messages, "retention.messages_days"),
         };
         let days = period.as_secs() / DAY.as_secs();
-        let reason = format!("it never existed or was deleted after the retention period of {days} days ({key})");
+        let reason =
+            format!("it never existed, was erased or was deleted after the retention period of {days} days ({key})");
         ApiError::new(codes::NOT_FOUND, format!("{resource} not found: {reason}"))
     }
 }

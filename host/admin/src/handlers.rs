@@ -13,6 +13,7 @@ mod cutover;
 mod destinations;
 mod diagnosis;
 mod dry_runs;
+mod erasure;
 mod events;
 pub(crate) mod health;
 mod lanes;
@@ -41,6 +42,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         audit::operations(),
         bindings::operations(),
         cancel::operations(),
+        erasure::operations(),
         catalog::operations(),
         clock::operations(),
         credentials::operations(),

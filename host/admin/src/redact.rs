@@ -11,6 +11,8 @@
 //! A token that may not read gets no payloads or responses from the operations that it may call (ACC-2), and only the
 //! origin of an absolute URL, which is often a credential too (URL-2).
 
+use std::collections::HashMap;
+
 use axum::body::{Body, to_bytes};
 use axum::response::Response;
 use forebay_api as api;
@@ -141,6 +143,31 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
     }
 }
 
+/// Hides the failure messages of a list that the runs themselves would hide.
+pub(crate) async fn failures(
+    deps: &AdminDeps,
+    caller: &Caller,
+    events: &mut [api::EventSummary],
+) -> Result<(), ApiError> {
+    if caller.has_role(Role::Read) && caller.tenant.is_none() {
+        return Ok(());
+    }
+    let failed = events.iter().filter(|event| event.failure_message.is_some());
+    let ids = Vec::from_iter(failed.filter_map(|event| event.run_ids.first().copied()));
+    let mut messages = HashMap::new();
+    for mut item in deps.store.queries().work_items(ids).await? {
+        run(deps, caller, &mut item);
+        if caller.only_monitors() {
+            run_payloads(&mut item);
+        }
+        messages.extend(item.failure.map(|failure| (item.id, failure.message)));
+    }
+    for event in events {
+        event.failure_message = event.run_ids.first().and_then(|id| messages.remove(id));
+    }
+    Ok(())
+}
+
 pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::RunDetail) {
     if !caller.has_role(Role::Read) {
         detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };
@@ -183,6 +210,10 @@ fn keep_origin(path_or_url: &mut String) {
 /// Returns `true` if the diagnostics of a run's flow may contain what the caller must not see. `lacks_reads` says that the
 /// run may have read records without recording them, as it does when it fails.
 fn may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Run, lacks_reads: bool) -> bool {
+    // Nothing tells any longer whom it has called.
+    if run.journal_pruned {
+        return true;
+    }
     let may_have_read = || {
         let manifest = deps.services().ok().and_then(|services| services.supervisor.active_manifest(&run.pack));
         manifest.is_none_or(|manifest| !manifest.readers.is_empty())

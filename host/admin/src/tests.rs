@@ -54,7 +54,7 @@ impl TestServer {
         let stage = watch::Sender::new(Stage::Starting);
         let policy = RetentionPeriods::from_days(30, 20, None);
         let retention = RetentionTask::new(
-            RetentionOptions { policy, audit: policy.events, start_after: Duration::ZERO },
+            RetentionOptions { policy, audit: policy.events, start_after: Duration::ZERO, grace: Duration::ZERO },
             store.clone(),
             env.clone(),
         );

@@ -53,7 +53,14 @@ pub struct EventSummary {
     pub replayed_at: Option<Timestamp>,
     /// Class of the run's most recent failure.
     pub failure_class: Option<FailureClass>,
-    /// The latest run or, with `status=failed`, all matching failed runs, including those of timers. A signal has none.
+    /// Message of that failure.
+    pub failure_message: Option<String>,
+    /// The last error of a request that the run waits for, and that is being retried.
+    pub request_error: Option<String>,
+    /// Tags of the run.
+    pub tags: Vec<String>,
+    /// The latest run or, with a `status` of `failed` or `retrying`, all matching runs, including those of timers. A
+    /// signal has none.
     pub run_ids: Vec<WorkItemId>,
     /// Sort key that gives the order in which the events of a source were first queued.
     pub position: u64,

@@ -15,6 +15,8 @@ pub struct Retention {
     pub retained: RetentionCategories,
     /// Phase of the retention task.
     pub phase: RetentionPhase,
+    /// How far deletion is behind the retention periods, in seconds. It is 0 between passes.
+    pub lag_seconds: u64,
     /// Rows deleted since this host started.
     pub removed: DeletedRows,
     /// Counters for the pass in progress, or for the last one when idle.
@@ -30,6 +32,8 @@ pub struct Retention {
 pub struct RetentionDays {
     /// Period for events, measured from the completion of their work.
     pub events: u64,
+    /// Period for the journals of successful runs.
+    pub journals: u64,
     /// Period for messages, measured from when they became terminal.
     pub messages: u64,
     /// Period for failed events and messages. Null retains them until an operator acts.
@@ -44,6 +48,8 @@ pub struct RetentionCategories {
     pub events: RetentionCategoryStatus,
     /// Events with a failed run.
     pub failed_events: RetentionCategoryStatus,
+    /// Journals of successful runs.
+    pub journals: RetentionCategoryStatus,
     /// Messages that were published, cancelled, handed off or expired.
     pub messages: RetentionCategoryStatus,
     /// Failed messages.
@@ -68,6 +74,8 @@ pub struct DeletedRows {
     pub events: u64,
     /// Number of deleted runs.
     pub runs: u64,
+    /// Number of journals that were deleted ahead of their runs.
+    pub journals: u64,
     /// Number of deleted messages.
     pub messages: u64,
 }
@@ -76,7 +84,7 @@ pub struct DeletedRows {
 #[apply(response!)]
 #[derive(Copy, Default, Eq)]
 pub struct RetentionPass {
-    /// Number of events and messages examined, all past their retention period.
+    /// Number of events, messages and journals examined, all past their retention period.
     pub scanned: u64,
     /// Rows deleted.
     pub removed: DeletedRows,
@@ -96,6 +104,7 @@ pub enum RetentionPhase {
 impl AddAssign for DeletedRows {
     fn add_assign(&mut self, other: Self) {
         self.events += other.events;
+        self.journals += other.journals;
         self.runs += other.runs;
         self.messages += other.messages;
     }

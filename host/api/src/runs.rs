@@ -47,8 +47,10 @@ pub struct Run {
     pub origin: RunOrigin,
     /// Number of the key from which its random values and idempotency keys derive.
     pub seed_key: u32,
-    /// ID of the run that this one has continued as, while that is retained.
+    /// ID of the run that this one has continued as, while that and this one's journal are retained.
     pub continued_as: Option<WorkItemId>,
+    /// Whether it has continued as another run.
+    pub continued: bool,
     /// Name of the flow, or the route on which the event arrived.
     pub route: RouteName,
     /// Work type.
@@ -61,6 +63,8 @@ pub struct Run {
     pub generation: GenerationNumber,
     /// Source key of the run's lane, or null if it has none.
     pub source_key: Option<String>,
+    /// The tags that it has added or inherited.
+    pub tags: Vec<String>,
     /// Queue class.
     pub queue_class: QueueClass,
     /// Status in a projection, or null if the run is not part of one.
@@ -96,6 +100,8 @@ pub struct Run {
     pub reads: Option<Reads>,
     /// ID of the message whose action this run applies.
     pub action: Option<MessageId>,
+    /// Whether retention has deleted its steps, reads and log. The counts of steps are then 0.
+    pub journal_pruned: bool,
     /// Number of steps in the journal.
     pub step_count: u32,
     /// Number of those that have not finished.

@@ -203,6 +203,22 @@ fn format_forecast(id: WorkItemId, api::Replays { result, replays, conflicts, un
     }
 }
 
+/// Returns the beginning of the reason why a run has failed or is being retried.
+fn last_error(event: &api::EventSummary) -> Option<String> {
+    const CHARACTERS_MAX: usize = 100;
+    let error = match event.status? {
+        api::RunStatus::Failed | api::RunStatus::Retrying => {
+            event.request_error.as_ref().or(event.failure_message.as_ref())?
+        }
+        _ => event.request_error.as_ref()?,
+    };
+    let mut line: String = error.lines().next()?.chars().take(CHARACTERS_MAX).collect();
+    if line.len() < error.len() {
+        line.push('…');
+    }
+    Some(line)
+}
+
 fn event_table(events: &[api::EventSummary]) -> String {
     let mut table = Table::new([
         "EVENT",
@@ -218,6 +234,8 @@ fn event_table(events: &[api::EventSummary]) -> String {
         "BYTES",
         "DEDUP KEY",
         "ANOMALIES",
+        "TAGS",
+        "ERROR",
     ]);
     for event in events {
         let signal = event.signal.as_ref().map(|signal| format!("signal {}", signal.state));
@@ -235,6 +253,8 @@ fn event_table(events: &[api::EventSummary]) -> String {
             &event.body_bytes,
             &event.dedup_key,
             &display_or(&join_any(&event.anomalies, ","), NONE),
+            &display_or(&join_any(&event.tags, " "), NONE),
+            &display_or(&last_error(event), NONE),
         ]);
     }
     table.render()

@@ -4,6 +4,7 @@ mod build;
 pub(super) mod diff;
 mod new;
 mod preview;
+mod remove;
 mod rollout;
 mod settings;
 mod test;
@@ -55,6 +56,9 @@ pub(super) enum Command {
     /// Move a generation's pending work to another generation, or fail it
     #[command(after_help = rollout::DRAIN_HELP)]
     Drain(rollout::DrainArguments),
+    /// Remove an inactive pack, with its records and state
+    #[command(after_help = remove::HELP)]
+    Remove(remove::Arguments),
     /// Dry-run a pack on past events and show how the results differ
     #[command(after_help = preview::HELP)]
     Preview(preview::Arguments),
@@ -73,6 +77,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Show(args) => rollout::show(args).await,
         Command::Activate(args) => rollout::activate(args).await,
         Command::Drain(args) => rollout::drain(args).await,
+        Command::Remove(args) => remove::run(args).await,
         Command::Settings(args) => settings::run(args).await,
         Command::Preview(args) => preview::preview(args).await,
     }

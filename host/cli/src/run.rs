@@ -1,6 +1,7 @@
 //! `forebay run`: starts, signals, cancels and inspects runs.
 
 mod control;
+mod erase;
 mod show;
 
 use clap::Subcommand;
@@ -66,6 +67,9 @@ pub(super) enum Command {
     /// Cancel one run, or the runs of all events that match the filters
     #[command(after_help = control::CANCEL_HELP)]
     Cancel(control::CancelArguments),
+    /// Irrevocably delete the runs that an ID, key or tag selects, with everything that derives from them
+    #[command(after_help = erase::HELP)]
+    Erase(erase::Arguments),
     /// Skip a failed run to unblock its lane (for routes where `failed_head.failed` is `block`)
     #[command(after_help = "Examples:\n  forebay run skip run_019a…\n\nExit code 4: the run is no failed lane head.")]
     Skip {
@@ -91,6 +95,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Start(args) => control::start(args).await,
         Command::Signal(args) => control::signal(args).await,
         Command::Cancel(args) => control::cancel(args).await,
+        Command::Erase(args) => erase::run(args).await,
         Command::Skip { id, host } => {
             let response = Client::new(&host)?.post(&format!("/api/v1/runs/{id}/skip")).await?;
             response.print(&host, |run: api::Run| format!("skipped {}: it no longer blocks its lane\n", run.id))

@@ -47,7 +47,7 @@ impl Scope {
     id = "filter",
     args = [
         "tenant", "since", "until", "pack", "route", "event_type", "key", "status", "failure", "parent", "signal",
-        "active_since",
+        "active_since", "tag",
     ]
 )]
 pub(super) struct EventFilter {
@@ -65,6 +65,9 @@ pub(super) struct EventFilter {
     /// Filter by dedup key, source key or the idempotency key of a start
     #[arg(long, help_heading = FILTERS, value_name = "KEY")]
     key: Option<String>,
+    /// Filter by a tag that a flow has given its run
+    #[arg(long, help_heading = FILTERS, value_name = "TAG")]
+    tag: Option<String>,
     /// Filter by the status of the latest run
     #[arg(long, help_heading = FILTERS, value_name = "STATUS", value_parser = one_of(RunStatus::ALL))]
     pub(super) status: Option<RunStatus>,
@@ -94,6 +97,7 @@ impl EventFilter {
             .param("active_since", self.active_since)
             .param("type", self.event_type)
             .param("key", self.key)
+            .param("tag", self.tag)
             .param("failure", self.failure)
     }
 }

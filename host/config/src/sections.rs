@@ -248,9 +248,14 @@ section! {
 section! {
     /// Retention periods for finished Events and messages.
     pub struct RetentionConfig {
-        /// Days to retain an event after its runs finish. This is also the deduplication window.
+        /// Days to retain an event after its runs finish. This is also the deduplication window, and the time for which an
+        /// unused generation is kept.
         #[schemars(range(min = EVENTS_DAYS_MIN, max = 36_525))]
         pub events_days: u32 = 30,
+        /// Days to retain the steps, reads and log of a successful run. Afterwards, it cannot be verified or previewed, and
+        /// its replay needs `allow_repeats`. Its result and response stay as long as its event.
+        #[schemars(range(min = 1, max = 36_525))]
+        pub journals_days: u32 = 3,
         /// Days to retain a message after it reaches a terminal state. This is also the lifetime of an action's
         /// `idempotency_key`.
         #[schemars(range(min = 1, max = 36_525))]

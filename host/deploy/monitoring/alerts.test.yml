@@ -425,3 +425,27 @@ tests:
             exp_annotations:
               summary: A ready lane has waited longer than its bound, with a load within the envelope
               description: Run `forebay lane show --gaps`.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_stuck_runs{job="forebay", instance="a"}
+        values: 2+0x5 0+0x20 1+0x60
+      - series: forebay_retention_lag_seconds{job="forebay", instance="a"}
+        values: 600+0x30 4000+60x60
+    alert_rule_test:
+      - {alertname: ForebayRunsStuck, eval_time: 15m}
+      - alertname: ForebayRunsStuck
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Runs wait for requests that keep failing
+              description: Run `forebay event show --status retrying` for their last errors.
+      - {alertname: ForebayRetentionBehind, eval_time: 45m}
+      - alertname: ForebayRetentionBehind
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Retention is more than an hour behind, so the database grows
+              description: Run `forebay status retention`, and check the log and the load of the database.

@@ -146,6 +146,22 @@ groups:
           summary: More than 25% of the attempts to {{ $labels.destination }} fail
           description: Run `forebay message show --state retrying` and inspect a message.
 
+      - alert: ForebayRunsStuck
+        expr: max by (job) (forebay_stuck_runs) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Runs wait for requests that keep failing
+          description: Run `forebay event show --status retrying` for their last errors.
+
+      - alert: ForebayRetentionBehind
+        expr: max by (job) (max_over_time(forebay_retention_lag_seconds[5m])) > 3600
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Retention is more than an hour behind, so the database grows
+          description: Run `forebay status retention`, and check the log and the load of the database.
+
       - alert: ForebayCircuitOpen
         expr: sum by (job) (forebay_timeline_circuits{state=~"open|half_open"}) > 0
         for: 10m

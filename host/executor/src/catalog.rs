@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
@@ -10,7 +11,13 @@ use parking_lot::RwLock;
 
 use super::flow::Flow;
 
-type FlowMap = BTreeMap<(PackName, GenerationNumber), Arc<dyn Flow>>;
+type FlowMap = BTreeMap<(PackName, GenerationNumber), Entry>;
+
+struct Entry {
+    flow: Arc<dyn Flow>,
+    /// Whether a run has needed it since [`Generations::take_used`].
+    is_used: AtomicBool,
+}
 
 /// The loaded generations of all packs. Clones share state.
 #[derive(Clone, Default)]
@@ -21,7 +28,7 @@ pub struct Generations {
 impl Generations {
     /// Makes a generation executable.
     pub fn insert(&self, pack: PackName, number: GenerationNumber, flow: Arc<dyn Flow>) {
-        self.loaded.write().insert((pack, number), flow);
+        self.loaded.write().insert((pack, number), Entry { flow, is_used: AtomicBool::new(false) });
     }
 
     /// Unloads a generation. Running executions keep their reference until they finish.
@@ -41,9 +48,24 @@ impl Generations {
         self.loaded.read().keys().map(|(pack, _)| pack.clone()).collect()
     }
 
-    /// Returns a generation's flow, or `None` if it is not loaded.
+    /// Returns a generation's flow for a run, or `None` if it is not loaded.
     pub fn get(&self, pack: &PackName, number: GenerationNumber) -> Option<Arc<dyn Flow>> {
-        self.loaded.read().get(&(pack.clone(), number)).cloned()
+        let loaded = self.loaded.read();
+        let entry = loaded.get(&(pack.clone(), number))?;
+        entry.is_used.store(true, Ordering::Relaxed);
+        Some(Arc::clone(&entry.flow))
+    }
+
+    /// Returns `true` if a generation is loaded. Unlike [`Self::get`], this does not count as a use.
+    pub fn contains(&self, pack: &PackName, number: GenerationNumber) -> bool {
+        self.loaded.read().contains_key(&(pack.clone(), number))
+    }
+
+    /// Returns the generations that runs have needed since the previous call.
+    pub fn take_used(&self) -> Vec<(PackName, GenerationNumber)> {
+        let loaded = self.loaded.read();
+        let used = loaded.iter().filter(|(_, entry)| entry.is_used.swap(false, Ordering::Relaxed));
+        used.map(|(key, _)| key.clone()).collect()
     }
 
     /// Returns the loaded generations of a pack, oldest first.
@@ -56,7 +78,7 @@ impl Generations {
     pub fn queue_classes(&self, pack: &PackName) -> QueueClasses {
         let range = (pack.clone(), GenerationNumber(0))..=(pack.clone(), GenerationNumber(u32::MAX));
         let loaded = self.loaded.read();
-        let classes = loaded.range(range).map(|(_, flow)| flow.manifest().queue_classes());
+        let classes = loaded.range(range).map(|(_, entry)| entry.flow.manifest().queue_classes());
         classes.fold(QueueClasses::NONE, QueueClasses::union)
     }
 }

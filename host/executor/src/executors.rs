@@ -202,6 +202,11 @@ impl Executors {
         self.shared.deps.generations.numbers(&self.shared.deps.pack)
     }
 
+    /// Returns `true` if no generation of the pack is loaded.
+    pub fn is_unloaded(&self) -> bool {
+        self.shared.deps.generations.numbers(&self.shared.deps.pack).is_empty()
+    }
+
     /// Returns the lease duration for claimed rows.
     pub fn lease_duration(&self) -> Duration {
         self.shared.deps.options.lease

@@ -138,7 +138,12 @@ impl FlowRunner {
             *changes = self.unrecorded_input(item, input);
         }
         let usage = execution.as_ref().map(|execution| execution.run().usage).filter(|usage| usage.fuel > 0);
-        disposition.set_diagnostics(execution.as_ref().map(|execution| execution.began_at), log.lines(), usage);
+        disposition.set_diagnostics(
+            execution.as_ref().map(|execution| execution.began_at),
+            log.lines(),
+            log.tags(),
+            usage,
+        );
         let Timing { times, operation: mut span } = timing;
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })

@@ -77,7 +77,7 @@ impl PressureProbes {
 mod tests {
     use std::time::Duration;
 
-    use forebay_store::testing::{Fixture, pack};
+    use forebay_store::testing::Fixture;
 
     use super::*;
 
@@ -93,10 +93,10 @@ mod tests {
         assert_eq!(probes.measure(ProbeStatus::Failed).probe, ProbeStatus::Failed);
         // Occupy every read connection so that the next read times out.
         let connections = fixture.store.hold_read_pool().await;
-        assert!(fixture.store.queries().queue_mark(&pack()).await.is_err());
+        assert!(fixture.store.surveys().take().await.is_err());
         assert_eq!(probes.measure(ProbeStatus::Succeeded).pool, PressureLevel::Exhausted);
         drop(connections);
-        assert!(fixture.store.queries().queue_mark(&pack()).await.is_ok());
+        assert!(fixture.store.surveys().take().await.is_ok());
         assert_eq!(
             probes.measure(ProbeStatus::Succeeded).pool,
             PressureLevel::Normal,

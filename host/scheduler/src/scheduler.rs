@@ -70,6 +70,8 @@ pub struct CentralClaimScheduler {
     /// Whether a class was marked empty although other hosts held some of its rows.
     is_contended: bool,
     overdraft: Overdraft,
+    /// For each shape, the monotonic time from which its next claim reads every loaded generation.
+    full_claim_at: [Duration; Shape::ALL.len()],
     metrics: ClaimMetrics,
 }
 
@@ -131,7 +133,7 @@ impl CentralClaimScheduler {
     pub fn new(options: ClaimOptions, executors: Executors, env: Env, handle: SchedulerHandle) -> Self {
         let store = executors.service().repository().clone();
         let metrics = ClaimMetrics::new(executors.pack());
-        let watcher = QueueWatcher::new(executors.pack().clone(), store.clone(), env.clone(), options.poll);
+        let watcher = QueueWatcher::new(executors.clone(), store.clone(), env.clone(), options.poll);
         executors.set_budget(options.max_processing_rows);
         let mut scheduler = Self {
             options,
@@ -147,6 +149,7 @@ impl CentralClaimScheduler {
             unconfirmed: UnconfirmedClaims::default(),
             is_contended: false,
             overdraft: Overdraft::default(),
+            full_claim_at: Default::default(),
             metrics,
         };
         scheduler.set_health(StoreHealth::Healthy);
@@ -202,7 +205,7 @@ impl CentralClaimScheduler {
     pub async fn tick(&mut self, now: Timestamp) -> Tick {
         let generations = self.executors.generations();
         if generations.is_empty() {
-            return Tick::NothingLoaded;
+            return self.rest();
         }
         self.layout = self.executors.layout();
         self.unconfirmed.release(&self.store, &self.env).await;
@@ -218,6 +221,7 @@ impl CentralClaimScheduler {
             Admission::Grant { rows } | Admission::Shrink { rows, .. } => (rows, None),
             Admission::StaleOnly { rows, reason } => (rows, Some(reason)),
         };
+        let generations = self.with_work(generations, shape.unwrap_or(Shape::Shared), now);
         let mut request = self.build_request(generations, shape.unwrap_or(Shape::Shared), rows_max, now);
         let slots = match shape {
             Some(shape) => {
@@ -248,9 +252,41 @@ impl CentralClaimScheduler {
             self.executors.progress().record_idle(times.completed, self.executors.lease_duration());
         } else if !claimed.is_empty() {
             self.executors.progress().record_busy();
+            self.watcher.record_rows();
         }
         self.executors.dispatch(claimed, slots, times);
         tick
+    }
+
+    /// Takes the place of a claim while no generation can run.
+    fn rest(&self) -> Tick {
+        if self.executors.is_unloaded() {
+            // The pack must not look stalled at the moment at which it is loaded again.
+            self.executors.progress().record_idle(self.env.clock.monotonic(), self.executors.lease_duration());
+            while let Some(claim) = self.handle.next_manual_claim(|_| true) {
+                let _ = claim.reply.send(ManualClaimResult::NotClaimable);
+            }
+        }
+        Tick::NothingLoaded
+    }
+
+    /// Leaves out the older generations that are not known to have work, each of which would add to the cost of a claim.
+    /// That knowledge is a hint, so all of them are read once in each poll interval.
+    fn with_work(
+        &mut self,
+        mut generations: Vec<GenerationNumber>,
+        shape: Shape,
+        now: Timestamp,
+    ) -> Vec<GenerationNumber> {
+        let monotonic = self.env.clock.monotonic();
+        if monotonic >= self.full_claim_at[shape.index()] {
+            self.full_claim_at[shape.index()] = monotonic + self.options.poll;
+            return generations;
+        }
+        let newest = generations.pop();
+        generations.retain(|generation| self.store.surveys().may_have_work(self.executors.pack(), *generation, now));
+        generations.extend(newest);
+        generations
     }
 
     /// Processes the oldest manual claim whose class has a free slot, if any.
@@ -470,7 +506,7 @@ impl CentralClaimScheduler {
         }
         tokio::select! {
             () = self.wait_for_capacity() => WakeReason::Capacity,
-            Ok(()) = self.watcher.signalled() => {
+            () = self.watcher.signalled() => {
                 // Coalesce a burst of enqueues into one claim.
                 env::sleep(BATCH_LINGER).await;
                 WakeReason::Work

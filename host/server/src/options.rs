@@ -255,10 +255,16 @@ pub(super) fn supervise(
     }
 }
 
-pub(super) fn retention(config: &Config) -> RetentionOptions {
-    let RetentionConfig { events_days, messages_days, failed_days, audit_days, start_after } = config.retention;
+pub(super) fn retention(config: &Config, store: &Store) -> RetentionOptions {
+    let RetentionConfig { events_days, journals_days, messages_days, failed_days, audit_days, start_after } =
+        config.retention;
     let policy = RetentionPeriods::from_days(events_days, messages_days, (failed_days > 0).then_some(failed_days));
-    RetentionOptions { policy, audit: DAY * audit_days, start_after }
+    RetentionOptions {
+        policy: RetentionPeriods { journals: DAY * journals_days, ..policy },
+        audit: DAY * audit_days,
+        start_after,
+        grace: erasure_grace(config, store),
+    }
 }
 
 /// Logs the effective settings and warns about risky ones.

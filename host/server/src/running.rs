@@ -169,7 +169,7 @@ impl RunningApp {
     pub(super) async fn start(&mut self, launcher: &Launcher) -> Result<(), StartError> {
         let Launcher { config, directories, env, .. } = launcher;
         let store = self.store.clone();
-        let retention = RetentionTask::new(options::retention(config), store.clone(), env.clone());
+        let retention = RetentionTask::new(options::retention(config, &store), store.clone(), env.clone());
         let rejections = RejectionLog::default();
         self.start_monitoring(launcher, retention.clone(), rejections.clone());
 

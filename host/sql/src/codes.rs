@@ -167,6 +167,13 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "(SELECT count(*) FROM pack WHERE pack.name = work_item.pack AND pack.moves_runs = 1 \
             AND pack.active_generation <> work_item.generation)",
     ),
+    // Whether a row of `generation` has a claimable WorkItem. The `LIMIT` keeps the subquery from being materialized.
+    (
+        "has_claimable",
+        "((SELECT work_item.ordinal FROM work_item \
+            WHERE work_item.pack = generation.pack AND work_item.work_type IN ({any_work_type}) \
+                AND work_item.generation = generation.number AND work_item.state IN ({claimable}) LIMIT 1) IS NOT NULL)",
+    ),
     // The columns of `work_item` that make up a `Kinship`.
     (
         "kinship",
@@ -219,7 +226,10 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             WHEN work_item.state = {done} THEN 'succeeded' \
             WHEN work_item.cancellation <> {cancellation_none} THEN 'cancelling' \
             WHEN work_item.state = {processing} THEN 'running' \
-            WHEN work_item.state = {waiting} THEN 'waiting' \
+            WHEN work_item.state = {waiting} THEN coalesce(( \
+                SELECT 'retrying' FROM message AS failing {indexed_by:message_failing_event} \
+                WHERE failing.failing_event = work_item.event_id AND failing.work_item_id = work_item.id LIMIT 1 \
+            ), 'waiting') \
             WHEN work_item.state = {delayed} AND work_item.sort_key < {held_from} THEN 'retrying' \
             ELSE 'queued' END)",
     ),

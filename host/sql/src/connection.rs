@@ -257,6 +257,14 @@ impl Connection<'_> {
         }
     }
 
+    /// Opens another session on the same server, or returns `None` on SQLite.
+    pub(crate) async fn open_another(&mut self) -> Result<Option<Session>, SqlError> {
+        match &mut self.target {
+            Target::Sqlite(..) | Target::Inline(_) => Ok(None),
+            Target::Server(session) => session.open_another().await.map(Some),
+        }
+    }
+
     /// Sends the buffer followed by `commands`, and returns the output of each of `commands`.
     ///
     /// The future is boxed to keep the state of three drivers out of every caller's future.

@@ -15,6 +15,7 @@ use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
 use crate::query;
 use crate::row_struct;
+use crate::session::Session;
 
 /// One change to the schema, with a script for each engine.
 #[derive(Debug, Clone, Copy)]
@@ -241,9 +242,10 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
     }
     tracing::debug!(from = report.from, to = report.to, "acquiring the migration lock");
     let engine = connection.engine();
+    let mut lock_holder = None;
     match engine {
         Engine::Sqlite => connection.execute_raw("BEGIN IMMEDIATE").await?,
-        Engine::MySql { .. } => lock_session(connection).await?,
+        Engine::MySql { .. } => lock_holder = lock_session(connection).await?,
         Engine::Postgres => {
             connection.begin();
             connection.execute_raw(POSTGRES_LOCK).await?;
@@ -278,11 +280,22 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
         Engine::MySql { .. } => connection.execute_raw("DO RELEASE_ALL_LOCKS()").await?,
         Engine::Postgres => connection.commit().await.map_err(SqlError::from)?,
     }
+    if let Some(holder) = lock_holder {
+        holder.close().await;
+    }
     Ok(report)
 }
 
 /// Takes the MySQL migration lock. If the client dies, the server holds it until the running statement has ended.
-async fn lock_session(connection: &mut Connection<'_>) -> Result<(), SqlError> {
+///
+/// Returns the session that holds the lock, if that is another one.
+async fn lock_session(connection: &mut Connection<'_>) -> Result<Option<Session>, SqlError> {
+    if connection.query_one(query!("SELECT VERSION() LIKE '%OceanBase%'")).await?
+        && let Some(mut holder) = connection.open_another().await?
+    {
+        lock_row(&mut holder.connection()).await?;
+        return Ok(Some(holder));
+    }
     // The timeouts serve the same purposes as on PostgreSQL.
     connection.execute_raw("SET SESSION wait_timeout = 60, lock_wait_timeout = 10, autocommit = 1").await?;
     // Lock names are server-wide and limited to 64 characters.
@@ -290,7 +303,25 @@ async fn lock_session(connection: &mut Connection<'_>) -> Result<(), SqlError> {
     while connection.query_one::<i64, _>(query!(LOCK)).await? == 0 {
         tracing::info!("waiting for another host to finish migrating the schema");
     }
-    Ok(())
+    Ok(None)
+}
+
+/// Takes the migration lock on OceanBase, whose `GET_LOCK` outlives its session and even a restart of the server.
+///
+/// The lock is a row that is never committed. It needs a session of its own, because DDL ends a transaction.
+async fn lock_row(holder: &mut Connection<'_>) -> Result<(), SqlError> {
+    const LOCK: &str = "START TRANSACTION; INSERT INTO schema_migration VALUES (0, 0, 0, 0, '')";
+    holder.execute_raw("SET SESSION ob_trx_lock_timeout = 10000000").await?;
+    loop {
+        holder.execute_raw(CREATE_HISTORY).await?;
+        match holder.execute_raw(LOCK).await {
+            // A table that another session is creating counts as existing a moment before it can be used.
+            Err(error) if error.is_conflict() || error.is_missing_object() => {
+                tracing::info!("waiting for another host to finish migrating the schema");
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Applies a script one statement at a time.

@@ -20,6 +20,7 @@ use forebay_core::model::names::{CredentialName, DestinationName, PackName, Rout
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::run_status::RunStatus;
 use forebay_core::model::step::{RecordVerb, RequestOptions, StepErrorKind};
+use forebay_core::model::tags::Tags;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use metrics::counter;
@@ -358,6 +359,7 @@ impl_column! {
     DeferredSteps as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("deferred steps", error));
     StartTimes as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("start times", error));
     Ancestry as &'r [u8]: |blob| Self::decode(blob).ok_or_else(|| corrupt("ancestry", format!("{} bytes", blob.len())));
+    Tags as &'r [u8]: |blob| Ok(Self::decode(blob));
     RequestOptions as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("request options", error));
     Vec<Header> as Vec<u8>: |stored| headers(stored);
     Sum as i64: |stored| Ok(Self::clamped(stored));

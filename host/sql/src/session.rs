@@ -105,6 +105,11 @@ impl Session {
         Ok(Self { link, options, state: State::Idle, begins: false, refused: false, busy: Duration::ZERO })
     }
 
+    /// Opens another session with the same options.
+    pub(crate) async fn open_another(&mut self) -> Result<Self, SqlError> {
+        Self::connect(Arc::clone(&self.options)).await
+    }
+
     /// Returns the engine behind this session.
     pub fn engine(&self) -> Engine {
         self.options.engine

@@ -11,13 +11,13 @@ use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{SqlError, columns, from_row, query};
+use forebay_sql::{Connection, Engine, Query, Row, SqlError, columns, from_row, query};
 use serde_json::Value;
 
 use crate::handles::Audit;
-use crate::query::scan::{Index, KeyKind, Scan};
+use crate::query::scan::{self, Listing, Range, admits};
 use crate::transaction::Transaction;
-use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, StoreError};
+use crate::{PAGE_ROWS_MAX, Page, PageRequest, StoreError};
 
 /// Filter for [`Audit::list`](crate::handles::Audit::list).
 #[derive(Debug, Clone, Default)]
@@ -34,7 +34,10 @@ pub struct AuditFilter {
     pub until: Option<Timestamp>,
 }
 
-const COLUMNS: &str = "id, created_at, actor, address, operation, path, tenant, details, status";
+const ENTRIES: &str = "
+    SELECT id, created_at, actor, address, operation, path, tenant, details, status
+    FROM {batch} {join} audit_entry {index:PRIMARY} ON id = :id";
+
 const EXPIRED: &str = "SELECT id FROM audit_entry WHERE id < :before ORDER BY id LIMIT :limit";
 
 const SAVE: &str = "
@@ -52,9 +55,6 @@ const LOCK_CHARGED: &str = "
 
 const DELETE: &str = "DELETE FROM audit_entry WHERE id IN {batch}";
 
-static BY_TIME: Index =
-    Index { listed: "audit_entry", table: "audit_entry {index:PRIMARY}", key: "audit_entry.id", kind: KeyKind::Id };
-
 impl Audit<'_> {
     /// Inserts an entry, or updates its path, details and status. `caller` is the tenant whose token made the request.
     pub async fn save(self, entry: AuditEntry, caller: Option<TenantName>) -> Result<(), StoreError> {
@@ -68,31 +68,61 @@ impl Audit<'_> {
         filter: &AuditFilter,
         page: PageRequest<AuditId>,
     ) -> Result<Page<AuditEntry, AuditId>, StoreError> {
-        let limit = page.limit.clamp(1, PAGE_ROWS_MAX);
-        let upper = filter.until.map_or(AuditId::from_bytes([u8::MAX; 16]), first_id_at);
-        let mut scan = Scan::between(&BY_TIME, first_id_at(filter.since.unwrap_or_default()), upper);
-        let conditions = [
-            filter.tenant.as_ref().map(|tenant| query!("AND tenant = :tenant", tenant)),
-            filter.actor.as_deref().map(|actor| query!("AND actor = :actor", actor)),
-            filter.operation.as_deref().map(|operation| query!("AND operation = :operation", operation)),
-        ];
-        let conditions = Vec::from_iter(conditions.into_iter().flatten());
+        let AuditFilter { tenant, actor, operation, since, until } = filter;
+        let end = until.map(first_id_at).into_iter().chain(page.after).min();
+        let bounds = first_id_at(since.unwrap_or_default())..end.unwrap_or(AuditId::from_bytes([u8::MAX; 16]));
+        let mut sources = Vec::new();
+        for (table, column, value) in [
+            ("audit_entry {indexed_by:audit_by_tenant}", "tenant", tenant.as_ref().map(TenantName::as_str)),
+            ("audit_entry {indexed_by:audit_by_actor}", "actor", actor.as_deref()),
+            ("audit_entry {indexed_by:audit_by_operation}", "operation", operation.as_deref()),
+        ] {
+            if let Some(value) = value {
+                sources.push(Range { table, prefix: Some((column, value.into())), key: "id" }.into());
+            }
+        }
+        let everything = vec![Range { table: "audit_entry {index:PRIMARY}", prefix: None, key: "id" }];
+        let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
         let mut pooled = self.store.read_connection().await?;
-        let mut connection = pooled.connection();
-        let next_window = scan.narrow(&mut connection, page.after, &conditions).await?;
-        let items: Vec<AuditEntry> = scan.fetch(&mut connection, COLUMNS, "", &conditions, limit.into()).await?;
-        Ok(Page { next: items.get(limit as usize - 1).map(|entry| entry.id).or(next_window), items })
+        Ok(scan::search(&mut pooled.connection(), filter, sources, everything, bounds, limit).await?)
     }
 
-    /// Deletes up to [`PURGE_PAGE_MAX`] entries that are older than `period`, and returns their number.
-    pub async fn purge(self, period: Duration, now: Timestamp) -> Result<usize, StoreError> {
+    /// Deletes up to `limit` entries that are older than `period`, and returns their number.
+    pub async fn purge(self, period: Duration, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let before = first_id_at(self.store.retention_time(now).await? - period);
-        let ids: Vec<AuditId> = self.store.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?;
+        let ids: Vec<AuditId> = self.store.query_all(query!(EXPIRED, before, limit)).await?;
         let found = ids.len();
         if found > 0 {
             self.store.write_rows("purge_audit", found, move |tx| Box::pin(delete(tx, ids))).await?;
         }
         Ok(found)
+    }
+}
+
+impl Listing for AuditFilter {
+    type Position = AuditId;
+    type Item = AuditEntry;
+
+    fn read(engine: Engine, range: &Range, before: AuditId, limit: usize) -> Query {
+        range.ids_below(engine, before, limit)
+    }
+
+    fn position(row: &Row) -> Result<Option<AuditId>, SqlError> {
+        row.get("id")
+    }
+
+    async fn load(
+        &self,
+        connection: &mut Connection<'_>,
+        ids: Vec<AuditId>,
+    ) -> Result<Vec<(AuditId, AuditEntry)>, SqlError> {
+        let mut entries: Vec<AuditEntry> = connection.query_all(ids.into_iter().map(|id| query!(ENTRIES, id))).await?;
+        entries.retain(|entry| {
+            admits(&self.tenant, entry.tenant.as_ref())
+                && admits(&self.actor, Some(&entry.actor))
+                && admits(&self.operation, Some(&entry.operation))
+        });
+        Ok(entries.into_iter().map(|entry| (entry.id, entry)).collect())
     }
 }
 

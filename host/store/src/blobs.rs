@@ -91,6 +91,10 @@ const DISCARDED: &str = "
 const OF_TENANT: &str = "
     SELECT tenant, id FROM stored_blob WHERE tenant = :tenant AND state < {blob_discarded} LIMIT :limit {union_all}";
 
+const OF_RUN: &str = "
+    SELECT work_item_id, id FROM stored_blob {indexed_by:stored_blob_run}
+    WHERE work_item_id = :run AND state < {blob_discarded} LIMIT :limit {union_all}";
+
 const ANY_OF_TENANT: &str =
     "SELECT :tenant AS tenant FROM {batch} WHERE EXISTS (SELECT 1 FROM stored_blob WHERE tenant = :tenant)";
 
@@ -256,10 +260,10 @@ impl Blobs<'_> {
     }
 
     /// Scans a page of blobs, and discards those that nothing can use. Returns the cursor of the next page, if any.
-    pub async fn discard_unused(self, after: Option<BlobId>) -> Result<Option<BlobId>, StoreError> {
-        let rows = self.store.query(query!(SCAN, after = cursor(after), limit = PAGE_ROWS)).await?;
+    pub async fn discard_unused(self, after: Option<BlobId>, limit: u32) -> Result<Option<BlobId>, StoreError> {
+        let rows = self.store.query(query!(SCAN, after = cursor(after), limit)).await?;
         let page: Vec<(BlobId, BlobState, bool)> = rows.all(columns!(id, state, is_unused))?;
-        let next = page.get(PAGE_ROWS - 1).map(|(id, ..)| *id);
+        let next = page.get(limit as usize - 1).map(|(id, ..)| *id);
         let unused = page.into_iter().filter(|(_, state, is_unused)| *is_unused && *state != BlobState::Discarded);
         let unused = Vec::from_iter(unused.map(|(id, state, _)| (id, state)));
         if !unused.is_empty() {
@@ -348,6 +352,18 @@ pub(crate) async fn erase(
     let rows = tx.connection.query(tenants.iter().map(|tenant| query!(OF_TENANT, tenant, limit))).await?;
     let rows: Vec<(TenantName, BlobId)> = rows.all(columns!(tenant, id))?;
     let (owners, ids) = rows.into_iter().unzip();
+    discard(tx, ids).await?;
+    Ok(owners)
+}
+
+/// Discards up to `limit` blobs of each run, and returns the runs that had any.
+pub(crate) async fn erase_of_runs(
+    tx: &mut Transaction<'_>,
+    runs: Vec<WorkItemId>,
+    limit: usize,
+) -> Result<Vec<WorkItemId>, SqlError> {
+    let rows = tx.connection.query(runs.into_iter().map(|run| query!(OF_RUN, run, limit))).await?;
+    let (owners, ids) = rows.all::<(WorkItemId, BlobId)>(columns!(work_item_id, id))?.into_iter().unzip();
     discard(tx, ids).await?;
     Ok(owners)
 }

@@ -70,6 +70,8 @@ handles! {
     shards: Shards,
     /// The signatures that have been tied to an account.
     signatures: Signatures,
+    /// Where work is, across all packs.
+    surveys: Surveys,
     /// The directory of tenants, and what each of them stores.
     tenants: Tenants,
     /// What the watchdog reads and repairs.

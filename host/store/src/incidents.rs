@@ -35,6 +35,13 @@ pub struct PendingIncidents {
 const PENDING: &str = "
     SELECT kind, tenant, subject, count, since, example FROM incident WHERE count > 0 ORDER BY since LIMIT :limit";
 
+/// While reports are being made, an old row counts recent failures too.
+const HAS_EXPIRED: &str = "
+    SELECT EXISTS (SELECT 1 FROM incident WHERE since < :before) AND value < :before
+    FROM mark WHERE name = 'incident_report'";
+
+const DELETE_EXPIRED: &str = "DELETE FROM incident WHERE since < :before";
+
 const LAST_REPORT: &str = "SELECT value FROM mark WHERE name = 'incident_report'";
 
 const SET_LAST_REPORT: &str = "UPDATE mark SET value = :now WHERE name = 'incident_report' AND value = :last";
@@ -47,6 +54,19 @@ impl Incidents<'_> {
             return Ok(());
         }
         self.store.write("raise_incidents", move |tx| Box::pin(raise(tx, keys, repeat, now))).await
+    }
+
+    /// Deletes the incidents that nothing has reported within `period`, as happens without operational events.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn purge(self, period: Duration, now: Timestamp) -> Result<(), StoreError> {
+        let before = self.store.retention_time(now).await? - period;
+        if self.store.query_one(query!(HAS_EXPIRED, before)).await? {
+            self.store.write_queries("purge_incidents", vec![query!(DELETE_EXPIRED, before)]).await?;
+        }
+        Ok(())
     }
 
     /// Returns the oldest unreported incidents.

@@ -112,7 +112,6 @@ pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
 pub use query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageRequest, StoredMessage};
 pub use query::owners::{Delivery, RowId};
 pub use query::peek::{PEEK_ROWS_MAX, PeekRequest};
-pub use query::queue_mark::QueueMark;
 pub use query::scan::SCAN_ROWS_MAX;
 pub use query::stats::{ExactStats, Stats};
 pub use rate_limits::RateReservation;
@@ -121,7 +120,11 @@ pub use resources::{
     REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND,
     TOKEN_KIND,
 };
-pub use retention::{EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor};
+pub use retention::generations::ClosedGenerations;
+pub use retention::{
+    EXPIRED_COUNT_MAX, ErasureRound, ErasureSelector, HostShare, PURGE_PAGE_MIN, PurgePage, PurgeScan,
+    RetentionCategory, RetentionCursor,
+};
 pub use rewind::restore::{AfterRestore, record_restore, restore};
 pub use runs::cancel::{CancelMode, CancelRunOutcome};
 pub use runs::lookup::Callback;
@@ -143,6 +146,7 @@ pub use transaction::incidents::{IncidentKey, IncidentKind, Occurrences};
 pub use transaction::usage::UsageByTenant;
 pub use watchdog::Overview;
 pub use watchdog::messages::{MessageScan, ShardProgress, WatchedMessage};
+pub use watchdog::runs::StuckRuns;
 pub use watchdog::runs::{LastTick, QueueEnd, QueueProgress, RunCount, WaitingCursor};
 pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
 pub use work::drain::{DRAIN_ROWS_MAX, DrainTarget, TimerForecast};
@@ -153,6 +157,7 @@ pub use work::holds::HeldRuns;
 pub use work::moves::{MoveOutcome, RunMove};
 pub use work::replay::{Replay, ReplayCheck, ReplayOutcome};
 pub use work::shares::TenantShares;
+pub use work::survey::{QueueState, Survey};
 pub use work::sweep::{Sweep, SweepCursor};
 pub use work::unfinished::UnfinishedRun;
 pub use writer::commit::describe_metrics;
@@ -217,6 +222,8 @@ pub struct Store {
     env: Env,
     opened_at: Timestamp,
     short_timers: Arc<Notify>,
+    /// Notified when this host has begun to erase runs.
+    erasures: Arc<Notify>,
     /// The bytes of large finishes that may be queued for the writer.
     large_finishes: Arc<FairSemaphore>,
 }
@@ -268,6 +275,7 @@ impl Store {
             large_finishes: writes::large_finishes(),
             opened_at,
             short_timers: Arc::default(),
+            erasures: Arc::default(),
         })
     }
 
@@ -320,6 +328,7 @@ impl Store {
             large_finishes: writes::large_finishes(),
             opened_at,
             short_timers,
+            erasures: Arc::default(),
         };
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
@@ -331,11 +340,6 @@ impl Store {
     /// a direct connection to PostgreSQL, and even then some may be lost.
     pub fn is_shared(&self) -> bool {
         self.read_pool.engine().is_server()
-    }
-
-    /// Subscribes to commits that make work claimable. A notification is only a hint: a claim may still find nothing.
-    pub fn subscribe_work(&self) -> watch::Receiver<u64> {
-        self.writer.notifiers.work.subscribe()
     }
 
     /// Subscribes to changes to a shard's feed, and to the results of [`Messages::poll_feeds`](crate::handles::Messages::poll_feeds). Updates can be

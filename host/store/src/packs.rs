@@ -21,7 +21,7 @@ pub const GENERATIONS_SHOWN_MAX: u32 = 1_000;
 
 const CHUNKS_PER_READ: usize = 4;
 
-/// A generation that hosts must keep loaded.
+/// A generation that is active or has unfinished work.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServingGeneration {
     /// Pack name.
@@ -30,6 +30,12 @@ pub struct ServingGeneration {
     pub number: GenerationNumber,
     /// Whether new events use this generation. If not, it is only needed for unfinished work.
     pub active: bool,
+    /// Time of its most recent activation.
+    pub activated_at: Option<Timestamp>,
+    /// Whether it has a run that is ready, delayed or leased.
+    pub has_claimable: bool,
+    /// Whether its pack has any run, even a finished one.
+    pub pack_has_runs: bool,
 }
 
 row_struct! {
@@ -52,6 +58,8 @@ row_struct! {
         pub installed_at: Timestamp,
         /// Time of the most recent activation.
         pub activated_at: Option<Timestamp>,
+        /// Set while it takes no new work, which precedes its deletion.
+        pub closed_at: Option<Timestamp>,
         /// Manifest source.
         pub manifest: String,
     }
@@ -118,6 +126,9 @@ impl GenerationStatus {
     /// Returns the generation's lifecycle stage.
     pub fn stage(&self) -> GenerationStage {
         let unfinished = self.unfinished + self.actions;
+        if self.generation.closed_at.is_some() && unfinished == 0 {
+            return GenerationStage::Closed;
+        }
         GenerationStage::new(self.generation.active, self.generation.activated_at.is_some(), unfinished)
     }
 }
@@ -128,24 +139,28 @@ impl Packs<'_> {
         self.store.query_all(query!(SERVING)).await
     }
 
+    /// Returns those of `packs` that have no generation.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn without_generations(self, packs: &[PackName]) -> Result<Vec<PackName>, StoreError> {
+        self.store.query_all(packs.iter().map(|pack| query!(WITHOUT_GENERATIONS, pack))).await
+    }
+
     /// Looks up a generation by number. The read is witnessed, because a number is reused after a rewind.
     pub async fn generation(self, pack: &PackName, number: GenerationNumber) -> Result<Option<Generation>, StoreError> {
         Ok(self.store.query_witnessed("generation", vec![query!(GENERATION, pack, number)]).await?.pop())
     }
 
-    /// Looks up a generation number by the digest of its pack file.
+    /// Looks up a generation number by the digest of its pack file. A [startup file](Self::record_startup_file) is found
+    /// even if its generation has been deleted.
     pub async fn generation_by_digest(
         self,
         pack: &PackName,
         digest: [u8; 32],
     ) -> Result<Option<GenerationNumber>, StoreError> {
-        self.store
-            .query_optional(query!(
-                "SELECT number FROM generation WHERE pack = :pack AND digest = :digest",
-                pack,
-                digest
-            ))
-            .await
+        self.store.query_one(query!(BY_DIGEST, pack, digest)).await
     }
 
     /// Returns up to [`GENERATIONS_SHOWN_MAX`] generations of `pack`, newest first.
@@ -212,15 +227,16 @@ const ACTIONS: &str = "
 /// Selects generations that are active, or have claimable or waiting WorkItems or pending actions.
 ///
 /// Reads the rows and not the counters, because a wrong counter would strand work on an unloaded generation. Blocked
-/// rows can be ignored, since each waits behind a head. The `LIMIT` keeps the subquery from being materialized.
+/// rows can be ignored, since each waits behind a head.
 /// Waiting rows have no index, so their counter is used. That is safe, because they become claimable before they run.
 pub(super) const SERVING: &str = "
-    SELECT generation.pack, generation.number, generation.number = pack.active_generation AS active
+    SELECT generation.pack, generation.number, generation.number = pack.active_generation AS active, activated_at,
+        {has_claimable} AS has_claimable,
+        (SELECT 1 FROM work_item_counter AS counter WHERE counter.pack = pack.name AND count > 0 LIMIT 1) IS NOT NULL
+            AS pack_has_runs
     FROM generation JOIN pack ON pack.name = generation.pack
     WHERE generation.number = pack.active_generation
-        OR (SELECT work_item.ordinal FROM work_item
-            WHERE work_item.pack = generation.pack AND work_item.work_type IN ({any_work_type})
-                AND work_item.generation = generation.number AND work_item.state IN ({claimable}) LIMIT 1) IS NOT NULL
+        OR {has_claimable}
         OR EXISTS (SELECT 1 FROM message
             WHERE message.action_pack = generation.pack AND message.open_action = generation.number)
         OR (SELECT sum(count) FROM work_item_counter AS counter
@@ -230,13 +246,20 @@ pub(super) const SERVING: &str = "
 
 const GENERATION: &str = "
     SELECT generation.pack, number, number = active_generation AS active, digest, component_digest, component_bytes,
-        installed_at, activated_at, manifest
+        installed_at, activated_at, closed_at, manifest
     FROM generation JOIN pack ON name = generation.pack
     WHERE generation.pack = :pack AND number = :number";
 
+const WITHOUT_GENERATIONS: &str = "
+    SELECT :pack AS pack FROM {batch} WHERE :pack IS NOT NULL AND NOT EXISTS (SELECT 1 FROM generation WHERE pack = :pack)";
+
+const BY_DIGEST: &str = "
+    SELECT coalesce((SELECT number FROM generation WHERE pack = :pack AND digest = :digest),
+        (SELECT number FROM startup_file WHERE pack = :pack AND digest = :digest))";
+
 const GENERATIONS: &str = "
     SELECT generation.pack, number, number = active_generation AS active, digest, component_digest, component_bytes,
-        installed_at, activated_at, manifest
+        installed_at, activated_at, closed_at, manifest
     FROM generation JOIN pack ON name = generation.pack
     WHERE (:pack IS NULL OR generation.pack = :pack) ORDER BY generation.pack, number DESC LIMIT :limit";
 
@@ -249,4 +272,4 @@ const CHUNKS: &str = "
     SELECT bytes FROM component_chunk WHERE digest = :digest AND position >= :first AND position < :end
     ORDER BY position";
 
-from_row!(ServingGeneration { pack, number, active });
+from_row!(ServingGeneration { pack, number, active, activated_at, has_claimable, pack_has_runs });

@@ -26,7 +26,7 @@ use crate::transaction::authority::Authority;
 use crate::work::contention::OnBusy;
 use crate::work::enqueue::EncodedWebhook;
 use crate::work::materialize;
-use crate::{EnqueueOutcome, NewEvent, PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, StoreError, Webhook};
+use crate::{EnqueueOutcome, NewEvent, PAGE_ROWS_MAX, Page, PageRequest, StoreError, Webhook};
 
 /// Maximum number of events that are read, handed over or discarded at once.
 pub const PARKED_PAGE_MAX: u32 = 256;
@@ -327,11 +327,11 @@ impl ParkedEvents<'_> {
         self.delete_parked(self.store.query_all(page).await?).await
     }
 
-    /// Deletes up to [`PURGE_PAGE_MAX`] events that arrived for unknown accounts more than `period` ago, and returns
+    /// Deletes up to `limit` events that arrived for unknown accounts more than `period` ago, and returns
     /// their number.
-    pub async fn purge(self, period: Duration, now: Timestamp) -> Result<usize, StoreError> {
+    pub async fn purge(self, period: Duration, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let before = self.store.retention_time(now).await? - period;
-        self.delete_parked(self.store.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?).await
+        self.delete_parked(self.store.query_all(query!(EXPIRED, before, limit)).await?).await
     }
 
     async fn delete_parked(self, ordinals: Vec<i64>) -> Result<usize, StoreError> {

@@ -8,9 +8,9 @@ use forebay_core::model::rate_limit::{Bucket, RateLimit};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, from_row, query};
 
+use crate::StoreError;
 use crate::handles::RateLimits;
 use crate::transaction::{Results, Transaction};
-use crate::{PURGE_PAGE_MAX, StoreError};
 
 /// A request to reserve capacity under a rate limit.
 #[derive(Debug, Clone)]
@@ -58,10 +58,9 @@ from_row!(Bucket { debt, updated_at });
 const UNUSED_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 impl RateLimits<'_> {
-    /// Deletes up to [`PURGE_PAGE_MAX`] buckets that have not been used for a week, and returns their number.
-    pub async fn purge(self, now: Timestamp) -> Result<usize, StoreError> {
-        let ids: Vec<String> =
-            self.store.query_all(query!(UNUSED, before = now - UNUSED_MAX, limit = PURGE_PAGE_MAX)).await?;
+    /// Deletes up to `limit` buckets that have not been used for a week, and returns their number.
+    pub async fn purge(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
+        let ids: Vec<String> = self.store.query_all(query!(UNUSED, before = now - UNUSED_MAX, limit)).await?;
         let deletes = ids.iter().map(|id| query!(DELETE, id = id.as_str())).collect();
         self.store.write_queries("purge_rate_buckets", deletes).await?;
         Ok(ids.len())

@@ -1,6 +1,6 @@
 //! Retention: deletes terminal rows after their retention period, one page at a time.
 //!
-//! Each page is first scanned on a read connection. If there are candidates, one write transaction locks them, checks
+//! Each page is first scanned on a read connection. If there are candidates, a write transaction locks them, checks
 //! them again and deletes them.
 //!
 //! Rows are deleted in groups:
@@ -14,32 +14,44 @@
 //! - A run is retained as long as its chain or its family needs it (see `items`).
 //! - A group is deleted atomically, together with its counter updates. Only the steps of a long journal follow later
 //!   (see `flows::disposal`).
-//! - The newest Event, message and replay are retained. Ordinals continue from the largest stored one and must not be
-//!   reused.
-//! - The scan reads an index range no longer than the page.
+//! - Ordinals are not reused. SQLite continues from the largest stored one, so a deletion records where they stand.
+//! - The scan reads an index range no longer than the pages of all hosts.
 
 pub(crate) mod erasure;
 mod events;
+pub(crate) mod generations;
 mod items;
+mod journals;
+mod lanes;
 mod messages;
+mod run_erasure;
 mod status;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use forebay_api::DeletedRows;
-use forebay_sql::{Connection, SqlError, query, row_struct};
+use forebay_sql::{Connection, Query, SqlError, query, row_struct};
 use strum::VariantArray;
 
 use forebay_core::model::retention::{RetentionCutoffs, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
+pub use run_erasure::{ErasureRound, ErasureSelector};
 pub use status::EXPIRED_COUNT_MAX;
 
 use crate::StoreError;
 use crate::handles::Retention;
 use crate::transaction::Transaction;
+use crate::work::ordinal::WORK_TYPES_PER_EVENT;
 
-/// Maximum number of Events or messages scanned per page, and thus deleted per transaction.
-pub const PURGE_PAGE_MAX: u32 = 64;
+/// Number of rows in the smallest page, with which every scan begins.
+pub const PURGE_PAGE_MIN: u32 = 64;
+
+/// Size of the data at which a page is continued in another transaction.
+const TRANSACTION_BYTES: u64 = 32 << 20;
+
+/// Number of consecutive ordinals that fall to the same host. Neighbours share receipts, and pages of the database.
+const SHARE_BLOCK: i64 = 64;
 
 /// A category of terminal rows, indexed by finish time. Events are categorized by their original WorkItem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
@@ -52,6 +64,8 @@ pub enum RetentionCategory {
     Events,
     /// Events whose WorkItem is dead.
     DeadEvents,
+    /// Journals of successful runs.
+    Journals,
 }
 
 row_struct! {
@@ -63,6 +77,43 @@ row_struct! {
     }
 }
 
+/// A host's place among the live hosts, which divide the expired rows between them (RET-5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HostShare {
+    /// Its position, from 0.
+    pub index: u32,
+    /// The number of hosts.
+    pub hosts: u32,
+}
+
+impl HostShare {
+    /// The share of a host that is alone.
+    pub const ALL: Self = Self { index: 0, hosts: 1 };
+
+    fn contains(self, category: RetentionCategory, ordinal: i64) -> bool {
+        let block = if category.is_message() { SHARE_BLOCK } else { SHARE_BLOCK * WORK_TYPES_PER_EVENT };
+        ordinal.div_euclid(block).rem_euclid(self.hosts.into()) == i64::from(self.index)
+    }
+}
+
+/// Selects a page of a [`RetentionCategory`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PurgeScan {
+    /// The end of the previous page.
+    pub from: Option<RetentionCursor>,
+    /// Number of rows to scan for each host.
+    pub limit: u32,
+    /// The rows that are this host's to delete.
+    pub share: HostShare,
+}
+
+impl PurgeScan {
+    /// Selects the smallest page after `from`, whichever host its rows fall to.
+    pub const fn after(from: Option<RetentionCursor>) -> Self {
+        Self { from, limit: PURGE_PAGE_MIN, share: HostShare::ALL }
+    }
+}
+
 /// Result of [`Retention::purge`](crate::handles::Retention::purge).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgePage {
@@ -70,6 +121,8 @@ pub struct PurgePage {
     pub scanned: u64,
     /// Numbers of deleted rows.
     pub deleted: DeletedRows,
+    /// For how long the last of the scanned rows has been past its retention period.
+    pub overdue_by: Duration,
     /// Cursor for the next page, or `None` on the last page.
     pub next: Option<RetentionCursor>,
 }
@@ -85,7 +138,8 @@ pub(crate) struct PurgeRequest {
 #[derive(Debug, Clone)]
 enum Candidates {
     Events(Vec<i64>),
-    Messages(messages::CandidateKeys),
+    Messages(Vec<messages::CandidateKey>),
+    Journals(Vec<i64>),
 }
 
 impl RetentionCategory {
@@ -96,7 +150,7 @@ impl RetentionCategory {
     pub const fn is_message(self) -> bool {
         match self {
             RetentionCategory::Messages | RetentionCategory::DeadMessages => true,
-            RetentionCategory::Events | RetentionCategory::DeadEvents => false,
+            RetentionCategory::Events | RetentionCategory::DeadEvents | RetentionCategory::Journals => false,
         }
     }
 
@@ -105,10 +159,29 @@ impl RetentionCategory {
         let (limit, failed) = match self {
             RetentionCategory::Messages => (Some(cutoffs.messages), false),
             RetentionCategory::Events => (Some(cutoffs.events), false),
+            RetentionCategory::Journals => (Some(cutoffs.journals), false),
             RetentionCategory::DeadMessages | RetentionCategory::DeadEvents => (cutoffs.failed, true),
         };
         let limit = limit?.as_millis();
         Some(if failed { (-limit, 0) } else { (0, limit) })
+    }
+
+    /// Selects the rows that follow a cursor and have its key.
+    fn rows_at(self, RetentionCursor { retention_key, ordinal }: RetentionCursor, limit: usize) -> Query {
+        match self {
+            Self::Messages | Self::DeadMessages => query!(MESSAGES_AT, retention_key, ordinal, limit),
+            Self::Events | Self::DeadEvents => query!(EVENTS_AT, retention_key, ordinal, limit),
+            Self::Journals => query!(JOURNALS_AT, retention_key, ordinal, limit),
+        }
+    }
+
+    /// Selects the first rows whose keys are strictly between two.
+    fn rows_between(self, low: i64, high: i64, limit: usize) -> Query {
+        match self {
+            Self::Messages | Self::DeadMessages => query!(MESSAGES_AFTER, low, high, limit),
+            Self::Events | Self::DeadEvents => query!(EVENTS_AFTER, low, high, limit),
+            Self::Journals => query!(JOURNALS_AFTER, low, high, limit),
+        }
     }
 }
 
@@ -125,83 +198,117 @@ const MESSAGES_AT: &str = "
 const MESSAGES_AFTER: &str = "
     SELECT retention_key, ordinal FROM message WHERE retention_key > :low AND retention_key < :high
     ORDER BY retention_key, ordinal LIMIT :limit";
+const JOURNALS_AT: &str = "
+    SELECT journal_key AS retention_key, ordinal FROM work_item {indexed_by:work_item_journal}
+    WHERE journal_key = :retention_key AND ordinal > :ordinal ORDER BY ordinal LIMIT :limit";
+const JOURNALS_AFTER: &str = "
+    SELECT journal_key AS retention_key, ordinal FROM work_item {indexed_by:work_item_journal}
+    WHERE journal_key > :low AND journal_key < :high ORDER BY journal_key, ordinal LIMIT :limit";
 
 impl Retention<'_> {
-    /// Scans the next page of expired rows in `category` and deletes the unreferenced ones in one transaction.
+    /// Scans the next page of expired rows in `category` and deletes the unreferenced ones.
     ///
     /// On a shared database, expiry is based on the earlier of `now` and the database's time.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does. A part of a large page may have been deleted.
     pub async fn purge(
         self,
         category: RetentionCategory,
         policy: &RetentionPeriods,
-        from: Option<RetentionCursor>,
+        scan: PurgeScan,
         now: Timestamp,
     ) -> Result<PurgePage, StoreError> {
         let cutoffs = policy.cutoffs(self.store.retention_time(now).await?);
-        let (page, request) =
-            find_candidates(&mut self.store.read_connection().await?.connection(), category, cutoffs, from).await?;
-        let deleted = match request {
-            Some(request) => self.store.write("purge", move |tx| Box::pin(apply(tx, request))).await?,
-            None => DeletedRows::default(),
-        };
-        let is_full = page.len() >= PURGE_PAGE_MAX as usize;
-        Ok(PurgePage { scanned: page.len() as u64, deleted, next: page.last().copied().filter(|_| is_full) })
+        let (mut page, requests) =
+            find_candidates(&mut self.store.read_connection().await?.connection(), category, cutoffs, scan).await?;
+        for request in requests {
+            page.deleted += self.store.write("purge", move |tx| Box::pin(apply(tx, request))).await?;
+        }
+        Ok(page)
+    }
+
+    /// Returns this host's share, as of its latest heartbeat.
+    pub fn host_share(self) -> HostShare {
+        *self.store.writer.host_share.lock()
+    }
+
+    /// Returns a number that changes whenever this host is given a webhook or a send, to which retention yields.
+    pub fn intake_count(self) -> u64 {
+        self.store.writer.intake_count()
     }
 }
 
-/// Reads the next page of `category` and builds a purge request if any of it appears deletable.
+/// Reads the next page of `category`, and returns it with a request for each transaction that it needs.
 pub(crate) async fn find_candidates(
     connection: &mut Connection<'_>,
     category: RetentionCategory,
     cutoffs: RetentionCutoffs,
-    from: Option<RetentionCursor>,
-) -> Result<(Vec<RetentionCursor>, Option<PurgeRequest>), SqlError> {
-    let page = page(connection, category, &cutoffs, from).await?;
-    let ordinals = page.iter().map(|cursor| cursor.ordinal).collect();
-    let candidates = if category.is_message() {
-        messages::find_candidates(connection, ordinals, &cutoffs).await?.map(Candidates::Messages)
-    } else {
-        events::find_candidates(connection, ordinals, &cutoffs).await?.map(Candidates::Events)
+    scan: PurgeScan,
+) -> Result<(PurgePage, Vec<PurgeRequest>), SqlError> {
+    let Some((low, high)) = category.key_range(&cutoffs) else { return Ok(Default::default()) };
+    let limit = (scan.limit * scan.share.hosts) as usize;
+    let after = scan.from.map_or(low, |cursor| cursor.retention_key.max(low));
+    let at_cursor = scan.from.map(|cursor| category.rows_at(cursor, limit));
+    let mut rows: Vec<RetentionCursor> =
+        connection.query_all(at_cursor.into_iter().chain(category.rows_between(after, high, limit))).await?;
+    rows.truncate(limit);
+    let mut ordinals = Vec::from_iter(rows.iter().map(|row| row.ordinal));
+    ordinals.retain(|ordinal| scan.share.contains(category, *ordinal));
+    // One of the bounds is 0, and the keys of dead rows are negated.
+    let cutoff = Timestamp::from_millis(high - low);
+    let page = PurgePage {
+        scanned: ordinals.len() as u64,
+        deleted: DeletedRows::default(),
+        overdue_by: rows
+            .last()
+            .map_or(Duration::ZERO, |row| cutoff.since(Timestamp::from_millis(row.retention_key.abs()))),
+        next: rows.get(limit - 1).copied(),
     };
-    Ok((page, candidates.map(|candidates| PurgeRequest { candidates, cutoffs })))
+    if ordinals.is_empty() {
+        return Ok((page, Vec::new()));
+    }
+    let parts = match category {
+        RetentionCategory::Messages | RetentionCategory::DeadMessages => {
+            split(messages::find_candidates(connection, ordinals, &cutoffs).await?, Candidates::Messages)
+        }
+        RetentionCategory::Events | RetentionCategory::DeadEvents => {
+            split(events::find_candidates(connection, ordinals, &cutoffs).await?, Candidates::Events)
+        }
+        RetentionCategory::Journals => {
+            split(journals::find_candidates(connection, ordinals).await?, Candidates::Journals)
+        }
+    };
+    Ok((page, parts.into_iter().map(|candidates| PurgeRequest { candidates, cutoffs }).collect()))
 }
 
-/// Returns the keys of the next page of expired rows.
-async fn page(
-    connection: &mut Connection<'_>,
-    category: RetentionCategory,
-    cutoffs: &RetentionCutoffs,
-    from: Option<RetentionCursor>,
-) -> Result<Vec<RetentionCursor>, SqlError> {
-    let Some((low, high)) = category.key_range(cutoffs) else { return Ok(Vec::new()) };
-    let mut page = Vec::new();
-    let limit = PURGE_PAGE_MAX as usize;
-    if let Some(RetentionCursor { retention_key, ordinal }) = from {
-        let at_key = if category.is_message() {
-            query!(MESSAGES_AT, retention_key, ordinal, limit)
-        } else {
-            query!(EVENTS_AT, retention_key, ordinal, limit)
-        };
-        page = connection.query_all(at_key).await?;
+/// Divides keys, which are given with the size of their data, into parts of about [`TRANSACTION_BYTES`].
+fn split<K, Part>(keys: Vec<(K, u64)>, part: fn(Vec<K>) -> Part) -> Vec<Part> {
+    let mut parts = Vec::new();
+    let mut current = Vec::new();
+    let mut total = 0;
+    for (key, bytes) in keys {
+        current.push(key);
+        total += bytes;
+        if total >= TRANSACTION_BYTES {
+            parts.push(part(std::mem::take(&mut current)));
+            total = 0;
+        }
     }
-    let limit = limit.saturating_sub(page.len());
-    if limit > 0 {
-        let low = from.map_or(low, |cursor| cursor.retention_key.max(low));
-        let after_key = if category.is_message() {
-            query!(MESSAGES_AFTER, low, high, limit)
-        } else {
-            query!(EVENTS_AFTER, low, high, limit)
-        };
-        page.extend(connection.query_all::<RetentionCursor, _>(after_key).await?);
+    if !current.is_empty() {
+        parts.push(part(current));
     }
-    Ok(page)
+    parts
 }
 
 /// Deletes the candidates that are still eligible.
 pub(crate) async fn apply(tx: &mut Transaction<'_>, request: PurgeRequest) -> Result<DeletedRows, SqlError> {
+    tx.sequences.persist(&mut tx.connection);
     match request.candidates {
         Candidates::Events(ordinals) => events::remove(tx, ordinals, &request.cutoffs).await,
         Candidates::Messages(keys) => messages::remove(tx, keys, &request.cutoffs).await,
+        Candidates::Journals(ordinals) => journals::prune(tx, ordinals).await,
     }
 }
 

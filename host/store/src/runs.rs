@@ -48,7 +48,7 @@ use crate::{NewEvent, Webhook, WebhookKind};
 
 /// A source in a projection lane is not held up by a child in its source lane.
 const SOURCES: &str = "
-    SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, {kinship}, work_item.tenant,
+    SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, tags, {kinship}, work_item.tenant,
         work_item.pack, work_type, generation, queue_class, allows_repeats, same_writes_below > 0 AS same_writes,
         lane.`key` AS source_key
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
@@ -207,31 +207,34 @@ impl RunEvent<'_> {
     fn encode(self, now: Timestamp) -> EncodedWebhook {
         let work_item_id = WorkItemId::from_bytes(self.id);
         let is_ordered = self.kind == WebhookKind::Start && self.source_key.is_some();
-        EncodedWebhook::from_run(Webhook {
-            receipt_id: ReceiptId::from_bytes(self.id),
-            tenant: self.source.tenant.clone(),
-            pack: self.source.scope.pack.clone(),
-            generation: self.source.scope.generation,
-            route: self.route,
-            content_type: "application/json".to_owned(),
-            headers: Vec::new(),
-            received_at: now,
-            ordering: if is_ordered { Ordering::Source } else { Ordering::None },
-            coalescing: Coalescing::None,
-            reused_key: ReusedKey::Variant,
-            kind: self.kind,
-            trace: self.trace,
-            events: vec![NewEvent {
-                id: EventId::from_bytes(self.id),
-                work_item_id,
-                dedup_key: work_item_id.to_string(),
-                source_key: self.source_key,
-                event_type: None,
-                anomalies: Default::default(),
-                queue_class: self.source.queue_class,
-                payload_digest: Sha256::digest(&self.body).into(),
-                body: self.body,
-            }],
-        })
+        EncodedWebhook::from_run(
+            self.source.run.id,
+            Webhook {
+                receipt_id: ReceiptId::from_bytes(self.id),
+                tenant: self.source.tenant.clone(),
+                pack: self.source.scope.pack.clone(),
+                generation: self.source.scope.generation,
+                route: self.route,
+                content_type: "application/json".to_owned(),
+                headers: Vec::new(),
+                received_at: now,
+                ordering: if is_ordered { Ordering::Source } else { Ordering::None },
+                coalescing: Coalescing::None,
+                reused_key: ReusedKey::Variant,
+                kind: self.kind,
+                trace: self.trace,
+                events: vec![NewEvent {
+                    id: EventId::from_bytes(self.id),
+                    work_item_id,
+                    dedup_key: work_item_id.to_string(),
+                    source_key: self.source_key,
+                    event_type: None,
+                    anomalies: Default::default(),
+                    queue_class: self.source.queue_class,
+                    payload_digest: Sha256::digest(&self.body).into(),
+                    body: self.body,
+                }],
+            },
+        )
     }
 }

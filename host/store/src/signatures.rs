@@ -7,8 +7,8 @@ use std::time::Duration;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::query;
 
+use crate::StoreError;
 use crate::handles::Signatures;
-use crate::{PURGE_PAGE_MAX, StoreError};
 
 /// Time for which a signature is remembered. It bounds the size of the table.
 const REMEMBERED_FOR: Duration = Duration::from_secs(90 * 86_400);
@@ -28,10 +28,10 @@ impl Signatures<'_> {
         Ok(first == Some(account))
     }
 
-    /// Forgets up to [`PURGE_PAGE_MAX`] old signatures, and returns their number.
-    pub async fn purge(self, now: Timestamp) -> Result<usize, StoreError> {
+    /// Forgets up to `limit` old signatures, and returns their number.
+    pub async fn purge(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let before = self.store.retention_time(now).await? - REMEMBERED_FOR;
-        let digests: Vec<[u8; 32]> = self.store.query_all(query!(EXPIRED, before, limit = PURGE_PAGE_MAX)).await?;
+        let digests: Vec<[u8; 32]> = self.store.query_all(query!(EXPIRED, before, limit)).await?;
         self.store
             .write_queries("purge_signatures", digests.iter().map(|&digest| query!(DELETE, digest)).collect())
             .await?;

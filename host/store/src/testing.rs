@@ -284,6 +284,11 @@ impl Fixture {
             .unwrap()
     }
 
+    pub async fn queue_state(&self, generation: u32) -> crate::QueueState {
+        let survey = self.store.surveys().take().await.unwrap();
+        survey.queues.get(&(pack(), GenerationNumber(generation))).copied().unwrap_or_default()
+    }
+
     pub fn claim_request(&self, rows_max: u32) -> ClaimRequest {
         ClaimRequest {
             pack: pack(),

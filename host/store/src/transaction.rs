@@ -9,7 +9,7 @@ pub(crate) mod incidents;
 pub(crate) mod milestone;
 pub(crate) mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ use self::usage::UsageByTenant;
 use crate::error::StoreError;
 use crate::sharding::Partitions;
 use crate::time::{DatabaseTime, StoreTime};
+use crate::work::survey::ChangedWork;
 
 /// Settings that are fixed for the duration of a transaction.
 #[derive(Clone)]
@@ -84,6 +85,10 @@ pub(crate) struct Transaction<'c> {
     pub(crate) tenants: TenantDirectory,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
+    /// Like `work_changed`, for rows that have kept their state, so that no counter tells their generation.
+    pub(crate) uncounted_work_changed: bool,
+    /// The generations whose counts of ready or delayed rows have changed, once the counters have been written.
+    changed_generations: BTreeSet<(PackName, GenerationNumber)>,
     /// The change in the number of ready WorkItems, once the counters have been written.
     pub(crate) ready_rows: i64,
     /// The runs that have responded or ended, for which callers may be waiting.
@@ -135,6 +140,8 @@ impl<'c> Transaction<'c> {
             partitions: Partitions::default(),
             tenants: TenantDirectory::default(),
             work_changed: false,
+            uncounted_work_changed: false,
+            changed_generations: BTreeSet::new(),
             ready_rows: 0,
             milestones: Vec::new(),
             feeds: FeedUpdates::default(),
@@ -234,11 +241,22 @@ impl<'c> Transaction<'c> {
         *self.messages.entry((from, kind)).or_default() -= 1;
     }
 
+    /// Returns whom the commit must wake. The counters must have been written.
+    pub(crate) fn take_changed_work(&mut self) -> Option<ChangedWork> {
+        if self.uncounted_work_changed || (self.work_changed && self.changed_generations.is_empty()) {
+            return Some(ChangedWork::Anywhere);
+        }
+        self.work_changed.then(|| ChangedWork::Of(std::mem::take(&mut self.changed_generations)))
+    }
+
     /// Writes the accumulated counter deltas. Called once, at the end of the transaction.
     pub(crate) fn write_counters(&mut self) {
         std::mem::take(&mut self.incidents).write(&mut self.connection);
         let stripe = self.context.stripe;
-        for ((_, state, _), count) in &self.work_items {
+        for ((scope, state, _), count) in &self.work_items {
+            if self.work_changed && matches!(state, WorkState::Ready | WorkState::Delayed) {
+                self.changed_generations.insert((scope.pack.clone(), scope.generation));
+            }
             if *state == WorkState::Ready {
                 self.ready_rows += count;
             }

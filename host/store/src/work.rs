@@ -6,8 +6,9 @@
 pub(super) mod create;
 pub(super) mod duplicates;
 pub(super) mod enqueue;
+pub(super) mod erased;
 pub(super) mod events;
-mod keys;
+pub(super) mod keys;
 pub(super) mod materialize;
 pub(super) mod ordinal;
 
@@ -20,10 +21,12 @@ pub(super) mod fairness;
 pub(super) mod followers;
 pub(super) mod holds;
 pub(super) mod shares;
+pub(super) mod survey;
 
 pub(super) mod finalize;
 pub(super) mod finish;
 pub(super) mod readings;
+pub(super) mod tags;
 
 pub(super) mod contention;
 pub(super) mod handoff;
@@ -33,7 +36,7 @@ pub(super) mod projection;
 pub(super) mod promotion;
 pub(super) mod supersede;
 
-mod dead_heads;
+pub(super) mod dead_heads;
 pub(super) mod drain;
 pub(super) mod moves;
 pub(super) mod rebind;

@@ -18,6 +18,7 @@ pub(super) mod requests;
 mod task;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
@@ -46,6 +47,7 @@ use crate::StoreOptions;
 use crate::error::StoreError;
 use crate::health::Health;
 use crate::request_shares;
+use crate::retention::HostShare;
 use crate::sharding::Partitions;
 use crate::transaction::counter_stripes;
 use crate::work::contention::{Attempt, Attempted};
@@ -66,6 +68,8 @@ pub(super) struct Writer {
     pub(super) notifiers: Notifiers,
     pub(super) partitions: watch::Sender<Partitions>,
     pub(super) tenants: watch::Sender<TenantDirectory>,
+    pub(super) host_share: parking_lot::Mutex<HostShare>,
+    intake_count: AtomicU64,
     pub(super) health: Health,
     pub(super) wal_alarm: wal_checkpoint::Alarm,
     pub(super) sync_failure: SyncFailure,
@@ -158,6 +162,8 @@ impl Writer {
             bytes,
             bytes_max,
             notifiers: Notifiers::new(deps.shards, Arc::clone(&deps.env.clock)),
+            host_share: HostShare::ALL.into(),
+            intake_count: AtomicU64::default(),
             health: Health::new(deps.env.clone()),
             partitions: watch::Sender::default(),
             tenants: watch::Sender::default(),
@@ -202,6 +208,7 @@ impl Writer {
         let (reply, response) = Reply::channel(Some(permit));
         let _queued = self.queued_bytes.raise(bytes);
         let request = Request::Enqueue(attempt, reply);
+        self.intake_count.fetch_add(1, Ordering::Relaxed);
         self.queue(request.class()).try_send(request)?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
         // A sender must not be able to make the host unready with the content of its requests.
@@ -213,6 +220,11 @@ impl Writer {
 
     fn queue(&self, class: WriteClass) -> &Queue {
         &self.queues[class as usize]
+    }
+
+    /// Returns the number of webhooks and sends that have been submitted.
+    pub(super) fn intake_count(&self) -> u64 {
+        self.intake_count.load(Ordering::Relaxed)
     }
 
     /// Returns the number of queued requests in all classes but intake.
@@ -232,6 +244,9 @@ impl Writer {
         let (reply, response) = Reply::channel(None);
         let request = variant(request, reply);
         let operation = request.name();
+        if request.class() == WriteClass::Intake {
+            self.intake_count.fetch_add(1, Ordering::Relaxed);
+        }
         let _share = request_shares::write_share(request.rows()).await;
         self.queue(request.class()).send(request).await?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));

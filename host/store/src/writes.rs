@@ -22,6 +22,7 @@ use crate::flows::direct::DirectOutcome;
 use crate::handles::{Journals, Leases, Messages, RateLimits, Shards, Work};
 use crate::messages::sequencer::Sequence;
 use crate::messages::transitions::{MessageSet, OwnerRequest};
+use crate::retention::HostShare;
 use crate::shards::ShardRequest;
 use crate::shards::checkpoints::CheckpointRequest;
 use crate::shards::hosts::Heartbeat;
@@ -265,6 +266,7 @@ impl Shards<'_> {
     /// Extends shard leases, and marks the host as live. Returns the membership, including the host.
     pub async fn heartbeat(self, heartbeat: Heartbeat) -> Result<Membership, StoreError> {
         let is_listed = heartbeat.host.is_some_and(|(_, duration)| !duration.is_zero());
+        let own = heartbeat.host.map(|(id, _)| id);
         let request = (heartbeat, Arc::clone(&self.store.guard.witness));
         let mut response = pin!(self.store.writer.submit(Request::Heartbeat, request));
         let (membership, beat) = match timeout_at(env::deadline(HEARTBEAT_SLOW), &mut response).await {
@@ -276,6 +278,12 @@ impl Shards<'_> {
         };
         beat.into_iter().for_each(|beat| self.store.rewinds().record_beat(beat));
         let live = &membership.live;
+        if let Some(own) = own
+            && live.contains(&own)
+        {
+            let index = live.iter().filter(|host| **host < own).count();
+            *self.store.writer.host_share.lock() = HostShare { index: index as u32, hosts: live.len() as u32 };
+        }
         self.store
             .writer
             .notifiers

@@ -16,14 +16,16 @@
 //!
 //! Invariants:
 //! - Routes open before compilation starts, so acknowledging a webhook never waits for a guest.
-//! - A pack's pool starts once a generation is loaded and its preconditions are met. It runs until the host stops or a
-//!   gap is confirmed (RDY-1). Queue contents never cause a pool to start, stop or be rebuilt (SCH-3).
+//! - A pack's pool starts once its preconditions are met. It runs until the host stops, the pack is removed or a gap is
+//!   confirmed (RDY-1). Queue contents load and unload code, but never start, stop or rebuild a pool (SCH-3).
 //! - A failure in one pack is reported through readiness and does not affect other packs.
 //! - The store is the source of truth for which generations are served. All hosts converge on it.
 
 mod connections;
+mod demand;
 mod drain;
 mod dry_run;
+mod erasure;
 mod error;
 pub mod history;
 mod loader;
@@ -137,7 +139,7 @@ pub struct SuperviseOptions {
     pub execute: ExecuteOptions,
     /// Interval between supervisor ticks. Bounds how long an activation on another host takes to reach this one.
     pub reconcile_interval: Duration,
-    /// How long an unreferenced generation stays loaded.
+    /// How long a generation without work stays loaded.
     pub linger: Duration,
     /// A pool that makes no progress for this long is reported as not ready. Must exceed both the poll interval and the
     /// flow deadline.
@@ -268,6 +270,8 @@ impl Supervisor {
         supervisor.check_preconditions().await;
         reconciler.reconcile().await?;
         tasks.track(env::spawn("supervisor", supervisor.clone().run()));
+        tasks.track(env::spawn("generations", Arc::clone(reconciler).follow_work()));
+        tasks.track(env::spawn("erasure", erasure::run(deps.store.clone())));
         tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
         tasks.track(env::spawn("wind-down", wind_down::run(deps.store.clone(), deps.env.clone())));
         if let Some(credentials) = &deps.credentials {
@@ -391,9 +395,9 @@ impl Supervisor {
 
     /// Returns `true` if the store has nothing new to say, and no problem is waiting for its remedy.
     fn is_settled(&self) -> bool {
-        let Shared { deps, pools, reconciler, state, .. } = &*self.shared;
+        let Shared { deps, pools, state, .. } = &*self.shared;
         let is_reachable = state.lock().store_error.is_none();
-        is_reachable && deps.store.is_quiet() && pools.preconditions().are_settled() && reconciler.is_settled()
+        is_reachable && deps.store.is_quiet() && pools.preconditions().are_settled()
     }
 
     async fn run_schedules(self) {
@@ -457,15 +461,28 @@ impl Supervisor {
             return;
         }
         self.check_preconditions().await;
-        // These are the work items whose lease has expired, and that are waiting to be reclaimed.
-        for pack in pools.packs() {
-            if let Some(rows) = probe("count of stale runs", store.leases().processing_rows(&pack, env.now())).await {
-                gauge!("forebay_stale_rows", "pack" => pack.to_string()).set(rows.stale as f64);
-            }
-        }
+        self.record_stale_rows().await;
+        probe("check for removed packs", pools.stop_removed()).await;
         probe("lane sweep", sweeper.tick(store)).await;
         for pack in pools.preconditions().legacy_packs() {
             probe("recording of legacy completions", store.cutover().record_legacy_completions(&pack, env)).await;
+        }
+    }
+
+    /// Counts the work items whose lease has expired, and that are waiting to be reclaimed.
+    async fn record_stale_rows(&self) {
+        let Shared { deps: SupervisorDeps { store, env, .. }, pools, .. } = &*self.shared;
+        let (survey, _) = store.surveys().latest();
+        let now = env.now();
+        let expired = survey.queues.iter().filter(|(_, queue)| queue.lease_ends_at.is_some_and(|at| at < now));
+        let suspects = Vec::from_iter(expired.map(|((pack, _), _)| pack));
+        for pack in pools.packs() {
+            let gauge = gauge!("forebay_stale_rows", "pack" => pack.to_string());
+            if !suspects.contains(&&pack) {
+                gauge.set(0.0);
+            } else if let Some(rows) = probe("count of stale runs", store.leases().processing_rows(&pack, now)).await {
+                gauge.set(rows.stale as f64);
+            }
         }
     }
 
@@ -508,22 +525,21 @@ impl Supervisor {
         self.shared.generations.numbers(pack)
     }
 
-    /// Returns the destinations declared by active, loaded packs, each paired with the declaring pack.
+    /// Returns the destinations declared by active packs, each paired with the declaring pack.
     pub fn declared_destinations(&self) -> Vec<(PackName, DeclaredDestination)> {
         let mut destinations = Vec::new();
-        for (pack, number) in self.shared.routes.routed() {
-            if let Some(flow) = self.shared.generations.get(&pack, number) {
-                destinations
-                    .extend(flow.manifest().destinations.iter().map(|destination| (pack.clone(), destination.clone())));
-            }
+        for active in self.shared.routes.open() {
+            destinations.extend(
+                active.manifest.destinations.iter().map(|destination| (active.pack.clone(), destination.clone())),
+            );
         }
         destinations
     }
 
-    /// Returns the manifest of a pack's active generation, if it is loaded.
+    /// Returns the manifest of a pack's active generation, if its routes are open.
     pub fn active_manifest(&self, pack: &PackName) -> Option<Manifest> {
-        let (_, number) = self.shared.routes.routed().into_iter().find(|(name, _)| name == pack)?;
-        Some(Manifest::clone(self.shared.generations.get(pack, number)?.manifest()))
+        let active = self.shared.routes.open().into_iter().find(|active| active.pack == *pack)?;
+        Some(Manifest::clone(&active.manifest))
     }
 
     /// Returns `true` if this host processes events for `tenant`.

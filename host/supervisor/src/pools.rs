@@ -1,7 +1,8 @@
 //! The host's executor pools, one per pack. Pools start and stop according to their preconditions.
 
+use forebay_store::StoreError;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ pub(super) struct Pools {
 
 #[derive(Default)]
 struct State {
+    /// The packs that are active or have unfinished work.
+    serving: BTreeSet<PackName>,
     pools: BTreeMap<PackName, Pool>,
     /// Pools that were stopped by a confirmed gap and are still draining.
     stopping: BTreeMap<PackName, JoinHandle<()>>,
@@ -67,6 +70,29 @@ impl Pools {
     pub(super) async fn check_preconditions(&self) {
         self.preconditions.check(&self.deps.store, &self.deps.service).await;
         self.apply_verdicts();
+    }
+
+    /// Starts the pools of `packs`, whether or not their code is loaded (SCH-3).
+    pub(super) fn serve(&self, packs: BTreeSet<PackName>) {
+        self.state.lock().serving = packs;
+        self.apply_verdicts();
+    }
+
+    /// Stops the pools of the packs whose last generation has been deleted.
+    pub(super) async fn stop_removed(&self) -> Result<(), StoreError> {
+        let mut inactive = self.packs();
+        inactive.retain(|pack| !self.state.lock().serving.contains(pack) && self.generations.numbers(pack).is_empty());
+        for pack in self.deps.store.packs().without_generations(&inactive).await? {
+            tracing::info!(%pack, "pack has been removed; stopping executor pool");
+            self.stop_pool(&mut self.state.lock(), pack);
+        }
+        Ok(())
+    }
+
+    fn stop_pool(&self, state: &mut State, pack: PackName) {
+        if let Some(pool) = state.pools.remove(&pack) {
+            state.stopping.insert(pack, env::spawn("pool stop", pool.drain(self.options.drain_timeout)));
+        }
     }
 
     /// Wakes the pack's pool after a change that the queue does not signal, or starts one if its preconditions are met.
@@ -155,15 +181,13 @@ impl Pools {
                     counter!("forebay_pools_stopped_total", &labels).increment(1);
                 }
             }
-            let Some(pool) = state.pools.remove(&pack) else { continue };
-            let stopping = env::spawn("pool stop", pool.drain(self.options.drain_timeout));
-            state.stopping.insert(pack, stopping);
+            self.stop_pool(&mut state, pack);
         }
         if self.options.execute.slots == 0 {
             // This is an intake-only host.
             return;
         }
-        for pack in self.generations.packs() {
+        for pack in &self.generations.packs() | &state.serving {
             let idle = !state.pools.contains_key(&pack) && !state.stopping.contains_key(&pack);
             if idle && self.preconditions.verdict(&pack) == Verdict::Met {
                 let pool = Pool::start(self.options.claim.clone(), self.executor_deps(&pack));

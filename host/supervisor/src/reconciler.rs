@@ -1,7 +1,7 @@
 //! Reconciles this host's routes and loaded generations with the store.
 //!
-//! Active generations have their routes open. A generation stays loaded while it is active or has unfinished work, and
-//! is unloaded afterwards.
+//! Active generations have their routes open, and every pack that is active or has unfinished work has a pool. Code is
+//! loaded only while `demand` wants it.
 //!
 //! Every host polls the store, periodically and when notified, so an activation on one host reaches all of them.
 
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::SupervisorDeps;
+use super::demand::{self, Demand};
 use super::error::RolloutError;
 use super::loader::{GenerationKey, Loader};
 use super::pools::Pools;
@@ -24,9 +25,11 @@ use forebay_platform::env::{self, Env};
 use forebay_store::{Store, StoreError};
 use forebay_wasm::generation_label;
 
-/// Maximum number of unreferenced generations per pack that stay loaded during the linger period. The most recently
-/// used ones are retained.
-const LINGERING_MAX: usize = 2;
+/// Interval at which the loaded generations are adjusted to the passing of time. This costs no query.
+const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Pause after a survey or new work has been handled, which bounds what a busy host spends on them.
+const FOLLOW_PAUSE: Duration = Duration::from_millis(50);
 
 /// Pause before a generation is compiled again after an interruption, which is most likely a shortage of memory.
 pub(super) const RECOMPILE_DELAY: Duration = Duration::from_secs(30);
@@ -47,14 +50,16 @@ pub(super) struct Reconciler {
 
 #[derive(Default)]
 struct State {
-    /// Generations that the store says must be loaded.
+    demand: Demand,
+    /// Generations that must be loaded now.
     required: BTreeSet<GenerationKey>,
+    /// Those of them without which the host is not ready: the ones that it starts with, and those whose load has failed.
+    /// `None` before the first reconciliation.
+    awaited: Option<BTreeSet<GenerationKey>>,
     /// Generations that are being loaded.
     loading: BTreeSet<GenerationKey>,
     /// Generations that failed to load permanently, with the error.
     unloadable: BTreeMap<GenerationKey, String>,
-    /// Loaded but unreferenced generations, with the monotonic time at which they became unreferenced.
-    unreferenced: BTreeMap<GenerationKey, Duration>,
 }
 
 impl Reconciler {
@@ -86,19 +91,62 @@ impl Reconciler {
         let _guard = self.reconcile_lock.lock().await;
         let serving = self.store.packs().serving_generations().await?;
         self.routes.update(&serving).await?;
-        let required: BTreeSet<GenerationKey> =
-            serving.into_iter().map(|generation| (generation.pack, generation.number)).collect();
-        self.unload_unreferenced(&required);
-        for key in self.begin_loads(&required) {
-            let task = env::spawn("generation loader", Arc::clone(self).load(key));
-            self.tasks.track(task);
-        }
+        let survey = self.store.surveys().take().await?;
+        self.pools.serve(serving.iter().map(|generation| generation.pack.clone()).collect());
+        self.state.lock().demand.set_serving(serving, &survey);
+        self.adjust();
         Ok(())
+    }
+
+    /// Loads generations as soon as they have work, and unloads idle ones, until the task is aborted.
+    pub(super) async fn follow_work(self: Arc<Self>) {
+        let surveys = self.store.surveys();
+        let other_hosts = async {
+            let mut survey = Arc::default();
+            loop {
+                survey = surveys.next(&survey).await;
+                self.adjust();
+                env::sleep(FOLLOW_PAUSE).await;
+            }
+        };
+        let this_host = async {
+            loop {
+                _ = tokio::time::timeout(ADJUST_INTERVAL, surveys.new_work()).await;
+                self.adjust();
+                env::sleep(FOLLOW_PAUSE).await;
+            }
+        };
+        tokio::join!(other_hosts, this_host);
+    }
+
+    /// Loads and unloads generations according to what the host already knows.
+    fn adjust(self: &Arc<Self>) {
+        let (survey, mut busy) = self.store.surveys().latest();
+        busy.extend(demand::with_work(&survey, self.env.now()));
+        busy.extend(self.generations.take_used());
+        let monotonic = self.env.clock.monotonic();
+        let mut state = self.state.lock();
+        let State { demand, required, awaited, loading, unloadable } = &mut *state;
+        *required = demand.required(busy, monotonic);
+        unloadable.retain(|key, _| required.contains(key) || demand.is_serving(key));
+        for (pack, number) in demand.evict(self.generations.all(), required, self.linger, monotonic) {
+            self.generations.remove(&pack, number);
+            tracing::info!(generation = %generation_label(&pack, number), "generation unloaded");
+        }
+        let mut missing = required.clone();
+        missing
+            .retain(|key @ (pack, number)| !self.generations.contains(pack, *number) && !unloadable.contains_key(key));
+        awaited.get_or_insert_with(|| missing.clone()).retain(|key| missing.contains(key));
+        for key in missing {
+            if loading.insert(key.clone()) {
+                self.tasks.track(env::spawn("generation loader", Arc::clone(self).load(key)));
+            }
+        }
     }
 
     /// Loads and registers a generation unless it is already loaded.
     pub(super) async fn ensure_loaded(&self, pack: &PackName, number: GenerationNumber) -> Result<(), RolloutError> {
-        if self.generations.get(pack, number).is_none() {
+        if !self.generations.contains(pack, number) {
             let loaded = self.loader.load_stored(&(pack.clone(), number)).await?;
             self.register_generation(pack, number, loaded);
         }
@@ -118,21 +166,14 @@ impl Reconciler {
         self.state.lock().unloadable.remove(&(pack.clone(), number));
     }
 
-    /// Returns `true` if no generation has yet to be loaded or unloaded.
-    pub(super) fn is_settled(&self) -> bool {
-        let state = self.state.lock();
-        state.unreferenced.is_empty() && !state.required.iter().any(|key| self.is_missing(&state, key))
-    }
-
     /// Reports each generation that is still loading or failed to load.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let state = self.state.lock();
         let mut findings = Vec::new();
-        // All hosts load a further generation of a pack at the same time, which must not make them all unready.
-        let is_rollout =
-            |key: &GenerationKey| state.loading.contains(key) && !self.generations.numbers(&key.0).is_empty();
-        // This includes a generation whose load hit a store error and awaits the next attempt.
-        for (pack, number) in state.required.iter().filter(|key| self.is_missing(&state, key) && !is_rollout(key)) {
+        // All hosts load a generation that gets work at the same time, which must not make them all unready.
+        let is_unserved =
+            |key: &&GenerationKey| self.is_missing(&state, key) && self.generations.numbers(&key.0).is_empty();
+        for (pack, number) in state.awaited.iter().flatten().filter(is_unserved) {
             let detail = format!("generation {number} of pack `{pack}` is still being loaded");
             findings.push(Finding::critical("pack", detail));
         }
@@ -144,39 +185,8 @@ impl Reconciler {
         findings
     }
 
-    /// Unloads generations that have been unreferenced for the linger period. The delay keeps them available for work
-    /// that is being admitted or replayed concurrently.
-    fn unload_unreferenced(&self, required: &BTreeSet<GenerationKey>) {
-        let now = self.env.clock.monotonic();
-        let loaded = self.generations.all();
-        let mut state = self.state.lock();
-        state.unloadable.retain(|key, _| required.contains(key));
-        state.unreferenced.retain(|key, _| !required.contains(key) && loaded.contains(key));
-        for key in loaded.into_iter().filter(|key| !required.contains(key)) {
-            state.unreferenced.entry(key).or_insert(now);
-        }
-        let evicted = select_evictions(
-            &state.unreferenced.iter().map(|(key, since)| (key.clone(), *since)).collect::<Vec<_>>(),
-            |since| now.saturating_sub(since) >= self.linger,
-        );
-        for key in evicted {
-            state.unreferenced.remove(&key);
-            self.generations.remove(&key.0, key.1);
-            tracing::info!(generation = %generation_label(&key.0, key.1), "generation unloaded");
-        }
-    }
-
-    /// Returns the required generations that are not loaded, loading or known to be unloadable, and marks them as
-    /// loading.
-    fn begin_loads(&self, required: &BTreeSet<GenerationKey>) -> Vec<GenerationKey> {
-        let mut state = self.state.lock();
-        state.required.clone_from(required);
-        let missing: Vec<GenerationKey> = required.iter().filter(|key| self.is_missing(&state, key)).cloned().collect();
-        missing.into_iter().filter(|key| state.loading.insert(key.clone())).collect()
-    }
-
     fn is_missing(&self, state: &State, key: &GenerationKey) -> bool {
-        self.generations.get(&key.0, key.1).is_none() && !state.unloadable.contains_key(key)
+        !self.generations.contains(&key.0, key.1) && !state.unloadable.contains_key(key)
     }
 
     async fn load(self: Arc<Self>, key: GenerationKey) {
@@ -189,46 +199,19 @@ impl Reconciler {
             }
             Err(RolloutError::Interrupted(reason)) => {
                 tracing::warn!(%generation, reason, "failed to compile generation; will retry");
-                env::sleep(RECOMPILE_DELAY).await;
+                self.back_off(&key, RECOMPILE_DELAY).await;
             }
-            Err(error) => tracing::warn!(%generation, %error, "failed to read generation from the store; will retry"),
+            Err(error) => {
+                tracing::warn!(%generation, %error, "failed to read generation from the store; will retry");
+                self.back_off(&key, ADJUST_INTERVAL).await;
+            }
         }
         self.state.lock().loading.remove(&key);
     }
-}
 
-/// Returns the generations whose linger period has expired or that exceed [`LINGERING_MAX`] for their pack.
-fn select_evictions(
-    unreferenced: &[(GenerationKey, Duration)],
-    is_expired: impl Fn(Duration) -> bool,
-) -> Vec<GenerationKey> {
-    let mut evicted = Vec::new();
-    let packs: BTreeSet<&PackName> = unreferenced.iter().map(|((pack, _), _)| pack).collect();
-    for pack in packs {
-        let mut candidates: Vec<_> = unreferenced.iter().filter(|((name, _), _)| name == pack).collect();
-        candidates.sort_by_key(|(key, since)| (std::cmp::Reverse(*since), std::cmp::Reverse(key.1)));
-        let evictable =
-            candidates.iter().enumerate().filter(|(index, (_, since))| *index >= LINGERING_MAX || is_expired(*since));
-        evicted.extend(evictable.map(|(_, (key, _))| key.clone()));
-    }
-    evicted
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    // GST-6
-    #[test]
-    fn lingering_is_bounded_by_count_and_time() {
-        let key = |pack: &str, number| (pack.parse().unwrap(), GenerationNumber(number));
-        let since = Duration::from_secs;
-        let all = [(key("a", 1), since(1)), (key("a", 2), since(5)), (key("a", 3), since(5)), (key("b", 1), since(9))];
-        assert_eq!(
-            select_evictions(&all, |_| false),
-            [key("a", 1)],
-            "the two most recent generations of a pack stay loaded"
-        );
-        assert_eq!(select_evictions(&all, |at| at <= since(5)), [key("a", 3), key("a", 2), key("a", 1)]);
+    /// Waits before a failed load is tried again. The host is not ready meanwhile, unless it still serves the pack.
+    async fn back_off(&self, key: &GenerationKey, delay: Duration) {
+        self.state.lock().awaited.get_or_insert_default().insert(key.clone());
+        env::sleep(delay).await;
     }
 }

@@ -45,7 +45,8 @@ impl Recording {
     /// Maximum size of the responses in a fixture, which is built in memory.
     pub const FIXTURE_BYTES_MAX: u64 = 32 << 20;
 
-    /// Loads the inputs of `item`. Returns `None` for a timer that was cancelled, or that retention has deleted.
+    /// Loads the inputs of `item`. Returns `None` for a timer that was cancelled, or that retention has deleted, and
+    /// for a run whose journal has been pruned.
     ///
     /// An item that has neither finished nor suspended has recorded nothing. It gets the current state and settings,
     /// as its next attempt would.
@@ -56,6 +57,9 @@ impl Recording {
         item: &Run,
         now: Timestamp,
     ) -> Result<Option<Self>, StoreError> {
+        if item.journal_pruned {
+            return Ok(None);
+        }
         let mut timer = None;
         let was_cancelled = item.status == RunStatus::Cancelled;
         if item.work_type == WorkType::WorkflowActionApply {

@@ -1,48 +1,58 @@
 //! Background task that deletes terminal rows past their retention period, one page at a time.
 //!
 //! ```text
-//!   waiting ──(clock stable)──> deleting ──(last category done)──> idle ──> deleting
+//!   waiting ──(clock stable)──> deleting ──(last stage done)─────> idle ──> deleting
 //!      ^                           │                                │
 //!      └───────(clock jumped)──────┴────────────────────────────────┘
 //! ```
 //!
-//! Every host runs this task. Hosts that share a database need no coordination, because the store checks eligibility
-//! while it holds the row locks.
+//! Every host runs this task, and begins with its own share of the rows. The shares need not be agreed on, because the
+//! store checks eligibility while it holds the row locks.
 //!
 //! Invariants:
 //! - After startup or a clock jump, nothing is deleted until the wall clock has been stable for a while. A machine that
 //!   boots with the wrong date must not treat current data as expired.
-//! - The task yields to other work. After each page it pauses for a multiple of the time that the page took, so it
-//!   slows down when the store is busy.
+//! - The task yields to intake, but less so the further it is behind (see `pace`).
 //! - The cursor is not persisted. After a restart, the task begins a new pass.
 
+mod pace;
+mod stage;
+
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{DeletedRows, Retention, RetentionDays, RetentionPass, RetentionPhase};
+use forebay_core::health::Finding;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_store::{PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor, Store, StoreError};
+use forebay_store::{ClosedGenerations, RetentionCategory, Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Bounds on the pause after a page.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Length of the pause after a page, as a multiple of the time that the page took.
-const PAUSE_FACTOR: u32 = 3;
-const PASS_INTERVAL: Duration = Duration::from_secs(600);
+use self::pace::{Pace, PageReport};
+use self::stage::{Stage, StagePage};
+
+/// Interval between passes that find nothing.
+const PASS_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// Interval between passes that delete, unless they also spend long on rows that must stay.
+const PASS_INTERVAL_MIN: Duration = Duration::from_secs(60);
+/// The interval is at least this many times as long as the pages that deleted nothing.
+const FUTILE_TIME_FACTOR: u32 = 20;
+/// Lag at which retention is reported as behind.
+const LAG_REPORTED: Duration = Duration::from_secs(3_600);
 /// Delay before retrying after a store error.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Maximum interval between checks for clock jumps.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum interval between checks for clock jumps and requested passes, which cost no query.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum drift between the wall and monotonic clocks from one check to the next. More counts as a jump.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(5);
 
 const REMOVED: &str = "forebay_retention_removed_total";
 const FAILED: &str = "forebay_retention_failures_total";
+const LAG: &str = "forebay_retention_lag_seconds";
 const OLDEST: &str = "forebay_retention_oldest_seconds";
 
 /// Registers descriptions for the retention metrics.
@@ -50,6 +60,11 @@ pub(super) fn describe() {
     describe_counter!(REMOVED, "Rows deleted by retention, by kind");
     describe_counter!(FAILED, "Retention pages that failed with a store error");
     describe_gauge!(OLDEST, "Time since the oldest retained row became terminal, by kind");
+    describe_gauge!(LAG, "How far deletion is behind the retention periods");
+}
+
+fn count_removed(kind: &'static str, rows: u64) {
+    counter!(REMOVED, "kind" => kind).increment(rows);
 }
 
 /// Configuration for the [`RetentionTask`].
@@ -61,6 +76,8 @@ pub struct RetentionOptions {
     pub audit: Duration,
     /// How long the wall clock must be stable before deletion starts.
     pub start_after: Duration,
+    /// Time from the closing of a generation to its deletion. It must outlast any transaction.
+    pub grace: Duration,
 }
 
 /// Deletes terminal rows past their retention period. Clones share the same state.
@@ -78,13 +95,32 @@ struct State {
     clocks: Option<(Timestamp, Duration)>,
     /// Monotonic time since which the wall clock has not jumped.
     stable_since: Duration,
-    /// Index of the current retention category and the cursor within it. `None` between passes.
-    position: Option<(usize, Option<RetentionCursor>)>,
+    /// The stages that the pass has yet to complete. Empty between passes.
+    stages: VecDeque<Stage>,
+    pace: Pace,
+    /// The store's count of webhooks and sends after the last page.
+    intake_count: u64,
+    closed: ClosedGenerations,
+    effort: Effort,
     /// Monotonic time at which the next pass starts.
     next_pass_at: Duration,
+    /// Whether the next pass must not wait for that time.
+    is_requested: bool,
     pass: RetentionPass,
     last_pass: Option<CompletedPass>,
     removed: DeletedRows,
+}
+
+/// What the current pass has spent and found.
+#[derive(Debug, Default)]
+struct Effort {
+    /// A monotonic time.
+    started_at: Duration,
+    has_deleted: bool,
+    /// Time spent on pages that deleted nothing.
+    futile_time: Duration,
+    /// Age of the backlog at the last page, beyond its retention period.
+    overdue_by: Duration,
 }
 
 /// A pass that has covered every retention category.
@@ -122,14 +158,18 @@ impl RetentionTask {
 
     /// Runs until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
+        gauge!(LAG).set(0.0);
         loop {
-            let pause = tokio::select! {
+            let mut pause = tokio::select! {
                 () = stop.cancelled() => return,
                 pause = self.tick() => pause,
             };
+            if self.progress().phase != RetentionPhase::Deleting {
+                pause = pause.min(CLOCK_CHECK_INTERVAL);
+            }
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = env::sleep(pause.min(CLOCK_CHECK_INTERVAL)) => {}
+                () = env::sleep(pause) => {}
             }
         }
     }
@@ -140,65 +180,57 @@ impl RetentionTask {
             return RETRY_DELAY;
         }
         let monotonic = self.env.clock.monotonic();
-        let (category, cursor) = match self.next_page(monotonic) {
-            Ok(position) => position,
+        let (stage, limit) = match self.next_page(monotonic) {
+            Ok(page) => page,
             Err(pause) => return pause,
         };
-        match self.purge(category, cursor).await {
-            Ok(page) => {
-                let elapsed = self.env.clock.monotonic().saturating_sub(monotonic);
-                if page.is_some_and(|page| self.record_page(category, &page)) {
-                    self.record_oldest_ages().await;
-                    if let Err(error) = self.discard_unused_blobs().await {
-                        counter!(FAILED).increment(1);
-                        tracing::warn!(%error, "retention failed to discard unused blobs; the next pass will retry");
-                    }
-                    return PASS_INTERVAL;
-                }
-                (elapsed * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)
-            }
+        let result = self.purge(stage, limit).await;
+        let pause = match result {
+            Ok(page) => self.record_page(&page, self.env.clock.monotonic().saturating_sub(monotonic)),
             Err(error) => {
                 counter!(FAILED).increment(1);
                 tracing::warn!(%error, "retention failed to delete expired rows; will retry");
+                let mut state = self.state.lock();
+                state.pace.restart();
+                // A stage that keeps failing must not hold up the others in this pass.
+                state.stages.rotate_left(1);
                 RETRY_DELAY
             }
+        };
+        gauge!(LAG).set(self.lag().as_secs_f64());
+        if !self.state.lock().stages.is_empty() {
+            return pause;
         }
+        let interval = self.complete_pass();
+        self.record_oldest_ages().await;
+        interval
     }
 
-    /// Deletes one page. A pass begins with source state, the audit log, parked events, rate buckets, used
-    /// signatures, the steps of deleted runs and the counters of old generations, for which this returns `None`.
-    async fn purge(&self, category: usize, cursor: Option<RetentionCursor>) -> Result<Option<PurgePage>, StoreError> {
-        let store = &self.store;
-        let now = self.env.now();
-        if (category, cursor) == (0, None) {
-            let states = store.records().purge_states(now).await?;
-            counter!(REMOVED, "kind" => "states").increment(states as u64);
-            let entries = store.audit().purge(self.options.audit, now).await?;
-            counter!(REMOVED, "kind" => "audit_entries").increment(entries as u64);
-            let parked = store.parked().purge(self.policy().events, now).await?;
-            counter!(REMOVED, "kind" => "parked_events").increment(parked as u64);
-            let buckets = store.rate_limits().purge(now).await?;
-            let signatures = store.signatures().purge(now).await?;
-            let is_full = [states, entries, parked, buckets, signatures].contains(&(PURGE_PAGE_MAX as usize));
-            if is_full || store.journals().purge().await? || store.health().fold_old_counters().await? {
-                return Ok(None);
-            }
-        }
-        store.retention().purge(RetentionCategory::ALL[category], self.policy(), cursor, now).await.map(Some)
+    /// Makes another pass start as soon as the clock has been stable for long enough.
+    pub fn request_pass(&self) {
+        self.state.lock().is_requested = true;
     }
 
-    /// Ends a pass by discarding the blobs of the runs that are gone, and those that attempts have left behind.
-    async fn discard_unused_blobs(&self) -> Result<(), StoreError> {
-        let clock = &self.env.clock;
-        let mut cursor = None;
-        loop {
-            let started_at = clock.monotonic();
-            cursor = self.store.blobs().discard_unused(cursor).await?;
-            if cursor.is_none() {
-                return Ok(());
-            }
-            env::sleep((clock.monotonic().saturating_sub(started_at) * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+    /// Returns how long the rows that are being deleted have been overdue, or else how long the pass has taken so far.
+    fn lag(&self) -> Duration {
+        let state = self.state.lock();
+        if state.stages.is_empty() {
+            return Duration::ZERO;
         }
+        state.effort.overdue_by.max(self.env.clock.monotonic().saturating_sub(state.effort.started_at))
+    }
+
+    /// Returns a warning if retention is behind.
+    pub fn finding(&self) -> Option<Finding> {
+        let lag = self.lag();
+        if lag < LAG_REPORTED {
+            return None;
+        }
+        let detail =
+            format!("retention is {} h behind, so the database holds more than it should", lag.as_secs() / 3_600);
+        let remedy =
+            "see `forebay status retention`; unless it is catching up, check the log and the load of the database";
+        Some(Finding::warning("retention", detail).with_remedy(remedy))
     }
 
     /// Returns the current phase and counters.
@@ -207,7 +239,7 @@ impl RetentionTask {
         let state = self.state.lock();
         let phase = if state.clocks.is_none() || self.time_until_stable(&state, monotonic).is_some() {
             RetentionPhase::Waiting
-        } else if state.position.is_some() {
+        } else if !state.stages.is_empty() {
             RetentionPhase::Deleting
         } else {
             RetentionPhase::Idle
@@ -218,28 +250,44 @@ impl RetentionTask {
     /// Returns the policy, the store's backlog and the task's progress.
     pub async fn status(&self) -> Result<Retention, StoreError> {
         let retained = self.store.retention().stats(self.policy(), self.env.now()).await?;
-        let RetentionPeriods { events, messages, failed } = *self.policy();
+        let RetentionPeriods { events, journals, messages, failed } = *self.policy();
         let days = |period: Duration| period.as_secs() / DAY.as_secs();
-        let days = RetentionDays { events: days(events), messages: days(messages), failed: failed.map(days) };
+        let days = RetentionDays {
+            events: days(events),
+            journals: days(journals),
+            messages: days(messages),
+            failed: failed.map(days),
+        };
         let RetentionProgress { phase, pass, last_pass, removed } = self.progress();
         let (last_pass_at, last_pass) = last_pass.map(|last| (last.at, last.pass)).unzip();
-        Ok(Retention { days, retained, phase, removed, pass, last_pass_at, last_pass })
+        Ok(Retention {
+            days,
+            retained,
+            phase,
+            lag_seconds: self.lag().as_secs(),
+            removed,
+            pass,
+            last_pass_at,
+            last_pass,
+        })
     }
 
-    /// Returns the category index and cursor of the next page, or `Err` with the time to wait.
-    fn next_page(&self, monotonic: Duration) -> Result<(usize, Option<RetentionCursor>), Duration> {
+    /// Returns the stage and size of the next page, or `Err` with the time to wait.
+    fn next_page(&self, monotonic: Duration) -> Result<(Stage, u32), Duration> {
         let mut state = self.state.lock();
         state.detect_clock_jump(self.env.now(), monotonic);
         if let Some(pause) = self.time_until_stable(&state, monotonic) {
             return Err(pause);
         }
-        if state.position.is_none() && monotonic < state.next_pass_at {
-            return Err(state.next_pass_at - monotonic);
-        }
-        if state.position.is_none() {
+        if state.stages.is_empty() {
+            if !std::mem::take(&mut state.is_requested) && monotonic < state.next_pass_at {
+                return Err(state.next_pass_at - monotonic);
+            }
             state.pass = RetentionPass::default();
+            state.effort = Effort { started_at: monotonic, ..Effort::default() };
+            state.stages = Stage::all(self.policy(), self.store.retention().host_share());
         }
-        Ok(*state.position.get_or_insert((0, None)))
+        Ok((state.stages[0], state.pace.limit))
     }
 
     /// Returns how much longer the clock must stay stable, or `None` if deletion may proceed.
@@ -248,28 +296,53 @@ impl RetentionTask {
         self.options.start_after.checked_sub(stable_for).filter(|remaining| !remaining.is_zero())
     }
 
-    /// Records the result of a page and advances the cursor. Returns `true` if the pass is complete.
-    fn record_page(&self, category: usize, page: &PurgePage) -> bool {
-        let DeletedRows { events, runs, messages } = page.deleted;
-        for (kind, rows) in [("events", events), ("runs", runs), ("messages", messages)] {
-            counter!(REMOVED, "kind" => kind).increment(rows);
+    /// Records the result of a page, and returns the pause before the next.
+    fn record_page(&self, &StagePage { next, has_deleted, rows }: &StagePage, elapsed: Duration) -> Duration {
+        let DeletedRows { events, runs, journals, messages } = rows.deleted;
+        for (kind, count) in [("events", events), ("runs", runs), ("journals", journals), ("messages", messages)] {
+            count_removed(kind, count);
         }
+        let lag = self.lag();
+        let intake_count = self.store.retention().intake_count();
         let mut state = self.state.lock();
-        state.removed += page.deleted;
-        state.pass.scanned += page.scanned;
-        state.pass.removed += page.deleted;
-        let next = if page.next.is_some() { category } else { category + 1 };
-        state.position = (next < RetentionCategory::ALL.len()).then_some((next, page.next));
-        if state.position.is_some() {
-            return false;
+        state.removed += rows.deleted;
+        state.pass.scanned += rows.scanned;
+        state.pass.removed += rows.deleted;
+        state.effort.has_deleted |= has_deleted;
+        if !has_deleted {
+            state.effort.futile_time += elapsed;
         }
-        state.next_pass_at = self.env.clock.monotonic() + PASS_INTERVAL;
+        // Rows that others still need can be of any age, and are no backlog.
+        let is_backlog = next.is_some() && 2 * (events + journals + messages) > rows.scanned;
+        state.effort.overdue_by = if is_backlog { rows.overdue_by } else { Duration::ZERO };
+        let has_intake = std::mem::replace(&mut state.intake_count, intake_count) != intake_count;
+        let pause = state.pace.record(PageReport { elapsed, has_deleted, has_intake, lag });
+        let Some(next) = next else {
+            state.stages.pop_front();
+            state.pace.restart();
+            return Duration::ZERO;
+        };
+        state.stages[0] = next;
+        pause
+    }
+
+    /// Returns the time until the next pass.
+    fn complete_pass(&self) -> Duration {
+        let mut state = self.state.lock();
+        let mut interval = PASS_INTERVAL_MAX;
+        if state.effort.has_deleted || !state.closed.is_empty() {
+            interval = (state.effort.futile_time * FUTILE_TIME_FACTOR).clamp(PASS_INTERVAL_MIN, PASS_INTERVAL_MAX);
+        }
+        if std::mem::take(&mut state.is_requested) {
+            interval = Duration::ZERO;
+        }
+        state.next_pass_at = self.env.clock.monotonic() + interval;
         state.last_pass = Some(CompletedPass { at: self.env.now(), pass: state.pass });
-        let RetentionPass { scanned, removed: DeletedRows { events, runs, messages } } = state.pass;
+        let RetentionPass { scanned, removed: DeletedRows { events, runs, journals, messages } } = state.pass;
         if scanned > 0 {
-            tracing::info!(scanned, events, runs, messages, "retention pass completed");
+            tracing::info!(scanned, events, runs, journals, messages, "retention pass completed");
         }
-        true
+        interval
     }
 
     /// Updates the age gauge for the oldest retained row of each category.
@@ -278,6 +351,7 @@ impl RetentionTask {
             (RetentionCategory::Messages, "messages"),
             (RetentionCategory::DeadMessages, "failed_messages"),
             (RetentionCategory::Events, "events"),
+            (RetentionCategory::Journals, "journals"),
             (RetentionCategory::DeadEvents, "failed_events"),
         ];
         for (category, kind) in kinds {
@@ -302,6 +376,7 @@ impl State {
                 tracing::warn!("wall clock jumped; pausing retention until it is stable");
             }
             self.stable_since = monotonic;
+            self.is_requested = true;
         }
         self.clocks = Some((wall, monotonic));
     }

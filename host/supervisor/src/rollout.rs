@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_admission::ActiveGeneration;
 use forebay_api::{Activation, Drain, DrainReport, MovedRuns};
-use forebay_core::model::generation::{EntryPoints, UnstartedRuns};
+use forebay_core::model::generation::{EntryPoints, GenerationStage, UnstartedRuns};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_platform::env::{self, Env};
@@ -162,6 +162,31 @@ impl Rollouts {
         self.finish_switch(pack.clone(), None, result).await
     }
 
+    /// Closes all generations of a pack. Retention deletes them with their last runs, and then the pack's records.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::Conflict`] if the pack is active, or has unfinished runs or timers.
+    pub async fn remove(&self, pack: &PackName) -> Result<(), RolloutError> {
+        let generations = self.store.packs().list_generations(Some(pack)).await?;
+        if generations.is_empty() {
+            return Err(RolloutError::NotFound(format!("pack `{pack}`")));
+        }
+        if let Some(draining) = generations.iter().find(|status| status.stage() == GenerationStage::Draining) {
+            let generation = generation_label(pack, draining.generation.number);
+            return Err(RolloutError::Conflict(format!(
+                "{generation} has unfinished runs or timers: let them end, or see `forebay pack drain {generation} --fail`"
+            )));
+        }
+        if !self.store.packs().remove(pack, self.env.now()).await? {
+            return Err(RolloutError::Conflict(format!(
+                "pack `{pack}` is active: first run `forebay pack activate {pack}@none`"
+            )));
+        }
+        tracing::info!(%pack, "pack removed");
+        Ok(())
+    }
+
     /// Deactivates a pack during startup, before this host reconciles for the first time.
     pub(super) async fn unconfigure(&self, pack: &PackName) -> Result<(), StoreError> {
         self.store.packs().activate(pack, None, None, UnstartedRuns::Keep, self.env.now()).await.map(drop)
@@ -179,6 +204,9 @@ impl Rollouts {
         if let Some(to) = request.to {
             if from == to {
                 return Err(RolloutError::Conflict("a generation cannot be drained to itself".to_owned()));
+            }
+            if !request.dry_run {
+                self.store.packs().keep(pack, to, self.env.now()).await?;
             }
             require_generation(&self.store, pack, to).await?;
         }
@@ -244,13 +272,12 @@ impl Rollouts {
     /// Rejects a generation whose routes conflict with those of another active pack.
     async fn check_route_conflicts(&self, generation: &Generation) -> Result<(), RolloutError> {
         let mut generations = vec![to_active_generation(generation)?];
-        for serving in self.store.packs().serving_generations().await? {
-            if serving.active && serving.pack != generation.pack {
-                generations.push(to_active_generation(
-                    &require_generation(&self.store, &serving.pack, serving.number).await?,
-                )?);
-            }
-        }
+        let mut others = self.store.packs().serving_generations().await?;
+        others.retain(|other| other.active && other.pack != generation.pack);
+        let keys = Vec::from_iter(others.into_iter().map(|other| (other.pack, other.number)));
+        // A pack whose manifest is invalid has no routes to conflict with.
+        let (others, _) = self.routes.load_manifests(&keys).await?;
+        generations.extend(others);
         Ok(self.routes.check_conflicts(&generations)?)
     }
 }

@@ -45,21 +45,16 @@ impl Routes {
         if self.state.lock().routed == active {
             return Ok(());
         }
-        let mut routable: Vec<ActiveGeneration> = Vec::new();
-        let mut route_errors = Vec::new();
-        for (pack, number) in &active {
-            let Some(generation) = self.store.packs().generation(pack, *number).await? else { continue };
-            let manifest = match parse_manifest(&generation.manifest) {
-                Ok(manifest) => Arc::new(manifest),
-                Err(error) => {
-                    route_errors.push(format!("cannot open routes for generation {number} of pack `{pack}`: {error}"));
-                    continue;
+        let (mut routable, mut route_errors) = self.load_manifests(&active).await?;
+        // Finding the culprit builds a table for each pack, so that is done only if there is one.
+        if self.check_conflicts(&routable).is_err() {
+            for generation in std::mem::take(&mut routable) {
+                let pack = generation.pack.clone();
+                routable.push(generation);
+                if let Err(conflict) = self.check_conflicts(&routable) {
+                    routable.pop();
+                    route_errors.push(format!("cannot open routes for pack `{pack}`: {conflict}"));
                 }
-            };
-            routable.push(ActiveGeneration { pack: pack.clone(), number: *number, manifest });
-            if let Err(conflict) = self.check_conflicts(&routable) {
-                routable.pop();
-                route_errors.push(format!("cannot open routes for pack `{pack}`: {conflict}"));
             }
         }
         self.table.replace(&self.tenants, &routable).expect("conflicting packs were skipped");
@@ -69,6 +64,32 @@ impl Routes {
         let mut state = self.state.lock();
         (state.routed, state.open, state.route_errors) = (active, routable, route_errors);
         Ok(())
+    }
+
+    /// Returns the manifests of generations, and an error for each that is invalid. Those of open routes are not read again,
+    /// so a deploy costs the same however many other packs there are.
+    pub(super) async fn load_manifests(
+        &self,
+        keys: &[GenerationKey],
+    ) -> Result<(Vec<ActiveGeneration>, Vec<String>), StoreError> {
+        let open = self.open();
+        let mut generations = Vec::new();
+        let mut errors = Vec::new();
+        for &(ref pack, number) in keys {
+            if let Some(known) = open.iter().find(|known| known.number == number && known.pack == *pack) {
+                generations.push(known.clone());
+            } else if let Some(generation) = self.store.packs().generation(pack, number).await? {
+                match parse_manifest(&generation.manifest) {
+                    Ok(manifest) => {
+                        generations.push(ActiveGeneration { pack: pack.clone(), number, manifest: Arc::new(manifest) })
+                    }
+                    Err(error) => {
+                        errors.push(format!("cannot open routes for generation {number} of pack `{pack}`: {error}"))
+                    }
+                }
+            }
+        }
+        Ok((generations, errors))
     }
 
     /// Checks that the given generations have no conflicting routes.

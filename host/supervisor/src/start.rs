@@ -126,6 +126,7 @@ async fn install_if_new(
     if let Some(existing) = store.packs().generation_by_digest(&pack, file.digest).await?
         && (!is_configured || serving == Some(existing))
     {
+        store.packs().record_startup_file(&pack, file.digest, existing).await?;
         if serving != Some(existing) {
             let generation = generation_label(&pack, existing);
             let serving = serving.map(|serving| serving.0);
@@ -136,6 +137,8 @@ async fn install_if_new(
     // The built-in flow cannot fail to load, so it needs no staging.
     let replaces = serving.filter(|_| !is_configured);
     let mode = if replaces.is_some() { InstallMode::Staged } else { InstallMode::Active };
+    let digest = file.digest;
     let installation = rollouts.stage(file, mode).await?;
+    store.packs().record_startup_file(&pack, digest, installation.installed.number).await?;
     Ok(replaces.map(|replaces| Staged { pack, number: installation.installed.number, replaces }))
 }

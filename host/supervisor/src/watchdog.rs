@@ -7,7 +7,7 @@
 //!
 //! [`STALL_AFTER`]: forebay_core::watchdog::STALL_AFTER
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use forebay_core::model::work_item::WorkState;
 use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, Stage, Stopwatch};
 use forebay_platform::env;
 use forebay_store::{
-    LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, StoreTime, WaitingCursor,
+    LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, StoreTime, StuckRuns, WaitingCursor,
 };
 use forebay_timeline::{ShardWatchdog, Timeline};
 use forebay_wasm::latest_tick;
@@ -31,6 +31,7 @@ use super::schedules::gets_ticks;
 use super::{Supervisor, probe};
 
 const OVERDUE: &str = "forebay_overdue_seconds";
+const STUCK: &str = "forebay_stuck_runs";
 const REPAIRS: &str = "forebay_watchdog_repairs_total";
 
 /// Time after which a round is abandoned.
@@ -41,6 +42,7 @@ const CLOCK_REPORT_TIME: Duration = Duration::from_secs(600);
 
 pub(super) fn describe() {
     describe_gauge!(OVERDUE, Unit::Seconds, "Age of the oldest work that is due and has no reason to wait, by stage");
+    describe_gauge!(STUCK, "Runs that wait for a request which has been failing for over a minute, across all hosts");
     describe_counter!(REPAIRS, "Repairs that the watchdog has started, by stage");
 }
 
@@ -73,6 +75,8 @@ pub struct Watchdog {
     clock_fault: Option<(Finding, Duration)>,
     /// The stalls of the latest complete round.
     stalls: Vec<Finding>,
+    /// Set if that round has found runs whose requests keep failing.
+    failing_requests: Option<Finding>,
 }
 
 impl Watchdog {
@@ -83,6 +87,7 @@ impl Watchdog {
             gauge!(OVERDUE, "stage" => stage.as_str()).set(0.0);
             counter!(REPAIRS, "stage" => stage.as_str()).increment(0);
         }
+        gauge!(STUCK).set(0.0);
         Self {
             shards: ShardWatchdog::new(timeline.clone(), store.clone()),
             supervisor,
@@ -100,6 +105,7 @@ impl Watchdog {
             round_at: env::deadline(Duration::ZERO),
             clock_fault: None,
             stalls: Vec::new(),
+            failing_requests: None,
         }
     }
 
@@ -119,6 +125,7 @@ impl Watchdog {
             self.clock_fault.take_if(|(_, at)| now > *at + CLOCK_REPORT_TIME);
             let mut findings = [self.stalls.clone(), self.timeline.backpressure()].concat();
             findings.extend(self.clock_fault.iter().map(|(finding, _)| finding.clone()));
+            findings.extend(self.failing_requests.clone());
             self.supervisor.shared.state.lock().watchdog = findings;
             env::sleep(ROUND_INTERVAL).await;
         }
@@ -144,6 +151,7 @@ impl Watchdog {
         let mut queues = self.store.watchdog().queue_progress(&mut self.waiting).await?;
         self.shorten_run_waits(&queues, time).await?;
         overdue.extend(self.check_queues(&queues, time));
+        self.check_requests(&queues, time.now).await?;
         let steps = self.check_steps(std::mem::take(&mut queues.stuck)).await;
         let ticks = self.check_schedules(time.earliest.min(local_time)).await?;
         let reads = self.check_reads(&overview).await;
@@ -196,7 +204,7 @@ impl Watchdog {
             end.remaining(time).is_none()
                 && !end.is_mirror
                 && !shared.options.tenants.is_held(&end.tenant)
-                && shared.generations.get(&end.pack, end.generation).is_some()
+                && shared.generations.contains(&end.pack, end.generation)
                 && shared.pools.preconditions().verdict(&end.pack) == Verdict::Met
         };
         let mut previous = std::mem::take(&mut self.queues);
@@ -213,6 +221,25 @@ impl Watchdog {
             overdue.push(Overdue { stage, subject: format!("pack `{pack}`"), age });
         }
         overdue
+    }
+
+    /// Reports the runs whose requests keep failing (FND-3). That is no fault of the host's, so nothing is repaired.
+    async fn check_requests(&mut self, queues: &QueueProgress, now: Timestamp) -> Result<(), StoreError> {
+        let groups = if queues.has_waiting_runs() { self.store.watchdog().stuck_runs(now).await? } else { Vec::new() };
+        let count = BTreeSet::from_iter(groups.iter().flat_map(|group| &group.runs)).len();
+        gauge!(STUCK).set(count as f64);
+        let largest = groups.iter().max_by_key(|group| group.runs.len());
+        let finding = largest.map(|StuckRuns { tenant, destination, last_error, .. }| {
+            let detail = format!("runs whose requests keep failing: {count}, mostly to `{destination}` in tenant `{tenant}` ({last_error})");
+            Finding::warning("stuck runs", detail).with_remedy("see `forebay event show --status retrying`")
+        });
+        if let Some(finding) = &finding
+            && self.failing_requests.is_none()
+        {
+            tracing::warn!("{finding}");
+        }
+        self.failing_requests = finding;
+        Ok(())
     }
 
     /// Resumes the runs that wait for no step. One statement saw both, so they need no time to prove it.

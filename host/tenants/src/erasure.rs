@@ -19,7 +19,7 @@ use crate::lifecycle;
 use crate::resources::ResourceCache;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of tenants that share one scan of the messages.
+/// Maximum number of tenants in one pass.
 const BATCH_MAX: usize = 16_384;
 
 impl ResourceCache {

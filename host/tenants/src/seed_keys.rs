@@ -5,6 +5,7 @@
 
 use forebay_api::SeedKeyChange;
 use forebay_core::health::Finding;
+use forebay_core::model::erasure_key::ErasureKey;
 use forebay_platform::secrets::ENCRYPTION_KEY_FILE;
 use forebay_store::ResourceKey;
 
@@ -50,6 +51,9 @@ impl ResourceCache {
         if self.get(&key(1)).is_none() {
             self.keyring.generate_if_missing(self);
             result = self.create_seed_key(1, |_| true).await;
+        }
+        if let Ok(first) = self.cached_seed_key(1) {
+            self.tenants().set_erasure_key(ErasureKey::derive(first));
         }
         let error = result.and_then(|()| self.check_seed_keys()).err()?;
         let detail = format!("all runs wait on this host, because it lacks the key of their random values: {error}");

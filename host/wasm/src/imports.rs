@@ -59,7 +59,7 @@ pub(super) struct CallState {
     pub(super) manifest: Arc<Manifest>,
     /// Whether an earlier execution has written the log lines of this segment.
     is_replay: bool,
-    log_buffer: LogBuffer,
+    pub(super) log_buffer: LogBuffer,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
     now: Timestamp,

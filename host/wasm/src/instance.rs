@@ -193,6 +193,11 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
     interface.func_wrap("state-limit", |store, (): ()| {
         Ok((store.data().manifest.state.map(|policy| u32::try_from(policy.bytes_max).unwrap_or(u32::MAX)),))
     })?;
+    interface.func_wrap("tag", |store, (tag,): (String,)| {
+        let CallState { steps, log_buffer, .. } = store.data();
+        steps.as_ref().ok_or_else(outside_run)?;
+        Ok(log_buffer.add_tag(tag).map_err(|error| Stop(bad_output(error.to_string())))?)
+    })?;
     interface.func_wrap_async("read-blob", |store, arguments| Box::new(read_blob(store, arguments)))?;
     interface.func_wrap_async("next", |store, (timer,): (Option<u64>,)| Box::new(next(store, timer)))
 }

@@ -1,31 +1,32 @@
-//! Collects a guest's log lines until they are stored with its run (RUN-4).
+//! Collects a guest's log lines and tags until they are stored with its run (RUN-4, TAG-1).
 
 use std::sync::Arc;
 
 use forebay_core::model::pack::{ImportName, Manifest};
 use forebay_core::model::run_log::{LogLevel, RunLog};
+use forebay_core::model::tags::{TagError, Tags};
 use forebay_core::model::time::Timestamp;
 use parking_lot::Mutex;
 
-/// The lines of one execution that are not known to be stored. Clones share them.
+/// The lines of one execution that are not known to be stored, and its tags. Clones share them.
 ///
 /// The executor has a handle of its own, so the lines outlive a guest that traps or is dropped at its deadline.
 #[derive(Debug, Clone, Default)]
 pub struct LogBuffer {
     lines: Option<Arc<Mutex<RunLog>>>,
+    tags: Arc<Mutex<Tags>>,
     pub(super) is_muted: bool,
 }
 
 impl LogBuffer {
-    /// Creates a buffer for a guest of this pack. It allocates nothing if the pack cannot log, and neither does the
-    /// default, which discards all lines.
+    /// Creates a buffer for a guest of this pack. It discards all lines if the pack cannot log, as the default does.
     pub fn new(manifest: &Manifest) -> Self {
-        Self { lines: manifest.imports.contains(&ImportName::Log).then(Arc::default), is_muted: false }
+        Self { lines: manifest.imports.contains(&ImportName::Log).then(Arc::default), ..Self::default() }
     }
 
     /// Creates a buffer for a dry run, whose lines do not reach the host's log either.
     pub fn muted() -> Self {
-        Self { lines: None, is_muted: true }
+        Self { is_muted: true, ..Self::default() }
     }
 
     /// Adds a line that the guest has written after `segment` completions.
@@ -38,6 +39,15 @@ impl LogBuffer {
     /// Returns a copy of the lines. They stay here, because the commit that includes them may not apply.
     pub fn lines(&self) -> RunLog {
         self.lines.as_ref().map(|log| log.lock().clone()).unwrap_or_default()
+    }
+
+    pub(super) fn add_tag(&self, tag: String) -> Result<(), TagError> {
+        self.tags.lock().add(tag)
+    }
+
+    /// Returns all tags of the execution. Stored ones stay here, so that a replayed flow reaches the limit at the same point.
+    pub fn tags(&self) -> Tags {
+        self.tags.lock().clone()
     }
 
     /// Drops the lines, once they have been stored.

@@ -30,6 +30,7 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
         "start": |Wit(step)| steps::start(&step),
         "withdraw": steps::withdraw,
         "shield": steps::shield,
+        "tag": |Wit::<String>(tag)| steps::tag(&tag),
         "stateLimit": || Wit(steps::state_limit()),
         "next": |Wit(timer)| {
             progress::begin_segment();

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use crate::decode::read_json;
 use crate::encode::write_json;
-use crate::host::state_limit;
+use crate::host::{self, state_limit};
 use crate::step::StepQueue;
 use crate::wait::UnreadSignals;
 use crate::{Destination, Due, Event, Failure, Message, Output, Reading, StateChange, Timer, Trigger};
@@ -71,6 +71,13 @@ impl Context {
             StateChange::Delete => None,
         };
         state.map(|state| read_json("state", state)).transpose()
+    }
+
+    /// Adds a tag by which this run can be found and erased, such as `order:9007`. Successors and replays inherit it.
+    ///
+    /// A flow may add 16 tags, each of 1 to 128 bytes without control characters. Any other fails the run.
+    pub fn tag(&self, tag: impl AsRef<str>) {
+        host::tag(tag.as_ref());
     }
 
     /// Replaces the state of the event's source.

@@ -5,10 +5,10 @@ use crate::export::bindings::forebay::connector as wire;
 #[cfg(target_arch = "wasm32")]
 pub(crate) use crate::export::bindings::forebay::connector::{
     codecs::decode_text,
-    steps::{read_blob, state_limit},
+    steps::{read_blob, state_limit, tag},
 };
 #[cfg(not(target_arch = "wasm32"))]
-pub(crate) use crate::testing::{decode_text, read_blob, state_limit};
+pub(crate) use crate::testing::{decode_text, read_blob, state_limit, tag};
 
 /// Logging. Output beyond the manifest's limit is truncated and counted.
 pub mod log {

@@ -175,6 +175,7 @@ struct Imports {
     now: Option<Timestamp>,
     random: u64,
     logged: Vec<(Level, String)>,
+    tags: Vec<String>,
 }
 
 /// Mock provider, called with the reader name and the request.
@@ -364,6 +365,11 @@ impl TestHost {
         self.state.as_ref().map(|state| serde_json::from_slice(state).expect("the state should match the type"))
     }
 
+    /// Returns the distinct tags that flows have added so far.
+    pub fn tags(&self) -> &[String] {
+        &self.imports.tags
+    }
+
     /// Returns the lines logged so far.
     pub fn logged(&self) -> &[(Level, String)] {
         &self.imports.logged
@@ -513,6 +519,14 @@ pub(crate) fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
 
 pub(crate) fn log(level: Level, message: &str) {
     HOST.with(|host| host.borrow_mut().logged.push((level, message.to_owned())));
+}
+
+pub(crate) fn tag(tag: &str) {
+    HOST.with_borrow_mut(|host| {
+        if !host.tags.iter().any(|known| known == tag) {
+            host.tags.push(tag.to_owned());
+        }
+    });
 }
 
 pub(crate) fn setting(name: &str) -> Option<String> {

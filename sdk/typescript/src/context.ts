@@ -242,6 +242,15 @@ export class Context<State = unknown> {
     this.#changeOutput("deleteState").state = this.#state = null;
   }
 
+  /**
+   * Adds a tag by which this run can be found and erased, such as `order:9007`. Successors and replays inherit it.
+   *
+   * A flow may add 16 tags, each of 1 to 128 bytes without control characters. Any other fails the run.
+   */
+  tag(tag: string): void {
+    this.#steps.host.tag(toKey(tag));
+  }
+
   /** Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name. */
   setTimer(name: string, due: Due, payload?: unknown): void {
     checkDue(due);

@@ -86,6 +86,7 @@ export interface StepHost {
   start(step: Step): number;
   withdraw(handle: number): void;
   shield(isShielded: boolean): void;
+  tag(tag: string): void;
   stateLimit(): number | null;
   now(): number;
 }

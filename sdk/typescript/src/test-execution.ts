@@ -44,7 +44,7 @@ export class Execution {
   #latestRequest?: number;
 
   constructor(
-    journal: Pick<StepHost, "start" | "withdraw" | "shield">,
+    journal: Pick<StepHost, "start" | "withdraw" | "shield" | "tag">,
     readonly world: Surroundings,
     /** What `Date.now` returns. */
     public clock: number,

@@ -84,6 +84,8 @@ export class TestRun {
   readonly children: TestRun[] = [];
   /** The run that this one has continued as. */
   successor?: TestRun;
+  /** The tags that its flow has added. */
+  readonly tags = new Set<string>();
 
   readonly #world: World<TestRun>;
   readonly #source: Source<TestRun>;
@@ -245,9 +247,10 @@ export class TestRun {
     };
     const withdraw = (handle: number) => this.#withdraw(this.#journal[handle]);
     const shield = (value: boolean) => void (isShielded = value);
+    const tag = (value: string) => void this.tags.add(value);
     const seed = BigInt(this.#world.runs.indexOf(this) + 1);
     this.#beganAt ??= this.#world.now;
-    const execution = new Execution({ start, withdraw, shield }, this.#world, this.#beganAt, seed);
+    const execution = new Execution({ start, withdraw, shield, tag }, this.#world, this.#beganAt, seed);
     const createContext = (readings: Reading[]) =>
       new Context(this.event, this.#timer, this.#source.state, readings, execution.steps);
     const ctx = execution.enter(() => {

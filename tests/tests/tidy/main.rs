@@ -5,6 +5,7 @@
 mod contract;
 mod dependencies;
 mod documents;
+mod lifetimes;
 mod metrics;
 mod patches;
 mod probes;

@@ -30,8 +30,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/events", "list_events", list)
             .requires(Role::Monitor, Scope::Tenant)
-            .summary("Lists events, newest first")
-            .errors(&[codes::REJECTED]),
+            .summary("Lists events, newest first"),
         get("/api/v1/events/{id}", "show_event", show)
             .requires(Role::Monitor, Scope::Event)
             .audit_values(&[])
@@ -68,6 +67,8 @@ struct Filter {
     event_type: Option<String>,
     /// Filter by dedup key or source key.
     key: Option<String>,
+    /// Select events of which a run has this tag.
+    tag: Option<String>,
     /// Filter by the status of the event's latest run. `failed` excludes events whose failed run was replayed.
     status: Option<api::RunStatus>,
     /// Filter by the class of the run's most recent failure.
@@ -87,7 +88,7 @@ async fn list(
     Query(period): Query<Period>,
     Query(mut page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
-    let Filter { tenant, pack, route, event_type, key, status, failure, parent, signal, active_since } = filter;
+    let Filter { tenant, pack, route, event_type, key, tag, status, failure, parent, signal, active_since } = filter;
     let (since, until) = period.bounds()?;
     let now = deps.env.now();
     let signal = signal.map(|state| (state, now));
@@ -100,6 +101,7 @@ async fn list(
         active_since,
         event_type,
         key,
+        tag,
         status,
         failure,
         parent,
@@ -110,6 +112,7 @@ async fn list(
     let mut page = deps.store.queries().list_events(&filter, page.into()).await?;
     page.next = page.next.map(|id| EventId::from_bytes(cipher.encrypt(id.as_bytes())));
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
+    redact::failures(&deps, &caller, &mut page.items).await?;
     Ok(Paged(page.into()))
 }
 
@@ -148,6 +151,12 @@ async fn export_fixture(
     let is_wanted =
         |item: &&api::Run| options.run.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id);
     let item = detail.work_items.iter().rfind(is_wanted).ok_or_else(no_run)?;
+    if item.journal_pruned {
+        return Err(ApiError::Unprocessable(format!(
+            "the journal of run {} is older than `retention.journals_days`, and has been deleted: export a newer run",
+            item.id
+        )));
+    }
     let recording =
         Recording::load(&deps.store, Some(services.resources()), &detail.event, item, deps.env.now()).await?;
     let recording = recording.ok_or_else(no_run)?;

@@ -38,8 +38,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/messages", "list_messages", list)
             .requires(Role::Monitor, Scope::Tenant)
-            .summary("Lists messages, newest first")
-            .errors(&[codes::REJECTED]),
+            .summary("Lists messages, newest first"),
         get("/api/v1/messages/{id}", "show_message", show)
             .requires(Role::Monitor, Scope::Message)
             .audit_values(&[])

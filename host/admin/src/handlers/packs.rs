@@ -21,7 +21,7 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes::{self as codes, Code};
 use crate::extract::{Count, Deps, JsonBody, PackUpload, Path, Query, Reply};
-use crate::operation::{Operation, get, post};
+use crate::operation::{Operation, delete, get, post};
 use crate::scope::{Role, Scope};
 
 /// Timeout for requests that upload, compile, run or drain packs.
@@ -55,6 +55,13 @@ pub(super) fn operations() -> Vec<Operation> {
                  exceeds the sum of `would_repeat` and `failing` over the last pass.",
             )
             .errors(ROLLOUT_ERRORS),
+        delete("/api/v1/packs/{pack}", "remove_pack", remove)
+            .summary("Removes an inactive pack, and returns its generations")
+            .description(
+                "Its generations are closed. Retention deletes each once no kept run or timer names it, and then the \
+                 pack's records and state in all tenants. Installing or activating a generation calls that off.",
+            )
+            .errors(&[codes::CONFLICT]),
         get("/api/v1/packs/{pack}/queue", "peek_queue", peek)
             .requires(Role::Monitor, Scope::Host)
             .summary("Returns the runs at the head of a pack's queue and explains their status"),
@@ -136,6 +143,13 @@ async fn drain(
         return Err(ApiError::Unprocessable("specify exactly one of `to` and `fail`".to_owned()));
     }
     Ok(Json(deps.services()?.supervisor.rollouts().drain_generation(&pack, &request).await?))
+}
+
+async fn remove(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<api::Packs> {
+    deps.services()?.supervisor.rollouts().remove(&pack).await?;
+    let generations = list(State(deps.clone()), Query(Filter { pack: Some(pack) })).await;
+    deps.retention.request_pass();
+    generations
 }
 
 type QueueLimit = Count<20, PEEK_ROWS_MAX>;

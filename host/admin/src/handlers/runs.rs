@@ -21,6 +21,9 @@ use crate::operation::{Operation, get, post};
 use crate::scope::{Caller, Role, Scope, check_pack, is_application_run};
 use crate::{effects, redact};
 
+const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days` and has been deleted, so a replay \
+    would repeat all of its writes: if that is safe, pass `allow_repeats` (--allow-repeats) and no `from_step`";
+
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/runs/{id}", "show_run", show)
@@ -113,12 +116,14 @@ async fn detail(
     let store = &deps.store;
     let id = run.id;
     let mut last_successor = None;
-    if has_continued(&run) {
+    if run.continued {
         last_successor = Some(store.runs().last_successor(id).await?).filter(|last| *last != id);
     }
     // Read after the run, so that one that has ended is never shown without its last lines.
     let logs = store.journals().logs(id).await?;
-    if let Some(start) = options.from_step {
+    if let Some(start) = options.from_step
+        && !run.journal_pruned
+    {
         run.steps = store.journals().step_summaries(id, start).await?;
     }
     let (children, next_child) = match run.child_count {
@@ -136,7 +141,8 @@ async fn detail(
     if options.journal {
         // A journal has the settings and the state that the run saw.
         check_pack(deps, caller, &run.pack)?;
-        let steps = store.journals().step_page(id, options.from_step.unwrap_or(0)).await?;
+        let start = options.from_step.unwrap_or(0);
+        let steps = if run.journal_pruned { Vec::new() } else { store.journals().step_page(id, start).await? };
         journal = Some(api::Journal::new(store.journals().head(id).await?.input, steps, run.step_count));
     }
     let mut detail = api::RunDetail { run, last_successor, response, children, next_child, logs, journal };
@@ -246,6 +252,7 @@ async fn replay(
                      safe, pass `allow_repeats` (--allow-repeats)"
                 ),
             ),
+            ReplayOutcome::JournalPruned => (codes::WOULD_REPEAT, JOURNAL_PRUNED.to_owned()),
             ReplayOutcome::Signal => (
                 codes::NOT_REPLAYABLE,
                 "the event is a signal, which has no flow to replay: send a new one with `forebay run signal`"
@@ -297,7 +304,7 @@ pub(super) async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, A
 async fn find_last(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
     let mut run = find(deps, id).await?;
     // A successor may continue between the two reads.
-    while has_continued(&run) {
+    while run.continued {
         let last = deps.store.runs().last_successor(run.id).await?;
         if last == run.id {
             break;
@@ -305,8 +312,4 @@ async fn find_last(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiErro
         run = find(deps, last).await?;
     }
     Ok(run)
-}
-
-fn has_continued(run: &api::Run) -> bool {
-    run.steps.last().is_some_and(|step| step.kind == step::StepKind::Continue)
 }

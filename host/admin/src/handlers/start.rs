@@ -117,7 +117,14 @@ async fn start(
 }
 
 async fn original_run(deps: AdminDeps, event: EventId) -> Result<WorkItemId, ApiError> {
-    deps.store.runs().original_run(event).await?.ok_or_else(|| deps.not_found(RowId::Event(event)))
+    if let Some(run) = deps.store.runs().original_run(event).await? {
+        return Ok(run);
+    }
+    if deps.store.retention().is_erased(event).await? {
+        let message = "the idempotency key was already used for a run that has been erased, and starts no other";
+        return Err(ApiError::new(codes::IDEMPOTENCY_CONFLICT, message));
+    }
+    Err(deps.not_found(RowId::Event(event)))
 }
 
 async fn signal(

@@ -116,7 +116,7 @@ async fn unavailable_store_returns_503() {
 #[tokio::test]
 async fn verified_webhook_survives_client_disconnect() {
     let harness = Harness::start(Setup::default()).await;
-    let mut work = harness.store.subscribe_work();
+    let mut work = harness.store.surveys().subscribe(&forebay_store::testing::pack());
     let mut connection = harness.connect().await;
     connection.send(&webhook("d-1", b"{}")).await;
     drop(connection);

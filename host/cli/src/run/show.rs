@@ -10,7 +10,8 @@ use forebay_core::model::message::MessageState;
 use forebay_core::model::step::StepKind;
 
 use crate::output::{
-    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, optional, plural, sanitize,
+    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join_any, optional, plural,
+    sanitize,
 };
 
 /// Formats everything that `GET /api/v1/runs/{id}` returns.
@@ -60,6 +61,8 @@ pub(crate) fn format_run(run: &api::Run) -> String {
         ("tenant", Some(&run.tenant)),
         ("pack", Some(&format_generation(&run.pack, run.generation))),
         ("source", optional(&run.source_key)),
+        ("tags", optional(&join_any(&run.tags, " "))),
+        ("journal", optional(&run.journal_pruned.then_some("deleted after `retention.journals_days`"))),
         ("class", Some(&run.queue_class)),
         ("projection", optional(&run.projection)),
         ("attempt", Some(&run.attempt)),

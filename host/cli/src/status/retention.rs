@@ -6,12 +6,13 @@ use crate::output::{Table, display_or};
 
 /// Formats the retention status as text.
 pub(super) fn format_retention(retention: &api::Retention) -> String {
-    let api::Retention { days, retained, phase, removed, pass, last_pass_at, last_pass } = retention;
+    let api::Retention { days, retained, phase, lag_seconds, removed, pass, last_pass_at, last_pass } = retention;
     let failed = days.failed.map_or_else(|| "until resolved".to_owned(), format_days);
     let mut table = Table::new(["CATEGORY", "RETENTION", "OVERDUE", "OLDEST FINISHED"]);
     for (label, period, category) in [
         ("events", format_days(days.events), &retained.events),
         ("failed events", failed.clone(), &retained.failed_events),
+        ("journals", format_days(days.journals), &retained.journals),
         ("messages", format_days(days.messages), &retained.messages),
         ("failed messages", failed, &retained.failed_messages),
     ] {
@@ -22,7 +23,7 @@ pub(super) fn format_retention(retention: &api::Retention) -> String {
         api::RetentionPhase::Waiting => {
             "waiting for the clock to stabilize (retention.start_after_seconds)\n".to_owned()
         }
-        api::RetentionPhase::Deleting => format!("pass in progress: {}\n", format_pass(pass)),
+        api::RetentionPhase::Deleting => format!("pass in progress, {lag_seconds} s behind: {}\n", format_pass(pass)),
         api::RetentionPhase::Idle => "idle until the next pass\n".to_owned(),
     };
     text += &match (last_pass, last_pass_at) {
@@ -41,6 +42,6 @@ fn format_pass(pass: &api::RetentionPass) -> String {
 }
 
 fn format_removed(removed: &api::DeletedRows) -> String {
-    let api::DeletedRows { events, runs, messages } = removed;
-    format!("{events} events, {runs} runs, {messages} messages")
+    let api::DeletedRows { events, runs, journals, messages } = removed;
+    format!("{events} events, {runs} runs, {messages} messages, {journals} journals")
 }

@@ -13,6 +13,7 @@ use super::names::RouteName;
 use super::record::{Record, RecordId};
 use super::run_log::RunLog;
 use super::step::Relation;
+use super::tags::Tags;
 use super::time::Timestamp;
 
 /// Everything that a run commits besides its messages.
@@ -34,6 +35,8 @@ pub struct FlowChanges {
     pub cancellation: Option<Cancellation>,
     /// What the flow has logged since its last commit.
     pub log: RunLog,
+    /// The tags that the flow has added since it began.
+    pub tags: Tags,
     /// What its guest has needed so far, if one has run.
     pub usage: Option<GuestUsage>,
 }

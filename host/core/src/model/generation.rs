@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The stage is derived, not stored, so it cannot become inconsistent. It depends on whether the generation is active,
-//! whether it ever was, and whether unfinished work references it.
+//! whether it ever was, and whether unfinished work references it. Retention closes a staged or retired generation
+//! before it deletes it, and so does the removal of its pack.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +31,8 @@ pub enum GenerationStage {
     Draining,
     /// Inactive, unreferenced and unloaded. Can be reactivated.
     Retired,
+    /// Takes no new work, and is deleted once no kept run or timer names it. Can be reactivated until then.
+    Closed,
 }
 
 impl GenerationStage {

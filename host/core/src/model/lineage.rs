@@ -25,7 +25,7 @@ type SourceDigest = [u8; 16];
 ///
 /// It is stored as one key, so the descendants of a chain are a range of an index, even if the runs in between have been
 /// deleted.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ancestry(Vec<WorkItemId>);
 
 impl Ancestry {

@@ -25,6 +25,8 @@ pub struct RetentionPeriods {
     pub events: Duration,
     /// Period for messages, measured from when they finished.
     pub messages: Duration,
+    /// Period for the journals of successful runs.
+    pub journals: Duration,
     /// Period for dead WorkItems and messages. `None` retains them until an operator acts.
     pub failed: Option<Duration>,
 }
@@ -36,6 +38,8 @@ pub struct RetentionCutoffs {
     pub events: Timestamp,
     /// Cutoff for messages.
     pub messages: Timestamp,
+    /// Cutoff for the journals of successful runs.
+    pub journals: Timestamp,
     /// Cutoff for dead rows. `None` retains them.
     pub failed: Option<Timestamp>,
 }
@@ -63,13 +67,14 @@ pub struct MessageRetentionInfo {
 }
 
 impl RetentionPeriods {
-    /// Creates retention periods from numbers of days.
+    /// Creates retention periods from numbers of days. Journals are kept as long as Events.
     pub const fn from_days(events: u32, messages: u32, failed: Option<u32>) -> Self {
         let failed = match failed {
             Some(failed) => Some(DAY.saturating_mul(failed)),
             None => None,
         };
-        Self { events: DAY.saturating_mul(events), messages: DAY.saturating_mul(messages), failed }
+        let events = DAY.saturating_mul(events);
+        Self { events, journals: events, messages: DAY.saturating_mul(messages), failed }
     }
 
     /// Returns the cutoffs as of `now`.
@@ -77,6 +82,7 @@ impl RetentionPeriods {
         RetentionCutoffs {
             events: now - self.events,
             messages: now - self.messages,
+            journals: now - self.journals,
             failed: self.failed.map(|failed| now - failed),
         }
     }

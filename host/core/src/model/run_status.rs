@@ -14,7 +14,7 @@ pub enum RunStatus {
     Running,
     /// It sleeps, or waits for a request, a signal or a child.
     Waiting,
-    /// It has failed, and will be tried again.
+    /// It has failed and will be tried again, or waits for a request of which that is true.
     Retrying,
     /// It has been cancelled, and may still compensate.
     Cancelling,
@@ -29,7 +29,8 @@ pub enum RunStatus {
 }
 
 impl RunStatus {
-    /// The statuses that statistics count. A run that is cancelling is counted by what it is doing.
+    /// The statuses that statistics count. A run that is cancelling is counted by what it is doing, and one whose request
+    /// is being retried as waiting.
     pub const COUNTED: [Self; 8] = [
         Self::Queued,
         Self::Running,

@@ -8,6 +8,7 @@ use macro_rules_attribute::apply;
 use parking_lot::RwLock;
 
 use super::change_log::ChangeLog;
+use super::erasure_key::ErasureKey;
 use super::names::{DestinationName, PackName, TenantName};
 use super::origin::RunOrigin;
 use super::storage::{QuotaLevel, StorageQuota};
@@ -72,6 +73,7 @@ struct State {
     levels: BTreeMap<TenantName, QuotaLevel>,
     is_on_hold: bool,
     seed_key: u32,
+    erasure_key: Option<ErasureKey>,
 }
 
 impl TenantDirectory {
@@ -165,6 +167,16 @@ impl TenantDirectory {
     /// Returns the number of the key from which the seeds of new runs derive. The first has the number 1.
     pub fn seed_key(&self) -> u32 {
         self.0.read().seed_key.max(1)
+    }
+
+    /// Returns the key for the hashes of erased Events, unless this host cannot decrypt it.
+    pub fn erasure_key(&self) -> Option<ErasureKey> {
+        self.0.read().erasure_key
+    }
+
+    /// Sets the result of [`Self::erasure_key`].
+    pub fn set_erasure_key(&self, key: ErasureKey) {
+        self.0.write().erasure_key = Some(key);
     }
 
     /// Records that the seed key with this number is stored.

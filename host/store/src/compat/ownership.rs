@@ -150,7 +150,7 @@ pub(crate) async fn arbitrate(
         }
     }
     // The claim returns fewer rows than it could. Wake the scheduler, which would conclude that the queue is empty.
-    tx.work_changed |= !postponed.is_empty() || !finished.is_empty();
+    tx.uncounted_work_changed |= !postponed.is_empty() || !finished.is_empty();
     for (row, _) in &postponed {
         tx.count_work_item(&row.scope, Some(row.state), WorkState::Delayed);
     }

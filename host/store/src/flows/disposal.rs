@@ -1,19 +1,19 @@
 //! Deletes journals.
 //!
-//! A journal can have 100,000 steps, so this works in pages. The transaction that deletes the WorkItem handles a short
-//! journal completely. A long one stays behind, and `deleted_journal` lists it until its last step is gone. Nothing reads
+//! A journal can have 100,000 steps, so this works in pages. The transaction that deletes or prunes a run handles a
+//! short journal completely. A long one stays behind, and `deleted_journal` lists it until its last step is gone. Nothing reads
 //! it in the meantime, so no replay can inherit a part of a journal.
 
 use std::collections::BTreeSet;
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_sql::{SqlError, columns, query};
+use forebay_sql::{ReadBatch, SqlError, columns, query};
 
 use crate::StoreError;
 use crate::handles::Journals;
 use crate::transaction::Transaction;
 
-/// Number of steps that one transaction deletes.
+/// Number of steps that one transaction deletes of each long journal.
 const PAGE_ROWS: usize = 1_024;
 /// Size at which a page of deleted steps is full.
 const PAGE_BYTES: u64 = 8 << 20;
@@ -28,62 +28,111 @@ const DELETE_WAITS: &str = "DELETE FROM signal_wait WHERE work_item_id IN {batch
 
 const DELETE_LOGS: &str = "DELETE FROM run_log WHERE work_item_id IN {batch}";
 
-const NEXT_DELETED: &str = "SELECT work_item_id FROM deleted_journal ORDER BY work_item_id LIMIT 1";
+const DELETE_INPUTS: &str = "DELETE FROM flow_input WHERE work_item_id IN {batch}";
 
-const LOCK_DELETED: &str = "SELECT work_item_id FROM deleted_journal WHERE work_item_id = :id FOR UPDATE";
+const DELETE_STEPS: &str = "DELETE FROM step WHERE work_item_id IN {batch}";
+
+/// A run can be deleted while its pruned journal is still listed.
+const LIST: &str = "
+    INSERT INTO deleted_journal (work_item_id, kept_step) VALUES {batch}
+    ON CONFLICT (work_item_id) DO UPDATE SET kept_step = excluded.kept_step";
+
+const UNLIST: &str = "DELETE FROM deleted_journal WHERE work_item_id IN {batch}";
+
+const NEXT_DELETED: &str = "SELECT work_item_id FROM deleted_journal ORDER BY work_item_id LIMIT :limit";
+
+const LOCK_DELETED: &str = "
+    SELECT work_item_id, kept_step FROM {batch} {join} deleted_journal ON work_item_id = :id FOR UPDATE OF deleted_journal";
 
 const SIZES: &str = "
-    SELECT number, length(request_body) + outcome_bytes AS bytes FROM step WHERE work_item_id = :id
-    ORDER BY number LIMIT :limit";
+    SELECT number, length(request_body) + outcome_bytes AS bytes FROM step
+    WHERE work_item_id = :id AND number <> :kept_step ORDER BY number LIMIT :limit";
 
-const DELETE_PAGE: &str = "DELETE FROM step WHERE work_item_id = :id AND number <= :last";
+const DELETE_PAGE: &str = "DELETE FROM step WHERE work_item_id = :id AND number <= :last AND number <> :kept_step";
+
+/// The journal, input and log of a locked WorkItem.
+pub(crate) struct Disposal {
+    pub(crate) id: WorkItemId,
+    /// Their size.
+    pub(crate) bytes: u64,
+    /// A step that stays.
+    pub(crate) kept_step: Option<u32>,
+}
 
 impl Journals<'_> {
-    /// Deletes a page of the steps that have outlived their WorkItems. Returns `false` if there were none.
-    pub async fn purge(self) -> Result<bool, StoreError> {
-        let Some(id) = self.store.query_optional(query!(NEXT_DELETED)).await? else { return Ok(false) };
-        self.store.write_rows("purge_journals", PAGE_ROWS, move |tx| Box::pin(delete_page(tx, id))).await?;
+    /// Deletes a page of the steps of up to `limit` long journals. Returns `false` if there were none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn purge(self, limit: u32) -> Result<bool, StoreError> {
+        let ids: Vec<WorkItemId> = self.store.query_all(query!(NEXT_DELETED, limit)).await?;
+        if ids.is_empty() {
+            return Ok(false);
+        }
+        self.store.write_rows("purge_journals", PAGE_ROWS, move |tx| Box::pin(delete_page(tx, ids))).await?;
         Ok(true)
     }
 }
 
-/// Deletes the journals and logs of locked WorkItems, which are given with their sizes.
-pub(crate) async fn delete(tx: &mut Transaction<'_>, items: Vec<(WorkItemId, u64)>) -> Result<(), SqlError> {
+/// Estimates the size that [`delete`] adds to a transaction for a journal of `bytes`. The rows of small steps cost much
+/// more than their contents.
+pub(crate) fn weight(bytes: u64) -> u64 {
+    const STEP_BYTES_MIN: u64 = 32;
+    const ROW_BYTES: u64 = 512;
+    bytes.min(SHORT_BYTES_MAX) + (bytes / STEP_BYTES_MIN).min(SHORT_STEPS_MAX.into()) * ROW_BYTES
+}
+
+/// Deletes short journals, and lists long ones.
+pub(crate) async fn delete(tx: &mut Transaction<'_>, journals: Vec<Disposal>) -> Result<(), SqlError> {
     let connection = &mut tx.connection;
-    let with_steps = items.iter().filter(|(_, bytes)| *bytes > 0);
-    let probes = Vec::from_iter(with_steps.map(|&(id, _)| query!(HAS_STEP, id, number = SHORT_STEPS_MAX)));
-    let mut long = BTreeSet::from_iter(connection.query_all::<WorkItemId, _>(probes).await?);
-    long.extend(items.iter().filter(|(_, bytes)| *bytes > SHORT_BYTES_MAX).map(|(id, _)| *id));
-    let ids = || items.iter().map(|(id, _)| *id);
-    let short = ids().filter(|id| !long.contains(id));
-    connection.buffer(short.map(|work_item_id| query!("DELETE FROM step WHERE work_item_id IN {batch}", work_item_id)));
-    connection
-        .buffer(ids().map(|work_item_id| query!("DELETE FROM flow_input WHERE work_item_id IN {batch}", work_item_id)));
-    let with_steps = items.iter().filter(|(_, bytes)| *bytes > 0);
-    connection.buffer(with_steps.map(|&(work_item_id, _)| query!(DELETE_WAITS, work_item_id)));
-    let with_logs = items.iter().filter(|(_, bytes)| *bytes > 0);
-    connection.buffer(with_logs.map(|&(work_item_id, _)| query!(DELETE_LOGS, work_item_id)));
-    let list = |work_item_id| query!("INSERT INTO deleted_journal (work_item_id) VALUES {batch}", work_item_id);
-    connection.buffer(long.into_iter().map(list));
+    let with_content = Vec::from_iter(journals.iter().filter(|journal| journal.bytes > 0).map(|journal| journal.id));
+    let probes = Vec::from_iter(with_content.iter().map(|&id| query!(HAS_STEP, id, number = SHORT_STEPS_MAX)));
+    let long = BTreeSet::from_iter(connection.query_all::<WorkItemId, _>(probes).await?);
+    let mut listed = Vec::new();
+    let mut short = Vec::new();
+    let mut partial = Vec::new();
+    for &Disposal { id, bytes, kept_step } in &journals {
+        if bytes > SHORT_BYTES_MAX || long.contains(&id) {
+            listed.push(query!(LIST, work_item_id = id, kept_step = kept_step.map_or(-1, i64::from)));
+        } else if let Some(kept_step) = kept_step {
+            partial.push(query!(DELETE_PAGE, id, last = SHORT_STEPS_MAX, kept_step));
+        } else {
+            short.push(query!(DELETE_STEPS, work_item_id = id));
+        }
+    }
+    connection.buffer(short);
+    connection.buffer(partial);
+    connection.buffer(journals.iter().map(|journal| query!(DELETE_INPUTS, work_item_id = journal.id)));
+    connection.buffer(with_content.iter().map(|&work_item_id| query!(DELETE_WAITS, work_item_id)));
+    connection.buffer(with_content.iter().map(|&work_item_id| query!(DELETE_LOGS, work_item_id)));
+    connection.buffer(listed);
     Ok(())
 }
 
-async fn delete_page(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<(), SqlError> {
+async fn delete_page(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) -> Result<(), SqlError> {
     let connection = &mut tx.connection;
-    if connection.query_optional::<WorkItemId, _>(query!(LOCK_DELETED, id)).await?.is_none() {
-        return Ok(());
-    }
-    let sizes: Vec<(u32, u64)> =
-        connection.query(query!(SIZES, id, limit = PAGE_ROWS)).await?.all(columns!(number, bytes))?;
+    let locked = connection.query(ids.into_iter().map(|id| query!(LOCK_DELETED, id))).await?;
+    let journals: Vec<(WorkItemId, i64)> = locked.all(columns!(work_item_id, kept_step))?;
+    let mut reads = ReadBatch::default();
+    let pages = Vec::from_iter(
+        journals.iter().map(|&(id, kept_step)| reads.add(query!(SIZES, id, kept_step, limit = PAGE_ROWS))),
+    );
+    let results = reads.fetch(connection).await?;
     let mut total = 0;
-    let has_room = |(_, bytes): &&(u32, u64)| {
-        let before = total;
-        total += bytes;
-        before < PAGE_BYTES
-    };
-    connection.buffer(match sizes.iter().take_while(has_room).last() {
-        Some(&(last, _)) => query!(DELETE_PAGE, id, last),
-        None => query!("DELETE FROM deleted_journal WHERE work_item_id = :id", id),
-    });
+    for ((id, kept_step), page) in journals.into_iter().zip(pages) {
+        let sizes: Vec<(u32, u64)> = results.read_with(page, columns!(number, bytes))?;
+        for &(number, bytes) in &sizes {
+            total += bytes;
+            if total >= PAGE_BYTES {
+                connection.buffer(query!(DELETE_PAGE, id, last = number, kept_step));
+                return Ok(());
+            }
+        }
+        connection.buffer(sizes.last().map(|&(last, _)| query!(DELETE_PAGE, id, last, kept_step)));
+        if sizes.len() < PAGE_ROWS {
+            connection.buffer(query!(UNLIST, work_item_id = id));
+        }
+    }
     Ok(())
 }

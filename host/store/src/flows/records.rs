@@ -17,7 +17,7 @@ use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, 
 
 use crate::handles::Records;
 use crate::transaction::Transaction;
-use crate::{PURGE_PAGE_MAX, Page, PageRequest, StoreError};
+use crate::{Page, PageRequest, StoreError};
 
 const SELECT: &str = "
     SELECT tenant, pack, kind, record_key, version, document, updated_at, expire_at
@@ -78,10 +78,10 @@ impl Records<'_> {
         self.store.write_rows("delete_record", 1, move |tx| Box::pin(delete(tx, vec![id], |_| true))).await
     }
 
-    /// Deletes up to [`PURGE_PAGE_MAX`] expired states and returns how many it found.
-    pub async fn purge_states(self, now: Timestamp) -> Result<usize, StoreError> {
+    /// Deletes up to `limit` expired states and returns how many it found.
+    pub async fn purge_states(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let now = self.store.retention_time(now).await?;
-        let expired: Vec<RecordId> = self.store.query_all(query!(EXPIRED, now, limit = PURGE_PAGE_MAX)).await?;
+        let expired: Vec<RecordId> = self.store.query_all(query!(EXPIRED, now, limit)).await?;
         let found = expired.len();
         if found > 0 {
             let is_expired = move |state: &RecordSummary| state.expire_at.is_some_and(|expire_at| expire_at <= now);

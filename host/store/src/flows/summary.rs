@@ -198,7 +198,9 @@ impl StepRow {
 /// that it still waits for.
 pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Run]) -> Result<(), SqlError> {
     let refusal = StepError::after_cancellation().message;
-    let totals = Vec::from_iter(runs.iter().map(|run| query!(TOTALS, id = run.id, refusal = refusal.as_str())));
+    // What is left of a pruned journal is its response, and steps that are about to be deleted.
+    let with_journals = runs.iter().filter(|run| !run.journal_pruned);
+    let totals = Vec::from_iter(with_journals.map(|run| query!(TOTALS, id = run.id, refusal = refusal.as_str())));
     let mut runs: HashMap<WorkItemId, &mut Run> = runs.iter_mut().map(|run| (run.id, run)).collect();
     for totals in connection.query_all::<Totals, _>(totals).await? {
         let Some(run) = runs.get_mut(&totals.work_item_id) else { continue };

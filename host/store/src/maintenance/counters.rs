@@ -90,8 +90,8 @@ const USAGE: &str = "
         FROM event_duplicate AS variant {join} event ON event.ordinal = variant.ordinal
         WHERE fingerprint <> :exact AND part = 0 GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, 0, 0, 0, count(*), sum(journal_bytes + input_bytes), 0, 0 FROM work_item
-        WHERE work_type IN ({any_work_type}) GROUP BY tenant
+        SELECT tenant, 0, 0, 0, 0, count(*), sum(journal_bytes + input_bytes + coalesce(length(tags), 0)), 0, 0
+        FROM work_item WHERE work_type IN ({any_work_type}) GROUP BY tenant
         UNION ALL
         SELECT tenant, 0, 0, 0, 0, count(*), 0, 0, 0 FROM lane GROUP BY tenant
         UNION ALL

@@ -39,7 +39,7 @@ struct Installation {
 }
 
 /// Value of `pack.active_generation` when no generation is active.
-const NONE_ACTIVE: GenerationNumber = GenerationNumber(0);
+pub(crate) const NONE_ACTIVE: GenerationNumber = GenerationNumber(0);
 
 const INSERT_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES {batch} ON CONFLICT (name) DO NOTHING";
 
@@ -50,22 +50,39 @@ const STORE_CHUNK: &str = "
 
 const STORED_BYTES: &str = "SELECT coalesce(sum(length(bytes)), 0) FROM component_chunk WHERE digest = :digest";
 
-const REMOVE_ORPHANS: &str = "
-    DELETE FROM component_chunk WHERE stored_at < :before
+const ORPHAN: &str = "
+    SELECT digest FROM component_chunk
+    WHERE digest NOT IN (SELECT component_digest FROM generation) AND stored_at < :before LIMIT 1";
+
+const REMOVE_ORPHAN: &str = "
+    DELETE FROM component_chunk WHERE digest = :digest AND stored_at < :before
         AND NOT EXISTS (SELECT 1 FROM generation WHERE generation.component_digest = component_chunk.digest)";
 
 const CREATE_PACK: &str = "INSERT INTO pack (name, active_generation) VALUES {batch} ON CONFLICT (name) DO NOTHING";
 
-const LOCK_PACK: &str = "SELECT active_generation FROM pack WHERE name = :pack FOR UPDATE";
+pub(crate) const LOCK_PACK: &str = "SELECT active_generation FROM pack WHERE name = :pack FOR UPDATE";
 
 /// Selects the generation of a pack file, if it is installed, and the number that a new generation would get.
 const NUMBERS: &str = "
     SELECT (SELECT number FROM generation WHERE pack = :pack AND digest = :digest) AS existing,
-        (SELECT coalesce(max(number), 0) + 1 FROM generation WHERE pack = :pack) AS unused";
+        last_generation + 1 AS unused FROM pack WHERE name = :pack";
 
 const INSERT_GENERATION: &str = "
     INSERT INTO generation (pack, number, digest, installed_at, manifest, entry_points, component_digest, component_bytes)
     VALUES {batch}";
+
+const SET_LAST: &str = "UPDATE pack SET last_generation = :number WHERE name = :pack";
+
+const KEEP_PACK: &str = "UPDATE pack SET removed_at = NULL WHERE name = :pack";
+
+const KEEP_GENERATION: &str =
+    "UPDATE generation SET used_at = :now, closed_at = NULL WHERE pack = :pack AND number = :number";
+
+const RETIRE_ACTIVE: &str = "
+    UPDATE generation SET used_at = :now WHERE pack = :pack AND number = (SELECT active_generation FROM pack WHERE name = :pack)";
+
+const RECORD_STARTUP_FILE: &str = "
+    INSERT INTO startup_file (pack, digest, number) VALUES {batch} ON CONFLICT (pack, digest) DO NOTHING";
 
 const EXISTS: &str = "SELECT EXISTS (SELECT 1 FROM generation WHERE pack = :pack AND number = :number)";
 
@@ -85,7 +102,7 @@ impl Packs<'_> {
     /// Installs a pack by storing its component, one chunk per transaction, and then the generation. Reinstalling the
     /// same digest returns the existing generation.
     ///
-    /// A crash can leave orphaned chunks. A retry reuses them, or a later installation of any pack deletes them.
+    /// A crash can leave orphaned chunks. A retry reuses them, or retention deletes them.
     pub async fn install(
         self,
         pack: &PackName,
@@ -118,14 +135,56 @@ impl Packs<'_> {
         self.store.write("activate", move |tx| Box::pin(activate(tx, pack, number, expected, runs, now))).await
     }
 
-    /// Deletes expired orphans, and stores the chunks of `component`.
+    /// Keeps retention from deleting a generation to which runs are about to be moved, unless it is already gone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn keep(self, pack: &PackName, number: GenerationNumber, now: Timestamp) -> Result<(), StoreError> {
+        let pack = pack.clone();
+        let write = self.store.write("keep_generation", move |tx| {
+            keep(tx, &pack, number, now);
+            Box::pin(async { Ok(()) })
+        });
+        write.await
+    }
+
+    /// Records that a host has been started with a pack file. If it is started with it again after retention has deleted the
+    /// generation, the file must not count as new, or it would replace every later deploy.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn record_startup_file(
+        self,
+        pack: &PackName,
+        digest: [u8; 32],
+        number: GenerationNumber,
+    ) -> Result<(), StoreError> {
+        self.store.write_queries("record_startup_file", vec![query!(RECORD_STARTUP_FILE, pack, digest, number)]).await
+    }
+
+    /// Deletes one component that no generation has. Returns `false` if there was none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn purge_component(self, now: Timestamp) -> Result<bool, StoreError> {
+        let before = self.store.retention_time(now).await? - ORPHAN_TTL;
+        let Some(digest) = self.store.query_optional::<[u8; 32], _>(query!(ORPHAN, before)).await? else {
+            return Ok(false);
+        };
+        self.store.write_queries("purge_component", vec![query!(REMOVE_ORPHAN, digest, before)]).await?;
+        Ok(true)
+    }
+
+    /// Stores the chunks of `component`.
     pub(crate) async fn store_component(
         self,
         digest: [u8; 32],
         component: &[u8],
         now: Timestamp,
     ) -> Result<(), StoreError> {
-        self.store.write_queries("store_component", vec![query!(REMOVE_ORPHANS, before = now - ORPHAN_TTL)]).await?;
         for (position, bytes) in component.chunks(CHUNK_BYTES_MAX).enumerate() {
             let chunk = query!(STORE_CHUNK, digest, position, stored_at = now, bytes);
             self.store.write("store_component", move |tx| tx.connection.modify(chunk)).await?;
@@ -162,7 +221,9 @@ async fn install(
             component_digest,
             component_bytes
         ));
+        tx.connection.buffer(query!(SET_LAST, pack, number));
     }
+    keep(tx, pack, number, now);
     if mode == InstallMode::Active {
         set_active(tx, pack, Some(number), now);
         tx.connection.buffer(query!(SET_MOVES_RUNS, pack, moves_runs = true));
@@ -205,6 +266,16 @@ async fn activate(
 }
 
 fn set_active(tx: &mut Transaction<'_>, pack: &PackName, number: Option<GenerationNumber>, now: Timestamp) {
+    tx.connection.buffer(query!(RETIRE_ACTIVE, pack, now));
     tx.connection.buffer(query!(SET_ACTIVE, pack, number = number.unwrap_or(NONE_ACTIVE)));
-    tx.connection.buffer(number.map(|number| query!(SET_ACTIVATED_AT, pack, number, now)));
+    if let Some(number) = number {
+        tx.connection.buffer(query!(SET_ACTIVATED_AT, pack, number, now));
+        keep(tx, pack, number, now);
+    }
+}
+
+/// Opens a generation of a locked pack, restarts its retention period and calls off the removal of the pack.
+pub(crate) fn keep(tx: &mut Transaction<'_>, pack: &PackName, number: GenerationNumber, now: Timestamp) {
+    tx.connection.buffer([query!(KEEP_PACK, pack), query!(KEEP_GENERATION, pack, number, now)]);
+    tx.authority.forget_generations();
 }

@@ -28,8 +28,10 @@ pub struct EventFilter {
     pub event_type: Option<String>,
     /// Matches the dedup key or the source key.
     pub key: Option<String>,
-    /// Matches the status of the event's latest run, and no signals. `Failed` also matches a failed action that has
-    /// not been replayed.
+    /// Matches events of which any run has this tag.
+    pub tag: Option<String>,
+    /// Matches the status of the event's latest run, and no signals. `Failed` and `Retrying` also match the runs of its
+    /// timers that have not been replayed.
     pub status: Option<RunStatus>,
     /// Matches the most recent failure of that WorkItem.
     pub failure: Option<FailureClass>,
@@ -37,13 +39,6 @@ pub struct EventFilter {
     pub parent: Option<WorkItemId>,
     /// Matches signals that are in this state at this time.
     pub signal: Option<(SignalState, Timestamp)>,
-}
-
-impl EventFilter {
-    /// Returns `true` if only dead WorkItems match, which have an index of their own.
-    pub(super) fn selects_dead(&self) -> bool {
-        self.status == Some(RunStatus::Failed)
-    }
 }
 
 /// Filter for [`Queries::list_messages`](crate::handles::Queries::list_messages).

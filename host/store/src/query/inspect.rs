@@ -1,4 +1,4 @@
-//! Operator views of events, WorkItems and messages. The paginated queries are in `listing`.
+//! Operator views of events, WorkItems and messages. The paginated queries are in `events` and `messages`.
 
 use std::collections::HashMap;
 
@@ -17,6 +17,7 @@ use forebay_core::model::message::{MessageEntry, MessageKind};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::StepTag;
+use forebay_core::model::tags::Tags;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Query, Row, SqlError, columns, from_row, query, row_struct};
 
@@ -137,6 +138,15 @@ impl Queries<'_> {
         Ok(item)
     }
 
+    /// Looks up WorkItems without their results, in any order.
+    pub async fn work_items(self, ids: Vec<WorkItemId>) -> Result<Vec<Run>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
+        let mut connection = pooled.connection();
+        let mut items = connection.query_all(ids.into_iter().map(|id| runs(0, query!(WORK_ITEM, id)))).await?;
+        summary::attach(&mut connection, &mut items).await?;
+        Ok(items)
+    }
+
     /// Returns the reads that a WorkItem recorded when it finished.
     pub async fn recorded_reads(self, id: WorkItemId) -> Result<RecordedReads, StoreError> {
         Ok(self.store.query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
@@ -179,7 +189,7 @@ fn runs(result_bytes_max: u32, source: Query) -> Query {
 const RUN_COLUMNS: &str = "
     SELECT work_item.id, work_item.event_id, work_type, work_item.tenant, pack, generation, state, attempt, failures,
         run_after, sort_key, note, failure_class, failure_message, created_at, finished_at, queue_class, origin, seed_key,
-        chain_id,
+        chain_id, is_continued, tags, journal_pruned,
         replay_of, work_item.replayed_at, output_digest, guest_usage, response_step, parent_id, {run_status} AS status,
         event.route, event.source_key, total, bytes, records, coalesce(length(result), 0) AS result_bytes,
         CASE WHEN length(result) <= :result_bytes_max THEN result END AS result,
@@ -212,7 +222,7 @@ const RECORDED_READS: &str = "
 const MESSAGES_BY_EVENT: &str = "
     SELECT {message_entry}, created_at, finished_at, {message_type} AS event_type
     FROM message WHERE event_id = :id AND (step IS NULL OR :with_steps = 1 AND (step & 4) = 0)
-    ORDER BY ordinal LIMIT :limit";
+    ORDER BY created_at, ordinal LIMIT :limit";
 
 const MESSAGE_COUNT: &str = "SELECT count(*) FROM message WHERE event_id = :id AND (coalesce(step, 0) & 4) = 0";
 
@@ -260,6 +270,9 @@ from_row!(|row| Run {
     output_sha256: row.get::<Option<_>>("output_digest")?.map(api::hex),
     usage: row.get::<Option<_>>("guest_usage")?.map(GuestUsage::from_bytes),
     reads: Reads::from_recorded(&row.read()?),
+    tags: tags(row)?,
+    continued: row.get("is_continued")?,
+    journal_pruned,
     step_count: 0,
     pending_step_count: 0,
     child_count: 0,
@@ -285,6 +298,10 @@ pub(super) fn queue_reason(row: &Row) -> Result<Option<QueueReason>, SqlError> {
         WorkState::Delayed if is_held(row.get("sort_key")?) => Some(QueueReason::Hold),
         _ => None,
     })
+}
+
+pub(super) fn tags(row: &Row) -> Result<Vec<String>, SqlError> {
+    Ok(row.get::<Option<Tags>>("tags")?.unwrap_or_default().as_slice().to_vec())
 }
 
 /// The guest's requested retry delay is not stored here; it is reflected in `run_after`.

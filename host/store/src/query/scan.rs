@@ -1,142 +1,198 @@
-//! Bounded descending index scans.
+//! Searches with any combination of filters, newest first (FND-1).
 //!
-//! A [`Scan`] names its index, so its cost does not depend on the query planner. It is narrowed to a window of at most
-//! [`SCAN_ROWS_MAX`] entries before any other condition is evaluated.
+//! Each filter has a [`Source`]: an index that lists the rows which may match it. A search reads the next few entries of
+//! every source, and loads the rows of the one that reaches furthest back, which is the most selective there. All filters
+//! are then checked on those rows. The cost therefore follows the rarest filter, and depends neither on the size of the
+//! history nor on the query planner's statistics.
 
-use forebay_sql::{Connection, FromRow, Query, SqlError, Value, query};
+use std::collections::BTreeSet;
 
-use crate::StoreError;
+use forebay_sql::{Connection, Engine, Query, ReadBatch, Row, SqlError, Value, query};
 
-/// Maximum number of rows scanned for one page.
+use super::inspect::Page;
+
+/// Maximum number of rows that one page checks. Only a combination of common filters that rarely match together reaches it.
 pub const SCAN_ROWS_MAX: i64 = 20_000;
 
-/// An index that can drive a listing.
-pub(crate) struct Index {
-    /// The table being listed, which the key refers to.
-    pub(crate) listed: &'static str,
-    /// The indexed table, followed by the index hint.
+/// Limit of an unsorted lookup. A filter with more matches is common enough to be served by the other sources.
+pub(crate) const LOOKUP_ROWS_MAX: usize = 5_000;
+
+/// Rows with their positions.
+type Matches<L> = Vec<(<L as Listing>::Position, <L as Listing>::Item)>;
+
+/// What is being listed.
+pub(crate) trait Listing {
+    /// A row's place in the order of time.
+    type Position: Ord + Copy + Send + Sync;
+    type Item: Send;
+
+    /// Selects the last `limit` positions of `range` that precede `before`.
+    fn read(engine: Engine, range: &Range, before: Self::Position, limit: usize) -> Query;
+
+    /// Decodes a row of a source. A lookup may have rows without a position, which only count towards its limit.
+    fn position(row: &Row) -> Result<Option<Self::Position>, SqlError>;
+
+    /// Loads the rows at these positions that match all filters, in any order.
+    fn load(
+        &self,
+        connection: &mut Connection<'_>,
+        positions: Vec<Self::Position>,
+    ) -> impl Future<Output = Result<Matches<Self>, SqlError>> + Send;
+}
+
+/// A part of an index that is in the order of time.
+pub(crate) struct Range {
+    /// The table, followed by the hint for the index.
     pub(crate) table: &'static str,
-    /// The column that orders the scan.
+    /// The index's first column with its value, unless the index begins with `key`.
+    pub(crate) prefix: Option<(&'static str, Value)>,
+    /// The column that orders the range.
     pub(crate) key: &'static str,
-    pub(crate) kind: KeyKind,
 }
 
-/// The key layout of an [`Index`].
-#[derive(Clone, Copy)]
-pub(crate) enum KeyKind {
-    /// The ordinal of every row, so a window can be computed without reading it.
-    AllOrdinals,
-    /// The ordinals of some rows.
-    SomeOrdinals,
-    /// Row ids.
-    Id,
+/// Lists at least the rows that match one filter: those of all its ranges and lookups.
+#[derive(Default)]
+pub(crate) struct Source {
+    pub(crate) ranges: Vec<Range>,
+    /// Queries whose results are in any order, each limited to [`LOOKUP_ROWS_MAX`] rows.
+    pub(crate) lookups: Vec<Query>,
 }
 
-/// A key range of an index.
-pub(crate) struct Scan {
-    index: &'static Index,
-    /// A condition on the index column that precedes the key.
-    prefix: Option<Query>,
-    /// Inclusive lower bound.
-    lower: Value,
-    /// Exclusive upper bound.
-    upper: Value,
+impl From<Range> for Source {
+    fn from(range: Range) -> Self {
+        Self { ranges: vec![range], lookups: Vec::new() }
+    }
 }
 
-impl Scan {
-    /// Scans all ordinals.
-    pub(crate) fn new(index: &'static Index) -> Self {
-        Self::between(index, 0_i64, i64::MAX)
+impl Range {
+    /// Selects the last `limit` keys below `end` as `id`.
+    pub(crate) fn ids_below(&self, engine: Engine, end: impl Into<Value>, limit: usize) -> Query {
+        sql(["SELECT", self.key, "AS id"])
+            .then(self.below(engine, end))
+            .then(self.newest_first(engine))
+            .then(query!("LIMIT :limit", limit))
     }
 
-    /// Scans the keys `lower..upper`.
-    pub(crate) fn between<K: Into<Value>>(index: &'static Index, lower: K, upper: K) -> Self {
-        Self { index, prefix: None, lower: lower.into(), upper: upper.into() }
-    }
-
-    /// Fixes the index column that precedes the key. Like every condition of a scan, `condition` starts with `AND`.
-    pub(crate) fn with_prefix(self, condition: Query) -> Self {
-        Self { prefix: Some(condition), ..self }
-    }
-
-    /// Narrows the scan to the window that follows the row `after`. Returns the cursor of the next window, if any.
-    pub(crate) async fn narrow<Id: FromRow<M> + Into<Value> + Copy, M: 'static>(
-        &mut self,
-        connection: &mut Connection<'_>,
-        after: Option<Id>,
-        conditions: &[Query],
-    ) -> Result<Option<Id>, StoreError> {
-        if let Some(after) = after {
-            self.upper = match self.index.kind {
-                KeyKind::Id => after.into(),
-                KeyKind::AllOrdinals | KeyKind::SomeOrdinals => self.ordinal(connection, after.into()).await?.into(),
-            };
+    /// Returns the `FROM` and `WHERE` clauses for the entries whose key is below `end`.
+    pub(crate) fn below(&self, engine: Engine, end: impl Into<Value>) -> Query {
+        let end = query!(":end", end = end.into());
+        let from = sql(["FROM", self.table, "WHERE"]);
+        let Some((column, value)) = &self.prefix else { return from.then(sql([self.key, "<"])).then(end) };
+        let value = query!(":value", value = value.clone());
+        if engine != Engine::Postgres {
+            return from.then(sql([column, "="])).then(value).then(sql(["AND", self.key, "<"])).then(end);
         }
-        if conditions.is_empty() {
-            // Every entry matches, so the page size bounds the scan.
-            return Ok(None);
+        // PostgreSQL has no hints. Given an equality, it may search for an old value in any index that is ordered by time.
+        from.then(sql([column, ">="]))
+            .then(value.clone())
+            .then(sql(["AND (", column, ",", self.key, ") < ("]))
+            .then(value)
+            .then(sql([","]))
+            .then(end)
+            .then(sql([")"]))
+    }
+
+    /// Returns the `ORDER BY` clause that goes with [`Self::below`].
+    pub(crate) fn newest_first(&self, engine: Engine) -> Query {
+        match &self.prefix {
+            Some((column, _)) if engine == Engine::Postgres => sql(["ORDER BY", column, "DESC,", self.key, "DESC"]),
+            Some(_) | None => sql(["ORDER BY", self.key, "DESC"]),
         }
-        let floor: Option<i64> = match self.index.kind {
-            KeyKind::Id => {
-                let floor: Option<Id> = self.nth_key(connection, SCAN_ROWS_MAX - 1).await?;
-                if let Some(floor) = floor {
-                    self.lower = floor.into();
-                }
-                return Ok(floor);
+    }
+}
+
+/// A [`Source`] whose lookups have been made.
+struct OpenSource<P> {
+    ranges: Vec<Range>,
+    found: BTreeSet<P>,
+}
+
+/// Returns the newest `limit` matches within `bounds`. `everything` is used if none of `sources` can be.
+pub(crate) async fn search<L: Listing>(
+    connection: &mut Connection<'_>,
+    listing: &L,
+    sources: Vec<Source>,
+    everything: Vec<Range>,
+    mut bounds: std::ops::Range<L::Position>,
+    limit: usize,
+) -> Result<Page<L::Item, L::Position>, SqlError> {
+    let mut sources = open::<L>(connection, sources).await?;
+    if sources.is_empty() {
+        sources.push(OpenSource { ranges: everything, found: BTreeSet::new() });
+    }
+    let mut items = Vec::new();
+    let mut budget = SCAN_ROWS_MAX as usize;
+    let mut count = limit;
+    while !bounds.is_empty() {
+        let candidates = next_candidates::<L>(connection, &sources, &bounds, count).await?;
+        let last = candidates.get(count - 1).copied();
+        let mut matches = listing.load(connection, candidates).await?;
+        matches.sort_by_key(|(position, _)| std::cmp::Reverse(*position));
+        for (position, item) in matches {
+            items.push(item);
+            if items.len() == limit {
+                return Ok(Page { items, next: Some(position) });
             }
-            // Starting at an existing row skips gaps in the ordinals.
-            KeyKind::AllOrdinals => self.nth_key::<i64, _>(connection, 0).await?.map(|top| top + 1 - SCAN_ROWS_MAX),
-            KeyKind::SomeOrdinals => self.nth_key(connection, SCAN_ROWS_MAX - 1).await?,
-        };
-        let Some(floor) = floor.filter(|floor| *floor > 0) else { return Ok(None) };
-        self.lower = floor.into();
-        let cursor = sql(["SELECT id FROM", self.index.listed]);
-        Ok(connection
-            .query_optional(cursor.then(query!("WHERE ordinal >= :floor ORDER BY ordinal LIMIT 1", floor)))
-            .await?)
+        }
+        let Some(last) = last else { break };
+        budget -= count;
+        if budget == 0 {
+            return Ok(Page { items, next: Some(last) });
+        }
+        bounds.end = last;
+        count = (count * 4).min(LOOKUP_ROWS_MAX).min(budget);
     }
+    Ok(Page { items, next: None })
+}
 
-    /// Returns the ordinal of a listed row. A missing row is an error, because ending the listing would hide matches.
-    pub(crate) async fn ordinal(&self, connection: &mut Connection<'_>, id: Value) -> Result<i64, StoreError> {
-        let listed = self.index.listed;
-        let query = sql(["SELECT ordinal FROM", listed]).then(query!("WHERE id = :id", id));
-        connection.query_optional(query).await?.ok_or_else(|| {
-            StoreError::Rejected(format!("the {listed} at the page cursor no longer exists: restart the search"))
-        })
+/// Makes the lookups, and drops the sources for which one has reached its limit.
+async fn open<L: Listing>(
+    connection: &mut Connection<'_>,
+    sources: Vec<Source>,
+) -> Result<Vec<OpenSource<L::Position>>, SqlError> {
+    let mut opened = Vec::new();
+    for Source { ranges, lookups } in sources {
+        let found = connection.query(lookups).await?.all(L::position)?;
+        if found.len() < LOOKUP_ROWS_MAX {
+            opened.push(OpenSource { ranges, found: found.into_iter().flatten().collect() });
+        }
     }
+    Ok(opened)
+}
 
-    /// Returns the first `limit` rows that match `conditions`.
-    pub(crate) async fn fetch<T: FromRow<M>, M: 'static>(
-        &self,
-        connection: &mut Connection<'_>,
-        columns: &'static str,
-        joins: &'static str,
-        conditions: &[Query],
-        limit: i64,
-    ) -> Result<Vec<T>, SqlError> {
-        connection.query_all(self.select(columns, joins, conditions).then(query!("LIMIT :limit", limit))).await
+/// Returns the next `count` entries of the most selective source, newest first, or fewer if it ends there. A position is
+/// repeated if the source has several entries for it.
+async fn next_candidates<L: Listing>(
+    connection: &mut Connection<'_>,
+    sources: &[OpenSource<L::Position>],
+    bounds: &std::ops::Range<L::Position>,
+    count: usize,
+) -> Result<Vec<L::Position>, SqlError> {
+    let engine = connection.engine();
+    let mut reads = ReadBatch::default();
+    let mut handles = Vec::new();
+    for source in sources {
+        handles.push(reads.add(source.ranges.iter().map(|range| L::read(engine, range, bounds.end, count))));
     }
+    let results = reads.fetch(connection).await?;
+    let mut lists = Vec::new();
+    for (source, handle) in sources.iter().zip(handles) {
+        let mut list = Vec::from_iter(results.read_with(handle, L::position)?.into_iter().flatten());
+        list.extend(&source.found);
+        list.retain(|position| bounds.contains(position));
+        list.sort_unstable_by(|left, right| right.cmp(left));
+        list.truncate(count);
+        lists.push(list);
+    }
+    Ok(lists.into_iter().min_by_key(|list| (list.len(), list.last().copied())).unwrap_or_default())
+}
 
-    async fn nth_key<K: FromRow<M>, M: 'static>(
-        &self,
-        connection: &mut Connection<'_>,
-        n: i64,
-    ) -> Result<Option<K>, SqlError> {
-        connection.query_optional(self.select(self.index.key, "", &[]).then(query!("LIMIT 1 OFFSET :n", n))).await
-    }
-
-    fn select(&self, columns: &'static str, joins: &'static str, conditions: &[Query]) -> Query {
-        let Index { table, key, .. } = *self.index;
-        let range = sql(["SELECT", columns, "FROM", table, joins])
-            .then(sql(["WHERE", key]))
-            .then(query!(">= :lower", lower = self.lower.clone()))
-            .then(sql(["AND", key]))
-            .then(query!("< :upper", upper = self.upper.clone()));
-        self.prefix.iter().chain(conditions).cloned().fold(range, Query::then).then(sql(["ORDER BY", key, "DESC"]))
-    }
+/// Returns `true` if a filter is not set, or has this value.
+pub(crate) fn admits<T: PartialEq>(filter: &Option<T>, value: Option<&T>) -> bool {
+    filter.is_none() || filter.as_ref() == value
 }
 
 /// Joins pieces of SQL that have no parameters.
-fn sql<const N: usize>(pieces: [&'static str; N]) -> Query {
+pub(crate) fn sql<const N: usize>(pieces: [&'static str; N]) -> Query {
     pieces.into_iter().map(Query::fragment).fold(Query::fragment(""), Query::then)
 }

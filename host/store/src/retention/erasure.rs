@@ -32,14 +32,15 @@ use crate::flows::records;
 use crate::handles::Retention;
 use crate::shards::gates;
 use crate::transaction::Transaction;
+use crate::work::erased;
 use crate::{StoreError, blobs, parked, resources};
 
 /// Maximum number of Events, messages, lanes, states or tenants per transaction.
 const PAGE_ROWS: usize = 128;
 /// Number of rows that [`Retention::erase_small`](crate::handles::Retention::erase_small) erases of one tenant.
 const SMALL_ROWS_MAX: usize = 8 * PAGE_ROWS;
-/// Messages per page of the scan. An index by tenant would slow down every message for the sake of a rare operation.
-const SCAN_ROWS: u32 = 4_096;
+/// Messages per page of the scan.
+const SCAN_ROWS: usize = 4_096;
 /// Time that shard owners get to read a message's last change. One that takes longer has to rebuild its index.
 const FEED_DELAY: Duration = Duration::from_secs(3);
 
@@ -51,15 +52,15 @@ const RECORD_PROGRESS: &str = "
     UPDATE tenant SET erased_events = erased_events + :events, erased_messages = erased_messages + :messages
     FROM {batch} WHERE name = :name AND deleted_at = :deleted_at";
 
-// Each order is that of an index which starts with the tenant on that engine.
-const EVENTS_SQLITE: &str =
-    "SELECT tenant, ordinal FROM event WHERE tenant = :tenant ORDER BY ordinal DESC LIMIT :limit {union_all}";
-const EVENTS_SERVER: &str =
-    "SELECT tenant, ordinal FROM event WHERE tenant = :tenant ORDER BY route, dedup_key LIMIT :limit {union_all}";
+/// Given an equality, PostgreSQL might filter the index of all IDs.
+const EVENTS: &str = "
+    SELECT tenant, ordinal FROM event {indexed_by:event_by_tenant} WHERE tenant >= :tenant AND tenant <= :tenant
+    ORDER BY tenant DESC, id DESC LIMIT :limit {union_all}";
 
 const MESSAGES: &str = "
-    SELECT ordinal, id, tenant, state, finished_at FROM message WHERE ordinal < :before
-    ORDER BY ordinal DESC LIMIT :limit";
+    SELECT ordinal, id, tenant, state, created_at, finished_at FROM message {indexed_by:message_by_tenant}
+    WHERE tenant = :tenant AND created_at <= :created_at AND (created_at < :created_at OR ordinal < :ordinal)
+    ORDER BY created_at DESC, ordinal DESC LIMIT :limit {union_all}";
 const MESSAGE_OWNERS: &str = "SELECT tenant, ordinal FROM {batch} {join} message ON ordinal = :ordinal";
 
 const LANES: &str = "SELECT tenant, id FROM lane WHERE tenant = :tenant LIMIT :limit {union_all}";
@@ -74,6 +75,9 @@ from_row!(|row| Erasure {
 
 /// Tenants and the times of their deletion.
 type Deletions = BTreeMap<TenantName, Timestamp>;
+
+/// A tenant, and the creation time and ordinal below which the scan of its messages goes on.
+type MessageScan = (TenantName, (i64, i64));
 
 /// Limits the rows that one pass erases of each tenant.
 struct Allowance {
@@ -107,11 +111,12 @@ enum Stage {
 }
 
 row_struct! {
-    struct MessageRow {
-        ordinal: i64,
+    pub(super) struct MessageRow {
+        pub(super) ordinal: i64,
         id: MessageId,
         tenant: TenantName,
         state: MessageState,
+        created_at: i64,
         finished_at: Option<Timestamp>,
     }
 }
@@ -153,7 +158,7 @@ impl Retention<'_> {
         }
         let unfinished = self.erase_messages(&deletions, allowance, env).await?;
         deletions.retain(|name, _| !unfinished.contains(name) && !allowance.large.contains(name));
-        while !deletions.is_empty() && paced(env, self.store.journals().purge()).await? {}
+        while !deletions.is_empty() && paced(env, self.store.journals().purge(1)).await? {}
         let mut erased = Vec::new();
         for mut batch in batches(&deletions) {
             self.erase_stage(batch.clone(), Stage::Sources, allowance, env).await?;
@@ -184,7 +189,7 @@ impl Retention<'_> {
         Ok(())
     }
 
-    /// Scans all messages once, and returns the tenants that may still have some.
+    /// Scans the tenants' messages once, and returns those that may still have some.
     async fn erase_messages(
         self,
         deletions: &Deletions,
@@ -192,12 +197,11 @@ impl Retention<'_> {
         env: &Env,
     ) -> Result<BTreeSet<TenantName>, StoreError> {
         let mut unfinished = BTreeSet::new();
-        let mut cursor = Some(i64::MAX);
-        while let Some(before) = cursor.filter(|_| allowance.large.len() < deletions.len()) {
-            let (mut rows, now) = paced(env, self.scan_messages(before, env.now())).await?;
-            cursor = rows.get(SCAN_ROWS as usize - 1).map(|row| row.ordinal);
-            rows.retain(|row| deletions.contains_key(&row.tenant) && allowance.spend(&row.tenant, 1));
-            rows.reverse();
+        let mut scans = Vec::from_iter(deletions.keys().map(|tenant| (tenant.clone(), (i64::MAX, i64::MAX))));
+        while !scans.is_empty() {
+            let (mut rows, now) = paced(env, self.scan_messages(&mut scans, env.now())).await?;
+            rows.retain(|row| allowance.spend(&row.tenant, 1));
+            scans.retain(|(tenant, _)| !allowance.large.contains(tenant));
             let (settled, mut live): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.is_settled(now));
             unfinished.extend(live.iter().map(|row| row.tenant.clone()));
             live.retain(|row| !row.state.is_terminal());
@@ -216,11 +220,25 @@ impl Retention<'_> {
         Ok(unfinished)
     }
 
-    /// Returns a page of all tenants' messages, and the time on the store's clock.
-    async fn scan_messages(self, before: i64, now: Timestamp) -> Result<(Vec<MessageRow>, Timestamp), StoreError> {
+    /// Advances some of the `scans`, and drops those that have ended. Returns their messages, oldest first, and the time on
+    /// the store's clock.
+    async fn scan_messages(
+        self,
+        scans: &mut Vec<MessageScan>,
+        now: Timestamp,
+    ) -> Result<(Vec<MessageRow>, Timestamp), StoreError> {
+        let batch = scans.split_off(scans.len().saturating_sub(PAGE_ROWS));
+        let limit = SCAN_ROWS / batch.len();
+        let pages = batch
+            .into_iter()
+            .map(|(tenant, (created_at, ordinal))| query!(MESSAGES, tenant = &tenant, created_at, ordinal, limit));
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
-        let rows = connection.query_all(query!(MESSAGES, before, limit = SCAN_ROWS)).await?;
+        let mut rows: Vec<MessageRow> = connection.query_all(pages).await?;
+        rows.sort_unstable_by_key(|row| (row.tenant.clone(), row.created_at, row.ordinal));
+        for page in rows.chunk_by(|left, right| left.tenant == right.tenant).filter(|page| page.len() == limit) {
+            scans.push((page[0].tenant.clone(), (page[0].created_at, page[0].ordinal)));
+        }
         Ok((rows, self.store.time(&mut connection, now).await?.now))
     }
 
@@ -241,7 +259,7 @@ impl Retention<'_> {
 
 impl MessageRow {
     /// Returns `true` if the message has ended, and its shard's owner has had time to read that from the feed.
-    fn is_settled(&self, now: Timestamp) -> bool {
+    pub(super) fn is_settled(&self, now: Timestamp) -> bool {
         self.state.is_terminal() && self.finished_at.is_none_or(|at| now.since(at).max(at.since(now)) >= FEED_DELAY)
     }
 }
@@ -251,7 +269,7 @@ fn batches(deletions: &Deletions) -> Vec<Deletions> {
 }
 
 /// Pauses for as long as `work` took, so that erasure slows down when the store is busy.
-async fn paced<T>(env: &Env, work: impl Future<Output = T>) -> T {
+pub(super) async fn paced<T>(env: &Env, work: impl Future<Output = T>) -> T {
     let started_at = env.clock.monotonic();
     let output = work.await;
     env::sleep(env.clock.monotonic().saturating_sub(started_at)).await;
@@ -282,10 +300,7 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
     let limit = PAGE_ROWS / deletions.len().max(1);
     let owners = match stage {
         Stage::Events => {
-            let engine = tx.connection.engine();
-            let first_events = deletions
-                .keys()
-                .map(|tenant| engine.pick(query!(EVENTS_SQLITE, tenant, limit), query!(EVENTS_SERVER, tenant, limit)));
+            let first_events = deletions.keys().map(|tenant| query!(EVENTS, tenant, limit));
             let rows: Vec<(TenantName, i64)> =
                 tx.connection.query(first_events).await?.all(columns!(tenant, ordinal))?;
             let (owners, ordinals): (Vec<_>, _) = rows.into_iter().unzip();
@@ -306,6 +321,7 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
             tx.connection.buffer(lanes.into_iter().map(|id| query!("DELETE FROM lane WHERE id IN {batch}", id)));
             records::delete(tx, ids, |_| true).await?;
             owners.extend(blobs::erase(tx, deletions.keys().cloned().collect(), limit).await?);
+            owners.extend(erased::forget_tenants(tx, deletions.keys().cloned().collect(), limit).await?);
             record_progress(tx, &deletions, &[], &[]);
             owners
         }
@@ -348,6 +364,7 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
     let connection = &mut tx.connection;
     let each = || tenants.iter();
     connection.buffer(each().map(|tenant| query!("DELETE FROM destination_gate WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM erasure WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM lane_backoff WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM incident WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM schedule_tick WHERE tenant IN {batch}", tenant)));

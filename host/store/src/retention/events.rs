@@ -7,19 +7,23 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::RetentionCutoffs;
 use forebay_core::model::storage::Usage;
-use forebay_sql::{Connection, Lock, SqlError, columns, from_row, query};
+use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, from_row, query};
 
 use super::items::{self, Item};
 use super::sorted_unique;
 use crate::blobs::references;
 use crate::body::BodyTable;
-use crate::transaction::{Transaction, check_row_count};
+use crate::transaction::Transaction;
 use crate::work::duplicates::EXACT;
 use crate::work::ordinal::{WORK_TYPE, WORK_TYPES_PER_EVENT, item_ordinal};
 
 const EVENTS: &str = "
     SELECT ordinal, id, receipt, tenant, body_bytes, header_bytes
     FROM {batch} {join} event ON ordinal = :ordinal FOR UPDATE OF event";
+
+/// Selects the WorkItems that another program has written for an Event, which is then retained.
+const FOREIGN_ITEMS: &str = "
+    SELECT ordinal FROM work_item WHERE ordinal >= :start AND ordinal < :end AND ordinal <> :original {union_all}";
 
 /// Sums up the variants of those Events that have duplicates.
 const VARIANTS: &str = "
@@ -30,13 +34,14 @@ const VARIANTS: &str = "
     FROM {batch} WHERE EXISTS (SELECT 1 FROM event_duplicate WHERE ordinal = :ordinal)";
 
 /// Selects the Events that have messages, reading at most one message each.
-const HAVE_MESSAGES: &str = "SELECT :id AS id FROM {batch} WHERE EXISTS (SELECT 1 FROM message WHERE event_id = :id)";
+pub(super) const HAVE_MESSAGES: &str =
+    "SELECT :id AS id FROM {batch} WHERE EXISTS (SELECT 1 FROM message WHERE event_id = :id)";
 
 /// Locking variant of [`HAVE_MESSAGES`]. Rarely returns rows, because the candidates were just checked.
 const LOCK_MESSAGES: &str = "SELECT event_id FROM {batch} {join} message ON event_id = :id FOR SHARE OF message";
 
 /// A request can still be in flight when its run has been ended by force. The index has only the attempts in flight.
-const WITH_DIRECT_ATTEMPTS: &str = "SELECT work_item_id FROM step {index:step_attempt} WHERE shard >= 0";
+pub(super) const WITH_DIRECT_ATTEMPTS: &str = "SELECT work_item_id FROM step {index:step_attempt} WHERE shard >= 0";
 
 /// Selects the receipts that still have an Event.
 const RECEIPTS_IN_USE: &str = "SELECT receipt FROM {batch} {join} event ON receipt = :receipt FOR SHARE OF event";
@@ -56,24 +61,22 @@ struct Candidate {
 
 from_row!(Candidate { ordinal, id, receipt, tenant, body_bytes, header_bytes, items: Vec::new() });
 
-/// Maps a page of WorkItem ordinals to the ordinals of deletable Events. Returns `None` if there are none.
+/// Maps a page of WorkItem ordinals to the ordinals of deletable Events, each with the size of its data.
 pub(super) async fn find_candidates(
     connection: &mut Connection<'_>,
     item_ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
-) -> Result<Option<Vec<i64>>, SqlError> {
-    let ordinals = sorted_unique(item_ordinals.into_iter().map(|ordinal| ordinal.div_euclid(WORK_TYPES_PER_EVENT)));
-    // Retain Events that also have a WorkItem written by another program.
-    let foreign = ordinals.iter().flat_map(|ordinal| {
-        let base = ordinal * WORK_TYPES_PER_EVENT;
-        (base..base + WORK_TYPES_PER_EVENT).filter(|other| *other != original_item(*ordinal))
-    });
-    let foreign = foreign.map(|ordinal| query!(items::BY_ORDINAL, ordinal).with_lock(Lock::None));
-    let foreign: Vec<Item> = connection.query_all(foreign).await?;
-    let foreign: HashSet<i64> = foreign.into_iter().map(|item| item.ordinal.div_euclid(WORK_TYPES_PER_EVENT)).collect();
-    let ordinals = ordinals.into_iter().filter(|ordinal| !foreign.contains(ordinal)).collect();
+) -> Result<Vec<(i64, u64)>, SqlError> {
+    let mut ordinals = sorted_unique(item_ordinals.into_iter().map(|ordinal| ordinal.div_euclid(WORK_TYPES_PER_EVENT)));
+    let lookups = Vec::from_iter(ordinals.iter().map(|&event| {
+        let start = event * WORK_TYPES_PER_EVENT;
+        query!(FOREIGN_ITEMS, start, end = start + WORK_TYPES_PER_EVENT, original = original_item(event))
+    }));
+    let foreign: Vec<i64> = connection.query_all(lookups).await?;
+    let foreign: HashSet<i64> = foreign.into_iter().map(|ordinal| ordinal.div_euclid(WORK_TYPES_PER_EVENT)).collect();
+    ordinals.retain(|ordinal| !foreign.contains(ordinal));
     let candidates = load_eligible(connection, ordinals, cutoffs, Lock::None).await?;
-    Ok((!candidates.is_empty()).then(|| candidates.into_iter().map(|candidate| candidate.ordinal).collect()))
+    Ok(candidates.into_iter().map(|event| (event.ordinal, event.body_bytes + items::weight(&event.items))).collect())
 }
 
 /// Locks the candidates and deletes those that are still eligible.
@@ -88,8 +91,7 @@ pub(super) async fn remove(
 
 /// Deletes Events whatever their state.
 pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, SqlError> {
-    let mut events = load(&mut tx.connection, ordinals, Lock::Update).await?;
-    attach_items(&mut tx.connection, &mut events, Lock::Update).await?;
+    let events = load(&mut tx.connection, ordinals, Lock::Update).await?;
     delete(tx, events).await
 }
 
@@ -107,10 +109,9 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     connection.buffer(each().map(|ordinal| query!("DELETE FROM legacy_event WHERE ordinal IN {batch}", ordinal)));
     connection.buffer(each().map(|ordinal| query!("DELETE FROM event_duplicate WHERE ordinal IN {batch}", ordinal)));
     let deletes = each().map(|ordinal| query!("DELETE FROM event WHERE ordinal IN {batch}", ordinal));
-    let events = connection.modify(deletes).await?;
-    check_row_count(events, ordinals.len())?;
+    connection.buffer_exact(deletes);
     remove_receipts(connection, receipts).await?;
-    Ok(DeletedRows { events, runs, messages: 0 })
+    Ok(DeletedRows { events: ordinals.len() as u64, runs, ..DeletedRows::default() })
 }
 
 /// Subtracts locked Events and their variants from the usage of their tenants.
@@ -140,69 +141,51 @@ async fn remove_receipts(connection: &mut Connection<'_>, receipts: BTreeSet<i64
 /// same order as a replay.
 async fn load_eligible(
     connection: &mut Connection<'_>,
-    mut ordinals: Vec<i64>,
+    ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
     lock: Lock,
 ) -> Result<Vec<Candidate>, SqlError> {
-    let newest: Option<i64> = connection.query_one(query!("SELECT max(ordinal) FROM event")).await?;
-    ordinals.retain(|ordinal| newest.is_none_or(|newest| *ordinal < newest));
-    let min_ordinal = items::min_ordinal(connection).await?;
     let mut candidates = load(connection, ordinals, lock).await?;
-    if lock == Lock::None {
-        // Without a lock order to follow, check the messages first, which saves loading those Events' WorkItems.
-        retain_without_messages(connection, &mut candidates, lock).await?;
-    }
-    attach_items(connection, &mut candidates, lock).await?;
-    let busy: HashSet<WorkItemId> = HashSet::from_iter(connection.query_all(query!(WITH_DIRECT_ATTEMPTS)).await?);
     candidates.retain(|candidate| {
         candidate.items.iter().any(|item| item.ordinal == original_item(candidate.ordinal))
-            && candidate.items.iter().all(|item| item.is_deletable(cutoffs, min_ordinal) && !busy.contains(&item.id))
+            && candidate.items.iter().all(|item| item.is_deletable(cutoffs))
     });
-    let needed = items::needed(connection, candidates.iter().flat_map(|candidate| &candidate.items).collect()).await?;
-    candidates.retain(|candidate| !candidate.items.iter().any(|item| needed.contains(&item.id)));
-    if lock != Lock::None {
-        retain_without_messages(connection, &mut candidates, lock).await?;
-    }
+    let mut reads = ReadBatch::default();
+    // An attempt that fails becomes a message, so the attempts are read first.
+    let needed = items::needed(candidates.iter().flat_map(|candidate| &candidate.items).collect());
+    let needed = reads.add(needed.into_iter().chain(query!(WITH_DIRECT_ATTEMPTS)));
+    let ids = sorted_unique(candidates.iter().map(|candidate| candidate.id)).into_iter();
+    let with_messages =
+        reads.add(ids.map(|id| if lock == Lock::None { query!(HAVE_MESSAGES, id) } else { query!(LOCK_MESSAGES, id) }));
+    let results = reads.fetch(connection).await?;
+    let needed = HashSet::<WorkItemId>::from_iter(results.read(needed)?);
+    let with_messages = HashSet::<EventId>::from_iter(results.read(with_messages)?);
+    candidates.retain(|candidate| {
+        !with_messages.contains(&candidate.id) && !candidate.items.iter().any(|item| needed.contains(&item.id))
+    });
     Ok(candidates)
 }
 
-/// Loads Events without their WorkItems, sorted by ordinal.
+/// Loads Events with their WorkItems, sorted by ordinal.
 async fn load(connection: &mut Connection<'_>, ordinals: Vec<i64>, lock: Lock) -> Result<Vec<Candidate>, SqlError> {
-    let lookups = sorted_unique(ordinals).into_iter().map(|ordinal| query!(EVENTS, ordinal).with_lock(lock));
-    let mut events: Vec<Candidate> = connection.query_all(lookups).await?;
-    events.sort_unstable_by_key(|event| event.ordinal);
-    Ok(events)
-}
-
-/// Drops the Events that still have a message.
-async fn retain_without_messages(
-    connection: &mut Connection<'_>,
-    candidates: &mut Vec<Candidate>,
-    lock: Lock,
-) -> Result<(), SqlError> {
-    let ids = sorted_unique(candidates.iter().map(|candidate| candidate.id));
-    let lookup = |id: EventId| if lock == Lock::None { query!(HAVE_MESSAGES, id) } else { query!(LOCK_MESSAGES, id) };
-    let referenced: HashSet<EventId> = HashSet::from_iter(connection.query_all(ids.into_iter().map(lookup)).await?);
-    candidates.retain(|candidate| !referenced.contains(&candidate.id));
-    Ok(())
-}
-
-/// Loads the WorkItems of each Event.
-async fn attach_items(connection: &mut Connection<'_>, events: &mut [Candidate], lock: Lock) -> Result<(), SqlError> {
-    let ordinals: Vec<i64> = events.iter().map(|event| event.ordinal).collect();
-    let original = |&event: &i64| query!(items::BY_ORDINAL, ordinal = original_item(event)).with_lock(lock);
-    let replays = |&event: &i64| query!(items::BY_EVENT, event).with_lock(lock);
-    let items: Vec<Item> =
-        connection.query_all(ordinals.iter().map(original).chain(ordinals.iter().map(replays))).await?;
+    let ordinals = sorted_unique(ordinals);
+    let mut reads = ReadBatch::default();
+    let events = reads.add(ordinals.iter().map(|&ordinal| query!(EVENTS, ordinal).with_lock(lock)));
+    let originals = ordinals.iter().map(|&event| query!(items::BY_ORDINAL, ordinal = original_item(event)));
+    let replays = ordinals.iter().map(|&event| query!(items::BY_EVENT, event));
+    let items = reads.add(originals.chain(replays).map(|query| query.with_lock(lock)));
+    let results = reads.fetch(connection).await?;
     let mut by_event: HashMap<i64, Vec<Item>> = HashMap::new();
-    for item in items {
+    for item in results.read::<Item, _>(items)? {
         let event = item.replay_event.unwrap_or_else(|| item.ordinal.div_euclid(WORK_TYPES_PER_EVENT));
         by_event.entry(event).or_default().push(item);
     }
-    for event in events {
+    let mut events: Vec<Candidate> = results.read(events)?;
+    events.sort_unstable_by_key(|event| event.ordinal);
+    for event in &mut events {
         event.items = by_event.remove(&event.ordinal).unwrap_or_default();
     }
-    Ok(())
+    Ok(events)
 }
 
 /// Returns the ordinal of an Event's original WorkItem.

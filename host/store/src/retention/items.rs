@@ -1,6 +1,5 @@
 //! Retention eligibility and deletion of WorkItems.
 
-use std::collections::HashSet;
 use std::ops::Range;
 
 use forebay_core::model::ids::WorkItemId;
@@ -8,31 +7,33 @@ use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
 use forebay_core::model::storage::Usage;
+use forebay_core::model::tags::Tags;
 use forebay_core::model::work_item::Conclusion;
-use forebay_sql::{Connection, Row, SqlError, from_row, query};
+use forebay_sql::{Query, Row, SqlError, from_row, query};
 
-use crate::flows::disposal;
-use crate::transaction::{Scope, Transaction, check_row_count};
+use crate::flows::disposal::{self, Disposal};
+use crate::transaction::{Scope, Transaction};
+use crate::work::tags;
 
 pub(super) const BY_ORDINAL: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        conclusion, replay_event, action, tenant, ancestry, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, ancestry, tags, journal_pruned, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 /// Selects an Event's replays, and the WorkItems that apply its actions.
 pub(super) const BY_EVENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        conclusion, replay_event, action, tenant, ancestry, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, ancestry, tags, journal_pruned, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_event = :event FOR UPDATE OF work_item";
 
 pub(super) const BY_ACTION: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        conclusion, replay_event, action, tenant, ancestry, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, ancestry, tags, journal_pruned, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON handoff_action = :message FOR UPDATE OF work_item";
 
 pub(super) const BY_PARENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        conclusion, replay_event, action, tenant, ancestry, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, ancestry, tags, journal_pruned, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_of = :parent FOR UPDATE OF work_item";
 
 /// Selects the finished runs that others still need (RET-6):
@@ -70,15 +71,20 @@ pub(super) struct Item {
     /// Size of its journal, input and reads.
     bytes: u64,
     ancestry: Option<Ancestry>,
+    tags: Option<Tags>,
+    journal_pruned: bool,
 }
 
 impl Item {
-    /// Returns `true` if the item's retention period has passed. The newest replay (`min_ordinal`) is always retained,
-    /// so that its number is not reused.
-    pub(super) fn is_deletable(&self, cutoffs: &RetentionCutoffs, min_ordinal: i64) -> bool {
-        let is_expired = self.details.as_ref().is_some_and(|(_, status)| cutoffs.can_delete_work_item(*status));
-        is_expired && (self.ordinal > min_ordinal || self.ordinal > 0)
+    /// Returns `true` if the item's retention period has passed.
+    pub(super) fn is_deletable(&self, cutoffs: &RetentionCutoffs) -> bool {
+        self.details.as_ref().is_some_and(|(_, status)| cutoffs.can_delete_work_item(*status))
     }
+}
+
+/// Returns the size that the deletion of `items` adds to a transaction.
+pub(super) fn weight(items: &[Item]) -> u64 {
+    items.iter().map(|item| disposal::weight(item.bytes)).sum()
 }
 
 from_row!(|row| Item {
@@ -90,7 +96,9 @@ from_row!(|row| Item {
     action,
     tenant,
     bytes,
-    ancestry
+    ancestry,
+    tags,
+    journal_pruned
 });
 
 fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, SqlError> {
@@ -106,27 +114,18 @@ fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, S
     Ok(Some((scope, status)))
 }
 
-/// Returns those of `items` that other runs still need.
-pub(super) async fn needed(
-    connection: &mut Connection<'_>,
-    items: Vec<&Item>,
-) -> Result<HashSet<WorkItemId>, SqlError> {
+/// Selects the IDs of those `items` that other runs still need.
+pub(super) fn needed(items: Vec<&Item>) -> Vec<Query> {
     let mut lookups = Vec::from_iter(items.iter().map(|item| query!(NEEDED, id = item.id)));
     for item in items {
         // Only a run with steps has children, unless its replay has started them.
-        if item.bytes > 0 || item.details.as_ref().is_some_and(|(_, status)| status.is_replayed) {
+        if item.bytes > 0 || item.journal_pruned || item.details.as_ref().is_some_and(|(_, status)| status.is_replayed)
+        {
             let Range { start, end } = item.ancestry.clone().unwrap_or_default().below(item.id).key_range();
             lookups.push(query!(HAS_DESCENDANT, id = item.id, start, end));
         }
     }
-    let needed: Vec<WorkItemId> = connection.query_all(lookups).await?;
-    Ok(HashSet::from_iter(needed))
-}
-
-/// Returns the lowest WorkItem ordinal. If negative, it belongs to the newest replay.
-pub(super) async fn min_ordinal(connection: &mut Connection<'_>) -> Result<i64, SqlError> {
-    let lowest: Option<i64> = connection.query_one(query!("SELECT min(ordinal) FROM work_item")).await?;
-    Ok(lowest.unwrap_or(0))
+    lookups
 }
 
 /// Deletes locked WorkItems with their journals and reads. Returns the number of WorkItems deleted.
@@ -136,13 +135,17 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
         let Some((scope, status)) = &item.details else { continue };
         tx.uncount_work_item(scope, status.state, item.conclusion);
         tx.usage.add(&item.tenant, -Usage::row(item.bytes));
+        if let Some(stored) = &item.tags {
+            tx.usage.add(&item.tenant, -tags::usage(stored));
+            tx.connection.buffer(query!(tags::DELETE, work_item_id = item.id));
+        }
     }
-    disposal::delete(tx, items.iter().map(|item| (item.id, item.bytes)).collect()).await?;
+    let journals = items.iter().map(|item| Disposal { id: item.id, bytes: item.bytes, kept_step: None });
+    disposal::delete(tx, journals.collect()).await?;
     let ordinals = || items.iter().map(|item| item.ordinal);
     let connection = &mut tx.connection;
     connection.buffer(ordinals().map(|ordinal| query!("DELETE FROM work_item_read WHERE ordinal IN {batch}", ordinal)));
     let deletes = ordinals().map(|ordinal| query!("DELETE FROM work_item WHERE ordinal IN {batch}", ordinal));
-    let removed = connection.modify(deletes).await?;
-    check_row_count(removed, items.len())?;
-    Ok(removed)
+    connection.buffer_exact(deletes);
+    Ok(items.len() as u64)
 }

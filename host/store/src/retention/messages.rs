@@ -21,7 +21,7 @@ use crate::body::PART_BYTES;
 use crate::flows::timers;
 use crate::messages::attempts;
 use crate::messages::sequencer::TRIM;
-use crate::transaction::{Transaction, check_row_count};
+use crate::transaction::Transaction;
 
 /// Maximum length of the replay chain that is followed. Actions with longer chains are retained.
 const REPLAYS_MAX: usize = 64;
@@ -31,13 +31,12 @@ const MESSAGES: &str = "
         CASE WHEN action IS NOT NULL THEN id END AS action_id
     FROM {batch} {join} message {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF message";
 
-/// Ordinals of deletion candidates.
-#[derive(Debug, Clone, Default)]
-pub(super) struct CandidateKeys {
-    /// Published, cancelled, expired or dead messages.
-    messages: Vec<i64>,
-    /// Actions that were handed off.
-    actions: Vec<i64>,
+/// A candidate for deletion.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CandidateKey {
+    ordinal: i64,
+    /// Whether it is an action that has WorkItems.
+    is_handed_off: bool,
 }
 
 /// A message and the WorkItems that applied it, which are deleted together.
@@ -75,40 +74,36 @@ impl Candidate {
     }
 }
 
-/// Returns the messages that appear deletable, or `None` if there are none.
+/// Returns the messages that appear deletable, each with the size of its data.
 pub(super) async fn find_candidates(
     connection: &mut Connection<'_>,
     ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
-) -> Result<Option<CandidateKeys>, SqlError> {
+) -> Result<Vec<(CandidateKey, u64)>, SqlError> {
     let mut candidates = load_expired(connection, ordinals, cutoffs, Lock::None).await?;
     let actions =
         candidates.iter().filter(|candidate| candidate.is_handed_off()).map(|candidate| candidate.ordinal).collect();
     let mut chains = ReplayChains::load(connection, actions, Lock::None).await?;
-    let min_ordinal = items::min_ordinal(connection).await?;
-    candidates.retain_mut(|candidate| chains.attach(candidate, cutoffs, min_ordinal));
-    let mut keys = CandidateKeys::default();
-    for candidate in &candidates {
-        if candidate.is_handed_off() {
-            keys.actions.push(candidate.ordinal)
-        } else {
-            keys.messages.push(candidate.ordinal)
-        }
+    candidates.retain_mut(|candidate| chains.attach(candidate, cutoffs));
+    let mut keys = Vec::new();
+    for candidate in candidates {
+        let key = CandidateKey { ordinal: candidate.ordinal, is_handed_off: candidate.is_handed_off() };
+        keys.push((key, candidate.bytes + items::weight(&candidate.items)));
     }
-    Ok((!candidates.is_empty()).then_some(keys))
+    Ok(keys)
 }
 
 /// Locks the candidates and deletes those that are still eligible. WorkItems precede messages in the lock order.
 pub(super) async fn remove(
     tx: &mut Transaction<'_>,
-    keys: CandidateKeys,
+    keys: Vec<CandidateKey>,
     cutoffs: &RetentionCutoffs,
 ) -> Result<DeletedRows, SqlError> {
-    let min_ordinal = items::min_ordinal(&mut tx.connection).await?;
-    let mut chains = ReplayChains::load(&mut tx.connection, keys.actions.clone(), Lock::Update).await?;
-    let ordinals = keys.messages.into_iter().chain(keys.actions).collect();
+    let actions = keys.iter().filter(|key| key.is_handed_off).map(|key| key.ordinal).collect();
+    let mut chains = ReplayChains::load(&mut tx.connection, actions, Lock::Update).await?;
+    let ordinals = keys.iter().map(|key| key.ordinal).collect();
     let mut candidates = load_expired(&mut tx.connection, ordinals, cutoffs, Lock::Update).await?;
-    candidates.retain_mut(|message| chains.attach(message, cutoffs, min_ordinal));
+    candidates.retain_mut(|message| chains.attach(message, cutoffs));
     delete(tx, candidates).await
 }
 
@@ -148,21 +143,18 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     connection.buffer(each().map(|ordinal| query!("DELETE FROM message_key WHERE ordinal IN {batch}", ordinal)));
     connection.buffer(each().map(|ordinal| query!("DELETE FROM message_payload WHERE ordinal IN {batch}", ordinal)));
     let deletes = each().map(|ordinal| query!("DELETE FROM message WHERE ordinal IN {batch}", ordinal));
-    let messages = connection.modify(deletes).await?;
-    check_row_count(messages, ordinals.len())?;
+    connection.buffer_exact(deletes);
     connection.buffer(watermarks.into_iter().map(|(shard, seq)| query!(TRIM, shard, seq)));
-    Ok(DeletedRows { events: 0, runs, messages })
+    Ok(DeletedRows { runs, messages: ordinals.len() as u64, ..DeletedRows::default() })
 }
 
 /// Loads the messages whose retention period has passed, without considering their WorkItems.
 async fn load_expired(
     connection: &mut Connection<'_>,
-    mut ordinals: Vec<i64>,
+    ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
     lock: Lock,
 ) -> Result<Vec<Candidate>, SqlError> {
-    let newest: Option<i64> = connection.query_one(query!("SELECT max(ordinal) FROM message")).await?;
-    ordinals.retain(|ordinal| newest.is_none_or(|newest| *ordinal < newest));
     let mut candidates = load(connection, ordinals, lock).await?;
     candidates.retain(|candidate| cutoffs.can_delete_message(candidate.status));
     Ok(candidates)
@@ -201,7 +193,8 @@ impl ReplayChains {
             batch = connection.query_all(children).await?;
         }
         chains.too_long = batch.iter().filter_map(|item| item.action).collect();
-        chains.needed = items::needed(connection, chains.items.values().flatten().collect()).await?;
+        let lookups = items::needed(chains.items.values().flatten().collect());
+        chains.needed = HashSet::from_iter(connection.query_all(lookups).await?);
         Ok(chains)
     }
 
@@ -215,16 +208,12 @@ impl ReplayChains {
 
     /// Moves an action's WorkItems into `candidate`. Returns `false` if the chain is missing, incomplete or not yet
     /// deletable.
-    fn attach(&mut self, candidate: &mut Candidate, cutoffs: &RetentionCutoffs, min_ordinal: i64) -> bool {
+    fn attach(&mut self, candidate: &mut Candidate, cutoffs: &RetentionCutoffs) -> bool {
         if !candidate.is_handed_off() {
             return true;
         }
         candidate.items = self.items.remove(&candidate.ordinal).unwrap_or_default();
         let is_complete = !candidate.items.is_empty() && !self.too_long.contains(&candidate.ordinal);
-        is_complete
-            && candidate
-                .items
-                .iter()
-                .all(|item| item.is_deletable(cutoffs, min_ordinal) && !self.needed.contains(&item.id))
+        is_complete && candidate.items.iter().all(|item| item.is_deletable(cutoffs) && !self.needed.contains(&item.id))
     }
 }

@@ -22,6 +22,11 @@ const EXPIRED_MESSAGES: &str = "
         SELECT ordinal FROM message WHERE retention_key > :low AND retention_key < :high LIMIT :limit
     ) AS expired";
 
+const EXPIRED_JOURNALS: &str = "
+    SELECT count(*) FROM (
+        SELECT ordinal FROM work_item WHERE journal_key > :low AND journal_key < :high LIMIT :limit
+    ) AS expired";
+
 impl Retention<'_> {
     /// Returns the retention status of every category.
     pub async fn stats(self, policy: &RetentionPeriods, now: Timestamp) -> Result<RetentionCategories, StoreError> {
@@ -30,6 +35,7 @@ impl Retention<'_> {
             messages: self.category_stats(RetentionCategory::Messages, &cutoffs).await?,
             failed_messages: self.category_stats(RetentionCategory::DeadMessages, &cutoffs).await?,
             events: self.category_stats(RetentionCategory::Events, &cutoffs).await?,
+            journals: self.category_stats(RetentionCategory::Journals, &cutoffs).await?,
             failed_events: self.category_stats(RetentionCategory::DeadEvents, &cutoffs).await?,
         })
     }
@@ -43,6 +49,9 @@ impl Retention<'_> {
         let overdue = match category.key_range(cutoffs) {
             Some((low, high)) if category.is_message() => {
                 self.store.query_one(query!(EXPIRED_MESSAGES, low, high, limit)).await?
+            }
+            Some((low, high)) if category == RetentionCategory::Journals => {
+                self.store.query_one(query!(EXPIRED_JOURNALS, low, high, limit)).await?
             }
             Some((low, high)) => self.store.query_one(query!(EXPIRED_EVENTS, low, high, limit)).await?,
             None => 0,
@@ -62,6 +71,9 @@ impl Retention<'_> {
             }
             RetentionCategory::Events => {
                 query!("SELECT (SELECT {min}(retention_key) FROM work_item WHERE retention_key > 0)")
+            }
+            RetentionCategory::Journals => {
+                query!("SELECT (SELECT {min}(journal_key) FROM work_item WHERE journal_key > 0)")
             }
             RetentionCategory::DeadEvents => {
                 query!("SELECT (SELECT {max}(retention_key) FROM work_item WHERE retention_key < 0)")

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::lineage::FamilyLimits;
 use forebay_core::model::pack::Ordering;
@@ -24,6 +24,7 @@ use crate::handles::Runs;
 use crate::transaction::Transaction;
 use crate::work::create::{EventOrdering, Origin};
 use crate::work::enqueue::EncodedWebhook;
+use crate::work::erased;
 use crate::work::kinship::{ChildLink, Kinship, Relative};
 use crate::work::replay;
 use crate::{Replay, ReplayOutcome, StoreError, WebhookKind};
@@ -159,7 +160,14 @@ async fn resume(
     now: Timestamp,
 ) -> Result<Option<(WorkItemId, Option<StepOutcome>)>, SqlError> {
     let id = latest_runs(tx, vec![new.id]).await?[0];
-    let Some(child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else { return Ok(None) };
+    let Some(child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else {
+        // Starting it again would repeat its writes, and bring its data back.
+        if erased::contains(&mut tx.connection, EventId::from_bytes(*id.as_bytes())).await? {
+            let error = StepError { kind: StepErrorKind::Cancelled, message: format!("the child {id} was erased") };
+            return Ok(Some((id, Some(Err(error)))));
+        }
+        return Ok(None);
+    };
     if child.state == WorkState::Dead {
         let generation = Some(new.source.scope.generation);
         let request = Replay {

@@ -35,7 +35,7 @@ const LOCK_STRIPE: &str = "
     ON CONFLICT (stripe) DO UPDATE SET uses = signal_lock.uses + 1";
 
 const INSERT_SIGNAL: &str = "
-    INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed) VALUES {batch}";
+    INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed, sent_by) VALUES {batch}";
 
 const INSERT_WAIT: &str =
     "INSERT INTO signal_wait (work_item_id, number, address, started_at, due_at, bytes_max) VALUES {batch}";
@@ -134,9 +134,18 @@ impl Rendezvous {
     pub(super) fn add_signals(&mut self, tx: &mut Transaction<'_>, now: Timestamp) {
         let signals = std::mem::take(&mut tx.effects.signals);
         let expire_at = now + SIGNAL_LIFETIME;
-        tx.connection.buffer(signals.into_iter().map(|NewSignal { event_id, ordinal, name, address }| {
+        tx.connection.buffer(signals.into_iter().map(|NewSignal { event_id, ordinal, name, address, sent_by }| {
             self.add(address);
-            query!(INSERT_SIGNAL, event_id, ordinal, name = name.as_str(), address, expire_at, is_consumed = false)
+            query!(
+                INSERT_SIGNAL,
+                event_id,
+                ordinal,
+                name = name.as_str(),
+                address,
+                expire_at,
+                is_consumed = false,
+                sent_by
+            )
         }));
     }
 

@@ -120,8 +120,8 @@ impl RawConnection {
         }
     }
 
-    /// Fills an empty store with `rows` Events, one per millisecond, each with a dead WorkItem and a dead message.
-    pub(super) async fn add_dead_history(&mut self, rows: u32) {
+    /// Fills an empty store with `rows` Events, one per millisecond, each with a successful run and a published message.
+    pub(super) async fn add_history(&mut self, rows: u32) {
         let start = START.as_millis();
         let numbers = numbers(rows);
         let blob = self.connection().engine().pick("x''", "''");
@@ -137,20 +137,25 @@ impl RawConnection {
             ),
             format!(
                 "INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, payload_digest, identity_hash, \
-                 body_bytes) \
-                 SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, {blob}, {blob}, 0 FROM receipt"
+                 body_bytes, pack_name, source_key) \
+                 SELECT ordinal, {id}, ordinal, 'acme', 'push', ordinal - 1, {blob}, {blob}, 0, pack, 'repo' FROM receipt"
             ),
             format!(
                 "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, \
-                 lane_ordinal, run_after, epoch, attempt, failures, created_at, conclusion) \
-                 SELECT ordinal * {WORK_TYPES_PER_EVENT} + 1, id, id, 1, 'acme', 'github', 1, 5, ordinal, ordinal, \
-                 0, 0, 0, 0, 0, 0 FROM event"
+                 lane_ordinal, run_after, epoch, attempt, failures, created_at, conclusion, finished_at) \
+                 SELECT ordinal * {WORK_TYPES_PER_EVENT} + 1, id, id, 1, 'acme', 'github', 1, 4, ordinal, ordinal, \
+                 0, 0, 0, 0, 0, 0, {start} + ordinal FROM event"
             ),
             format!(
                 "INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, state, \
                  generation, attempt, due_at, eligible_at, bytes, created_at) \
-                 SELECT ordinal, id, 0, ordinal, id, id, 'acme', 'sink', 7, 1, 1, 0, 0, 2, {start} + ordinal - 1 FROM event"
+                 SELECT ordinal, id, 0, ordinal, id, id, 'acme', 'sink', 4, 1, 1, 0, 0, 2, {start} + ordinal - 1 FROM event"
             ),
+            format!(
+                "INSERT INTO message_payload (ordinal, idempotency_key, content_type, headers, body_bytes, codec, body) \
+                 SELECT ordinal, concat('acme:', ordinal), '', {blob}, 0, 0, {blob} FROM event"
+            ),
+            "INSERT INTO run_tag SELECT concat('order:', ordinal), id, id FROM event".to_owned(),
         ] {
             self.execute(&statement).await;
         }

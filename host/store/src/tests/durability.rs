@@ -43,7 +43,7 @@ async fn commit_is_not_acknowledged_before_sync() {
 #[tokio::test]
 async fn work_starts_before_sync_but_its_result_waits() {
     let fixture = Fixture::new().await;
-    let mut work = fixture.store.subscribe_work();
+    let mut work = fixture.store.surveys().subscribe(&pack());
     let disk = fixture.store.pause_sync().await;
     let mut webhook = std::pin::pin!(fixture.store.work().enqueue(new_webhook(&fixture, "d-1")));
     assert!(poll!(&mut webhook).is_pending());

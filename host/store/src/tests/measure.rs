@@ -9,7 +9,6 @@ use forebay_sql::migrations;
 use forebay_sql::sequences::Sequences;
 
 use super::*;
-use crate::query::listing;
 use crate::query::live;
 use crate::retention;
 use crate::transaction::{Transaction, TxClock, TxContext};
@@ -189,10 +188,12 @@ impl Fixture {
         let mut costs = [u64::MAX; 2];
         for _ in 0..SAMPLES {
             let sample = self.measure(async |tx, meter| {
-                let (_, request) =
-                    retention::find_candidates(&mut tx.connection, category, cutoffs, None).await.unwrap();
+                let (_, mut requests) =
+                    retention::find_candidates(&mut tx.connection, category, cutoffs, PurgeScan::after(None))
+                        .await
+                        .unwrap();
                 let select_cost = meter.lap(tx).await;
-                let removed = retention::apply(tx, request.unwrap()).await.unwrap();
+                let removed = retention::apply(tx, requests.remove(0)).await.unwrap();
                 assert!(removed.events + removed.messages >= 32, "{removed:?}");
                 tx.write_counters();
                 [select_cost, meter.lap(tx).await]
@@ -205,12 +206,35 @@ impl Fixture {
 
     /// Runs a search for events to its end. Returns the number of matches and the cost of each page.
     pub(super) async fn event_search_costs(&self, filter: &EventFilter) -> (usize, Vec<u64>) {
-        self.search_costs(async |tx, page| listing::events(&mut tx.connection, filter, page).await.unwrap()).await
+        self.search_costs(async |tx, page| crate::query::events::list(&mut tx.connection, filter, page).await.unwrap())
+            .await
     }
 
-    /// Runs a search for messages to its end. Returns the number of matches and the cost of each page.
-    pub(super) async fn message_search_costs(&self, filter: &MessageFilter) -> (usize, Vec<u64>) {
-        self.search_costs(async |tx, page| listing::messages(&mut tx.connection, filter, page).await.unwrap()).await
+    /// Returns the length of the first page of a search for events, whether it is the last, and its cost.
+    pub(super) async fn first_events(&self, filter: &EventFilter) -> (usize, bool, u64) {
+        self.first_page(async |tx, page| crate::query::events::list(&mut tx.connection, filter, page).await.unwrap())
+            .await
+    }
+
+    /// Like [`Self::first_events`], for messages.
+    pub(super) async fn first_messages(&self, filter: &MessageFilter) -> (usize, bool, u64) {
+        self.first_page(async |tx, page| crate::query::messages::list(&mut tx.connection, filter, page).await.unwrap())
+            .await
+    }
+
+    async fn first_page<T, Id>(
+        &self,
+        search: impl AsyncFn(&mut Transaction<'_>, PageRequest<Id>) -> Page<T, Id>,
+    ) -> (usize, bool, u64) {
+        self.measure(async |tx, meter| {
+            let mut result = (0, false, u64::MAX);
+            for _ in 0..SAMPLES {
+                let page = search(tx, PageRequest { after: None, limit: 20 }).await;
+                result = (page.items.len(), page.next.is_none(), result.2.min(meter.lap(tx).await));
+            }
+            result
+        })
+        .await
     }
 
     pub(super) async fn cheap_stats_cost(&self) -> u64 {

@@ -122,7 +122,12 @@ async fn concurrent_retention_deletes_each_row_once() {
         for category in RetentionCategory::ALL {
             let mut cursor = None;
             loop {
-                let page = host.store.retention().purge(category, &policy, cursor, host.now()).await.unwrap();
+                let page = host
+                    .store
+                    .retention()
+                    .purge(category, &policy, PurgeScan::after(cursor), host.now())
+                    .await
+                    .unwrap();
                 removed += page.deleted;
                 cursor = page.next;
                 if cursor.is_none() {
@@ -142,7 +147,7 @@ async fn concurrent_retention_deletes_each_row_once() {
     // A pass may have skipped rows that the other host had locked.
     total += run_retention(&first).await;
     total += run_retention(&second).await;
-    assert_eq!(total, DeletedRows { events: EVENTS, runs: EVENTS, messages });
+    assert_eq!(total, DeletedRows { events: EVENTS, runs: EVENTS, messages, journals: 0 });
     let mut raw = RawConnection::open(&first).await;
     for (table, rows) in [("event", 41), ("work_item", 41), ("receipt", 41), ("message", 1), ("message_payload", 1)] {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, rows, "{table}");
@@ -330,9 +335,7 @@ async fn row_that_became_claimable_since_the_last_poll_is_reported() {
     while host.store.database_time().await.unwrap().now.shown <= expires_at {}
     host.advance(HOUR);
 
-    let next = async |from| host.store.leases().next_claimable_at(&pack(), from).await.unwrap();
-    assert!(next(polled_at).await.is_some_and(|at| polled_at < at && at < host.now()));
-    assert_eq!(next(host.now()).await, None);
+    assert!(host.queue_state(1).await.next_expiry().is_some_and(|at| polled_at < at && at < host.now()));
 }
 
 // CLM-3: each row can need two lane IDs, even when the reserved block is nearly exhausted.

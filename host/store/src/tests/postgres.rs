@@ -248,7 +248,7 @@ async fn commits_wake_other_hosts() {
     let (proxy, url) = Proxy::for_url(&create_database_url()).unwrap();
     let host = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
     let peer = host.peer(0).await;
-    let mut work = peer.store.subscribe_work();
+    let mut work = peer.store.surveys().subscribe_announcements();
     let mut feeds =
         Vec::from_iter((0..peer.store.shard_count()).map(|shard| peer.store.subscribe_feed(ShardId(shard))));
     wait_until(async || host.store.writer.notifiers.peers.are_present()).await;

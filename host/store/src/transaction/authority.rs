@@ -11,31 +11,56 @@ use crate::error::StoreError;
 
 const TENANTS: &str = "SELECT name, created_at FROM {batch} {join} tenant ON name = :name AND deleted_at IS NULL";
 
-const GENERATIONS: &str = "SELECT pack, number FROM {batch} {join} generation ON pack = :pack AND number = :number";
+const GENERATIONS: &str = "
+    SELECT pack, number, closed_at IS NULL AS is_open FROM {batch} {join} generation ON pack = :pack AND number = :number";
+
+type GenerationKey = (PackName, GenerationNumber);
 
 /// Tenants and generations known to exist.
 ///
-/// Generations are never deleted, so they are cached and never locked. An activation need not wait for webhooks either:
-/// a generation is served for as long as it has unfinished work, whenever that work commits.
-///
-/// Tenants are cached only by SQLite's single writer, which sees every deletion. On a server they are read with the
-/// transaction's first query. They are not locked: erasure waits until such transactions have ended.
+/// They are cached only by SQLite's single writer, which sees every change. On a server they are read with the
+/// transaction's first query. They are not locked: a tenant is erased, and a closed generation deleted, only after such
+/// transactions have ended. An activation need not wait for webhooks either: a generation is served for as long as it has
+/// unfinished work, whenever that work commits.
 #[derive(Default)]
 pub(crate) struct Authority {
     /// With the times of their creation.
     tenants: HashMap<TenantName, Timestamp>,
-    generations: HashSet<(PackName, GenerationNumber)>,
+    /// With whether they are open to new work.
+    generations: HashMap<GenerationKey, bool>,
 }
 
 impl Authority {
-    /// Reads the given generations, unless all of them are cached.
-    pub(crate) async fn refresh(
+    /// Adds the query for `generations` to `reads`. Pass its results to [`Self::receive_generations`].
+    pub(crate) fn look_up_generations(
         &mut self,
-        connection: &mut Connection<'_>,
-        generations: HashSet<(PackName, GenerationNumber)>,
-    ) -> Result<(), SqlError> {
-        if !generations.is_subset(&self.generations) {
-            self.generations.extend(Self::load(connection, HashSet::new(), generations).await?.generations);
+        engine: Engine,
+        reads: &mut ReadBatch,
+        mut generations: HashSet<GenerationKey>,
+    ) -> ReadHandle {
+        if engine.is_server() {
+            self.forget_generations();
+        }
+        generations.retain(|key| !self.generations.contains_key(key));
+        reads.add(sorted(generations).iter().map(|&(ref pack, number)| query!(GENERATIONS, pack, number)))
+    }
+
+    pub(crate) fn receive_generations(&mut self, results: &ReadResults, handle: ReadHandle) -> Result<(), SqlError> {
+        for (pack, number, is_open) in results.read_with(handle, columns!(pack, number, is_open))? {
+            self.generations.insert((pack, number), is_open);
+        }
+        Ok(())
+    }
+
+    /// Evicts the generations, of which this transaction closes, opens or deletes some.
+    pub(crate) fn forget_generations(&mut self) {
+        self.generations.clear();
+    }
+
+    /// Checks that a generation takes new work (RET-9).
+    pub(crate) fn check_open(&self, pack: &PackName, number: GenerationNumber) -> Result<(), StoreError> {
+        if self.generations.get(&(pack.clone(), number)) != Some(&true) {
+            return Err(StoreError::Rejected(format!("generation {number} of pack `{pack}` is closed")));
         }
         Ok(())
     }
@@ -83,14 +108,13 @@ impl Authority {
         generations: HashSet<(PackName, GenerationNumber)>,
     ) -> Result<Self, SqlError> {
         let mut reads = ReadBatch::default();
-        let tenants = reads.add(sorted(tenants).iter().map(|name| query!(TENANTS, name)));
-        let generations =
-            reads.add(sorted(generations).iter().map(|&(ref pack, number)| query!(GENERATIONS, pack, number)));
+        let mut authority = Self::default();
+        let tenants = authority.look_up(connection.engine(), &mut reads, tenants.iter());
+        let generations = authority.look_up_generations(connection.engine(), &mut reads, generations);
         let results = reads.fetch(connection).await?;
-        Ok(Self {
-            tenants: results.read_with(tenants, columns!(name, created_at))?.into_iter().collect(),
-            generations: results.read_with(generations, columns!(pack, number))?.into_iter().collect(),
-        })
+        authority.receive(&results, tenants)?;
+        authority.receive_generations(&results, generations)?;
+        Ok(authority)
     }
 
     pub(crate) fn check(
@@ -100,7 +124,7 @@ impl Authority {
         generation: GenerationNumber,
     ) -> Result<(), StoreError> {
         self.check_tenant(tenant)?;
-        if !self.generations.contains(&(pack.clone(), generation)) {
+        if !self.generations.contains_key(&(pack.clone(), generation)) {
             return Err(StoreError::Rejected(format!("pack `{pack}` has no generation {generation}")));
         }
         Ok(())

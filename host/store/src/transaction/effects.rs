@@ -40,6 +40,7 @@ pub(crate) struct NewSignal {
     pub(crate) ordinal: i64,
     pub(crate) name: SignalName,
     pub(crate) address: [u8; 32],
+    pub(crate) sent_by: Option<WorkItemId>,
 }
 
 /// Why a run no longer needs its outstanding steps. The order of the variants is stored.

@@ -16,6 +16,9 @@ pub enum IncidentKind {
     /// A pack's WorkItem failed for good.
     #[strum(serialize = "forebay.run.failed")]
     DeadWorkItem,
+    /// Runs wait for requests to a destination that keep failing.
+    #[strum(serialize = "forebay.run.stuck")]
+    StuckRun,
     /// A message to a destination failed for good.
     #[strum(serialize = "forebay.message.failed")]
     DeadMessage,

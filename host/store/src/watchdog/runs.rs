@@ -1,10 +1,10 @@
 //! The watchdog's view of runs and schedules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
@@ -19,6 +19,12 @@ use crate::{ScheduleId, StoreError, StoreTime};
 
 /// Number of waiting runs that one call checks per generation and queue class.
 const WAITING_ROWS_MAX: usize = 32;
+/// Number of generations with nothing but waiting and blocked runs that one call checks. Each deploy can leave one.
+const DORMANT_SCOPES_MAX: usize = 1;
+/// Time for which a request must have been failing before its run counts as stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+/// Number of failing requests that are read to find the stuck runs.
+const FAILING_REQUESTS_MAX: usize = 1_000;
 /// Number of delays or leases that one call shortens per generation and queue class.
 const SHORTENED_ROWS_MAX: usize = 1_024;
 /// Number of recorded ticks per page.
@@ -71,6 +77,10 @@ pub(crate) const OPEN_STEP: &str =
 const RESUME: &str = "
     UPDATE work_item {index:work_item_id}
     SET state = {ready}, attempt = greatest(attempt - 1, 0) WHERE id = :id";
+
+const FAILING_REQUESTS: &str = "
+    SELECT work_item_id, tenant, destination, status, failing_since FROM message {indexed_by:message_failing_event}
+    WHERE failing_event IS NOT NULL ORDER BY failing_event LIMIT :limit";
 
 const TICKS: &str = "
     SELECT tenant, pack, name, tick FROM schedule_tick WHERE tenant > :after ORDER BY tenant, pack, name LIMIT :limit";
@@ -126,6 +136,29 @@ row_struct! {
     }
 }
 
+/// The runs of a tenant whose requests to one destination have been failing for over a minute (FND-3).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StuckRuns {
+    /// Their tenant.
+    pub tenant: TenantName,
+    /// The destination.
+    pub destination: DestinationName,
+    /// At least one.
+    pub runs: BTreeSet<WorkItemId>,
+    /// What the last attempt of the oldest got. It has no text of the destination's (A13).
+    pub last_error: String,
+}
+
+row_struct! {
+    struct FailingRequest {
+        work_item_id: WorkItemId,
+        tenant: TenantName,
+        destination: DestinationName,
+        status: Option<u16>,
+        failing_since: Timestamp,
+    }
+}
+
 /// The state of all packs' queues.
 #[derive(Debug, Default)]
 pub struct QueueProgress {
@@ -138,7 +171,31 @@ pub struct QueueProgress {
 
 /// Where [`Watchdog::queue_progress`](crate::handles::Watchdog::queue_progress) continues its cycle through the waiting runs.
 #[derive(Debug, Default)]
-pub struct WaitingCursor(BTreeMap<(Scope, QueueClass), i64>);
+pub struct WaitingCursor {
+    positions: BTreeMap<(Scope, QueueClass), i64>,
+    /// Counts the calls, and selects the dormant generations whose turn it is.
+    round: usize,
+}
+
+impl WaitingCursor {
+    /// Returns the counts of the generations to check in this round: those with claimable runs, and a few of the others.
+    fn next_round(&mut self, counts: &[RunCount]) -> Vec<RunCount> {
+        let mut chosen = BTreeSet::new();
+        let mut dormant = BTreeSet::new();
+        for RunCount { scope, state, .. } in counts {
+            match state {
+                WorkState::Ready | WorkState::Delayed | WorkState::Processing => _ = chosen.insert(scope),
+                WorkState::Waiting | WorkState::Blocked => _ = dormant.insert(scope),
+                WorkState::Done | WorkState::Dead => {}
+            }
+        }
+        self.positions.retain(|(scope, _), _| dormant.contains(scope));
+        self.round += 1;
+        let first = self.round * DORMANT_SCOPES_MAX % dormant.len().max(1);
+        chosen.extend(dormant.iter().cycle().skip(first).take(DORMANT_SCOPES_MAX));
+        counts.iter().filter(|count| chosen.contains(&count.scope)).cloned().collect()
+    }
+}
 
 impl QueueEnd {
     /// Returns the end of the run's delay or lease, or `None` if it is ready.
@@ -155,6 +212,11 @@ impl QueueEnd {
 }
 
 impl QueueProgress {
+    /// Returns `true` if any run waits for a step.
+    pub fn has_waiting_runs(&self) -> bool {
+        self.counts.iter().any(|count| count.state == WorkState::Waiting)
+    }
+
     /// Returns a value that changes when a run of `pack` is executed, but not when one is added.
     pub fn outcomes(&self, pack: &PackName) -> Vec<RunCount> {
         let is_outcome = |count: &&RunCount| !matches!(count.state, WorkState::Ready | WorkState::Blocked);
@@ -181,36 +243,58 @@ impl Watchdog<'_> {
     /// Reads the ends of all queues from the primary, and checks the next few waiting runs.
     pub async fn queue_progress(self, cursor: &mut WaitingCursor) -> Result<QueueProgress, StoreError> {
         let counts: Vec<RunCount> = self.read_primary(vec![vec![query!(COUNTS)]]).await?.take()?;
+        let chosen = cursor.next_round(&counts);
         let mut ends = Vec::new();
         for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
-            for (Scope { pack, work_type, generation }, class) in ranges(&counts) {
+            for (Scope { pack, work_type, generation }, class) in ranges(&chosen) {
                 ends.push(query!(FIRST, pack = &pack, work_type, generation, class, state));
             }
             if state != WorkState::Ready {
-                ends.extend(last_rows(&counts, state, Timestamp::default(), 1));
+                ends.extend(last_rows(&chosen, state, Timestamp::default(), 1));
             }
         }
-        let waiting = ranges(&counts);
+        let waiting = ranges(&chosen);
         if waiting.is_empty() {
             return Ok(QueueProgress::default());
         }
         let mut groups = vec![ends];
         for range in &waiting {
             let (Scope { pack, work_type, generation }, class) = range.clone();
-            let after = cursor.0.get(range).copied().unwrap_or(-1);
+            let after = cursor.positions.get(range).copied().unwrap_or(-1);
             let limit = WAITING_ROWS_MAX;
             groups.push(vec![query!(WAITING, pack = &pack, work_type, generation, class, after, limit)]);
         }
         let mut reads = self.read_primary(groups).await?;
         let mut progress = QueueProgress { counts, ends: reads.take()?, stuck: Vec::new() };
         progress.ends.retain(|end| end.state != WorkState::Delayed || end.sort_key < HELD_FROM);
-        cursor.0.clear();
         for range in waiting {
             let page: Vec<WaitingRun> = reads.take()?;
-            cursor.0.extend(page.get(WAITING_ROWS_MAX - 1).map(|last| (range, last.sort_key)));
+            cursor.positions.remove(&range);
+            cursor.positions.extend(page.get(WAITING_ROWS_MAX - 1).map(|last| (range, last.sort_key)));
             progress.stuck.extend(page.iter().filter(|run| run.is_stuck).map(|run| run.id));
         }
         Ok(progress)
+    }
+
+    /// Returns the runs that are stuck on a request, as far as the oldest 1,000 failing requests show.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn stuck_runs(self, now: Timestamp) -> Result<Vec<StuckRuns>, StoreError> {
+        let mut requests: Vec<FailingRequest> =
+            self.store.query_all(query!(FAILING_REQUESTS, limit = FAILING_REQUESTS_MAX)).await?;
+        requests.retain(|request| now.since(request.failing_since) >= STUCK_AFTER);
+        let mut groups = BTreeMap::new();
+        for FailingRequest { work_item_id, tenant, destination, status, .. } in requests {
+            let last_error = status.map_or("no response".to_owned(), |status| format!("status {status}"));
+            let group = groups.entry((tenant.clone(), destination.clone()));
+            group
+                .or_insert(StuckRuns { tenant, destination, runs: BTreeSet::new(), last_error })
+                .runs
+                .insert(work_item_id);
+        }
+        Ok(groups.into_values().collect())
     }
 
     /// Makes a waiting run ready if all its steps have finished. Returns whether it did.
@@ -283,7 +367,7 @@ async fn shorten(
         tx.connection.query_all(last_rows(&counts, state, latest, SHORTENED_ROWS_MAX)).await?;
     // A legacy worker decides how long a mirror is delayed.
     rows.retain(|row| !(row.is_mirror && state == WorkState::Delayed));
-    tx.work_changed |= !rows.is_empty();
+    tx.uncounted_work_changed |= !rows.is_empty();
     let update = |QueueEnd { id, epoch, sort_key, .. }| query!(SHORTEN, id, state, epoch, sort_key, until);
     tx.connection.modify(rows.into_iter().map(update)).await
 }

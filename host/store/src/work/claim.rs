@@ -103,22 +103,6 @@ impl Leases<'_> {
             connection.query(query!(PROCESSING_ROWS, pack, now)).await?.one(columns!(total, stale))?;
         Ok(ProcessingRows { rows, stale })
     }
-
-    /// Returns the earliest time at or after `from` at which a delay or lease of `pack` expires.
-    ///
-    /// Rows that are already claimable are ignored: this host may be unable to run them, and they would mask later
-    /// ones. `from` and the result are times on the host's clock.
-    pub async fn next_claimable_at(self, pack: &PackName, from: Timestamp) -> Result<Option<Timestamp>, StoreError> {
-        let mut pooled = self.store.read_connection().await?;
-        let mut connection = pooled.connection();
-        let database = self.store.read_database_time(&mut connection).await?;
-        // The host's clock is read second, so the offset is never too large. A larger one would skip the rows that have
-        // just become claimable, and wake the caller before the next one is.
-        let offset_ms = database.map_or(0, |time| time.now.trusted.as_millis() - self.store.env.now().as_millis());
-        let from = from.as_millis() + offset_ms;
-        let at: Option<Timestamp> = connection.query_one(query!(NEXT_CLAIMABLE, pack, from)).await?;
-        Ok(at.map(|at| at.shifted(-offset_ms)))
-    }
 }
 
 /// Finds one scope's processing rows by lease token, using the claim index.
@@ -141,20 +125,6 @@ const PROCESSING_ROWS: &str = "
             GROUP BY pack, work_type, generation) AS scope
         CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class) AS stale
     FROM work_item_counter WHERE pack = :pack AND state = {processing}";
-
-/// Finds the earliest `sort_key` from a given time among delayed and processing rows. Takes one index seek per counter
-/// and queue class.
-const NEXT_CLAIMABLE: &str = "
-    SELECT min((
-        SELECT {min}(sort_key) FROM work_item
-        WHERE pack = counter.pack AND work_type = counter.work_type AND generation = counter.generation
-            AND state = counter.state AND state IN ({claimable}) AND queue_class = class.code
-            AND ready_tenant = '' AND sort_key >= :from))
-    FROM (
-        SELECT pack, work_type, generation, state FROM work_item_counter
-        WHERE pack = :pack AND state IN ({delayed}, {processing})
-        GROUP BY pack, work_type, generation, state) AS counter
-    CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class";
 
 /// Returns the distinct scopes that a request covers.
 pub(crate) fn scopes(request: &ClaimRequest) -> BTreeSet<Scope> {

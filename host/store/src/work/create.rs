@@ -12,6 +12,7 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::storage::Usage;
+use forebay_core::model::tags::Tags;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Query, SqlError, from_row, query};
@@ -20,6 +21,7 @@ use super::kinship::{ChildLink, Kinship, Relative};
 use super::lane::{LaneKey, LanePosition, Lanes};
 use super::ordinal::item_ordinal;
 use super::projection;
+use super::tags::{self, TagChange};
 use crate::transaction::{Scope, Transaction};
 
 const INSERT: &str = "
@@ -108,6 +110,7 @@ struct Inherited {
     /// The lanes at whose ends it queues.
     lanes: Vec<LaneKey>,
     kinship: Kinship,
+    tags: Option<Tags>,
     seed_key: u32,
     action: Option<i64>,
     replay_of: Option<WorkItemId>,
@@ -122,6 +125,7 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
     let mut inserts = Vec::with_capacity(runs.len());
     let mut kinships = Vec::new();
     let mut predecessors = Vec::new();
+    let mut tagged = Vec::new();
     let mut heads = Vec::new();
     let mut queued_projections = BTreeMap::new();
     for (run, mut inherited) in runs.into_iter().zip(inherited) {
@@ -145,11 +149,16 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
             kinships.push(inherited.kinship.assign(run.id));
         }
         inserts.push(run.insert(ordinal, &inherited, position));
+        if let Some(tags) = inherited.tags {
+            let NewRun { id, event_id, tenant, .. } = run;
+            tagged.push(TagChange { run: id, event_id, tenant, stored: Tags::default(), tags });
+        }
     }
     lanes.save(tx);
     for writes in [inserts, kinships, predecessors, heads] {
         tx.connection.buffer(writes);
     }
+    tags::write(tx, tagged);
     projection::supersede(tx, queued_projections).await
 }
 
@@ -161,6 +170,7 @@ impl NewRun {
             is_original: true,
             lanes: self.ordering.lanes(&self.tenant, &self.scope.pack),
             kinship: Kinship::default(),
+            tags: None,
             seed_key,
             action: None,
             replay_of: None,
@@ -188,6 +198,7 @@ impl NewRun {
             Origin::Successor { ref predecessor } => Inherited {
                 lanes: Vec::new(),
                 kinship: predecessor.successor(self.id),
+                tags: predecessor.tags.clone(),
                 ..original(RunOrigin::Successor)
             },
             Origin::Replay { ref replayed, action } => Inherited {
@@ -195,6 +206,7 @@ impl NewRun {
                 action,
                 replay_of: Some(replayed.id),
                 kinship: replayed.replay(),
+                tags: replayed.tags.clone(),
                 // It must draw the values that are in the journal.
                 seed_key: replayed.seed_key,
                 ..original(RunOrigin::Replay)

@@ -41,7 +41,7 @@ async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError
 }
 
 /// Removes dead WorkItems, given by ordinal, from their lanes and advances those lanes.
-pub(super) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), SqlError> {
+pub(crate) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), SqlError> {
     tx.connection.buffer_exact(dead_heads.iter().map(|&(ordinal, _)| query!(LEAVE_LANES, ordinal)));
     promotion::leave(tx, dead_heads).await
 }

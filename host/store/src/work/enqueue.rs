@@ -160,6 +160,8 @@ pub(crate) struct EncodedWebhook {
     pub(super) bodies: Vec<EncodedBody>,
     /// Whether it is a consequence of work that was already accepted, so that no quota refuses it (QUO-3).
     pub(super) is_accepted: bool,
+    /// The run that has created it, if it is a child, a successor or a signal.
+    pub(super) sender: Option<WorkItemId>,
     /// The origin of its run, if another run has caused that.
     pub(crate) cause: Option<Origin>,
     /// For a successor, the route whose ordering applies to its chain.
@@ -172,12 +174,12 @@ impl EncodedWebhook {
         let bodies = webhook.events.iter().map(|event| EncodedBody::new(&event.body)).collect();
         let is_accepted = matches!(webhook.kind, WebhookKind::Tick | WebhookKind::Connection);
         let headers = headers::encode_compressed(&webhook.headers).into();
-        Self { headers, bodies, is_accepted, cause: None, chain_route: None, webhook }
+        Self { headers, bodies, is_accepted, sender: None, cause: None, chain_route: None, webhook }
     }
 
     /// Like [`Self::new`], for a child or a signal that a run creates.
-    pub(crate) fn from_run(webhook: Webhook) -> Self {
-        Self { is_accepted: true, ..Self::new(webhook) }
+    pub(crate) fn from_run(sender: WorkItemId, webhook: Webhook) -> Self {
+        Self { is_accepted: true, sender: Some(sender), ..Self::new(webhook) }
     }
 
     /// Returns the origin of the runs of its events. A signal has none, and the result is then not stored.

@@ -23,6 +23,7 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::storage::Usage;
+use forebay_core::model::tags::Tags;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, Conclusion, WorkState};
 use forebay_sql::{Lock, Query, ReadBatch, ReadHandle, SqlError, columns, query, row_struct};
@@ -34,6 +35,7 @@ use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
 use super::readings;
+use super::tags::{self, TagChange};
 use crate::blobs::references;
 use crate::flows::direct::InFlight;
 use crate::flows::journal::{Admissions, DirectAdmission, FinishedStep};
@@ -51,7 +53,8 @@ use crate::transaction::{Results, Scope, Transaction};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
-        origin, woken AS is_woken, wake_at, has_timers, CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
+        tags, origin, woken AS is_woken, wake_at, has_timers,
+        CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
@@ -114,6 +117,7 @@ row_struct! {
         failures: u32,
         queue_class: QueueClass,
         coalesces: Option<String>,
+        tags: Option<Tags>,
         journal_bytes: u64,
         /// Whether a step has finished that the execution may not have seen.
         is_woken: bool,
@@ -469,6 +473,7 @@ async fn write(
         }
     }
     tx.connection.buffer(updates.iter().filter_map(ItemUpdate::set_rare_columns));
+    tags::write(tx, updates.iter().filter_map(ItemUpdate::tag_change).collect());
     let changes = updates.iter_mut().filter_map(|update| update.changes.take()).collect();
     flows::write(tx, changes, finished, admissions, &states).await?;
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
@@ -631,6 +636,16 @@ impl ItemUpdate {
                 result = changes.result.clone()
             )
         })
+    }
+
+    fn tag_change(&self) -> Option<TagChange> {
+        let added = &self.changes.as_ref()?.changes.tags;
+        if added.is_empty() {
+            return None;
+        }
+        let stored = self.row.tags.clone().unwrap_or_default();
+        let tags = stored.followed_by(added);
+        Some(TagChange { run: self.row.id, event_id: self.row.event_id, tenant: self.row.tenant.clone(), stored, tags })
     }
 
     fn usage_change(&self) -> Usage {

@@ -1,6 +1,7 @@
 //! API for reporting execution results. The transaction is in `finalize`.
 
 use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::tags::Tags;
 use forebay_core::model::work_item::Conclusion;
 use std::time::Duration;
 
@@ -170,10 +171,10 @@ impl Disposition {
         }
     }
 
-    /// Adds when the flow began, and what it has logged and needed. An item that is released stores nothing.
-    pub fn set_diagnostics(&mut self, began_at: Option<Timestamp>, log: RunLog, usage: Option<GuestUsage>) {
+    /// Adds when the flow began, its tags, and what it has logged and needed. A released item stores nothing.
+    pub fn set_diagnostics(&mut self, began_at: Option<Timestamp>, log: RunLog, tags: Tags, usage: Option<GuestUsage>) {
         let changes = match self {
-            _ if began_at.is_none() && log.is_empty() && usage.is_none() => return,
+            _ if began_at.is_none() && log.is_empty() && tags.is_empty() && usage.is_none() => return,
             Disposition::Done { changes, .. }
             | Disposition::Retry { changes, .. }
             | Disposition::Dead { changes, .. } => changes.get_or_insert_default(),
@@ -182,6 +183,7 @@ impl Disposition {
         };
         changes.began_at = began_at;
         changes.log = log;
+        changes.tags = tags;
         changes.usage = usage;
     }
 

@@ -8,13 +8,16 @@
 //! | exists with another payload or source, under [`ReusedKey::Refuse`] | a conflict |
 //! | exists with another pack, payload or source | the same rules, with a key derived from the content |
 //!
+//! An Event that has been erased goes on owning its key (see `erased`).
+//!
 //! On a shared database, the first read can miss a concurrent insert (MAT-3), so the unique index decides. The insert
 //! skips keys that are taken, and the transaction reads back which of its rows exist. The winners of the others are
 //! fetched with a locking read. Losing a key raises no error and rolls nothing back (MAT-5).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
+use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::event::lasting_key;
 use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::keys::digest_parts;
@@ -22,11 +25,13 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{
-    FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, query, row_struct, sorted,
+    Lock, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, from_row, query, row_struct, sorted,
 };
 
 use super::duplicates::{self, Difference, derived_key};
 use super::enqueue::{EncodedWebhook, NewEvent, Webhook};
+use super::erased::{self, Hashes, Tombstone};
+use crate::StoreError;
 use crate::transaction::{Transaction, check_row_count};
 
 const OWNERS: &str = "
@@ -41,8 +46,8 @@ const OWNERS: &str = "
 
 const INSERT: &str = "
     INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies,
-        payload_digest, body_bytes, header_bytes, identity_hash, chain_route)
-    VALUES {batch} ON CONFLICT (tenant, route, dedup_key) DO NOTHING";
+        payload_digest, body_bytes, header_bytes, identity_hash, chain_route, pack_name)
+    VALUES {batch} ON CONFLICT (dedup_key, tenant, route) DO NOTHING";
 
 const INSERTED: &str = "SELECT ordinal FROM {batch} {join} event ON ordinal = :ordinal AND receipt = :receipt";
 
@@ -60,6 +65,10 @@ impl EventKey {
     pub(super) fn new(webhook: &Webhook, event: &NewEvent) -> Self {
         let dedup_key = event.dedup_key.clone();
         Self { tenant: webhook.tenant.clone(), route: webhook.route.clone(), dedup_key }
+    }
+
+    pub(super) fn hash(&self, secret: &ErasureKey) -> [u8; 32] {
+        secret.hash([self.tenant.as_str(), self.route.as_str(), &self.dedup_key].map(str::as_bytes))
     }
 
     fn owner(self, lock: Lock) -> Query {
@@ -141,26 +150,41 @@ impl<'a> Arrival<'a> {
             body_bytes = event.body.len(),
             header_bytes = self.webhook.header_bytes(),
             identity_hash = self.identity(),
-            chain_route = self.chain_route
+            chain_route = self.chain_route,
+            pack_name = &self.webhook.pack
         )
     }
 }
 
-row_struct! {
-    /// The Event that owns a key.
-    pub(super) struct Owner {
-        pub(super) ordinal: i64,
-        pub(super) id: EventId,
-        pub(super) receipt_id: ReceiptId,
-        pub(super) pack: PackName,
-        pub(super) generation: GenerationNumber,
-        payload_digest: [u8; 32],
-        pub(super) source_key: Option<String>,
-        event_type: Option<String>,
-        pub(super) has_work_item: bool,
-        pub(super) in_route_lane: bool,
-    }
+/// The Event that owns a key.
+pub(super) struct Owner {
+    pub(super) ordinal: i64,
+    pub(super) id: EventId,
+    pub(super) receipt_id: ReceiptId,
+    pub(super) pack: PackName,
+    pub(super) generation: GenerationNumber,
+    payload_digest: [u8; 32],
+    pub(super) source_key: Option<String>,
+    event_type: Option<String>,
+    pub(super) has_work_item: bool,
+    pub(super) in_route_lane: bool,
+    /// If the Event has been erased, this takes the place of its payload digest and source key.
+    erased: Option<Hashes>,
 }
+
+from_row!(Owner {
+    ordinal,
+    id,
+    receipt_id,
+    pack,
+    generation,
+    payload_digest,
+    source_key,
+    event_type,
+    has_work_item,
+    in_route_lane,
+    erased: None
+});
 
 impl Owner {
     fn new(ordinal: i64, Arrival { webhook, event, .. }: &Arrival<'_>) -> Self {
@@ -175,16 +199,52 @@ impl Owner {
             event_type: event.event_type.clone(),
             has_work_item: false,
             in_route_lane: webhook.ordering == Ordering::Route,
+            erased: None,
+        }
+    }
+
+    fn erased(tombstone: Tombstone, secret: ErasureKey) -> Self {
+        Self {
+            erased: Some(tombstone.hashes(secret)),
+            ordinal: 0,
+            id: tombstone.id,
+            receipt_id: tombstone.receipt_id,
+            pack: tombstone.pack,
+            generation: tombstone.generation,
+            payload_digest: [0; 32],
+            source_key: None,
+            event_type: None,
+            // It must not get another.
+            has_work_item: true,
+            in_route_lane: false,
+        }
+    }
+
+    pub(super) fn is_erased(&self) -> bool {
+        self.erased.is_some()
+    }
+
+    fn has_payload_of(&self, event: &NewEvent) -> bool {
+        match &self.erased {
+            Some(hashes) => hashes.has_payload(&event.payload_digest),
+            None => self.payload_digest == event.payload_digest,
+        }
+    }
+
+    fn has_source_of(&self, event: &NewEvent) -> bool {
+        match &self.erased {
+            Some(hashes) => hashes.has_source(event.source_key.as_deref()),
+            None => self.source_key == event.source_key,
         }
     }
 
     /// Returns `true` if the arrival is a duplicate of this Event (MAT-4). Source keys are only comparable if the same
     /// generation derived both.
     fn matches(&self, webhook: &Webhook, event: &NewEvent) -> bool {
-        let has_same_source = self.generation != webhook.generation || self.source_key == event.source_key;
+        let has_same_source = self.generation != webhook.generation || self.has_source_of(event);
         self.pack == webhook.pack
             && match webhook.reused_key {
-                ReusedKey::NewEvent => has_same_source && self.payload_digest == event.payload_digest,
+                ReusedKey::NewEvent => has_same_source && self.has_payload_of(event),
                 ReusedKey::Variant => has_same_source,
                 ReusedKey::Refuse => true,
             }
@@ -192,8 +252,7 @@ impl Owner {
 
     /// Returns `true` if the arrival must be refused, because its key stands for other content.
     pub(super) fn conflicts_with(&self, Arrival { webhook, event, .. }: &Arrival<'_>) -> bool {
-        webhook.reused_key == ReusedKey::Refuse
-            && (self.payload_digest != event.payload_digest || self.source_key != event.source_key)
+        webhook.reused_key == ReusedKey::Refuse && !(self.has_payload_of(event) && self.has_source_of(event))
     }
 
     pub(super) fn difference(&self, webhook: &Webhook, event: &NewEvent) -> Difference {
@@ -208,16 +267,75 @@ impl Owner {
 }
 
 /// The known owners of keys, including Events inserted by this transaction.
-pub(super) struct Owners(HashMap<EventKey, Owner>);
+pub(super) struct Owners {
+    by_key: HashMap<EventKey, Owner>,
+    /// The tenants that have erased Events, if this host lacks the secret to recognize those.
+    incomplete: HashSet<TenantName>,
+}
 
-impl Owners {
-    /// Adds a query for the owners of `keys` to `reads`.
-    pub(super) fn look_up(reads: &mut ReadBatch, keys: Vec<EventKey>) -> ReadHandle {
-        reads.add(keys.into_iter().map(|key| key.owner(Lock::None)))
+/// The queries for [`Owners`] that were added to a [`ReadBatch`].
+pub(super) struct OwnerReads {
+    events: ReadHandle,
+    erased: ReadHandle,
+    secret: Option<ErasureKey>,
+    keys_by_hash: BTreeMap<[u8; 32], EventKey>,
+}
+
+impl OwnerReads {
+    pub(super) fn add(tx: &Transaction<'_>, reads: &mut ReadBatch, keys: Vec<EventKey>) -> Self {
+        // Events are read first, so that one which is erased between the two statements is found by both instead of neither.
+        let events = reads.add(keys.iter().map(|key| key.clone().owner(Lock::None)));
+        let secret = tx.tenants.erasure_key();
+        let mut keys_by_hash = BTreeMap::new();
+        let erased = if let Some(secret) = &secret {
+            keys_by_hash.extend(keys.into_iter().map(|key| (key.hash(secret), key)));
+            reads.add(keys_by_hash.keys().map(|&key_hash| query!(erased::BY_KEY, key_hash)))
+        } else {
+            let tenants = sorted(keys.iter().map(|key| &key.tenant).collect());
+            reads.add(tenants.into_iter().map(|tenant| query!(erased::OF_TENANT, tenant, limit = 1_u32)))
+        };
+        Self { events, erased, secret, keys_by_hash }
     }
 
-    pub(super) fn from_lookup(results: &ReadResults, lookup: ReadHandle) -> Result<Self, SqlError> {
-        Ok(Self(results.read_with(lookup, columns!(key, owner))?.into_iter().collect()))
+    pub(super) fn receive(mut self, results: &ReadResults) -> Result<Owners, SqlError> {
+        let mut by_key = HashMap::from_iter(results.read_with(self.events, columns!(key, owner))?);
+        let Some(secret) = self.secret else {
+            let incomplete = HashSet::from_iter(results.read_with(self.erased, |row| row.get("tenant"))?);
+            return Ok(Owners { by_key, incomplete });
+        };
+        for tombstone in results.read::<Tombstone, _>(self.erased)? {
+            if let Some(key) = self.keys_by_hash.remove(&tombstone.key_hash) {
+                by_key.insert(key, Owner::erased(tombstone, secret));
+            }
+        }
+        Ok(Owners { by_key, incomplete: HashSet::new() })
+    }
+}
+
+impl Owners {
+    async fn load(tx: &mut Transaction<'_>, keys: Vec<EventKey>) -> Result<Self, SqlError> {
+        let mut reads = ReadBatch::default();
+        let owners = OwnerReads::add(tx, &mut reads, keys);
+        owners.receive(&reads.fetch(&mut tx.connection).await?)
+    }
+
+    /// Fails if a duplicate for `tenant` could be taken for a new event. Its sender will try again.
+    pub(super) fn check_complete(&self, tenant: &TenantName) -> Result<(), StoreError> {
+        if self.incomplete.contains(tenant) {
+            return Err(StoreError::Rejected(format!(
+                "tenant `{tenant}` has erased events, which this host cannot recognize without its encryption key"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if an event of `webhook` is a duplicate of an erased one, or may turn out to be under a derived key.
+    pub(super) fn may_be_erased(&self, webhook: &Webhook) -> bool {
+        !self.by_key.is_empty()
+            && webhook.events.iter().any(|event| {
+                let owner = self.by_key.get(&EventKey::new(webhook, event));
+                owner.is_some_and(|owner| owner.is_erased() || !owner.matches(webhook, event))
+            })
     }
 
     /// Returns, for each of `webhooks`, whether all of its events are stored already, as Events or as variants. Their keys
@@ -233,19 +351,18 @@ impl Owners {
         for (index, webhook) in webhooks.iter().enumerate() {
             for event in &webhook.events {
                 let key = EventKey::new(webhook, event);
-                match self.0.get(&key) {
+                match self.by_key.get(&key) {
                     None => are_stored[index] = false,
                     Some(owner) if !owner.matches(webhook, event) => {
                         derived.push((index, EventKey { dedup_key: derived_key(event), ..key }));
                     }
-                    Some(owner) if owner.difference(webhook, event) == Difference::None => {}
+                    Some(owner) if owner.is_erased() || owner.difference(webhook, event) == Difference::None => {}
                     Some(owner) => variants.push((index, duplicates::variant_key(owner.ordinal, event))),
                 }
             }
         }
-        let owners = tx.connection.query(derived.iter().map(|(_, key)| key.clone().owner(Lock::None))).await?;
-        let owned: HashSet<EventKey> = HashSet::from_iter(owners.all(EventKey::from_row)?);
-        derived.iter().for_each(|(index, key)| are_stored[*index] &= owned.contains(key));
+        let owned = Self::load(tx, derived.iter().map(|(_, key)| key.clone()).collect()).await?.by_key;
+        derived.iter().for_each(|(index, key)| are_stored[*index] &= owned.contains_key(key));
         let counts = duplicates::counts(&mut tx.connection, variants.iter().map(|(_, key)| *key).collect()).await?;
         variants.iter().for_each(|(index, key)| are_stored[*index] &= counts.contains_key(key));
         Ok(are_stored)
@@ -264,18 +381,17 @@ impl Owners {
             if arrival.inserted.is_none() && !self.get(arrival).matches(arrival.webhook, arrival.event) {
                 arrival.key.dedup_key = derived_key(arrival.event);
                 arrival.anomalies = arrival.anomalies.iter().chain([Anomaly::DedupKeyReused]).collect();
-                derived.push(arrival.key.clone().owner(Lock::None));
+                derived.push(arrival.key.clone());
             }
         }
         if !derived.is_empty() {
-            let owners: Vec<(EventKey, Owner)> = tx.connection.query(derived).await?.all(columns!(key, owner))?;
-            self.0.extend(owners);
+            self.by_key.extend(Self::load(tx, derived).await?.by_key);
             self.insert_unowned(tx, arrivals, ReadBatch::default()).await?;
         }
         // Another transaction may be creating the same missing WorkItem (MAT-6).
         let new: HashSet<i64> = arrivals.iter().filter_map(|arrival| arrival.inserted).collect();
         let is_uncovered = |owner: &Owner| !owner.has_work_item && !new.contains(&owner.ordinal);
-        let uncovered = arrivals.iter().map(|arrival| &arrival.key).filter(|key| is_uncovered(&self.0[*key]));
+        let uncovered = arrivals.iter().map(|arrival| &arrival.key).filter(|key| is_uncovered(&self.by_key[*key]));
         let uncovered = sorted(uncovered.cloned().collect());
         self.lock(tx, uncovered).await?;
         Ok(results)
@@ -289,13 +405,13 @@ impl Owners {
         reads.add(keys.iter().map(|key| key.clone().owner(Lock::Update)));
         let current = reads.add(keys.into_iter().map(|key| key.owner(Lock::Update)));
         let owners = reads.fetch(&mut tx.connection).await?.read_with(current, columns!(key, owner))?;
-        let replaced = owners.into_iter().filter_map(|(key, owner)| self.0.insert(key, owner)).count();
+        let replaced = owners.into_iter().filter_map(|(key, owner)| self.by_key.insert(key, owner)).count();
         check_row_count(replaced as u64, expected)
     }
 
     /// Returns the owner of a resolved arrival.
     pub(super) fn get(&mut self, arrival: &Arrival<'_>) -> &mut Owner {
-        self.0.get_mut(&arrival.key).expect("every key has an owner after the inserts")
+        self.by_key.get_mut(&arrival.key).expect("every key has an owner after the inserts")
     }
 
     async fn insert_unowned(
@@ -306,9 +422,9 @@ impl Owners {
     ) -> Result<ReadResults, SqlError> {
         let mut new = Vec::new();
         for arrival in arrivals {
-            if !self.0.contains_key(&arrival.key) {
+            if !self.by_key.contains_key(&arrival.key) {
                 let ordinal = *arrival.inserted.insert(tx.sequences.event());
-                self.0.insert(arrival.key.clone(), Owner::new(ordinal, arrival));
+                self.by_key.insert(arrival.key.clone(), Owner::new(ordinal, arrival));
                 new.push(arrival);
             }
         }

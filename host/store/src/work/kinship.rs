@@ -7,13 +7,14 @@ use std::collections::{BTreeSet, HashMap};
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lineage::{Ancestry, Lineage};
+use forebay_core::model::tags::Tags;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Query, SqlError, query, row_struct};
 
 use super::lane::LaneIds;
 
 const RELATIVES: &str = "
-    SELECT id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, {kinship}
+    SELECT id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, tags, {kinship}
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
 
 const SET: &str = "
@@ -50,6 +51,7 @@ row_struct! {
         pub(crate) state: WorkState,
         pub(crate) lanes: LaneIds,
         pub(crate) seed_key: u32,
+        pub(crate) tags: Option<Tags>,
         pub(crate) kinship: Kinship,
     }
 }

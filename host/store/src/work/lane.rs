@@ -19,7 +19,7 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{
-    FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query,
+    Class, FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, from_row, query,
     row_struct,
 };
 
@@ -185,7 +185,9 @@ impl Lanes {
         let mut lanes = LaneIds::default();
         let mut last = 0;
         for key in keys {
-            let row = self.id(&key).and_then(|id| self.locked.get(&id)).ok_or_else(|| corrupt("lane", "no row"))?;
+            let Some(row) = self.id(&key).and_then(|id| self.locked.get(&id)) else {
+                return Err(SqlError::new(Class::Conflict, "retention has deleted a lane since its lookup".to_owned()));
+            };
             (lanes, last) = (lanes.with(key.kind, row.id), last.max(row.lane.last));
         }
         let ordinal = tx.sequences.lane_ordinal(last, now);
@@ -223,7 +225,7 @@ pub(super) fn save_lanes(tx: &mut Transaction<'_>, rows: impl Iterator<Item = La
 }
 
 impl LaneKey {
-    fn select(&self, lock: Lock) -> Query {
+    pub(crate) fn select(&self, lock: Lock) -> Query {
         let Self { kind, tenant, pack, key } = self;
         query!(BY_KEY, tenant, pack, kind = *kind, key = key.as_str()).with_lock(lock)
     }

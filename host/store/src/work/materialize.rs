@@ -10,6 +10,7 @@
 
 use std::collections::HashSet;
 
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::Ordering;
 use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::{StorageQuota, Usage};
@@ -20,9 +21,10 @@ use super::contention::{Attempt, Attempted, OnBusy};
 use super::create::{EventOrdering, NewRun, Origin, create_runs};
 use super::duplicates::{Difference, Duplicates};
 use super::enqueue::{EncodedWebhook, EnqueueCounts, EnqueueOutcome, Webhook, WebhookKind};
-use super::keys::{Arrival, EventKey, Owner, Owners};
+use super::keys::{Arrival, EventKey, Owner, OwnerReads, Owners};
 use super::lane::{LaneKey, Lanes};
 use super::ordinal::{WORK_TYPE, item_ordinal};
+use crate::StoreError;
 use crate::body::{BodyTable, EncodedBody};
 use crate::compat::intake::Offers;
 use crate::transaction::effects::NewSignal;
@@ -71,8 +73,6 @@ pub(crate) async fn apply(
         return Ok(Vec::new());
     }
     let webhooks: Vec<&Webhook> = group.iter().map(|encoded| &encoded.webhook).collect();
-    let generations = webhooks.iter().map(|webhook| (webhook.pack.clone(), webhook.generation)).collect();
-    tx.authority.refresh(&mut tx.connection, generations).await?;
     let lane_keys: Vec<Vec<LaneKey>> = group.iter().copied().map(lane_keys).collect();
     // If all webhooks need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
@@ -84,7 +84,7 @@ pub(crate) async fn apply(
     let mut arrivals = Vec::new();
     let mut needed = Vec::new();
     for (encoded @ EncodedWebhook { webhook, .. }, keys) in group.iter().copied().zip(lane_keys) {
-        let authorized = tx.authority.check(&webhook.tenant, &webhook.pack, webhook.generation);
+        let authorized = authorize(tx, &owners, encoded);
         if refused.contains(&results.len()) {
             results.push(authorized.map(|()| Some(EnqueueOutcome::OverQuota)));
             continue;
@@ -96,7 +96,8 @@ pub(crate) async fn apply(
             let tenant_created_at = tx.authority.created_at(&webhook.tenant);
             arrivals
                 .extend(webhook.events.iter().map(|event| Arrival::new(encoded, event, receipt, tenant_created_at)));
-            if offers.mode(webhook).creates_work_items() {
+            // A lane would store the source key of an erased Event again. `create_runs` adds any that is needed after all.
+            if offers.mode(webhook).creates_work_items() && !owners.may_be_erased(webhook) {
                 needed.extend(keys);
             }
         }
@@ -112,6 +113,18 @@ pub(crate) async fn apply(
     }
     plan.store(tx, lanes).await?;
     Ok(results)
+}
+
+/// Checks that the tenant and the generation can take a webhook.
+fn authorize(tx: &Transaction<'_>, owners: &Owners, encoded: &EncodedWebhook) -> Result<(), StoreError> {
+    let Webhook { tenant, pack, generation, .. } = &encoded.webhook;
+    tx.authority.check(tenant, pack, *generation)?;
+    // A run keeps its generation from being deleted, and nobody would send its child or signal again.
+    if encoded.sender.is_some() {
+        return Ok(());
+    }
+    tx.authority.check_open(pack, *generation)?;
+    owners.check_complete(tenant)
 }
 
 /// Returns the positions of the webhooks that their tenants' quotas refuse. A duplicate is never among them (QUO-3).
@@ -154,6 +167,8 @@ async fn look_up(
     let mut lanes = Lanes::default();
     let tenants =
         tx.authority.look_up(tx.connection.engine(), &mut reads, webhooks.iter().map(|webhook| &webhook.tenant));
+    let generations = webhooks.iter().map(|webhook| (webhook.pack.clone(), webhook.generation)).collect();
+    let generations = tx.authority.look_up_generations(tx.connection.engine(), &mut reads, generations);
     let limited = webhooks.iter().map(|webhook| &webhook.tenant);
     let usage = UsageByTenant::look_up(&mut reads, limited.filter(|name| tx.tenants.quota(name) != StorageQuota::NONE));
     let modes = Offers::look_up(&mut reads, webhooks);
@@ -162,12 +177,13 @@ async fn look_up(
     for webhook in webhooks {
         keys.extend(webhook.events.iter().map(|event| EventKey::new(webhook, event)));
     }
-    let owners = Owners::look_up(&mut reads, keys);
+    let owners = OwnerReads::add(tx, &mut reads, keys);
     let results = reads.fetch(&mut tx.connection).await?;
     tx.authority.receive(&results, tenants)?;
+    tx.authority.receive_generations(&results, generations)?;
     lanes.receive(&results, lane_lookup)?;
     let usage = UsageByTenant::receive(&results, usage)?;
-    Ok((Owners::from_lookup(&results, owners)?, lanes, Offers::from_lookup(&results, modes)?, usage))
+    Ok((owners.receive(&results)?, lanes, Offers::from_lookup(&results, modes)?, usage))
 }
 
 impl<'a> Plan<'a> {
@@ -195,6 +211,8 @@ impl<'a> Plan<'a> {
                 tx.usage.add(&encoded.webhook.tenant, encoded.webhook.usage_of(arrival.event));
                 self.bodies.push((owner.ordinal, body.clone()));
                 self.offers.add(owner.ordinal, arrival.webhook, arrival.event);
+            } else if owner.is_erased() {
+                counts.duplicates += 1;
             } else {
                 let difference = owner.difference(arrival.webhook, arrival.event);
                 match difference {
@@ -206,7 +224,7 @@ impl<'a> Plan<'a> {
             if mode.creates_work_items() && !std::mem::replace(&mut owner.has_work_item, true) {
                 let item = NewRun::original(owner, arrival, encoded.origin(mode.offers_to_legacy()));
                 match encoded.webhook.signal_address(arrival.event) {
-                    Some(address) => self.signals.push(item.insert_signal(tx, address)),
+                    Some(address) => self.signals.push(item.insert_signal(tx, address, encoded.sender)),
                     None => self.work_items.push(item),
                 }
             }
@@ -265,12 +283,18 @@ impl NewRun {
     }
 
     /// Returns the insert of a signal's item, which is done from the start, and leaves the signal to `runs`.
-    fn insert_signal(self, tx: &mut Transaction<'_>, address: SignalAddress) -> Query {
+    fn insert_signal(self, tx: &mut Transaction<'_>, address: SignalAddress, sent_by: Option<WorkItemId>) -> Query {
         let Self { event_ordinal, id, event_id, tenant, scope, created_at, .. } = self;
         tx.count_concluded(&scope, None, WorkState::Done, Conclusion::Signal);
         tx.usage.add(&tenant, Usage::rows(1));
         let digest = address.digest(&tenant, &scope.pack);
-        tx.effects.signals.push(NewSignal { event_id, ordinal: event_ordinal, name: address.name, address: digest });
+        tx.effects.signals.push(NewSignal {
+            event_id,
+            ordinal: event_ordinal,
+            name: address.name,
+            address: digest,
+            sent_by,
+        });
         tx.effects.touch(created_at);
         query!(
             INSERT_SIGNAL_ITEM,

@@ -46,9 +46,11 @@ pub enum ReplayOutcome {
     OverQuota,
     /// The replay would start over or at a chosen step, and so repeat the write that the step with this number has made (RPL-6).
     WouldRepeat(u32),
+    /// Retention has deleted the steps that the replay would take over, or that would show what it repeats (RET-7).
+    JournalPruned,
     /// The Event is a signal, which has no flow to run.
     Signal,
-    /// The WorkItem does not exist.
+    /// The WorkItem does not exist, or is being erased.
     NotFound,
 }
 
@@ -98,8 +100,9 @@ const LOCK_EVENTS: &str = "
 
 const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id, seed_key,
-        {kinship}, queue_class, action, journal_bytes, has_timers, began_at, same_writes_below,
-        uncopied_step IS NULL AS has_all_steps,
+        tags, {kinship}, queue_class, action, journal_bytes, has_timers, began_at, same_writes_below,
+        uncopied_step IS NULL AS has_all_steps, journal_pruned,
+        (SELECT 1 FROM erasure WHERE erasure.chain_id = coalesce(work_item.chain_id, work_item.id)) IS NOT NULL AS is_erased,
         EXISTS (
             SELECT 1 FROM step
             WHERE work_item_id = work_item.id AND kind = {step_request} AND is_write = 1 AND inherited = 0 AND finished_at IS NULL
@@ -114,14 +117,17 @@ const FIRST_WRITES: &str = "
 const PREDECESSORS: &str = "
     SELECT id, replay_of FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND replay_of IS NOT NULL";
 
+const PRUNED: &str = "SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND journal_pruned = 1";
+
 const ALLOW_REPEATS: &str = "UPDATE work_item {index:work_item_id} SET allows_repeats = 1 FROM {batch} WHERE id = :id";
 
 const CHILDREN: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id FOR SHARE OF work_item";
 
-/// Selects the requested generation, or else the active one. Generations are never deleted, so no lock is needed.
+/// Selects the requested generation, or else the active one. It needs no lock (see `retention::generations`).
 const SELECT_GENERATION: &str = "
     SELECT generation.number FROM pack JOIN generation ON generation.pack = pack.name
-    WHERE pack.name = :pack AND generation.number = coalesce(:requested, pack.active_generation)";
+    WHERE pack.name = :pack AND generation.number = coalesce(:requested, pack.active_generation)
+        AND generation.closed_at IS NULL";
 
 const RESERVE: &str = "
     UPDATE work_item {index:PRIMARY} SET replayed_at = :now
@@ -152,6 +158,8 @@ row_struct! {
         same_writes_below: u32,
         has_all_steps: bool,
         has_open_write: bool,
+        journal_pruned: bool,
+        is_erased: bool,
     }
 }
 
@@ -162,7 +170,7 @@ struct LockedRows {
     parents: HashMap<WorkItemId, Parent>,
     children: HashMap<WorkItemId, WorkItemId>,
     /// See [`first_writes`].
-    first_writes: HashMap<WorkItemId, u32>,
+    first_writes: HashMap<WorkItemId, ReplayOutcome>,
     /// The generation to run, by pack and requested generation.
     generations: HashMap<(PackName, Option<GenerationNumber>), GenerationNumber>,
     /// The usage of the parents' tenants, including the replays that were accepted so far.
@@ -218,24 +226,32 @@ async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<Repla
     Ok(batch.iter().map(check).collect())
 }
 
-/// Returns the number of the first step that has written, for each of `runs` that has one from the given number on. A replay that has ended before
-/// it came to such a step no longer has it, so the runs that it replays count too.
+/// Returns the refusal for each of `runs` that has written from the given step on, or may have because its journal is
+/// pruned. A replay that has ended before it came to such a step no longer has it, so the runs that it replays count too.
 async fn first_writes(
     connection: &mut Connection<'_>,
     runs: BTreeMap<WorkItemId, u32>,
-) -> Result<HashMap<WorkItemId, u32>, SqlError> {
+) -> Result<HashMap<WorkItemId, ReplayOutcome>, SqlError> {
     let mut found = HashMap::new();
     // Pairs of a run, and the one of its predecessors that is looked at next.
     let mut pending = Vec::from_iter(runs.keys().map(|&run| (run, run)));
     while !pending.is_empty() {
         let mut reads = ReadBatch::default();
         let writes = reads.add(pending.iter().map(|&(run, id)| query!(FIRST_WRITES, id, start = runs[&run])));
+        let pruned = reads.add(pending.iter().map(|&(_, id)| query!(PRUNED, id)));
         let predecessors = reads.add(pending.iter().map(|&(_, id)| query!(PREDECESSORS, id)));
         let results = reads.fetch(connection).await?;
         let writes = HashMap::<WorkItemId, u32>::from_iter(results.read_with(writes, columns!(work_item_id, number))?);
         let predecessors =
             HashMap::<WorkItemId, WorkItemId>::from_iter(results.read_with(predecessors, columns!(id, replay_of))?);
-        found.extend(pending.iter().filter_map(|(run, id)| Some((*run, *writes.get(id)?))));
+        let pruned = HashSet::<WorkItemId>::from_iter(results.read(pruned)?);
+        for (run, id) in &pending {
+            if pruned.contains(id) {
+                found.insert(*run, ReplayOutcome::JournalPruned);
+            } else if let Some(&step) = writes.get(id) {
+                found.insert(*run, ReplayOutcome::WouldRepeat(step));
+            }
+        }
         pending.retain(|(run, _)| !found.contains_key(run));
         pending = pending.into_iter().filter_map(|(run, id)| Some((run, *predecessors.get(&id)?))).collect();
     }
@@ -298,6 +314,9 @@ impl LockedRows {
     fn admit(&self, tx: &Transaction<'_>, request: &Replay) -> Result<GenerationNumber, ReplayOutcome> {
         let parent = self.parents.get(&request.parent).ok_or(ReplayOutcome::NotFound)?;
         let event = self.events.get(&parent.run.event_id).ok_or(ReplayOutcome::NotFound)?;
+        if parent.is_erased {
+            return Err(ReplayOutcome::NotFound);
+        }
         if let Some(child) = self.children.get(&request.parent) {
             return Err(ReplayOutcome::AlreadyReplayed(*child));
         }
@@ -316,8 +335,11 @@ impl LockedRows {
         }
         // A replay that takes over all steps finds out itself whether it would repeat one.
         let is_guarded = !request.allows_repeats && parent.steps_passed_on(request) < u32::MAX;
-        if let Some(&step) = self.first_writes.get(&request.parent).filter(|_| is_guarded) {
-            return Err(ReplayOutcome::WouldRepeat(step));
+        if is_guarded && let Some(&refusal) = self.first_writes.get(&request.parent) {
+            return Err(refusal);
+        }
+        if parent.journal_pruned && request.from_step > Some(0) {
+            return Err(ReplayOutcome::JournalPruned);
         }
         let generation = self.generations.get(&(parent.scope.pack.clone(), request.generation));
         let generation = generation.ok_or(ReplayOutcome::NoGeneration)?;

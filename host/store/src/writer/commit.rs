@@ -230,7 +230,7 @@ impl Task {
         let mut changes = Changes {
             commit: None,
             any: tx.connection.has_changes(),
-            work: tx.work_changed,
+            work: tx.take_changed_work(),
             ready_rows: tx.ready_rows,
             milestones: std::mem::take(&mut tx.milestones),
             feeds: std::mem::take(&mut tx.feeds),

@@ -30,7 +30,6 @@ use forebay_sql::witness::PendingCommit;
 use metrics::{Histogram, Unit, describe_histogram, histogram};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
-#[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
 use super::requests::Group;
 use crate::activity::Activity;
@@ -40,6 +39,8 @@ use crate::runs::waiters::Waiters;
 use crate::sharding::ShardId;
 use crate::transaction::feeds::{FeedUpdate, FeedUpdates};
 use crate::transaction::milestone::Milestone;
+#[cfg(any(test, feature = "test-util"))]
+use crate::work::survey::{ChangedWork, WorkSignals};
 
 const SYNC_SECONDS: &str = "forebay_store_sync_seconds";
 
@@ -53,7 +54,7 @@ const FEED_UPDATES_MAX: usize = 16;
 #[derive(Clone)]
 pub(crate) struct Notifiers {
     /// Signalled when work may have become claimable.
-    pub(crate) work: watch::Sender<u64>,
+    pub(crate) work: Arc<WorkSignals>,
     /// Updates of each shard's feed.
     pub(crate) feeds: Arc<[broadcast::Sender<FeedUpdate>]>,
     /// Signalled when a gate has changed.
@@ -73,7 +74,8 @@ pub(crate) struct Notifiers {
 impl Notifiers {
     pub(crate) fn new(shards: u16, clock: Arc<dyn Clock>) -> Self {
         let feeds = (0..shards).map(|_| broadcast::Sender::new(FEED_UPDATES_MAX)).collect();
-        let [work, gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
+        let work = Arc::default();
+        let [gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
         let hosts = watch::Sender::default();
         let runs = Arc::new(Waiters::new(clock));
         Self { work, feeds, gates, resources, hosts, runs, peers: Arc::default(), activity: Arc::default() }
@@ -88,7 +90,7 @@ impl Notifiers {
     pub(crate) fn wake(&self, wakeup: Wakeup) {
         let sender = match wakeup {
             Wakeup::Change => return self.activity.notice(),
-            Wakeup::Work => &self.work,
+            Wakeup::Work => return self.work.announce(),
             Wakeup::Gates => &self.gates,
             Wakeup::Resources => &self.resources,
             Wakeup::Feed(shard) => {
@@ -110,15 +112,15 @@ impl Notifiers {
                 self.peers.wake(Wakeup::Feed(*shard));
             }
         }
-        if changes.work {
-            self.wake(Wakeup::Work);
+        if let Some(work) = &changes.work {
+            self.work.record(work);
         }
         if changes.ready_rows < 0 {
             self.peers.remove_ready(changes.ready_rows.unsigned_abs());
         }
-        if changes.work && changes.ready_rows > 0 {
+        if changes.work.is_some() && changes.ready_rows > 0 {
             self.peers.add_ready(changes.ready_rows.unsigned_abs());
-        } else if changes.work {
+        } else if changes.work.is_some() {
             // Rows have been delayed or moved, which no claim of this host would show.
             self.peers.wake(Wakeup::Work);
         }
@@ -137,7 +139,7 @@ pub(crate) struct Changes {
     pub(crate) commit: Option<PendingCommit>,
     /// Whether the transaction wrote more than upkeep.
     pub(crate) any: bool,
-    pub(crate) work: bool,
+    pub(crate) work: Option<ChangedWork>,
     /// The change in the number of ready WorkItems.
     pub(crate) ready_rows: i64,
     pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
@@ -158,8 +160,8 @@ impl Completion {
     /// Announces claimable work and answers the claims, ahead of the sync. Claims alone need no sync.
     pub(crate) fn release_work(&mut self, notifiers: &Notifiers) {
         let Ok(changes) = &mut self.outcome else { return };
-        if std::mem::take(&mut changes.work) {
-            notifiers.wake(Wakeup::Work);
+        if let Some(work) = changes.work.take() {
+            notifiers.work.record(&work);
         }
         self.group.reply_to_claims();
         if self.group.len() == 0 && changes.commit.is_none() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use forebay_api::{DeletedRows, RetentionPass, RetentionPhase};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_store::testing::{Fixture, RawConnection, done};
-use forebay_store::{FinishOutcome, PURGE_PAGE_MAX, StoreError};
+use forebay_store::{FinishOutcome, PURGE_PAGE_MIN, StoreError};
 
 use super::super::retention::{RetentionOptions, RetentionTask};
 
@@ -13,7 +13,8 @@ const POLICY: RetentionPeriods = RetentionPeriods::from_days(30, 30, None);
 const START_AFTER: Duration = Duration::from_secs(600);
 
 fn retention_task(fixture: &Fixture) -> RetentionTask {
-    let options = RetentionOptions { policy: POLICY, audit: POLICY.events, start_after: START_AFTER };
+    let options =
+        RetentionOptions { policy: POLICY, audit: POLICY.events, start_after: START_AFTER, grace: Duration::ZERO };
     RetentionTask::new(options, fixture.store.clone(), fixture.env.clone())
 }
 
@@ -36,31 +37,53 @@ async fn run_pass(retention_task: &RetentionTask) -> RetentionPass {
 }
 
 fn events(events: u64) -> DeletedRows {
-    DeletedRows { events, runs: events, messages: 0 }
+    DeletedRows { events, runs: events, messages: 0, journals: 0 }
 }
 
 // RET-1, RET-5
 #[tokio::test]
 async fn pass_deletes_all_pages_then_idles() {
     let fixture = Fixture::new().await;
-    finish_events(&fixture, PURGE_PAGE_MAX + 10).await;
+    finish_events(&fixture, PURGE_PAGE_MIN + 10).await;
     fixture.advance(31 * DAY);
     let retention_task = retention_task(&fixture);
     assert_eq!(retention_task.progress().phase, RetentionPhase::Waiting);
     assert_eq!(retention_task.tick().await, START_AFTER, "the clock has not been stable for long enough");
     fixture.advance(START_AFTER);
     let stats = run_pass(&retention_task).await;
-    assert_eq!((stats.scanned, stats.removed), (u64::from(PURGE_PAGE_MAX) + 10, events(u64::from(PURGE_PAGE_MAX) + 9)));
+    assert_eq!(
+        (stats.scanned, stats.removed),
+        (u64::from(PURGE_PAGE_MIN) + 10, events(u64::from(PURGE_PAGE_MIN) + 10))
+    );
     assert_eq!(
         (retention_task.progress().phase, retention_task.progress().removed),
         (RetentionPhase::Idle, stats.removed)
     );
     let delay = retention_task.tick().await;
-    assert!(delay > Duration::from_secs(60) && retention_task.progress().last_pass.unwrap().pass == stats, "{delay:?}");
+    assert!(
+        delay >= Duration::from_secs(60) && retention_task.progress().last_pass.unwrap().pass == stats,
+        "{delay:?}"
+    );
     finish_events(&fixture, 2).await;
     fixture.advance(31 * DAY);
-    assert_eq!(run_pass(&retention_task).await.removed, events(2), "everything except the newest event is deleted");
+    assert_eq!(run_pass(&retention_task).await.removed, events(2));
     fixture.store.assert_counters_match().await;
+}
+
+// RET-5
+#[tokio::test]
+async fn backlog_is_a_finding_until_it_is_gone() {
+    let fixture = Fixture::new().await;
+    finish_events(&fixture, PURGE_PAGE_MIN + 1).await;
+    let retention_task = retention_task(&fixture);
+    retention_task.tick().await;
+    fixture.advance(31 * DAY);
+    while retention_task.progress().removed.events == 0 {
+        retention_task.tick().await;
+    }
+    assert!(retention_task.finding().unwrap().detail.starts_with("retention is 24 h behind"));
+    run_pass(&retention_task).await;
+    assert_eq!(retention_task.finding(), None);
 }
 
 // REW-8
@@ -77,7 +100,7 @@ async fn hold_pauses_deletion() {
     }
     fixture.store.tenants().directory().set_hold(false);
     assert_eq!(retention_task.progress().removed, events(0));
-    assert_eq!(run_pass(&retention_task).await.removed, events(2));
+    assert_eq!(run_pass(&retention_task).await.removed, events(3));
 }
 
 // RET-5: a wrong system date must not cause deletions.

@@ -298,7 +298,7 @@ async fn activation_propagates_to_all_hosts() {
     for number in 1..=3 {
         first.roll_out(version(number)).await;
         second.supervisor.tick().await;
-        let is_loaded = || second.supervisor.shared.generations.get(&hostile(), GenerationNumber(number)).is_some();
+        let is_loaded = || second.supervisor.shared.generations.contains(&hostile(), GenerationNumber(number));
         while !is_loaded() {
             tokio::task::yield_now().await;
         }

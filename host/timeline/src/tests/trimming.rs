@@ -25,7 +25,7 @@ async fn run_retention(harness: &Harness) -> u64 {
     harness
         .store
         .retention()
-        .purge(RetentionCategory::Messages, &RETENTION, None, harness.now())
+        .purge(RetentionCategory::Messages, &RETENTION, forebay_store::PurgeScan::after(None), harness.now())
         .await
         .unwrap()
         .deleted

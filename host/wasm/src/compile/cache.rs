@@ -8,10 +8,12 @@
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use cap_std::ambient_authority;
 use cap_std::fs::Dir;
 use data_encoding::HEXLOWER;
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use wasmtime::Engine;
 use wasmtime::component::Component;
@@ -19,8 +21,12 @@ use wasmtime::component::Component;
 use super::{CODE_BYTES_MAX, Code, artifact, functions};
 use crate::{LoadError, engine};
 
-/// Cache capacity. The oldest artifacts are evicted first.
-const ENTRIES_MAX: usize = 64;
+/// This many of the most recently used artifacts are always kept.
+const ENTRIES_MIN: usize = 64;
+/// Further ones are kept up to this total size, so that a host with many packs does not compile one whenever it has work.
+const CACHE_BYTES_MAX: u64 = 4 << 30;
+/// They must also have been used this shortly before the newest one.
+const UNUSED_MAX: Duration = Duration::from_secs(30 * 86_400);
 const ARTIFACT_BYTES_MAX: u64 = (artifact::DIGEST_BYTES + CODE_BYTES_MAX) as u64;
 const SUFFIX: &str = ".compiled";
 
@@ -55,7 +61,9 @@ impl ArtifactCache {
     pub(super) fn get(&self, engine: &Engine, digest: &[u8; 32]) -> Option<Component> {
         let key = &self.key(digest);
         let mut bytes = Vec::new();
-        let file = self.directory.open(key).ok()?;
+        let file = self.directory.open(key).ok()?.into_std();
+        // The time only orders evictions, so failing to set it does no harm.
+        let _ = file.set_modified(UNIX_EPOCH + self.env.now().since(Timestamp::default()));
         if let Err(error) = file.take(ARTIFACT_BYTES_MAX).read_to_end(&mut bytes) {
             tracing::warn!(%error, "failed to read cached artifact; recompiling");
             return None;
@@ -78,21 +86,27 @@ impl ArtifactCache {
         result.and_then(|()| self.prune())
     }
 
-    /// Evicts the oldest entries in excess of [`ENTRIES_MAX`].
+    /// Evicts the least recently used entries.
     fn prune(&self) -> io::Result<()> {
         let mut entries = Vec::new();
         for entry in self.directory.entries()? {
             let entry = entry?;
-            entries.push((entry.metadata()?.modified()?, entry.file_name()));
+            let metadata = entry.metadata()?;
+            entries.push((metadata.modified()?, entry.file_name(), metadata.len()));
         }
         entries.sort();
         // The current engine's functions are old, because they are rarely written, but every compilation needs them.
         let has_functions = |name| Path::new(name).extension().is_some_and(|found| found == functions::EXTENSION);
-        if let Some(newest) = entries.iter().rposition(|(_, name)| has_functions(name)) {
+        if let Some(newest) = entries.iter().rposition(|(_, name, _)| has_functions(name)) {
             entries.remove(newest);
         }
-        for (_, name) in entries.iter().take(entries.len().saturating_sub(ENTRIES_MAX)) {
-            self.directory.remove_file(name)?;
+        let Some(&(newest, ..)) = entries.last() else { return Ok(()) };
+        let mut total = 0;
+        for (index, (used_at, name, bytes)) in entries.iter().rev().enumerate() {
+            total += bytes;
+            if index >= ENTRIES_MIN && (total > CACHE_BYTES_MAX || *used_at + UNUSED_MAX < newest) {
+                self.directory.remove_file(name)?;
+            }
         }
         Ok(())
     }

@@ -183,6 +183,7 @@ enum Op {
     Emit(String),
     /// Logs this line at level `Info`.
     Log(String),
+    Tag(String),
     /// Fails permanently unless the `value` setting is this.
     RejectUnless(String),
     /// Fails until this attempt.
@@ -510,6 +511,7 @@ impl Scope<'_, '_> {
             }
             Op::CancelTimer(name) => ctx.cancel_timer(name),
             Op::Emit(destination) => ctx.send(Message::json(destination, results)?),
+            Op::Tag(tag) => ctx.tag(tag),
             Op::Log(line) => log::info(line),
             Op::RejectUnless(value) if config::get("value").as_ref() != Some(value) => {
                 return Err(Failure::reject("scripted rejection"));

@@ -158,6 +158,7 @@ const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
   set_timer: ({ ctx }, { name, ms, ops }) => ctx.setTimer(name, ms, { ops }),
   cancel_timer: ({ ctx }, name: string) => ctx.cancelTimer(name),
   emit: ({ ctx, results }, destination: string) => ctx.send(destination, { json: results }),
+  tag: ({ ctx }, tag: string) => ctx.tag(tag),
   log: (_, line: string) => console.info(line),
   reject_unless(_, value: string) {
     if (config.get("value") !== value) throw Failure.reject("scripted rejection");

@@ -2,6 +2,8 @@
 //!
 //! The cases of a test share a host and run concurrently, so each has its own keys and paths.
 
+#[cfg(target_os = "linux")]
+mod ageing;
 mod answers;
 mod bounds;
 mod cancellation;
@@ -233,8 +235,6 @@ impl Host {
     async fn age(&mut self) -> anyhow::Result<()> {
         let marker = self.begin(json!([])).await?;
         self.ended(&marker, "succeeded").await?;
-        // The newest event and message are never deleted.
-        self.run(json!([sleep(1)])).await?;
         self.env.harness.deployment.host.env.push(("FOREBAY_RETENTION_START_AFTER_SECONDS", "0".to_owned()));
         self.env.harness.stop().await?;
         self.edit_database(

@@ -12,6 +12,7 @@ const FILTERS = [
   { name: "key", label: "Source or dedup key" },
   { name: "route", label: "Route" },
   TENANT_FILTER,
+  { name: "tag", label: "Tag", more: true },
   { name: "pack", label: "Pack", more: true },
   { name: "status", label: "Status of the run", options: RUN_STATUSES, more: true },
   { name: "signal", label: "Signal", options: ["kept", "consumed", "expired"], more: true },

@@ -72,6 +72,7 @@ export async function run({ id, query, get }) {
         ["Origin", item.origin],
         ["Parent", idLink(item.parent_id)],
         ["First run", idLink(item.chain_id)],
+        ["Tags", item.tags.length ? item.tags.map((tag) => [link(tag, "/runs", { tag }), " "]) : null],
         ["Last successor", item.last_successor === item.continued_as ? null : idLink(item.last_successor)],
         ["Pack", link(generation(item), `/queue/${item.pack}`)],
         ["Tenant", item.tenant],
@@ -134,6 +135,7 @@ export function statusNotices(item) {
     description ? h("p", { class: "lead" }, description) : null,
     item.continued_as ? notice("info", "The run has continued as ", idLink(item.continued_as), ".") : null,
     item.waiting_for.length > 0 ? waitNotice(item) : null,
+    item.journal_pruned ? notice("info", "Its steps and log have been deleted after “retention.journals_days”.") : null,
     item.refused_step_count > 0 ? refusalNotice(item) : null,
   ];
 }

@@ -15,6 +15,7 @@ const FILTERS = [
   { name: "pack", label: "Pack" },
   { name: "route", label: "Flow" },
   { name: "key", label: "Source or dedup key" },
+  { name: "tag", label: "Tag" },
   { ...TENANT_FILTER, more: true },
   { name: "type", label: "Event type", more: true },
   { name: "parent", label: "Parent run", placeholder: "run_…", more: true },
@@ -53,6 +54,8 @@ export function runTable(rows, empty, selectColumn) {
     ["Status", status, "fit"],
     ["Duration", (event) => event.started_at && elapsed(event.started_at, event.finished_at), "number fit"],
     rows.some((event) => event.progress) && ["Steps", progress, "clip progress-column"],
+    rows.some(lastError) && ["Error", (event) => clip(lastError(event)), "clip"],
+    rows.some((event) => event.tags.length) && ["Tags", (event) => clip(event.tags.join(" ")), "clip optional"],
     rows.some((event) => event.source_key) && ["Source", (event) => clip(event.source_key), "clip optional"],
     !ownTenant() &&
       new Set(rows.map((row) => row.tenant)).size > 1 && ["Tenant", (event) => clip(event.tenant), "clip"],
@@ -64,6 +67,11 @@ export function runTable(rows, empty, selectColumn) {
 function status({ status, failure_class: failure, replayed_at: replayedAt }) {
   const hasFailed = status === "failed" || status === "retrying";
   return [badge(status), aside(hasFailed && failure && stateLabel(failure), replayedAt && "replay")];
+}
+
+/** Returns why a run has failed or is being retried. @param {Schema<"EventSummary">} event */
+function lastError({ status, failure_message: failure, request_error: requestError }) {
+  return requestError ?? (status === "failed" || status === "retrying" ? failure : null);
 }
 
 /** Renders how far a run has come. @param {Schema<"EventSummary">} event */

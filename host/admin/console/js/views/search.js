@@ -4,10 +4,12 @@ import { emptyState, heading, link, panel } from "../components.js";
 import { fetchPage } from "../lists.js";
 import { eventTable } from "./events.js";
 import { messageTable } from "./messages.js";
+import { runTable } from "./runs.js";
 
 const ROWS = 5;
-/** @type {[string, "/events" | "/messages", keyof Params<"GET", "/api/v1/events" | "/api/v1/messages">, Function][]} */
+/** @type {[string, "/events" | "/messages", keyof Params<"GET", "/api/v1/events">, Function][]} */
 const SEARCHES = [
+  ["Runs with this tag", "/events", "tag", runTable],
   ["Events of this type", "/events", "type", eventTable],
   ["Events with this key", "/events", "key", eventTable],
   ["Messages of this type", "/messages", "type", messageTable],
@@ -28,6 +30,6 @@ export async function search({ query, get }) {
   }
   return [
     heading("Search", { description: `Exact matches for “${text ?? ""}”.` }),
-    results.length ? results : emptyState("No event or message has this type or key."),
+    results.length ? results : emptyState("No run, event or message has this tag, type or key."),
   ];
 }

@@ -55,6 +55,6 @@ async fn audit_entries_are_updated_listed_and_purged() {
     ] {
         assert_eq!(list(filter, None).await.items, entries[1..2]);
     }
-    assert_eq!(store.audit().purge(LEASE, START + LEASE * 3).await.unwrap(), 2);
+    assert_eq!(store.audit().purge(LEASE, 64, START + LEASE * 3).await.unwrap(), 2);
     assert_eq!(list(all(), None).await.items, entries[..1]);
 }

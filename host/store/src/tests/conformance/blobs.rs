@@ -42,7 +42,7 @@ pub(super) async fn delete_discarded(fixture: &Fixture) -> Vec<BlobId> {
 }
 
 async fn sweep(fixture: &Fixture) -> Vec<BlobId> {
-    assert_eq!(fixture.store.blobs().discard_unused(None).await.unwrap(), None);
+    assert_eq!(fixture.store.blobs().discard_unused(None, 128).await.unwrap(), None);
     delete_discarded(fixture).await
 }
 
@@ -63,7 +63,7 @@ async fn purge(fixture: &Fixture) -> Vec<BlobId> {
         fixture
             .store
             .retention()
-            .purge(category, &RetentionPeriods::from_days(7, 7, None), None, fixture.now())
+            .purge(category, &RetentionPeriods::from_days(7, 7, None), PurgeScan::after(None), fixture.now())
             .await
             .unwrap();
     }

@@ -46,7 +46,7 @@ async fn bodies_round_trip_in_compressed_parts_and_are_deleted_with_their_events
     fixture.drain().await;
     fixture.deliver("newest", None).await;
     let (policy, later) = (RetentionPeriods::from_days(30, 30, None), START + 31 * DAY);
-    fixture.store.retention().purge(RetentionCategory::Events, &policy, None, later).await.unwrap();
+    fixture.store.retention().purge(RetentionCategory::Events, &policy, PurgeScan::after(None), later).await.unwrap();
     assert_eq!(raw.count("SELECT count(*) FROM event_body").await, 1);
     assert_eq!(raw.count("SELECT count(*) FROM event_duplicate").await, 0);
 }

@@ -176,7 +176,7 @@ async fn delayed_item_keeps_its_position_once_due() {
     fixture.advance(Duration::from_millis(4_999));
     assert!(fixture.claim(10).await.is_empty(), "not due yet");
     let (_, later) = fixture.deliver("d-2", None).await;
-    assert_eq!(fixture.store.leases().next_claimable_at(&pack(), fixture.now()).await.unwrap(), Some(run_after));
+    assert_eq!(fixture.queue_state(1).await.next_expiry(), Some(run_after));
     fixture.advance(Duration::from_millis(1));
     assert_eq!(ids(&fixture.claim(10).await), [delayed, later]);
 }
@@ -189,7 +189,7 @@ async fn reclaim_fences_previous_owner() {
     let (_, id) = fixture.deliver("d-1", Some("repo")).await;
     fixture.deliver("d-2", Some("repo")).await;
     let loser = fixture.claim(1).await.pop().unwrap();
-    assert_eq!(fixture.store.leases().next_claimable_at(&pack(), START).await.unwrap(), Some(loser.lease_until));
+    assert_eq!(fixture.queue_state(1).await.next_expiry(), Some(loser.lease_until));
     fixture.advance(LEASE);
     assert!(fixture.claim(1).await.is_empty(), "the lease deadline is inclusive");
     fixture.advance(Duration::from_millis(1));
@@ -215,7 +215,7 @@ async fn reclaim_fences_previous_owner() {
 // SCH-3
 #[apply(all_engines)]
 #[tokio::test]
-async fn next_claimable_at_ignores_earlier_deadlines() {
+async fn overdue_row_does_not_mask_the_deadlines_of_other_generations() {
     let fixture = start().await;
     fixture.deliver("d-1", None).await;
     let abandoned = fixture.claim(1).await.pop().unwrap();
@@ -227,11 +227,8 @@ async fn next_claimable_at_ignores_earlier_deadlines() {
     fixture.store.work().enqueue(webhook).await.unwrap();
     let leased = fixture.store.leases().claim(newer).await.unwrap().pop().unwrap();
 
-    let next = async |from| fixture.store.leases().next_claimable_at(&pack(), from).await.unwrap();
-    assert_eq!(next(START).await, Some(abandoned.lease_until));
-    assert_eq!(next(fixture.now()).await, Some(leased.lease_until), "the overdue row should be skipped");
-    assert_eq!(next(leased.lease_until).await, Some(leased.lease_until));
-    assert_eq!(next(leased.lease_until + Duration::from_millis(1)).await, None);
+    assert_eq!(fixture.queue_state(1).await.lease_ends_at, Some(abandoned.lease_until));
+    assert_eq!(fixture.queue_state(2).await.lease_ends_at, Some(leased.lease_until));
 }
 
 // PRS-1
@@ -254,7 +251,7 @@ async fn stale_only_skips_fresh_rows() {
 #[tokio::test]
 async fn claimable_work_notifies_subscribers() {
     let fixture = start().await;
-    let mut work = fixture.store.subscribe_work();
+    let mut work = fixture.store.surveys().subscribe(&pack());
     work.mark_unchanged();
     fixture.deliver("d-1", Some("repo")).await;
     assert!(work.has_changed().unwrap());

@@ -196,7 +196,7 @@ async fn cheap_stats_do_not_read_the_backlog() {
 async fn child_is_found_without_reading_other_events() {
     let fixture = start_measured().await;
     let mut raw = RawConnection::open(&fixture).await;
-    raw.add_dead_history(5_000).await;
+    raw.add_history(5_000).await;
     let analyze = raw.connection().engine().select("SELECT 1", "ANALYZE TABLE event, work_item", "ANALYZE");
     raw.connection().execute_raw(analyze).await.unwrap();
     let id: EventId = raw.connection().query_one(query!("SELECT id FROM event WHERE ordinal = 1")).await.unwrap();

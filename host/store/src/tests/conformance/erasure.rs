@@ -2,6 +2,7 @@
 
 use forebay_api::ServiceWindow;
 use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::journal::RecordedInput;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
@@ -20,8 +21,8 @@ use super::*;
 /// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
 const HOST_TABLES: &str = "audit_entry claim_budget commit_witness component_chunk cutover deleted_journal \
     generation host mark message_counter pack resource_purge scheduler_lease schema_migration sequence shard \
-    shard_checkpoint shard_layout shard_trim shard_withdrawal signal_lock store_identity traffic_history \
-    used_signature wind_down work_item_counter writer";
+    shard_checkpoint shard_layout shard_trim shard_withdrawal signal_lock startup_file store_identity \
+    traffic_history used_signature wind_down work_item_counter writer";
 
 /// Returns the row count of every table in the schema, except for the host's.
 pub(super) async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
@@ -93,6 +94,7 @@ async fn use_rate_limit(fixture: &Fixture, tenant: &TenantName) {
 pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> ClaimedWorkItem {
     fixture.advance(Duration::from_secs(1));
     let (store, now) = (&fixture.store, fixture.now());
+    store.tenants().directory().set_erasure_key(ErasureKey::derive([7; 32]));
     store.packs().ensure_tenants(std::slice::from_ref(tenant), now).await.unwrap();
     for (key, source) in [("a", "a"), ("a", "a"), ("b", "b"), ("c", "c"), ("blocked", "c")] {
         let events = vec![fixture.event(key, Some(source), key)];
@@ -146,6 +148,11 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
         "work_hold (tenant, pack, origin, claims) SELECT tenant, 'p', 1, 1",
         "run_log (work_item_id, segment, logged_at, bytes, entries) \
          SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 0, 0, id",
+        "run_tag (tag, event_id, work_item_id) \
+         SELECT 'a', id, (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1)",
+        "erasure (chain_id, tenant) SELECT id, tenant",
+        "erased_event (key_hash, payload_hash, source_hash, id, receipt_id, tenant, pack, generation, erased_at) \
+         SELECT id, id, id, id, id, tenant, 'p', 1, 0",
         "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",
         "legacy_event (ordinal, id, pack, tenant, route, dedup_key, received_at, mirror, queue_class, \
          in_route_lane, content_type, headers, body) SELECT ordinal, '', '', tenant, '', '', 0, 'none', 1, 0, '', '', id",
@@ -306,6 +313,6 @@ async fn unused_rate_buckets_are_deleted() {
     let fixture = start().await;
     use_rate_limit(&fixture, &tenant()).await;
     for (days, purged) in [(6, 0), (8, 1), (9, 0)] {
-        assert_eq!(fixture.store.rate_limits().purge(START + days * DAY).await.unwrap(), purged);
+        assert_eq!(fixture.store.rate_limits().purge(64, START + days * DAY).await.unwrap(), purged);
     }
 }

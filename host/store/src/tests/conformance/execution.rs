@@ -104,7 +104,7 @@ impl<'f> Execution<'f> {
     }
 
     fn finish(&self, mut disposition: Disposition) -> Finish {
-        disposition.set_diagnostics(Some(self.began_at), RunLog::default(), None);
+        disposition.set_diagnostics(Some(self.began_at), RunLog::default(), Default::default(), None);
         self.fixture.finish_request(&self.item, disposition)
     }
 

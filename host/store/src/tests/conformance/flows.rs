@@ -138,7 +138,7 @@ pub(super) async fn purge_everything(fixture: &Fixture) {
         fixture
             .store
             .retention()
-            .purge(category, &RetentionPeriods::from_days(7, 7, None), None, fixture.now())
+            .purge(category, &RetentionPeriods::from_days(7, 7, None), PurgeScan::after(None), fixture.now())
             .await
             .unwrap();
     }
@@ -268,7 +268,10 @@ async fn state_is_fenced_and_expires() {
     assert_eq!((listed.items[0].bytes, listed.next.as_deref()), (3, Some("s")));
     assert_eq!(store.records().get(&source(), START + DAY).await.unwrap(), None);
     assert_eq!(
-        (store.records().purge_states(START).await.unwrap(), store.records().purge_states(START + DAY).await.unwrap()),
+        (
+            store.records().purge_states(64, START).await.unwrap(),
+            store.records().purge_states(64, START + DAY).await.unwrap()
+        ),
         (0, 1)
     );
     assert_eq!(store.records().get(&source(), START).await.unwrap(), None);

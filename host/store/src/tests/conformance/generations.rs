@@ -189,10 +189,10 @@ async fn orphaned_chunks_are_removed_after_grace_period() {
         let count = query!("SELECT count(*) FROM component_chunk WHERE digest = :digest", digest = [9_u8; 32]);
         fixture.store.query_optional::<i64, _>(count).await.unwrap().unwrap()
     };
-    fixture.stage(2, patterned_bytes(10)).await;
+    assert!(!fixture.store.packs().purge_component(fixture.now()).await.unwrap());
     assert_eq!(orphans().await, 1, "an installation may still be in progress");
     fixture.advance(Duration::from_secs(2 * 24 * 60 * 60));
-    fixture.stage(3, patterned_bytes(11)).await;
+    while fixture.store.packs().purge_component(fixture.now()).await.unwrap() {}
     assert_eq!(orphans().await, 0);
     let first = fixture.store.packs().generation(&pack(), FIRST).await.unwrap().unwrap();
     fixture.store.packs().component(&first).await.unwrap();

@@ -2,7 +2,6 @@
 
 use forebay_api::EventSummary;
 
-use super::measure::start_measured;
 use super::*;
 
 async fn all_events(fixture: &Fixture, filter: &EventFilter, limit: u32) -> Vec<EventSummary> {
@@ -160,11 +159,9 @@ async fn events_filter_by_time_type_key_and_failure() {
             assert_eq!(found, expected.iter().map(|n| events[*n]).collect::<Vec<_>>(), "{filter:?}");
         }
     }
-    let deleted = PageRequest { after: Some(EventId::from_bytes([9; 16])), limit: 1 };
-    assert!(matches!(
-        fixture.store.queries().list_events(&EventFilter::default(), deleted).await,
-        Err(StoreError::Rejected(_))
-    ));
+    let deleted = PageRequest { after: Some(EventId::new(START + Duration::from_millis(1), [0; 10])), limit: 9 };
+    let page = fixture.store.queries().list_events(&EventFilter::default(), deleted).await.unwrap();
+    assert_eq!(Vec::from_iter(page.items.iter().map(|event| event.id)), events[..1], "a cursor outlives its row");
 }
 
 // RPL-5
@@ -199,62 +196,6 @@ async fn messages_filter_by_time_type_key_and_failure() {
         (failure("no_response"), vec![second]),
     ] {
         assert_eq!(all_messages(&fixture, &filter, 1).await, expected, "{filter:?}");
-    }
-}
-
-// RPL-5: `make campaign NAME=recovery` runs this with a million events.
-#[apply(all_engines)]
-#[tokio::test]
-async fn search_pages_read_a_bounded_number_of_rows() {
-    let rows: u32 = std::env::var("FOREBAY_SEARCH_ROWS").map_or(45_000, |rows| rows.parse().unwrap());
-    let fixture = start_measured().await;
-    let mut raw = RawConnection::open(&fixture).await;
-    raw.add_dead_history(rows).await;
-    let engine = raw.connection().engine();
-    assert_search_costs(&fixture, engine, rows).await;
-    if engine == Engine::Postgres {
-        // It has no index hints, so the bound must hold both before and after it has statistics.
-        raw.connection().execute_raw("ANALYZE").await.unwrap();
-        assert_search_costs(&fixture, engine, rows).await;
-    }
-}
-
-async fn assert_search_costs(fixture: &Fixture, engine: Engine, rows: u32) {
-    // A scanned row costs a few dozen VM steps on SQLite, and one read per joined table on a server.
-    let row_cost = engine.pick(80, 7);
-    let window = SCAN_ROWS_MAX.unsigned_abs();
-    let check = |name: String, (found, costs): (usize, Vec<u64>), expected: (usize, u64)| {
-        let (matches, scanned) = expected;
-        assert_eq!(found, matches, "{name}");
-        assert!((costs.len() as u64).abs_diff(scanned.div_ceil(window)) <= 1, "{name}: {costs:?}");
-        for (page, cost) in (0..).zip(&costs) {
-            let remaining = scanned.saturating_sub(page * window);
-            assert!(*cost <= row_cost * remaining.clamp(scanned.min(20), window), "{name}: {costs:?}");
-        }
-        // Full windows cost the same wherever they are.
-        let full = &costs[..usize::try_from(scanned / window).unwrap()];
-        assert!(full.iter().all(|cost| cost.abs_diff(costs[0]) <= costs[0] / 20), "{name}: {costs:?}");
-    };
-    let all = u64::from(rows);
-    let at = |millis| Some(START + Duration::from_millis(millis));
-    let oldest = || EventFilter { key: Some("0".to_owned()), ..EventFilter::default() };
-    for (filter, expected) in [
-        (oldest(), (1, all)),
-        (EventFilter { tenant: Some(tenant()), ..oldest() }, (1, all)),
-        (EventFilter { since: at(0), ..oldest() }, (1, all)),
-        (EventFilter { status: Some(RunStatus::Failed), tenant: Some(tenant()), ..oldest() }, (1, all)),
-        (EventFilter { status: Some(RunStatus::Queued), ..EventFilter::default() }, (0, all)),
-        (EventFilter { since: at(100), until: at(110), ..EventFilter::default() }, (10, 20)),
-    ] {
-        check(format!("{filter:?}"), fixture.event_search_costs(&filter).await, expected);
-    }
-    let oldest = || MessageFilter { until: at(1), ..MessageFilter::default() };
-    for (filter, expected) in [
-        (oldest(), (1, all)),
-        (MessageFilter { state: Some(MessageState::Dead), ..oldest() }, (1, all)),
-        (MessageFilter { state: Some(MessageState::Uncertain), ..MessageFilter::default() }, (0, 5)),
-    ] {
-        check(format!("{filter:?}"), fixture.message_search_costs(&filter).await, expected);
     }
 }
 

@@ -133,7 +133,7 @@ async fn long_journals_are_copied_and_deleted_in_pages() {
     purge_everything(&fixture).await;
     let mut left = raw.count("SELECT count(*) FROM step").await;
     assert_eq!(left, 2 * 1_102);
-    while fixture.store.journals().purge().await.unwrap() {
+    while fixture.store.journals().purge(1).await.unwrap() {
         let before = std::mem::replace(&mut left, raw.count("SELECT count(*) FROM step").await);
         assert!(before - left <= 1_024);
     }

@@ -120,10 +120,10 @@ async fn unknown_accounts_leave_room_for_tenants_and_only_their_events_expire() 
         Vec::from_iter(listed.iter().map(|parked| (parked.account.as_str(), parked.amount.events))),
         [("new", 2), ("known", 2)]
     );
-    assert_eq!(store.parked().purge(DAY / 2, fixture.now()).await.unwrap(), 1);
+    assert_eq!(store.parked().purge(DAY / 2, 64, fixture.now()).await.unwrap(), 1);
     assert_eq!(store.parked().discard(&app(), None).await.unwrap(), 2);
     fixture.advance(DAY);
-    assert_eq!(store.parked().purge(DAY / 2, fixture.now()).await.unwrap(), 0);
+    assert_eq!(store.parked().purge(DAY / 2, 64, fixture.now()).await.unwrap(), 0);
     assert_eq!(store.parked().discard(&app(), Some("known")).await.unwrap(), 2);
     for table in ["parked_event", "parked_body", "parked_account", "parked_app"] {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, 0, "{table}");
@@ -137,8 +137,8 @@ async fn signature_belongs_to_its_first_account_until_it_expires() {
     let fixture = start().await;
     let claim = async |account| fixture.store.signatures().claim([1; 32], [account; 32], fixture.now()).await.unwrap();
     assert_eq!([claim(1).await, claim(2).await, claim(1).await], [true, false, true]);
-    assert_eq!(fixture.store.signatures().purge(fixture.now()).await.unwrap(), 0);
+    assert_eq!(fixture.store.signatures().purge(64, fixture.now()).await.unwrap(), 0);
     fixture.advance(DAY * 91);
     park(&fixture, None, "a later write", &["a"]).await;
-    assert_eq!(fixture.store.signatures().purge(fixture.now()).await.unwrap(), 1);
+    assert_eq!(fixture.store.signatures().purge(64, fixture.now()).await.unwrap(), 1);
 }

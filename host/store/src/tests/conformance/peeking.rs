@@ -50,18 +50,22 @@ async fn peek_filters_by_work_type() {
     assert_eq!(peeked, forebay_api::Queue { items: Vec::new(), blocked: 0 });
 }
 
+// IDL-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn new_work_changes_queue_mark() {
+async fn survey_and_own_commits_tell_where_work_is() {
     let fixture = start().await;
-    let empty = fixture.store.queries().queue_mark(&pack()).await.unwrap();
-    assert_eq!(fixture.store.queries().queue_mark(&pack()).await.unwrap(), empty);
+    let surveys = fixture.store.surveys();
+    let may_have_work = || surveys.may_have_work(&pack(), GenerationNumber(1), fixture.now());
+    let other = surveys.subscribe(&"other".parse().unwrap());
+    assert!(may_have_work(), "nothing is known before the first survey");
+    assert_eq!((fixture.queue_state(1).await, may_have_work()), (QueueState::default(), false));
     fixture.deliver("d-1", Some("repo")).await;
-    let stored = fixture.store.queries().queue_mark(&pack()).await.unwrap();
-    assert_ne!(stored, empty);
     fixture.deliver("d-2", Some("repo")).await;
+    assert!(may_have_work() && !other.has_changed().unwrap());
+    assert_eq!(fixture.queue_state(1).await.ready, 1);
     let item = fixture.claim(1).await.pop().unwrap();
-    let claimed = fixture.store.queries().queue_mark(&pack()).await.unwrap();
+    assert_eq!((fixture.queue_state(1).await.ready, may_have_work()), (0, false));
     fixture.finish(&item, done(vec![])).await;
-    assert_ne!(fixture.store.queries().queue_mark(&pack()).await.unwrap(), claimed, "a successor became the head");
+    assert_eq!(fixture.queue_state(1).await, QueueState { ready: 1, ..QueueState::default() });
 }

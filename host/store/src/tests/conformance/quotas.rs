@@ -165,8 +165,8 @@ async fn usage_follows_every_kind_of_write() {
     store.sequence_all().await;
     fixture.advance(100 * DAY);
     run_retention(&fixture, &RetentionPeriods::from_days(7, 7, Some(7))).await;
-    store.records().purge_states(fixture.now()).await.unwrap();
-    store.audit().purge(DAY, fixture.now()).await.unwrap();
+    store.records().purge_states(64, fixture.now()).await.unwrap();
+    store.audit().purge(DAY, 64, fixture.now()).await.unwrap();
     assert_eq!(usage(&fixture).await, Usage::rows(1), "only the lane remains");
 
     let mut raw = RawConnection::open(&fixture).await;
@@ -188,7 +188,7 @@ async fn new_tenant_does_not_pay_for_the_audit_entries_of_an_erased_one() {
     fixture.advance(2 * DAY);
     fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
     assert_eq!(usage(&fixture).await, Usage::default());
-    assert_eq!(fixture.store.audit().purge(DAY, fixture.now()).await.unwrap(), 1);
+    assert_eq!(fixture.store.audit().purge(DAY, 64, fixture.now()).await.unwrap(), 1);
     assert_eq!(usage(&fixture).await, Usage::default());
 }
 

@@ -16,7 +16,12 @@ pub(super) async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) 
     for category in RetentionCategory::ALL {
         let mut cursor = None;
         loop {
-            let page = fixture.store.retention().purge(category, policy, cursor, fixture.now()).await.unwrap();
+            let page = fixture
+                .store
+                .retention()
+                .purge(category, policy, PurgeScan::after(cursor), fixture.now())
+                .await
+                .unwrap();
             removed += page.deleted;
             cursor = page.next;
             if cursor.is_none() {
@@ -33,10 +38,10 @@ pub(super) async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) 
 }
 
 fn rows(events: u64, work_items: u64, messages: u64) -> DeletedRows {
-    DeletedRows { events, runs: work_items, messages }
+    DeletedRows { events, runs: work_items, messages, journals: 0 }
 }
 
-/// Adds an Event and a message. Retention never deletes the newest rows, so this makes the earlier ones eligible.
+/// Adds an Event and a message that must survive every pass.
 async fn add_newer_rows(fixture: &Fixture) {
     let message = fixture.message("sink", fixture.now() + 400 * DAY);
     fixture.emit(vec![message]).await;
@@ -253,30 +258,29 @@ async fn receipt_is_deleted_with_its_last_event() {
     assert_eq!(counts(&fixture).await[..2], [1, 1]);
 }
 
-// RET-3: keeping the newest rows prevents ordinals from being reused after a restart.
+// RET-3
 #[apply(all_engines)]
 #[tokio::test]
-async fn newest_rows_are_kept() {
-    let fixture = start().await;
-    let first = fixture.emit(vec![fixture.message("sink", START)]).await[0];
-    publish(&fixture, &[first]).await;
-    let (event, item) = fixture.deliver("last", None).await;
-    fixture.drain().await;
-    let child = fixture.replay_first(item).await;
-    fixture.drain().await;
-    fixture.advance(31 * DAY);
-    // The only message and the only replay are the newest of their kind.
-    assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0));
-    let fixture = fixture.into_reopened().await;
-    let next = fixture.emit(vec![fixture.message("sink", START)]).await[0];
-    publish(&fixture, &[next]).await;
-    let other = fixture.deliver("other", None).await.1;
-    fixture.drain().await;
-    fixture.replay_first(other).await;
-    fixture.drain().await;
-    assert_eq!(run_retention(&fixture, &POLICY).await, rows(2, 3, 1), "newer rows exist now");
-    assert!(fixture.store.queries().event(event).await.unwrap().is_none());
-    assert!(fixture.store.queries().work_item(child).await.unwrap().is_none());
+async fn ordinals_of_deleted_rows_are_not_reused_after_a_restart() {
+    let mut fixture = start().await;
+    let mut previous = [0; 3];
+    for key in ["first", "second"] {
+        let message = fixture.emit(vec![fixture.message("sink", START)]).await[0];
+        publish(&fixture, &[message]).await;
+        let (_, item) = fixture.deliver(key, None).await;
+        fixture.drain().await;
+        fixture.replay_first(item).await;
+        fixture.drain().await;
+        let mut raw = RawConnection::open(&fixture).await;
+        for (table, previous) in ["event", "message", "work_item WHERE ordinal < 0"].iter().zip(&mut previous) {
+            assert!(raw.count(&format!("SELECT min(abs(ordinal)) FROM {table}")).await > *previous, "{table}");
+            *previous = raw.count(&format!("SELECT max(abs(ordinal)) FROM {table}")).await;
+        }
+        raw.close().await;
+        fixture.advance(31 * DAY);
+        assert_eq!(run_retention(&fixture, &POLICY).await, rows(2, 3, 1));
+        fixture = fixture.into_reopened().await;
+    }
 }
 
 // RET-4, TL-2
@@ -326,7 +330,7 @@ async fn page_deletion_is_atomic() {
     let before = counts(&fixture).await;
     for category in [RetentionCategory::Messages, RetentionCategory::Events] {
         fixture.store.inject_fault(CommitFault::BeforeCommit);
-        let lost = fixture.store.retention().purge(category, &POLICY, None, fixture.now()).await;
+        let lost = fixture.store.retention().purge(category, &POLICY, PurgeScan::after(None), fixture.now()).await;
         assert!(matches!(lost, Err(StoreError::Unknown(_))), "{lost:?}");
         assert_eq!(counts(&fixture).await, before);
         fixture.assert_counters_match().await;
@@ -336,11 +340,12 @@ async fn page_deletion_is_atomic() {
         [(RetentionCategory::Messages, [5, 5, 5, 0, 1, 1]), (RetentionCategory::Events, [1, 1, 1, 0, 1, 1])]
     {
         fixture.store.inject_fault(CommitFault::AfterCommit);
-        let lost = fixture.store.retention().purge(category, &POLICY, None, fixture.now()).await;
+        let lost = fixture.store.retention().purge(category, &POLICY, PurgeScan::after(None), fixture.now()).await;
         assert!(matches!(lost, Err(StoreError::Unknown(_))), "{lost:?}");
         fixture.assert_counters_match().await;
         assert_eq!(counts(&fixture).await, remaining, "{category:?}");
-        let retried = fixture.store.retention().purge(category, &POLICY, None, fixture.now()).await.unwrap();
+        let retried =
+            fixture.store.retention().purge(category, &POLICY, PurgeScan::after(None), fixture.now()).await.unwrap();
         assert_eq!(retried.deleted, DeletedRows::default(), "the page was already deleted");
     }
     assert_eq!(counts(&fixture).await, [1, 1, 1, 0, 1, 1]);
@@ -352,20 +357,29 @@ async fn page_deletion_is_atomic() {
 async fn pinned_rows_are_skipped_and_reported() {
     let fixture = start().await;
     let later = fixture.now() + 500 * DAY;
-    for _ in 0..PURGE_PAGE_MAX + 5 {
+    for _ in 0..PURGE_PAGE_MIN + 5 {
         fixture.emit(vec![fixture.message("sink", later)]).await;
     }
     fixture.deliver("behind", None).await;
     fixture.drain().await;
     add_newer_rows(&fixture).await;
     fixture.advance(31 * DAY);
-    let first = fixture.store.retention().purge(RetentionCategory::Events, &POLICY, None, fixture.now()).await.unwrap();
-    assert_eq!((first.scanned, first.deleted), (u64::from(PURGE_PAGE_MAX), DeletedRows::default()));
-    let second =
-        fixture.store.retention().purge(RetentionCategory::Events, &POLICY, first.next, fixture.now()).await.unwrap();
+    let first = fixture
+        .store
+        .retention()
+        .purge(RetentionCategory::Events, &POLICY, PurgeScan::after(None), fixture.now())
+        .await
+        .unwrap();
+    assert_eq!((first.scanned, first.deleted), (u64::from(PURGE_PAGE_MIN), DeletedRows::default()));
+    let second = fixture
+        .store
+        .retention()
+        .purge(RetentionCategory::Events, &POLICY, PurgeScan::after(first.next), fixture.now())
+        .await
+        .unwrap();
     assert_eq!((second.scanned, second.deleted, second.next), (7, rows(1, 1, 0), None), "second page");
     let status = fixture.store.retention().stats(&POLICY, fixture.now()).await.unwrap();
-    let expected = RetentionCategoryStatus { overdue: u64::from(PURGE_PAGE_MAX) + 6, oldest: Some(START) };
+    let expected = RetentionCategoryStatus { overdue: u64::from(PURGE_PAGE_MIN) + 6, oldest: Some(START) };
     assert_eq!((status.events, status.failed_events), (expected, RetentionCategoryStatus::default()));
     assert_eq!(fixture.store.retention().oldest_finished_at(RetentionCategory::Messages).await.unwrap(), None);
 }

@@ -364,7 +364,7 @@ async fn negative_counter_is_clamped_and_reported() {
     assert!(fixture.store.packs().list_generations(None).await.unwrap().iter().all(|status| status.unfinished == 0));
     let rows = fixture.store.leases().processing_rows(&pack(), fixture.now()).await.unwrap();
     assert_eq!((rows.rows, rows.stale), (0, 0));
-    fixture.store.queries().queue_mark(&pack()).await.unwrap();
+    fixture.store.surveys().take().await.unwrap();
     assert_eq!(fixture.claim(1).await.len(), 1, "claims should still work");
     let rendered = recorder.handle().render();
     let reported = rendered.lines().find_map(|line| line.strip_prefix("forebay_store_negative_sums_total "));

@@ -32,6 +32,7 @@ fn pick_recent<T: Copy>(list: &[T], number: usize) -> Option<T> {
 
 /// Retention periods short enough for rows to expire during a history.
 const POLICY: RetentionPeriods = RetentionPeriods {
+    journals: Duration::from_secs(60),
     events: Duration::from_secs(60),
     messages: Duration::from_secs(30),
     failed: Some(Duration::from_secs(120)),
@@ -142,8 +143,13 @@ impl Runner {
         for category in RetentionCategory::ALL {
             let mut cursor = None;
             loop {
-                let page =
-                    self.fixture.store.retention().purge(category, &POLICY, cursor, self.fixture.now()).await.unwrap();
+                let page = self
+                    .fixture
+                    .store
+                    .retention()
+                    .purge(category, &POLICY, PurgeScan::after(cursor), self.fixture.now())
+                    .await
+                    .unwrap();
                 removed += page.deleted;
                 cursor = page.next;
                 if cursor.is_none() {
@@ -405,7 +411,6 @@ impl Runner {
             ("cheap statistics", format!("{:?}", store.queries().stats().await)),
             ("exact statistics", format!("{:?}", store.queries().exact_stats(None, now).await)),
             ("peek", format!("{:?}", store.queries().peek(&peek).await)),
-            ("next claimable time", format!("{:?}", store.leases().next_claimable_at(&pack(), now).await)),
             ("processing rows", format!("{:?}", store.leases().processing_rows(&pack(), now).await)),
             (
                 "the newest events",
@@ -443,7 +448,7 @@ impl Runner {
         results.push(("gates", format!("{:?}", store.destinations().gates().await)));
         results.push(("generations", format!("{:?}", store.packs().list_generations(None).await)));
         results.push(("serving generations", format!("{:?}", store.packs().serving_generations().await)));
-        results.push(("queue mark", format!("{:?}", store.queries().queue_mark(&pack()).await)));
+        results.push(("survey", format!("{:?}", store.surveys().take().await.unwrap().queues)));
         results
     }
 }

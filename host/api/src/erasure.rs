@@ -1,0 +1,77 @@
+//! Types for the erasure of runs.
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::TenantName;
+use forebay_core::named_enum;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Request body of `POST /api/v1/runs/erase`. Exactly one of `id`, `key` and `tag` must be set.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct EraseRuns {
+    /// The tenant whose runs are erased. Required with `key` and `tag`, which mean something else in other tenants.
+    pub tenant: Option<TenantName>,
+    /// Selects this run.
+    pub id: Option<WorkItemId>,
+    /// Selects the runs and signals with this dedup key, idempotency key or source key.
+    pub key: Option<String>,
+    /// Selects the runs with this tag.
+    pub tag: Option<String>,
+    /// Whether only to report what would be erased.
+    pub dry_run: bool,
+}
+
+/// What an erasure has found when the request arrived.
+#[apply(response!)]
+#[derive(Default)]
+pub struct RunErasure {
+    /// Number of events, including signals.
+    pub events: u64,
+    /// Number of their runs.
+    pub runs: u64,
+    /// Number of those that have not ended, and are cancelled without compensation.
+    pub unfinished_runs: u64,
+    /// Number of their messages. Those that have not been sent never will be.
+    pub messages: u64,
+    /// Number of their blobs.
+    pub blobs: u64,
+    /// What is not erased, although it may hold the same data.
+    pub remains: Vec<Remnant>,
+    /// Whether there is more than this response counts and lists. All of it is erased anyway.
+    pub truncated: bool,
+    /// Whether no erasure is under way in the tenant, or in any if none was named. If one is, it goes on by itself.
+    pub complete: bool,
+}
+
+/// Something that an erasure leaves.
+#[apply(response!)]
+#[derive(Eq, PartialOrd, Ord)]
+pub struct Remnant {
+    /// What it is.
+    pub kind: RemnantKind,
+    /// Its ID or name.
+    pub subject: String,
+}
+
+/// What a [`Remnant`] is.
+#[apply(named_enum!)]
+pub enum RemnantKind {
+    /// The journal of a run that has started an erased one. It has the child's input and result.
+    ParentJournal,
+    /// The journal of a run that has sent or received an erased signal.
+    SignalJournal,
+    /// The records of a pack.
+    Records,
+    /// The state of a source, as `PACK/KEY`.
+    State,
+    /// The headers of a webhook that had other events too, and those events. The subject is one of them.
+    Batch,
+    /// A message with the key that belongs to no erased run.
+    Message,
+    /// A selected event that has no run, because it belongs to legacy workers.
+    LegacyEvent,
+    /// The parked events of an app, which have neither source keys nor tags yet.
+    ParkedEvents,
+}

@@ -1,0 +1,110 @@
+//! `forebay run erase`.
+
+use clap::{ArgGroup, Args};
+use forebay_api::{self as api, RemnantKind};
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::TenantName;
+
+use crate::bulk::note;
+use crate::client::{Client, HostArguments};
+use crate::event::EventOrRun;
+use crate::exit::CliError;
+use crate::output::{Table, plural, print_as};
+
+const PATH: &str = "/api/v1/runs/erase";
+
+pub(super) const HELP: &str = "\
+The runs are cancelled without compensation, and deleted with their events, chains, descendants, replays, timers, \
+signals, journals, logs, messages and blobs. A webhook that is sent again stays a duplicate. The output lists what \
+remains, such as records and a parent's journal. If the command is interrupted, run it again.
+
+Examples:
+  forebay run erase --tenant acme --tag customer:42 --dry-run
+  forebay run erase --tenant acme --key cus_42 --yes
+  forebay run erase run_019a… --yes";
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("selector").required(true), group = ArgGroup::new("mode").required(true))]
+pub(crate) struct Arguments {
+    /// Run ID or event ID
+    #[arg(group = "selector")]
+    id: Option<EventOrRun>,
+    /// Select runs and signals by dedup key, source key or the idempotency key of a start
+    #[arg(long, value_name = "KEY", group = "selector", requires = "tenant")]
+    key: Option<String>,
+    /// Select runs by tag
+    #[arg(long, value_name = "TAG", group = "selector", requires = "tenant")]
+    tag: Option<String>,
+    /// The tenant of the runs
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<TenantName>,
+    /// Only show what would be erased, and what would remain
+    #[arg(long, group = "mode")]
+    dry_run: bool,
+    /// Confirm the erasure, which cannot be undone
+    #[arg(long, group = "mode")]
+    yes: bool,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+pub(super) async fn run(Arguments { id, key, tag, tenant, dry_run, host, .. }: Arguments) -> Result<(), CliError> {
+    let client = Client::for_packs(&host)?;
+    let id = match id {
+        Some(target) => Some(run_of(&client, target).await?),
+        None => None,
+    };
+    let request = api::EraseRuns { tenant, id, key, tag, dry_run };
+    let mut report: api::RunErasure = client.post_json(PATH, &request).await?.json()?;
+    while !report.complete && !dry_run {
+        note("still erasing; the host goes on if this command is interrupted");
+        let rest: api::RunErasure = client.post_json(PATH, &request).await?.json()?;
+        note(&format!("{} were left", plural(rest.events, "event")));
+        report.complete = rest.complete;
+    }
+    Ok(print_as(host.json, &report, &format_report(&report, if dry_run { "would erase" } else { "erased" }))?)
+}
+
+async fn run_of(client: &Client, target: EventOrRun) -> Result<WorkItemId, CliError> {
+    let id = match target {
+        EventOrRun::Run(id) => return Ok(id),
+        EventOrRun::Event(id) => id,
+    };
+    let event: api::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
+    let run = event
+        .runs
+        .first()
+        .ok_or_else(|| CliError::NotFound(format!("event {id} has no run: see `forebay cutover`")))?;
+    Ok(run.id)
+}
+
+fn format_report(report: &api::RunErasure, verb: &str) -> String {
+    let mut text = format!(
+        "{verb} {}{}, {} ({} unfinished), {} and {}\n",
+        if report.truncated { "at least " } else { "" },
+        plural(report.events, "event"),
+        plural(report.runs, "run"),
+        report.unfinished_runs,
+        plural(report.messages, "message"),
+        plural(report.blobs, "blob"),
+    );
+    if !report.remains.is_empty() {
+        let mut table = Table::new(["REMAINS", "OF", "TO REMOVE IT"]);
+        for api::Remnant { kind, subject } in &report.remains {
+            table.row([kind, subject, &remedy(*kind)]);
+        }
+        text += &format!("\n{}", table.render());
+    }
+    text
+}
+
+fn remedy(kind: RemnantKind) -> &'static str {
+    match kind {
+        RemnantKind::ParentJournal | RemnantKind::SignalJournal => "erase that run too, or wait for retention",
+        RemnantKind::Records | RemnantKind::State => "see `forebay record delete`",
+        RemnantKind::Batch => "erase the other events of the webhook too, or wait for retention",
+        RemnantKind::Message => "wait for retention",
+        RemnantKind::LegacyEvent => "finish the cutover, and erase it then",
+        RemnantKind::ParkedEvents => "see `forebay event parked`",
+    }
+}

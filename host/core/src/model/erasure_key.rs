@@ -1,0 +1,33 @@
+//! The secret with which the keys of erased Events are hashed (ERA-3).
+//!
+//! A dedup key can be an email address, whose plain digest would confirm a guess.
+
+use std::fmt;
+
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::Sha256;
+
+use super::keys::digest_parts;
+
+/// Hashes what must stay comparable after an erasure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct ErasureKey([u8; 32]);
+
+impl ErasureKey {
+    /// Derives the key from a secret that has other uses too.
+    pub fn derive(secret: [u8; 32]) -> Self {
+        Self(Self(secret).hash([b"erasure".as_slice()]))
+    }
+
+    /// Returns the HMAC of `parts`.
+    pub fn hash<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
+        let mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC accepts a key of any length");
+        mac.chain_update(digest_parts(parts)).finalize().into_bytes().into()
+    }
+}
+
+impl fmt::Debug for ErasureKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ErasureKey(..)")
+    }
+}

@@ -1,0 +1,371 @@
+//! Searches for Events, which also stand for their runs. An Event's ID begins with its time, and is its position.
+
+use std::cmp::Reverse;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use forebay_api::{EventSummary, RunStatus, SignalState};
+use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::event::API_KEY_PREFIX;
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::names::{DestinationName, PackName};
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, Engine, Query, Row, SqlError, Value, columns, from_row, query, row_struct};
+
+use super::filter::EventFilter;
+use super::inspect::{PAGE_ROWS_MAX, Page, PageRequest, queue_reason, tags};
+use super::scan::{self, LOOKUP_ROWS_MAX, Listing, Range, Source, admits};
+use crate::StoreError;
+use crate::flows::summary;
+use crate::handles::Queries;
+
+/// Joins an Event to the WorkItem `:run`, or else to its latest: the end of its chain of replays, or the original. An Event
+/// without a WorkItem is shown as blocked.
+const ROWS: &str = "
+    SELECT event.ordinal, event.id, event.tenant, receipt.pack, event.route, event.dedup_key, event.source_key,
+        event.event_type, event.anomalies, receipt.received_at, event.body_bytes,
+        coalesce(work_item.state, {blocked}) AS state, coalesce(work_item.attempt, 0) AS attempt, {run_status} AS status,
+        original.replayed_at, work_item.failure_class, work_item.failure_message, work_item.tags,
+        coalesce(work_item.sort_key, 0) AS sort_key, work_item.created_at, work_item.finished_at,
+        work_item.id AS work_item_id, coalesce(original.lane_ordinal, 0) AS lane_ordinal, work_item.parent_id,
+        original.parent_id AS first_parent_id, coalesce(work_item.journal_pruned, 0) AS is_pruned,
+        signal_event.name, signal_event.expire_at, signal_event.is_consumed, signal_event.consumed_by,
+        (SELECT 1 FROM run_tag WHERE run_tag.tag = :tag AND run_tag.event_id = event.id LIMIT 1) IS NOT NULL AS has_tag
+    FROM {batch} {join} event {index:event_id} ON event.id = :id
+    {join} receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}
+    LEFT JOIN work_item AS replay {indexed_by:work_item_replays} ON original.replayed_at IS NOT NULL
+        AND replay.replay_event = event.ordinal AND replay.work_type = {connector_event} AND replay.replayed_at IS NULL
+    LEFT JOIN work_item ON work_item.ordinal = coalesce(nullif(:run, 0), replay.ordinal, original.ordinal)
+    LEFT JOIN signal_event ON signal_event.event_id = event.id";
+
+/// The `:run` of [`ROWS`] that selects the latest WorkItem. None has this ordinal.
+const LATEST: i64 = 0;
+
+const RUNS_WITH_STATUS: &str = "
+    SELECT event_id, ordinal
+    FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id";
+
+const RUNS_WITH_FAILING_REQUESTS: &str = "
+    SELECT work_item.event_id, work_item.ordinal
+    FROM {batch} {join} message {indexed_by:message_failing_event} ON failing_event = :id
+    {join} work_item {index:work_item_id} ON work_item.id = message.work_item_id";
+
+const FAILING_REQUEST: &str = "
+    SELECT work_item_id, destination, status, error FROM message {indexed_by:message_failing_event}
+    WHERE failing_event = :id AND work_item_id = :run LIMIT 1 {union_all}";
+
+const BY_DEDUP_KEY: &str = "SELECT id FROM event {index:event_webhook} WHERE dedup_key = :key LIMIT :limit {union_all}";
+
+/// Selects the runs that are live, failed or replayed, and those that have ended since. It is one statement, so that a run
+/// which ends meanwhile is in one of its parts.
+const ACTIVE: &str = "
+    SELECT id FROM (SELECT event_id AS id FROM work_item {indexed_by:work_item_status}
+        WHERE status_key < :succeeded ORDER BY status_key LIMIT :limit) AS unfinished
+    UNION ALL
+    SELECT id FROM (SELECT event_id AS id FROM work_item {indexed_by:work_item_retention}
+        WHERE retention_key >= :since ORDER BY retention_key LIMIT :limit) AS finished";
+
+row_struct! {
+    /// An Event with one of its runs.
+    pub(crate) struct EventRow {
+        summary: EventSummary,
+        ordinal: i64,
+        parent_id: Option<WorkItemId>,
+        first_parent_id: Option<WorkItemId>,
+        is_pruned: bool,
+        has_tag: bool,
+    }
+}
+
+row_struct! {
+    /// The last attempt of a request that is being retried.
+    struct FailingRequest {
+        destination: DestinationName,
+        status: Option<u16>,
+        error: Option<String>,
+    }
+}
+
+impl FailingRequest {
+    /// The error of an attempt that got a response may quote it, and so is left out.
+    fn describe(self) -> String {
+        let Self { destination, status, error } = self;
+        match status {
+            Some(status) => format!("`{destination}` responded with {status}"),
+            None => format!("`{destination}`: {}", error.as_deref().unwrap_or("no response")),
+        }
+    }
+}
+
+impl Queries<'_> {
+    /// Lists events, newest first. A short or empty page is not necessarily the last; check [`Page::next`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn list_events(
+        self,
+        filter: &EventFilter,
+        page: PageRequest<EventId>,
+    ) -> Result<Page<EventSummary, EventId>, StoreError> {
+        Ok(list(&mut self.store.read_connection().await?.connection(), filter, page).await?)
+    }
+}
+
+pub(crate) async fn list(
+    connection: &mut Connection<'_>,
+    filter: &EventFilter,
+    page: PageRequest<EventId>,
+) -> Result<Page<EventSummary, EventId>, SqlError> {
+    let start = filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at);
+    let end = filter.until.map(first_id_at).into_iter().chain(page.after).min();
+    let bounds = start..end.unwrap_or(EventId::from_bytes([u8::MAX; 16]));
+    let mut sources = sources(filter);
+    if let Some(key) = &filter.key {
+        sources.push(key_source(connection, key).await?);
+    }
+    // SQLite names the index of a constraint itself.
+    let table = connection.engine().pick("event INDEXED BY sqlite_autoindex_event_1", "event {index:event_id}");
+    let everything = vec![Range { table, prefix: None, key: "id" }];
+    let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
+    let Page { mut items, next } = scan::search(connection, filter, sources, everything, bounds, limit).await?;
+    // The IDs of one millisecond are in random order, although the events of a batch have an order.
+    items.sort_by_key(|row| Reverse((row.summary.id.time(), row.ordinal)));
+    Ok(Page { items: describe(connection, items).await?, next })
+}
+
+fn first_id_at(time: Timestamp) -> EventId {
+    EventId::new(time, [0; 10])
+}
+
+/// Returns the range of an index of `event`.
+fn events_with(table: &'static str, column: &'static str, value: impl Into<Value>) -> Range {
+    Range { table, prefix: Some((column, value.into())), key: "id" }
+}
+
+/// Returns the range of an index of a table that refers to Events.
+fn references_with(table: &'static str, column: &'static str, value: impl Into<Value>) -> Range {
+    Range { table, prefix: Some((column, value.into())), key: "event_id" }
+}
+
+/// Returns the sources of all filters but the key and the period.
+fn sources(filter: &EventFilter) -> Vec<Source> {
+    // Every field is named, so that a new filter does not compile without an index.
+    let EventFilter {
+        tenant,
+        pack,
+        route,
+        event_type,
+        tag,
+        status,
+        failure,
+        parent,
+        signal,
+        active_since,
+        key: _,
+        since: _,
+        until: _,
+    } = filter;
+    let is_consumed = signal.map(|(state, _)| state == SignalState::Consumed);
+    let ranges = [
+        tenant.as_ref().map(|tenant| events_with("event {indexed_by:event_by_tenant}", "tenant", tenant)),
+        pack.as_ref().map(|pack| events_with("event {indexed_by:event_by_pack}", "pack_name", pack)),
+        route.as_ref().map(|route| events_with("event {indexed_by:event_by_route}", "route", route)),
+        event_type.as_deref().map(|name| events_with("event {indexed_by:event_by_type}", "event_type", name)),
+        tag.as_deref().map(|tag| references_with("run_tag {indexed_by:run_tag_event}", "tag", tag)),
+        failure.map(|class| references_with("work_item {indexed_by:work_item_failure}", "failure_class", class)),
+        parent.map(|run| references_with("work_item {indexed_by:work_item_parent}", "parent_id", run)),
+        is_consumed.map(|flag| references_with("signal_event {indexed_by:signal_event_state}", "is_consumed", flag)),
+    ];
+    let mut sources = Vec::from_iter(ranges.into_iter().flatten().map(Source::from));
+    if let Some(status) = *status {
+        let mut source =
+            Source::from(references_with("work_item {indexed_by:work_item_status}", "status_key", status_key(status)));
+        if status == RunStatus::Retrying {
+            source.ranges.push(Range {
+                table: "message {indexed_by:message_failing_event}",
+                prefix: None,
+                key: "failing_event",
+            });
+        }
+        sources.push(source);
+    }
+    if let Some(since) = *active_since {
+        let active = query!(ACTIVE, since, succeeded = status_key(RunStatus::Succeeded), limit = LOOKUP_ROWS_MAX);
+        sources.push(Source { ranges: Vec::new(), lookups: vec![active] });
+    }
+    sources
+}
+
+async fn key_source(connection: &mut Connection<'_>, key: &str) -> Result<Source, SqlError> {
+    let packs: Vec<PackName> = connection.query_all(query!("SELECT name FROM pack")).await?;
+    let keys = packs.iter().map(|pack| start_key(pack, key)).chain([key.to_owned()]);
+    Ok(Source {
+        ranges: vec![events_with("event {indexed_by:event_by_source}", "source_key", key)],
+        lookups: keys.map(|key| query!(BY_DEDUP_KEY, key, limit = LOOKUP_ROWS_MAX)).collect(),
+    })
+}
+
+/// Returns the dedup key under which the idempotency key of a start is stored. See `Recipient` in the admission crate.
+fn start_key(pack: &PackName, key: &str) -> String {
+    format!("{API_KEY_PREFIX}run:{pack}:{key}")
+}
+
+/// Returns the value of the generated column `work_item.status_key`.
+const fn status_key(status: RunStatus) -> i64 {
+    match status {
+        RunStatus::Queued => 0,
+        RunStatus::Running => 1,
+        RunStatus::Waiting => 2,
+        RunStatus::Retrying => 3,
+        RunStatus::Cancelling => 4,
+        RunStatus::Failed => 5,
+        RunStatus::Succeeded => 7,
+        RunStatus::Ignored => 8,
+        RunStatus::Cancelled => 9,
+    }
+}
+
+impl Listing for EventFilter {
+    type Position = EventId;
+    type Item = EventRow;
+
+    fn read(engine: Engine, range: &Range, before: EventId, limit: usize) -> Query {
+        range.ids_below(engine, before, limit)
+    }
+
+    fn position(row: &Row) -> Result<Option<EventId>, SqlError> {
+        row.get("id")
+    }
+
+    async fn load(
+        &self,
+        connection: &mut Connection<'_>,
+        mut ids: Vec<EventId>,
+    ) -> Result<Vec<(EventId, EventRow)>, SqlError> {
+        ids.dedup();
+        let tag = self.tag.as_deref().unwrap_or_default();
+        let runs = runs_to_check(connection, self.status, ids).await?;
+        let mut rows: Vec<EventRow> =
+            connection.query_all(runs.into_iter().map(|(id, run)| query!(ROWS, id, run, tag))).await?;
+        rows.retain(|row| row.matches(self));
+        rows.sort_by_key(|row| row.summary.run_ids.first().copied());
+        let mut events = BTreeMap::new();
+        for mut row in rows {
+            match events.entry(row.summary.id) {
+                Entry::Vacant(entry) => _ = entry.insert(row),
+                Entry::Occupied(mut entry) => entry.get_mut().summary.run_ids.append(&mut row.summary.run_ids),
+            }
+        }
+        Ok(Vec::from_iter(events))
+    }
+}
+
+/// Pairs each Event with the ordinals of the runs that may have `status`.
+async fn runs_to_check(
+    connection: &mut Connection<'_>,
+    status: Option<RunStatus>,
+    ids: Vec<EventId>,
+) -> Result<BTreeSet<(EventId, i64)>, SqlError> {
+    let Some(status @ (RunStatus::Failed | RunStatus::Retrying)) = status else {
+        return Ok(ids.into_iter().map(|id| (id, LATEST)).collect());
+    };
+    let mut lookups =
+        Vec::from_iter(ids.iter().map(|&id| query!(RUNS_WITH_STATUS, id, status_key = status_key(status))));
+    if status == RunStatus::Retrying {
+        lookups.extend(ids.iter().map(|&id| query!(RUNS_WITH_FAILING_REQUESTS, id)));
+    }
+    Ok(BTreeSet::from_iter(connection.query(lookups).await?.all(columns!(event_id, ordinal))?))
+}
+
+impl EventRow {
+    fn matches(&self, filter: &EventFilter) -> bool {
+        let event = &self.summary;
+        admits(&filter.tenant, Some(&event.tenant))
+            && admits(&filter.pack, Some(&event.pack))
+            && admits(&filter.route, Some(&event.route))
+            && admits(&filter.event_type, event.event_type.as_ref())
+            && admits(&filter.status, event.status.as_ref())
+            && admits(&filter.failure, event.failure_class.as_ref())
+            // The replay of a parent takes over its children, and the replay of a child need not have a parent.
+            && (admits(&filter.parent, self.parent_id.as_ref()) || filter.parent == self.first_parent_id)
+            && (filter.tag.is_none() || self.has_tag)
+            && filter.key.as_deref().is_none_or(|key| self.has_key(key))
+            && filter.signal.is_none_or(|(state, now)| self.signal_state(now) == Some(state))
+            && filter.active_since.is_none_or(|since| self.was_active_since(since))
+    }
+
+    fn has_key(&self, key: &str) -> bool {
+        let EventSummary { dedup_key, source_key, pack, .. } = &self.summary;
+        dedup_key == key || source_key.as_deref() == Some(key) || *dedup_key == start_key(pack, key)
+    }
+
+    fn signal_state(&self, now: Timestamp) -> Option<SignalState> {
+        let mut signal = self.summary.signal.clone()?;
+        signal.check_expiry(now);
+        Some(signal.state)
+    }
+
+    fn was_active_since(&self, since: Timestamp) -> bool {
+        self.summary.signal.is_none() && self.summary.finished_at.is_none_or(|finished_at| finished_at >= since)
+    }
+}
+
+/// Adds the progress of the runs to a page, and the errors of the requests that they are stuck on.
+async fn describe(connection: &mut Connection<'_>, rows: Vec<EventRow>) -> Result<Vec<EventSummary>, SqlError> {
+    let mut with_journals = HashMap::new();
+    let mut lookups = Vec::new();
+    for EventRow { summary: event, is_pruned, .. } in &rows {
+        let Some(&run) = event.run_ids.first() else { continue };
+        if !is_pruned {
+            with_journals.insert(run, event.finished_at.is_some());
+        }
+        if matches!(event.status, Some(RunStatus::Retrying | RunStatus::Cancelling)) {
+            lookups.push(query!(FAILING_REQUEST, id = event.id, run));
+        }
+    }
+    let mut progress = summary::progress(connection, with_journals).await?;
+    let failing = connection.query(lookups).await?.all(columns!(work_item_id, request))?;
+    let mut failing = HashMap::<WorkItemId, FailingRequest>::from_iter(failing);
+    let mut events = Vec::from_iter(rows.into_iter().map(|row| row.summary));
+    for event in &mut events {
+        if let Some(run) = event.run_ids.first() {
+            event.progress = progress.remove(run);
+            event.request_error = failing.remove(run).map(FailingRequest::describe);
+        }
+    }
+    Ok(events)
+}
+
+/// The WorkItem of a signal is a placeholder, and is not shown.
+fn is_signal(row: &Row) -> Result<bool, SqlError> {
+    Ok(row.get::<Option<Timestamp>>("expire_at")?.is_some())
+}
+
+from_row!(|row| EventSummary {
+    id,
+    tenant,
+    pack,
+    route,
+    dedup_key,
+    source_key,
+    event_type,
+    anomalies: Anomalies(row.get("anomalies")?).iter().collect(),
+    received_at,
+    body_bytes,
+    status: if is_signal(row)? { None } else { row.get("status")? },
+    progress: None,
+    signal: if is_signal(row)? { Some(row.read()?) } else { None },
+    queued_for: queue_reason(row)?,
+    started_at: if is_signal(row)? { None } else { row.get("created_at")? },
+    finished_at: if is_signal(row)? { None } else { row.get("finished_at")? },
+    attempt,
+    replayed_at,
+    failure_class,
+    failure_message,
+    request_error: None,
+    tags: tags(row)?,
+    run_ids: if is_signal(row)? { Vec::new() } else { Vec::from_iter(row.get::<Option<WorkItemId>>("work_item_id")?) },
+    position: row.get("lane_ordinal")?,
+});

@@ -1,0 +1,105 @@
+//! Decides how large retention's pages are, and how long it pauses between them (RET-5).
+//!
+//! A page takes about a dozen round trips however large it is. So pages grow until most of their time goes to deleting rows,
+//! which on a distant database takes thousands of them, and on SQLite a few hundred.
+
+use std::time::Duration;
+
+use forebay_store::PURGE_PAGE_MIN;
+
+/// Number of rows in the largest page.
+const PAGE_ROWS_MAX: u32 = 8_192;
+
+/// A page should take this many times as long as one that finds nothing, which is a round trip or two.
+const PAGE_TIME_FACTOR: u32 = 50;
+/// Bounds on that time. Other writes wait for a page on SQLite, and a transaction on a server has a timeout.
+const PAGE_TIME_MIN: Duration = Duration::from_millis(50);
+const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
+
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// A lag that the interval between passes does not explain.
+const LAG_HIGH: Duration = Duration::from_secs(15 * 60);
+
+/// What the pace depends on.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PageReport {
+    pub(super) elapsed: Duration,
+    pub(super) has_deleted: bool,
+    /// Whether the host has been given webhooks or sends since the previous page.
+    pub(super) has_intake: bool,
+    /// How far retention is behind.
+    pub(super) lag: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct Pace {
+    /// Number of rows in the next page.
+    pub(super) limit: u32,
+    /// Time of the shortest page so far.
+    shortest: Duration,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self { limit: PURGE_PAGE_MIN, shortest: Duration::MAX }
+    }
+}
+
+impl Pace {
+    /// Returns to the smallest page, for rows of another kind or after a failure.
+    pub(super) fn restart(&mut self) {
+        self.limit = PURGE_PAGE_MIN;
+    }
+
+    /// Sizes the next page, and returns the pause before it.
+    pub(super) fn record(&mut self, PageReport { elapsed, has_deleted, has_intake, lag }: PageReport) -> Duration {
+        self.shortest = self.shortest.min(elapsed);
+        let is_behind = lag >= LAG_HIGH;
+        // On a saturated host, the smallest page spends the shortest time just waiting for its turn.
+        let least = if is_behind { 3 * PAGE_TIME_MIN } else { PAGE_TIME_MIN };
+        let target = (self.shortest * PAGE_TIME_FACTOR).clamp(least, PAGE_TIME_MAX);
+        // Skipping rows is much cheaper than deleting them, and the next page may have to delete all of its own.
+        let growth = (target.div_duration_f64(elapsed) / if has_deleted { 1.0 } else { 4.0 }).min(4.0);
+        self.limit = ((f64::from(self.limit) * growth) as u32).clamp(PURGE_PAGE_MIN, PAGE_ROWS_MAX);
+        let pause = if has_deleted && !has_intake {
+            Duration::ZERO
+        } else if has_deleted && is_behind {
+            elapsed / 4
+        } else {
+            elapsed * 2
+        };
+        pause.min(PAUSE_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROW_TIME: Duration = Duration::from_micros(100);
+
+    /// Returns the size of the pages and the share of the time that retention takes, once they have settled.
+    fn settle(round_trip: Duration, has_intake: bool, lag: Duration) -> (u32, f64) {
+        let mut pace = Pace::default();
+        pace.record(PageReport { elapsed: round_trip, has_deleted: false, has_intake, lag });
+        let mut share = 0.0;
+        for _ in 0..20 {
+            let elapsed = 12 * round_trip + pace.limit * ROW_TIME;
+            share = elapsed
+                .div_duration_f64(elapsed + pace.record(PageReport { elapsed, has_deleted: true, has_intake, lag }));
+        }
+        (pace.limit, (share * 100.0).round())
+    }
+
+    // RET-5
+    #[test]
+    fn pages_follow_the_latency_and_pauses_the_backlog() {
+        let distant = Duration::from_millis(40);
+        assert_eq!(settle(distant, false, Duration::ZERO), (PAGE_ROWS_MAX, 100.0));
+        assert_eq!(settle(distant, true, Duration::ZERO), (PAGE_ROWS_MAX, 33.0));
+        assert_eq!(settle(distant, true, LAG_HIGH), (PAGE_ROWS_MAX, 80.0));
+        let (local, _) = settle(Duration::from_micros(50), true, Duration::ZERO);
+        assert!((400..=500).contains(&local), "{local}");
+    }
+}

@@ -1,0 +1,46 @@
+//! Checks that `docs/reference/retention.md` states an end of life for every table of the schema.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use super::source::{assert_no_findings, production_files, root};
+
+const DOCUMENT: &str = "docs/reference/retention.md";
+
+/// How the rule of a table begins that has a bounded number of rows, which nothing needs to delete.
+const FIXED: &str = "Never";
+
+fn tables() -> BTreeSet<String> {
+    let mut tables = BTreeSet::new();
+    for engine in fs::read_dir(root().join("migrations")).unwrap() {
+        for file in fs::read_dir(engine.unwrap().path()).unwrap() {
+            let schema = fs::read_to_string(file.unwrap().path()).unwrap();
+            let definitions = schema.lines().filter_map(|line| line.strip_prefix("CREATE TABLE "));
+            tables.extend(definitions.map(|rest| rest.trim_end_matches([' ', '(']).to_owned()));
+        }
+    }
+    tables
+}
+
+// RET-10
+#[test]
+fn every_table_has_an_end_of_life() {
+    let document = fs::read_to_string(root().join(DOCUMENT)).unwrap();
+    let section = document.split("\n## ").find(|section| section.starts_with("Tables")).expect("no section on tables");
+    let code = String::from_iter(production_files("host/store/").iter().map(|file| file.production()));
+    let mut unstated = tables();
+    let mut findings = Vec::new();
+    for (names, rule) in section.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | ")) {
+        for table in names.split("`, `") {
+            if !unstated.remove(table) {
+                findings.push(format!("{table} is not in the schema, or has two rules"));
+            } else if !rule.starts_with(FIXED)
+                && !code.split("DELETE FROM ").any(|rest| rest.split([' ', '\n', '"']).next() == Some(table))
+            {
+                findings.push(format!("{table} has a rule, but no statement deletes its rows"));
+            }
+        }
+    }
+    findings.extend(unstated.iter().map(|table| format!("{table} has no rule")));
+    assert_no_findings(findings, "update docs/reference/retention.md:");
+}
