@@ -33,7 +33,7 @@ use super::keys::{self, Extent};
 use super::metrics::PARKING;
 use super::routes::{RouteEntry, RouteTable};
 use super::split::COMPANION_HEADER;
-use super::validate::{IdEntropy, derive_entropy};
+use super::validate::{IdEntropy, derive_entropy, order_ids};
 use super::verify;
 
 /// Name of the header that tells when an event arrived, if it was parked then.
@@ -222,7 +222,8 @@ impl Apps {
             let entry = routes.get(&event.route)?;
             Some((event.ordinal, readmit(entry, tenant.clone(), event, now, derive_entropy(&seed, position))))
         };
-        let webhooks = page.items.into_iter().enumerate().filter_map(readmit).collect();
+        let mut webhooks = Vec::from_iter(page.items.into_iter().enumerate().filter_map(readmit));
+        order_ids(webhooks.iter_mut().flat_map(|(_, webhook)| &mut webhook.events).collect());
         let outcomes = self.store.parked().hand_over(webhooks).await?;
         let is_taken = |outcome: &&Result<_, _>| {
             matches!(outcome, Ok(EnqueueOutcome::Stored { .. } | EnqueueOutcome::Duplicate { .. }))

@@ -237,7 +237,9 @@ impl Submission {
                 body,
             }
         };
-        parts.into_iter().enumerate().map(to_event).collect()
+        let mut events = Vec::from_iter(parts.into_iter().enumerate().map(to_event));
+        order_ids(events.iter_mut().collect());
+        events
     }
 }
 
@@ -282,6 +284,15 @@ pub(super) fn derive_entropy(seed: &IdEntropy, position: usize) -> IdEntropy {
     let mut entropy = IdEntropy::default();
     entropy.as_flattened_mut().copy_from_slice(&digest[..size_of::<IdEntropy>()]);
     entropy
+}
+
+/// Redistributes the IDs of events that have the same time, so that lists, which are in the order of IDs, keep theirs.
+pub(super) fn order_ids(events: Vec<&mut NewEvent>) {
+    let mut ids = Vec::from_iter(events.iter().map(|event| event.id));
+    ids.sort_unstable();
+    for (event, id) in events.into_iter().zip(ids) {
+        event.id = id;
+    }
 }
 
 /// Returns the `Content-Type`. Providers do not sign it, so it is untrusted even after verification.

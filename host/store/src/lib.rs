@@ -110,6 +110,7 @@ pub use packs::{
 pub use parked::{AccountEvents, PARKED_PAGE_MAX, ParkOutcome, ParkRequest, ParkedAccount, ParkedEvent};
 pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
 pub use query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageRequest, StoredMessage};
+pub use query::messages::is_message_cursor;
 pub use query::owners::{Delivery, RowId};
 pub use query::peek::{PEEK_ROWS_MAX, PeekRequest};
 pub use query::scan::SCAN_ROWS_MAX;

@@ -100,7 +100,7 @@ async fn unloadable_pack_is_reported_and_isolated() {
     deactivate_placeholder(&harness).await;
     let supervisor = Supervisor::start(options(), vec![unloadable_pack("broken", "b")], deps(&harness)).await.unwrap();
     assert_eq!(critical(&supervisor), ["generation 1 of pack `broken` is still being loaded"]);
-    while critical(&supervisor).is_empty() {
+    while critical(&supervisor)[0].ends_with("is still being loaded") {
         tokio::task::yield_now().await;
     }
     let reasons = critical(&supervisor);
@@ -128,7 +128,7 @@ async fn replay_reloads_generation() {
         supervisor.request_load(&pack(), harness.generation);
         supervisor.shared.reconciler.reconcile().await.unwrap();
         // The placeholder pack cannot be loaded, so each attempt shows up as a readiness failure.
-        while critical(&supervisor)[0].ends_with("is still being loaded") {
+        while critical(&supervisor).is_empty() {
             tokio::task::yield_now().await;
         }
         assert!(critical(&supervisor)[0].contains("could not be loaded"));

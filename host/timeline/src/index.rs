@@ -56,9 +56,6 @@ use super::database::{Database, IndexError, MemoryBudget};
 use super::keys::{self, ClaimKey, ColumnFamily, LaneNumber, OverflowKey, Position};
 use super::values::{Backlog, Entry, ShardState, StoredLane, decode_lane, decode_order};
 
-/// The lanes of idle ordering keys are recycled only if the shard has more than this many.
-pub(super) const VACATE_THRESHOLD: usize = 1_024;
-
 /// An open index.
 pub(super) struct Index {
     /// Shared with the checkpoint task.

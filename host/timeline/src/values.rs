@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
+use forebay_core::model::destination_lane::{LaneKey, LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -309,7 +309,7 @@ pub(super) fn encode_lane(name: &LaneName, [pending, members]: [Backlog; 2]) -> 
         }
         OrderingDomain::Key(key) => {
             value.push(KEY);
-            value.extend_from_slice(key.as_bytes());
+            value.extend_from_slice(&key.fingerprint.to_be_bytes());
         }
     }
     value
@@ -324,12 +324,12 @@ pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
     let destination = DestinationName::from_str(fields.string()?).ok()?;
     let kind = fields.u8()?;
     let ordering = match kind {
-        VACANT => OrderingDomain::Key(String::new()),
+        VACANT => OrderingDomain::Key(LaneKey::default()),
         UNORDERED => OrderingDomain::Unordered,
         BULK => OrderingDomain::Bulk,
         OVERFLOW => OrderingDomain::Overflow,
         HASH => OrderingDomain::Hash(u16::from_be_bytes(fields.bytes()?)),
-        KEY => OrderingDomain::Key(String::from_utf8(fields.rest().to_vec()).ok()?),
+        KEY => OrderingDomain::Key(LaneKey { fingerprint: i64::from_be_bytes(fields.bytes()?), text: None }),
         _ => return None,
     };
     fields.finish()?;

@@ -119,7 +119,7 @@ function search() {
   const input = h("input", {
     type: "search",
     name: "q",
-    placeholder: "Search by ID, event type or key",
+    placeholder: "Search by ID, tag, event type or key",
     "aria-label": "Search",
     spellcheck: "false",
     autocomplete: "off",

@@ -151,7 +151,7 @@ async fn cancel_is_idempotent_and_final() {
     ]]
     .assert_eq(&format_response(&response));
     let unknown = server.post("/api/v1/messages/msg_00000000000000000000000000000000/cancel", "").await;
-    expect![[r#"404 {"error":{"code":"not_found","message":"message msg_00000000000000000000000000000000 not found: it never existed or was deleted after the retention period of 20 days (retention.messages_days)"}}"#]]
+    expect![[r#"404 {"error":{"code":"not_found","message":"message msg_00000000000000000000000000000000 not found: it never existed, was erased or was deleted after the retention period of 20 days (retention.messages_days)"}}"#]]
     .assert_eq(&format_response(&unknown));
 }
 

@@ -16,7 +16,7 @@ async fn retention_reports_backlog_and_deletions() {
     }
     let status = async || server.get("/api/v1/stats?retention=true").await.json().unwrap()["retention"].take();
     let before = status().await;
-    assert_eq!(before["days"], serde_json::json!({"events": 30, "messages": 20, "failed": null}));
+    assert_eq!(before["days"], serde_json::json!({"events": 30, "journals": 30, "messages": 20, "failed": null}));
     let expected = serde_json::json!({"overdue": 0, "oldest": "2030-01-01T00:00:00.000Z"});
     assert_eq!((&before["retained"]["events"], &before["phase"]), (&expected, &"waiting".into()));
     server.fixture.advance(31 * DAY);
@@ -25,10 +25,10 @@ async fn retention_reports_backlog_and_deletions() {
         server.retention.tick().await;
     }
     let after = status().await;
-    let removed = serde_json::json!({"events": 1, "runs": 1, "messages": 0});
+    let removed = serde_json::json!({"events": 2, "runs": 2, "journals": 0, "messages": 0});
     assert_eq!((&after["phase"], &after["removed"]), (&"idle".into(), &removed));
     assert_eq!(after["last_pass"], serde_json::json!({"scanned": 2, "removed": removed}));
-    assert_eq!(after["retained"]["events"]["overdue"], 1, "the newest event is never deleted");
+    assert_eq!(after["retained"]["events"]["overdue"], 0);
 }
 
 // RET-5
@@ -42,8 +42,9 @@ async fn not_found_errors_mention_retention_period() {
     ] {
         let id = "01".repeat(16);
         let response = server.get(&format!("/api/v1/{path}{id}")).await;
-        let expected =
-            format!("{resource}{id} not found: it never existed or was deleted after the retention period of {days}");
+        let expected = format!(
+            "{resource}{id} not found: it never existed, was erased or was deleted after the retention period of {days}"
+        );
         assert_eq!(response.status.as_u16(), 404);
         assert_eq!(response.json().unwrap()["error"]["message"], expected.as_str());
     }

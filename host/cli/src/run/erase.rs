@@ -29,7 +29,7 @@ pub(crate) struct Arguments {
     /// Run ID or event ID
     #[arg(group = "selector")]
     id: Option<EventOrRun>,
-    /// Select runs and signals by dedup key, source key or the idempotency key of a start
+    /// Select runs and signals by dedup key, source key or idempotency key
     #[arg(long, value_name = "KEY", group = "selector", requires = "tenant")]
     key: Option<String>,
     /// Select runs by tag
@@ -56,6 +56,9 @@ pub(super) async fn run(Arguments { id, key, tag, tenant, dry_run, host, .. }: A
     };
     let request = api::EraseRuns { tenant, id, key, tag, dry_run };
     let mut report: api::RunErasure = client.post_json(PATH, &request).await?.json()?;
+    if report.events == 0 {
+        note("nothing matches: it has been erased or has expired, or the tenant, ID, key or tag is wrong");
+    }
     while !report.complete && !dry_run {
         note("still erasing; the host goes on if this command is interrupted");
         let rest: api::RunErasure = client.post_json(PATH, &request).await?.json()?;
@@ -100,7 +103,9 @@ fn format_report(report: &api::RunErasure, verb: &str) -> String {
 
 fn remedy(kind: RemnantKind) -> &'static str {
     match kind {
-        RemnantKind::ParentJournal | RemnantKind::SignalJournal => "erase that run too, or wait for retention",
+        RemnantKind::ParentJournal | RemnantKind::SignalJournal => {
+            "erase that run too; by default, a failed run never expires"
+        }
         RemnantKind::Records | RemnantKind::State => "see `forebay record delete`",
         RemnantKind::Batch => "erase the other events of the webhook too, or wait for retention",
         RemnantKind::Message => "wait for retention",

@@ -1,6 +1,7 @@
 //! Identity, ordering and gate of a Destination Lane.
 
 use std::fmt;
+use std::hash::{Hash, Hasher};
 
 use macro_rules_attribute::apply;
 
@@ -24,18 +25,50 @@ pub enum Ordering {
 }
 
 /// The subset of a destination's messages that belongs to one lane.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum OrderingDomain {
     /// Messages without an ordering guarantee.
     Unordered,
     /// The same for the messages and steps of bulk runs.
     Bulk,
     /// Messages with this ordering key, sent in order.
-    Key(String),
+    Key(LaneKey),
     /// Messages whose ordering key hashes to this bucket, sent in order.
     Hash(u16),
     /// Messages of all ordering keys that have no lane of their own. Each key is in order, independently of the others.
     Overflow,
+}
+
+/// The ordering key of a lane, which is identified by its fingerprint alone.
+///
+/// A key can name a person, and an index keeps deleted values in its log, its files and its checkpoints. So only the
+/// fingerprint is stored there (ERA-1).
+#[derive(Debug, Clone, Default)]
+pub struct LaneKey {
+    /// See [`OrderingDomain::fingerprint`].
+    pub fingerprint: i64,
+    /// The key, for display. A lane that has been read from an index lacks it until it gets another message.
+    pub text: Option<String>,
+}
+
+impl From<&str> for LaneKey {
+    fn from(key: &str) -> Self {
+        Self { fingerprint: OrderingDomain::fingerprint(key), text: Some(key.to_owned()) }
+    }
+}
+
+impl PartialEq for LaneKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.fingerprint == other.fingerprint
+    }
+}
+
+impl Eq for LaneKey {}
+
+impl Hash for LaneKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.fingerprint.hash(state);
+    }
 }
 
 /// Tells the two unordered lanes of a tenant and destination apart.
@@ -52,7 +85,7 @@ impl Ordering {
     pub fn domain(self, key: Option<&str>) -> OrderingDomain {
         match (self, key) {
             (Ordering::None, _) | (_, None) => OrderingDomain::Unordered,
-            (Ordering::Exact, Some(key)) => OrderingDomain::Key(key.to_owned()),
+            (Ordering::Exact, Some(key)) => OrderingDomain::Key(key.into()),
             (Ordering::Hashed { domains }, Some(key)) => OrderingDomain::hashed(key, domains),
         }
     }
@@ -65,7 +98,7 @@ impl OrderingDomain {
         OrderingDomain::Hash(u16::try_from(bucket).expect("a remainder is smaller than its divisor"))
     }
 
-    /// Returns the fingerprint by which an [overflow lane](Self::Overflow) knows a key.
+    /// Returns the fingerprint by which an index knows a key.
     ///
     /// Two keys with the same fingerprint would be ordered as one, which is safe.
     pub fn fingerprint(key: &str) -> i64 {
@@ -101,7 +134,7 @@ impl OrderingDomain {
 }
 
 /// Identity of a Destination Lane: tenant, destination and ordering domain.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct LaneName {
     /// Owning tenant.
     pub tenant: TenantName,
@@ -112,8 +145,8 @@ pub struct LaneName {
 }
 
 impl fmt::Display for LaneName {
-    /// Formats as `acme/sink` (unordered), `acme/sink#bulk`, `acme/sink#7` (hashed), `acme/sink:key` (exact) or
-    /// `acme/sink#*` (overflow).
+    /// Formats as `acme/sink` (unordered), `acme/sink#bulk`, `acme/sink#7` (hashed), `acme/sink:key` (exact),
+    /// `acme/sink~FINGERPRINT` (exact, if the key is not known) or `acme/sink#*` (overflow).
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}/{}", self.tenant, self.destination)?;
         match &self.ordering {
@@ -121,7 +154,8 @@ impl fmt::Display for LaneName {
             OrderingDomain::Bulk => formatter.write_str("#bulk"),
             OrderingDomain::Hash(bucket) => write!(formatter, "#{bucket}"),
             OrderingDomain::Overflow => formatter.write_str("#*"),
-            OrderingDomain::Key(key) => write!(formatter, ":{key}"),
+            OrderingDomain::Key(LaneKey { text: Some(key), .. }) => write!(formatter, ":{key}"),
+            OrderingDomain::Key(LaneKey { fingerprint, text: None }) => write!(formatter, "~{fingerprint:016x}"),
         }
     }
 }
@@ -146,9 +180,9 @@ mod tests {
     fn ordering_keys_map_to_stable_domains() {
         assert_eq!(Ordering::None.domain(Some("k")), OrderingDomain::Unordered);
         assert_eq!(Ordering::Exact.domain(None), OrderingDomain::Unordered);
-        assert_eq!(Ordering::Exact.domain(Some("k")), OrderingDomain::Key("k".to_owned()));
+        assert_eq!(Ordering::Exact.domain(Some("k")), OrderingDomain::Key("k".into()));
         let hashed = Ordering::Hashed { domains: 4 };
-        let domains: std::collections::BTreeSet<_> =
+        let domains: std::collections::HashSet<_> =
             (0..100).map(|key| hashed.domain(Some(&format!("key-{key}")))).collect();
         assert_eq!(domains, (0..4).map(OrderingDomain::Hash).collect());
         assert_eq!(hashed.domain(Some("octo/hello")), hashed.domain(Some("octo/hello")));

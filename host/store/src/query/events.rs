@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_api::{EventSummary, RunStatus, SignalState};
-use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::API_KEY_PREFIX;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{DestinationName, PackName};
@@ -56,6 +56,10 @@ const FAILING_REQUEST: &str = "
     WHERE failing_event = :id AND work_item_id = :run LIMIT 1 {union_all}";
 
 const BY_DEDUP_KEY: &str = "SELECT id FROM event {index:event_webhook} WHERE dedup_key = :key LIMIT :limit {union_all}";
+
+/// Selects the Events that have reused a dedup key, and have had `#` and a digest appended to it.
+const BY_REUSED_KEY: &str = "
+    SELECT id FROM event {index:event_webhook} WHERE dedup_key > :start AND dedup_key < :end ORDER BY dedup_key LIMIT :limit";
 
 /// Selects the runs that are live, failed or replayed, and those that have ended since. It is one statement, so that a run
 /// which ends meanwhile is in one of its parts.
@@ -130,7 +134,7 @@ pub(crate) async fn list(
     let everything = vec![Range { table, prefix: None, key: "id" }];
     let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
     let Page { mut items, next } = scan::search(connection, filter, sources, everything, bounds, limit).await?;
-    // The IDs of one millisecond are in random order, although the events of a batch have an order.
+    // The IDs of one millisecond are in random order, except for those of one webhook.
     items.sort_by_key(|row| Reverse((row.summary.id.time(), row.ordinal)));
     Ok(Page { items: describe(connection, items).await?, next })
 }
@@ -200,16 +204,19 @@ fn sources(filter: &EventFilter) -> Vec<Source> {
 
 async fn key_source(connection: &mut Connection<'_>, key: &str) -> Result<Source, SqlError> {
     let packs: Vec<PackName> = connection.query_all(query!("SELECT name FROM pack")).await?;
-    let keys = packs.iter().map(|pack| start_key(pack, key)).chain([key.to_owned()]);
+    let keys = packs.iter().flat_map(|pack| api_keys(pack, key)).chain([key.to_owned()]);
+    let start = format!("{key}#");
+    let end = format!("{key}$");
+    let reused = query!(BY_REUSED_KEY, start, end, limit = LOOKUP_ROWS_MAX);
     Ok(Source {
         ranges: vec![events_with("event {indexed_by:event_by_source}", "source_key", key)],
-        lookups: keys.map(|key| query!(BY_DEDUP_KEY, key, limit = LOOKUP_ROWS_MAX)).collect(),
+        lookups: keys.map(|key| query!(BY_DEDUP_KEY, key, limit = LOOKUP_ROWS_MAX)).chain(reused).collect(),
     })
 }
 
-/// Returns the dedup key under which the idempotency key of a start is stored. See `Recipient` in the admission crate.
-fn start_key(pack: &PackName, key: &str) -> String {
-    format!("{API_KEY_PREFIX}run:{pack}:{key}")
+/// Returns the dedup keys of a start and of a signal with this idempotency key. See `Recipient` in the admission crate.
+fn api_keys(pack: &PackName, key: &str) -> [String; 2] {
+    ["run", "signal"].map(|kind| format!("{API_KEY_PREFIX}{kind}:{pack}:{key}"))
 }
 
 /// Returns the value of the generated column `work_item.status_key`.
@@ -297,8 +304,12 @@ impl EventRow {
     }
 
     fn has_key(&self, key: &str) -> bool {
-        let EventSummary { dedup_key, source_key, pack, .. } = &self.summary;
-        dedup_key == key || source_key.as_deref() == Some(key) || *dedup_key == start_key(pack, key)
+        let EventSummary { dedup_key, source_key, pack, anomalies, .. } = &self.summary;
+        let reused_key = dedup_key.rsplit_once('#').filter(|_| anomalies.contains(&Anomaly::DedupKeyReused));
+        dedup_key == key
+            || source_key.as_deref() == Some(key)
+            || api_keys(pack, key).contains(dedup_key)
+            || reused_key.is_some_and(|(original, _)| original == key)
     }
 
     fn signal_state(&self, now: Timestamp) -> Option<SignalState> {

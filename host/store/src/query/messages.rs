@@ -66,6 +66,13 @@ impl Position {
     }
 }
 
+/// Returns `true` if a list of messages can have returned `cursor`. Any other value would stand for an arbitrary position.
+pub fn is_message_cursor(cursor: MessageId) -> bool {
+    let position = Position::from_cursor(cursor);
+    // Ordinals are exact as JSON numbers.
+    position.to_cursor() == cursor && (0..1 << f64::MANTISSA_DIGITS).contains(&position.ordinal)
+}
+
 row_struct! {
     struct MessageRow {
         position: Position,

@@ -152,7 +152,7 @@ async fn load_eligible(
     });
     let mut reads = ReadBatch::default();
     // An attempt that fails becomes a message, so the attempts are read first.
-    let needed = items::needed(candidates.iter().flat_map(|candidate| &candidate.items).collect());
+    let needed = items::needed(candidates.iter().flat_map(|candidate| &candidate.items).collect(), cutoffs);
     let needed = reads.add(needed.into_iter().chain(query!(WITH_DIRECT_ATTEMPTS)));
     let ids = sorted_unique(candidates.iter().map(|candidate| candidate.id)).into_iter();
     let with_messages =

@@ -84,6 +84,7 @@ pub(super) async fn find_candidates(
     let actions =
         candidates.iter().filter(|candidate| candidate.is_handed_off()).map(|candidate| candidate.ordinal).collect();
     let mut chains = ReplayChains::load(connection, actions, Lock::None).await?;
+    chains.find_needed(connection, cutoffs).await?;
     candidates.retain_mut(|candidate| chains.attach(candidate, cutoffs));
     let mut keys = Vec::new();
     for candidate in candidates {
@@ -101,6 +102,7 @@ pub(super) async fn remove(
 ) -> Result<DeletedRows, SqlError> {
     let actions = keys.iter().filter(|key| key.is_handed_off).map(|key| key.ordinal).collect();
     let mut chains = ReplayChains::load(&mut tx.connection, actions, Lock::Update).await?;
+    chains.find_needed(&mut tx.connection, cutoffs).await?;
     let ordinals = keys.iter().map(|key| key.ordinal).collect();
     let mut candidates = load_expired(&mut tx.connection, ordinals, cutoffs, Lock::Update).await?;
     candidates.retain_mut(|message| chains.attach(message, cutoffs));
@@ -193,9 +195,17 @@ impl ReplayChains {
             batch = connection.query_all(children).await?;
         }
         chains.too_long = batch.iter().filter_map(|item| item.action).collect();
-        let lookups = items::needed(chains.items.values().flatten().collect());
-        chains.needed = HashSet::from_iter(connection.query_all(lookups).await?);
         Ok(chains)
+    }
+
+    async fn find_needed(
+        &mut self,
+        connection: &mut Connection<'_>,
+        cutoffs: &RetentionCutoffs,
+    ) -> Result<(), SqlError> {
+        let lookups = items::needed(self.items.values().flatten().collect(), cutoffs);
+        self.needed = HashSet::from_iter(connection.query_all(lookups).await?);
+        Ok(())
     }
 
     fn add(&mut self, batch: Vec<Item>) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
+use forebay_core::model::destination_lane::{LaneKey, LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
@@ -49,15 +49,18 @@ impl<'a> IndexBatch<'a> {
     /// Beyond its tenant's share of lanes, a new ordering key maps to its endpoint's overflow lane. It stays there
     /// while it has messages or claims, because splitting a key across two lanes would break its order.
     pub(crate) fn get_or_create_lane(&mut self, name: &LaneName) -> LaneNumber {
-        if let Some(number) = self.lanes.numbers.get(name) {
-            return *number;
+        if let Some(&number) = self.lanes.numbers.get(name) {
+            if let OrderingDomain::Key(LaneKey { text: None, .. }) = self.lane(number).name.ordering {
+                self.lanes.get_mut(number).name = name.clone();
+            }
+            return number;
         }
         if let OrderingDomain::Key(key) = &name.ordering {
             let tenant = name.tenant.clone();
             let destination = name.destination.clone();
             let overflow = LaneName { tenant, destination, ordering: OrderingDomain::Overflow };
             if let Some(&lane) = self.lanes.numbers.get(&overflow)
-                && self.is_in_use(OverflowKey { lane, fingerprint: OrderingDomain::fingerprint(key) })
+                && self.is_in_use(OverflowKey { lane, fingerprint: key.fingerprint })
             {
                 return lane;
             }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;
 
-use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
+use forebay_core::model::destination_lane::{LaneKey, LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -21,7 +21,7 @@ const KEY_LANES_MAX: u64 = 16_384;
 pub(crate) static RELEASED: LazyLock<LaneName> = LazyLock::new(|| LaneName {
     tenant: "released".parse().expect("a valid name"),
     destination: "timer:released".parse().expect("a valid name"),
-    ordering: OrderingDomain::Key(String::new()),
+    ordering: OrderingDomain::Key(LaneKey::default()),
 });
 
 /// In-memory index state of a lane.

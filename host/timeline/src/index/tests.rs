@@ -353,7 +353,7 @@ fn vacant_lane_is_reused_within_its_destination() {
     let dir = TempDir::new().unwrap();
     let mut index = create_index(&dir);
     let key =
-        |destination: &str, key: &str| LaneName { ordering: OrderingDomain::Key(key.to_owned()), ..name(destination) };
+        |destination: &str, key: &str| LaneName { ordering: OrderingDomain::Key(key.into()), ..name(destination) };
     let number = |index: &mut Index, name: &LaneName| {
         let mut batch = index.begin();
         let number = batch.get_or_create_lane(name);

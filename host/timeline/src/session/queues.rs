@@ -11,7 +11,7 @@ use crate::claims::Claims;
 use crate::clock::Interval;
 use crate::context::TimelineOptions;
 use crate::database::IndexError;
-use crate::index::{Index, IndexBatch, VACATE_THRESHOLD};
+use crate::index::{Index, IndexBatch};
 use crate::keys::LaneNumber;
 use crate::schedule::Schedule;
 use forebay_publisher::ShardPermits;
@@ -118,8 +118,7 @@ impl Queues {
 
     /// Vacates idle lanes. See [`Index::vacate`].
     pub(super) fn vacate(&mut self, from: LaneNumber, lanes_max: usize) -> Result<(usize, LaneNumber), IndexError> {
-        let is_crowded = self.index.lanes().len() > VACATE_THRESHOLD;
-        self.index.vacate(from, lanes_max, |number| is_crowded && self.schedule.is_idle_lane(number))
+        self.index.vacate(from, lanes_max, |number| self.schedule.is_idle_lane(number))
     }
 
     /// Flushes the index and marks it clean if it is fully reconciled.

@@ -1,6 +1,6 @@
 //! Tests for reuse and integrity checking of the compilation cache.
 
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use forebay_core::model::pack::ImportName;
 
@@ -41,9 +41,10 @@ async fn artifact_is_reused_and_private() {
     let artifacts = cache.artifacts();
     assert_eq!(artifacts.len(), 1);
     assert_eq!(std::fs::metadata(cache.path()).unwrap().permissions().mode() & 0o777, 0o700);
-    let mtime = std::fs::metadata(&artifacts[0]).unwrap().modified().unwrap();
+    // A new artifact would be renamed into its place.
+    let inode = std::fs::metadata(&artifacts[0]).unwrap().ino();
     assert!(runs_ok(&*cache.engine().load("hostile", |_| ()).await).await);
-    assert_eq!(std::fs::metadata(&artifacts[0]).unwrap().modified().unwrap(), mtime);
+    assert_eq!(std::fs::metadata(&artifacts[0]).unwrap().ino(), inode);
 }
 
 #[tokio::test]

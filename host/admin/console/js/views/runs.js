@@ -1,6 +1,6 @@
 // Run list view. It searches events, each of which stands for its latest run.
 
-import { aside, badge, clip, idLink, table, time } from "../components.js";
+import { aside, badge, idLink, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { count, elapsed, plural, relative } from "../format.js";
 import { TENANT_FILTER, TIME_FILTERS } from "../lists.js";
@@ -45,20 +45,21 @@ export async function runs(view) {
 
 /** Renders the latest runs of events. @type {EventTable} */
 export function runTable(rows, empty, selectColumn) {
+  const hasTenants = !ownTenant() && new Set(rows.map((row) => row.tenant)).size > 1;
   /** @type {Columns<"EventSummary">} */
   const columns = [
     selectColumn,
     ["Started", (event) => time(event.started_at), "fit"],
-    ["Pack", (event) => clip(event.pack), "clip"],
-    ["Flow", (event) => [idLink(event.run_ids[0], event.route), aside(event.type)], "clip primary"],
+    [hasTenants ? "Pack, tenant" : "Pack", (event) => lines(event.pack, hasTenants && event.tenant), "clip stacked"],
+    ["Flow", (event) => [idLink(event.run_ids[0], event.route), aside(event.type)], "clip stacked primary"],
     ["Status", status, "fit"],
     ["Duration", (event) => event.started_at && elapsed(event.started_at, event.finished_at), "number fit"],
-    rows.some((event) => event.progress) && ["Steps", progress, "clip progress-column"],
-    rows.some(lastError) && ["Error", (event) => clip(lastError(event)), "clip"],
-    rows.some((event) => event.tags.length) && ["Tags", (event) => clip(event.tags.join(" ")), "clip optional"],
-    rows.some((event) => event.source_key) && ["Source", (event) => clip(event.source_key), "clip optional"],
-    !ownTenant() &&
-      new Set(rows.map((row) => row.tenant)).size > 1 && ["Tenant", (event) => clip(event.tenant), "clip"],
+    rows.some((event) => event.progress || lastError(event)) && ["Steps", progress, "clip stacked progress-column"],
+    rows.some((event) => event.source_key || event.tags.length) && [
+      "Source, tags",
+      (event) => lines(event.source_key, event.tags.join(" ")),
+      "clip stacked optional",
+    ],
   ];
   return table("Runs", columns, rows, (event) => event.id, empty);
 }
@@ -74,12 +75,19 @@ function lastError({ status, failure_message: failure, request_error: requestErr
   return requestError ?? (status === "failed" || status === "retrying" ? failure : null);
 }
 
-/** Renders how far a run has come. @param {Schema<"EventSummary">} event */
-function progress({ progress }) {
-  if (!progress) return null;
+/** Renders up to two texts, one below the other. */
+function lines(...texts) {
+  const [first, second] = texts.filter(Boolean);
+  return first ? h("span", { title: texts.filter(Boolean).join("\n") }, first, aside(second)) : null;
+}
+
+/** Renders how far a run has come, and what holds it up. @param {Schema<"EventSummary">} event */
+function progress(event) {
+  const { progress } = event;
+  if (!progress) return lines(lastError(event));
   const { step_count: total, pending_step_count: pending, waiting_for: wait } = progress;
   const steps = `${pending === null ? "" : `${count(total - pending)} of `}${plural(total, "step", "steps")}`;
   const verb = wait && ({ request: "retry", sleep: "ends", wait: "times out" }[wait.kind] ?? null);
   const waiting = wait && waitLabel(wait) + (verb && wait.until ? `, ${verb} ${relative(wait.until)}` : "");
-  return h("span", { title: waiting }, steps, aside(waiting));
+  return lines(steps, [lastError(event), waiting].filter(Boolean).join("; "));
 }

@@ -10,6 +10,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RunRecord;
 use forebay_core::model::record::{Record, RecordId, RecordKind};
 use forebay_core::model::retention::DAY;
+use forebay_core::model::tags::Tags;
 
 use super::blobs::{delete_discarded, origin, store_blob};
 use super::execution::{Execution, SLEEP, assert_settled, cancel, run_with, signal, wait_for, wind_down_later};
@@ -118,6 +119,7 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
         input: Some(RecordedInput { started_at: now, state: None, settings: None }),
         state: Some((source, Some(Record { value: "1".into(), version: 0, updated_at: now, expire_at: None }))),
         timers: vec![(TimerKey(digest(tenant.as_str().as_bytes())), Some(ids[0]))],
+        tags: Tags::decode(b"a"),
         ..FlowChanges::default()
     };
     let (run, changes) = (RunRecord::empty(), changes.boxed());
@@ -148,11 +150,10 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
         "work_hold (tenant, pack, origin, claims) SELECT tenant, 'p', 1, 1",
         "run_log (work_item_id, segment, logged_at, bytes, entries) \
          SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 0, 0, id",
-        "run_tag (tag, event_id, work_item_id) \
-         SELECT 'a', id, (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1)",
         "erasure (chain_id, tenant) SELECT id, tenant",
         "erased_event (key_hash, payload_hash, source_hash, id, receipt_id, tenant, pack, generation, erased_at) \
-         SELECT id, id, id, id, id, tenant, 'p', 1, 0",
+         SELECT (SELECT timer.id FROM timer JOIN message ON message.id = message_id WHERE message.tenant = 'NAME'), \
+         payload_digest, payload_digest, id, id, tenant, 'p', 1, 0",
         "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",
         "legacy_event (ordinal, id, pack, tenant, route, dedup_key, received_at, mirror, queue_class, \
          in_route_lane, content_type, headers, body) SELECT ordinal, '', '', tenant, '', '', 0, 'none', 1, 0, '', '', id",

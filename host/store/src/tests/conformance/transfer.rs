@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 
+use forebay_core::model::erasure_key::ErasureKey;
 use futures_util::FutureExt as _;
 
 use super::erasure::{populate, row_counts};
@@ -72,6 +73,7 @@ async fn every_table_is_moved_and_new_rows_follow_the_old() {
     assert_eq!((moved.shards, moved.blobs, moved.skipped_tables), (1, 1, vec!["notes".to_owned()]));
     switch_to(&mut fixture, &url).await;
     let store = &fixture.store;
+    store.tenants().directory().set_erasure_key(ErasureKey::derive([7; 32]));
     assert_eq!(row_counts(&fixture).await, before);
     assert!(store.rewinds().contains(&witness).await.unwrap());
     assert_eq!(store.blobs().original_identity().await.unwrap(), identity);

@@ -138,3 +138,41 @@ async fn erased_child_ends_its_parents_wait_and_is_never_started_again() -> anyh
     }
     Ok(())
 }
+
+// ERA-1
+#[tokio::test(flavor = "multi_thread")]
+async fn erasure_by_key_covers_a_reused_key_and_leaves_no_ordering_key_in_the_index() -> anyhow::Result<()> {
+    let settings = "ordering = 'exact'\n[forward.relay]\nverify = 'plain'\nto = ['api']\norder_by = '/id'\n\
+        dedup_key = { pointer = '/id' }";
+    let host = Host::launch(TestEnv::prepare(LIMITS, settings).await?, "scripted").await?;
+    for (id, version) in [(MARKER, 1), (MARKER, 2), ("repo", 1), ("repo#1", 1)] {
+        host.webhook("relay", &json!({"id": id, "version": version})).await?;
+    }
+    host.env.harness.settle_all().await?;
+    assert_eq!(host.erase(&format!("--tenant {TENANT} --key repo --yes")).await?["events"], 1);
+    host.erase(&format!("--tenant {TENANT} --key {MARKER} --yes")).await?;
+    assert_eq!(host.traces().await?, [""; 0]);
+    let lanes = async || host.env.forebay("lane show").await;
+    wait::until("the lane has ended", lanes, |lanes| !lanes.contains(MARKER)).await.map(drop)
+}
+
+// ERA-1, RET-6
+#[tokio::test(flavor = "multi_thread")]
+async fn erasure_finds_a_descendant_that_outlives_the_period_of_its_parent() -> anyhow::Result<()> {
+    let ageing = AgeingHost::start("", "").await?;
+    let host = &ageing.host;
+    let failing = start(&json!([{"reject_unless": MARKER}]));
+    let late = start(&json!([sleep(20 * DAY_MS), {"result": MARKER}]));
+    host.begin(json!([tag("ada"), failing, child(&json!([]))])).await?;
+    host.begin(json!([tag("ada"), late])).await?;
+    host.begin(json!([failing, continue_with(&json!([tag("ada")]))])).await?;
+    let ended = async || host.count("work_item WHERE finished_at IS NOT NULL").await;
+    for (runs, day) in [(7, 21), (8, 36)] {
+        wait::until("the runs have ended", ended, |count| *count == runs).await?;
+        ageing.go_to_day(day).await?;
+    }
+    assert_eq!(host.count("work_item").await?, 7, "a failed child does not keep its sibling");
+    assert_eq!(host.erase(&format!("--tenant {TENANT} --tag ada --yes")).await?["runs"], 7);
+    assert_eq!(host.traces().await?, [""; 0]);
+    Ok(())
+}
