@@ -316,7 +316,8 @@ impl RetentionTask {
         let is_backlog = next.is_some() && 2 * (events + journals + messages) > rows.scanned;
         state.effort.overdue_by = if is_backlog { rows.overdue_by } else { Duration::ZERO };
         let has_intake = std::mem::replace(&mut state.intake_count, intake_count) != intake_count;
-        let pause = state.pace.record(PageReport { elapsed, has_deleted, has_intake, lag });
+        let pause =
+            state.pace.record(PageReport { elapsed, is_remote: self.store.is_shared(), has_deleted, has_intake, lag });
         let Some(next) = next else {
             state.stages.pop_front();
             state.pace.restart();

@@ -10,11 +10,12 @@ use forebay_store::PURGE_PAGE_MIN;
 /// Number of rows in the largest page.
 const PAGE_ROWS_MAX: u32 = 8_192;
 
-/// A page should take this many times as long as one that finds nothing, which is a round trip or two.
-const PAGE_TIME_FACTOR: u32 = 50;
-/// Bounds on that time. Other writes wait for a page on SQLite, and a transaction on a server has a timeout.
+/// On a server, a page should take this many times as long as the smallest, whose time is mostly that of its round trips.
+const PAGE_TIME_FACTOR: u32 = 6;
+/// Bounds on that time. A transaction on a server has a timeout. On SQLite, where other writes wait for a page, the lower
+/// bound always applies.
 const PAGE_TIME_MIN: Duration = Duration::from_millis(50);
-const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
+const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -26,6 +27,8 @@ const LAG_HIGH: Duration = Duration::from_secs(15 * 60);
 pub(super) struct PageReport {
     pub(super) elapsed: Duration,
     pub(super) has_deleted: bool,
+    /// Whether the database is a server.
+    pub(super) is_remote: bool,
     /// Whether the host has been given webhooks or sends since the previous page.
     pub(super) has_intake: bool,
     /// How far retention is behind.
@@ -36,13 +39,13 @@ pub(super) struct PageReport {
 pub(super) struct Pace {
     /// Number of rows in the next page.
     pub(super) limit: u32,
-    /// Time of the shortest page so far.
-    shortest: Duration,
+    /// Time of the latest page of the smallest size on a server. It is measured anew, because the latency can change.
+    overhead: Duration,
 }
 
 impl Default for Pace {
     fn default() -> Self {
-        Self { limit: PURGE_PAGE_MIN, shortest: Duration::MAX }
+        Self { limit: PURGE_PAGE_MIN, overhead: Duration::ZERO }
     }
 }
 
@@ -53,14 +56,20 @@ impl Pace {
     }
 
     /// Sizes the next page, and returns the pause before it.
-    pub(super) fn record(&mut self, PageReport { elapsed, has_deleted, has_intake, lag }: PageReport) -> Duration {
-        self.shortest = self.shortest.min(elapsed);
+    pub(super) fn record(
+        &mut self,
+        PageReport { elapsed, has_deleted, is_remote, has_intake, lag }: PageReport,
+    ) -> Duration {
+        // Skipping rows is much cheaper than deleting them, and the next page may have to delete all of its own.
+        let cost = if has_deleted { elapsed } else { 4 * elapsed };
+        if is_remote && self.limit == PURGE_PAGE_MIN {
+            self.overhead = cost;
+        }
         let is_behind = lag >= LAG_HIGH;
         // On a saturated host, the smallest page spends the shortest time just waiting for its turn.
         let least = if is_behind { 3 * PAGE_TIME_MIN } else { PAGE_TIME_MIN };
-        let target = (self.shortest * PAGE_TIME_FACTOR).clamp(least, PAGE_TIME_MAX);
-        // Skipping rows is much cheaper than deleting them, and the next page may have to delete all of its own.
-        let growth = (target.div_duration_f64(elapsed) / if has_deleted { 1.0 } else { 4.0 }).min(4.0);
+        let target = (self.overhead * PAGE_TIME_FACTOR).clamp(least, PAGE_TIME_MAX);
+        let growth = target.div_duration_f64(cost).min(4.0);
         self.limit = ((f64::from(self.limit) * growth) as u32).clamp(PURGE_PAGE_MIN, PAGE_ROWS_MAX);
         let pause = if has_deleted && !has_intake {
             Duration::ZERO
@@ -82,12 +91,14 @@ mod tests {
     /// Returns the size of the pages and the share of the time that retention takes, once they have settled.
     fn settle(round_trip: Duration, has_intake: bool, lag: Duration) -> (u32, f64) {
         let mut pace = Pace::default();
-        pace.record(PageReport { elapsed: round_trip, has_deleted: false, has_intake, lag });
+        // The database was near at first, as it can be before a failover.
+        pace.record(PageReport { elapsed: ROW_TIME, has_deleted: false, is_remote: true, has_intake, lag });
         let mut share = 0.0;
         for _ in 0..20 {
             let elapsed = 12 * round_trip + pace.limit * ROW_TIME;
-            share = elapsed
-                .div_duration_f64(elapsed + pace.record(PageReport { elapsed, has_deleted: true, has_intake, lag }));
+            share = elapsed.div_duration_f64(
+                elapsed + pace.record(PageReport { elapsed, has_deleted: true, is_remote: true, has_intake, lag }),
+            );
         }
         (pace.limit, (share * 100.0).round())
     }

@@ -136,9 +136,9 @@ async fn rollouts_keep_serving_and_unload_old_generations() {
         // An event admitted just before the switch completes on the old generation.
         host.deliver_until_done(number.saturating_sub(1).max(1), &format!("late-{number}")).await;
     }
-    host.expire_linger().await;
+    // The period of the generation that was used last begins only when a tick finds it idle.
     while host.guests.usage().generations > 1 {
-        tokio::task::yield_now().await;
+        host.expire_linger().await;
     }
     assert_eq!(host.supervisor.shared.generations.all(), [(hostile(), GenerationNumber(6))]);
     assert_eq!(host.guests.usage().instances, 0);

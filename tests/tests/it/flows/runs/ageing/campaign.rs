@@ -16,7 +16,7 @@ const LAST_SAMPLE: u32 = 400;
 const SAMPLED_DAYS: u32 = 10;
 
 /// Tables that are still filling on day 100, because their period or their bound is larger.
-const KEPT_ON_PURPOSE: [&str; 2] = ["audit_entry", "resource_purge"];
+const KEPT_ON_PURPOSE: [&str; 3] = ["audit_entry", "resource_purge", "signal_lock"];
 
 type Sample = BTreeMap<String, f64>;
 
@@ -56,7 +56,8 @@ impl AgeingHost {
 
     /// Adds a share of today's rows, objects and memory to `sample`.
     async fn add_to(&self, sample: &mut Sample) -> anyhow::Result<()> {
-        let objects = files(&self.host.env.harness.deployment.host.data.join("objects")).len();
+        let objects = files(&self.host.env.harness.deployment.host.data.join("blobs")).len();
+        assert!(objects > 0);
         let mut today = vec![("memory (MiB)".to_owned(), self.memory_mib()?), ("objects".to_owned(), objects as f64)];
         let columns = self.host.columns().await?;
         for table in BTreeSet::from_iter(columns.iter().filter_map(|name| name.split('.').next())) {
@@ -116,7 +117,9 @@ async fn year_leaves_nothing_that_grows() -> anyhow::Result<()> {
         "[settings]\non_tick = '{}'\n[[schedules]]\nname = 'sync'\nevery_seconds = 3600",
         json!({"ops": sync()})
     );
-    let ageing = AgeingHost::start(&manifest, "[retention]\nfailed_days = 30").await?;
+    // Checkpoints follow the monotonic clock, by which day 100 comes before their default interval has passed.
+    let ageing =
+        AgeingHost::start(&manifest, "[retention]\nfailed_days = 30\n[checkpoints]\ninterval_seconds = 30").await?;
     let chain = ageing.host.begin(json!([tag("chain"), call("/chain"), sleep(DAY_MS / 2), {"continue": {}}])).await?;
     let mut samples = [(FIRST_SAMPLE, Sample::new()), (LAST_SAMPLE, Sample::new())];
     for day in 1..=LAST_SAMPLE {

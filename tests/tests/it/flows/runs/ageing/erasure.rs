@@ -142,15 +142,18 @@ async fn erased_child_ends_its_parents_wait_and_is_never_started_again() -> anyh
 // ERA-1
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_by_key_covers_a_reused_key_and_leaves_no_ordering_key_in_the_index() -> anyhow::Result<()> {
-    let settings = "ordering = 'exact'\n[forward.relay]\nverify = 'plain'\nto = ['api']\norder_by = '/id'\n\
-        dedup_key = { pointer = '/id' }";
-    let host = Host::launch(TestEnv::prepare(LIMITS, settings).await?, "scripted").await?;
+    let settings = "ordering = 'exact'\n[forward.relay]\nverify = 'plain'\nto = ['api']\norder_by = '/id'";
+    let route = "[[routes]]\npath = 'keyed'\nverify = 'plain'\ndedup_key = { pointer = '/key' }\n\
+        ordering = 'source'\nsource_key = { pointer = '/ops/0/result' }";
+    let host = Host::launch(TestEnv::prepare(route, settings).await?, "scripted").await?;
+    let intake = host.env.harness.deployment.host.intake;
     for (id, version) in [(MARKER, 1), (MARKER, 2), ("repo", 1), ("repo#1", 1)] {
-        host.webhook("relay", &json!({"id": id, "version": version})).await?;
+        http::post(intake, &format!("/in/{TENANT}/keyed"), &json!({"key": id, "ops": [{"result": version}]})).await?;
     }
+    http::post(intake, &format!("/in/{TENANT}/relay"), &json!({"id": MARKER})).await?;
     host.env.harness.settle_all().await?;
     assert_eq!(host.erase(&format!("--tenant {TENANT} --key repo --yes")).await?["events"], 1);
-    host.erase(&format!("--tenant {TENANT} --key {MARKER} --yes")).await?;
+    assert_eq!(host.erase(&format!("--tenant {TENANT} --key {MARKER} --yes")).await?["events"], 3);
     assert_eq!(host.traces().await?, [""; 0]);
     let lanes = async || host.env.forebay("lane show").await;
     wait::until("the lane has ended", lanes, |lanes| !lanes.contains(MARKER)).await.map(drop)
