@@ -181,12 +181,14 @@ async fn blob_is_kept_until_its_whole_family_is_deleted() {
     assert_eq!(purge(&fixture).await, []);
     Execution::claim(&fixture, grandchild).await.complete("1").await;
     ids.sort_unstable();
-    // Each pass deletes one level of the family, from the root down.
-    for run in [parent, child] {
-        assert_eq!(purge(&fixture).await, []);
-        assert_eq!(fixture.store.blobs().pack_of_run(run).await.unwrap(), None);
+    // One pass deletes the expired root with its child, and the next the grandchild.
+    for (deleted, discarded) in [(vec![parent, child], Vec::new()), (vec![grandchild], ids)] {
+        assert!(fixture.store.blobs().pack_of_run(grandchild).await.unwrap().is_some());
+        assert_eq!(purge(&fixture).await, discarded);
+        for run in deleted {
+            assert_eq!(fixture.store.blobs().pack_of_run(run).await.unwrap(), None);
+        }
     }
-    assert_eq!(purge(&fixture).await, ids);
     assert_eq!(usage(&fixture).await.blob_bytes, 0);
 }
 
