@@ -18,6 +18,13 @@ const SAMPLED_DAYS: u32 = 10;
 /// Tables that are still filling on day 100, because their period or their bound is larger.
 const KEPT_ON_PURPOSE: [&str; 3] = ["audit_entry", "resource_purge", "signal_lock"];
 
+/// Rows whose number follows the speed of the machine, so that their age is checked instead: the table, the condition
+/// that selects them, the column of their time, and the most days that they may stay.
+///
+/// The history is written on a timer of real time, and a request becomes a message only if it has to queue.
+const CHECKED_BY_AGE: [(&str, &str, &str, u32); 2] =
+    [("traffic_history", "true", "started_at", 31), ("message", "kind_key = 1", "created_at", 32)];
+
 type Sample = BTreeMap<String, f64>;
 
 macro_rules! on_sqlite_and_postgres {
@@ -55,13 +62,25 @@ impl AgeingHost {
     }
 
     /// Adds a share of today's rows, objects and memory to `sample`.
-    async fn add_to(&self, sample: &mut Sample) -> anyhow::Result<()> {
+    async fn add_to(&self, sample: &mut Sample, day: u32) -> anyhow::Result<()> {
         let objects = files(&self.host.env.harness.deployment.host.data.join("blobs")).len();
         assert!(objects > 0);
         let mut today = vec![("memory (MiB)".to_owned(), self.memory_mib()?), ("objects".to_owned(), objects as f64)];
         let columns = self.host.columns().await?;
         for table in BTreeSet::from_iter(columns.iter().filter_map(|name| name.split('.').next())) {
-            today.push((table.to_owned(), self.host.count(table).await? as f64));
+            let rows = match table {
+                "traffic_history" => continue,
+                "message" | "message_payload" | "message_attempt" => {
+                    format!("{table} WHERE ordinal NOT IN (SELECT ordinal FROM message WHERE kind_key = 1)")
+                }
+                _ => table.to_owned(),
+            };
+            today.push((table.to_owned(), self.host.count(&rows).await? as f64));
+        }
+        for (table, condition, column, days) in CHECKED_BY_AGE {
+            let oldest = Env::system().now().as_millis() as u64 + u64::from(day - days) * DAY_MS;
+            let overdue = self.host.count(&format!("{table} WHERE {condition} AND {column} < {oldest}")).await?;
+            assert_eq!(overdue, 0, "rows of `{table}` are older than {days} days");
         }
         for (name, value) in today {
             *sample.entry(name).or_default() += value / f64::from(SAMPLED_DAYS);
@@ -127,7 +146,7 @@ async fn year_leaves_nothing_that_grows() -> anyhow::Result<()> {
         ageing.live_through(day).await.with_context(|| format!("day {day}"))?;
         for (last_day, sample) in &mut samples {
             if (day..day + SAMPLED_DAYS).contains(last_day) {
-                ageing.add_to(sample).await?;
+                ageing.add_to(sample, day).await?;
             }
             if day == *last_day
                 && let Some(statements) = ageing.statements_per_run(100, Duration::from_millis(150)).await?
