@@ -68,14 +68,22 @@ check: ## Run what CI runs: also the lints, PostgreSQL, MariaDB, the console, th
 .PHONY: test-all
 test-all: ## Run every test
 	@.ci/test all $(FILTER)
-	@$(if $(ONLY),,$(MAKE) $(CHECKS) test-residency test-faults test-packages rustdoc)
+	@$(if $(ONLY),,$(MAKE) $(CHECKS) test-crates test-residency test-faults test-packages rustdoc)
 
 CHECKS := test-sdk test-tutorial check-binaries lint docs doctests
+
+# A `TestHost` in Rust runs the `forebay` on the PATH.
+test-sdk test-crates: export PATH := $(CARGO_TARGET_DIR)/debug:$(PATH)
 
 .PHONY: test-sdk
 test-sdk: build ## Test the Rust and TypeScript SDKs
 	cd guest-examples && cargo test --locked --workspace --quiet --target-dir $(FOREBAY_GUEST_TARGET_DIR)
 	@if $(call provides,node); then sdk/typescript/test/run; fi
+
+.PHONY: test-crates
+test-crates: build ## Use common crates and API clients in Rust packs
+	@.ci/setup packs
+	for pack in tests/packs/crates guest-examples/refund-bot-rust; do forebay pack test $$pack; done
 
 # For the level of optimization, see `forebay` in tests/src/programs.rs.
 .PHONY: test-tutorial

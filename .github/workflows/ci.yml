@@ -88,7 +88,7 @@ jobs:
             echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
           fi
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install "$version" --profile minimal --target wasm32-unknown-unknown
+          rustup toolchain install "$version" --profile minimal --target wasm32-wasip1
           rustup default "$version"
       - run: make dist && tests/dist/run target/dist
       - uses: actions/upload-artifact@v7

@@ -43,6 +43,7 @@ const modules = {
   setup({ onResolve, onLoad }) {
     onResolve({ filter: /^pack:entry$/ }, () => ({ path: entry }));
     onResolve({ filter: /^forebay-sdk$/ }, () => ({ path: `${here}sdk/index.ts` }));
+    onResolve({ filter: /^forebay-sdk\/testing$/ }, () => ({ path: `${here}sdk/testing.ts` }));
     onResolve({ filter: /^tr46$/ }, ({ importer }) => (isRuntime(importer) ? { path: `${here}idna.cjs` } : undefined));
     onResolve({ filter: /^host:/ }, ({ path }) => ({ path: path.slice("host:".length), namespace: "host" }));
     // The engine keeps the source of every function in its memory, which the host resets after each call.
@@ -133,7 +134,7 @@ const format = async (messages, kind) => (await formatMessages(messages, { kind 
  */
 async function bundler({ plugins, ...options }) {
   const { rebuild, dispose } = await context({
-    plugins: [...plugins, ...(isTest ? [unitTests(tests, imports)] : []), modules, nodeModules, packages],
+    plugins: [...plugins, ...(isTest ? [unitTests(tests)] : []), modules, nodeModules, packages],
     bundle: true,
     format: "esm",
     target: "es2023",

@@ -15,12 +15,12 @@ export function runJobs() {
   }
 }
 
-/** Holds the reasons of the rejected promises that have no handler. Unit tests have a map for each flow. */
-export const rejections = { unhandled: new Map() };
+/** Holds the reasons of the rejected promises that have no handler. */
+const unhandled = new Map();
 
 forebayEngine.onRejection = (promise, reason, isHandled) => {
-  if (isHandled) rejections.unhandled.delete(promise);
-  else rejections.unhandled.set(promise, reason);
+  if (isHandled) unhandled.delete(promise);
+  else unhandled.set(promise, reason);
 };
 
-export const unhandledRejections = () => (rejections.unhandled.size > 0 ? rejections.unhandled.values() : []);
+export const unhandledRejections = () => (unhandled.size > 0 ? unhandled.values() : []);

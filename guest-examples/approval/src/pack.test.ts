@@ -4,12 +4,10 @@ import { test } from "node:test";
 import { days, hours, minutes } from "forebay-sdk";
 import { TestHost, event } from "forebay-sdk/testing";
 
-import pack from "./pack.js";
-
 const expense = event({ json: { id: "e1", employee: "ada", amount: 120, currency: "EUR", purpose: "a train" } });
 
 function createHost() {
-  return new TestHost(pack, { channel: "#expenses", escalation_channel: "#finance" })
+  return new TestHost({ channel: "#expenses", escalation_channel: "#finance" })
     .respond("slack", 200, { json: { ok: true } })
     .respond("slack", 200, { json: { ok: true } })
     .respond("payments", 201, { json: { id: "po_1" } });
@@ -44,6 +42,6 @@ test("cancelling the run stops the payout", async () => {
   const host = createHost().signal("decision", "e1", click("approve", 0));
   const run = await host.begin(expense);
   await host.advance(minutes(30));
-  await assert.rejects(run.cancel().finish(), { code: "cancelled" });
+  await assert.rejects(run.cancel().finish(), { class: "cancelled" });
   assert.deepEqual(targets(host), ["#expenses"]);
 });

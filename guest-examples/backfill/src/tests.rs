@@ -1,10 +1,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use forebay_sdk::testing::{TestHost, start_event};
+use forebay_sdk::testing::{RunFailure, TestHost, start_event};
 use serde_json::{Value, json};
-
-use super::*;
 
 const LATENCY: Duration = Duration::from_secs(1);
 
@@ -12,8 +10,8 @@ fn page(ids: Range<u32>) -> Value {
     json!({ "has_more": ids.end < 130, "data": Vec::from_iter(ids.map(|id| json!({ "id": format!("cus_{id}") }))) })
 }
 
-fn run(host: &mut TestHost) -> Result<Value, Failure> {
-    host.flow::<Backfill>(&start_event("backfill", &()))?.unwrap().result()
+fn run(host: &mut TestHost) -> Result<Value, RunFailure> {
+    Ok(host.flow(&start_event("backfill", &()))?.unwrap().result().unwrap())
 }
 
 #[test]
@@ -29,5 +27,5 @@ fn all_pages_are_copied_ten_customers_at_a_time() {
 #[test]
 fn unexpected_status_fails_the_run() {
     let mut host = TestHost::new().respond("stripe", 200, &page(0..1)).respond("crm", 403, &());
-    assert!(matches!(run(&mut host), Err(Failure::Step { .. })));
+    assert!(run(&mut host).unwrap_err().message.ends_with("status 403"));
 }

@@ -3,8 +3,6 @@ import { test } from "node:test";
 
 import { TestHost, event } from "forebay-sdk/testing";
 
-import pack from "./pack.js";
-
 const ada = { name: "Ada", email: "ada@example.com", phone: null };
 const inCrm = (edits = {}) => ({ id: "c1", fields: { ...ada, ...edits } });
 const inApp = (edits = {}) => ({ id: "a1", fields: { ...ada, ...edits } });
@@ -15,7 +13,7 @@ const results = (...results: object[]) => ({ json: { results } });
 const NOT_FOUND = { error: "not_found" };
 
 const tick = event({}, { trigger: "schedule", route: "sync", sourceKey: "sync" });
-const createHost = () => new TestHost(pack);
+const createHost = () => new TestHost<{ crm: string }>();
 const linkedHost = () => createHost().putRecord("crm/c1", link()).putRecord("app/a1", link());
 
 /** Runs a round in which the search for deletions finds Ada on both sides. */
@@ -63,7 +61,7 @@ test("a rejected contact does not hold up the others", async () => {
 
 test("a copy that a failed run has not recorded is linked, and not copied again", async () => {
   const host = createHost().respond("crm", 200, page()).respond("app", 200, page(inApp())).respond("crm", "failed");
-  await assert.rejects(host.flow(tick), { code: "failed" });
+  await assert.rejects(host.flow(tick), { class: "rejected" });
   assert.deepEqual(host.state(), { crm: "next" });
 
   host.respond("crm", 200, page({ ...inCrm(), copy_of: "a1" })).respond("app", 200, results(inApp()));
@@ -84,7 +82,7 @@ test("a restored copy whose original is gone is a new contact", async () => {
 test("a cancelled run records what it has written", async () => {
   const host = createHost().respond("crm", 200, page(inCrm()));
   const run = await host.respond("app", 200, { ...results(inApp()), delayMs: 1_000 }).begin(tick);
-  await assert.rejects(run.cancel().finish(), { code: "cancelled" });
+  await assert.rejects(run.cancel().finish(), { class: "cancelled" });
   assert.deepEqual(host.records.get("crm/c1"), link());
 });
 

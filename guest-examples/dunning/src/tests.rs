@@ -17,7 +17,7 @@ fn host(reminders: usize) -> TestHost {
 }
 
 fn fail_payment(host: &mut TestHost) -> String {
-    host.flow::<Dunning>(&webhook("invoice.payment_failed", 1)).unwrap().unwrap().result().unwrap()
+    host.flow(&webhook("invoice.payment_failed", 1)).unwrap().unwrap().result().unwrap()
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn payment_stops_the_reminders_at_once() {
 #[test]
 fn payment_may_be_reported_before_the_failure() {
     let mut host = host(0);
-    host.flow::<Dunning>(&webhook("invoice.paid", 2)).unwrap();
+    host.flow(&webhook("invoice.paid", 2)).unwrap();
     assert_eq!(fail_payment(&mut host), "settled");
 }
 
@@ -48,5 +48,5 @@ fn payment_is_noticed_without_its_webhook() {
 
 #[test]
 fn later_failures_are_ignored() {
-    assert_eq!(host(0).flow::<Dunning>(&webhook("invoice.payment_failed", 2)), Ok(None));
+    assert_eq!(host(0).flow(&webhook("invoice.payment_failed", 2)), Ok(None));
 }

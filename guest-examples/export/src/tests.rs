@@ -1,5 +1,5 @@
 use forebay_sdk::HttpResponse;
-use forebay_sdk::testing::{TestHost, start_event};
+use forebay_sdk::testing::{RunFailure, TestHost, start_event};
 
 use super::*;
 
@@ -9,8 +9,8 @@ fn host(states: &[&str]) -> TestHost {
     states.iter().fold(host, |host, state| host.respond("salesforce", 200, &json!({ "state": state })))
 }
 
-fn run(host: &mut TestHost) -> Result<Value, Failure> {
-    host.flow::<Export>(&start_event("export", &json!({ "query": "SELECT Id FROM Account" })))?.unwrap().result()
+fn run(host: &mut TestHost) -> Result<Value, RunFailure> {
+    Ok(host.flow(&start_event("export", &json!({ "query": "SELECT Id FROM Account" })))?.unwrap().result().unwrap())
 }
 
 #[test]
@@ -29,8 +29,8 @@ fn job_is_polled_and_its_pages_are_copied() {
 
 #[test]
 fn failed_or_endless_job_fails_the_run() {
-    assert_eq!(run(&mut host(&["Failed"])), Err(Failure::reject("the job ended as Failed")));
-    assert_eq!(run(&mut host(&["InProgress"; 300])), Err(Failure::reject("the job did not complete within a day")));
+    assert_eq!(run(&mut host(&["Failed"])).unwrap_err().message, "the job ended as Failed");
+    assert_eq!(run(&mut host(&["InProgress"; 300])).unwrap_err().message, "the job did not complete within a day");
 }
 
 #[test]

@@ -5,13 +5,11 @@ use serde_json::{Value, json};
 use super::*;
 
 fn github(kind: &str, body: Value) -> Event {
-    let mut event = event(&[("x-github-event", kind)], body.to_string());
-    event.source_key = Some("octo/hello".to_owned());
-    event
+    event(&[("x-github-event", kind), ("x-github-delivery", "webhook-1")], body.to_string())
 }
 
 fn flow(kind: &str, body: Value) -> Option<Output> {
-    TestHost::new().flow::<GitHub>(&github(kind, body)).unwrap()
+    TestHost::new().flow(&github(kind, body)).unwrap()
 }
 
 fn pull_request(action: &str) -> Value {
@@ -59,9 +57,9 @@ fn opened_pull_request_schedules_reminder() {
 #[test]
 fn reminder_delay_is_configurable() {
     let event = github("pull_request", pull_request("opened"));
-    let run = |value: &str| TestHost::new().setting("reminder_delay_seconds", value).flow::<GitHub>(&event);
+    let run = |value: &str| TestHost::new().setting("reminder_delay_seconds", value).flow(&event);
     assert_eq!(run("5").unwrap().unwrap().messages[1].due, Due::After(Duration::from_secs(5)));
-    assert!(matches!(run("soon"), Err(Failure::Other(reason)) if reason.contains("reminder_delay_seconds")));
+    assert!(run("soon").unwrap_err().message.contains("reminder_delay_seconds"));
 }
 
 #[test]
@@ -91,8 +89,8 @@ fn unknown_event_type_is_ignored() {
 
 #[test]
 fn malformed_event_is_invalid_input() {
-    let no_header = TestHost::new().flow::<GitHub>(&event(&[], "{}"));
-    assert!(matches!(no_header, Err(Failure::InvalidInput(_))));
-    let empty = TestHost::new().flow::<GitHub>(&github("push", json!({})));
-    assert!(matches!(empty, Err(Failure::InvalidInput(_))));
+    let no_header = TestHost::new().flow(&event(&[], "{}"));
+    assert_eq!(no_header.unwrap_err().class, "invalid_input");
+    let empty = TestHost::new().flow(&github("push", json!({})));
+    assert_eq!(empty.unwrap_err().class, "invalid_input");
 }

@@ -48,8 +48,8 @@ mod tests {
     #[test]
     fn reminder_greets_later() {
         let mut host = TestHost::new();
-        host.flow::<Pack>(&event(&[], r#"{"kind":"reminder","subject":"world","after_ms":5}"#)).unwrap();
-        let outputs = host.advance::<Pack>(Duration::from_millis(5)).unwrap();
+        host.flow(&event(&[], r#"{"kind":"reminder","subject":"world","after_ms":5}"#)).unwrap();
+        let outputs = host.advance(Duration::from_millis(5)).unwrap();
         assert_eq!(outputs[0].note.as_deref(), Some("hello again, world"));
     }
 }

@@ -47,13 +47,11 @@ fn matches_pattern(pattern: &str, kind: &str) -> bool {
 mod tests {
     use forebay_sdk::testing::{TestHost, event};
 
-    use super::*;
-
     const BODY: &str = "{ \"type\":\"invoice.paid\",\n\t\"data\": {\"id\": 1.0} }";
 
     #[test]
     fn preserves_body_and_id() {
-        let output = TestHost::new().flow::<Relay>(&event(&[], BODY)).unwrap().unwrap();
+        let output = TestHost::new().flow(&event(&[("webhook-id", "webhook-1")], BODY)).unwrap().unwrap();
         let [message] = &output.messages[..] else { panic!("{output:?}") };
         assert_eq!(message.body, BODY.as_bytes());
         assert_eq!(message.content_type, "application/json");
@@ -62,7 +60,7 @@ mod tests {
 
     #[test]
     fn forwards_only_matching_types() {
-        let run = |types: &str| TestHost::new().setting("types", types).flow::<Relay>(&event(&[], BODY)).unwrap();
+        let run = |types: &str| TestHost::new().setting("types", types).flow(&event(&[], BODY)).unwrap();
         for filter in ["", " ", "invoice.*", "user.created invoice.paid", "*"] {
             assert!(run(filter).is_some(), "{filter:?}");
         }
@@ -74,8 +72,8 @@ mod tests {
     #[test]
     fn untyped_event_is_forwarded_only_without_filter() {
         let opaque = event(&[], vec![0xff, 0x00]);
-        let output = TestHost::new().flow::<Relay>(&opaque).unwrap().unwrap();
+        let output = TestHost::new().setting("types", "").flow(&opaque).unwrap().unwrap();
         assert_eq!(output.messages[0].body, [0xff, 0x00]);
-        assert!(TestHost::new().setting("types", "*").flow::<Relay>(&opaque).unwrap().is_none());
+        assert!(TestHost::new().setting("types", "*").flow(&opaque).unwrap().is_none());
     }
 }

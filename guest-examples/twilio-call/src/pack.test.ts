@@ -3,11 +3,9 @@ import { test } from "node:test";
 
 import { TestHost, event } from "forebay-sdk/testing";
 
-import pack from "./pack.js";
-
 const call = event({ form: { CallSid: "CA1", From: "+15005550006", CallStatus: "ringing" } });
 const contact = { id: "7", name: "Tom & Jerry", manager_phone: "+15005550101" };
-const createHost = () => new TestHost(pack).respond("crm", 200, { json: contact }).respond("crm", 201);
+const createHost = () => new TestHost().respond("crm", 200, { json: contact }).respond("crm", 201);
 
 test("a known caller is connected, and the call is logged when it ends", async () => {
   const host = createHost();
@@ -28,6 +26,6 @@ test("a call is logged even if Twilio does not report its end", async () => {
 });
 
 test("an unknown caller gets the route's fallback", async () => {
-  const run = await new TestHost(pack).respond("crm", 404).begin(call);
+  const run = await new TestHost().respond("crm", 404).begin(call);
   assert.deepEqual([run.status, run.response], ["succeeded", undefined]);
 });

@@ -1,6 +1,6 @@
 //! Implementation of `forebay pack build`.
 //!
-//! Cargo compiles a Rust pack to a wasm32-unknown-unknown core module, which `wit-component` wraps in-process.
+//! Cargo compiles a Rust pack to a wasm32-wasip1 core module, which `wasi` turns into a component.
 //! TypeScript packs are built with Node.js. The host's load-time checks run before the pack file is written.
 
 mod javascript;
@@ -9,6 +9,7 @@ mod source_paths;
 mod toolchain;
 mod typescript;
 mod unit_tests;
+mod wasi;
 
 use std::fs::DirBuilder;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -20,7 +21,7 @@ use std::sync::Arc;
 
 use forebay_core::model::hash::fnv1a;
 use forebay_wasm::{
-    BuildRule, LoadError, ManifestWithBuild, PackFile, PackReport, check_interfaces, check_own_component, componentize,
+    BuildRule, LoadError, ManifestWithBuild, PackFile, PackReport, check_interfaces, check_own_component,
     parse_with_build,
 };
 use sha2::{Digest, Sha256};
@@ -30,6 +31,7 @@ pub use self::javascript::{Bundler, TYPESCRIPT_SDK};
 use self::toolchain::{TARGET, Toolchain};
 use self::typescript::TypeCheck;
 pub use self::unit_tests::build_unit_tests;
+use self::wasi::componentize;
 
 /// Size of the guest's stack in linear memory.
 ///
@@ -149,8 +151,11 @@ pub fn rebuild_pack(
     let cache_dir = matches!(rule, BuildRule::JavaScript(_)).then(|| options.cache_dir());
     let component = match rule {
         BuildRule::BuiltIn => Vec::new(),
-        BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &options.target(), progress)?)?,
-        BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path))?,
+        BuildRule::Rust { path } => {
+            let toolchain = Toolchain::find(progress)?;
+            componentize(&compile(&toolchain, &options.dir.join(path), &options.target(), progress)?, progress)?
+        }
+        BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path), progress)?,
         BuildRule::JavaScript(module) => {
             let job = Job::new(&manifest, options.dir, &module, &[])?;
             let tools = options.tools();
@@ -187,14 +192,14 @@ pub fn rebuild_pack(
 }
 
 /// Reads a component, or a core module with embedded WIT metadata as `wit-bindgen` produces for other languages.
-fn read_prebuilt(file: &Path) -> Result<Vec<u8>, LoadError> {
+fn read_prebuilt(file: &Path, progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
     let bytes = std::fs::read(file).map_err(|error| {
         LoadError(format!(
             "{}: {error}. Build the component first, or correct `build.path` in pack.toml",
             file.display()
         ))
     })?;
-    if wasmparser::Parser::is_core_wasm(&bytes) { componentize(&bytes) } else { Ok(bytes) }
+    if wasmparser::Parser::is_core_wasm(&bytes) { componentize(&bytes, progress) } else { Ok(bytes) }
 }
 
 /// Replaces `file` atomically, so that concurrent readers never see a partial write.
@@ -210,19 +215,29 @@ fn write_atomically(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Makes `getrandom`, which has no source on this target, call the function that the SDK's `getrandom` feature defines.
-const GETRANDOM_BACKEND: &str = r#"--cfg=getrandom_backend="custom""#;
+/// What the compiler prints about crates that need sockets or threads.
+const NATIVE_ONLY_ERRORS: [&str; 5] = [
+    "are supported on wasm",
+    "could not compile `reqwest`",
+    "could not compile `socket2`",
+    "could not compile `mio`",
+    "for `openssl-sys",
+];
 
 /// Compiles the crate and returns its core module.
-fn compile(crate_dir: &Path, target_directory: &Path, progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
+fn compile(
+    toolchain: &Toolchain,
+    crate_dir: &Path,
+    target_directory: &Path,
+    progress: &mut dyn FnMut(&str),
+) -> Result<Vec<u8>, LoadError> {
     let crate_manifest = canonicalize(&crate_dir.join("Cargo.toml"), "crate")?;
     // In a shared target directory, cargo confuses crates with the same name and version and reuses the wrong artifact.
     // An unused `--cfg` derived from the path, passed only to the final crate, tells them apart.
     let path_hash = fnv1a(crate_manifest.as_os_str().as_bytes().iter().copied());
     let path_cfg = format!("--cfg=forebay_path=\"{path_hash:016x}\"");
-    let toolchain = Toolchain::find(progress)?;
-    let mut flags = source_paths::dependency_flags(&toolchain, &crate_manifest, target_directory, progress)?;
-    flags.push(GETRANDOM_BACKEND.to_owned());
+    let mut flags = source_paths::dependency_flags(toolchain, &crate_manifest, target_directory, progress)?;
+    flags.extend(toolchain.flags());
     let mut command = toolchain.cargo();
     command
         .args(["rustc", "--release", "--lib", "--target", TARGET, "--message-format", "json-render-diagnostics"])
@@ -237,7 +252,15 @@ fn compile(crate_dir: &Path, target_directory: &Path, progress: &mut dyn FnMut(&
         // These flags are meant for native builds.
         .env_remove("RUSTFLAGS")
         .env_remove("CARGO_ENCODED_RUSTFLAGS");
-    let stdout = run_command(command, "compile the crate", progress)?;
+    let mut advice = "";
+    let result = run_command(command, "compile the crate", &mut |line| {
+        if NATIVE_ONLY_ERRORS.iter().any(|error| line.contains(error)) {
+            advice = ". A dependency needs sockets or threads, which a pack does not have: turn off the client's default \
+                      features, and give it `ctx.client()` as its transport";
+        }
+        progress(line);
+    });
+    let stdout = result.map_err(|error| LoadError(format!("{error}{advice}")))?;
     let module = find_module(&stdout, &crate_manifest)?;
     std::fs::read(&module).map_err(|error| LoadError(format!("failed to read {}: {error}", module.display())))
 }
@@ -334,6 +357,25 @@ mod tests {
         }
     }
 
+    // GST-14
+    #[tokio::test]
+    #[ignore = "needs debian_rust"]
+    async fn debians_toolchain_builds_a_pack_that_behaves_alike() {
+        use crate::fixture::{self, scenario};
+
+        forebay_testkit::needs::declared("debian_rust");
+        let toolchain = Toolchain::from_source().unwrap().unwrap();
+        let dir = forebay_testkit::paths::root().join("tests/packs/ordinary");
+        let target = crate::testing::tools_directory().join("debian");
+        let mut log = String::new();
+        let module = compile(&toolchain, &dir, &target, &mut |line| log.extend([line, "\n"])).expect(&log);
+        let component = componentize(&module, &mut |_| {}).unwrap().into();
+        let pack = PackFile { component, ..crate::testing::example("ordinary") };
+        let pack = scenario::load(pack, &crate::testing::shared_cache()).await.unwrap();
+        let transcript = scenario::play(&pack, &fixture::read(&dir.join("fixtures"), "values").unwrap()).await.unwrap();
+        assert_eq!(transcript.text, fixture::read_text(&dir.join("fixtures/values.expected.json")).unwrap());
+    }
+
     #[test]
     fn same_named_crates_can_share_target_directory() {
         let directory = tempfile::TempDir::new().unwrap();
@@ -349,8 +391,9 @@ mod tests {
         };
         // Create both crates before building either, so that mtimes alone do not trigger a rebuild.
         let dirs = [create_crate("one", 1_000_001), create_crate("other", 2_000_002)];
-        let compiled = dirs.each_ref().map(|dir| compile(dir, &target, &mut |_| {}).unwrap());
+        let toolchain = Toolchain::find(&mut |_| {}).unwrap();
+        let compiled = dirs.each_ref().map(|dir| compile(&toolchain, dir, &target, &mut |_| {}).unwrap());
         assert_ne!(compiled[0], compiled[1]);
-        assert_eq!(compile(&dirs[0], &target, &mut |_| {}).unwrap(), compiled[0]);
+        assert_eq!(compile(&toolchain, &dirs[0], &target, &mut |_| {}).unwrap(), compiled[0]);
     }
 }

@@ -17,6 +17,7 @@ mod tests {
     #[test]
     fn embedded_pack_has_the_manifest_of_the_example() {
         let manifest = include_str!("../../../guest-examples/checkout/pack.toml");
+        let manifest = format!("{manifest}\n[build]\nkind = \"component\"\n");
         assert_eq!(PackFile::parse(PACK).unwrap().manifest_text, manifest, "run `make binaries`");
     }
 }

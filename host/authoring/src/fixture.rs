@@ -1,8 +1,6 @@
 //! Pack fixtures: sample webhooks and scenarios stored next to the manifest.
 
-mod blobs;
 pub mod scenario;
-mod stubs;
 #[cfg(test)]
 mod tests;
 
@@ -12,14 +10,15 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use forebay_api::fixture::{Entry, Headers, Response, Scenario};
+use forebay_api::fixture::{Entry, Scenario};
 use forebay_core::model::header::Header;
 use forebay_core::model::pack::{Manifest, Route};
 use forebay_core::model::query::QUERY_HEADER;
-use forebay_wasm::ReadResponse;
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue};
 use serde::de::IgnoredAny;
+
+use crate::memory_host::stubs::{header_list, header_map};
 
 /// Name of the fixtures directory within a pack.
 pub const DIR: &str = "fixtures";
@@ -173,36 +172,9 @@ pub fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Result<Opti
     }))
 }
 
-/// Converts a stub to the response type that readers consume.
-fn read_response(response: &Response) -> anyhow::Result<ReadResponse> {
-    let status = StatusCode::from_u16(response.status.unwrap_or(200))?;
-    Ok(ReadResponse {
-        status,
-        headers: header_map(response.headers.as_ref())?,
-        body: response.bytes()?.unwrap_or_default(),
-    })
-}
-
-fn header_map(headers: Option<&Headers>) -> anyhow::Result<HeaderMap> {
-    let mut map = HeaderMap::new();
-    for (name, values) in headers.into_iter().flatten() {
-        for value in values.as_slice() {
-            map.try_append(name.parse::<HeaderName>()?, value.parse()?)?;
-        }
-    }
-    Ok(map)
-}
-
 /// Returns the headers that are stored for an entry that bypasses intake. They include its query.
 fn stored_headers(entry: &Entry) -> anyhow::Result<Vec<Header>> {
     let mut headers = header_list(&header_map(entry.headers.as_ref())?);
     headers.extend(entry.query.clone().map(|query| Header { name: QUERY_HEADER.to_owned(), value: query.into() }));
     Ok(headers)
-}
-
-fn header_list(headers: &HeaderMap) -> Vec<Header> {
-    headers
-        .iter()
-        .map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec().into() })
-        .collect()
 }

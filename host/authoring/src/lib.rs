@@ -10,5 +10,6 @@ pub mod dev;
 pub mod duration;
 pub mod fixture;
 mod memory_host;
+pub mod test_host;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

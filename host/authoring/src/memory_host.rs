@@ -1,4 +1,4 @@
-//! Runs one tenant's flows without a store, a network or a real clock, for pack fixtures.
+//! Runs one tenant's flows without a store, a network or a real clock, for the fixtures and unit tests of packs.
 //!
 //! A [`Rerun`] decides what each execution commits. This module stands in only for the store and the
 //! timeline, by applying those commits in memory. It keeps the order of lanes, but a failed flow is not retried.
@@ -6,8 +6,11 @@
 //! Executing takes no simulated time. The caller moves the clock, and runs receive their outcomes one by one as it passes
 //! them. A run that has ended is replayed once from its journal, so that both ways of resuming a run are tested.
 
+pub(crate) mod blobs;
 mod effects;
+mod requests;
 mod run;
+pub(crate) mod stubs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,26 +23,29 @@ use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::{Finished, Reception, StepOutcome};
 use forebay_core::model::message::{DueAction, NewMessage};
-use forebay_core::model::names::RouteName;
+use forebay_core::model::names::{DestinationName, RouteName};
 use forebay_core::model::pack::{GenerationNumber, Ordering};
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::record::Record;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
+use forebay_publisher::simulated::SimulatedReply;
 use forebay_tenants::Settings;
 use forebay_wasm::{Deadline, LoadedGeneration, LogBuffer};
 
 use self::effects::Signals;
-use self::run::HostedRun;
+use self::requests::OpenRequest;
+pub(crate) use self::run::HostedRun;
+use self::stubs::Stubs;
 use forebay_executor::read_all;
-use forebay_executor::{Flow, FlowTrace, ReadTransport, Rerun, RunInput};
+use forebay_executor::{Flow, FlowTrace, Rerun, RunInput};
 
 /// The position of a run among those of its host, in the order of their creation.
 pub(crate) type RunIndex = usize;
 
 /// A run and the number of one of its steps.
-type StepKey = (RunIndex, u32);
+pub(crate) type StepKey = (RunIndex, u32);
 
 /// The position of an outcome that was not recorded.
 const UNPLACED: u32 = u32::MAX;
@@ -61,14 +67,11 @@ pub(crate) struct Answer {
 /// Takes the place of what a step does.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Stub {
-    /// The times at which the attempts of a request begin, except for the first.
-    pub(crate) retries: Vec<Timestamp>,
+    /// The time at which the last attempt of a recorded request began.
+    pub(crate) sent_at: Option<Timestamp>,
     /// `None` if the step never ends.
     pub(crate) answer: Option<Answer>,
 }
-
-/// Takes a step and the time at which it begins. Without a stub, a request is held, and any other step is simulated.
-pub(crate) type StepResponder = Box<dyn Fn(&Operation, Timestamp) -> Option<Stub> + Send + Sync>;
 
 /// What happened when the clock moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,8 +107,10 @@ enum Scheduled {
     End { outcome: StepOutcome, sent_at: Option<Timestamp>, reception: Option<Reception> },
     /// The step ends because the flow has reached its maximum age.
     Expiry(StepOutcome),
-    /// Another attempt of the request begins.
-    Retry,
+    /// The request is due for an attempt.
+    Send(Box<OpenRequest>),
+    /// An attempt of the request ends.
+    Reply(Box<OpenRequest>, SimulatedReply),
     /// The run's timer may have run out.
     Wake,
     /// The run's timer fires, as it did in a real run.
@@ -119,18 +124,20 @@ pub(crate) struct MemoryHost {
     /// Readings that runs created from now on use instead of calling the readers.
     pub(crate) reads: Option<RecordedReads>,
     flow: Arc<LoadedGeneration>,
-    settings: Option<Arc<Settings>>,
-    transport: Arc<dyn ReadTransport>,
-    respond: StepResponder,
+    /// The overrides for the runs that are created from now on.
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) stubs: Arc<Stubs>,
+    /// The times until which destinations have asked for no requests.
+    backoffs: BTreeMap<DestinationName, Timestamp>,
     /// State by source key.
-    states: BTreeMap<String, Record>,
+    pub(crate) states: BTreeMap<String, Record>,
     /// The other records, by key.
     pub(crate) records: BTreeMap<String, Record>,
     /// Pending timers, in firing order.
     timers: Vec<(Timestamp, TimerKey, RunInput)>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
     fired: BTreeMap<TimerKey, RunIndex>,
-    runs: Vec<HostedRun>,
+    pub(crate) runs: Vec<HostedRun>,
     /// The unfinished runs of each lane, in order.
     lanes: BTreeMap<Lane, VecDeque<RunIndex>>,
     /// Runs that can begin.
@@ -158,8 +165,7 @@ impl MemoryHost {
         settings: Settings,
         states: BTreeMap<String, Bytes>,
         now: Timestamp,
-        transport: Arc<dyn ReadTransport>,
-        respond: StepResponder,
+        stubs: Stubs,
     ) -> Self {
         let expire_at = flow.manifest().state.as_ref().and_then(|policy| policy.ttl).map(|ttl| now + ttl);
         let states =
@@ -168,9 +174,9 @@ impl MemoryHost {
             now,
             reads: None,
             flow,
-            settings: Some(Arc::new(settings)),
-            transport,
-            respond,
+            settings: Arc::new(settings),
+            stubs: Arc::new(stubs),
+            backoffs: BTreeMap::new(),
             states: states.collect(),
             records: BTreeMap::new(),
             timers: Vec::new(),
@@ -184,6 +190,11 @@ impl MemoryHost {
             signals: Signals::default(),
             continuations: 0,
         }
+    }
+
+    /// Stores a record that no flow has written.
+    pub(crate) fn put_record(&mut self, key: String, value: Bytes) {
+        self.records.insert(key, Record { value, version: 1, updated_at: self.now, expire_at: None });
     }
 
     /// Returns the number of runs so far, which is the index of the next one.
@@ -249,6 +260,13 @@ impl MemoryHost {
         Some(fired)
     }
 
+    /// Returns when a step or a named timer is next due, unless runs can only reach their maximum age.
+    pub(crate) fn next_due(&self) -> Option<Timestamp> {
+        let step = self.agenda.iter().find(|(_, scheduled)| !matches!(scheduled, Scheduled::Expiry(_)));
+        let timer = self.timers.first().map(|(due_at, ..)| *due_at);
+        step.map(|((_, at, _), _)| *at).into_iter().chain(timer).min()
+    }
+
     /// Lets time pass until every run has ended or would wait forever. Named timers do not fire.
     pub(crate) async fn run_out(&mut self) {
         while let Some(((_, at, step), scheduled)) = self.agenda.pop_first() {
@@ -280,9 +298,15 @@ impl MemoryHost {
                 run.finish(number, Finished { sent_at, ..Finished::new(outcome, at) }, reception)
             }
             Scheduled::Expiry(outcome) => run.finish(number, Finished::new(outcome, at), None),
-            Scheduled::Retry => {
-                run.journal[number as usize].sent_at = Some(at);
-                false
+            // The flow has aborted the request, or its run has been cancelled.
+            Scheduled::Send(_) | Scheduled::Reply(..) if run.journal[number as usize].finished.is_some() => false,
+            Scheduled::Send(request) => {
+                self.now = self.now.max(at);
+                return self.send((index, number), request);
+            }
+            Scheduled::Reply(request, reply) => {
+                self.now = self.now.max(at);
+                return self.receive((index, number), request, reply);
             }
             Scheduled::Wake => run.wake_at == Some(at) && !run.has_ended(),
             Scheduled::Fire => {
@@ -323,10 +347,10 @@ impl MemoryHost {
     /// Adds a run that already has its place in `lanes`.
     fn add_run(&mut self, mut input: RunInput, lanes: Vec<Lane>) -> RunIndex {
         let index = self.runs.len();
-        input.settings.clone_from(&self.settings);
+        input.settings = Some(Arc::clone(&self.settings));
         input.reads = self.reads.clone().unwrap_or(RecordedReads::NONE);
-        let mut rerun = Rerun::new(Arc::clone(&self.flow), input, Arc::clone(&self.transport), Duration::MAX);
-        rerun.log = LogBuffer::default();
+        let mut rerun = Rerun::new(Arc::clone(&self.flow), input, Arc::<Stubs>::clone(&self.stubs), Duration::MAX);
+        rerun.log = LogBuffer::new(self.flow.manifest());
         self.runs.push(HostedRun::new(index, rerun, self.reads.is_none(), lanes, self.now));
         self.promote(index);
         index
@@ -366,8 +390,8 @@ impl MemoryHost {
                 }
             }
         }
-        let settings = self.settings.clone();
-        let transport = Arc::clone(&self.transport);
+        let settings = Some(Arc::clone(&self.settings));
+        let transport = Arc::<Stubs>::clone(&self.stubs);
         let deadline = Deadline::after(limit);
         let flow: Arc<dyn Flow> = Arc::<LoadedGeneration>::clone(&self.flow);
         let fetched = read_all(&flow, GenerationNumber(1), settings, requests, transport, Env::system(), deadline);

@@ -29,9 +29,6 @@ use super::timer::Timer;
 use super::upload::{Incomplete, Interruption, Upload};
 use crate::blobs::{AttachError, Blobs, Unavailable};
 
-/// Number of uncertain attempts after which a step's write is not repeated if it times out or its response is cut off.
-/// The server has probably carried out each of them, and another would end in the same way.
-const UNFINISHED_WRITES_MAX: u32 = 3;
 /// Longest wait for the memory to decode a response.
 const WINDOW_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The part of a response that may be buffered without a permit. The limit on messages in flight bounds the total.
@@ -299,11 +296,9 @@ impl Attempt<'_> {
         self.unfinished(status, error)
     }
 
-    /// Returns the report for a request that has probably been carried out, but has no complete response (HTP-5).
+    /// See [`AttemptReport::unfinished`].
     pub(super) fn unfinished(&self, status: Option<u16>, error: String) -> AttemptReport {
-        let is_write = self.payload.step.as_ref().is_some_and(|call| !call.method.is_safe());
-        let is_last = is_write && self.payload.uncertain_attempts + 1 >= UNFINISHED_WRITES_MAX;
-        AttemptReport { is_last, ..AttemptResult::Unknown { status, error }.into() }
+        AttemptReport::unfinished(self.payload.step.as_ref(), self.payload.uncertain_attempts, status, error)
     }
 }
 

@@ -33,15 +33,15 @@ use forebay_core::http::{Hop, Verdict};
 use forebay_core::lanes;
 use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::failure;
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after_attempt};
 use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::step::StepCall;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::ConnectError;
 use forebay_platform::semaphore::FairPermit;
 use forebay_tenants::MatchedRule;
-
-use super::message::ClaimedMessage;
 
 /// `410 Gone` (RFC 9110, 15.5.11).
 const GONE: u16 = 410;
@@ -49,6 +49,23 @@ const GONE: u16 = 410;
 const INVALID_CONTENT: [u16; 5] = [400, 409, 413, 415, 422];
 /// Statuses with which a server or its gateway says that it has too many requests. Anthropic's API uses `529`.
 const OVERLOAD: [u16; 4] = [429, 503, 504, 529];
+
+/// Number of uncertain attempts after which a step's write is not repeated if it times out or its response is cut off.
+/// The server has probably carried out each of them, and another would end in the same way.
+const UNFINISHED_WRITES_MAX: u32 = 3;
+
+/// What decides whether a message gets another attempt, besides its destination's policy.
+#[derive(Clone, Copy)]
+pub(super) struct RetryState {
+    pub(super) id: MessageId,
+    pub(super) expire_at: Option<Timestamp>,
+    /// The number of the current attempt.
+    pub(super) attempt: u32,
+    /// The number of earlier attempts. Unlike `attempt`, it includes the refunded ones.
+    pub(super) failed_attempts: u32,
+    /// The limit that a pack has set for its step.
+    pub(super) attempts_max: Option<u32>,
+}
 
 /// The result of an attempt, with the start of the response body for the attempt log.
 pub(super) struct AttemptReport {
@@ -84,6 +101,18 @@ impl From<AttemptResult> for AttemptReport {
 }
 
 impl AttemptReport {
+    /// Returns the report for a request that has probably been carried out, but has no complete response (HTP-5).
+    pub(super) fn unfinished(
+        call: Option<&StepCall>,
+        uncertain_attempts: u32,
+        status: Option<u16>,
+        error: String,
+    ) -> Self {
+        let is_write = call.is_some_and(|call| !call.method.is_safe());
+        let is_last = is_write && uncertain_attempts + 1 >= UNFINISHED_WRITES_MAX;
+        Self { is_last, ..AttemptResult::Unknown { status, error }.into() }
+    }
+
     /// Returns the error message, unless the attempt succeeded.
     pub(super) fn error(&self) -> Option<String> {
         let error = self.result.error()?;
@@ -93,7 +122,7 @@ impl AttemptReport {
 
     /// Returns `true` if the attempt is one of those that a flow can limit. A throttled one is, but not one that has
     /// failed because of the host.
-    pub(super) fn counts_for_flow(&self) -> bool {
+    fn counts_for_flow(&self) -> bool {
         self.result.consumes_attempt() || self.step_outcome.is_some()
     }
 
@@ -137,16 +166,9 @@ impl AttemptReport {
     }
 
     /// Decides the transition of `message`. Afterwards, `step_outcome` is set only if the step ends with it.
-    ///
-    /// `failed_attempts` includes the refunded ones, unlike `attempt`.
-    pub(super) fn decide(
-        &mut self,
-        message: &ClaimedMessage,
-        attempt: u32,
-        failed_attempts: u32,
-        policy: &DeliveryPolicy,
-        now: Timestamp,
-    ) -> AfterAttempt {
+    pub(super) fn decide(&mut self, message: RetryState, policy: &DeliveryPolicy, now: Timestamp) -> AfterAttempt {
+        let RetryState { attempt, failed_attempts, attempts_max, .. } = message;
+        self.is_last |= attempts_max.is_some_and(|max| failed_attempts + 1 >= max) && self.counts_for_flow();
         let mut retry = policy.retry;
         if self.is_last {
             retry.failures_max = 1;

@@ -41,7 +41,7 @@ use tracing::Instrument;
 use super::aborts::Aborts;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
 use super::answer::{self, Recipient};
-use super::attempt_result::{AttemptReport, AttemptResult};
+use super::attempt_result::{AttemptReport, AttemptResult, RetryState};
 use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
 use super::outcomes::{FinishedAttempt, OutcomeRecorder};
@@ -351,8 +351,8 @@ impl Engine {
         if gone {
             self.pause(lease, &claim.message).await;
         }
-        report.is_last |= attempts_max.is_some_and(|max| failed_attempts + 1 >= max) && report.counts_for_flow();
-        let after = report.decide(&claim.message, attempt, failed_attempts, &policy, finished_at);
+        let state = RetryState { id: *id, expire_at: claim.message.expire_at, attempt, failed_attempts, attempts_max };
+        let after = report.decide(state, &policy, finished_at);
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load, gone };

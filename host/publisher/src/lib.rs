@@ -12,6 +12,7 @@
 pub mod blobs;
 pub mod destinations;
 pub mod objects;
+pub mod simulated;
 
 mod aborts;
 mod adapter;

@@ -11,11 +11,37 @@ use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
 use forebay_platform::outbound::BodyError;
 use forebay_tenants::Reply;
+use http::StatusCode;
 use http::header::SET_COOKIE;
 
 use super::attempt::{Attempt, SMALL_RESPONSE_BYTES};
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::download::{ReadError, read_body};
+
+/// What the host does with a step's response, unless the pack or the operator has declared its status final.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Treatment {
+    /// The flow receives it.
+    Deliver,
+    /// The request is repeated. The flow receives the response only if no attempt is left.
+    Retry,
+    /// The request may have taken effect, and the flow has asked to be told.
+    Doubt,
+}
+
+impl Treatment {
+    pub(super) fn of(call: &StepCall, status: StatusCode, verdict: Verdict, has_authenticated: bool) -> Self {
+        // A server may fail after doing the work.
+        let has_failed = status.is_server_error() || status.is_success() && matches!(verdict, Verdict::Transient(_));
+        match verdict {
+            Verdict::Throttled(_) => Self::Retry,
+            _ if call.tag.report_uncertain && has_failed => Self::Doubt,
+            Verdict::Unauthorized(_) if !has_authenticated => Self::Deliver,
+            _ if verdict.is_retried() => Self::Retry,
+            _ => Self::Deliver,
+        }
+    }
+}
 
 /// Returns the report for the final response of an attempt.
 pub(super) async fn conclude(
@@ -25,15 +51,9 @@ pub(super) async fn conclude(
     verdict: Verdict,
 ) -> AttemptReport {
     let status = reply.status;
-    // A server may fail after doing the work.
-    let has_failed = status.is_server_error() || status.is_success() && matches!(verdict, Verdict::Transient(_));
-    let is_doubtful = call.tag.report_uncertain && has_failed;
-    let is_retried = match verdict {
-        Verdict::Unauthorized(_) => attempt.has_authenticated(&reply.hop),
-        verdict => verdict.is_retried(),
-    };
+    let treatment = Treatment::of(call, status, verdict, attempt.has_authenticated(&reply.hop));
     let is_final = attempt.allows(status) || attempt.destination.permanent_statuses.contains(&status.as_u16());
-    if is_final || !(is_retried || is_doubtful || reply.unfollowed.is_some()) {
+    if is_final || treatment == Treatment::Deliver && reply.unfollowed.is_none() {
         return read(attempt, call, reply).await;
     }
     // An error or a timeout recurs in the second read.
@@ -44,9 +64,9 @@ pub(super) async fn conclude(
     if reply.hop.is_retrieval || reply.unfollowed.is_some() && reply.hop.becomes_get(status) {
         return report.after_write();
     }
-    if is_doubtful && !matches!(report.result, AttemptResult::Busy { .. }) {
+    if treatment == Treatment::Doubt {
         report.result = report.result.into_unknown();
-    } else if is_retried && body == Ok(Ok(true)) {
+    } else if treatment == Treatment::Retry && body == Ok(Ok(true)) {
         report.step_outcome = Some(Ok(into_response(attempt, reply, None).await));
     }
     report

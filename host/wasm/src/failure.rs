@@ -43,6 +43,9 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
             (Some(denial), None) => {
                 Failure::new(FailureClass::Memory, locate(&|stack| describe_denial(denial, limits) + stack))
             }
+            (None, Some(crash)) if is_in_library(crash) => {
+                Failure::new(crash.class, format!("{}{}", crash.message, format_callers(error)))
+            }
             (None, Some(crash)) => crash.clone(),
             (None, None) => {
                 Failure::new(FailureClass::Trap, format!("{}{}", describe_trap(*trap), format_backtrace(error)))
@@ -130,6 +133,23 @@ fn format_backtrace(error: &wasmtime::Error) -> String {
         stack.push_str(", ..");
     }
     stack
+}
+
+/// Returns `true` for a panic whose location is in a versioned crate or the standard library, which says little.
+fn is_in_library(crash: &Failure) -> bool {
+    let location = crash.message.strip_prefix("panicked at ").and_then(|location| location.split_once('/'));
+    location.is_some_and(|(root, _)| root.is_empty() || root == "library" || root.contains('.'))
+}
+
+/// Lists the functions that have led to a panic, without those of the standard library and the SDK.
+fn format_callers(error: &wasmtime::Error) -> String {
+    const HIDDEN: [&str; 5] = ["std::", "core::", "alloc::", "__rustc::", "forebay_sdk::"];
+    let frames = error.downcast_ref::<WasmBacktrace>().map_or(&[][..], WasmBacktrace::frames);
+    let names = frames.iter().filter_map(|frame| frame.func_name().map(demangle));
+    let shown = names.filter(|name| {
+        name.contains("::") && !HIDDEN.iter().any(|hidden| name.trim_start_matches('<').starts_with(hidden))
+    });
+    shown.take(FRAMES_SHOWN_MAX).map(|name| format!("\n  at {name}")).collect()
 }
 
 /// Demangles and truncates a symbol. The `{:#}` format omits the trailing hash.

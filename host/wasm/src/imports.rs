@@ -65,6 +65,8 @@ pub(super) struct CallState {
     now: Timestamp,
     pub(super) random: Sequences,
     log: LogBudget,
+    /// What `log.print` has received since the last line feed, for each level that it has been called with.
+    open_lines: Vec<(log::Level, Vec<u8>)>,
     /// Absent in a trial instantiation, which has no tenant.
     log_share: Option<LogShare>,
 }
@@ -157,6 +159,7 @@ impl CallState {
             now,
             random,
             log: LogBudget::new(manifest.limits.log_bytes),
+            open_lines: Vec::new(),
             log_share: None,
             manifest: Arc::clone(manifest),
         }
@@ -173,8 +176,15 @@ impl CallState {
         self.log_share.as_ref().is_none_or(|share| share.admit(line))
     }
 
-    /// Renews the log budget, with a single warning if the guest exceeded it.
+    fn write_bytes(&mut self, level: log::Level, line: &[u8]) {
+        log::Host::write(self, level, String::from_utf8_lossy(line).into_owned());
+    }
+
+    /// Ends the open lines and renews the log budget, with a single warning if the guest exceeded it.
     pub(super) fn renew_log_budget(&mut self) {
+        for (level, line) in std::mem::take(&mut self.open_lines) {
+            self.write_bytes(level, &line);
+        }
         let spent = std::mem::replace(&mut self.log, LogBudget::new(self.manifest.limits.log_bytes));
         if spent.lines_truncated > 0 && self.may_log("") {
             let LogOrigin { generation, event, call } = &self.origin;
@@ -191,6 +201,28 @@ pub(super) type LinkedComponent = ConnectorPre<CallState>;
 impl types::Host for CallState {}
 
 impl log::Host for CallState {
+    fn print(&mut self, level: log::Level, bytes: Vec<u8>) {
+        if self.log_buffer.is_muted || self.is_replay {
+            return;
+        }
+        let open = self.open_lines.iter().position(|(other, _)| *other == level);
+        let mut line = open.map(|index| self.open_lines.remove(index).1).unwrap_or_default();
+        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+            line.extend_from_slice(part);
+            // A line that exceeds the budget would be cut anyway, so the buffer need not grow further.
+            if line.pop_if(|last| *last == b'\n').is_some() || line.len() as u64 > self.log.bytes_left {
+                self.write_bytes(level, &std::mem::take(&mut line));
+            }
+            // This bounds the work for a call with nothing but line feeds.
+            if self.log.lines_truncated > 0 {
+                break;
+            }
+        }
+        if !line.is_empty() {
+            self.open_lines.push((level, line));
+        }
+    }
+
     /// Writes a line to the host's log and to that of the run, truncated to the remaining budget.
     fn write(&mut self, level: log::Level, message: String) {
         if self.log_buffer.is_muted || self.is_replay {

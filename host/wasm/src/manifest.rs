@@ -70,7 +70,7 @@ struct RawManifest {
     build: Option<RawBuild>,
     /// Forwards events to all `destinations` instead of running code. Building such a pack needs no toolchain.
     forward: Option<RawForward>,
-    /// Host interfaces that the pack may use.
+    /// Host interfaces that the pack may use, besides `clock`, `random` and `log`, which every pack has.
     #[serde(default)]
     imports: Vec<ImportName>,
     #[serde(default)]
@@ -301,8 +301,8 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
     let build = raw.build.map_or(BuildRule::Rust { path: ".".into() }, |build| build.into_rule(report));
     let build = if raw.forward.is_some() { BuildRule::BuiltIn } else { build };
     let mut imports = raw.imports;
-    // These back `Date`, `Math.random`, `crypto` and `console`, which any library may use.
-    if matches!(build, BuildRule::JavaScript(_)) {
+    // These back the standard library of each language, which any dependency may use.
+    if raw.forward.is_none() {
         let implicit = [ImportName::Clock, ImportName::Random, ImportName::Log];
         imports.extend(Vec::from_iter(implicit.into_iter().filter(|import| !imports.contains(import))));
     }

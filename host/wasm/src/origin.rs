@@ -60,8 +60,10 @@ impl Origin {
                 "Build with `tinygo build -target=wasm-unknown`, and add the WIT with `wasm-tools component embed`"
             }
             Self::Go => "Go's runtime needs WASI, so build with `tinygo build -target=wasm-unknown` instead",
-            Self::Rust => "Build for wasm32-unknown-unknown instead of wasm32-wasip1 or wasm32-wasip2",
-            Self::Clang => "Avoid the parts of libc that do I/O, or build with `--target=wasm32-unknown-unknown`",
+            Self::Rust => "Build for wasm32-wasip1 instead of wasm32-wasip2, and give `pack build` the core module",
+            Self::Clang => {
+                "Build with `--target=wasm32-wasip1 -mexec-model=reactor`, and give `pack build` the core module"
+            }
             Self::Unknown => "Build it for a target without WASI, or have the toolchain replace WASI with stubs",
         }
     }

@@ -4,14 +4,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forebay_core::model::pack::Manifest;
+use wit_component::StringEncoding;
+use wit_parser::Resolve;
 
 use super::check::{self, ComponentInterfaces};
 use super::compile::{self, Code, CompileLimits};
+use super::contract::WIT;
 use super::engine::{self, Threads};
 use super::generation::link_and_validate;
 use super::outline::Outline;
 use super::package::read_pack_file;
 use super::{GenerationError, LoadError, PackFile};
+
+/// What the adapters of [`componentize`] may import.
+const ADAPTER_WORLD: &str = "world adapter { import log; import clock; import random; import diagnostics; }";
 
 /// Summary of a pack's contents and capabilities.
 #[derive(Debug)]
@@ -77,15 +83,30 @@ fn instantiate(manifest: &Arc<Manifest>, code: &Code) -> Result<(), LoadError> {
     link_and_validate(&engine, manifest, &code.load(&engine)?).map(drop)
 }
 
-/// Wraps a core module that has embedded WIT metadata in a component. An error has advice for the module's toolchain.
-pub fn componentize(core: &[u8]) -> Result<Vec<u8>, LoadError> {
-    let encoded =
-        wit_component::ComponentEncoder::default().module(core).and_then(|encoder| encoder.validate(true).encode());
+/// Wraps a core module that has embedded WIT metadata in a component. Each of the `adapters` is the name of an imported
+/// module, and a core module that implements it with the contract's imports.
+///
+/// # Errors
+///
+/// Fails if the module has other imports or lacks an export. The error has advice for its toolchain.
+pub fn componentize(core: &[u8], adapters: Vec<(&str, Vec<u8>)>) -> Result<Vec<u8>, LoadError> {
+    let encoded = wit_component::ComponentEncoder::default().module(core).and_then(|mut encoder| {
+        for (name, mut adapter) in adapters {
+            let mut resolve = Resolve::default();
+            let package = resolve.push_source("forebay-connector.wit", &format!("{WIT}{ADAPTER_WORLD}"))?;
+            let world = resolve.select_world(&[package], Some("adapter"))?;
+            wit_component::embed_component_metadata(&mut adapter, &resolve, world, StringEncoding::UTF8)?;
+            encoder = encoder.adapter(name, &adapter)?;
+        }
+        encoder.validate(true).encode()
+    });
     encoded.map_err(|error| {
         let error = format!("{error:#}");
         let origin = Outline::read(core).origin;
         LoadError(if error.contains("`wasi") {
-            format!("the module imports WASI, which guests do not have: {error}. {}", origin.wasi_advice())
+            format!("the module imports a version of WASI other than preview 1: {error}. {}", origin.wasi_advice())
+        } else if error.contains("__wbindgen") {
+            format!("a dependency needs a browser: turn off its `js` or `wasm-bindgen` feature ({error})")
         } else {
             format!("failed to componentize the module: {error}. {}", origin.export_advice())
         })

@@ -9,8 +9,7 @@ import "pack:features";
 import { isDeferred, loadPack } from "pack:loader";
 
 import { inspect } from "../console.js";
-import { rejections, runJobs, unhandledRejections } from "../jobs.js";
-import { runner } from "../sdk/test-execution.js";
+import { runJobs, unhandledRejections } from "../jobs.js";
 import { decodeJson, encodeJson, toText } from "../sdk/text.js";
 import { mapStack, sourceFrames } from "../stack.js";
 import { logLines } from "./host.js";
@@ -19,11 +18,6 @@ import { runTest, tests } from "./node-test.js";
 /** Characters of one value or log line in the report. */
 const TEXT_LENGTH_MAX = 2_000;
 
-/** What the test host wants to do once no promise callback is left to run. */
-const idleTasks = [];
-const whenIdle = (task) => new Promise((resolve) => idleTasks.push(() => resolve(task())));
-
-Object.assign(runner, { rejections, runJobs, whenIdle });
 if (!isDeferred) load();
 finishBuilding();
 
@@ -64,10 +58,10 @@ function run(test) {
     () => (errors = []),
     (error) => (errors = [error]),
   );
-  for (runJobs(); idleTasks.length > 0; runJobs()) idleTasks.shift()();
+  runJobs();
   const failures = [...(errors ?? []), ...unhandledRejections()].map(explain);
   if (!errors) failures.push("the test awaits something that never happens; timers run only in a flow");
-  return { error: failures[0] ?? null, log: logLines.map(shorten) };
+  return { error: failures[0] ?? null, log: logLines().map(shorten) };
 }
 
 function explain(error) {

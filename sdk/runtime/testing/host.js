@@ -1,34 +1,33 @@
-// Stands in for the host's `clock`, `config`, `log` and `random` in unit tests, so that each flow has its own.
+// Stands in for the host's `log` in unit tests, and connects their `TestHost`s to the host that runs the pack.
 
-import { runner } from "../sdk/test-execution.js";
-import { START } from "../sdk/test-world.js";
+import steps from "host:steps";
+
+import { connection } from "../sdk/test-report.js";
+import { decode, encode } from "../sdk/text.js";
 
 const LOG_LINES_MAX = 100;
 
-/** What the test has logged. */
-export const logLines = [];
+const ownLines = [];
+/** The runs of each test host, as it has last reported them. */
+const runsByHost = new Map();
 
-/** Serves the test's own code. */
-const outside = { clock: START, seed: 0n };
-const current = () => runner.current ?? outside;
-
-/** SplitMix64. */
-function next() {
-  let bits = BigInt.asUintN(64, (current().seed += 0x9e3779b97f4a7c15n));
-  bits = BigInt.asUintN(64, (bits ^ (bits >> 30n)) * 0xbf58476d1ce4e5b9n);
-  bits = BigInt.asUintN(64, (bits ^ (bits >> 27n)) * 0x94d049bb133111ebn);
-  return bits ^ (bits >> 31n);
+/** Returns what the test has logged, and then what its flows have. */
+export function logLines() {
+  const lines = [...ownLines, ...[...runsByHost.values()].flat().flatMap((run) => run.log)];
+  return lines.slice(0, LOG_LINES_MAX).map(([level, message]) => `${level}: ${message}`);
 }
 
+// The runner answers this step at once. See `test_host/sandbox.rs`.
+connection.call = (message) => {
+  const request = { method: "POST", path: "", headers: [], body: encode(JSON.stringify(message)) };
+  steps.start({ tag: "request", val: { destination: "test-host", request, options: null } });
+  const report = JSON.parse(decode(steps.next(null).outcome.val.body));
+  if (report.runs) runsByHost.set(message.host, report.runs);
+  return report;
+};
+
 export default {
-  now: () => BigInt(Math.floor(current().clock)),
-  get: (name) => runner.current?.world.settings[name],
   write(level, message) {
-    if (logLines.length < LOG_LINES_MAX) logLines.push(`${level}: ${message}`);
-  },
-  next,
-  secureBytes(length) {
-    const words = BigUint64Array.from({ length: Math.ceil(length / 8) }, next);
-    return new Uint8Array(words.buffer).slice(0, length);
+    if (ownLines.length < LOG_LINES_MAX) ownLines.push([level, message]);
   },
 };

@@ -6,21 +6,16 @@ import { fileURLToPath } from "node:url";
 const here = fileURLToPath(new URL(".", import.meta.url));
 
 /** Returns an esbuild plugin that provides the test `files` as `pack:tests`, and the modules that only tests have. */
-export function unitTests(files, imports) {
+export function unitTests(files) {
   const load = (file) => `collect(${JSON.stringify(file)}, {}, () => void require(${JSON.stringify(resolve(file))}));`;
-  // The test host parses URLs, and mentioning the class selects its feature.
-  const contents = ['import { collect } from "node:test";', "globalThis.URL;", ...files.map(load)].join("\n");
+  const contents = ['import { collect } from "node:test";', ...files.map(load)].join("\n");
   return {
     name: "unit-tests",
     setup({ onResolve, onLoad }) {
       onResolve({ filter: /^pack:tests$/ }, ({ path }) => ({ path, namespace: "tests" }));
       onLoad({ filter: /./, namespace: "tests" }, () => ({ contents, resolveDir: here }));
       onResolve({ filter: /^node:test$/ }, () => ({ path: `${here}node-test.js` }));
-      onResolve({ filter: /^forebay-sdk\/testing$/ }, () => ({ path: resolve(here, "../sdk/testing.ts") }));
-      // An import that the pack has not declared fails as it does in the pack.
-      onResolve({ filter: /^host:(clock|config|log|random)$/ }, ({ path }) =>
-        imports.includes(path.slice("host:".length)) ? { path: `${here}host.js` } : undefined,
-      );
+      onResolve({ filter: /^host:log$/ }, () => ({ path: `${here}host.js` }));
     },
   };
 }

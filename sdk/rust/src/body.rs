@@ -1,9 +1,13 @@
 //! The bodies of requests and responses.
 
 use std::borrow::Cow;
+use std::convert::Infallible;
 use std::fmt;
+use std::pin::Pin;
+use std::task::{self, Poll};
 
 use bytes::Bytes;
+use http_body::{Frame, SizeHint};
 
 use crate::Blob;
 
@@ -62,6 +66,32 @@ impl Body {
 impl fmt::Debug for Body {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Body").field("size", &self.size()).finish_non_exhaustive()
+    }
+}
+
+/// Yields a blob in parts, so that a client can stream one that does not fit in memory.
+impl http_body::Body for Body {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut task::Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        const FRAME_BYTES: u64 = 1 << 20;
+        if self.size() == 0 {
+            return Poll::Ready(None);
+        }
+        let mut part = std::mem::take(&mut *self);
+        if let Some(blob) = part.blob() {
+            *self = blob.range(FRAME_BYTES..).into();
+            part = blob.range(..FRAME_BYTES).into();
+        }
+        Poll::Ready(Some(Ok(Frame::data(part.into()))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.size())
     }
 }
 

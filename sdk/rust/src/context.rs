@@ -1,6 +1,6 @@
 //! A flow's view of its event, its source and its destinations.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -9,6 +9,7 @@ use crate::decode::read_json;
 use crate::encode::write_json;
 use crate::host::{self, state_limit};
 use crate::step::StepQueue;
+use crate::task::Tasks;
 use crate::wait::UnreadSignals;
 use crate::{Destination, Due, Event, Failure, Message, Output, Reading, StateChange, Timer, Trigger};
 
@@ -19,7 +20,12 @@ pub struct Context {
     readings: Vec<Reading>,
     pub(crate) output: RefCell<Output>,
     pub(crate) steps: StepQueue,
+    pub(crate) tasks: Tasks,
     pub(crate) unread_signals: UnreadSignals,
+}
+
+thread_local! {
+    static CURRENT: Cell<Option<&'static Context>> = const { Cell::new(None) };
 }
 
 impl Context {
@@ -30,8 +36,26 @@ impl Context {
             readings,
             output: RefCell::default(),
             steps: StepQueue::default(),
+            tasks: Tasks::default(),
             unread_signals: UnreadSignals::default(),
         }
+    }
+
+    /// Nothing is leaked, because an instance runs one flow and is then discarded.
+    pub(crate) fn make_current(self) -> &'static Self {
+        let ctx = &*Box::leak(Box::new(self));
+        CURRENT.set(Some(ctx));
+        ctx
+    }
+
+    /// Returns the context of the running flow, for code that cannot borrow it, such as a [task](crate::spawn).
+    ///
+    /// # Panics
+    ///
+    /// Panics outside [`Connector::run`](crate::Connector::run).
+    #[track_caller]
+    pub fn current() -> &'static Self {
+        CURRENT.get().expect("steps and tasks are available only within `Connector::run`")
     }
 
     /// Returns the event.

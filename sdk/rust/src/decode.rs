@@ -51,7 +51,7 @@ fn transcode(label: &str, charset: &str, bytes: &[u8]) -> Result<String, Failure
 
 /// Deserializes JSON in UTF-8. `label` names the input in the error message.
 pub(crate) fn read_json<T: DeserializeOwned>(label: &str, bytes: &[u8]) -> Result<T, Failure> {
-    serde_json::from_slice(bytes).map_err(|error| invalid_json(label, &error))
+    serde_json::from_slice(bytes).map_err(|error| invalid_json(label, bytes, &error))
 }
 
 /// Deserializes a JSON body in any charset. UTF-8 is tried first, and needs neither `content_type` nor a second pass.
@@ -69,7 +69,7 @@ pub(crate) fn read_json_body<'a, T: DeserializeOwned>(
 }
 
 /// Describes a JSON error without the input values that serde would quote.
-fn invalid_json(label: &str, error: &serde_json::Error) -> Failure {
+fn invalid_json(label: &str, json: &[u8], error: &serde_json::Error) -> Failure {
     let mut text = error.to_string();
     if !text.starts_with("missing field") {
         let kind = match error.classify() {
@@ -81,7 +81,67 @@ fn invalid_json(label: &str, error: &serde_json::Error) -> Failure {
         };
         text = format!("{kind} at line {} column {}", error.line(), error.column());
     }
-    Failure::InvalidInput(format!("invalid JSON in {label}: {text}"))
+    let mut place = String::new();
+    if error.is_data() {
+        let lines = json.split_inclusive(|byte| *byte == b'\n').take(error.line().saturating_sub(1));
+        let offset = lines.map(<[u8]>::len).sum::<usize>() + error.column();
+        place = path_after(&json[..offset.min(json.len())]);
+    }
+    if !place.is_empty() {
+        place = format!("`{}` of ", place.trim_start_matches('.'));
+    }
+    Failure::InvalidInput(format!("invalid JSON in {place}{label}: {text}"))
+}
+
+/// Returns the path of the value at which the start of a JSON document ends, such as `.items[2].id`.
+///
+/// Tracking it while deserializing would slow every call down, and add code for each type.
+fn path_after(json: &[u8]) -> String {
+    enum Part<'a> {
+        Index(usize),
+        /// `None` before the key.
+        Key(Option<&'a [u8]>),
+    }
+
+    let mut parts = Vec::new();
+    let mut bytes = json.iter().enumerate();
+    while let Some((start, byte)) = bytes.next() {
+        match (byte, parts.last_mut()) {
+            (b'[', _) => parts.push(Part::Index(0)),
+            (b'{', _) => parts.push(Part::Key(None)),
+            (b']' | b'}', _) => _ = parts.pop(),
+            (b',', Some(Part::Index(index))) => *index += 1,
+            (b',', Some(Part::Key(key))) => *key = None,
+            (b'"', part) => {
+                let mut end = json.len();
+                while let Some((position, byte)) = bytes.next() {
+                    if *byte == b'\\' {
+                        bytes.next();
+                    } else if *byte == b'"' {
+                        end = position;
+                        break;
+                    }
+                }
+                if let Some(Part::Key(key @ None)) = part {
+                    *key = Some(&json[start + 1..end]);
+                }
+            }
+            _ => {}
+        }
+    }
+    let describe = |part| match part {
+        Part::Index(index) => format!("[{index}]"),
+        Part::Key(Some(key)) if is_field_name(key) => format!(".{}", String::from_utf8_lossy(key)),
+        // The key of a map may be data, such as an address or a token.
+        Part::Key(Some(_)) => ".*".to_owned(),
+        Part::Key(None) => String::new(),
+    };
+    parts.into_iter().map(describe).collect()
+}
+
+fn is_field_name(key: &[u8]) -> bool {
+    let is_word = key.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'));
+    is_word && key.len() <= 48 && key.iter().filter(|byte| byte.is_ascii_digit()).count() <= 3
 }
 
 #[cfg(test)]
@@ -111,6 +171,30 @@ mod tests {
             assert_eq!(text.as_deref().map(|text| &text[1..text.len() - 1]), expected, "{content_type}");
             let json = read_json_body::<String>("body", || Some(content_type), bytes).ok();
             assert_eq!(json.as_deref(), expected, "{content_type}");
+        }
+    }
+
+    // OBS-3
+    #[test]
+    fn error_names_the_field_but_no_key_that_may_be_data() {
+        #[derive(Debug, serde::Deserialize)]
+        struct Item {
+            #[serde(rename = "id")]
+            _id: u32,
+        }
+
+        let cases = [
+            (r#"{"items":[{"id":1,"x":"\"],"},{"id":"7"}]}"#, "`items[1].id`"),
+            ("{\"items\": [\n  {\"id\": -1},\n  {\"id\": 2}]}", "`items[0].id`"),
+            (r#"{"items":[{"id":1},{}]}"#, "`items[1]`"),
+            (r#"{"items":[{"id":[1]}]}"#, "`items[0].id`"),
+            (r#"{"items":[{"id":null,"x":1}]}"#, "`items[0].id`"),
+            (r#"{"ada@example.com":[1.5,2]}"#, "`*[0]`"),
+        ];
+        for (json, path) in cases {
+            let failure =
+                read_json::<std::collections::BTreeMap<String, Vec<Item>>>("body", json.as_bytes()).unwrap_err();
+            assert!(failure.to_string().starts_with(&format!("invalid JSON in {path} of body")), "{failure}");
         }
     }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use self::bindings::exports::forebay::connector::flow::Guest;
 use self::bindings::forebay::connector::{steps, types as wire};
-use crate::step::{Completion, Step, StepHost, drive};
+use crate::runtime::enter;
+use crate::step::drive;
 use crate::{
     Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Message, Output, Read, Reading,
     StateChange, StepErrorKind, Successor, Timestamp, Trigger,
@@ -32,14 +33,12 @@ pub struct Exported<C>(PhantomData<C>);
 
 impl<C: Connector> Guest for Exported<C> {
     fn prepare(event: wire::Event, state: Option<Vec<u8>>) -> Result<Vec<wire::Read>, wire::Failure> {
-        install_panic_hook();
-        let reads = C::prepare(&Context::new(event.into(), state, Vec::new()))?;
+        let reads = enter(|| C::prepare(&Context::new(event.into(), state, Vec::new())))?;
         Ok(reads.into_iter().map(wire::Read::from).collect())
     }
 
     fn encode_read(reader: String, keys: Vec<String>) -> Result<wire::HttpRequest, wire::Failure> {
-        install_panic_hook();
-        Ok(C::encode_read(&reader, &keys)?.into())
+        Ok(enter(|| C::encode_read(&reader, &keys))?.into())
     }
 
     fn decode_read(
@@ -47,8 +46,7 @@ impl<C: Connector> Guest for Exported<C> {
         keys: Vec<String>,
         response: wire::HttpResponse,
     ) -> Result<Vec<(String, Vec<u8>)>, wire::Failure> {
-        install_panic_hook();
-        Ok(C::decode_read(&reader, &keys, &response.into())?)
+        Ok(enter(|| C::decode_read(&reader, &keys, &response.into()))?)
     }
 
     fn run(
@@ -56,44 +54,9 @@ impl<C: Connector> Guest for Exported<C> {
         state: Option<Vec<u8>>,
         readings: Vec<wire::Reading>,
     ) -> Result<wire::Output, wire::Failure> {
-        install_panic_hook();
         let ctx = Context::new(event.into(), state, readings.into_iter().map(Reading::from).collect());
-        Ok(drive::<C>(&ctx, &mut ImportedSteps)?.into())
+        Ok(enter(|| drive::<C>(ctx.make_current()))?.into())
     }
-}
-
-struct ImportedSteps;
-
-impl StepHost for ImportedSteps {
-    fn start(&mut self, step: Step) -> u32 {
-        steps::start(&step)
-    }
-
-    fn withdraw(&mut self, handle: u32) {
-        steps::withdraw(handle);
-    }
-
-    fn shield(&mut self, is_shielded: bool) {
-        steps::shield(is_shielded);
-    }
-
-    fn next(&mut self, timer: Option<u64>) -> Completion {
-        let steps::Completion { handle, outcome, elapsed } = steps::next(timer);
-        let is_run_cancelled =
-            matches!(outcome, steps::Outcome::Error(steps::StepError { kind: steps::ErrorKind::RunCancelled, .. }));
-        let result = match outcome {
-            steps::Outcome::Response(response) => Some(Ok(response)),
-            steps::Outcome::Error(error) => Some(Err((error.kind.into(), error.message))),
-            steps::Outcome::Timer => None,
-        };
-        Completion { handle, result, elapsed, is_run_cancelled }
-    }
-}
-
-/// Installs a hook that reports panic messages to the host, because the resulting trap carries none.
-fn install_panic_hook() {
-    #[cfg(target_arch = "wasm32")]
-    std::panic::set_hook(Box::new(|panic| bindings::forebay::connector::diagnostics::panicked(&panic.to_string())));
 }
 
 impl From<wire::Event> for Event {
@@ -226,16 +189,6 @@ impl From<Due> for wire::Due {
     }
 }
 
-impl From<wire::Due> for Due {
-    fn from(due: wire::Due) -> Self {
-        match due {
-            wire::Due::Now => Due::Now,
-            wire::Due::After(millis) => Due::After(Duration::from_millis(millis)),
-            wire::Due::At(millis) => Due::At(Timestamp::from_millis(millis)),
-        }
-    }
-}
-
 impl From<Failure> for wire::Failure {
     fn from(failure: Failure) -> Self {
         match failure {
@@ -255,4 +208,15 @@ impl From<Failure> for wire::Failure {
 pub(crate) fn millis(duration: Duration) -> u64 {
     let millis = u64::from(duration.subsec_nanos().div_ceil(1_000_000));
     duration.as_secs().saturating_mul(1_000).saturating_add(millis)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // SLP-1
+    #[test]
+    fn delays_are_rounded_up() {
+        assert!(matches!(Due::After(Duration::from_micros(1_001)).into(), wire::Due::After(2)));
+    }
 }

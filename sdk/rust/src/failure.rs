@@ -1,13 +1,18 @@
 //! The connector error type.
 
+use std::error::Error;
+use std::fmt;
+use std::panic::Location;
 use std::time::Duration;
 
-use crate::{Response, StepErrorKind};
+use crate::runtime::with_advice;
+use crate::{ClientError, Response, StepErrorKind};
 
 /// Error returned by a connector. Reasons are shown to operators and must not contain payloads or secrets.
 ///
-/// `?` converts any error into [`Failure::Other`], which is retried. Because of that blanket conversion, this type
-/// cannot implement [`std::error::Error`]; format it with `{:?}`.
+/// `?` converts any error into [`Failure::Reject`], with its file and line. That includes `anyhow::Error` and
+/// `Box<dyn Error>`. A retry would compute the same error again from the same recorded responses. Because of that
+/// conversion, this type cannot implement [`Error`]; see [`ClientError`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
     /// Retry later. Counts against the event's attempt limit.
@@ -104,22 +109,37 @@ impl Failure {
     }
 }
 
-impl<E: std::error::Error> From<E> for Failure {
-    fn from(error: E) -> Self {
-        Self::Other(error.to_string())
+/// Writes the reason.
+impl fmt::Display for Failure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Retry { reason, .. }
+        | Self::Reject(reason)
+        | Self::InvalidInput(reason)
+        | Self::Other(reason)
+        | Self::Step { reason, .. }
+        | Self::RetryStep { reason, .. }) = self;
+        formatter.write_str(reason)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn errors_convert_to_retryable_failure() {
-        fn parse(text: &str) -> Result<u32, Failure> {
-            Ok(text.parse::<u32>()?)
-        }
-        assert_eq!(parse("7"), Ok(7));
-        assert_eq!(parse("x"), Err(Failure::Other("invalid digit found in string".to_owned())));
+impl<E: Into<Box<dyn Error>>> From<E> for Failure {
+    #[track_caller]
+    fn from(error: E) -> Self {
+        from_error(&*error.into(), Location::caller())
     }
+}
+
+fn from_error(error: &(dyn Error + 'static), location: &Location<'_>) -> Failure {
+    let mut reason = error.to_string();
+    for cause in std::iter::successors(Some(error), |&error| error.source()) {
+        if let Some(ClientError(failure)) = cause.downcast_ref() {
+            return failure.clone();
+        }
+        // Many errors repeat their source in their own message.
+        let text = cause.to_string();
+        if !reason.contains(&text) {
+            reason = format!("{reason}: {text}");
+        }
+    }
+    Failure::Reject(format!("{} (at {}:{})", with_advice(reason), location.file(), location.line()))
 }

@@ -1,39 +1,25 @@
-//! Host functions. In native tests, [`crate::testing::TestHost`] implements them.
+//! Host functions. Flows run only in a pack, but a native test may call a function that logs or reads a setting.
 
-#[cfg(target_arch = "wasm32")]
 use crate::export::bindings::forebay::connector as wire;
+pub(crate) use wire::steps::{state_limit, tag};
 #[cfg(target_arch = "wasm32")]
-pub(crate) use crate::export::bindings::forebay::connector::{
-    codecs::decode_text,
-    steps::{read_blob, state_limit, tag},
-};
+pub(crate) use wire::{codecs::decode_text, steps::read_blob};
+
 #[cfg(not(target_arch = "wasm32"))]
-pub(crate) use crate::testing::{decode_text, read_blob, state_limit, tag};
+pub(crate) use crate::testing::native::{decode_text, read_blob};
+
+/// Whether the host's functions exist.
+const IS_PACK: bool = cfg!(target_arch = "wasm32");
 
 /// Logging. Output beyond the manifest's limit is truncated and counted.
 pub mod log {
-    pub use level::Level;
-
-    mod level {
-        /// Severity of a log line.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Level {
-            /// Very verbose diagnostics.
-            Trace,
-            /// Debugging information.
-            Debug,
-            /// Normal operation.
-            Info,
-            /// A potential problem.
-            Warn,
-            /// An error.
-            Error,
-        }
-    }
+    pub use ::log::Level;
 
     /// Writes a log line, which must not contain payloads or secrets.
     pub fn write(level: Level, message: &str) {
-        #[cfg(target_arch = "wasm32")]
+        if !super::IS_PACK {
+            return eprintln!("{level}: {message}");
+        }
         super::wire::log::write(
             match level {
                 Level::Trace => super::wire::log::Level::Trace,
@@ -44,8 +30,6 @@ pub mod log {
             },
             message,
         );
-        #[cfg(not(target_arch = "wasm32"))]
-        crate::testing::log(level, message);
     }
 
     /// Writes a line at level `Info`.
@@ -73,10 +57,7 @@ pub mod config {
 
     /// Returns the value of a setting, or `None` if it is not set.
     pub fn get(name: &str) -> Option<String> {
-        #[cfg(target_arch = "wasm32")]
-        return super::wire::config::get(name);
-        #[cfg(not(target_arch = "wasm32"))]
-        crate::testing::setting(name)
+        if super::IS_PACK { super::wire::config::get(name) } else { None }
     }
 
     /// Parses a setting, or returns `default` if it is not set.
@@ -98,18 +79,22 @@ pub mod clock {
 
     /// Returns the time at which the flow began or last stopped waiting. A replay sees the same time, and it never goes
     /// backwards. The event has its own [time of arrival](crate::Event::received_at).
+    #[allow(clippy::disallowed_methods, reason = "only a native test reads the real clock")]
     pub fn now() -> Timestamp {
-        #[cfg(target_arch = "wasm32")]
-        return Timestamp::from_millis(super::wire::clock::now());
-        #[cfg(not(target_arch = "wasm32"))]
-        crate::testing::now()
+        if super::IS_PACK {
+            Timestamp::from_millis(super::wire::clock::now())
+        } else {
+            std::time::SystemTime::now().into()
+        }
     }
 }
 
 /// Random numbers that are the same on every attempt and replay.
 ///
-/// With the SDK's `getrandom` feature, [`secure_bytes`](random::secure_bytes) also backs crates such as `rand` and `uuid`.
+/// Crates such as `rand` and `uuid` draw from [`secure_bytes`](random::secure_bytes).
 pub mod random {
+    use std::hash::{BuildHasher, RandomState};
+
     /// The most that the host returns at a time.
     const SECURE_BYTES_MAX: usize = 65_536;
 
@@ -117,43 +102,18 @@ pub mod random {
     ///
     /// Use [`secure_bytes`] for secrets.
     pub fn next() -> u64 {
-        #[cfg(target_arch = "wasm32")]
-        return super::wire::random::next();
-        #[cfg(not(target_arch = "wasm32"))]
-        crate::testing::random()
+        if super::IS_PACK { super::wire::random::next() } else { RandomState::new().hash_one(0) }
     }
 
     /// Returns the next bytes of a sequence that is seeded by a stored secret of the run. Outsiders cannot predict it.
     pub fn secure_bytes(length: usize) -> Vec<u8> {
+        if !super::IS_PACK {
+            return (0..length).map(|_| next() as u8).collect();
+        }
         let mut bytes = Vec::with_capacity(length);
         for start in (0..length).step_by(SECURE_BYTES_MAX) {
-            let count = (length - start).min(SECURE_BYTES_MAX) as u32;
-            #[cfg(target_arch = "wasm32")]
-            bytes.extend(super::wire::random::secure_bytes(count));
-            #[cfg(not(target_arch = "wasm32"))]
-            bytes.extend((0..count).map(|_| crate::testing::random() as u8));
+            bytes.extend(super::wire::random::secure_bytes((length - start).min(SECURE_BYTES_MAX) as u32));
         }
         bytes
     }
-}
-
-/// Backends for `getrandom`. They are behind a feature because they keep the `random` import even if nothing calls them.
-#[cfg(all(feature = "getrandom", target_arch = "wasm32"))]
-mod getrandom_backends {
-    use super::random::secure_bytes;
-
-    /// Serves versions 0.3 and 0.4, for which `forebay pack build` selects the custom backend.
-    #[unsafe(no_mangle)]
-    unsafe extern "Rust" fn __getrandom_v03_custom(buffer: *mut u8, length: usize) -> Result<(), getrandom::Error> {
-        // SAFETY: `getrandom` passes a buffer that is valid for `length` bytes of writes.
-        unsafe { buffer.copy_from_nonoverlapping(secure_bytes(length).as_ptr(), length) };
-        Ok(())
-    }
-
-    fn fill(buffer: &mut [u8]) -> Result<(), getrandom02::Error> {
-        buffer.copy_from_slice(&secure_bytes(buffer.len()));
-        Ok(())
-    }
-
-    getrandom02::register_custom_getrandom!(fill);
 }

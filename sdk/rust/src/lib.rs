@@ -2,7 +2,7 @@
 //!
 //! Implement [`Connector`], pass the type to [`export!`], and build the crate with `forebay pack build`.
 //!
-//! ```
+//! ```no_run
 //! use forebay_sdk::{Connector, Context, Failure};
 //! use serde_json::{Value, json};
 //!
@@ -19,11 +19,11 @@
 //!
 //! forebay_sdk::export!(Orders);
 //!
-//! // A test is a plain function and needs no host.
+//! // Under `cargo test`, this builds the pack and runs it against stubbed responses.
 //! use forebay_sdk::testing::{TestHost, event};
 //!
 //! let mut host = TestHost::new().respond("warehouse", 201, &json!({ "id": 42 }));
-//! host.flow::<Orders>(&event(&[], r#"{"id":7}"#)).unwrap();
+//! host.flow(&event(&[], r#"{"id":7}"#)).unwrap();
 //! assert_eq!(host.requests()[0].body, br#"{"order":7}"#);
 //! assert_eq!(host.state(), Some(42));
 //! ```
@@ -43,9 +43,11 @@
 //! - The limits on fuel and time apply between two awaits, so a loop can make thousands of steps.
 //! - Messages, timers and state take effect together, when the flow returns `Ok`.
 //! - Each call has a fresh instance. Statics are reset, and a panic affects no other run.
-//! - [`clock`], [`random`] and [`config`] return the same values when the flow is run again.
-//! - Declare the imports that you use in `pack.toml`, for example `imports = ["config"]`.
-//! - A panic fails the run at once, with its message. Return a [`Failure`] to have it retried.
+//! - The standard library's clocks, random numbers and [`config`] have the same values when the flow is run again.
+//! - `println!`, `log` and `tracing` write to the run's log. There are no files, sockets or threads: use
+//!   [`Context::client`] and [`spawn`].
+//! - A panic or an error that `?` converts fails the run at once, with its line. Return [`Failure::retry`] to have it
+//!   retried.
 //!
 //! # Steps
 //!
@@ -76,6 +78,7 @@
 mod blob;
 mod body;
 mod child;
+mod client;
 mod combinators;
 mod context;
 mod decode;
@@ -93,12 +96,12 @@ mod records;
 mod request;
 mod respond;
 mod response;
+mod runtime;
 mod scope;
 mod step;
-#[cfg(not(target_arch = "wasm32"))]
+mod task;
+#[cfg(any(not(target_arch = "wasm32"), feature = "testing"))]
 pub mod testing;
-#[cfg(test)]
-mod tests;
 mod time;
 mod wait;
 
@@ -111,6 +114,7 @@ pub use http;
 pub use self::blob::{Blob, BlobReader};
 pub use self::body::Body;
 pub use self::child::{Call, Start};
+pub use self::client::{Client, ClientError, ResponseFuture};
 pub use self::combinators::{race, try_join_all};
 pub use self::context::Context;
 pub use self::event::{Event, Header, Trigger};
@@ -126,6 +130,7 @@ pub use self::respond::Respond;
 pub use self::response::{RedirectedTo, Response};
 pub use self::scope::Elapsed;
 pub use self::step::StepErrorKind;
+pub use self::task::{JoinHandle, spawn};
 pub use self::time::Timestamp;
 pub use self::wait::{Callback, SendSignal, Signal, Sleep, Timeout, Wait};
 

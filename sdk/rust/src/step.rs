@@ -17,8 +17,8 @@ use std::task::{self, Poll, Wake, Waker};
 use std::time::Duration;
 
 use crate::encode::write_json;
-use crate::export::bindings::forebay::connector::steps::Response;
 pub(crate) use crate::export::bindings::forebay::connector::steps::Step;
+use crate::export::bindings::forebay::connector::steps::{self, ErrorKind, Outcome, Response};
 use crate::export::bindings::forebay::connector::types::Due;
 use crate::export::millis;
 use crate::{Connector, Context, Failure, Output};
@@ -70,25 +70,6 @@ impl Step {
             Self::GetRecords(_) | Self::ListRecords(_) | Self::WriteRecords(_) => Class::Immediate,
         }
     }
-}
-
-/// The end of a step, or of the timer.
-pub(crate) struct Completion {
-    pub(crate) handle: u32,
-    /// `None` if the timer has fired.
-    pub(crate) result: Option<StepResult>,
-    /// The milliseconds for which the timer has run.
-    pub(crate) elapsed: u64,
-    /// Whether the step has failed because the whole run has been cancelled.
-    pub(crate) is_run_cancelled: bool,
-}
-
-/// The host's side of steps. `wit/forebay-connector.wit` describes these functions.
-pub(crate) trait StepHost {
-    fn start(&mut self, step: Step) -> u32;
-    fn shield(&mut self, is_shielded: bool);
-    fn withdraw(&mut self, handle: u32);
-    fn next(&mut self, timer: Option<u64>) -> Completion;
 }
 
 /// The state that the futures of a flow share with the executor.
@@ -155,6 +136,13 @@ struct Slot {
     state: Cell<State>,
     result: Cell<Option<StepResult>>,
     waker: Cell<Option<Waker>>,
+}
+
+impl Slot {
+    /// Returns `true` if the step has an effect, as opposed to only waiting.
+    fn is_work(&self) -> bool {
+        matches!(self.class, Class::Request | Class::Immediate)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -308,25 +296,30 @@ impl<D> Drop for StepFuture<'_, D> {
 #[derive(Default)]
 struct Woken(AtomicBool);
 
+impl Woken {
+    fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
 impl Wake for Woken {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-struct Executor<'a, H> {
+struct Executor<'a> {
     queue: &'a StepQueue,
-    host: &'a mut H,
     /// The steps that the host will complete, by handle.
     outstanding: BTreeMap<u32, Rc<Slot>>,
     /// As the host has it.
     is_shielded: bool,
 }
 
-impl<H: StepHost> Executor<'_, H> {
+impl Executor<'_> {
     fn shield(&mut self, is_shielded: bool) {
         if std::mem::replace(&mut self.is_shielded, is_shielded) != is_shielded {
-            self.host.shield(is_shielded);
+            steps::shield(is_shielded);
         }
     }
 
@@ -335,12 +328,12 @@ impl<H: StepHost> Executor<'_, H> {
         // Withdrawals come first, so that a signal which they release can go to a new wait.
         for (handle, _) in self.queue.withdrawals.take() {
             self.outstanding.remove(&handle);
-            self.host.withdraw(handle);
+            steps::withdraw(handle);
         }
         for (step, slot) in self.queue.starts.take() {
             if slot.state.get() == State::Queued {
                 self.shield(slot.is_shielded);
-                let handle = self.host.start(step);
+                let handle = steps::start(&step);
                 slot.state.set(State::Started(handle));
                 self.outstanding.insert(handle, slot);
             }
@@ -359,8 +352,8 @@ impl<H: StepHost> Executor<'_, H> {
             // The host's timer needs a step to wait for. Like that timer, this sleep is not affected by a cancellation.
             Some(delay) => {
                 self.shield(true);
-                self.host.start(Step::Sleep(Due::After(delay)));
-                self.host.next(None);
+                steps::start(&Step::Sleep(Due::After(delay)));
+                steps::next(None);
                 delay
             }
             None => {
@@ -377,9 +370,16 @@ impl<H: StepHost> Executor<'_, H> {
 
     /// Delivers one completion, and returns how long the timer has run.
     fn receive(&mut self, timer: Option<u64>) -> u64 {
-        let Completion { handle, result, elapsed, is_run_cancelled } = self.host.next(timer);
-        self.queue.is_cancelled.update(|is_cancelled| is_cancelled || is_run_cancelled);
-        if let Some((slot, result)) = self.outstanding.remove(&handle).zip(result) {
+        let steps::Completion { handle, outcome, elapsed } = steps::next(timer);
+        let result = match outcome {
+            Outcome::Response(response) => Ok(response),
+            Outcome::Error(error) => {
+                self.queue.is_cancelled.update(|is_cancelled| is_cancelled || error.kind == ErrorKind::RunCancelled);
+                Err((error.kind.into(), error.message))
+            }
+            Outcome::Timer => return elapsed,
+        };
+        if let Some(slot) = self.outstanding.remove(&handle) {
             if result.is_ok() && slot.class == Class::Wait {
                 self.queue.unread.borrow_mut().push(handle);
             }
@@ -392,20 +392,19 @@ impl<H: StepHost> Executor<'_, H> {
         elapsed
     }
 
+    fn has_work(&self) -> bool {
+        self.outstanding.values().any(|slot| slot.is_work())
+    }
+
     /// Passes on what a flow has left behind when it ended.
     fn finish(&mut self, result: &Result<(), Failure>) {
-        // The flow will be replayed, and then needs the steps that it has dropped on its way out.
-        if matches!(result, Err(Failure::RetryStep { .. })) {
-            return;
-        }
         // The host withdraws the others when the run ends, and a run that is retried may still want them.
         self.queue.withdrawals.borrow_mut().retain(|(_, class)| *class == Class::Request);
         self.flush();
         // The host does not store the latest starts of a flow that fails.
-        let is_work = |slot: &Rc<Slot>| matches!(slot.class, Class::Request | Class::Immediate);
-        if result.is_err() && self.outstanding.values().any(is_work) {
-            for (handle, _) in self.outstanding.extract_if(.., |_, slot| !is_work(slot)) {
-                self.host.withdraw(handle);
+        if result.is_err() && self.has_work() {
+            for (handle, _) in self.outstanding.extract_if(.., |_, slot| !slot.is_work()) {
+                steps::withdraw(handle);
             }
             while !self.outstanding.is_empty() {
                 self.receive(None);
@@ -415,26 +414,44 @@ impl<H: StepHost> Executor<'_, H> {
 }
 
 /// Runs a flow to its end.
-pub(crate) fn drive<C: Connector>(ctx: &Context, host: &mut impl StepHost) -> Result<Output, Failure> {
+pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
     let woken = Arc::new(Woken::default());
     let waker = Waker::from(Arc::clone(&woken));
-    let mut flow = pin!(async {
-        C::run(ctx).await?;
-        if ctx.steps.has_late_output.get() {
-            let reason = "the run was cancelled, and the flow then changed its output outside `ctx.compensate`";
-            return Err(Failure::Step { kind: StepErrorKind::Cancelled, reason: reason.to_owned(), response: None });
-        }
-        Ok(())
-    });
-    let mut executor = Executor { queue: &ctx.steps, host, outstanding: BTreeMap::new(), is_shielded: false };
-    let result = loop {
-        if let Poll::Ready(result) = flow.as_mut().poll(&mut task::Context::from_waker(&waker)) {
+    let cx = &mut task::Context::from_waker(&waker);
+    let mut flow = pin!(C::run(ctx));
+    let mut executor = Executor { queue: &ctx.steps, outstanding: BTreeMap::new(), is_shielded: false };
+    let mut result = loop {
+        if let Poll::Ready(result) = flow.as_mut().poll(cx) {
             break result;
         }
-        if !woken.0.swap(false, Ordering::Relaxed) {
+        ctx.tasks.poll(cx);
+        if !woken.take() {
             executor.wait()?;
         }
     };
+    // The flow will be replayed, and then needs the steps that it has dropped on its way out.
+    if let Err(failure @ Failure::RetryStep { .. }) = result {
+        return Err(failure);
+    }
+    // Tasks that nobody awaits still do what they have begun (STP-12).
+    while ctx.tasks.poll(cx) {
+        if woken.take() {
+            continue;
+        }
+        executor.flush();
+        if executor.has_work() {
+            executor.wait()?;
+            continue;
+        }
+        if !executor.outstanding.is_empty() {
+            crate::log::warn("the flow has ended while a task was sleeping or waiting: await its handle");
+        }
+        ctx.tasks.clear();
+    }
+    if result.is_ok() && ctx.steps.has_late_output.get() {
+        let reason = "the run was cancelled, and the flow then changed its output outside `ctx.compensate`";
+        result = Err(Failure::Step { kind: StepErrorKind::Cancelled, reason: reason.to_owned(), response: None });
+    }
     executor.finish(&result);
     result.map(|()| ctx.output.take())
 }

@@ -3,7 +3,7 @@ import type { Records } from "./records.js";
 import type { Steps } from "./steps.js";
 
 /**
- * What code that has no `ctx`, such as `fetch`, needs of the host. A pack sets it once, the test host per flow.
+ * What code that has no `ctx`, such as `fetch`, needs of the host. The runtime sets it.
  *
  * @internal
  */

@@ -9,8 +9,7 @@ import type { Response } from "./payload.js";
 export const STEP = Symbol("step");
 
 /**
- * The latest request whose response the flow has received, which {@link Failure.retryRequest} repeats by default. The
- * test host keeps one for each flow.
+ * The latest request whose response the flow has received, which {@link Failure.retryRequest} repeats by default.
  *
  * @internal
  */

@@ -39,7 +39,7 @@ export interface Extracted {
 export const EXTRACT = Symbol("extract");
 
 /**
- * The host's object store. A pack sets it once, the test host per flow.
+ * The host's object store. The runtime sets it.
  *
  * @internal
  */

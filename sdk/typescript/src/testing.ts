@@ -4,29 +4,35 @@
  * @module
  */
 
-import type { Connector } from "./connector.js";
 import type { Event, Output } from "./context.js";
-import type { HostErrorKind, Outcome } from "./contract.js";
+import type { HostErrorKind } from "./contract.js";
 import { type Content, toPayload } from "./http.js";
-import type { Payload } from "./payload.js";
-import { runner } from "./test-execution.js";
-import { TestRun } from "./test-run.js";
-import { START, type TestRequest, World, callbackAddress } from "./test-world.js";
-import { type Key, decodeJson, encodeJson, toKey } from "./text.js";
+import type { HttpResponse, Payload } from "./payload.js";
+import type { Report, RunStatus, TestRequest } from "./test-report.js";
+import { connection, readJson, readOutput, readPayload, readRequest, toBase64 } from "./test-report.js";
+import { type Key, decode, encodeJson, toKey } from "./text.js";
 
-export type { RunStatus, TestRun } from "./test-run.js";
-export type { TestRequest };
+export type { RunStatus, TestRequest };
+/** @internal */
+export { connection } from "./test-report.js";
 
-/** A body and headers, and the time until they arrive on the mock clock. */
+/** The time at which a host's clock begins. */
+const START = 1_700_000_000_000;
+
+/** A body and headers, and the time until they arrive on the simulated clock. */
 export type Delayed = Content & { delayMs?: number };
 
-/** Creates a first-attempt webhook event. For one of the `flows`, set `trigger` to `start` and `route` to its name. */
+/**
+ * Creates a webhook. Set `route` if the pack has several. For one of its `flows` or schedules, also set `trigger`.
+ *
+ * A {@link TestHost} assigns the IDs and times itself, and the route extracts the keys and chooses the headers to keep.
+ */
 export function event(content: Content, fields: Partial<Omit<Event, keyof Payload>> = {}): Event {
   const payload = toPayload(content);
   return Object.assign(payload, {
     id: "evt_0000000000007000800000000000000a",
     tenant: "test",
-    route: "test",
+    route: "",
     routeVersion: 1,
     sourceKey: undefined,
     dedupKey: "webhook-1",
@@ -38,121 +44,263 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
   });
 }
 
+/** A run that has not succeeded, as an operator would see it. */
+export class RunFailure extends Error {
+  /** Such as `rejected`, `invalid_input`, `exception` or `cancelled`. A real host would run the flow again after `retry`. */
+  readonly class: string;
+
+  /** @internal */
+  constructor(failure: { class: string; message: string }) {
+    super(failure.message);
+    this.class = failure.class;
+  }
+}
+
+let hostCount = 0;
+
 /**
- * A mock host with a mock clock. It keeps state, records, timers and signals between flows, and runs their children
- * and successors. It retries no failed flow, and limits only the size of state. Await each call before making the next.
+ * Runs the built pack for one tenant, under its manifest's limits and the host's own rules, with stubs in place of APIs
+ * and a simulated clock. It keeps state, records, timers and signals between flows, and runs their children.
+ *
+ * Its destinations have the default settings and no credentials. It does not run a failed flow again.
  */
 export class TestHost<State = unknown> {
-  readonly #world: World<TestRun>;
-  #sourceKey: string | undefined;
+  readonly #id = hostCount++;
+  /** What has not been sent to the host yet. */
+  readonly #commands: object[] = [];
+  #report?: Report;
+  #sourceKey?: string | null;
 
-  constructor(connector: Connector<State>, settings: Record<string, string> = {}) {
-    // Anywhere else, a flow would have other globals, and its requests would reach the real APIs.
-    if (!runner.whenIdle) throw new Error("the test host works only in the sandbox: run `forebay pack test`");
-    this.#world = new World(connector, settings);
+  /** `settings` override those of the manifest. */
+  constructor(settings: Record<string, string> = {}) {
+    if (!connection.call) throw new Error("the test host works only under `forebay pack test`");
+    for (const [name, value] of Object.entries(settings)) {
+      if (typeof value !== "string") throw new TypeError(`the setting \`${name}\` must be a string`);
+      this.#commands.push({ setting: { name, value } });
+    }
   }
 
-  /** Every request and batch read so far. */
+  /**
+   * Has the host carry out all commands so far, and then these.
+   *
+   * @internal
+   */
+  report(...commands: object[]): Report {
+    this.#commands.push(...commands);
+    if (this.#report && this.#commands.length === 0) return this.#report;
+    this.#report = undefined;
+    const report = connection.call!({ host: this.#id, commands: this.#commands.splice(0) });
+    if ("error" in report) throw new Error(report.error);
+    return (this.#report = report);
+  }
+
+  /** Every attempt of a request so far, and the batch reads. */
   get requests(): TestRequest[] {
-    return this.#world.requests;
+    return this.report().requests.map(readRequest);
   }
 
   /** Every run so far, including children and those of timers. */
   get runs(): TestRun[] {
-    return this.#world.runs;
+    return this.report().runs.map((_, index) => new TestRun(this, index));
   }
 
-  /** The signals that no wait has consumed. */
-  get signals(): (Payload & { name: string; key: string })[] {
-    return this.#world.availableSignals();
+  /** The signals that have arrived, and that no wait has consumed. */
+  get signals(): { name: string; key: string }[] {
+    return this.report().signals;
   }
 
   /** The values of all records, by key. */
   get records(): Map<string, unknown> {
-    return new Map(this.#world.records.list("", null, Infinity).records.map(({ key, value }) => [key, value]));
+    return new Map(this.report().records.map(([key, value]) => [key, readJson(value)]));
+  }
+
+  /** The simulated time that has passed. */
+  get elapsedMs(): number {
+    return this.report().now - START;
   }
 
   /** Creates or replaces a record. */
   putRecord(key: Key, value: unknown): this {
-    this.#world.records.write([{ key: toKey(key), value: encodeJson(value, "record"), version: null }]);
-    return this;
-  }
-
-  /** Sets the pack's `state.max_kib`, which is 64 by default. `null` stands for a pack without `[state]`. */
-  limitState(kib: number | null): this {
-    this.#world.stateLimit = kib && kib * 1024;
+    this.#commands.push({ record: { key: toKey(key), json: decode(encodeJson(value, "record")) } });
     return this;
   }
 
   /**
-   * Queues a status, or an error such as `uncertain`, for the next request to a destination or reader. For `fetch`,
-   * `to` is the URL or a prefix of it, such as `https://api.github.com`.
+   * Queues a status for the next attempt to a destination or a reader, or to a URL that starts with `to`. An error such
+   * as `uncertain` ends the step instead. With `flow:NAME`, the body is the result of a child, which then does not run.
    *
-   * A step completes `delayMs` after its start on the mock clock, so delays choose the order of completions. Steps that
-   * end at the same time complete in the order in which they started. A request that finds no response never completes.
-   * `heldMs` is an outage that comes first: the host hides it by retrying, and timers stand still.
+   * If the host retries the status, or `delayMs` exceeds the request's timeout, the next attempt needs another response.
+   * An attempt that finds none never ends.
    */
-  respond(to: string, status: number | HostErrorKind, options: Delayed & { heldMs?: number } = {}): this {
-    const outcome: Outcome =
-      typeof status === "number"
-        ? { tag: "response", val: { ...toPayload(options), status } }
-        : { tag: "error", val: { kind: status, message: status } };
-    this.#world.responses.push({ to, outcome, heldMs: options.heldMs ?? 0, delayMs: options.delayMs ?? 0 });
+  respond(to: string, status: number | HostErrorKind, options: Delayed = {}): this {
+    const result = typeof status === "number" ? { status } : { error: status.replace("-", "_") };
+    const after = `${Math.ceil(options.delayMs ?? 0)}ms`;
+    this.#commands.push({ respond: { to, response: { ...result, ...describe(toPayload(options)), after } } });
     return this;
   }
 
-  /** Sends a signal, now or after `delayMs`. A run that it wakes continues when the host next runs anything. */
+  /** Sends a signal, now or after `delayMs`. */
   signal(name: string, key: Key, options: Delayed = {}): this {
-    const send = () => this.#world.signal({ name, key: toKey(key) }, toPayload(options));
-    if (options.delayMs) this.#world.schedule(this.#world.now + options.delayMs, send);
-    else send();
-    return this;
+    return this.#play({ signal: name, key: toKey(key), ...describe(toPayload(options)) }, options.delayMs);
   }
 
   /** Makes the request to a URL from `ctx.callback`, now or after `delayMs`. Throws if the URL is unknown or used. */
   callback(url: string, options: Delayed = {}): this {
-    if (!this.#world.callbacks.delete(url)) throw new Error(`${url} is not an unused callback URL`);
-    const { name, key } = callbackAddress(url);
-    return this.signal(name, key, options);
+    const callback = this.report().callbacks.indexOf(url) + 1;
+    if (callback === 0) throw new Error(`no flow has created the callback URL ${url}`);
+    this.#play({ callback, ...describe(toPayload(options)) }, options.delayMs).report();
+    return this;
   }
 
   /** Returns the state of a source, which defaults to that of the latest event passed to this host. */
   state(sourceKey = this.#sourceKey): State | undefined {
-    const state = this.#world.source(sourceKey).state;
-    return state ? decodeJson(state, "state") : undefined;
+    const found = this.report().states.find(([key]) => key === sourceKey);
+    return found && readJson(found[1]);
   }
 
-  /** Runs a flow and its successors to the end, and advances the clock for that. Rejects if one fails or is stuck. */
-  flow(event: Event): Promise<Output> {
-    return this.#admit(event).finish();
+  /**
+   * Runs a flow and its successors to the end, and advances the clock for that. For a batched webhook, it runs all of
+   * its events and returns the last output. Rejects with a {@link RunFailure} if one fails, or an error if it is stuck.
+   */
+  async flow(event: Event): Promise<Output> {
+    let output: Output = { ignored: true, messages: [], timers: new Map() };
+    for (const run of this.#admit(event)) output = await run.finish();
+    return output;
   }
 
   /** Runs a flow as far as it gets without advancing the clock. */
   async begin(event: Event): Promise<TestRun> {
-    const run = this.#admit(event);
-    await this.advance(0);
+    const [run] = this.#admit(event);
+    if (!run) throw new Error("the event has started no run: use `flow` for a route that sends signals");
     return run;
   }
 
   /**
-   * Advances the clock and runs whatever becomes due. Returns the outputs of the timers that fire, and rejects if one
-   * of their flows fails.
+   * Advances the clock and runs whatever becomes due. Returns the outputs of the timers whose runs end meanwhile, and
+   * rejects if one of those fails.
    */
   async advance(milliseconds: number): Promise<Output[]> {
-    const end = this.#world.now + milliseconds;
-    const isOpenTimer = (run: TestRun) => run.event.trigger === "timer" && !run.hasEnded;
-    const [earlier, count] = [this.runs.filter(isOpenTimer), this.runs.length];
-    while (await this.#world.runNext(end));
-    this.#world.now = end;
-    const timers = [...earlier, ...this.runs.slice(count).filter((run) => run.event.trigger === "timer")];
-    const stuck = timers.find((run) => run.lacksResponse());
-    if (stuck) throw stuck.obstacle();
-    return Promise.all(timers.filter((run) => run.hasEnded).map((run) => run.finish()));
+    const hadEnded = this.runs.map((run) => run.hasEnded);
+    const { runs } = this.report({ advance: Math.ceil(milliseconds) });
+    const timers = this.runs.filter((run, index) => runs[index].is_timer && run.hasEnded && !hadEnded[index]);
+    for (const { error } of timers) if (error) throw error;
+    return timers.map((run) => run.output!);
   }
 
-  #admit(event: Event): TestRun {
-    this.#sourceKey = event.sourceKey;
-    this.#world.now = Math.max(this.#world.now, event.receivedAt);
-    return new TestRun(this.#world, event, this.#world.source(event.sourceKey));
+  #play(entry: object, delayMs = 0): this {
+    this.#commands.push({ after: [Math.ceil(delayMs), { play: entry }] });
+    return this;
+  }
+
+  #admit(event: Event): TestRun[] {
+    const { trigger, route, sourceKey: source } = event;
+    if (trigger === "timer") throw new Error("to run a timer, have a flow set it and call `advance`");
+    const content = { source, query: event.header("forebay-query"), ...describe(event) };
+    if (trigger === "schedule") this.#play({ schedule: route });
+    else this.#play(trigger === "start" ? { flow: route, ...content } : { route: route || undefined, ...content });
+    const { runs, submitted } = this.report();
+    for (const index of submitted) this.#sourceKey = runs[index].source_key;
+    return submitted.map((index) => new TestRun(this, index));
+  }
+}
+
+/** Describes headers and a body in the format of fixtures. */
+function describe(payload: Payload) {
+  const names = payload.headers.map(({ name }) => name).filter((name) => name !== "forebay-query");
+  const headers = Object.fromEntries(names.map((name) => [name, payload.headerValues(name)]));
+  return { headers, body_base64: toBase64(payload.body) };
+}
+
+/** A run in a {@link TestHost}. Its properties are always current. */
+export class TestRun {
+  readonly #host: TestHost;
+  readonly #index: number;
+
+  /** @internal */
+  constructor(host: TestHost, index: number) {
+    this.#host = host;
+    this.#index = index;
+  }
+
+  get #run() {
+    return this.#host.report().runs[this.#index];
+  }
+
+  get id(): string {
+    return this.#run.id;
+  }
+
+  /** The route of its event, or the name of its schedule or flow. */
+  get route(): string {
+    return this.#run.route;
+  }
+
+  get status(): RunStatus {
+    return this.#run.status;
+  }
+
+  get hasEnded(): boolean {
+    return this.status !== "queued" && this.status !== "waiting";
+  }
+
+  /** Set once the flow has returned. */
+  get output(): Output | undefined {
+    return this.#run.output ? readOutput(this.#run.output) : undefined;
+  }
+
+  /** Set once the run has failed or been cancelled. */
+  get error(): RunFailure | undefined {
+    return this.#run.failure ? new RunFailure(this.#run.failure) : undefined;
+  }
+
+  /** The kind of each of its steps, such as `request` or `sleep`. */
+  get steps(): string[] {
+    return this.#run.steps.map(({ kind }) => kind);
+  }
+
+  /** The answer that the flow has given with `ctx.respond`. */
+  get response(): HttpResponse | undefined {
+    const step = this.#run.steps.find(({ status }) => status);
+    return step && Object.assign(readPayload(step), { status: step.status! });
+  }
+
+  /** The URLs that the flow has created with `ctx.callback`. */
+  get callbacks(): string[] {
+    return this.#run.steps.flatMap(({ kind, key }) => (kind === "callback" && key ? [key] : []));
+  }
+
+  /** The runs that the flow has started. */
+  get children(): TestRun[] {
+    return this.#run.children.map((index) => new TestRun(this.#host, index));
+  }
+
+  /** The run that this one has continued as. */
+  get successor(): TestRun | undefined {
+    return this.#run.successor === null ? undefined : new TestRun(this.#host, this.#run.successor);
+  }
+
+  /** The tags that its flow has added. */
+  get tags(): Set<string> {
+    return new Set(this.#run.tags);
+  }
+
+  /** The lines that its flow has logged. */
+  get log(): { level: string; message: string }[] {
+    return this.#run.log.map(([level, message]) => ({ level, message }));
+  }
+
+  /** Advances the clock until the run and its successors have ended. Rejects unless they succeed. */
+  async finish(): Promise<Output> {
+    if (!this.hasEnded || this.successor) this.#host.report({ finish: [this.#index] });
+    let last: TestRun = this;
+    while (last.successor) last = last.successor;
+    if (last.error) throw last.error;
+    return last.output!;
+  }
+
+  /** Cancels the run and its children. Unless `force` is set, they can compensate. */
+  cancel({ force = false } = {}): this {
+    this.#host.report({ after: [0, { cancel: { run: this.#index, force } }] });
+    return this;
   }
 }

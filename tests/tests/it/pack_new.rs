@@ -78,12 +78,12 @@ const UNIT_TESTS: &str = r#"import assert from "node:assert/strict";
 import { test } from "node:test";
 import { TestHost, event } from "forebay-sdk/testing";
 import { charge } from "vendor";
-const flow = (run) => new TestHost({ run }).respond("https://api.vendor.test", 200, { json: 7 }).flow(event({}));
-test("client", async () => assert.equal((await flow(charge)).result, 7));
+const flow = () => new TestHost().respond("https://api.vendor.test", 200, { json: 7 }).flow(event({}));
+test("client", async () => assert.equal((await flow()).result, 7));
 test("time zone", () => assert.equal(new Date(0).getTimezoneOffset(), 0));
-test("environment", () => flow(() => assert.ok(process.env.PATH)));
-test("locale", () => flow(() => new Intl.PluralRules("de-DE").select(1)));
-test("cipher", () => flow(() => crypto.subtle.generateKey({ name: "AES-GCM", length: 128 }, true, ["encrypt"])));
+test("environment", () => assert.ok(process.env.PATH));
+test("locale", () => new Intl.PluralRules("de-DE").select(1));
+test("cipher", () => crypto.subtle.generateKey({ name: "AES-GCM", length: 128 }, true, ["encrypt"]));
 test("network", () => charge());
 test("recursion", () => (function descend(depth) { return depth && 1 + descend(depth - 1); })(5_000));
 test("assertion", () => {
@@ -99,6 +99,13 @@ fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
     std::fs::write(vendor.join("package.json"), r#"{"exports": {"worker": "./web.js", "default": "./node.js"}}"#)?;
     let client = "export const charge = async () => (await fetch('https://api.vendor.test/charges')).json();";
     std::fs::write(vendor.join("web.js"), client)?;
+    std::fs::write(
+        pack.join("src/pack.ts"),
+        "// @ts-ignore\nimport { charge } from 'vendor'; export default { run: charge };",
+    )?;
+    let manifest = std::fs::read_to_string(pack.join("pack.toml"))?;
+    let destinations = "destinations = [{ name = 'vendor', url = 'https://api.vendor.test' }]";
+    std::fs::write(pack.join("pack.toml"), manifest.replace("destinations = []", destinations))?;
     std::fs::write(pack.join("src/pack.test.ts"), UNIT_TESTS)?;
 
     let output = forebay(pack, &["pack", "test", "--json"]);
@@ -128,7 +135,11 @@ fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn rust_examples_pass_their_fixtures() -> anyhow::Result<()> {
-    examples_with("src/lib.rs")?.iter().try_for_each(|name| test_example(name))
+    // Its clients take minutes to compile, so `make test-crates` tests it.
+    examples_with("src/lib.rs")?
+        .iter()
+        .filter(|name| *name != "refund-bot-rust")
+        .try_for_each(|name| test_example(name))
 }
 
 /// The example that uses Octokit and Stripe's client.

@@ -11,11 +11,12 @@ use std::process::{Child, Command, Stdio};
 use forebay_core::model::pack::Manifest;
 use tempfile::TempDir;
 use wasm_encoder::{CodeSection, ExportKind, ExportSection, Function, FunctionSection, TypeSection};
-use wasmparser::{FuncType, Import, Parser, Payload, TypeRef};
+use wasmparser::FuncType;
 use wit_component::ComponentEncoder;
 
 use super::canonicalize;
 use super::npm::{Tools, access_error, write_files};
+use super::wasi::imported_functions;
 use forebay_wasm::Module;
 use forebay_wasm::{LoadError, short_name};
 
@@ -179,22 +180,8 @@ fn describe_manifest(manifest: &Manifest) -> serde_json::Value {
 ///
 /// The engine imports all of them. Functions that trap stand in for the others, which the runtime never calls.
 fn componentize(module: &[u8], declared: &BTreeSet<&str>) -> anyhow::Result<Vec<u8>> {
-    let mut types = Vec::new();
-    let mut undeclared = BTreeMap::<&str, Vec<_>>::new();
-    for payload in Parser::new(0).parse_all(module) {
-        match payload? {
-            Payload::TypeSection(section) => types = section.into_iter_err_on_gc_types().collect::<Result<_, _>>()?,
-            Payload::ImportSection(section) => {
-                for import in section.into_imports() {
-                    let Import { module: interface, name, ty: TypeRef::Func(index) } = import? else { continue };
-                    if !declared.contains(short_name(interface)) {
-                        undeclared.entry(interface).or_default().push((name, types[index as usize].clone()));
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
+    let mut undeclared = imported_functions(module)?;
+    undeclared.retain(|interface, _| !declared.contains(short_name(interface)));
     let mut encoder = ComponentEncoder::default().module(module)?;
     for (interface, functions) in undeclared {
         encoder = encoder.adapter(interface, &trapping_module(functions)?)?;
@@ -202,7 +189,7 @@ fn componentize(module: &[u8], declared: &BTreeSet<&str>) -> anyhow::Result<Vec<
     encoder.encode()
 }
 
-fn trapping_module(functions: Vec<(&str, FuncType)>) -> anyhow::Result<Vec<u8>> {
+fn trapping_module(functions: BTreeMap<&str, FuncType>) -> anyhow::Result<Vec<u8>> {
     let mut types = TypeSection::new();
     let mut declarations = FunctionSection::new();
     let mut exports = ExportSection::new();

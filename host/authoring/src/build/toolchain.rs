@@ -7,12 +7,13 @@ use std::process::{Command, Stdio};
 
 use forebay_wasm::LoadError;
 
-/// Compilation target for guests. It has no WASI.
-pub(super) const TARGET: &str = "wasm32-unknown-unknown";
+/// Compilation target for guests. `wasi` adapts its imports.
+pub(super) const TARGET: &str = "wasm32-wasip1";
 
-/// Debian's `rustc-web` and `rust-web-src`.
+/// Debian's `rustc-web`, `rust-web-src` and `wasi-libc`.
 const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
 const DEBIAN_LIBRARY: &str = "/usr/lib/rustlib/src/rust/library";
+const DEBIAN_LIBC: &str = "/usr/lib/wasm32-wasi";
 
 /// A toolchain that can compile for [`TARGET`].
 pub(super) enum Toolchain {
@@ -29,7 +30,7 @@ impl Toolchain {
         if has_target(&sysroot) {
             return Ok(Self::WithTarget);
         }
-        if let Some(from_source) = Self::from_source(&sysroot)? {
+        if let Some(from_source) = Self::from_source()? {
             progress("wasm target not installed; building the standard library from source");
             return Ok(from_source);
         }
@@ -40,18 +41,33 @@ impl Toolchain {
         }
         Err(LoadError(format!(
             "the Rust target {TARGET} is missing and cannot be added: run `rustup target add {TARGET}`, or on Debian \
-             `apt-get install rustc-web rust-web-src`"
+             `apt-get install rustc-web rust-web-src wasi-libc`"
         )))
     }
 
-    fn from_source(sysroot: &Path) -> Result<Option<Self>, LoadError> {
-        if !Path::new(DEBIAN_RUSTC).exists() || !Path::new(DEBIAN_LIBRARY).exists() {
+    /// Returns Debian's toolchain, if it is installed.
+    pub(super) fn from_source() -> Result<Option<Self>, LoadError> {
+        if ![DEBIAN_RUSTC, DEBIAN_LIBRARY, DEBIAN_LIBC].iter().all(|path| Path::new(path).exists()) {
             return Ok(None);
         }
+        let sysroot = PathBuf::from(rustc(&["--print", "sysroot"])?);
         let version = rustc(&["--version", "--verbose"])?;
         let host = version.lines().find_map(|line| line.strip_prefix("host: ")).unwrap_or_default();
         let linker = sysroot.join("lib/rustlib").join(host).join("bin/rust-lld");
         Ok(linker.exists().then_some(Self::FromSource { linker }))
+    }
+
+    /// Returns the compiler flags that this toolchain needs for every crate.
+    pub(super) fn flags(&self) -> Vec<String> {
+        match self {
+            Self::WithTarget => Vec::new(),
+            // The `cfg` makes the SDK define the functions for threads, which this C library lacks.
+            Self::FromSource { .. } => vec![
+                "-Clink-self-contained=no".to_owned(),
+                format!("-Lnative={DEBIAN_LIBC}"),
+                "--cfg=forebay_system_libc".to_owned(),
+            ],
+        }
     }
 
     /// Returns a `cargo` command configured for this toolchain.
@@ -62,7 +78,7 @@ impl Toolchain {
                 .args(["-Z", "build-std=std,panic_abort"])
                 .env("RUSTC", DEBIAN_RUSTC)
                 .env("RUSTC_BOOTSTRAP", "1")
-                .env("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", linker);
+                .env("CARGO_TARGET_WASM32_WASIP1_LINKER", linker);
         }
         command
     }

@@ -9,19 +9,20 @@ use super::{PackBuildOptions, TARGET_DIRECTORY_NAME};
 use forebay_wasm::{BuildRule, ManifestWithBuild, parse_with_build};
 use forebay_wasm::{LoadError, PackFile};
 
-/// A test runs whole flows in one call, so the limits only have to stop one that has run away.
+/// The limits only have to stop a test that has run away. Its flows run in the pack, under the limits of that.
 const MANIFEST: &str = r#"
 name = "unit-tests"
 version = "0.0.0"
 imports = ["config"]
 flows = ["test"]
+destinations = ["test-host"]
 build = { kind = "javascript" }
-limits = { fuel = 50_000_000_000, deadline_ms = 60_000, memory_mib = 256 }
+limits = { fuel = 50_000_000_000, deadline_ms = 60_000, memory_mib = 256, output_kib = 16_384 }
 "#;
 
 const SUFFIXES: [&str; 4] = [".test.ts", ".test.js", ".test.mts", ".test.mjs"];
 
-/// Builds the pack's `*.test.ts` and `*.test.js` files, if it has any. `javascript/testing/exports.js` describes the
+/// Builds the pack's `*.test.ts` and `*.test.js` files, if it has any. `sdk/runtime/testing/exports.js` describes the
 /// flow `test` of the result.
 pub fn build_unit_tests(
     options: PackBuildOptions<'_>,

@@ -12,6 +12,7 @@ use forebay_core::model::journal::{Effect, JournalUpdate, Step, StepOutcome, tim
 use forebay_core::model::lineage::FamilyLimits;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::SignalName;
+use forebay_core::model::pack::Manifest;
 use forebay_core::model::record::{RecordCall, decide_writes, read_response};
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
@@ -21,7 +22,8 @@ use forebay_store::CancelMode;
 use forebay_wasm::{Outcome, RunOutcome};
 use sha2::{Digest, Sha256};
 
-use super::{Answer, Lane, MemoryHost, RunIndex, Scheduled, StepKey, StepResponder, Stub, TIMER, UNPLACED};
+use super::stubs::{Stubs, with_content_type};
+use super::{Answer, Lane, MemoryHost, RunIndex, Scheduled, StepKey, Stub, TIMER, UNPLACED};
 use forebay_executor::{Ending, RunInput};
 
 /// The signals and waits of a host.
@@ -32,14 +34,14 @@ pub(super) struct Signals {
     queues: BTreeMap<(SignalName, String), Queue>,
     /// The signal that each step has consumed.
     consumed: BTreeMap<StepKey, usize>,
-    /// The addresses of the callback URLs, in the order of their creation.
-    callbacks: Vec<SignalAddress>,
+    /// The callback URLs with their addresses, in the order of their creation.
+    callbacks: Vec<(String, SignalAddress)>,
 }
 
 struct Signal {
     address: SignalAddress,
     content: StepResponse,
-    expire_at: Timestamp,
+    arrived_at: Timestamp,
     is_consumed: bool,
 }
 
@@ -58,20 +60,11 @@ impl Signals {
 
 impl MemoryHost {
     /// Adds a signal. An empty `content_type` is omitted.
-    pub(crate) fn signal(
-        &mut self,
-        address: &SignalAddress,
-        mut headers: Vec<Header>,
-        content_type: &str,
-        body: Bytes,
-    ) {
-        if !content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
-            headers.push(Header { name: "content-type".to_owned(), value: content_type.to_owned().into() });
-        }
+    pub(crate) fn signal(&mut self, address: &SignalAddress, headers: Vec<Header>, content_type: &str, body: Bytes) {
+        let headers = with_content_type(headers, content_type);
         let index = self.signals.all.len();
         let content = StepResponse { headers, ..StepResponse::ok(body) };
-        let expire_at = self.now + SIGNAL_LIFETIME;
-        self.signals.all.push(Signal { address: address.clone(), content, expire_at, is_consumed: false });
+        self.signals.all.push(Signal { address: address.clone(), content, arrived_at: self.now, is_consumed: false });
         self.signals.queue(address).available.insert(index);
         self.pair(address);
     }
@@ -81,8 +74,8 @@ impl MemoryHost {
         self.signals.all.iter().map(|signal| (&signal.address, signal.is_consumed))
     }
 
-    /// Returns the addresses of the callback URLs that runs have created so far.
-    pub(crate) fn callbacks(&self) -> &[SignalAddress] {
+    /// Returns the callback URLs that runs have created so far, with their addresses.
+    pub(crate) fn callbacks(&self) -> &[(String, SignalAddress)] {
         &self.signals.callbacks
     }
 
@@ -113,7 +106,8 @@ impl MemoryHost {
         run.rerun.cancellation = Cancellation::Requested;
         self.evict(index);
         // A request that has a response ahead is in flight. The others have not been sent, or are being retried.
-        let in_flight = BTreeSet::from_iter(self.agenda.keys().map(|(.., step)| *step).filter(|step| step.0 == index));
+        let ahead = self.agenda.iter().filter(|(_, scheduled)| !matches!(scheduled, Scheduled::Send(_)));
+        let in_flight = BTreeSet::from_iter(ahead.map(|((.., step), _)| *step).filter(|step| step.0 == index));
         let is_spared = |step: &Step| step.is_shielded && mode == CancelMode::Compensate;
         let children = &self.runs[index].family.children;
         let fails = |step: &&Step| match step.operation.kind() {
@@ -141,15 +135,19 @@ impl MemoryHost {
         messages: &[NewMessage],
     ) {
         self.runs[run].apply(&update);
-        let due_times = due_times(messages);
+        // The numbers of undone steps are used again, and must not inherit their ends.
+        if let Some(first) = update.truncate {
+            self.agenda.retain(|(position, _, step), _| *position != UNPLACED || step.0 != run || step.1 < first);
+        }
+        let messages = BTreeMap::from_iter(messages.iter().map(|message| (message.id, message)));
         let mut stubbed_signals = BTreeSet::new();
         for step in &update.steps {
             let key = (run, step.number);
             let kind = step.operation.kind();
-            let due_at = due_times.get(&step.message).copied();
+            let due_at = messages.get(&step.message).map(|message| message.due_at);
             match (stubs.get(&step.number), due_at) {
                 (Some(stub), _) => self.schedule(key, stub.clone(), due_at.filter(|_| kind == StepKind::Request)),
-                (None, Some(_)) if kind == StepKind::Request => _ = self.runs[run].unstubbed.insert(step.number),
+                (None, Some(_)) if kind == StepKind::Request => self.submit_request(key, messages[&step.message]),
                 (None, Some(at)) => {
                     let outcome = timer_outcome(kind);
                     let scheduled = match step.operation.due() {
@@ -161,13 +159,19 @@ impl MemoryHost {
                 (None, None) => {}
             }
             stubbed_signals.extend(stubs.contains_key(&step.number).then_some(step.idempotency_key));
-            self.signals.callbacks.extend(callback_address(step));
+            self.signals.callbacks.extend(callback_of(step));
         }
         // The timer stands still while a request is held, and that of a playback fires only as recorded.
         let hosted = &mut self.runs[run];
-        let has_timer = hosted.unstubbed.is_empty() && hosted.rerun.input.began_at.is_none();
+        let has_timer = hosted.held.is_empty() && hosted.rerun.input.began_at.is_none();
         hosted.wake_at = update.wake_after.filter(|_| has_timer).map(|delay| self.now + delay);
         self.agenda.extend(hosted.wake_at.map(|at| ((UNPLACED, at, (run, TIMER)), Scheduled::Wake)));
+        // A signal that is given back precedes later ones, also for the waits of this commit (SIG-1).
+        let withdrawn = update.effects.iter().filter_map(|effect| match effect {
+            Effect::Withdraw(number) => Some(*number),
+            _ => None,
+        });
+        self.withdraw(run, &Vec::from_iter(withdrawn));
         for effect in update.effects {
             match effect {
                 Effect::Child { number, .. } | Effect::Records { number, .. } | Effect::Wait { number, .. }
@@ -179,7 +183,10 @@ impl MemoryHost {
                     let outcome = self.use_records(id, &call, bytes_max);
                     self.end_step((run, number), outcome);
                 }
-                Effect::Abort(number) => self.end_step((run, number), Err(StepError::aborted(1))),
+                Effect::Abort(number) => {
+                    self.stubs.abort((run, number));
+                    self.end_step((run, number), Err(StepError::aborted(1)));
+                }
                 Effect::Wait { number, address, .. } => {
                     self.signals.queue(&address).waits.push_back((run, number));
                     self.pair(&address);
@@ -188,19 +195,17 @@ impl MemoryHost {
                 Effect::Signal { id, address, body, .. } if !stubbed_signals.contains(&id) => {
                     self.signal(&address, Vec::new(), "application/json", body);
                 }
-                Effect::Withdraw(number) => self.withdraw((run, number)),
                 _ => {}
             }
         }
     }
 
-    /// Puts the attempts and the end of a stubbed step on the agenda. A request is first sent at `sent_at`.
-    fn schedule(&mut self, key @ (run, number): StepKey, Stub { retries, answer }: Stub, sent_at: Option<Timestamp>) {
+    /// Puts the end of a stubbed step on the agenda. A request is `due_at` some time.
+    fn schedule(&mut self, key @ (run, number): StepKey, Stub { sent_at, answer }: Stub, due_at: Option<Timestamp>) {
+        let sent_at = sent_at.or(due_at);
         self.runs[run].journal[number as usize].sent_at = sent_at;
-        self.agenda.extend(retries.iter().map(|at| ((UNPLACED, *at, key), Scheduled::Retry)));
         if let Some(Answer { outcome, at, reception }) = answer {
             let position = reception.map_or(UNPLACED, |reception| reception.position);
-            let sent_at = retries.last().copied().or(sent_at);
             self.agenda.insert((position, at, key), Scheduled::End { outcome, sent_at, reception });
         }
     }
@@ -234,22 +239,23 @@ impl MemoryHost {
         if let Some(caller) = run.family.caller {
             self.end_step(caller, reported);
         }
-        // None of these waits may receive a signal that another one gives back.
-        withdrawn.iter().for_each(|number| self.mark_withdrawn((index, *number)));
-        withdrawn.into_iter().for_each(|number| self.withdraw((index, number)));
+        self.withdraw(index, &withdrawn);
     }
 
-    fn mark_withdrawn(&mut self, (run, number): StepKey) {
-        self.runs[run].journal[number as usize].finished = Some((Err(StepError::withdrawn()), self.now));
-    }
-
-    /// Ends a step that its flow will never receive, and makes its signal available again.
-    fn withdraw(&mut self, step: StepKey) {
-        self.mark_withdrawn(step);
-        if let Some(index) = self.signals.consumed.remove(&step) {
-            self.signals.all[index].is_consumed = false;
-            let address = self.signals.all[index].address.clone();
-            self.signals.queue(&address).available.insert(index);
+    /// Ends steps that their flow will never receive, and makes their signals available again.
+    fn withdraw(&mut self, run: RunIndex, numbers: &[u32]) {
+        let mut addresses = Vec::new();
+        for &number in numbers {
+            self.runs[run].journal[number as usize].finished = Some((Err(StepError::withdrawn()), self.now));
+            if let Some(index) = self.signals.consumed.remove(&(run, number)) {
+                self.signals.all[index].is_consumed = false;
+                let address = self.signals.all[index].address.clone();
+                self.signals.queue(&address).available.insert(index);
+                addresses.push(address);
+            }
+        }
+        // This comes last, so that none of these waits receives a signal that another one gives back.
+        for address in addresses {
             self.pair(&address);
         }
     }
@@ -264,10 +270,11 @@ impl MemoryHost {
                 continue;
             }
             queue.available.pop_first();
-            if signal.expire_at <= self.now {
+            if signal.arrived_at + SIGNAL_LIFETIME <= self.now {
                 continue;
             }
             signal.is_consumed = true;
+            self.runs[run].arrivals.insert(number, (signal.arrived_at, index as i64));
             let bytes_max = self.flow.manifest().limits.response_bytes;
             let outcome = if signal.content.body.len() as u64 <= bytes_max {
                 Ok(signal.content.clone())
@@ -378,7 +385,8 @@ impl MemoryHost {
 
 /// Returns the stub for a new step, whose message is among `messages`.
 pub(super) fn find_stub(
-    respond: &StepResponder,
+    stubs: &Stubs,
+    manifest: &Manifest,
     is_playback: bool,
     step: &Step,
     messages: &[NewMessage],
@@ -387,12 +395,12 @@ pub(super) fn find_stub(
     // A step that has already failed has no effect. A playback has a stub even for that, which keeps its clocks.
     if let Some((Err(error), _)) = &step.finished {
         let is_same = |answer: &Answer| answer.outcome.as_ref().is_err_and(|recorded| recorded.kind == error.kind);
-        let stub = is_playback.then(|| respond(&step.operation, now)).flatten();
+        let stub = is_playback.then(|| stubs.for_step(&step.operation, now, manifest)).flatten();
         return stub.filter(|stub| stub.answer.as_ref().is_some_and(is_same));
     }
     // Only a request that is sent again has a delay.
     let retry = (step.retries > 0).then(|| messages.iter().find(|message| message.id == step.message)).flatten();
-    let mut stub = respond(&step.operation, retry.map_or(now, |message| message.due_at))?;
+    let mut stub = stubs.for_step(&step.operation, retry.map_or(now, |message| message.due_at), manifest)?;
     if let (Some(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub.answer, step.child())
         && step.operation.kind() == StepKind::Start
         && response.body.is_empty()
@@ -402,12 +410,11 @@ pub(super) fn find_stub(
     Some(stub)
 }
 
-fn due_times(messages: &[NewMessage]) -> BTreeMap<MessageId, Timestamp> {
-    messages.iter().map(|message| (message.id, message.due_at)).collect()
-}
-
-/// Returns the address of the callback URL that a step has created, if it has.
-fn callback_address(step: &Step) -> Option<SignalAddress> {
-    let url = &step.response().filter(|_| step.operation == Operation::Callback)?.body;
-    Some(SignalAddress::for_callback(&CallbackToken::from_url(std::str::from_utf8(url).ok()?).ok()?))
+/// Returns the callback URL that a step has created and its address, if it has.
+fn callback_of(step: &Step) -> Option<(String, SignalAddress)> {
+    if step.operation != Operation::Callback {
+        return None;
+    }
+    let url = std::str::from_utf8(&step.response()?.body).ok()?;
+    Some((url.to_owned(), SignalAddress::for_callback(&CallbackToken::from_url(url).ok()?)))
 }

@@ -3,30 +3,33 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use forebay_core::model::cancellation::Cancellation;
-use forebay_core::model::failure::FailureClass;
-use forebay_core::model::journal::{Finished, JournalUpdate, Reception, Step};
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::journal::{Finished, JournalUpdate, Reception, Step, StepEntry};
 use forebay_core::model::lineage::Lineage;
 use forebay_core::model::message::NewMessage;
+use forebay_core::model::run_log::LogSegment;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::step::Operation;
+use forebay_core::model::tags::Tags;
 use forebay_core::model::time::Timestamp;
-use forebay_wasm::{Outcome, RunOutcome};
+use forebay_wasm::{JournalSource, Outcome, RunOutcome};
+use futures_util::future::BoxFuture;
 
 use super::effects::find_stub;
 use super::{Lane, MemoryHost, RunIndex, RunReport, StepKey};
 use forebay_executor::{Commit, Ending, FlowTrace, Rerun, TracedStep};
 
 /// A WorkItem and its journal.
-pub(super) struct HostedRun {
-    pub(super) rerun: Rerun,
+pub(crate) struct HostedRun {
+    pub(crate) rerun: Rerun,
     /// Whether its batch reads go to the readers, for lack of records.
     pub(super) calls_readers: bool,
     pub(super) lanes: Vec<Lane>,
-    pub(super) has_begun: bool,
+    pub(crate) has_begun: bool,
     /// Whether its timer was cancelled or replaced before it began.
     pub(super) is_obsolete: bool,
-    pub(super) journal: Vec<Step>,
-    pub(super) family: Family,
+    pub(crate) journal: Vec<Step>,
+    pub(crate) family: Family,
     created_at: Timestamp,
     /// The numbers of its steps in the order of sending, which includes each retry that the flow requests.
     sent: Vec<u32>,
@@ -36,15 +39,52 @@ pub(super) struct HostedRun {
     pub(super) wake_at: Option<Timestamp>,
     /// Time at which a recorded timer has fired, until the guest has received that.
     pub(super) fired_at: Option<Timestamp>,
-    /// Its outstanding requests that have no stub.
+    /// What it has logged, by segment. A segment that is repeated replaces its lines, as in the store.
+    pub(crate) log: BTreeMap<u32, LogSegment>,
+    pub(crate) tags: Tags,
+    /// See [`Finished::signal`], for each wait that has received one.
+    pub(super) arrivals: Arrivals,
+    /// Its outstanding requests that are not in flight.
+    pub(super) held: BTreeSet<u32>,
+    /// Those of them that have no stub.
     pub(super) unstubbed: BTreeSet<u32>,
     /// Set once it has ended.
-    pub(super) outcome: Option<Outcome>,
-    replay_difference: Option<String>,
+    pub(crate) outcome: Option<Outcome>,
+    pub(crate) replay_difference: Option<String>,
+}
+
+type Arrivals = BTreeMap<u32, (Timestamp, i64)>;
+
+/// A run's steps, with the arrivals by which a replayed flow receives its signals in order (SIG-1).
+struct Journal<'a> {
+    steps: &'a Vec<Step>,
+    arrivals: &'a Arrivals,
+}
+
+impl JournalSource for Journal<'_> {
+    fn page(&self, start: u32) -> BoxFuture<'_, Result<Vec<StepEntry>, Failure>> {
+        Box::pin(async move {
+            let mut page = self.steps.page(start).await?;
+            for entry in &mut page {
+                if let Some(finished) = &mut entry.finished {
+                    finished.signal = self.arrivals.get(&entry.number).copied();
+                }
+            }
+            Ok(page)
+        })
+    }
+
+    fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>> {
+        self.steps.step(number)
+    }
+
+    fn sent_at(&self, numbers: Vec<u32>) -> BoxFuture<'_, Result<Timestamp, Failure>> {
+        self.steps.sent_at(numbers)
+    }
 }
 
 /// How a run is related to others.
-pub(super) struct Family {
+pub(crate) struct Family {
     pub(super) lineage: Lineage,
     /// The ancestor that has no parent.
     pub(super) root: RunIndex,
@@ -57,15 +97,18 @@ pub(super) struct Family {
     /// The step that waits for this run.
     pub(super) caller: Option<StepKey>,
     /// The run that this one has continued as.
-    pub(super) successor: Option<RunIndex>,
+    pub(crate) successor: Option<RunIndex>,
     /// The children by the number of their step. A stubbed step has none.
-    pub(super) children: BTreeMap<u32, RunIndex>,
+    pub(crate) children: BTreeMap<u32, RunIndex>,
 }
 
 impl HostedRun {
     pub(super) fn new(index: RunIndex, rerun: Rerun, calls_readers: bool, lanes: Vec<Lane>, now: Timestamp) -> Self {
         let lineage = Lineage::root(rerun.input.id);
         Self {
+            log: BTreeMap::new(),
+            tags: Tags::default(),
+            arrivals: Arrivals::new(),
             rerun,
             calls_readers,
             lanes,
@@ -87,13 +130,14 @@ impl HostedRun {
             retried: BTreeMap::new(),
             wake_at: None,
             fired_at: None,
+            held: BTreeSet::new(),
             unstubbed: BTreeSet::new(),
             outcome: None,
             replay_difference: None,
         }
     }
 
-    pub(super) fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.outcome.is_some()
     }
 
@@ -106,8 +150,9 @@ impl HostedRun {
         step.finished = finished.outcome.clone().map(|outcome| (outcome, finished.at));
         step.sent_at = finished.sent_at;
         step.reception = reception;
+        self.held.remove(&number);
         self.unstubbed.remove(&number);
-        self.rerun.finish(number, finished, reception);
+        self.rerun.finish(number, Finished { signal: self.arrivals.get(&number).copied(), ..finished }, reception);
         true
     }
 
@@ -162,7 +207,7 @@ impl HostedRun {
     }
 
     /// Says why a run that has not ended never will.
-    fn describe_wait(&self) -> String {
+    pub(crate) fn describe_wait(&self) -> String {
         let Some(Step { number, operation, .. }) = self.journal.iter().find(|step| step.finished.is_none()) else {
             return "it is queued behind an earlier run that never ends".to_owned();
         };
@@ -201,21 +246,27 @@ impl MemoryHost {
 
     /// Executes a run until it ends or suspends, and applies what it commits.
     pub(super) async fn execute(&mut self, index: RunIndex) {
-        let HostedRun { rerun, journal, fired_at, outcome: None, .. } = &mut self.runs[index] else { return };
+        let HostedRun { rerun, journal, arrivals, log, tags, fired_at, outcome: None, .. } = &mut self.runs[index]
+        else {
+            return;
+        };
+        let journal = Journal { steps: journal, arrivals };
         self.parked.remove(&index);
-        rerun.advance(&*journal, self.now).await;
+        rerun.advance(&journal, self.now).await;
         if let Some(at) = fired_at.take() {
             rerun.fire_timer(at).await;
-            rerun.advance(&*journal, self.now).await;
+            rerun.advance(&journal, self.now).await;
         }
+        log.extend(rerun.log.lines().into_segments().map(|segment| (segment.number, segment)));
+        *tags = rerun.log.tags();
         let is_playback = rerun.input.began_at.is_some();
         let mut stubs = BTreeMap::new();
         let answers = |step: &Step, messages: &[NewMessage]| {
-            let stub = find_stub(&self.respond, is_playback, step, messages, self.now);
+            let stub = find_stub(&self.stubs, self.flow.manifest(), is_playback, step, messages, self.now);
             stubs.extend(stub.map(|stub| (step.number, stub)));
             stubs.contains_key(&step.number)
         };
-        let Commit { update, messages, changes, ending } = rerun.commit(&*journal, self.now, answers).await;
+        let Commit { update, messages, changes, ending } = rerun.commit(&journal, self.now, answers).await;
         let Some(ending) = ending else {
             if rerun.park() && self.parked.len() < Self::PARKED_MAX as usize {
                 self.parked.insert(index);
@@ -231,6 +282,13 @@ impl MemoryHost {
         self.commit_output(&event, changes, &messages);
         self.runs[index].check_replay(self.now).await;
         self.end(index, outcome, ending);
+    }
+
+    /// Takes all guests out of memory.
+    pub(crate) fn evict_all(&mut self) {
+        while let Some(index) = self.parked.pop_first() {
+            self.evict(index);
+        }
     }
 
     /// Takes a run's guest out of memory.

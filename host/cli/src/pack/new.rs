@@ -93,13 +93,13 @@ const RUST_TEMPLATE: [(&str, &str); 9] = embed_files! {
 };
 
 /// Files copied verbatim: the SDK, the WIT contract and the examples' lockfile.
-const VENDORED_FILES: [(&str, &str); 31] = embed_files! {
+const VENDORED_FILES: [(&str, &str); 33] = embed_files! {
     "Cargo.lock" <- "guest-examples/Cargo.lock"
     "forebay/sdk/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
-    "forebay/sdk/src/lib.rs" <- "sdk/rust/src/lib.rs"
     "forebay/sdk/src/blob.rs" <- "sdk/rust/src/blob.rs"
     "forebay/sdk/src/body.rs" <- "sdk/rust/src/body.rs"
     "forebay/sdk/src/child.rs" <- "sdk/rust/src/child.rs"
+    "forebay/sdk/src/client.rs" <- "sdk/rust/src/client.rs"
     "forebay/sdk/src/combinators.rs" <- "sdk/rust/src/combinators.rs"
     "forebay/sdk/src/context.rs" <- "sdk/rust/src/context.rs"
     "forebay/sdk/src/decode.rs" <- "sdk/rust/src/decode.rs"
@@ -109,6 +109,7 @@ const VENDORED_FILES: [(&str, &str); 31] = embed_files! {
     "forebay/sdk/src/failure.rs" <- "sdk/rust/src/failure.rs"
     "forebay/sdk/src/form.rs" <- "sdk/rust/src/form.rs"
     "forebay/sdk/src/host.rs" <- "sdk/rust/src/host.rs"
+    "forebay/sdk/src/lib.rs" <- "sdk/rust/src/lib.rs"
     "forebay/sdk/src/multipart.rs" <- "sdk/rust/src/multipart.rs"
     "forebay/sdk/src/output.rs" <- "sdk/rust/src/output.rs"
     "forebay/sdk/src/reads.rs" <- "sdk/rust/src/reads.rs"
@@ -116,13 +117,14 @@ const VENDORED_FILES: [(&str, &str); 31] = embed_files! {
     "forebay/sdk/src/request.rs" <- "sdk/rust/src/request.rs"
     "forebay/sdk/src/respond.rs" <- "sdk/rust/src/respond.rs"
     "forebay/sdk/src/response.rs" <- "sdk/rust/src/response.rs"
+    "forebay/sdk/src/runtime.rs" <- "sdk/rust/src/runtime.rs"
     "forebay/sdk/src/scope.rs" <- "sdk/rust/src/scope.rs"
     "forebay/sdk/src/step.rs" <- "sdk/rust/src/step.rs"
+    "forebay/sdk/src/task.rs" <- "sdk/rust/src/task.rs"
     "forebay/sdk/src/testing.rs" <- "sdk/rust/src/testing.rs"
-    "forebay/sdk/src/testing/journal.rs" <- "sdk/rust/src/testing/journal.rs"
-    "forebay/sdk/src/testing/records.rs" <- "sdk/rust/src/testing/records.rs"
-    "forebay/sdk/src/tests.rs" <- "sdk/rust/src/tests.rs"
-    "forebay/sdk/src/tests/rules.rs" <- "sdk/rust/src/tests/rules.rs"
+    "forebay/sdk/src/testing/native.rs" <- "sdk/rust/src/testing/native.rs"
+    "forebay/sdk/src/testing/process.rs" <- "sdk/rust/src/testing/process.rs"
+    "forebay/sdk/src/testing/report.rs" <- "sdk/rust/src/testing/report.rs"
     "forebay/sdk/src/time.rs" <- "sdk/rust/src/time.rs"
     "forebay/sdk/src/wait.rs" <- "sdk/rust/src/wait.rs"
 };

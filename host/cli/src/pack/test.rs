@@ -1,11 +1,13 @@
 //! `forebay pack test`: runs a pack's unit tests and fixtures in the real engine.
 
 use std::fs;
-use std::path::Path;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
-use forebay_authoring::build::{BuildChecks, build_pack, build_unit_tests};
+use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack, build_unit_tests};
+use forebay_authoring::test_host::TestHosts;
 use forebay_wasm::PackFile;
 use serde::Serialize;
 
@@ -50,6 +52,9 @@ pub(crate) struct Arguments {
     /// Update the expected results
     #[arg(long)]
     bless: bool,
+    /// Act as the host of the Rust SDK's `TestHost`
+    #[arg(long, hide = true, conflicts_with = "bless")]
+    serve: bool,
 }
 
 /// Results of all unit tests and fixtures.
@@ -76,6 +81,9 @@ struct FixtureResult {
 }
 
 pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
+    if args.serve {
+        return Ok(serve(&args).await?);
+    }
     let report = run_all(&args).await?;
     print_as(args.build.json, &report, &sanitize_multiline(&format_report(&report)))?;
     let failed = report.tests.iter().filter(|test| test.status == "failed").count();
@@ -96,27 +104,47 @@ pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
     }
 }
 
+async fn build_and_load(build: PackBuildOptions<'_>) -> anyhow::Result<(PathBuf, scenario::LoadedPack)> {
+    let built = build_pack(build, &mut |line| eprintln!("{line}"))?;
+    let pack = PackFile::parse(&fs::read(&built.file)?)?;
+    Ok((built.file, scenario::load(pack, &build.cache_dir()).await?))
+}
+
+/// Answers each line of standard input, until the tests that have started this process close it.
+async fn serve(args: &Arguments) -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let file = scratch.path().join("tested.fpk");
+    let (_, pack) =
+        build_and_load(PackBuildOptions { output: Some(&file), ..args.build.options(BuildChecks::None) }).await?;
+    drop(scratch);
+    let mut hosts = TestHosts::new(&pack);
+    let mut line = String::new();
+    // Nothing has to run between requests, so this may block.
+    while std::io::stdin().read_line(&mut line)? > 0 {
+        let answer = hosts.answer(std::mem::take(&mut line).as_bytes()).await;
+        writeln!(std::io::stdout(), "{answer}")?;
+    }
+    Ok(())
+}
+
 async fn run_all(args: &Arguments) -> anyhow::Result<Report> {
     let build = args.build.options(BuildChecks::Types);
     let tests = build_unit_tests(build, &mut |line| eprintln!("{line}"))?;
     let fixture_dir = args.build.dir.join(fixture::DIR);
     let has_fixtures = fs::read_dir(&fixture_dir).is_ok_and(|mut entries| entries.next().is_some());
     let names = if tests.is_some() && !has_fixtures { Vec::new() } else { fixture::names(&fixture_dir)? };
-    let built = build_pack(build, &mut |line| eprintln!("{line}"))?;
+    let (file, loaded) = build_and_load(build).await?;
     let tests = match tests {
-        Some(tests) => unit_tests::run(tests, &build.cache_dir()).await?,
+        Some(tests) => unit_tests::run(tests, &loaded, &build.cache_dir()).await?,
         None => Vec::new(),
     };
-    let pack = PackFile::parse(&fs::read(&built.file)?)?;
-    let cache = tempfile::tempdir()?;
-    let loaded = scenario::load(pack, built.cache_dir.as_deref().unwrap_or(cache.path())).await?;
     let mut fixtures = Vec::with_capacity(names.len());
     for name in names {
         let result = run_fixture(&fixture_dir, name, &loaded, args.bless).await?;
         fixtures.push(result);
     }
     let pack = loaded.flow.manifest().name.to_string();
-    Ok(Report { pack, file: built.file.display().to_string(), tests, fixtures })
+    Ok(Report { pack, file: file.display().to_string(), tests, fixtures })
 }
 
 async fn run_fixture(

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use forebay_wasm::PackFile;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use forebay_authoring::fixture::scenario::{self, LoadedPack};
+use forebay_authoring::test_host::sandbox;
 
 #[derive(Serialize)]
 pub(super) struct TestResult {
@@ -37,17 +38,17 @@ struct Output {
     log: Vec<String>,
 }
 
-/// Runs the tests in the result of [`forebay_wasm::build_unit_tests`].
-pub(super) async fn run(tests: PackFile, cache_dir: &Path) -> anyhow::Result<Vec<TestResult>> {
+/// Runs the tests in the result of [`forebay_authoring::build::build_unit_tests`] against `pack`.
+pub(super) async fn run(tests: PackFile, pack: &LoadedPack, cache_dir: &Path) -> anyhow::Result<Vec<TestResult>> {
     let tests = scenario::load(tests, cache_dir).await?;
-    let declarations: Vec<Declaration> = call(&tests, None).await.context("failed to load the unit tests")?;
+    let declarations: Vec<Declaration> = call(&tests, pack, None).await.context("failed to load the unit tests")?;
     let mut results = Vec::with_capacity(declarations.len());
     for (index, Declaration { name, location, is_skipped }) in declarations.into_iter().enumerate() {
         let (status, output) = if is_skipped {
             ("skipped", Output::default())
         } else {
             let trapped = |error: anyhow::Error| Output { error: Some(format!("{error:#}")), log: Vec::new() };
-            let output = call(&tests, Some(index)).await.unwrap_or_else(trapped);
+            let output = call(&tests, pack, Some(index)).await.unwrap_or_else(trapped);
             (if output.error.is_some() { "failed" } else { "passed" }, output)
         };
         results.push(TestResult { name, location, status, output });
@@ -56,10 +57,8 @@ pub(super) async fn run(tests: PackFile, cache_dir: &Path) -> anyhow::Result<Vec
 }
 
 /// Runs the test with this index, or lists the tests.
-async fn call<T: DeserializeOwned>(tests: &LoadedPack, index: Option<usize>) -> anyhow::Result<T> {
-    let outcome = scenario::run_flow(tests, "test", index.into()).await?;
-    let result = outcome.result.ok_or_else(|| anyhow!(outcome.failure.unwrap_or_default()))?;
-    Ok(serde_json::from_value(result)?)
+async fn call<T: DeserializeOwned>(tests: &LoadedPack, pack: &LoadedPack, index: Option<usize>) -> anyhow::Result<T> {
+    Ok(serde_json::from_slice(&sandbox::call(tests, pack, serde_json::to_vec(&index)?.into()).await?)?)
 }
 
 pub(super) fn format(results: &[TestResult], pack: &str) -> String {

@@ -305,11 +305,11 @@ impl EventRow {
 
     fn has_key(&self, key: &str) -> bool {
         let EventSummary { dedup_key, source_key, pack, anomalies, .. } = &self.summary;
-        let reused_key = dedup_key.rsplit_once('#').filter(|_| anomalies.contains(&Anomaly::DedupKeyReused));
+        let is_reused = anomalies.contains(&Anomaly::DedupKeyReused);
         dedup_key == key
             || source_key.as_deref() == Some(key)
             || api_keys(pack, key).contains(dedup_key)
-            || reused_key.is_some_and(|(original, _)| original == key)
+            || is_reused && dedup_key.rsplit_once('#').is_some_and(|(original, _)| original == key)
     }
 
     fn signal_state(&self, now: Timestamp) -> Option<SignalState> {

@@ -683,13 +683,36 @@ fn state(ctx: &Context) -> Result<String, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use forebay_sdk::testing::{TestHost, event};
+    use forebay_sdk::testing::{RunFailure, TestHost, event};
 
     use super::*;
 
-    fn run(host: &mut TestHost, ops: Value) -> Result<Value, Failure> {
-        let output = host.flow::<Scripted>(&event(&[], json!({ "ops": ops }).to_string()))?.unwrap();
-        Ok(serde_json::from_str(&output.note.unwrap())?)
+    fn run(host: &mut TestHost, ops: Value) -> Result<Value, RunFailure> {
+        let output = host.flow(&event(&[], json!({ "key": "k", "ops": ops }).to_string()))?.unwrap();
+        Ok(serde_json::from_str(&output.note.unwrap()).unwrap())
+    }
+
+    // GST-15
+    #[test]
+    fn shared_scenarios_end_as_on_a_real_host() {
+        let scenarios: BTreeMap<String, Value> = serde_json::from_str(include_str!("../../scenarios.json")).unwrap();
+        for (name, scenario) in scenarios {
+            let mut host = TestHost::new();
+            for stub in scenario["responses"].as_array().unwrap() {
+                let mut response = HttpResponse::empty(stub["status"].as_u64().unwrap() as u16);
+                for (header, value) in stub["headers"].as_object().into_iter().flatten() {
+                    response = response.header(header, value.as_str().unwrap());
+                }
+                let delay = Duration::from_millis(stub["after_ms"].as_u64().unwrap_or(0));
+                host = host.respond_with("api", Ok(response)).after(delay);
+            }
+            if scenario["result"] == "cancelled" {
+                host = host.cancel();
+            }
+            let result = run(&mut host, scenario["ops"].clone()).unwrap_or_else(|failure| failure.class.into());
+            let requests = Value::from_iter(host.requests().iter().map(|request| request.path.as_str()));
+            assert_eq!((&requests, &result), (&scenario["requests"], &scenario["result"]), "{name}");
+        }
     }
 
     #[test]
@@ -704,9 +727,10 @@ mod tests {
             {"repeat": {"times": 2, "width": 2, "op": {"child": {"ops": [], "source_key": "{index}"}}}},
             {"respond": {"detached": true}},
         ]);
-        let url = "url https://forebay.test/callbacks/1";
+        let results = run(&mut host, ops);
+        let url = format!("url {}", String::from_utf8_lossy(&host.requests()[0].body));
         let expected = json!([url, "slept", "200 1", "signal 2", "sent", "signal true", "timeout", "2", "responded"]);
-        assert_eq!(run(&mut host, ops), Ok(expected));
+        assert_eq!(results, Ok(expected));
     }
 
     #[test]
@@ -723,10 +747,9 @@ mod tests {
 
     #[test]
     fn script_reads_sends_and_passes_on_blobs() {
-        let mut host =
-            TestHost::new().respond("https://a.test/", 200, &"abc").respond("api", 200, &1).child("child", &2);
+        let mut host = TestHost::new().respond("api", 200, &"abc").respond("api", 200, &1).child("child", &2);
         let ops = json!([
-            {"call": {"url": "https://a.test/file", "store": true}},
+            {"call": {"path": "/file", "store": true}},
             {"read_blob": {"offset": 2}},
             {"hash_blob": {"offset": 1, "length": 3}},
             {"call": {"method": "PUT", "blob": {"length": 2}}},
@@ -742,7 +765,9 @@ mod tests {
     fn failure_propagates_only_from_try() {
         let sleep = json!({"sleep": 5});
         let ops = json!([sleep, sleep, {"compensate": [sleep]}]);
-        assert_eq!(run(&mut TestHost::new().cancel(), ops), Ok(json!(["error cancelled", "error cancelled", "slept"])));
+        let mut host = TestHost::new().cancel();
+        assert!(run(&mut host, ops).unwrap_err().is_cancelled());
+        assert_eq!(host.elapsed(), Duration::from_millis(5));
 
         let mut host = TestHost::new().respond("api", 200, &1).cancel();
         let undo = json!({"compensate": [{"call": {"path": "/undo"}}]});

@@ -98,6 +98,25 @@ async fn moto_accepts_steps_blobs_and_messages() -> anyhow::Result<()> {
     Ok(())
 }
 
+// CRD-16, GST-14
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs s3"]
+async fn moto_accepts_the_requests_of_the_aws_sdk_for_rust() -> anyhow::Result<()> {
+    let moto = moto::Server::start("files").await?;
+    let (id, secret) = moto.require_signatures().await?;
+    let host = start_host(&["aws"]).await?;
+    let key = json!({
+        "type": "aws_sigv4", "access_key_id": id, "secret_access_key": secret, "region": "us-east-1", "service": "sqs",
+    });
+    put_key(&host, "sqs", key).await?;
+    cli(&host, &format!("destination set api url={}/ credential=sqs", moto.endpoint()), "").await?;
+    let start = json!({"pack": "aws", "flow": "echo", "input": "é", "idempotency_key": "once"});
+    let show = async || host.admin().post("/api/v1/runs?tenant=demo&wait_ms=10000", start.clone()).await?.json();
+    let run = wait::until("the run ends", show, |run| run["finished_at"].is_string()).await?;
+    assert_eq!(run["result"], "é", "{run:#}");
+    Ok(())
+}
+
 // CRD-16, CRD-17
 #[tokio::test(flavor = "multi_thread")]
 async fn each_hop_and_read_is_signed_and_echoes_are_masked() -> anyhow::Result<()> {

@@ -15,6 +15,7 @@ mod ordinary_code;
 mod origins;
 mod repeats;
 mod restores;
+mod scenarios;
 mod seeds;
 mod signals;
 

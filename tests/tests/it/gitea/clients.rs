@@ -17,7 +17,7 @@ use forebay_testkit::proxy::Proxy;
 use forebay_testkit::sink::Sink;
 use forebay_tests::admin::AdminClient;
 use forebay_tests::harness::{Harness, seed, signed};
-use forebay_tests::{paths, wait};
+use forebay_tests::{paths, programs, wait};
 use http::Request;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -65,7 +65,7 @@ impl Servers {
         Ok(servers)
     }
 
-    async fn start_host(&self) -> anyhow::Result<Harness> {
+    async fn start_host(&self, packs: &[&str]) -> anyhow::Result<Harness> {
         let token = json!({ "name": "bot", "scopes": ["write:issue", "read:repository"] });
         let token = self.gitea.create(&format!("users/{USER}/tokens"), token).await?;
         let destinations = [
@@ -76,7 +76,7 @@ impl Servers {
         let settings = destinations.each_ref().map(|(name, url, _)| {
             format!("[destinations.{name}]\nurl = 'http://{url}'\ncredential = '{name}'\nretry_initial_ms = 50\n")
         });
-        let mut harness = Harness::prepare_with_sink(Arc::new(Sink::start().await?), &PACKS, &settings.concat())?;
+        let mut harness = Harness::prepare_with_sink(Arc::new(Sink::start().await?), packs, &settings.concat())?;
         harness.restart().await?;
         for (name, _, token) in destinations {
             set_bearer_token(&harness, name, token).await?;
@@ -118,12 +118,21 @@ async fn run(admin: &AdminClient, flow: &str, input: Value) -> anyhow::Result<Va
 #[ignore = "needs node vendors"]
 async fn vendors_clients_work_and_survive_kills() -> anyhow::Result<()> {
     let servers = Servers::start().await?;
-    let mut harness = servers.start_host().await?;
+    let mut harness = servers.start_host(&PACKS).await?;
     use_each_feature(&servers, &harness.admin()).await?;
-    refund_across_a_lost_response(&servers, &mut harness).await?;
+    refund_across_a_lost_response(&servers, &mut harness, "refund-bot").await?;
     order_during_kills(&servers, &mut harness).await?;
     assert_eq!(harness.admin().stats().await?["runs"]["failed"], 0);
     Ok(())
+}
+
+// STP-4, GST-14
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node vendors"]
+async fn rust_clients_work_and_survive_kills() -> anyhow::Result<()> {
+    let servers = Servers::start().await?;
+    let mut harness = servers.start_host(&["refund-bot-rust"]).await?;
+    refund_across_a_lost_response(&servers, &mut harness, "refund-bot-rust").await
 }
 
 async fn use_each_feature(servers: &Servers, admin: &AdminClient) -> anyhow::Result<()> {
@@ -153,8 +162,9 @@ async fn use_each_feature(servers: &Servers, admin: &AdminClient) -> anyhow::Res
     Ok(())
 }
 
-/// Kills the host under the README's example, after Stripe has made the refund but before its response arrives.
-async fn refund_across_a_lost_response(servers: &Servers, harness: &mut Harness) -> anyhow::Result<()> {
+/// Kills the host under the README's example, after Stripe has made the refund but before its response arrives, and
+/// again between the flow's two requests.
+async fn refund_across_a_lost_response(servers: &Servers, harness: &mut Harness, route: &str) -> anyhow::Result<()> {
     let card = "type=card&card[number]=4242424242424242&card[exp_month]=1&card[exp_year]=2099&card[cvc]=123";
     let method = servers.call_stripe("POST", "payment_methods", card).await?;
     let form = format!("amount=100&currency=eur&source={}", method["id"].as_str().context("no payment method")?);
@@ -164,14 +174,29 @@ async fn refund_across_a_lost_response(servers: &Servers, harness: &mut Harness)
 
     servers.stripe_proxy.freeze_after(b"charge=");
     // Gitea describes a new label differently, so this event has GitHub's form.
-    let repository = json!({ "name": "demo", "owner": { "login": USER } });
+    let repository = json!({ "name": "demo", "full_name": format!("{USER}/demo"), "owner": { "login": USER } });
     let event = json!({ "action": "labeled", "label": { "name": "refund" }, "issue": issue, "repository": repository });
-    let response = harness.deliver_to("refund-bot", &signed("labeled", "issues", event.to_string())).await?;
+    let response = harness.deliver_to(route, &signed("labeled", "issues", event.to_string())).await?;
     ensure!(response.status.is_success(), "{response:?}");
     let list_refunds = async || servers.call_stripe("GET", "refunds", "").await;
     let refunds = wait::until("the charge is refunded", list_refunds, |refunds| refunds["total_count"] == 1).await?;
+    let set_gate = async |harness: &Harness, gate: &str| {
+        let url = format!("http://{}", harness.admin().address);
+        let command = programs::forebay(harness.deployment.path(), &["lane", "set", "github", gate, "--admin", &url]);
+        programs::run(&mut command.into()).await
+    };
+    set_gate(harness, "paused").await?;
     harness.kill().await?;
     harness.restart().await?;
+    let has_update = |messages: &Vec<Value>| messages.iter().any(|message| message["destination"] == "github");
+    let queued = async || {
+        let page = harness.admin().get("/api/v1/messages?kind=request&state=scheduled").await?;
+        Ok(serde_json::from_value(page["items"].clone())?)
+    };
+    wait::until("the second request is queued", queued, has_update).await?;
+    harness.kill().await?;
+    harness.restart().await?;
+    set_gate(harness, "open").await?;
 
     let path = format!("{REPO}/issues/{}", issue["number"]);
     let read_issue = async || call(servers.gitea.address, "GET", &path, Value::Null).await;

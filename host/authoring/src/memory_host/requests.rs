@@ -1,0 +1,88 @@
+//! Makes the attempts of requests against the stubs. The publisher's own code decides what follows each.
+
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::DestinationName;
+use forebay_core::model::step::StepError;
+use forebay_core::model::time::Timestamp;
+use forebay_publisher::simulated::{Decision, SimulatedReply, SimulatedRequest};
+
+use super::stubs::StubbedAttempt;
+use super::{MemoryHost, Scheduled, StepKey, UNPLACED};
+
+/// A request that is on the agenda.
+pub(super) struct OpenRequest {
+    destination: DestinationName,
+    attempts: SimulatedRequest,
+}
+
+impl MemoryHost {
+    /// Sends a new request, or holds it until it is due.
+    pub(super) fn submit_request(&mut self, step: StepKey, message: &NewMessage) {
+        if message.step.as_ref().is_some_and(|call| call.tag.throttles_lane) {
+            self.back_off(&message.destination, message.due_at);
+        }
+        let attempts = SimulatedRequest::new(message).expect("the message belongs to a step");
+        self.send(step, Box::new(OpenRequest { destination: message.destination.clone(), attempts }));
+    }
+
+    /// Begins the next attempt, or puts it on the agenda if the request or its destination is backing off.
+    pub(super) fn send(&mut self, step @ (index, number): StepKey, mut request: Box<OpenRequest>) {
+        let run = &mut self.runs[index];
+        run.journal[number as usize].sent_at = None;
+        let due_at = request.attempts.due_at(self.backoffs.get(&request.destination).copied().unwrap_or(self.now));
+        if due_at > self.now {
+            run.held.insert(number);
+            self.agenda.insert((UNPLACED, due_at, step), Scheduled::Send(request));
+            return;
+        }
+        if let Err(error) = request.attempts.admit(self.now) {
+            return self.end_step(step, Err(error));
+        }
+        let entry = &mut run.journal[number as usize];
+        let Some(attempt) =
+            self.stubs.attempt(step, &entry.operation, request.attempts.timeout(), self.flow.manifest())
+        else {
+            run.held.insert(number);
+            run.unstubbed.insert(number);
+            return;
+        };
+        let sent_at = Some(self.now);
+        entry.sent_at = sent_at;
+        // The run's timer has stood still, and must be set again.
+        if run.held.remove(&number) {
+            self.woken.insert(index);
+        }
+        let (after, scheduled) = match attempt {
+            StubbedAttempt::Reply(after, reply) => (after, Scheduled::Reply(request, reply)),
+            StubbedAttempt::Error(after, error) => {
+                (after, Scheduled::End { outcome: Err(error), sent_at, reception: None })
+            }
+            StubbedAttempt::Pending => return,
+        };
+        self.agenda.insert((UNPLACED, self.now + after, step), scheduled);
+    }
+
+    /// Ends an attempt, and either the step with it or goes on to the next one.
+    pub(super) fn receive(&mut self, step: StepKey, mut request: Box<OpenRequest>, reply: SimulatedReply) {
+        let Decision { outcome, backoff_until } = request.attempts.conclude(reply, self.now);
+        if let Some(until) = backoff_until {
+            self.back_off(&request.destination, until);
+        }
+        let run = &self.runs[step.0];
+        let entry = &run.journal[step.1 as usize];
+        if let Some(outcome) = outcome {
+            self.carry_out(step, Scheduled::End { outcome, sent_at: entry.sent_at, reception: None }, self.now);
+        } else if run.has_ended() || run.rerun.cancellation != Cancellation::None && !entry.is_shielded {
+            // A cancellation has waited only for the attempt in flight (CAN-1).
+            self.end_step(step, Err(StepError::run_cancelled()));
+        } else {
+            self.send(step, request);
+        }
+    }
+
+    fn back_off(&mut self, destination: &DestinationName, until: Timestamp) {
+        let known = self.backoffs.entry(destination.clone()).or_insert(until);
+        *known = until.max(*known);
+    }
+}

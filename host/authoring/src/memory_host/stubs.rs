@@ -1,0 +1,370 @@
+//! Serves a scenario's stubbed responses to readers and steps.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use forebay_api::fixture::{Entry, Headers, Response, Scenario, stub_name};
+use forebay_core::model::blob::Blob;
+use forebay_core::model::header::Header;
+use forebay_core::model::journal::{Reception, StepOutcome};
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::pack::Manifest;
+use forebay_core::model::step::{Operation, StepError, StepErrorKind, StepKind, StepRequest, StepResponse};
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::url;
+use forebay_executor::{CallOutcome, ReadCallError, ReadTransport, ReaderCall};
+use forebay_publisher::simulated::SimulatedReply;
+use forebay_wasm::ReadResponse;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::blobs::MemoryBlobs;
+use super::{Answer, StepKey};
+use crate::duration::parse_delay_ms;
+
+/// An HTTP request made by one of the pack's readers.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(crate) struct RecordedCall {
+    reader: String,
+    request: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    headers: Vec<String>,
+    #[serde(skip_serializing_if = "serde_json::Value::is_null")]
+    body: serde_json::Value,
+}
+
+/// An attempt of a step's request, or the request of a reader.
+#[derive(Clone)]
+pub(crate) struct SentRequest {
+    /// The name of the destination or reader.
+    pub(crate) to: String,
+    pub(crate) method: String,
+    pub(crate) path: String,
+    pub(crate) url: Option<String>,
+    pub(crate) headers: Vec<Header>,
+    /// The body, with the contents of its attachments.
+    pub(crate) body: Bytes,
+    pub(crate) step: Option<StepKey>,
+    /// Whether the flow has aborted the request after this attempt began, and before another one did.
+    pub(crate) is_aborted: bool,
+}
+
+/// What a stub makes of an attempt, and after how long.
+pub(super) enum StubbedAttempt {
+    /// The publisher decides what follows.
+    Reply(Duration, SimulatedReply),
+    /// The step fails, whatever the attempts were that would have led to that.
+    Error(Duration, StepError),
+    /// The step never ends by itself.
+    Pending,
+}
+
+struct Stub {
+    /// `None` if the request never finishes.
+    outcome: Option<Result<ReadResponse, StepError>>,
+    after: Duration,
+    at: Option<Timestamp>,
+    sent_at: Option<Timestamp>,
+    reception: Option<Reception>,
+    redirected_to: Option<String>,
+    blob: Option<Blob>,
+}
+
+impl Stub {
+    fn parse(name: &str, response: &Response) -> anyhow::Result<Self> {
+        let outcome = match (response.status, &response.error, response.pending.unwrap_or(false)) {
+            (None, None, false) if !name.contains(':') || url::is_absolute(name) => {
+                bail!("a response needs a `status`")
+            }
+            (_, None, false) => Some(Ok(read_response(response)?)),
+            (None, Some(kind), false) => {
+                let kind = kind.parse().ok().filter(|kind| *kind != StepErrorKind::Withdrawn).context(
+                    "`error` must be uncertain, failed, expired, cancelled, run_cancelled, too_large, timed_out or refused",
+                )?;
+                let message = response.message.clone().unwrap_or_else(|| "stubbed error".to_owned());
+                Some(Err(StepError { kind, message }))
+            }
+            (None, None, true) => None,
+            _ => bail!("set only one of `status`, `error` and `pending`"),
+        };
+        ensure!(response.after.is_none() || response.at.is_none(), "set either `after` or `at`");
+        let millis = response.after.as_deref().map_or(Ok(0), parse_delay_ms);
+        let after = Duration::from_millis(millis.map_err(anyhow::Error::msg).context("invalid `after`")?);
+        let elapsed = Duration::from_millis(response.elapsed_ms.unwrap_or(0));
+        Ok(Self {
+            outcome,
+            after,
+            at: response.at,
+            sent_at: response.sent_at,
+            reception: response.position.zip(response.at).map(|(position, at)| Reception { position, at, elapsed }),
+            redirected_to: response.redirected_to.clone(),
+            blob: response.blob,
+        })
+    }
+
+    /// Returns what the flow receives, or `None` if the step never ends.
+    fn outcome(&self, request: Option<&StepRequest>, blobs: &MemoryBlobs, manifest: &Manifest) -> Option<StepOutcome> {
+        let ReadResponse { status, headers, body } = match self.outcome.as_ref()? {
+            Ok(response) => response,
+            Err(error) => return Some(Err(error.clone())),
+        };
+        let response = StepResponse::new(status.as_u16(), header_list(headers), body.clone());
+        let response = StepResponse { redirected_to: self.redirected_to.clone(), ..response };
+        Some(match request {
+            Some(request) => blobs.receive(request, response, self.blob, &manifest.limits),
+            None if body.len() as u64 > manifest.limits.response_bytes => {
+                let message = "the response exceeds `limits.response_kib`".to_owned();
+                Err(StepError { kind: StepErrorKind::TooLarge, message })
+            }
+            None => Ok(response),
+        })
+    }
+}
+
+/// Returns the responses of each reader and destination in order, and records the readers' requests.
+#[derive(Default)]
+pub(crate) struct Stubs {
+    base_urls: BTreeMap<DestinationName, Uri>,
+    blobs: Arc<MemoryBlobs>,
+    responses: Mutex<BTreeMap<String, VecDeque<Stub>>>,
+    calls: Mutex<Vec<RecordedCall>>,
+    pub(crate) sent: Mutex<Vec<SentRequest>>,
+    /// The first reader or destination that ran out of responses.
+    exhausted: Mutex<Option<String>>,
+}
+
+impl Stubs {
+    pub(crate) fn new(scenario: &Scenario, blobs: Arc<MemoryBlobs>) -> anyhow::Result<Self> {
+        let mut stubs = Self { blobs, ..Self::default() };
+        for (name, text) in &scenario.base_urls {
+            let base = url::parse(text).map_err(|error| anyhow::anyhow!("`base_urls.{name}` {error}"))?;
+            stubs.base_urls.insert(name.clone(), base);
+        }
+        Ok(stubs)
+    }
+
+    /// Appends the responses of an entry to those that are still unused.
+    pub(crate) fn add(&self, entry: &Entry) -> anyhow::Result<()> {
+        for (name, responses) in entry.responses.iter().flatten() {
+            self.push(name, responses)?;
+        }
+        Ok(())
+    }
+
+    /// Appends responses for a [`stub_name`], a reader or the start of an absolute URL.
+    pub(crate) fn push(&self, name: &str, responses: &[Response]) -> anyhow::Result<()> {
+        let stubs = responses.iter().map(|response| Stub::parse(name, response)).collect::<anyhow::Result<Vec<_>>>();
+        let stubs = stubs.with_context(|| format!("invalid responses for `{name}`"))?;
+        self.responses.lock().entry(name.to_owned()).or_default().extend(stubs);
+        Ok(())
+    }
+
+    pub(crate) fn take_calls(&self) -> Vec<RecordedCall> {
+        std::mem::take(&mut self.calls.lock())
+    }
+
+    /// Describes a response that was missing, or else that of a request that still waits for one.
+    pub(crate) fn missing(&self, unstubbed: Option<&Operation>) -> Option<String> {
+        let name = self.exhausted.lock().clone().or_else(|| unstubbed.map(stub_name))?;
+        Some(format!("`{name}` needs another entry in `responses`"))
+    }
+
+    /// Describes a response that has not been used, if there is one.
+    pub(crate) fn unused(&self) -> Option<String> {
+        let responses = self.responses.lock();
+        let (name, unused) = responses.iter().find(|(_, queue)| !queue.is_empty())?;
+        Some(format!("unused responses for `{name}`: {}", unused.len()))
+    }
+
+    /// Returns the key of a step's responses: the longest start of its URL that has any left, or else its stub name.
+    fn name_of(&self, operation: &Operation, manifest: &Manifest) -> String {
+        if let Some(url) = url_of(operation, manifest) {
+            for (prefix, stubs) in self.responses.lock().iter().rev() {
+                if let Some(rest) = url.strip_prefix(prefix)
+                    && (rest.is_empty() || prefix.ends_with('/') || rest.starts_with(['/', '?', '&']))
+                    && !stubs.is_empty()
+                {
+                    return prefix.clone();
+                }
+            }
+        }
+        stub_name(operation)
+    }
+
+    /// Returns what replaces a whole step, if anything does. A request is [attempted](Self::attempt) instead, unless its
+    /// response was recorded.
+    ///
+    /// A child needs a stub once its flow has had any. Other steps use theirs for as long as they last.
+    pub(super) fn for_step(&self, operation: &Operation, now: Timestamp, manifest: &Manifest) -> Option<super::Stub> {
+        let name = self.name_of(operation, manifest);
+        let responses = self.responses.lock();
+        let queue = responses.get(&name);
+        let next = queue.and_then(VecDeque::front);
+        // An exported run has a stub even for a request that was not sent.
+        if let Some(request) = operation.request()
+            && next.is_none_or(|stub| stub.at.is_none())
+        {
+            let error = self.blobs.check(request).err()?;
+            let answer = Answer { outcome: Err(error), at: now, reception: None };
+            return Some(super::Stub { sent_at: None, answer: Some(answer) });
+        }
+        if queue?.is_empty() && !matches!(operation.kind(), StepKind::Start | StepKind::Call) {
+            return None;
+        }
+        drop(responses);
+        let Some(stub) = self.next(&name) else { return Some(super::Stub::default()) };
+        let at = stub.at.unwrap_or(now + stub.after);
+        let outcome = stub.outcome(operation.request(), &self.blobs, manifest);
+        let answer = outcome.map(|outcome| Answer { outcome, at, reception: stub.reception });
+        Some(super::Stub { sent_at: stub.sent_at, answer })
+    }
+
+    /// Records an attempt of a request, and returns what its stub makes of it, if there is one.
+    pub(super) fn attempt(
+        &self,
+        step: StepKey,
+        operation: &Operation,
+        timeout: Duration,
+        manifest: &Manifest,
+    ) -> Option<StubbedAttempt> {
+        let request = operation.request()?;
+        self.sent.lock().push(SentRequest {
+            to: operation.target().to_owned(),
+            method: request.method.to_string(),
+            path: request.path.clone(),
+            url: url_of(operation, manifest),
+            headers: with_content_type(request.headers.clone(), &request.content_type),
+            body: self.blobs.splice(request),
+            step: Some(step),
+            is_aborted: false,
+        });
+        let name = self.name_of(operation, manifest);
+        let stub = self.responses.lock().get_mut(&name)?.pop_front()?;
+        Some(match &stub.outcome {
+            None => StubbedAttempt::Pending,
+            Some(Err(error)) => StubbedAttempt::Error(stub.after, error.clone()),
+            Some(Ok(_)) if stub.after > timeout => StubbedAttempt::Reply(timeout, SimulatedReply::TimedOut),
+            Some(Ok(ReadResponse { status, headers, .. })) => {
+                let outcome = stub.outcome(Some(request), &self.blobs, manifest)?;
+                StubbedAttempt::Reply(stub.after, SimulatedReply::Response(*status, headers.clone(), outcome.into()))
+            }
+        })
+    }
+
+    /// Marks the latest attempt of a step as aborted.
+    pub(super) fn abort(&self, step: StepKey) {
+        if let Some(sent) = self.sent.lock().iter_mut().rfind(|sent| sent.step == Some(step)) {
+            sent.is_aborted = true;
+        }
+    }
+
+    fn next(&self, name: &str) -> Option<Stub> {
+        let stub = self.responses.lock().get_mut(name).and_then(VecDeque::pop_front);
+        if stub.is_none() {
+            self.exhausted.lock().get_or_insert_with(|| name.to_owned());
+        }
+        stub
+    }
+
+    fn respond(&self, call: &ReaderCall<'_>) -> Result<ReadResponse, ReadCallError> {
+        let request = &call.request;
+        let header = |(name, value): (&HeaderName, &HeaderValue)| {
+            format!("{name}: {}", String::from_utf8_lossy(value.as_bytes()))
+        };
+        let body = match serde_json::from_slice(&request.body) {
+            Ok(json) => json,
+            Err(_) if request.body.is_empty() => serde_json::Value::Null,
+            Err(_) => String::from_utf8_lossy(&request.body).into(),
+        };
+        self.calls.lock().push(RecordedCall {
+            reader: call.reader.name.to_string(),
+            request: format!("{} {}", request.method, request.path),
+            headers: request.headers.iter().map(header).collect(),
+            body,
+        });
+        self.sent.lock().push(SentRequest {
+            to: call.reader.name.to_string(),
+            method: request.method.to_string(),
+            path: request.path.clone(),
+            url: None,
+            headers: header_list(&request.headers),
+            body: request.body.clone(),
+            step: None,
+            is_aborted: false,
+        });
+        let stub = self.next(call.reader.name.as_str()).ok_or_else(|| {
+            ReadCallError::permanent(CallOutcome::Denied, call.reader, "the fixture has no response for this call")
+        })?;
+        let outcome = stub.outcome.map(|outcome| outcome.map_err(|error| error.message));
+        let response = outcome
+            .unwrap_or_else(|| Err("the request timed out".to_owned()))
+            .map_err(|message| ReadCallError::transient(CallOutcome::ConnectionError, call.reader, None, message))?;
+        if response.body.len() as u64 > call.reader.response_bytes_max {
+            return Err(ReadCallError::too_large(call.reader));
+        }
+        Ok(response)
+    }
+}
+
+impl ReadTransport for Stubs {
+    fn call<'a>(&'a self, call: ReaderCall<'a>, _: Instant) -> BoxFuture<'a, Result<ReadResponse, ReadCallError>> {
+        ready(self.respond(&call)).boxed()
+    }
+
+    fn base_url(&self, _: &TenantName, destination: &DestinationName) -> Option<Uri> {
+        self.base_urls.get(destination).cloned()
+    }
+}
+
+/// Returns the URL of a request, if it is absolute or the manifest has its destination's.
+fn url_of(operation: &Operation, manifest: &Manifest) -> Option<String> {
+    if let Some(url) = operation.absolute_url() {
+        return Some(url.to_owned());
+    }
+    let path = &operation.request()?.path;
+    let declared = manifest.destinations.iter().find(|declared| declared.name.as_str() == operation.target())?;
+    let base = declared.url.as_ref()?.to_string();
+    Some(if path.starts_with('/') { base.trim_end_matches('/').to_owned() + path } else { base + path })
+}
+
+/// Converts a stub to the response type that readers consume.
+fn read_response(response: &Response) -> anyhow::Result<ReadResponse> {
+    let status = StatusCode::from_u16(response.status.unwrap_or(200))?;
+    Ok(ReadResponse {
+        status,
+        headers: header_map(response.headers.as_ref())?,
+        body: response.bytes()?.unwrap_or_default(),
+    })
+}
+
+pub(crate) fn header_map(headers: Option<&Headers>) -> anyhow::Result<HeaderMap> {
+    let mut map = HeaderMap::new();
+    for (name, values) in headers.into_iter().flatten() {
+        for value in values.as_slice() {
+            map.try_append(name.parse::<HeaderName>()?, value.parse()?)?;
+        }
+    }
+    Ok(map)
+}
+
+pub(crate) fn header_list(headers: &HeaderMap) -> Vec<Header> {
+    headers
+        .iter()
+        .map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec().into() })
+        .collect()
+}
+
+/// Adds a `content-type` to `headers`, unless it is empty or they have one.
+pub(crate) fn with_content_type(mut headers: Vec<Header>, content_type: &str) -> Vec<Header> {
+    if !content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
+        headers.push(Header { name: "content-type".to_owned(), value: content_type.to_owned().into() });
+    }
+    headers
+}

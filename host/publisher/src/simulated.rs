@@ -1,0 +1,134 @@
+//! The publisher's decisions about a step's request, without a network or a store, for the tests of packs (GST-15).
+//!
+//! The destination has the default settings and no credential.
+
+use std::time::Duration;
+
+use forebay_core::http::Verdict;
+use forebay_core::model::destination::{DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY};
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::journal::{StepOutcome, step_error};
+use forebay_core::model::message::{
+    AfterAttempt, AttemptCompletion, Lifecycle, MessageState, NewMessage, Outcome, UncertainPolicy,
+};
+use forebay_core::model::step::{StepCall, StepError};
+use forebay_core::model::time::Timestamp;
+use http::{HeaderMap, StatusCode};
+
+use crate::attempt_result::{AttemptReport, AttemptResult, RetryState};
+use crate::step::Treatment;
+
+/// A request, and what has become of its attempts.
+pub struct SimulatedRequest {
+    id: MessageId,
+    call: StepCall,
+    lifecycle: Lifecycle,
+    failed_attempts: u32,
+    last_error: Option<String>,
+}
+
+/// How an attempt ends.
+pub enum SimulatedReply {
+    /// With a response that has this head. The outcome is what the flow gets if the host passes it on.
+    Response(StatusCode, HeaderMap, Box<StepOutcome>),
+    /// Without a response within [`SimulatedRequest::timeout`].
+    TimedOut,
+}
+
+/// What follows an attempt.
+pub struct Decision {
+    /// The end of the step, or `None` if it is [due](SimulatedRequest::due_at) again.
+    pub outcome: Option<StepOutcome>,
+    /// The time until which all requests to the destination must wait.
+    pub backoff_until: Option<Timestamp>,
+}
+
+impl SimulatedRequest {
+    /// Returns the request that `message` stands for, unless that is not the message of a step.
+    pub fn new(message: &NewMessage) -> Option<Self> {
+        let lifecycle = Lifecycle {
+            state: MessageState::Scheduled,
+            generation: 1,
+            attempt: 0,
+            uncertain_attempts: 0,
+            due_at: message.due_at,
+            eligible_at: message.due_at,
+            expire_at: message.expire_at,
+            admitted_at: None,
+            finished_at: None,
+        };
+        Some(Self { id: message.id, call: message.step.clone()?, lifecycle, failed_attempts: 0, last_error: None })
+    }
+
+    /// Returns when the request can next be sent or else expires, if its destination is `available_at` that time.
+    pub fn due_at(&self, available_at: Timestamp) -> Timestamp {
+        self.lifecycle.eligible_at.max(available_at).min(self.lifecycle.expire_at.unwrap_or(Timestamp::MAX))
+    }
+
+    /// Returns how long an attempt may wait for its response.
+    pub fn timeout(&self) -> Duration {
+        self.call.options.timeout.unwrap_or(DEFAULT_DEADLINE)
+    }
+
+    /// Begins an attempt.
+    ///
+    /// # Errors
+    ///
+    /// Returns the step's error if the request has expired.
+    pub fn admit(&mut self, now: Timestamp) -> Result<(), StepError> {
+        if self.lifecycle.expire(self.lifecycle.generation, now) {
+            return Err(self.error());
+        }
+        self.lifecycle.admit(self.lifecycle.generation, now);
+        Ok(())
+    }
+
+    /// Ends the current attempt.
+    pub fn conclude(&mut self, reply: SimulatedReply, now: Timestamp) -> Decision {
+        let mut report = self.report(reply, now);
+        let mut policy = DEFAULT_DELIVERY_POLICY;
+        if self.call.tag.report_uncertain {
+            policy.uncertain = UncertainPolicy::End;
+        }
+        let Lifecycle { generation, attempt, expire_at, .. } = self.lifecycle;
+        let attempts_max = self.call.options.retries.attempts;
+        let state = RetryState { id: self.id, expire_at, attempt, failed_attempts: self.failed_attempts, attempts_max };
+        let after = report.decide(state, &policy, now);
+        let uncertain = report.result.outcome() == Outcome::Unknown;
+        let refunded = !report.result.consumes_attempt();
+        self.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now);
+        self.failed_attempts += 1;
+        self.last_error = report.error();
+        let backoff_until = report.lane_delay(&policy.retry).map(|delay| now + delay);
+        let outcome = match after {
+            AfterAttempt::RetryAt(_) => None,
+            _ => Some(report.step_outcome.unwrap_or_else(|| Err(self.error()))),
+        };
+        Decision { outcome, backoff_until }
+    }
+
+    fn report(&self, reply: SimulatedReply, now: Timestamp) -> AttemptReport {
+        let SimulatedReply::Response(status, headers, outcome) = reply else {
+            let error = format!("no response within {} ms", self.timeout().as_millis());
+            return AttemptReport::unfinished(Some(&self.call), self.lifecycle.uncertain_attempts, None, error);
+        };
+        let verdict = Verdict::of(status, &headers, now);
+        let has_authenticated = false;
+        let treatment = if self.call.options.retries.allow.contains(&status.as_u16()) {
+            Treatment::Deliver
+        } else {
+            Treatment::of(&self.call, status, verdict, has_authenticated)
+        };
+        let failure = AttemptResult::from_response(status.as_u16(), verdict, &[]);
+        let (result, step_outcome) = match treatment {
+            Treatment::Deliver => (AttemptResult::Accepted(Some(status.as_u16())), Some(*outcome)),
+            Treatment::Retry => (failure, Some(*outcome)),
+            Treatment::Doubt => (failure.into_unknown(), None),
+        };
+        AttemptReport { step_outcome, delay: verdict.delay(), ..result.into() }
+    }
+
+    fn error(&self) -> StepError {
+        step_error(&self.lifecycle, self.last_error.as_deref())
+    }
+}

@@ -1,0 +1,101 @@
+//! Connects the standard library and `log` to the host, at the start of each call.
+#![allow(unexpected_cfgs, reason = "`forebay pack build` sets `forebay_system_libc`")]
+
+use std::io::Write;
+
+use crate::export::bindings::forebay::connector::diagnostics;
+
+const NO_FILES: &str = "a pack has no files: use `include_bytes!`, a setting or `ctx.records()`";
+const HAS_LOGGER: &str = "`log` and `tracing` already write to the run's log: do not install a logger";
+
+/// How libraries report what a pack cannot do, and what to use instead. The first match applies.
+const ADVICE: [(&str, &str); 9] = [
+    ("failed to spawn thread", "a pack has no threads: use `forebay_sdk::spawn` or `join`"),
+    ("Tokio 1.x runtime", "a pack has no tokio runtime: use `forebay_sdk::spawn`, `ctx.sleep` and `ctx.timeout`"),
+    ("No such file or directory", NO_FILES),
+    ("Capabilities insufficient", NO_FILES),
+    ("pre-opened file descriptor", NO_FILES),
+    (
+        "not supported on this platform",
+        "a pack has no sockets, threads or processes: use `ctx.destination`, `ctx.client` or `forebay_sdk::spawn`",
+    ),
+    ("environment variable not found", "a pack has no environment: use `config::get`"),
+    ("SetLoggerError", HAS_LOGGER),
+    ("attempted to set a logger", HAS_LOGGER),
+];
+
+/// Appends what to do instead, if `message` is about something that a pack cannot do.
+pub(crate) fn with_advice(message: String) -> String {
+    match ADVICE.iter().find(|(symptom, _)| message.contains(symptom)) {
+        Some((_, advice)) => format!("{message}; {advice}"),
+        None => message,
+    }
+}
+
+/// Runs one of the component's exports.
+pub(crate) fn enter<T>(export: impl FnOnce() -> T) -> T {
+    // The trap that follows a panic carries no message.
+    std::panic::set_hook(Box::new(|panic| diagnostics::panicked(&with_advice(panic.to_string()))));
+    // Below this level, clients log their payloads.
+    log::set_max_level(log::LevelFilter::Info);
+    _ = log::set_logger(&Logger);
+    #[cfg(target_os = "wasi")]
+    seed_hash_maps();
+    let result = export();
+    // The standard library keeps a line back until it is complete.
+    _ = std::io::stdout().flush();
+    result
+}
+
+/// Makes the standard library take its one seed for all maps now, without drawing from the run's random values.
+///
+/// Otherwise adding a `HashMap` to a flow would change the IDs and keys that its waiting runs have generated, and a batch
+/// read, which has no secret, could not have one. Fuel bounds what colliding keys can cost.
+#[cfg(target_os = "wasi")]
+fn seed_hash_maps() {
+    #[link(wasm_import_module = "wasi_snapshot_preview1")]
+    unsafe extern "C" {
+        safe fn forebay_fix_random(is_fixed: bool);
+    }
+    forebay_fix_random(true);
+    _ = std::hash::RandomState::new();
+    forebay_fix_random(false);
+}
+
+struct Logger;
+
+impl log::Log for Logger {
+    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+        metadata.level() <= log::max_level()
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        crate::log::write(record.level(), &record.args().to_string());
+    }
+
+    fn flush(&self) {}
+}
+
+/// What the standard library links to for threads, and Debian's `wasi-libc` lacks. No thread can be created.
+#[cfg(forebay_system_libc)]
+mod threads {
+    const ENOTSUP: i32 = 58;
+
+    macro_rules! stubs {
+        ($($name:ident($($parameter:ty),*) -> $result:expr;)*) => {
+            $(#[unsafe(no_mangle)]
+            extern "C" fn $name($(_: $parameter),*) -> i32 {
+                $result
+            })*
+        };
+    }
+
+    stubs! {
+        pthread_attr_init(usize) -> 0;
+        pthread_attr_setstacksize(usize, usize) -> 0;
+        pthread_attr_destroy(usize) -> 0;
+        pthread_create(usize, usize, usize, usize) -> ENOTSUP;
+        pthread_detach(usize) -> ENOTSUP;
+        pthread_join(usize, usize) -> ENOTSUP;
+    }
+}

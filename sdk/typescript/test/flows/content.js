@@ -1,0 +1,101 @@
+import assert from "node:assert/strict";
+
+import { parseJson, stringifyJson } from "forebay-sdk";
+
+import { TestHost, event, test } from "../harness.js";
+
+const ID = 8202522731445525542n;
+
+async function send(options, path = "") {
+  const host = new TestHost({ run: (ctx) => ctx.destination("api").post(path, options) }).respond("api", 200);
+  await host.flow(event({}));
+  return host.requests[0];
+}
+
+// GST-8
+test("large integers are exact wherever the SDK handles JSON", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const { id } = ctx.event.json();
+      const response = await ctx.destination("api").patch(`/orders/${id}`, { json: { id }, query: { id } });
+      ctx.setState([id]);
+      const signal = await ctx.waitFor("paid", id);
+      const fetched = await (await fetch("https://api.test")).json();
+      return [response.json(), ctx.state(), signal.json(), fetched, await ctx.call("child", id, { sourceKey: id })];
+    },
+    flows: { child: (ctx) => ctx.event.json() },
+  });
+  host.respond("api", 200, { body: `-${ID}` }).respond("api", 200, { json: ID });
+  const { result } = await host.signal("paid", `${ID}`, { json: ID }).flow(event({ body: `{"id":${ID}}` }));
+  assert.deepEqual(result, [-ID, [ID], ID, ID, ID]);
+  assert.deepEqual([host.requests[0].path, host.requests[0].text()], [`/orders/${ID}?id=${ID}`, `{"id":${ID}}`]);
+
+  const text = `[9007199254740991,9007199254740992,"\\":${ID}",0.${ID},${ID}.5,1e30,{"${ID}":null}]`;
+  assert.deepEqual(parseJson(text), JSON.parse(text).with(1, 2n ** 53n));
+  assert.equal(stringifyJson(["integer:1", { "integer:2": 3n }]), '["integer:1",{"integer:2":3}]');
+});
+
+// GST-8
+test("fields are nested with brackets, and nothing becomes [object Object]", async () => {
+  const form = { metadata: { order: 7, no: null }, items: [{ at: new Date(0) }], id: [1, 2], a: { b: [true] } };
+  assert.equal(
+    decodeURIComponent((await send({ form: { ...form, no: null } })).text()),
+    "metadata[order]=7&items[0][at]=1970-01-01T00:00:00.000Z&id=1&id=2&a[b][0]=true",
+  );
+  assert.equal((await send({ query: new URLSearchParams("a=1&a=$'") }, "/?b#c")).path, "/?b&a=1&a=%24'");
+  assert.deepEqual((await send({ headers: { a: 1, b: undefined } })).headers.map(({ name }) => name), ["a"]);
+  assert.equal((await send({ headers: new Headers({ a: "b" }) })).header("a"), "b");
+  const values = [NaN, new Date(NaN), new Map([[1, 2]]), () => {}, [undefined], { a: Infinity }];
+  const invalid = [{ headers: { a: {} } }, { json: 1, body: "" }, { json: 1, form: {} }, { body: {} }];
+  for (const options of [...values.map((a) => ({ form: { a } })), ...invalid, { timeout: NaN }]) {
+    await assert.rejects(send(options), { class: "rejected" });
+  }
+  for (const orderingKey of [{}, NaN, Number(ID)]) {
+    const host = new TestHost({ run: (ctx) => ctx.send("api", { orderingKey }) });
+    await assert.rejects(host.flow(event({})), { class: "rejected" });
+  }
+});
+
+// GST-8
+test("text is decoded by its charset, unless it is valid UTF-8", () => {
+  const body = (text, encoding, charset) =>
+    event({ body: Buffer.from(text, encoding), headers: { "content-type": `text/plain; charset=${charset}` } });
+  assert.equal(body('"é"', "latin1", '"ISO-8859-1"').json(), "é");
+  assert.equal(body("é", "utf8", "ISO-8859-1").text(), "é");
+  assert.equal(body("\ufeff[1]", "utf16le", "utf-8").json()[0], 1);
+  assert.equal(body("ab", "utf16le", "utf-16").text(), "ab");
+  assert.deepEqual(body("a=%E9", "utf8", "windows-1252").form(), { a: "é" });
+  assert.throws(() => body("a=%E9", "utf8", "utf-8").form(), { kind: "invalid-input" });
+  assert.deepEqual(parseJson(event({ form: { payload: `{"a":"b+c ="}` } }).form().payload), { a: "b+c =" });
+  assert.throws(() => event({ headers: { "content-type": "multipart/x" } }).form());
+});
+
+// FWD-4
+test("an event has the query of its request", () => {
+  const headers = { "forebay-query": "customer=a+%C3%A9&flag" };
+  assert.deepEqual(event({ headers }).query(), { customer: "a é", flag: "" });
+  assert.deepEqual(event({}).query(), {});
+});
+
+test("a step error has the response, but its message does not", async () => {
+  const describe = (error) => [error.code, error.response.json(), /secret/.test(error.message + JSON.stringify(error))];
+  const run = (ctx) => ctx.destination("api").get("", { redirect: "manual" }).catch(describe);
+  const host = new TestHost({ run }).respond("api", 302).respond("api", 400, { json: { error: "secret" } });
+  assert.deepEqual((await host.flow(event({}))).result, { status: 302 });
+  assert.deepEqual((await host.flow(event({}))).result, [400, { error: "secret" }, false]);
+});
+
+// GST-8
+test("indented JSON keeps integers exact", () => {
+  assert.equal(stringifyJson({ id: 8202522731445525542n }, 1), '{\n "id": 8202522731445525542\n}');
+});
+
+// GST-8
+test("JSON.stringify writes large integers, also those that a replacer leaves", () => {
+  const seen = new Set();
+  const once = (_, value) => (seen.has(value) ? "again" : (seen.add(value), value));
+  const quote = (_, value) => (typeof value === "bigint" ? `${value}` : value);
+  assert.equal(JSON.stringify({ id: ID }), `{"id":${ID}}`);
+  assert.equal(JSON.stringify({ id: ID }, once), `{"id":${ID}}`);
+  assert.equal(JSON.stringify({ id: ID }, quote), `{"id":"${ID}"}`);
+});

@@ -1,0 +1,63 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import https from "node:https";
+
+import { TestHost, event, test } from "../harness.js";
+
+const API = "https://api.test";
+const resultOf = async (host) => (await host.flow(event({}))).result;
+
+class Private {
+  #amount = 1;
+}
+
+// GST-8
+test("a value that JSON would lose is refused wherever it leaves the flow", async () => {
+  const exits = {
+    result: (_, value) => value,
+    input: (ctx, value) => ctx.call("child", value),
+    signal: (ctx, value) => ctx.signal("x", "k", value),
+    state: (ctx, value) => ctx.setState(value),
+    record: (ctx, value) => ctx.records.put("k", value),
+    payload: (ctx, value) => ctx.setTimer("t", 1, value),
+    json: (ctx, json) => ctx.destination("api").post("", { json }),
+  };
+  const values = [new Map([[1, 2]]), new Set(), () => 1, NaN, -Infinity, new Date(NaN), new Uint8Array(1)];
+  values.push(Buffer.from("a"), new Private(), new Error("a"), /a/, Promise.resolve(), Symbol());
+  for (const [label, exit] of Object.entries(exits)) {
+    const host = new TestHost({ run: (ctx) => exit(ctx, { id: 1, items: ["", { value: values[ctx.event.json()] }] }) });
+    for (const json of values.keys()) {
+      const run = host.flow(event({ json }));
+      await assert.rejects(run, ({ message }) => message.startsWith(`\`${label}.items[1].value\` is `));
+    }
+  }
+  const host = new TestHost({ run: (ctx) => ctx.call("child"), flows: { child: () => new Map() } });
+  await assert.rejects(resultOf(host), /`result` is a Map, which JSON cannot hold: convert it/);
+  assert.equal(JSON.stringify([new Map(), NaN]), "[{},null]");
+});
+
+// GST-8
+test("other values survive a child", async () => {
+  const instance = Object.assign(new Private(), { name: "public" });
+  const input = ["\ud83d", new URL(API), instance, Object.create(null), { absent: undefined }, undefined, 2n ** 60n];
+  const host = new TestHost({ run: (ctx) => ctx.call("echo", input), flows: { echo: (ctx) => ctx.event.json() } });
+  assert.deepEqual(await resultOf(host), ["\ud83d", `${API}/`, { name: "public" }, {}, {}, null, 2n ** 60n]);
+});
+
+// GST-8, HTP-8
+test("a flow reads each cookie, and sends repeated headers", async () => {
+  const cookies = ["a=1; Expires=Thu, 01 Jan 2099 00:00:00 GMT", "b=2"];
+  const host = new TestHost({
+    async run(ctx) {
+      const api = ctx.destination("api");
+      const response = await api.get("", { headers: [["X-N", "1"], ["x-n", "2"]] });
+      await api.get("", { headers: { "x-n": [1, 2] } });
+      const [message] = await once(https.get(API), "response");
+      const all = [response.headerValues("Set-Cookie"), (await fetch(API)).headers.getSetCookie()];
+      return [response.header("link"), ...all, message.headers["set-cookie"]];
+    },
+  });
+  for (let count = 0; count < 4; count++) host.respond("api", 200, { headers: { "set-cookie": cookies, link: [1, 2] } });
+  assert.deepEqual(await resultOf(host), ["1, 2", cookies, cookies, cookies]);
+  assert.deepEqual(host.requests.slice(0, 2).map((request) => request.headerValues("x-n")), [["1", "2"], ["1", "2"]]);
+});
