@@ -6,6 +6,7 @@
 mod javascript;
 mod npm;
 mod source_paths;
+mod stack;
 mod toolchain;
 mod typescript;
 mod unit_tests;
@@ -32,12 +33,6 @@ use self::toolchain::{TARGET, Toolchain};
 use self::typescript::TypeCheck;
 pub use self::unit_tests::build_unit_tests;
 use self::wasi::componentize;
-
-/// Size of the guest's stack in linear memory.
-///
-/// The linker's default of 1 MiB would dominate the memory that is reset after each call. The stack is placed first, so
-/// an overflow traps as an out-of-bounds access.
-const STACK_BYTES: u32 = 128 * 1024;
 
 /// Limit on the captured output of a build tool.
 const STDOUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -236,7 +231,21 @@ fn compile(
     // An unused `--cfg` derived from the path, passed only to the final crate, tells them apart.
     let path_hash = fnv1a(crate_manifest.as_os_str().as_bytes().iter().copied());
     let path_cfg = format!("--cfg=forebay_path=\"{path_hash:016x}\"");
-    let mut flags = source_paths::dependency_flags(toolchain, &crate_manifest, target_directory, progress)?;
+    stack::link_with_enough(&target_directory.join(format!("stack-{path_hash:016x}")), |stack_bytes| {
+        let own_flags = [&format!("-Clink-arg=-zstack-size={stack_bytes}"), &path_cfg];
+        run_cargo(toolchain, &crate_manifest, target_directory, own_flags.map(String::as_str), progress)
+    })
+}
+
+/// Builds a core module. `own_flags` apply only to the final crate.
+fn run_cargo(
+    toolchain: &Toolchain,
+    crate_manifest: &Path,
+    target_directory: &Path,
+    own_flags: [&str; 2],
+    progress: &mut dyn FnMut(&str),
+) -> Result<Vec<u8>, LoadError> {
+    let mut flags = source_paths::dependency_flags(toolchain, crate_manifest, target_directory, progress)?;
     flags.extend(toolchain.flags());
     let mut command = toolchain.cargo();
     command
@@ -244,9 +253,9 @@ fn compile(
         // A JSON array of strings is also valid TOML.
         .args(["--config", &format!("target.{TARGET}.rustflags = {}", serde_json::Value::from(flags))])
         .arg("--manifest-path")
-        .arg(&crate_manifest)
+        .arg(crate_manifest)
         .arg("--")
-        .args([format!("-Clink-arg=-zstack-size={STACK_BYTES}"), path_cfg])
+        .args(own_flags)
         .args(crate_manifest.parent().map(|directory| source_paths::flag(directory, "")))
         .env("CARGO_TARGET_DIR", target_directory)
         // These flags are meant for native builds.
@@ -261,7 +270,7 @@ fn compile(
         progress(line);
     });
     let stdout = result.map_err(|error| LoadError(format!("{error}{advice}")))?;
-    let module = find_module(&stdout, &crate_manifest)?;
+    let module = find_module(&stdout, crate_manifest)?;
     std::fs::read(&module).map_err(|error| LoadError(format!("failed to read {}: {error}", module.display())))
 }
 

@@ -173,7 +173,11 @@ impl TestHost<'_> {
             let Some(due_at) = host.next_due().into_iter().chain(self.next_action().map(|(at, _)| at)).min() else {
                 match host.unstubbed_request().and_then(|operation| Some((operation.target(), operation.request()?))) {
                     Some((to, request)) => {
-                        bail!("`{} {}` to `{to}` needs a response for each attempt", request.method, request.path)
+                        bail!(
+                            "`{} {}` to `{to}` has no response left; each retry needs one too",
+                            request.method,
+                            request.path
+                        )
                     }
                     None => bail!("the run cannot end: {}", host.runs[index].describe_wait()),
                 }

@@ -135,10 +135,11 @@ fn format_backtrace(error: &wasmtime::Error) -> String {
     stack
 }
 
-/// Returns `true` for a panic whose location is in a versioned crate or the standard library, which says little.
+/// Returns `true` for a panic whose location is missing, or is in a versioned crate or the standard library.
 fn is_in_library(crash: &Failure) -> bool {
     let location = crash.message.strip_prefix("panicked at ").and_then(|location| location.split_once('/'));
-    location.is_some_and(|(root, _)| root.is_empty() || root == "library" || root.contains('.'))
+    crash.class == FailureClass::Panic
+        && location.is_none_or(|(root, _)| root.is_empty() || root == "library" || root.contains('.'))
 }
 
 /// Lists the functions that have led to a panic, without those of the standard library and the SDK.

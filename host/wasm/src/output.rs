@@ -197,9 +197,7 @@ fn validate_message(message: types::Message, manifest: &Manifest, since: Timesta
 pub(super) fn validate_destination(name: &str, manifest: &Manifest) -> Result<DestinationName, Failure> {
     manifest.destination_names().find(|declared| declared.as_str() == name).cloned().ok_or_else(|| {
         let declared = Vec::from_iter(manifest.destination_names().map(DestinationName::as_str)).join(", ");
-        bad_output(format!(
-            "emitted a message to `{name:.80}`, which is not in the manifest's `destinations` [{declared}]"
-        ))
+        bad_output(format!("cannot send to `{name:.80}`, which is not in the manifest's `destinations` [{declared}]"))
     })
 }
 

@@ -46,7 +46,11 @@ impl Client {
         let ctx = Context::current();
         let fetch = match self.destination {
             Some(name) => ctx.destination(name).fetch(request),
-            None => ctx.fetch(request),
+            None if request.uri().host().is_some() => ctx.fetch(request),
+            None => {
+                let failure = Failure::reject("the request's URI has no host: use `ctx.client().destination(name)`");
+                return ResponseFuture(Box::pin(std::future::ready(Err(failure))));
+            }
         };
         ResponseFuture(Box::pin((self.configure)(fetch)))
     }
@@ -94,14 +98,24 @@ impl Future for ResponseFuture {
     type Output = Result<http::Response<Body>, ClientError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
-        self.0.as_mut().poll(cx).map_err(ClientError)
+        self.0.as_mut().poll(cx).map_err(ClientError::from)
     }
 }
 
 /// A [`Failure`] as a standard error. `?` recovers the failure from any error that has this among its sources, so a
 /// cancellation stays one when a client has wrapped it.
 #[derive(Debug, Clone)]
-pub struct ClientError(pub Failure);
+pub struct ClientError(Cause);
+
+/// Holds the failure one level down, because wrappers such as `io::Error` skip their content in the chain of sources.
+#[derive(Debug, Clone)]
+pub(crate) struct Cause(pub(crate) Failure);
+
+impl From<Failure> for ClientError {
+    fn from(failure: Failure) -> Self {
+        Self(Cause(failure))
+    }
+}
 
 impl fmt::Display for ClientError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -109,4 +123,16 @@ impl fmt::Display for ClientError {
     }
 }
 
-impl Error for ClientError {}
+impl fmt::Display for Cause {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(formatter)
+    }
+}
+
+impl Error for ClientError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.0)
+    }
+}
+
+impl Error for Cause {}

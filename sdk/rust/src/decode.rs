@@ -103,6 +103,8 @@ fn path_after(json: &[u8]) -> String {
         Key(Option<&'a [u8]>),
     }
 
+    // An error in a tagged enum has no position of its own, and is reported after the comma that follows.
+    let json = json.trim_ascii_end().strip_suffix(b",").unwrap_or(json);
     let mut parts = Vec::new();
     let mut bytes = json.iter().enumerate();
     while let Some((start, byte)) = bytes.next() {
@@ -139,9 +141,13 @@ fn path_after(json: &[u8]) -> String {
     parts.into_iter().map(describe).collect()
 }
 
+/// Recognizes short names in snake, kebab or camel case, which IDs and tokens rarely are.
 fn is_field_name(key: &[u8]) -> bool {
-    let is_word = key.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'));
-    is_word && key.len() <= 48 && key.iter().filter(|byte| byte.is_ascii_digit()).count() <= 3
+    let ([name @ .., b'0'..=b'9'] | name) = key;
+    let is_snake_case = name.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'_' | b'-'));
+    let is_camel_case = name.iter().all(u8::is_ascii_alphabetic)
+        && !name.windows(3).any(|letters| letters.iter().all(u8::is_ascii_uppercase));
+    (1..=32).contains(&name.len()) && (is_snake_case || is_camel_case)
 }
 
 #[cfg(test)]
@@ -189,6 +195,7 @@ mod tests {
             (r#"{"items":[{"id":1},{}]}"#, "`items[1]`"),
             (r#"{"items":[{"id":[1]}]}"#, "`items[0].id`"),
             (r#"{"items":[{"id":null,"x":1}]}"#, "`items[0].id`"),
+            (r#"{"sk_live_abcDEF":[1]}"#, "`*[0]`"),
             (r#"{"ada@example.com":[1.5,2]}"#, "`*[0]`"),
         ];
         for (json, path) in cases {
@@ -196,6 +203,19 @@ mod tests {
                 read_json::<std::collections::BTreeMap<String, Vec<Item>>>("body", json.as_bytes()).unwrap_err();
             assert!(failure.to_string().starts_with(&format!("invalid JSON in {path} of body")), "{failure}");
         }
+    }
+
+    #[test]
+    fn error_in_a_tagged_enum_does_not_blame_the_next_element() {
+        #[derive(Debug, serde::Deserialize)]
+        #[serde(tag = "type")]
+        enum Shape {
+            Line { _length: u32 },
+        }
+
+        let failure =
+            read_json::<Vec<Shape>>("body", br#"[{"type":"Line"}, {"type":"Line","_length":1}]"#).unwrap_err();
+        assert!(failure.to_string().contains("`[0]`"), "{failure}");
     }
 
     #[test]

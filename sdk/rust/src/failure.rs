@@ -5,14 +5,15 @@ use std::fmt;
 use std::panic::Location;
 use std::time::Duration;
 
+use crate::client::Cause;
 use crate::runtime::with_advice;
-use crate::{ClientError, Response, StepErrorKind};
+use crate::{Response, StepErrorKind};
 
 /// Error returned by a connector. Reasons are shown to operators and must not contain payloads or secrets.
 ///
 /// `?` converts any error into [`Failure::Reject`], with its file and line. That includes `anyhow::Error` and
 /// `Box<dyn Error>`. A retry would compute the same error again from the same recorded responses. Because of that
-/// conversion, this type cannot implement [`Error`]; see [`ClientError`].
+/// conversion, this type cannot implement [`Error`]; see [`ClientError`](crate::ClientError).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
     /// Retry later. Counts against the event's attempt limit.
@@ -132,7 +133,7 @@ impl<E: Into<Box<dyn Error>>> From<E> for Failure {
 fn from_error(error: &(dyn Error + 'static), location: &Location<'_>) -> Failure {
     let mut reason = error.to_string();
     for cause in std::iter::successors(Some(error), |&error| error.source()) {
-        if let Some(ClientError(failure)) = cause.downcast_ref() {
+        if let Some(Cause(failure)) = cause.downcast_ref() {
             return failure.clone();
         }
         // Many errors repeat their source in their own message.

@@ -130,7 +130,7 @@ pub use self::respond::Respond;
 pub use self::response::{RedirectedTo, Response};
 pub use self::scope::Elapsed;
 pub use self::step::StepErrorKind;
-pub use self::task::{JoinHandle, spawn};
+pub use self::task::{JoinHandle, TaskOutput, spawn};
 pub use self::time::Timestamp;
 pub use self::wait::{Callback, SendSignal, Signal, Sleep, Timeout, Wait};
 

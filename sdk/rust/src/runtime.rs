@@ -9,10 +9,11 @@ const NO_FILES: &str = "a pack has no files: use `include_bytes!`, a setting or 
 const HAS_LOGGER: &str = "`log` and `tracing` already write to the run's log: do not install a logger";
 
 /// How libraries report what a pack cannot do, and what to use instead. The first match applies.
-const ADVICE: [(&str, &str); 9] = [
+const ADVICE: [(&str, &str); 10] = [
     ("failed to spawn thread", "a pack has no threads: use `forebay_sdk::spawn` or `join`"),
     ("Tokio 1.x runtime", "a pack has no tokio runtime: use `forebay_sdk::spawn`, `ctx.sleep` and `ctx.timeout`"),
-    ("No such file or directory", NO_FILES),
+    ("(os error 44)", NO_FILES),
+    ("no filesystem on wasm", NO_FILES),
     ("Capabilities insufficient", NO_FILES),
     ("pre-opened file descriptor", NO_FILES),
     (
@@ -35,7 +36,10 @@ pub(crate) fn with_advice(message: String) -> String {
 /// Runs one of the component's exports.
 pub(crate) fn enter<T>(export: impl FnOnce() -> T) -> T {
     // The trap that follows a panic carries no message.
-    std::panic::set_hook(Box::new(|panic| diagnostics::panicked(&with_advice(panic.to_string()))));
+    std::panic::set_hook(Box::new(|panic| {
+        diagnostics::panicked(&with_advice(panic.to_string()));
+        _ = std::io::stdout().flush();
+    }));
     // Below this level, clients log their payloads.
     log::set_max_level(log::LevelFilter::Info);
     _ = log::set_logger(&Logger);

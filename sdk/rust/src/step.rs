@@ -344,7 +344,6 @@ impl Executor<'_> {
 
     /// Waits for one completion or for the next deadline, and wakes the futures that it concerns.
     fn wait(&mut self) -> Result<(), Failure> {
-        self.flush();
         let queue = self.queue;
         let timer = queue.deadlines.borrow().first_key_value().map(|((time, _), _)| time - queue.timer_clock.get());
         let elapsed = match timer {
@@ -420,34 +419,41 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
     let cx = &mut task::Context::from_waker(&waker);
     let mut flow = pin!(C::run(ctx));
     let mut executor = Executor { queue: &ctx.steps, outstanding: BTreeMap::new(), is_shielded: false };
+    let mut returned = None;
     let mut result = loop {
-        if let Poll::Ready(result) = flow.as_mut().poll(cx) {
-            break result;
+        if returned.is_none()
+            && let Poll::Ready(result) = flow.as_mut().poll(cx)
+        {
+            match result {
+                // The flow will be replayed, and then needs the steps that it has dropped on its way out.
+                Err(failure @ Failure::RetryStep { .. }) => return Err(failure),
+                Err(_) => ctx.tasks.keep_shielded(),
+                Ok(()) => {}
+            }
+            returned = Some(result);
         }
-        ctx.tasks.poll(cx);
-        if !woken.take() {
-            executor.wait()?;
+        let has_tasks = ctx.tasks.poll(cx);
+        // This cannot wait for the flow's end, because no step may follow the response.
+        if let Some(failure @ Failure::RetryStep { .. }) = &*ctx.tasks.failure.borrow() {
+            return Err(failure.clone());
         }
-    };
-    // The flow will be replayed, and then needs the steps that it has dropped on its way out.
-    if let Err(failure @ Failure::RetryStep { .. }) = result {
-        return Err(failure);
-    }
-    // Tasks that nobody awaits still do what they have begun (STP-12).
-    while ctx.tasks.poll(cx) {
+        if !has_tasks && let Some(result) = returned {
+            break result.and(ctx.tasks.failure.take().map_or(Ok(()), Err));
+        }
         if woken.take() {
             continue;
         }
         executor.flush();
-        if executor.has_work() {
+        // Tasks that nobody awaits still do what they have begun (STP-12).
+        if returned.is_none() || executor.has_work() {
             executor.wait()?;
             continue;
         }
-        if !executor.outstanding.is_empty() {
+        if !executor.outstanding.is_empty() || !ctx.steps.deadlines.borrow().is_empty() {
             crate::log::warn("the flow has ended while a task was sleeping or waiting: await its handle");
         }
         ctx.tasks.clear();
-    }
+    };
     if result.is_ok() && ctx.steps.has_late_output.get() {
         let reason = "the run was cancelled, and the flow then changed its output outside `ctx.compensate`";
         result = Err(Failure::Step { kind: StepErrorKind::Cancelled, reason: reason.to_owned(), response: None });

@@ -9,13 +9,16 @@ use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 
-use crate::Context;
+use crate::{Context, Failure};
 
 /// Runs `future` concurrently with the flow, whether or not the handle is awaited.
 ///
-/// After the flow has returned, tasks go on for as long as any waits for a request or for records. Then they are dropped,
-/// with a warning if one sleeps or waits for a signal or a child. A task that is spawned within
-/// [`Context::compensate`] is part of the compensation.
+/// If the task fails and nobody awaits it, the run fails when the flow ends. After the flow has returned `Ok`, tasks go on
+/// for as long as any waits for a request or for records. Then they are dropped, with a warning if one waits for anything
+/// else. An error of the flow drops them at once.
+///
+/// A task is part of a compensation if it is spawned while that runs, as in `ctx.compensate(async { spawn(undo).await })`.
+/// It then outlasts the flow's error too.
 ///
 /// ```
 /// # use forebay_sdk::{Context, Failure, spawn};
@@ -31,30 +34,56 @@ use crate::Context;
 ///
 /// Panics outside [`Connector::run`](crate::Connector::run).
 #[track_caller]
-pub fn spawn<F: Future + 'static>(future: F) -> JoinHandle<F::Output> {
+pub fn spawn<F: Future<Output: TaskOutput> + 'static>(future: F) -> JoinHandle<F::Output> {
     let ctx = Context::current();
     let is_shielded = ctx.steps.is_shielded.get();
     let shared = Rc::new(Shared { output: Cell::new(None), waker: Cell::new(None) });
     let handle = JoinHandle(Rc::clone(&shared));
-    ctx.tasks.spawned.borrow_mut().push(Box::pin(async move {
+    let future = Box::pin(async move {
         shared.output.set(Some(if is_shielded { ctx.compensate(future).await } else { future.await }));
         if let Some(waker) = shared.waker.take() {
             waker.wake();
         }
-    }));
+    });
+    ctx.tasks.spawned.borrow_mut().push(Task { future, is_shielded });
     handle
 }
 
-/// The output of a [task](spawn). Dropping it does not stop the task: for that, spawn a
-/// [`future::abortable`](crate::future::abortable).
-pub struct JoinHandle<T>(Rc<Shared<T>>);
+/// What a [task](spawn) can return, so that no error goes unnoticed: `()` or a `Result`.
+pub trait TaskOutput {
+    /// Returns the error, if this is one.
+    fn into_failure(self) -> Option<Failure>;
+}
 
-struct Shared<T> {
+impl TaskOutput for () {
+    fn into_failure(self) -> Option<Failure> {
+        None
+    }
+}
+
+impl<T, E: Into<Failure>> TaskOutput for Result<T, E> {
+    fn into_failure(self) -> Option<Failure> {
+        self.err().map(E::into)
+    }
+}
+
+/// The output of a [task](spawn). Dropping it does not stop the task.
+pub struct JoinHandle<T: TaskOutput>(Rc<Shared<T>>);
+
+struct Shared<T: TaskOutput> {
     output: Cell<Option<T>>,
     waker: Cell<Option<Waker>>,
 }
 
-impl<T> Future for JoinHandle<T> {
+impl<T: TaskOutput> Drop for Shared<T> {
+    fn drop(&mut self) {
+        if let Some(failure) = self.output.take().and_then(T::into_failure) {
+            Context::current().tasks.failure.borrow_mut().get_or_insert(failure);
+        }
+    }
+}
+
+impl<T: TaskOutput> Future for JoinHandle<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<T> {
@@ -63,13 +92,28 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
+struct Task {
+    future: LocalBoxFuture<'static, ()>,
+    is_shielded: bool,
+}
+
+impl Future for Task {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<()> {
+        self.future.as_mut().poll(cx)
+    }
+}
+
 /// The tasks of a flow.
 #[derive(Default)]
 pub(crate) struct Tasks {
+    /// The first error of a task that nobody has awaited.
+    pub(crate) failure: RefCell<Option<Failure>>,
     /// Those that have not been polled yet. They are separate because a running task may add to them.
-    spawned: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
+    spawned: RefCell<Vec<Task>>,
     /// `None` if there are none, so that most flows allocate nothing for them.
-    running: Cell<Option<FuturesUnordered<LocalBoxFuture<'static, ()>>>>,
+    running: Cell<Option<FuturesUnordered<Task>>>,
 }
 
 impl Tasks {
@@ -90,6 +134,13 @@ impl Tasks {
         }
         self.running.set(Some(running));
         true
+    }
+
+    /// Drops the tasks that are not part of a compensation.
+    pub(crate) fn keep_shielded(&self) {
+        let all = self.running.take().into_iter().flatten().chain(self.spawned.take());
+        let kept = Vec::from_iter(all.filter(|task| task.is_shielded));
+        self.spawned.borrow_mut().extend(kept);
     }
 
     /// Drops the tasks, which gives up their steps.

@@ -20,7 +20,7 @@ pub(crate) mod native;
 mod process;
 mod report;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -79,6 +79,8 @@ pub struct TestHost {
     requests: Vec<SentRequest>,
     /// The index of the run of the latest event.
     latest: usize,
+    /// The runs of timers whose outcomes the test has been given.
+    seen_timers: BTreeSet<usize>,
 }
 
 impl TestHost {
@@ -86,7 +88,15 @@ impl TestHost {
     pub fn new() -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        Self { id, commands: Vec::new(), callbacks: 0, report: Value::Null, requests: Vec::new(), latest: 0 }
+        Self {
+            id,
+            commands: Vec::new(),
+            callbacks: 0,
+            report: Value::Null,
+            requests: Vec::new(),
+            latest: 0,
+            seen_timers: BTreeSet::new(),
+        }
     }
 
     /// Overrides one of the manifest's settings.
@@ -209,7 +219,7 @@ impl TestHost {
     ///
     /// # Errors
     ///
-    /// Returns the failure of the first run that fails or is cancelled.
+    /// Returns the failure of the first run that fails or is cancelled, or of a timer that has failed meanwhile.
     ///
     /// # Panics
     ///
@@ -223,6 +233,7 @@ impl TestHost {
         self.exchange();
         let submitted = Vec::from_iter(list(&self.report["submitted"]).iter().filter_map(index));
         self.latest = submitted.last().copied().unwrap_or(self.latest);
+        self.seen_timers.extend(&submitted);
         self.commands.push(json!({ "finish": submitted }));
         self.exchange();
         let mut last: Option<Output> = None;
@@ -235,23 +246,26 @@ impl TestHost {
                 }
             }
         }
+        self.take_timers(&["failed"])?;
         Ok(last)
     }
 
-    /// Advances the clock, and returns the outputs of the timers whose runs end meanwhile, unless they are ignored.
+    /// Advances the clock, and returns the outputs of the timers that have run since its last call, unless they are ignored.
     ///
     /// # Errors
     ///
     /// Returns the failure of the first of those runs that fails.
     #[track_caller]
     pub fn advance(&mut self, duration: Duration) -> Result<Vec<Output>, RunFailure> {
-        let has_ended = |run: &Value| run["status"] != "queued" && run["status"] != "waiting";
-        let earlier = Vec::from_iter(self.runs().iter().map(has_ended));
         self.commands.push(json!({ "advance": millis(duration) }));
         self.exchange();
+        self.take_timers(&["succeeded", "failed", "cancelled"])
+    }
+
+    fn take_timers(&mut self, statuses: &[&str]) -> Result<Vec<Output>, RunFailure> {
         let mut outputs = Vec::new();
-        for (index, run) in self.runs().iter().enumerate() {
-            if run["is_timer"] == true && has_ended(run) && earlier.get(index) != Some(&true) {
+        for (index, run) in list(&self.report["runs"]).iter().enumerate() {
+            if run["is_timer"] == true && statuses.contains(&&*text(&run["status"])) && self.seen_timers.insert(index) {
                 outputs.push(report::outcome(run)?);
             }
         }
@@ -312,6 +326,11 @@ impl TestHost {
     /// Returns the number of signals and callback requests that have arrived, and that no flow has consumed.
     pub fn unconsumed_signals(&self) -> usize {
         list(&self.report["signals"]).len()
+    }
+
+    /// Returns the number of responses that were left after the latest flow. Unlike in a fixture, they are no error.
+    pub fn unused_responses(&self) -> usize {
+        index(&self.report["unused_responses"]).unwrap_or(0)
     }
 
     /// Returns what the latest flow has [responded](crate::Context::respond).

@@ -58,6 +58,7 @@ export interface Report {
   }[];
   requests: (WireContent & { to: string; method: string; path: string; url: string | null; is_aborted: boolean })[];
   signals: { name: string; key: string }[];
+  unused_responses: number;
   callbacks: string[];
   records: [string, Base64][];
   states: [string, Base64][];

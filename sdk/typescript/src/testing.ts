@@ -68,6 +68,8 @@ export class TestHost<State = unknown> {
   readonly #id = hostCount++;
   /** What has not been sent to the host yet. */
   readonly #commands: object[] = [];
+  /** The runs of timers whose outcomes the test has been given. */
+  readonly #seenTimers = new Set<number>();
   #report?: Report;
   #sourceKey?: string | null;
 
@@ -112,6 +114,11 @@ export class TestHost<State = unknown> {
   /** The values of all records, by key. */
   get records(): Map<string, unknown> {
     return new Map(this.report().records.map(([key, value]) => [key, readJson(value)]));
+  }
+
+  /** The number of responses that are left. Unlike in a fixture, they are no error. */
+  get unusedResponses(): number {
+    return this.report().unused_responses;
   }
 
   /** The simulated time that has passed. */
@@ -160,11 +167,13 @@ export class TestHost<State = unknown> {
 
   /**
    * Runs a flow and its successors to the end, and advances the clock for that. For a batched webhook, it runs all of
-   * its events and returns the last output. Rejects with a {@link RunFailure} if one fails, or an error if it is stuck.
+   * its events and returns the last output. Rejects with a {@link RunFailure} if one of these runs or a timer
+   * fails, or with an error if the flow is stuck.
    */
   async flow(event: Event): Promise<Output> {
     let output: Output = { ignored: true, messages: [], timers: new Map() };
     for (const run of this.#admit(event)) output = await run.finish();
+    this.#takeTimers((run) => run.status === "failed");
     return output;
   }
 
@@ -176,15 +185,23 @@ export class TestHost<State = unknown> {
   }
 
   /**
-   * Advances the clock and runs whatever becomes due. Returns the outputs of the timers whose runs end meanwhile, and
-   * rejects if one of those fails.
+   * Advances the clock and runs whatever becomes due. Returns the outputs of the timers that have run since its last
+   * call, and rejects if one of those fails.
    */
   async advance(milliseconds: number): Promise<Output[]> {
-    const hadEnded = this.runs.map((run) => run.hasEnded);
-    const { runs } = this.report({ advance: Math.ceil(milliseconds) });
-    const timers = this.runs.filter((run, index) => runs[index].is_timer && run.hasEnded && !hadEnded[index]);
-    for (const { error } of timers) if (error) throw error;
-    return timers.map((run) => run.output!);
+    this.report({ advance: Math.ceil(milliseconds) });
+    return this.#takeTimers((run) => run.hasEnded);
+  }
+
+  #takeTimers(isWanted: (run: TestRun) => boolean): Output[] {
+    const outputs = [];
+    for (const [index, run] of this.runs.entries()) {
+      if (!this.report().runs[index].is_timer || !isWanted(run) || this.#seenTimers.has(index)) continue;
+      this.#seenTimers.add(index);
+      if (run.error) throw run.error;
+      outputs.push(run.output!);
+    }
+    return outputs;
   }
 
   #play(entry: object, delayMs = 0): this {

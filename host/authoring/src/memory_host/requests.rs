@@ -58,7 +58,11 @@ impl MemoryHost {
             StubbedAttempt::Error(after, error) => {
                 (after, Scheduled::End { outcome: Err(error), sent_at, reception: None })
             }
-            StubbedAttempt::Pending => return,
+            // An exported run has recorded no end of this request.
+            StubbedAttempt::Pending if run.rerun.input.began_at.is_some() => return,
+            StubbedAttempt::Pending => {
+                (request.attempts.timeout(), Scheduled::Reply(request, SimulatedReply::TimedOut))
+            }
         };
         self.agenda.insert((UNPLACED, self.now + after, step), scheduled);
     }

@@ -20,7 +20,7 @@ use forebay_publisher::simulated::SimulatedReply;
 use forebay_wasm::ReadResponse;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -62,7 +62,7 @@ pub(super) enum StubbedAttempt {
     Reply(Duration, SimulatedReply),
     /// The step fails, whatever the attempts were that would have led to that.
     Error(Duration, StepError),
-    /// The step never ends by itself.
+    /// The destination never responds.
     Pending,
 }
 
@@ -118,6 +118,10 @@ impl Stub {
         let response = StepResponse::new(status.as_u16(), header_list(headers), body.clone());
         let response = StepResponse { redirected_to: self.redirected_to.clone(), ..response };
         Some(match request {
+            // HTTP has no way to send these bodies (RFC 9110, 6.4.1).
+            Some(request) if request.method == Method::HEAD || matches!(response.status, 204 | 304) => {
+                blobs.receive(request, StepResponse { body: Bytes::new(), ..response }, self.blob, &manifest.limits)
+            }
             Some(request) => blobs.receive(request, response, self.blob, &manifest.limits),
             None if body.len() as u64 > manifest.limits.response_bytes => {
                 let message = "the response exceeds `limits.response_kib`".to_owned();
@@ -181,6 +185,10 @@ impl Stubs {
         let responses = self.responses.lock();
         let (name, unused) = responses.iter().find(|(_, queue)| !queue.is_empty())?;
         Some(format!("unused responses for `{name}`: {}", unused.len()))
+    }
+
+    pub(crate) fn unused_count(&self) -> usize {
+        self.responses.lock().values().map(VecDeque::len).sum()
     }
 
     /// Returns the key of a step's responses: the longest start of its URL that has any left, or else its stub name.

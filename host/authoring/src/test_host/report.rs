@@ -36,6 +36,7 @@ pub(super) fn report(host: &MemoryHost, submitted: Range<RunIndex>) -> Value {
         "submitted": Value::from_iter(submitted),
         "runs": Value::from_iter(host.runs.iter().map(run)),
         "requests": Value::from_iter(requests),
+        "unused_responses": host.stubs.unused_count(),
         "signals": Value::from_iter(signals.map(|(address, _)| json!({ "name": address.name, "key": address.key }))),
         "callbacks": Vec::from_iter(host.callbacks().iter().map(|(url, _)| url)),
         "records": values(&host.records, host.now),

@@ -162,7 +162,7 @@ async fn output_is_validated_against_manifest() {
     assert_fails(
         &generation,
         emit(1, "elsewhere"),
-        expect!["bad_output: emitted a message to `elsewhere`, which is not in the manifest's `destinations` [sink]"],
+        expect!["bad_output: cannot send to `elsewhere`, which is not in the manifest's `destinations` [sink]"],
     )
     .await;
     let fields = |content_type: &str, header: &str, value: &str| json!({ "do": "emit_fields", "content_type": content_type, "header": header, "value": value });

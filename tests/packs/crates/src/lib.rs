@@ -18,7 +18,13 @@ impl Connector for Crates {
         assert_eq!(indexmap::IndexSet::from([2, 1, 2]).as_slice().len(), 2);
         assert_eq!(itertools::Itertools::unique([1, 2, 1].iter()).count(), 2);
         assert_eq!(("0.1".parse::<rust_decimal::Decimal>()? * rust_decimal::Decimal::from(3)).to_string(), "0.3");
-        assert_eq!(std::io::read_to_string(flate2::read::GzDecoder::new(flate2::read::GzEncoder::new(&b"a"[..], Default::default())))?, "a");
+        assert_eq!(
+            std::io::read_to_string(flate2::read::GzDecoder::new(flate2::read::GzEncoder::new(
+                &b"a"[..],
+                Default::default()
+            )))?,
+            "a"
+        );
         assert_eq!(Failure::from(anyhow::anyhow!("b").context("a")).to_string().get(..4), Some("a: b"));
         assert_eq!(chrono::Local::now().to_rfc3339(), "2023-11-14T22:13:20+00:00");
         assert_eq!(chrono::Utc::now().with_timezone(&chrono_tz::Asia::Tokyo).to_rfc3339(), "2023-11-15T07:13:20+09:00");

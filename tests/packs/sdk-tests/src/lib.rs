@@ -53,7 +53,7 @@ export!(Tests);
 
 impl Connector for Tests {
     async fn run(ctx: &Context) -> Result<(), Failure> {
-        if ctx.flow() != Some("test") {
+        if ctx.event().route != "test" {
             return ctx.ignore("a child");
         }
         let place = config::get("flow").unwrap();

@@ -73,8 +73,8 @@ async fn shared_scenarios_hold_in_fixtures() -> anyhow::Result<()> {
     let pack = fixture::scenario::load(example("scripted"), &shared_cache()).await?;
     for (name, scenario) in scenarios()? {
         let stubs = scenario["responses"].as_array().into_iter().flatten().map(|stub| {
-            let after = format!("{}ms", stub["after_ms"].as_u64().unwrap_or(0));
-            json!({"status": stub["status"], "headers": stub["headers"], "after": after})
+            // Every delay exceeds its request's timeout. The unit tests give it as a duration.
+            if stub["after_ms"].is_u64() { json!({"pending": true}) } else { stub.clone() }
         });
         let responses = json!({"api": Value::from_iter(stubs)});
         let mut entries = vec![json!({"body": {"key": "k", "ops": scenario["ops"]}, "responses": responses})];

@@ -18,12 +18,15 @@ const SAMPLED_DAYS: u32 = 10;
 /// Tables that are still filling on day 100, because their period or their bound is larger.
 const KEPT_ON_PURPOSE: [&str; 3] = ["audit_entry", "resource_purge", "signal_lock"];
 
-/// Rows whose number follows the speed of the machine, so that their age is checked instead: the table, the condition
-/// that selects them, the column of their time, and the most days that they may stay.
+/// Rows whose number follows the speed of the machine, so that their age is checked instead. Each query returns the time
+/// between the oldest and the newest, and comes with its limit in days.
 ///
-/// The history is written on a timer of real time, and a request becomes a message only if it has to queue.
-const CHECKED_BY_AGE: [(&str, &str, &str, u32); 2] =
-    [("traffic_history", "true", "started_at", 31), ("message", "kind_key = 1", "created_at", 32)];
+/// The first two tables are written on timers of real time, and a request becomes a message only if it has to queue.
+const CHECKED_BY_AGE: [(&str, u64); 3] = [
+    ("SELECT concat(max(started_at) - min(started_at)) FROM traffic_history", 7),
+    ("SELECT concat(max(started_at) - min(started_at)) FROM service_window GROUP BY shard", 7),
+    ("SELECT concat(max(created_at) - min(created_at)) FROM message WHERE kind_key = 1", 32),
+];
 
 type Sample = BTreeMap<String, f64>;
 
@@ -62,14 +65,14 @@ impl AgeingHost {
     }
 
     /// Adds a share of today's rows, objects and memory to `sample`.
-    async fn add_to(&self, sample: &mut Sample, day: u32) -> anyhow::Result<()> {
+    async fn add_to(&self, sample: &mut Sample) -> anyhow::Result<()> {
         let objects = files(&self.host.env.harness.deployment.host.data.join("blobs")).len();
         assert!(objects > 0);
         let mut today = vec![("memory (MiB)".to_owned(), self.memory_mib()?), ("objects".to_owned(), objects as f64)];
         let columns = self.host.columns().await?;
         for table in BTreeSet::from_iter(columns.iter().filter_map(|name| name.split('.').next())) {
             let rows = match table {
-                "traffic_history" => continue,
+                "traffic_history" | "service_window" => continue,
                 "message" | "message_payload" | "message_attempt" => {
                     format!("{table} WHERE ordinal NOT IN (SELECT ordinal FROM message WHERE kind_key = 1)")
                 }
@@ -77,10 +80,11 @@ impl AgeingHost {
             };
             today.push((table.to_owned(), self.host.count(&rows).await? as f64));
         }
-        for (table, condition, column, days) in CHECKED_BY_AGE {
-            let oldest = Env::system().now().as_millis() as u64 + u64::from(day - days) * DAY_MS;
-            let overdue = self.host.count(&format!("{table} WHERE {condition} AND {column} < {oldest}")).await?;
-            assert_eq!(overdue, 0, "rows of `{table}` are older than {days} days");
+        for (query, days) in CHECKED_BY_AGE {
+            // The text is empty if there are no rows.
+            for span in self.host.query(query).await?.iter().filter(|span| !span.is_empty()) {
+                assert!(span.parse::<u64>()? <= days * DAY_MS, "{query}: {span}");
+            }
         }
         for (name, value) in today {
             *sample.entry(name).or_default() += value / f64::from(SAMPLED_DAYS);
@@ -146,7 +150,7 @@ async fn year_leaves_nothing_that_grows() -> anyhow::Result<()> {
         ageing.live_through(day).await.with_context(|| format!("day {day}"))?;
         for (last_day, sample) in &mut samples {
             if (day..day + SAMPLED_DAYS).contains(last_day) {
-                ageing.add_to(sample, day).await?;
+                ageing.add_to(sample).await?;
             }
             if day == *last_day
                 && let Some(statements) = ageing.statements_per_run(100, Duration::from_millis(150)).await?
