@@ -66,7 +66,8 @@ fn reports_several_problems_at_once() {
 fn omitted_keys_use_defaults() {
     let manifest = parse_manifest(MINIMAL).unwrap();
     assert_eq!(manifest.limits, GuestLimits::DEFAULT);
-    assert!(manifest.imports.is_empty() && manifest.destinations.is_empty() && manifest.settings.is_empty());
+    assert_eq!(manifest.imports, [ImportName::Clock, ImportName::Random, ImportName::Log]);
+    assert!(manifest.destinations.is_empty() && manifest.settings.is_empty());
     let route = &manifest.routes[0];
     assert_eq!(route.verification, Verification::Plain);
     assert_eq!((&route.dedup_key, &route.source_key), (&None, &None));
@@ -727,7 +728,7 @@ fn invalid_destination_is_reported_with_its_line() {
 }
 
 #[test]
-fn javascript_has_implicit_imports() {
+fn implicit_import_may_also_be_declared() {
     let text = format!("imports = ['log']\nbuild = {{ kind = 'typescript' }}{MINIMAL}");
     assert_eq!(parse_manifest(&text).unwrap().imports, [ImportName::Log, ImportName::Clock, ImportName::Random]);
 }

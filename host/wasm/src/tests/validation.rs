@@ -100,8 +100,8 @@ fn advice_suits_the_toolchain() {
         (export("componentize_qjs_runtime.wasm"), "`--backend-qjs-stub-wasi`"),
         (format!("{} {rust}", export("libcomponentize_py_runtime.so")), "`--stub-wasi`"),
         (format!("{} {adapter}", main(&producer("TinyGo"))), "-target=wasm-unknown"),
-        (format!("{} {adapter}", main(&producer("clang"))), "libc"),
-        (main(&(producer("clang") + &producer("rustc"))), "instead of wasm32-wasip1 or wasm32-wasip2"),
+        (format!("{} {adapter}", main(&producer("clang"))), "-mexec-model=reactor"),
+        (main(&(producer("clang") + &producer("rustc"))), "instead of wasm32-wasip2"),
         (format!("{} {adapter}", main("")), "a target without WASI"),
     ] {
         let text = format!(r#"(component (import "wasi:io/poll@0.2.0" (instance (export "f" (func)))) {parts})"#);
@@ -223,7 +223,7 @@ async fn rejects_memory_limit_above_host_maximum() {
 async fn rejects_example_pack_with_undeclared_import() {
     let engine = TestEngine::start();
     let PackFile { mut manifest, component, .. } = example("github");
-    manifest.imports.clear();
+    manifest.imports.retain(|import| *import != ImportName::Config);
     let error = engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap_err();
     expect![[
         r#"imports `forebay:connector/config@0.1.0`, which pack.toml does not declare: add "config" to `imports`"#
