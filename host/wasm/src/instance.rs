@@ -87,7 +87,10 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
         let StepState { count, mut commands, .. } = store.data_mut().steps.take().expect("set before the call");
         let outcome = match result {
             Ok(mut result) => take_successor(&mut result, &event, &manifest).and_then(|successor| {
-                commands.extend(successor.map(Command::Start));
+                if let Some(successor) = successor {
+                    // The guest's last step may have been shielded, but a cancelled run must not continue (CAN-3).
+                    commands.extend([Command::Shield(false), Command::Start(successor)]);
+                }
                 validate_result(result, count, &manifest, started_at)
             }),
             Err(error) => Err(classify(&error, store.data())),
