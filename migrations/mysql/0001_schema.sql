@@ -441,16 +441,31 @@ CREATE TABLE run_log (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE pack_record (
-    tenant     VARCHAR(63) NOT NULL,
-    pack       VARCHAR(63) NOT NULL,
-    kind       BIGINT NOT NULL,
-    record_key VARBINARY(512) NOT NULL,
-    version    BIGINT NOT NULL,
-    updated_at BIGINT NOT NULL,
-    expire_at  BIGINT,
-    document   LONGBLOB NOT NULL,
+    tenant        VARCHAR(63) NOT NULL,
+    pack          VARCHAR(63) NOT NULL,
+    kind          BIGINT NOT NULL,
+    record_key    VARBINARY(512) NOT NULL,
+    version       BIGINT NOT NULL,
+    updated_at    BIGINT NOT NULL,
+    expire_at     BIGINT,
+    change_number BIGINT,
+    first_number  BIGINT,
+    seen_round    BIGINT,
+    digest        BINARY(32),
+    document      LONGBLOB NOT NULL,
     PRIMARY KEY (tenant, pack, kind, record_key),
-    KEY pack_record_expiry (expire_at)
+    KEY pack_record_expiry (expire_at),
+    KEY pack_record_feed (tenant, pack, change_number)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE record_feed (
+    tenant        VARCHAR(63) NOT NULL,
+    pack          VARCHAR(63) NOT NULL,
+    created_at    BIGINT NOT NULL,
+    last_number   BIGINT NOT NULL,
+    pruned_number BIGINT NOT NULL,
+    last_round    BIGINT NOT NULL,
+    PRIMARY KEY (tenant, pack)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE timer (

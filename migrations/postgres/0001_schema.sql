@@ -453,18 +453,33 @@ CREATE TABLE run_log (
 );
 
 CREATE TABLE pack_record (
-    tenant     TEXT COLLATE "C" NOT NULL,
-    pack       TEXT COLLATE "C" NOT NULL,
-    kind       BIGINT NOT NULL,
-    record_key TEXT COLLATE "C" NOT NULL,
-    version    BIGINT NOT NULL,
-    updated_at BIGINT NOT NULL,
-    expire_at  BIGINT,
-    document   BYTEA NOT NULL,
+    tenant        TEXT COLLATE "C" NOT NULL,
+    pack          TEXT COLLATE "C" NOT NULL,
+    kind          BIGINT NOT NULL,
+    record_key    TEXT COLLATE "C" NOT NULL,
+    version       BIGINT NOT NULL,
+    updated_at    BIGINT NOT NULL,
+    expire_at     BIGINT,
+    change_number BIGINT,
+    first_number  BIGINT,
+    seen_round    BIGINT,
+    digest        BYTEA,
+    document      BYTEA NOT NULL,
     PRIMARY KEY (tenant, pack, kind, record_key)
 );
 
 CREATE INDEX pack_record_expiry ON pack_record (expire_at) WHERE expire_at IS NOT NULL;
+CREATE INDEX pack_record_feed ON pack_record (tenant, pack, change_number) WHERE change_number IS NOT NULL;
+
+CREATE TABLE record_feed (
+    tenant        TEXT COLLATE "C" NOT NULL,
+    pack          TEXT COLLATE "C" NOT NULL,
+    created_at    BIGINT NOT NULL,
+    last_number   BIGINT NOT NULL,
+    pruned_number BIGINT NOT NULL,
+    last_round    BIGINT NOT NULL,
+    PRIMARY KEY (tenant, pack)
+);
 
 CREATE TABLE timer (
     id         BYTEA NOT NULL,

@@ -608,19 +608,40 @@ CREATE TABLE run_log (
 
 -- What a pack remembers for a tenant.
 CREATE TABLE pack_record (
-    tenant     TEXT NOT NULL,
-    pack       TEXT NOT NULL,
-    -- 0 shared, 1 the state of the source with this key.
-    kind       INTEGER NOT NULL,
-    record_key TEXT NOT NULL,
-    version    INTEGER NOT NULL,
-    updated_at INTEGER NOT NULL,
-    expire_at  INTEGER,
-    document   BLOB NOT NULL,
+    tenant        TEXT NOT NULL,
+    pack          TEXT NOT NULL,
+    -- 0 shared, 1 the state of the source with this key, 2 the tombstone of a shared record.
+    kind          INTEGER NOT NULL,
+    record_key    TEXT NOT NULL,
+    version       INTEGER NOT NULL,
+    updated_at    INTEGER NOT NULL,
+    expire_at     INTEGER,
+    -- The positions in the feed of its last change and of its first. They are NULL for a state, as are the next two.
+    change_number INTEGER,
+    first_number  INTEGER,
+    -- The round in which it was last written.
+    seen_round    INTEGER,
+    -- The SHA-256 of `document`.
+    digest        BLOB,
+    document      BLOB NOT NULL,
     PRIMARY KEY (tenant, pack, kind, record_key)
 ) STRICT;
 
 CREATE INDEX pack_record_expiry ON pack_record (expire_at) WHERE expire_at IS NOT NULL;
+CREATE INDEX pack_record_feed ON pack_record (tenant, pack, change_number) WHERE change_number IS NOT NULL;
+
+-- The counters of a tenant's and pack's records.
+CREATE TABLE record_feed (
+    tenant        TEXT NOT NULL,
+    pack          TEXT NOT NULL,
+    -- Tells the feed from that of an earlier tenant or pack of the same name.
+    created_at    INTEGER NOT NULL,
+    last_number   INTEGER NOT NULL,
+    -- The highest number of a tombstone that has been removed.
+    pruned_number INTEGER NOT NULL,
+    last_round    INTEGER NOT NULL,
+    PRIMARY KEY (tenant, pack)
+) STRICT, WITHOUT ROWID;
 
 -- The action that a timer currently stands for. `id` is a digest of its source and name.
 CREATE TABLE timer (

@@ -1,4 +1,4 @@
-//! nginx as a reverse proxy, with default settings.
+//! nginx as a reverse proxy or a server, with default settings.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -22,11 +22,18 @@ pub struct Nginx {
 impl Nginx {
     /// Serves `upstream` under `prefix`.
     pub async fn start(prefix: &str, upstream: SocketAddr) -> anyhow::Result<Self> {
-        let (dir, address) = (tempfile::tempdir()?, free_address()?);
+        let address = free_address()?;
+        let server = format!("listen {address}; location {prefix}/ {{ proxy_pass http://{upstream}/; }}");
+        Self::serve(address, &server, format!("http://{address}{prefix}/")).await
+    }
+
+    /// Runs the directives of one `server`, which listens at `address`.
+    pub async fn serve(address: SocketAddr, server: &str, url: String) -> anyhow::Result<Self> {
+        let dir = tempfile::tempdir()?;
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|name| format!("{name}_temp_path {name};"))
             .concat();
-        let server = format!("server {{ listen {address}; location {prefix}/ {{ proxy_pass http://{upstream}/; }} }}");
+        let server = format!("server {{ {server} }}");
         let config =
             format!("daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {paths} {server} }}");
         std::fs::write(dir.path().join("nginx.conf"), config)?;
@@ -34,6 +41,6 @@ impl Nginx {
         command.arg("-p").arg(dir.path()).args(["-c", "nginx.conf", "-e", "stderr"]);
         let process = command.stdin(Stdio::null()).kill_on_drop(true).spawn()?;
         wait::until("nginx listens", async || Ok(TcpStream::connect(address).await.is_ok()), |is_up| *is_up).await?;
-        Ok(Self { url: format!("http://{address}{prefix}/"), _process: process, _dir: dir })
+        Ok(Self { url, _process: process, _dir: dir })
     }
 }

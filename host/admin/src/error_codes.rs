@@ -59,6 +59,7 @@ codes! {
     CONFIGURED = 409 "configured": "The destination is defined in the configuration file and must be changed there.";
     CONFLICT = 409 "conflict": "The operation conflicts with the resource's state, and was not applied. See `message`.";
     REJECTED = 409 "rejected": "The store rejected the operation. See `message` for details.";
+    CURSOR_EXPIRED = 410 "cursor_expired": "The feed cannot go on from this cursor. Start again without one.";
     UNSTORABLE = 409 "unstorable": "The data cannot be stored in the database.";
 
     TOO_LARGE = 413 "too_large": "The request body exceeds the size limit.";

@@ -24,6 +24,7 @@ mod records;
 mod rewinds;
 mod routes;
 mod runs;
+mod schedules;
 mod secrets;
 pub(crate) mod send;
 mod settings;
@@ -61,6 +62,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         secrets::operations(),
         send::operations(),
         settings::operations(),
+        schedules::operations(),
         shards::operations(),
         start::operations(),
         records::operations(),

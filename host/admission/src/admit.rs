@@ -194,8 +194,25 @@ impl Intake {
     }
 
     /// Responds to a browser's request for a link. It is no webhook, but shutdown waits for it too.
-    async fn serve_link(&self, page: LinkPage<'_>, body: Body) -> Response<Full<Bytes>> {
+    async fn serve_link(
+        &self,
+        mut page: LinkPage<'_>,
+        mut body: Body,
+        connection: &Connection,
+    ) -> Response<Full<Bytes>> {
         let _unfinished = self.unfinished.token();
+        let _upload;
+        if page.has_body() {
+            let deadline = env::deadline(self.options.deadline);
+            (page.body, _upload) =
+                match self.receive(&mut body, LinkPage::BODY_BYTES_MAX, None, connection, deadline).await {
+                    Ok(received) => received,
+                    Err(rejection) => {
+                        discard_rest(body);
+                        return response::rejected(rejection, &*self.env.entropy);
+                    }
+                };
+        }
         discard_rest(body);
         self.apps.credentials().serve_link(page).await.map(Full::new)
     }

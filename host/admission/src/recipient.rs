@@ -86,6 +86,16 @@ impl Recipient {
         Webhook { ordering: Ordering::Source, coalescing, reused_key: ReusedKey::NewEvent, ..webhook }
     }
 
+    /// Returns the Event of a tick that the API has asked for.
+    pub fn extra_tick(self, schedule: RouteName, idempotency_key: Option<&str>, env: &Env) -> Webhook {
+        let dedup_key = self.dedup_key("run", idempotency_key, env);
+        let mut webhook = self.tick(schedule, env.now(), env);
+        webhook.events[0].dedup_key = dedup_key;
+        // The body has the time, which differs when the request is repeated.
+        webhook.events[0].payload_digest = Sha256::digest(webhook.route.as_str()).into();
+        Webhook { reused_key: ReusedKey::Refuse, ..webhook }
+    }
+
     /// Returns the Event of a signal.
     pub fn signal(self, address: SignalAddress, body: Bytes, idempotency_key: Option<&str>, env: &Env) -> Webhook {
         let dedup_key = self.dedup_key("signal", idempotency_key, env);

@@ -142,7 +142,9 @@ impl RouteEntry {
                 format!("secret `{name}` for tenant `{tenant}` is not a valid key: expected {expected}")
             })
         };
-        let key = verification.secret().map(|name| (consumer.clone(), check_key(name)));
+        // A tenant has no registered secret until it has connected.
+        let supplied = verification.secret().filter(|name| Some(*name) != self.route.registered_secret());
+        let key = supplied.map(|name| (consumer.clone(), check_key(name)));
         let token = handshake.as_ref().and_then(Handshake::secret);
         let token = token.map(|name| (format!("the handshake of {consumer}"), get(name).map(drop)));
         key.into_iter().chain(token).collect()

@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use forebay_core::model::url::HostPattern;
+use forebay_core::named_enum;
+use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::OAuth2Spec;
@@ -39,11 +43,16 @@ pub enum CredentialSpec {
     Oauth2(OAuth2Spec),
     /// An AWS access key, with which the host signs each request (Signature Version 4).
     AwsSigv4(AwsSpec),
+    /// Secrets in any number of headers, in the query or in the path, or a client certificate.
+    Template(TemplateSpec),
+    /// An app whose customers fill in a form, such as with an API key, instead of giving consent. It must be shared.
+    Form(FormSpec),
     /// A tenant's grant for the app of the same name. Links create connections, and setting one imports a grant.
     Connection(ImportedGrant),
 }
 
-/// A grant that was obtained elsewhere with the app's client. It needs at least one of the tokens.
+/// A grant that was obtained elsewhere with the app's client. It needs at least one of the tokens, or for a form
+/// only `fields`.
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ImportedGrant {
@@ -57,6 +66,93 @@ pub struct ImportedGrant {
     pub api_url: Option<String>,
     /// Values for the variables in the app's URLs.
     pub variables: BTreeMap<String, String>,
+    /// What a customer has entered for an app of the type `form`. It is checked, and the connect flows run.
+    pub fields: BTreeMap<String, String>,
+}
+
+/// Where secrets go in a request. In `headers`, `query` and `path`, `{name}` stands for a secret or a variable.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct TemplateSpec {
+    /// Headers to set, such as `dd-api-key` with the value `{api_key}`.
+    pub headers: BTreeMap<String, String>,
+    /// Parameters to add to the query.
+    pub query: BTreeMap<String, String>,
+    /// Text to append to the path of the base URL, such as `/bot{token}`.
+    pub path: Option<String>,
+    /// The secrets by name. They are masked in responses.
+    pub secrets: BTreeMap<String, String>,
+    /// Other values by name, which responses may contain.
+    pub variables: BTreeMap<String, String>,
+    /// A client certificate for TLS, any intermediate ones, and its private key, all in PEM.
+    pub certificate: Option<String>,
+}
+
+/// An app whose customers supply their own key. In its templates, `{name}` stands for the field of that name.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FormSpec {
+    /// The provider's name in the heading of the form. The default is the app's.
+    pub title: Option<String>,
+    /// What a customer has to enter.
+    #[schema(inline)]
+    pub fields: Vec<FormField>,
+    /// The credential that the fields make: its `type` and its keys, such as `bearer` with the `token` `{token}`.
+    pub credential: BTreeMap<String, Value>,
+    /// A URL, or a path below `api_url`, that answers a `GET` with a 2xx status only if the key works. Without it, a
+    /// pack's `on_connect` flow has to check the key.
+    pub check: Option<String>,
+    /// Template of the customer's account ID, such as `{/id}`, which is a JSON pointer into the check's response.
+    pub account: Option<String>,
+    /// Template of the customer's base URL, such as `https://{site}.example.com/api`.
+    pub api_url: Option<String>,
+    /// The hosts that the check's response or a connect flow may name in the base URL.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub api_hosts: Vec<HostPattern>,
+    /// The URLs to which a link may return the browser. A link may add a query.
+    #[serde(default)]
+    pub return_urls: Vec<String>,
+    /// The secrets that verify the webhooks on the app's own routes. If a replacement has none, they are kept.
+    #[serde(default)]
+    pub webhook_secrets: Vec<String>,
+}
+
+/// A value that a customer has to enter.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FormField {
+    /// Its name in templates: lowercase letters and `_`.
+    pub name: String,
+    /// What it may be. The default is `secret`.
+    #[serde(default)]
+    pub kind: FieldKind,
+    /// Its caption. The default is its name.
+    pub label: Option<String>,
+    /// A sentence that tells the customer where to find it.
+    pub help: Option<String>,
+}
+
+/// What a field of a form holds.
+#[apply(named_enum!)]
+#[derive(Default)]
+pub enum FieldKind {
+    /// A key or a password on one line.
+    #[default]
+    Secret,
+    /// A secret on several lines, such as a private key.
+    Pem,
+    /// A line that is no secret, such as a user name.
+    Text,
+    /// One label of a host name. Only this kind can be part of a URL that the app names.
+    Subdomain,
+}
+
+impl FieldKind {
+    /// Returns `true` if the value is never shown, and is masked in responses.
+    pub fn is_secret(self) -> bool {
+        matches!(self, Self::Secret | Self::Pem)
+    }
 }
 
 /// An AWS access key. Services that are compatible with AWS, such as other vendors' S3, need `region` and `service`.
@@ -76,6 +172,11 @@ pub struct AwsSpec {
 }
 
 impl CredentialSpec {
+    /// Returns the form, if this is one.
+    pub fn form(&self) -> Option<&FormSpec> {
+        if let Self::Form(spec) = self { Some(spec) } else { None }
+    }
+
     /// Returns the OAuth2 client, if this is one.
     pub fn oauth2(&self) -> Option<&OAuth2Spec> {
         if let Self::Oauth2(spec) = self { Some(spec) } else { None }

@@ -18,7 +18,8 @@ pub struct Credential {
     pub name: CredentialName,
     /// Owning tenant, or null for a shared credential.
     pub tenant: Option<TenantName>,
-    /// `bearer`, `basic`, `api_key`, `oauth2` or `connection`. Null if the credential is unreadable.
+    /// `bearer`, `basic`, `api_key`, `template`, `aws_sigv4`, `oauth2`, `form` or `connection`. Null if the credential
+    /// is unreadable.
     #[serde(rename = "type")]
     pub kind: Option<String>,
     /// Whether the credential works.
@@ -33,7 +34,7 @@ pub struct Credential {
     pub runs: Vec<WorkItemId>,
     /// Details of an app, or null for any other credential. A connection has the name of its app.
     pub app: Option<App>,
-    /// The keys of an OAuth2 credential that are set and cannot hold a secret. The queries of URLs are left out.
+    /// The keys of an OAuth2 client or a form that are set and cannot hold a secret. The queries of URLs are left out.
     pub options: BTreeMap<String, serde_json::Value>,
     /// When a link or an import last gave a grant.
     pub authorized_at: Option<Timestamp>,
@@ -45,13 +46,15 @@ pub struct Credential {
     pub changed_at: Timestamp,
 }
 
-/// A shared OAuth2 credential to which tenants connect.
+/// A shared OAuth2 client or form to which tenants connect.
 #[apply(response!)]
 pub struct App {
-    /// The redirect URI to register with the provider. Null if the host has no public URL.
+    /// The redirect URI to register with the provider. Null for a form, and if the host has no public URL.
     pub redirect_uri: Option<String>,
     /// The variables that each link must supply.
     pub variables: Vec<String>,
+    /// What a customer has to enter. Empty unless the app is a form.
+    pub fields: Vec<crate::FormField>,
     /// The key that verifies the app's webhooks. Null if it has neither.
     pub webhooks_verified_with: Option<WebhookSecretSource>,
 }
@@ -75,7 +78,8 @@ pub struct LinkRequest {
     /// If set, the link only works from a page at this origin, such as `https://app.example.com`. A customer then cannot
     /// pass it to a victim.
     pub origin: Option<String>,
-    /// Values for the variables in the credential's URLs, such as `shop`.
+    /// Values for the variables in the credential's URLs, such as `shop`. For a form, these fix some of the fields that
+    /// are not secret.
     pub variables: BTreeMap<String, String>,
     /// Create the tenant if it does not exist.
     pub create_tenant: bool,
@@ -88,8 +92,8 @@ pub struct Link {
     pub url: String,
     /// When the link stops working, unless it has been opened.
     pub expires_at: Timestamp,
-    /// The redirect URI, which must be registered with the provider.
-    pub redirect_uri: String,
+    /// The redirect URI, which must be registered with the provider. Null for a form.
+    pub redirect_uri: Option<String>,
 }
 
 /// A change of the keys from which the random values and idempotency keys of runs derive.
@@ -164,7 +168,7 @@ pub struct PackSettings {
 pub enum CredentialState {
     /// No problem is known.
     Ready,
-    /// A user has to give consent, for the first time or again.
+    /// A user has to give consent or a working key, for the first time or again.
     NeedsAuthorization,
     /// The `on_connect` flows are running with a new grant, which they may yet refuse.
     Connecting,

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use forebay_core::http::ResponseRule;
-use forebay_core::model::destination::Destination;
+use forebay_core::model::destination::{Destination, Target};
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::names::{CredentialName, DestinationName, SecretName, TenantName, TypePattern};
 use forebay_core::model::rate_limit::RateLimit;
+use forebay_core::model::sql::StatementSpec;
 use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
@@ -59,7 +60,7 @@ pub enum DestinationOrigin {
 /// Effective settings of a destination. The keys match `[destinations.NAME]` in the configuration file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DestinationSettings {
-    /// Scheme, host and port. The path and query are redacted because they may contain secrets.
+    /// Scheme, host and port. The path and query are redacted because they may contain secrets, except for a database.
     pub url: String,
     /// Name of the signing secret.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,7 +93,8 @@ pub struct DestinationSettings {
     /// Policy for attempts with an unknown outcome.
     pub uncertain: UncertainPolicy,
     /// HTTP statuses that fail a message at once, without a retry.
-    pub permanent_statuses: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub permanent_statuses: Option<Vec<String>>,
     /// Rules that say what a response means when its status does not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub response_rules: Vec<ResponseRule>,
@@ -100,7 +102,20 @@ pub struct DestinationSettings {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
     /// Header that carries the idempotency key of a step.
-    pub idempotency_header: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idempotency_header: Option<String>,
+    /// The API's other hosts, to which a redirect keeps the credential.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub redirect_hosts: Vec<String>,
+    /// The statements of a database, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub statements: BTreeMap<String, StatementSpec>,
+    /// Days for which a database keeps receipts. With 0, its writes are at-least-once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub receipt_days: Option<u64>,
+    /// Maximum number of connections from each host to a database.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections: Option<u16>,
     /// Exact limit on each tenant's unordered messages in flight, or null if the limit follows the destination.
     pub in_flight_messages: Option<u32>,
     /// Maximum in-flight data per lane, in MiB.
@@ -163,10 +178,14 @@ impl From<&Destination> for DestinationSettings {
             Ordering::Exact => ("exact", None),
             Ordering::Hashed { domains } => ("hashed", Some(domains)),
         };
-        let headers = destination.headers.iter();
+        let (http, sql) = (destination.http(), destination.sql());
+        let headers = http.iter().flat_map(|http| &http.headers);
         Self {
-            url: redact_url(&destination.url),
-            secret: destination.secret.clone(),
+            url: match &destination.target {
+                Target::Http(http) => redact_url(&http.url),
+                Target::Sql(sql) => sql.url.clone(),
+            },
+            secret: destination.signing_secret().cloned(),
             subscribe: destination.subscribe.clone(),
             credential: destination.access.credential.clone(),
             allow_shared_credential: destination.access.allow_shared_credential.then_some(true),
@@ -178,12 +197,16 @@ impl From<&Destination> for DestinationSettings {
             attempts_max: destination.retry.failures_max,
             pack_retries: destination.pack_retries,
             uncertain: destination.uncertain,
-            permanent_statuses: destination.permanent_statuses.iter().map(u16::to_string).collect(),
-            response_rules: destination.response_rules.clone(),
+            permanent_statuses: http.map(|http| http.permanent_statuses.iter().map(u16::to_string).collect()),
+            response_rules: http.map(|http| http.response_rules.clone()).unwrap_or_default(),
             headers: headers
                 .map(|(name, value)| (name.to_string(), value.to_str().unwrap_or_default().into()))
                 .collect(),
-            idempotency_header: destination.idempotency_header.to_string(),
+            idempotency_header: http.map(|http| http.idempotency_header.to_string()),
+            redirect_hosts: http.iter().flat_map(|http| &http.redirect_hosts).map(ToString::to_string).collect(),
+            statements: sql.map(|sql| sql.statements.clone()).unwrap_or_default(),
+            receipt_days: sql.map(|sql| sql.receipts.unwrap_or_default().as_secs() / 86_400),
+            connections: sql.map(|sql| sql.connections),
             in_flight_messages: destination.limits.adaptive_max.is_none().then_some(destination.limits.messages),
             in_flight_mib: destination.limits.bytes >> 20,
             ordering: ordering.to_owned(),

@@ -188,7 +188,6 @@ pub struct StepResponse {
 
 /// A record in a listing.
 #[apply(response!)]
-#[derive(Eq)]
 pub struct RecordSummary {
     /// Key of the record. For a state, this is the source key.
     pub key: String,
@@ -196,10 +195,58 @@ pub struct RecordSummary {
     pub version: u64,
     /// Size in bytes.
     pub bytes: u64,
-    /// When the record was last written.
+    /// When the value last changed.
     pub updated_at: Timestamp,
     /// When a state expires, or null if the record does not.
     pub expire_at: Option<Timestamp>,
+    /// The value. Null for a tombstone, and for a state that is not JSON.
+    #[schema(value_type = Option<serde_json::Value>)]
+    pub value: Option<crate::RawJson>,
+}
+
+/// A page of the feed of changes to records.
+#[apply(response!)]
+pub struct RecordChanges {
+    /// The latest change of each key, oldest first. With a prefix, it can be empty although more follow.
+    pub items: Vec<RecordChange>,
+    /// Store this together with the changes, and pass it to get the next ones, also after the end of the feed.
+    pub cursor: String,
+    /// Whether further changes exist already.
+    pub has_more: bool,
+}
+
+/// The latest change of a record.
+#[apply(response!)]
+pub struct RecordChange {
+    /// Key of the record.
+    pub key: String,
+    /// What has happened to it.
+    pub change: RecordChangeKind,
+    /// Its value, or null if it was deleted.
+    #[schema(value_type = Option<serde_json::Value>)]
+    pub value: Option<crate::RawJson>,
+    /// When that happened.
+    pub at: Timestamp,
+}
+
+/// What has happened to a record since a reader last reached the end of the feed.
+#[apply(forebay_core::named_enum!)]
+pub enum RecordChangeKind {
+    /// It was created, perhaps after a deletion. Insert or replace it.
+    Added,
+    /// Its value is another.
+    Changed,
+    /// It no longer exists. The reader may never have had it.
+    Deleted,
+}
+
+/// Response to `DELETE /api/v1/records`.
+#[apply(response!)]
+pub struct RecordsDeleted {
+    /// Number of records that the request has deleted.
+    pub deleted: u64,
+    /// Whether more may remain, so that the request should be repeated.
+    pub has_more: bool,
 }
 
 /// A record with its value.
@@ -215,7 +262,7 @@ pub struct RecordDetail {
     pub key: String,
     /// Differs after every write. It is 0 for a state.
     pub version: u64,
-    /// When the record was last written.
+    /// When the value last changed.
     pub updated_at: Timestamp,
     /// When a state expires, or null if the record does not.
     pub expire_at: Option<Timestamp>,

@@ -84,6 +84,10 @@ pub struct OAuth2Spec {
     pub prefix: Option<String>,
     /// Query parameter that carries the access token, in place of a header.
     pub query_param: Option<String>,
+    /// Further headers of the requests to the API. Their values can contain `{access_token}`, `{client_id}`,
+    /// `{client_secret}`, the names of `secret_params`, and parameters of the provider's redirect as `{callback.NAME}`.
+    #[serde(default)]
+    pub api_headers: BTreeMap<String, String>,
     /// Key that signs JWTs: unencrypted PEM, or the JSON key file of a service account.
     pub private_key: Option<String>,
     /// Header fields of JWTs, such as `alg` and `kid`.
@@ -107,7 +111,8 @@ pub struct OAuth2Spec {
     pub issuer: Option<String>,
     /// Template of the customer's account ID, such as `{/team/id}` or `{/id_token/sub}`.
     pub account: Option<String>,
-    /// Template of the customer's base URL, such as `{/instance_url}` or `https://{shop}.example.com`.
+    /// Template of the customer's base URL, such as `{/instance_url}`, `https://{shop}.example.com` or
+    /// `https://api.example.com/company/{callback.realmId}`.
     pub api_url: Option<String>,
     /// The hosts that a token response or a connect flow may name in the base URL, such as `*.my.example.com`.
     #[serde(default)]

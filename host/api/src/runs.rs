@@ -34,7 +34,7 @@ pub struct Run {
     pub waiting_for: Vec<Wait>,
     /// The value that the flow has returned. Within an event, it is null if it exceeds 4 KiB.
     #[schema(value_type = Option<serde_json::Value>)]
-    pub result: Option<RunResult>,
+    pub result: Option<RawJson>,
     /// Size of the result, or 0 if there is none.
     pub result_bytes: u64,
     /// Number of the step that answers the event's request.
@@ -239,11 +239,11 @@ pub enum ProjectionStatus {
     Finished,
 }
 
-/// The result of a run. It is sent as the flow wrote it, because parsing it would round large numbers.
+/// The result of a run or the value of a record. It is sent as the flow wrote it, because parsing it would round large numbers.
 #[derive(Debug, Clone)]
-pub struct RunResult(Box<RawValue>);
+pub struct RawJson(Box<RawValue>);
 
-impl RunResult {
+impl RawJson {
     /// Wraps a stored result. One that is nested too deeply for a client to parse becomes a string.
     pub fn new(json: &[u8]) -> Self {
         let is_parsable = forebay_core::json::check(json).is_ok();
@@ -251,31 +251,36 @@ impl RunResult {
         raw.map_or_else(|| Self::from_value(&String::from_utf8_lossy(json).into()), Self)
     }
 
+    /// Wraps a stored value as it is, unless it is not JSON.
+    pub fn exact(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok().map(Self)
+    }
+
     fn from_value(value: &serde_json::Value) -> Self {
         Self(serde_json::value::to_raw_value(value).expect("a JSON value can be serialized"))
     }
 }
 
-impl PartialEq for RunResult {
+impl PartialEq for RawJson {
     fn eq(&self, other: &Self) -> bool {
         self.0.get() == other.0.get()
     }
 }
 
-impl std::fmt::Display for RunResult {
+impl std::fmt::Display for RawJson {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.0.get())
     }
 }
 
-impl Serialize for RunResult {
+impl Serialize for RawJson {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.serialize(serializer)
     }
 }
 
 /// A raw value cannot be read from within a flattened struct.
-impl<'de> Deserialize<'de> for RunResult {
+impl<'de> Deserialize<'de> for RawJson {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         serde_json::Value::deserialize(deserializer).map(|value| Self::from_value(&value))
     }
@@ -289,6 +294,6 @@ mod tests {
     #[test]
     fn result_is_sent_unchanged() {
         let json = r#"{"z":123456789012345678901234567890,"a":1.10,"cut":"ab\ud83d"}"#;
-        assert_eq!(serde_json::to_string(&RunResult::new(json.as_bytes())).unwrap(), json);
+        assert_eq!(serde_json::to_string(&RawJson::new(json.as_bytes())).unwrap(), json);
     }
 }

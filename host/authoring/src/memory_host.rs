@@ -133,6 +133,9 @@ pub(crate) struct MemoryHost {
     pub(crate) states: BTreeMap<String, Record>,
     /// The other records, by key.
     pub(crate) records: BTreeMap<String, Record>,
+    /// The number of the latest round, and of that in which each record was last written.
+    last_round: u64,
+    seen_rounds: BTreeMap<String, u64>,
     /// Pending timers, in firing order.
     timers: Vec<(Timestamp, TimerKey, RunInput)>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
@@ -179,6 +182,8 @@ impl MemoryHost {
             backoffs: BTreeMap::new(),
             states: states.collect(),
             records: BTreeMap::new(),
+            last_round: 0,
+            seen_rounds: BTreeMap::new(),
             timers: Vec::new(),
             fired: BTreeMap::new(),
             runs: Vec::new(),

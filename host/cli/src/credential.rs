@@ -21,7 +21,7 @@ use crate::search;
 
 pub(super) const HELP: &str = "\
 A destination sends the credential that its `credential` key names. Each tenant has its own. An app is a shared OAuth2 \
-credential with an `authorize_url`, and a tenant's connection to it is the credential of the same name.
+credential with an `authorize_url`, or a `form`. A tenant's connection to it is the credential of the same name.
 
 Examples:
   forebay credential set crm --tenant acme bearer
@@ -212,15 +212,18 @@ fn format_credential(credential: Credential) -> String {
     let variables = app.iter().flat_map(|app| &app.variables);
     let variables = String::from_iter(variables.map(|variable| format!(" {variable}=VALUE")));
     let to_authorize = match state {
-        CredentialState::NeedsAuthorization => {
+        // The error of a rejected key says how to replace it.
+        CredentialState::NeedsAuthorization if matches!(credential.kind.as_deref(), Some("oauth2" | "connection")) => {
             Some(tenant.as_ref().map_or_else(|| "--shared".to_owned(), |name| format!("--tenant {name}")))
         }
         _ => app.as_ref().map(|_| "--tenant NAME".to_owned()),
     };
     let next = to_authorize.map(|owner| format!("forebay credential authorize {name} {owner}{variables}"));
     let owner = display_or(tenant, if app.is_some() { "(app)" } else { "(shared)" });
-    let redirect_uri = app.as_ref().map(|app| display_or(&app.redirect_uri, "none: set intake.public_url"));
-    let webhooks = app.as_ref().map(|app| match &app.webhooks_verified_with {
+    let form = join_any(app.iter().flat_map(|app| &app.fields).map(|field| &field.name), ", ");
+    let client = app.as_ref().filter(|app| app.fields.is_empty());
+    let redirect_uri = client.map(|app| display_or(&app.redirect_uri, "none: set intake.public_url"));
+    let webhooks = client.map(|app| match &app.webhooks_verified_with {
         Some(key) => format!("verified with {key}"),
         None => "refused: set webhook_secrets".to_owned(),
     });
@@ -236,6 +239,7 @@ fn format_credential(credential: Credential) -> String {
         ("waiting for", optional(&runs)),
         ("account", optional(&credential.account)),
         ("API URL", optional(&credential.api_url)),
+        ("fields", optional(&form)),
         ("redirect URI", optional(&redirect_uri)),
         ("webhooks", optional(&webhooks)),
     ];

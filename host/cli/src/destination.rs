@@ -272,7 +272,12 @@ fn format_pending(pending: PendingMessages) -> String {
 fn format_destination(destination: &DestinationStatus) -> String {
     let settings = destination.settings.as_ref();
     let subscribe = settings.and_then(|settings| join_any(&settings.subscribe, ", "));
-    let permanent_statuses = settings.and_then(|settings| join_any(&settings.permanent_statuses, ", "));
+    let permanent_statuses = settings.and_then(|settings| join_any(settings.permanent_statuses.as_ref()?, ", "));
+    let redirect_hosts = settings.and_then(|settings| join_any(&settings.redirect_hosts, ", "));
+    let statements = settings.and_then(|settings| join_any(settings.statements.keys(), ", "));
+    let writes = settings
+        .and_then(|settings| settings.receipt_days)
+        .map(|days| if days > 0 { "exactly once" } else { "at least once" });
     let rules = settings.map(|settings| &settings.response_rules).filter(|rules| !rules.is_empty());
     let headers = settings.map(|settings| &settings.headers).filter(|headers| !headers.is_empty());
     let rules = rules.map(|rules| plural(rules.len() as u64, "rule"));
@@ -298,7 +303,12 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("attempts_max", Some(&settings.attempts_max)),
             ("pack_retries", Some(&settings.pack_retries)),
             ("uncertain", Some(&settings.uncertain)),
-            ("idempotency_header", Some(&settings.idempotency_header)),
+            ("idempotency_header", optional(&settings.idempotency_header)),
+            ("redirect_hosts", optional(&redirect_hosts)),
+            ("statements", optional(&statements)),
+            ("writes", optional(&writes)),
+            ("receipt_days", optional(&settings.receipt_days)),
+            ("connections", optional(&settings.connections)),
             ("permanent_statuses", optional(&permanent_statuses)),
             ("response_rules", optional(&rules)),
             ("headers", optional(&headers)),

@@ -6,6 +6,7 @@ mod new;
 mod preview;
 mod remove;
 mod rollout;
+mod schedule;
 mod settings;
 mod test;
 mod unit_tests;
@@ -65,6 +66,9 @@ pub(super) enum Command {
     /// Show or override a pack's settings in one tenant
     #[command(after_help = settings::HELP)]
     Settings(settings::Arguments),
+    /// Show, pause or change a pack's schedules in one tenant
+    #[command(after_help = schedule::HELP)]
+    Schedule(schedule::Arguments),
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
@@ -78,6 +82,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Activate(args) => rollout::activate(args).await,
         Command::Drain(args) => rollout::drain(args).await,
         Command::Remove(args) => remove::run(args).await,
+        Command::Schedule(args) => schedule::run(args).await,
         Command::Settings(args) => settings::run(args).await,
         Command::Preview(args) => preview::preview(args).await,
     }

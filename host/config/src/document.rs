@@ -82,11 +82,14 @@ section! {
     /// Egress proxy for messages and reads. `HTTP_PROXY` and similar variables are ignored.
     pub(super) struct RawProxy {
         /// URL of an HTTP proxy: `http://[user:password@]host:port`. It must allow `CONNECT` to IP addresses, because
-        /// the host resolves and checks names itself.
+        /// the host resolves and checks names itself, unless `resolves_names` is set.
         #[schemars(length(min = 1))]
         url: Option<String> = None,
         /// Networks to connect to directly, in CIDR notation. Private ones must also be in `publish.allow_networks`.
         bypass_networks: Vec<String> = Vec::new(),
+        /// Whether to pass host names to the proxy. The host then cannot check their addresses, so the proxy must deny
+        /// private networks, including for the URLs that tenants choose.
+        resolves_names: bool = false,
     }
 }
 
@@ -314,11 +317,12 @@ fn check_shard_weights(entries: &[String], shards: Option<u16>, report: &mut Rep
 
 fn check_proxy(raw: &RawProxy, report: &mut Report) -> Option<Proxy> {
     let bypass = check_networks("proxy.bypass_networks", &raw.bypass_networks, report);
-    let proxy = Proxy::new(raw.url.as_deref()?, bypass);
-    if proxy.is_none() {
+    let Some(mut proxy) = Proxy::new(raw.url.as_deref()?, bypass) else {
         report.reject("proxy.url", "must have the form http://[user:password@]host:port");
-    }
-    proxy
+        return None;
+    };
+    proxy.resolves_names = raw.resolves_names;
+    Some(proxy)
 }
 
 /// Returns the valid `networks`, and reports the others.

@@ -139,8 +139,8 @@ fn parses_destination() {
                 deadline_ms = 2000\nin_flight_mib = 2\nattempts_max = 3\nweight = 4\n";
     let config = load(file, &[]).unwrap();
     let destination = config.destinations.get(&"crm".parse().unwrap()).unwrap();
-    assert_eq!(destination.url, "https://crm.example/hooks?a=b");
-    assert_eq!(destination.secret.as_ref().unwrap().as_str(), "crm-signing");
+    assert_eq!(destination.http().unwrap().url, "https://crm.example/hooks?a=b");
+    assert_eq!(destination.http().unwrap().secret.as_ref().unwrap().as_str(), "crm-signing");
     assert_eq!(destination.uncertain, forebay_core::model::message::UncertainPolicy::Hold);
     assert_eq!(destination.deadline, Duration::from_secs(2));
     assert_eq!(destination.limits.bytes, 2 * 1_024 * 1_024);
@@ -312,7 +312,10 @@ fn permanent_statuses_accepts_only_failures() {
         load(&format!("[destinations.crm]\nurl = 'http://a/'\npermanent_statuses = {statuses}\n"), &[])
     };
     let config = load_statuses("['401', '404', '302']").unwrap();
-    assert_eq!(config.destinations.get(&"crm".parse().unwrap()).unwrap().permanent_statuses, [401, 404, 302]);
+    assert_eq!(
+        config.destinations.get(&"crm".parse().unwrap()).unwrap().http().unwrap().permanent_statuses,
+        [401, 404, 302]
+    );
     for invalid in ["200", "600", "soon", "-1"] {
         let error = load_statuses(&format!("['404', '{invalid}']")).unwrap_err().to_string();
         assert!(error.contains(&format!("`destinations.crm.permanent_statuses` contains `{invalid}`")), "{error}");
@@ -598,7 +601,7 @@ fn api_destinations_follow_file_rules() {
         "a.b": {"c": [[]]}, "retry_initial_ms": 18_446_744_073_709_551_615_u64,
     });
     expect![[r#"
-        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, credential, deadline_ms, headers, idempotency_header, in_flight_messages, in_flight_mib, ordering, ordering_domains, pack_retries, partitions, permanent_statuses, preset, rate_limit, response_rules, retry_initial_ms, retry_max_ms, secret, subscribe, total_rate_limit, uncertain, url, weight
+        `destinations.crm.a.b` is not a known key; expected one of allow_shared_credential, attempts_max, connections, credential, deadline_ms, headers, idempotency_header, in_flight_messages, in_flight_mib, ordering, ordering_domains, pack_retries, partitions, permanent_statuses, preset, rate_limit, receipt_days, redirect_hosts, response_rules, retry_initial_ms, retry_max_ms, secret, statements, subscribe, total_rate_limit, uncertain, url, weight
         `destinations.crm.attempts_max` must be an integer from 1 to 1000000000
         `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
         `destinations.crm.ordering` must be one of none, exact, hashed

@@ -47,6 +47,7 @@ pub mod run_log;
 pub mod run_status;
 pub mod same_request;
 pub mod signal;
+pub mod sql;
 pub mod step;
 pub mod storage;
 pub mod tags;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::destination::StepTerms;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass, truncate_message};
 use forebay_core::model::flow::FlowChanges;
@@ -234,8 +235,13 @@ impl Execution {
         } else {
             Vec::new()
         };
-        let overridden = manifest.destination_names().filter(|name| !host.transport.has_pack_retries(name));
-        let overridden = Vec::from_iter(overridden.cloned());
+        let mut terms = Vec::new();
+        for name in manifest.destination_names() {
+            let own = host.transport.step_terms(name);
+            if own != StepTerms::DEFAULT {
+                terms.push((name.clone(), own));
+            }
+        }
         let mut context = StepContext {
             work_item: item.id,
             keys: self.keys,
@@ -243,7 +249,7 @@ impl Execution {
             limits: &limits,
             destinations: &manifest.destinations,
             base_urls: &base_urls,
-            overridden: &overridden,
+            terms: &terms,
             expire_at: self.seen.started_at + limits.flow_age,
             public_url: host.public_url,
             entropy: [0; 32],

@@ -25,13 +25,13 @@ use http::HeaderValue;
 pub use ipnet::IpNet;
 
 pub use self::body::{BodyError, DecodedBody};
-pub use self::channel::Channels;
+pub use self::channel::{Channels, Counted};
 pub use self::client::{CallFailure, Client, ClientOptions, Response};
-pub use self::connect::{ConnectError, Dialer};
+pub use self::connect::{ConnectError, Dialer, describe_refused_certificate};
 pub use self::guard::Guard;
-pub use self::pool::{Pool, PoolLimits};
+pub use self::pool::{Pool, PoolKey, PoolLimits};
 pub use self::proxy::Proxy;
-pub use self::tls::{check_ca_file, client_config};
+pub use self::tls::{ClientIdentity, IdentityError, check_ca_file, client_config};
 
 /// The `user-agent` of a request that sets none.
 pub const USER_AGENT: HeaderValue = HeaderValue::from_static(concat!("forebay/", env!("CARGO_PKG_VERSION")));

@@ -17,8 +17,13 @@ use futures_util::future::BoxFuture;
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::http::{HttpAdapter, timeout_of};
 use super::message::ClaimedMessage;
+use super::registration::Registrar;
 use super::send_deadline::SendDeadline;
 use super::sign::Signer;
+
+/// The error of a write that was stored as exactly-once, while its destination cannot keep that promise (DST-3).
+pub const CAPABILITY_LOST: &str =
+    "the write must apply exactly once, but the destination no longer keeps receipts: restore its `receipt_days`";
 
 /// Delivers messages to one destination.
 pub(super) trait Adapter: Send + Sync {
@@ -35,6 +40,11 @@ pub(super) trait Adapter: Send + Sync {
     /// Returns the time within which an attempt with this payload must be answered.
     fn timeout(&self, _payload: Option<&Payload>) -> Duration {
         DEFAULT_DEADLINE
+    }
+
+    /// Returns `true` if the destination keeps the receipts that make a write apply once.
+    fn keeps_receipts(&self) -> bool {
+        false
     }
 
     /// Makes one attempt to deliver an admitted message. Must not start sending after `send_deadline`.
@@ -99,11 +109,30 @@ impl Adapter for HttpDestination {
             {
                 return AttemptResult::Aborted("this host had not loaded the tenant's binding yet".to_owned()).into();
             }
-            match signing_secrets(destination, tenant, secrets) {
-                Ok(secrets) => http.call(destination, tenant, access, &secrets, payload, send_deadline).await,
+            let secrets = match signing_secrets(destination, tenant, secrets) {
+                Ok(secrets) => secrets,
                 // Never fall back to sending unsigned.
-                Err(error) => AttemptResult::Misconfigured(error).into(),
-            }
+                Err(error) => return AttemptResult::Misconfigured(error).into(),
+            };
+            let Some(registration) = payload.step.as_ref().and_then(|call| call.options.registers.clone()) else {
+                return http.call(destination, tenant, access, &secrets, payload, send_deadline).await;
+            };
+            // Boxed, so that other attempts do not carry its state.
+            Box::pin(async {
+                let credential = destination.access.credential.as_ref();
+                let registrar = Registrar { tenants, tenant, credential, registration: *registration };
+                let (mut access, mut payload) = (access.clone(), payload);
+                if let Err(error) = registrar.prepare(&mut payload, &mut access).await {
+                    return AttemptReport::waiting(
+                        format!("the route has no secret: {error}"),
+                        payload.failed_attempts,
+                    );
+                }
+                registrar
+                    .conclude(http.call(destination, tenant, &access, &secrets, payload, send_deadline).await)
+                    .await
+            })
+            .await
         }
         .boxed()
     }
@@ -116,7 +145,7 @@ impl Adapter for HttpDestination {
 
 /// Returns the secrets that sign the requests of `tenant`. There are none if the destination names no secret.
 fn signing_secrets(destination: &Destination, tenant: &TenantName, secrets: &Secrets) -> Result<Arc<[Secret]>, String> {
-    let Some(name) = &destination.secret else { return Ok(Arc::default()) };
+    let Some(name) = destination.signing_secret() else { return Ok(Arc::default()) };
     // A tenant chooses the secret's name for its own destinations, so those must not sign with the operator's files.
     let found = if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) };
     found.map_err(|error| error.to_string())
@@ -124,7 +153,7 @@ fn signing_secrets(destination: &Destination, tenant: &TenantName, secrets: &Sec
 
 /// Checks that `tenant` has a valid signing secret for `destination`, if the destination requires one.
 pub fn check_secret(destination: &Destination, tenant: &TenantName, secrets: &Secrets) -> Result<(), String> {
-    let Some(name) = &destination.secret else { return Ok(()) };
+    let Some(name) = destination.signing_secret() else { return Ok(()) };
     let signer = Signer::new(&signing_secrets(destination, tenant, secrets)?, "", 0);
     signer.map(drop).map_err(|error| format!("secret `{name}` for tenant `{tenant}`: {error}"))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, PREFIX_BYTES_MAX, Redirects, Verdict};
-use forebay_core::model::destination::Destination;
+use forebay_core::model::destination::{Destination, HttpTarget};
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::query::{QUERY_HEADER, forwarded};
 use forebay_core::model::step::StepCall;
@@ -23,6 +23,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout_at;
 
 use super::attempt_result::{AttemptReport, AttemptResult};
+use super::http::origins::OriginPermit;
 use super::request::{self, Identity, WEBHOOK_SIGNATURE};
 use super::send_deadline::SendDeadline;
 use super::timer::Timer;
@@ -37,6 +38,9 @@ pub(super) const SMALL_RESPONSE_BYTES: u64 = 64 * 1024;
 /// One attempt in progress.
 pub(super) struct Attempt<'a> {
     pub(super) destination: &'a Destination,
+    pub(super) target: &'a HttpTarget,
+    /// Held while the attempt is outside the base URL.
+    pub(super) origin_permit: Mutex<Option<OriginPermit<'a>>>,
     pub(super) timer: Timer,
     pub(super) blobs: Option<&'a Arc<Blobs>>,
     /// The memory for the large responses of all attempts, and what this one holds of it.
@@ -69,7 +73,7 @@ impl Attempt<'_> {
                 "header `{name}` is reserved for the destination's credential"
             )));
         }
-        let base = self.access.base_url(self.destination);
+        let base = self.access.base_url(self.target);
         let target = headers.remove(QUERY_HEADER).map(|query| forwarded(base, query.as_bytes())).unwrap_or_default();
         Ok(Exchange {
             method: Method::POST,
@@ -222,7 +226,9 @@ impl Attempt<'_> {
 
     /// Returns `true` if the host has authenticated `hop`, so that an operator can correct a refusal.
     pub(super) fn has_authenticated(&self, hop: &Hop) -> bool {
-        !hop.is_outside && (self.access.has_credential() || !self.identity.secrets.is_empty())
+        !hop.is_outside
+            && !self.access.is_on_trial()
+            && (self.access.has_credential() || !self.identity.secrets.is_empty())
     }
 
     /// Like [`ReplyBody::fill`], within the timeout. The response to a step may take longer as long as it keeps arriving.
@@ -252,10 +258,9 @@ impl Attempt<'_> {
     pub(super) fn report(&self, reply: &Reply<'_>, verdict: Verdict) -> AttemptReport {
         let status = reply.status.as_u16();
         let (result, excerpt) = match reply.unfollowed {
-            None => (
-                AttemptResult::from_response(status, verdict, &self.destination.permanent_statuses),
-                self.excerpt(reply),
-            ),
+            None => {
+                (AttemptResult::from_response(status, verdict, &self.target.permanent_statuses), self.excerpt(reply))
+            }
             Some(error) => {
                 let error = format!("destination returned HTTP {status}, which was not followed because {error}");
                 // A message waits for an operator to correct the URL (LAN-5).
@@ -271,14 +276,14 @@ impl Attempt<'_> {
 
     /// Returns the start of what has been read of a response's body, for the attempt log.
     pub(super) fn excerpt(&self, reply: &Reply<'_>) -> Bytes {
-        let url = self.access.base_url(self.destination);
+        let url = self.access.base_url(self.target);
         let url_bytes = url.path_and_query().map_or(0, |target| target.as_str().len());
         self.mask_and_cut(reply.body.excerpt(AttemptTrace::RESPONSE_BYTES_MAX + url_bytes))
     }
 
     /// Masks the base URL in `text` before cutting it, because a cut copy would no longer be found.
     fn mask_and_cut(&self, text: Bytes) -> Bytes {
-        let masked = mask_url(text.into(), self.access.base_url(self.destination));
+        let masked = mask_url(text.into(), self.access.base_url(self.target));
         Bytes::copy_from_slice(&masked[..masked.len().min(AttemptTrace::RESPONSE_BYTES_MAX)])
     }
 

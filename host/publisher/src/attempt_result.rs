@@ -1,35 +1,9 @@
-//! Classifies responses and errors into an [`Outcome`] for the message and a health signal for the circuit.
-//!
-//! | result                                 | outcome             | circuit      |
-//! |----------------------------------------|---------------------|--------------|
-//! | 2xx                                    | published           | healthy      |
-//! | one of `permanent_statuses`            | permanent           | healthy      |
-//! | told not to retry                      | permanent           | healthy      |
-//! | throttled                              | retriable, refunded | inconclusive |
-//! | 410 (also pauses the lane)             | retriable, refunded | inconclusive |
-//! | 502, 504                               | unknown             | rejected*    |
-//! | no response after sending              | unknown             | rejected*    |
-//! | 400, 409, 413, 415, 422                | retriable           | invalid*     |
-//! | any other status                       | retriable           | rejected*    |
-//! | DNS, connect, proxy or TLS failure     | retriable           | failed       |
-//! | address denied by the guard            | retriable           | failed       |
-//! | invalid message                        | permanent           | not called   |
-//! | missing or invalid secret              | retriable, refunded | failed       |
-//! | aborted by the host before sending     | retriable, refunded | not called   |
-//!
-//! The message itself may cause the results marked `*`, so after its first attempt they count as `repeated`.
-//! Otherwise the retries of a few poison messages would open the circuit of a healthy destination.
-//!
-//! A failure of a host outside the base URL is inconclusive, and delays only its own step.
-//!
-//! A response that matches one of the destination's `response_rules` has the rule's verdict, even with a 2xx status.
-//! Otherwise only the head matters, and a slow, truncated or endless body does not change the result. Steps differ; see
-//! `step`.
+//! What an adapter reports of an attempt, and the policy that follows: an [`Outcome`] for the message, a health signal
+//! for the circuit, and a signal for the lane's limit. `http::classify` and `sql` say what leads to each result.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::http::{Hop, Verdict};
 use forebay_core::lanes;
 use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::failure;
@@ -37,22 +11,19 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after_attempt};
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::step::StepCall;
 use forebay_core::model::time::Timestamp;
-use forebay_platform::outbound::ConnectError;
 use forebay_platform::semaphore::FairPermit;
 use forebay_tenants::MatchedRule;
 
 /// `410 Gone` (RFC 9110, 15.5.11).
-const GONE: u16 = 410;
+pub(super) const GONE: u16 = 410;
 /// Statuses with which a working receiver refuses the content of a request (RFC 9110, 15.5).
 const INVALID_CONTENT: [u16; 5] = [400, 409, 413, 415, 422];
 /// Statuses with which a server or its gateway says that it has too many requests. Anthropic's API uses `529`.
 const OVERLOAD: [u16; 4] = [429, 503, 504, 529];
 
-/// Number of uncertain attempts after which a step's write is not repeated if it times out or its response is cut off.
-/// The server has probably carried out each of them, and another would end in the same way.
-const UNFINISHED_WRITES_MAX: u32 = 3;
+/// A [waiting](AttemptReport::waiting) message is tried again after up to `2^n` seconds.
+const WAIT_EXPONENT_MAX: u32 = 6;
 
 /// What decides whether a message gets another attempt, besides its destination's policy.
 #[derive(Clone, Copy)]
@@ -101,16 +72,11 @@ impl From<AttemptResult> for AttemptReport {
 }
 
 impl AttemptReport {
-    /// Returns the report for a request that has probably been carried out, but has no complete response (HTP-5).
-    pub(super) fn unfinished(
-        call: Option<&StepCall>,
-        uncertain_attempts: u32,
-        status: Option<u16>,
-        error: String,
-    ) -> Self {
-        let is_write = call.is_some_and(|call| !call.method.is_safe());
-        let is_last = is_write && uncertain_attempts + 1 >= UNFINISHED_WRITES_MAX;
-        Self { is_last, ..AttemptResult::Unknown { status, error }.into() }
+    /// Returns the report for one message that has to wait, while the rest of its lane goes on. It loses no attempt.
+    pub(super) fn waiting(reason: impl Into<String>, failed_attempts: u32) -> Self {
+        // A refunded attempt does not advance the destination's backoff.
+        let delay = Duration::from_secs(1 << failed_attempts.min(WAIT_EXPONENT_MAX));
+        Self { delay: Some(delay), ..AttemptResult::Aborted(reason.into()).into() }
     }
 
     /// Returns the error message, unless the attempt succeeded.
@@ -124,19 +90,6 @@ impl AttemptReport {
     /// failed because of the host.
     fn counts_for_flow(&self) -> bool {
         self.result.consumes_attempt() || self.step_outcome.is_some()
-    }
-
-    /// Attributes a failure to `hop`.
-    pub(super) fn at(self, hop: &Hop) -> Self {
-        let report = Self { is_unrelated: hop.is_outside, ..self };
-        if hop.is_retrieval { report.after_write() } else { report }
-    }
-
-    /// Reclassifies the failure to retrieve the result of a write. Another attempt would repeat that write.
-    pub(super) fn after_write(self) -> Self {
-        let cause = self.result.error().unwrap_or_default();
-        let error = format!("the request was answered with a redirect to its result, which could not be read: {cause}");
-        Self { result: AttemptResult::Unknown { status: self.result.status(), error }, is_last: true, ..self }
     }
 
     /// Returns the backoff for the whole lane. See [`AttemptResult::lane_delay`].
@@ -227,37 +180,9 @@ pub(super) enum AttemptResult {
 }
 
 impl AttemptResult {
-    /// Classifies an HTTP response.
-    pub(super) fn from_response(status: u16, verdict: Verdict, permanent_statuses: &[u16]) -> Self {
-        let error = || describe_failure(status);
-        match (verdict, status) {
-            (Verdict::Success, _) => AttemptResult::Accepted(Some(status)),
-            _ if permanent_statuses.contains(&status) => {
-                AttemptResult::Permanent { status: Some(status), error: error() }
-            }
-            (Verdict::Throttled(retry_after), _) => AttemptResult::Busy { status, retry_after },
-            // A gateway error does not reveal whether the upstream server accepted the message.
-            (_, 502 | 504) => AttemptResult::Unknown { status: Some(status), error: error() },
-            (Verdict::Refused, _) => {
-                AttemptResult::Permanent { status: Some(status), error: format!("{} and forbids a retry", error()) }
-            }
-            (_, GONE) => AttemptResult::Gone,
-            // Includes non-standard status codes.
-            _ => AttemptResult::Failed { status: Some(status), error: error() },
-        }
-    }
-
     /// Reclassifies a failure after which the request may have taken effect.
     pub(super) fn into_unknown(self) -> Self {
         AttemptResult::Unknown { status: self.status(), error: self.error().unwrap_or_default() }
-    }
-
-    /// Classifies a connection failure.
-    pub(super) fn from_connect_error(error: &ConnectError) -> Self {
-        match error {
-            ConnectError::Denied(_) => AttemptResult::Denied(error.to_string()),
-            _ => AttemptResult::not_sent(error.to_string()),
-        }
     }
 
     /// Returns the result for a destination that failed before the request was sent.
@@ -372,7 +297,7 @@ impl AttemptResult {
     }
 }
 
-fn describe_failure(status: u16) -> String {
+pub(super) fn describe_failure(status: u16) -> String {
     format!("destination returned HTTP {status}")
 }
 

@@ -26,6 +26,7 @@ use forebay_core::lanes::Load;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
+use forebay_core::model::step::StepCall;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{
@@ -39,6 +40,7 @@ use tokio::runtime::Handle;
 use tracing::Instrument;
 
 use super::aborts::Aborts;
+use super::adapter::CAPABILITY_LOST;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
 use super::answer::{self, Recipient};
 use super::attempt_result::{AttemptReport, AttemptResult, RetryState};
@@ -315,18 +317,19 @@ impl Engine {
         let expires = claim.message.expire_at.map(|expire_at| latest.to_monotonic(expire_at));
         let send_deadline = claim.send_deadline.clone().with_expiry(expires);
         let failed_attempts = payload.as_ref().map_or(0, |payload| payload.failed_attempts);
-        let step =
-            payload.as_ref().and_then(|payload| Some((payload.work_item_id?, payload.step.as_ref()?.tag.number)));
+        let call = payload.as_ref().and_then(|payload| payload.step.as_ref());
+        let step = payload.as_ref().and_then(|payload| Some((payload.work_item_id?, call?.tag.number)));
         let mut policy = claim.route.policy;
         if payload.as_ref().is_some_and(Payload::reports_uncertain) {
             policy.uncertain = UncertainPolicy::End;
         }
-        let attempts_max = payload.as_ref().and_then(|payload| payload.step.as_ref()?.options.retries.attempts);
+        let attempts_max = call.and_then(|call| call.options.retries.attempts);
         let timeout = claim.route.adapter.timeout(payload.as_ref());
         let ClaimedMessage { id, tenant, destination, .. } = &claim.message;
         let sending = tracing::trace_span!("attempt", message_id = %id, attempt, %tenant, %destination);
         let mut is_aborted = false;
         let mut report = match send_deadline.remaining() {
+            Ok(_) if lacks_capability(&claim, call) => AttemptReport::waiting(CAPABILITY_LOST, failed_attempts),
             Ok(_) => tokio::select! {
                 biased;
                 report = claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline) => report,
@@ -356,7 +359,6 @@ impl Engine {
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load, gone };
-        let error = report.error();
         let outcome = report.result.outcome();
         let record = OutcomeRecord {
             id: *id,
@@ -366,7 +368,7 @@ impl Engine {
             uncertain: matches!(outcome, Outcome::Unknown),
             refunded: !report.result.consumes_attempt(),
             status: report.result.status(),
-            error,
+            error: report.error(),
             trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response: report.response }),
             step_outcome: report.step_outcome,
             ended_at: finished_at,
@@ -433,4 +435,9 @@ impl Engine {
             }
         }
     }
+}
+
+/// Returns `true` if a step was stored under a guarantee that its destination no longer gives (DST-3).
+fn lacks_capability(claim: &Claim, call: Option<&StepCall>) -> bool {
+    call.is_some_and(|call| call.options.receipts.is_some()) && !claim.route.adapter.keeps_receipts()
 }

@@ -338,7 +338,7 @@ pub fn check(
     secrets: &Secrets,
 ) -> Vec<Finding> {
     let check_secret = |destination: &Destination| {
-        destination.secret.as_ref()?;
+        destination.signing_secret()?;
         let lookups = tenants.iter().map(|tenant| (tenant, check_secret(destination, tenant, secrets)));
         Some(health::check_secret(format_args!("destination `{}`", destination.name), lookups))
     };

@@ -10,6 +10,9 @@
 //! - A failure before sending is retriable; a later one has an unknown outcome. If unsure, assume that the request was
 //!   sent.
 
+mod classify;
+pub(super) mod origins;
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,8 +23,11 @@ use bytes::Bytes;
 use forebay_core::http::Hop;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::url;
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::{ConnectError, DecodedBody, Dialer, Pool, PoolLimits, find_cause, root_cause};
+use forebay_platform::outbound::{
+    ConnectError, DecodedBody, Dialer, Pool, PoolKey, PoolLimits, describe_refused_certificate, find_cause, root_cause,
+};
 use forebay_platform::secrets::Secret;
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::Payload;
@@ -33,6 +39,7 @@ use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection}
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 
+use self::origins::OriginShares;
 use super::attempt::Attempt;
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::request::Identity;
@@ -64,6 +71,7 @@ pub(super) struct HttpAdapter {
     pub(super) dialer: Dialer,
     /// The client for requests outside the base URL, unless that is this one.
     outside: Option<Arc<HttpAdapter>>,
+    origins: OriginShares,
     pub(super) blobs: Option<Arc<Blobs>>,
     response_memory: Arc<FairSemaphore>,
     env: Env,
@@ -80,7 +88,16 @@ impl HttpAdapter {
     ) -> Self {
         let keep_alive = Pool::new(dialer.clone(), tls.clone(), limits);
         let single_use = Pool::new(dialer.clone(), tls, PoolLimits { idle_connections_max: 0, ..limits });
-        Self { keep_alive, single_use, dialer, outside: None, blobs: None, response_memory, env }
+        Self {
+            keep_alive,
+            single_use,
+            dialer,
+            outside: None,
+            origins: OriginShares::default(),
+            blobs: None,
+            response_memory,
+            env,
+        }
     }
 
     /// Sends the requests that are outside their destination's base URL through `outside`.
@@ -114,14 +131,17 @@ impl HttpAdapter {
         send_deadline: &SendDeadline,
     ) -> AttemptReport {
         let call = payload.step.as_ref();
+        let target = destination.http().expect("only HTTP destinations have this adapter");
         let mut attempt = Attempt {
             destination,
+            target,
+            origin_permit: Mutex::default(),
             timer: Timer::start(timeout_of(&payload, destination)),
             blobs: self.blobs.as_ref(),
             response_memory: &self.response_memory,
             response_permit: Mutex::default(),
             access,
-            identity: Identity { tenant, idempotency_header: &destination.idempotency_header, secrets },
+            identity: Identity { tenant, idempotency_header: &target.idempotency_header, secrets },
             payload: &payload,
             upload: None,
             send_deadline,
@@ -138,12 +158,11 @@ impl HttpAdapter {
             Ok(exchange) => exchange,
             Err(result) => return result.into(),
         };
-        let mut reply =
-            match exchange.run(destination, access, |hop, headers| self.send_hop(&attempt, hop, headers)).await {
-                Ok(reply) => reply,
-                Err(ExchangeError::Invalid(error)) => return AttemptResult::invalid(error).into(),
-                Err(ExchangeError::Send(report)) => return *report,
-            };
+        let mut reply = match exchange.run(target, access, |hop, headers| self.send_hop(&attempt, hop, headers)).await {
+            Ok(reply) => reply,
+            Err(ExchangeError::Invalid(error)) => return AttemptResult::invalid(error).into(),
+            Err(ExchangeError::Send(report)) => return *report,
+        };
         let _unfinished_body = attempt.upload.take().map(Upload::finish);
         if call.is_some() {
             attempt.timer.receive(0);
@@ -172,23 +191,29 @@ impl HttpAdapter {
     }
 
     /// Sends one request of an attempt, and returns its response as soon as the head has arrived.
-    async fn send_hop(
-        &self,
-        attempt: &Attempt<'_>,
+    async fn send_hop<'a>(
+        &'a self,
+        attempt: &Attempt<'a>,
         mut hop: Hop,
         mut headers: HeaderMap,
     ) -> Result<Response<DecodedBody>, Box<AttemptReport>> {
         let Attempt { identity, payload, send_deadline, .. } = attempt;
-        let upload = attempt.upload.as_ref().filter(|_| !hop.is_retrieval);
+        let upload = if hop.is_retrieval { None } else { attempt.upload.as_ref() };
+        // The retrieval of a write's result cannot be put off, because another attempt would repeat the write.
+        if hop.is_outside && !hop.is_retrieval {
+            Box::pin(self.take_origin_share(attempt, &hop)).await?;
+        }
         attempt.sign(&mut hop, &mut headers, upload, &self.env).await?;
         let fail = |report: AttemptReport| Box::new(report.at(&hop));
         let body = match upload {
             Some(upload) => Either::Right(upload.open()),
             None => Either::Left(Full::new(if hop.is_retrieval { Bytes::new() } else { payload.body.clone() })),
         };
-        let mut request = DeadlineBody::wrap(hop.clone().into_request(headers, body), (*send_deadline).clone());
+        let mut request =
+            DeadlineBody::wrap(attempt.access.request(hop.clone(), headers, body), (*send_deadline).clone());
         let connection = capture_connection(&mut request);
-        let client = self.outside.as_deref().filter(|_| hop.is_outside).unwrap_or(self);
+        let pool_key = PoolKey::of(&request);
+        let client = if hop.is_outside { self.outside.as_deref().unwrap_or(self) } else { self };
         let pool = if attempt.retries_uncertain() { &client.keep_alive } else { &client.single_use };
         let response_future =
             with_send_deadline(pool.request(Some(identity.tenant), request), send_deadline, || was_sent(&connection));
@@ -199,7 +224,17 @@ impl HttpAdapter {
                 .map_err(|incomplete| attempt.abandoned(&incomplete, &hop, was_sent(&connection)))?,
         };
         let report = match response {
-            Ok(Ok(Ok(response))) => return Ok(DecodedBody::wrap(Some(identity.tenant), response)),
+            Ok(Ok(Ok(response))) => {
+                if let Some(permit) = &*attempt.origin_permit.lock() {
+                    permit.record_response();
+                }
+                return Ok(DecodedBody::wrap(Some(identity.tenant), response));
+            }
+            // Servers end a connection in this way after a number of requests, which says nothing about their health.
+            Ok(Ok(Err(error))) if is_refused_stream(&error) => {
+                let report = fail(AttemptResult::not_sent("the server has refused the HTTP/2 stream").into());
+                return Err(Box::new(AttemptReport { is_unrelated: true, ..*report }));
+            }
             Ok(Ok(Err(error))) => {
                 // No operator will correct such a URL. A name gets a few attempts whether it is denied or unknown,
                 // because a tenant must not be able to tell which (ACC-11).
@@ -216,10 +251,32 @@ impl HttpAdapter {
             }
         };
         if was_sent(&connection) {
-            pool.retire(&hop.url);
+            pool.retire(&pool_key);
         }
         Err(fail(report))
     }
+
+    /// Gives `attempt` a part of the share of the origin of `hop`, in place of that of its previous hop.
+    async fn take_origin_share<'a>(&'a self, attempt: &Attempt<'a>, hop: &Hop) -> Result<(), Box<AttemptReport>> {
+        let _pause = attempt.timer.pause();
+        drop(attempt.origin_permit.lock().take());
+        let Destination { name, limits, .. } = attempt.destination;
+        let lane = (attempt.identity.tenant.clone(), name.clone());
+        let Some(permit) = self.origins.acquire(lane, limits.messages, url::origin(&hop.url)).await else {
+            let reason = "the URL's host is slow, and has its share of the destination's `in_flight_messages`";
+            return Err(Box::new(AttemptReport::waiting(reason, attempt.payload.failed_attempts)));
+        };
+        *attempt.origin_permit.lock() = Some(permit);
+        Ok(())
+    }
+}
+
+/// Returns `true` if an HTTP/2 server has said that it has not processed the request (RFC 9113, 8.7).
+fn is_refused_stream(error: &Error) -> bool {
+    find_cause::<h2::Error>(error).is_some_and(|error| {
+        let expected = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+        error.is_remote() && error.reason() == Some(expected)
+    })
 }
 
 /// Drives `call`, aborting it if the send deadline passes before the request is sent.
@@ -256,6 +313,9 @@ fn classify_error(error: &Error, connection: &CaptureConnection) -> AttemptResul
     }
     if let Some(error) = find_cause::<ConnectError>(error) {
         return AttemptResult::from_connect_error(error);
+    }
+    if let Some(reason) = describe_refused_certificate(error) {
+        return AttemptResult::not_sent(reason);
     }
     let cancelled = find_cause::<hyper::Error>(error).is_some_and(hyper::Error::is_canceled);
     let text = format!("connection error: {}", root_cause(error));

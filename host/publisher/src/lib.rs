@@ -31,9 +31,11 @@ mod attempt;
 mod attempt_result;
 mod download;
 mod http;
+mod registration;
 mod request;
 mod send_deadline;
 mod sign;
+mod sql;
 mod step;
 mod timer;
 mod upload;
@@ -51,8 +53,8 @@ use std::time::Duration;
 
 use ::metrics::{counter, gauge, histogram};
 use aborts::Aborts;
-pub use adapter::check_secret;
 use adapter::{Adapter, HttpDestination};
+pub use adapter::{CAPABILITY_LOST, check_secret};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
 pub use answer::{Answer, HOLD_MAX, Offer, ReusablePermit};
 use batch::Engine;
@@ -60,7 +62,7 @@ use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
 pub use direct::{ClaimedSteps, StepPermit};
 use forebay_core::lanes::InFlightLimits;
-use forebay_core::model::destination::{Destination, Destinations};
+use forebay_core::model::destination::{Destination, Destinations, Target};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
@@ -77,6 +79,7 @@ use outcomes::OutcomeRecorder;
 pub use permits::{InFlightPermit, PermitPool, ShardPermits};
 use routes::Routes;
 pub use send_deadline::SendDeadline;
+use sql::{SqlContext, SqlDestination};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
@@ -121,9 +124,16 @@ pub struct Publisher {
     http: Arc<HttpAdapter>,
     /// Has its own guard, and its own connections, which are only checked when they are dialled.
     tenant_http: Arc<HttpAdapter>,
+    sql: Arc<SqlContext>,
     in_flight_max: usize,
     tenant_connections_max: usize,
     unsettled: TaskTracker,
+}
+
+/// The means by which the adapter of one destination reaches the network.
+struct Clients {
+    http: Arc<HttpAdapter>,
+    sql: Arc<SqlContext>,
 }
 
 impl Publisher {
@@ -141,8 +151,14 @@ impl Publisher {
         env: Env,
     ) -> Result<Self, String> {
         let directory = tenants.resources().tenants().clone();
-        Self::with_adapter(options, destinations, store, directory, env, move |http, destination| {
-            Box::new(HttpDestination { http, secrets: secrets.clone(), tenants: tenants.clone(), destination })
+        Self::with_adapter(options, destinations, store, directory, env, move |Clients { http, sql }, destination| {
+            let tenants = tenants.clone();
+            match &destination.target {
+                Target::Http(_) => Box::new(HttpDestination { http, secrets: secrets.clone(), tenants, destination }),
+                Target::Sql(target) => {
+                    Box::new(SqlDestination::new(sql, tenants, Arc::clone(&destination), target).maintained())
+                }
+            }
         })
     }
 
@@ -152,7 +168,7 @@ impl Publisher {
         store: Store,
         tenants: TenantDirectory,
         env: Env,
-        adapter: impl Fn(Arc<HttpAdapter>, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
+        adapter: impl Fn(Clients, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
     ) -> Result<Self, String> {
         let ClientOptions { allow_networks, ca_file, deny_addresses, pool, proxy } = &options.outbound;
         let tls = outbound::client_config("publish.ca_file", ca_file.as_deref())?;
@@ -167,8 +183,12 @@ impl Publisher {
         let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));
         let http = Arc::clone(&shared);
         let tenant_http = Arc::clone(&owned);
+        let guard = Guard::new(allow_networks, deny_addresses)?;
+        let sql = Arc::new(SqlContext { guard, channels: http.dialer.channels(), response_memory, env: env.clone() });
+        let sql_context = Arc::clone(&sql);
         let make_adapter = move |destination: &Arc<Destination>| {
-            adapter(Arc::clone(if destination.name.is_owned() { &owned } else { &shared }), Arc::clone(destination))
+            let http = Arc::clone(if destination.name.is_owned() { &owned } else { &shared });
+            adapter(Clients { http, sql: Arc::clone(&sql_context) }, Arc::clone(destination))
         };
         let routes = Routes::new(destinations, Box::new(make_adapter));
         let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
@@ -191,6 +211,7 @@ impl Publisher {
             }),
             http,
             tenant_http,
+            sql,
             in_flight_max: in_flight_limits.messages,
             tenant_connections_max: options.tenant_connections_max,
             unsettled: TaskTracker::new(),
@@ -211,6 +232,12 @@ impl Publisher {
     /// Like [`Publisher::check`], for a URL that a tenant has chosen.
     pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), String> {
         self.tenant_http.dialer.check(url).map_err(|error| error.explain())
+    }
+
+    /// Tries a SQL destination on its server, and returns what would make its steps wait.
+    pub async fn check_database(&self, destination: &Destination, tenants: &Tenants) -> Vec<String> {
+        let Some(target) = destination.sql() else { return Vec::new() };
+        SqlDestination::new(Arc::clone(&self.sql), tenants.clone(), Arc::new(destination.clone()), target).check().await
     }
 
     /// Returns a shard's handle for acquiring permits. A shard must have only one handle at a time.

@@ -52,7 +52,7 @@ pub(super) async fn conclude(
 ) -> AttemptReport {
     let status = reply.status;
     let treatment = Treatment::of(call, status, verdict, attempt.has_authenticated(&reply.hop));
-    let is_final = attempt.allows(status) || attempt.destination.permanent_statuses.contains(&status.as_u16());
+    let is_final = attempt.allows(status) || attempt.target.permanent_statuses.contains(&status.as_u16());
     if is_final || treatment == Treatment::Deliver && reply.unfollowed.is_none() {
         return read(attempt, call, reply).await;
     }

@@ -105,6 +105,7 @@ codes! {
     RecordKind, "record kind" {
         Shared, "record_shared" = 0;
         State, "record_state" = 1;
+        Deleted, "record_deleted" = 2;
     }
     StepKind, "step kind" {
         Request, "step_request" = 0;

@@ -92,6 +92,7 @@ pub mod wal_checkpoint;
 
 // Database servers.
 mod cluster;
+pub mod destination;
 mod driver;
 pub mod horizon;
 mod node;

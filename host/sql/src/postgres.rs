@@ -6,7 +6,7 @@
 //!
 //! A client must be dropped after a cancelled request, or an error of the class [`Class::Disconnected`].
 
-mod connection;
+pub(crate) mod connection;
 mod login;
 pub(crate) mod parameters;
 mod startup;

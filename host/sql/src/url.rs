@@ -1,7 +1,7 @@
 //! Database URLs: their lists of hosts, their TLS options and their other parameters.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use url::{Url, form_urlencoded};
 
 use crate::dialect::Engine;
 use crate::postgres::Login;
-use crate::postgres::parameters::{self, Parameters, environment};
+use crate::postgres::parameters::{self, Environment, Parameters};
 use crate::postgres::tls::TlsMode;
 
 /// The names that MySQL's client has for parameters of libpq.
@@ -157,6 +157,11 @@ impl DatabaseUrl {
         }
     }
 
+    /// Returns the IP address and port of a resolved host, or `None` for a Unix socket.
+    pub(crate) fn socket_address(&self, address: Address) -> Option<SocketAddr> {
+        Some(SocketAddr::new(address.ip?, self.0.hosts[address.host].port))
+    }
+
     pub(crate) fn describe(&self, address: Address) -> String {
         let Host { name, port, .. } = &self.0.hosts[address.host];
         match address.ip.filter(|ip| name.parse() != Ok(*ip)) {
@@ -202,6 +207,12 @@ impl FromStr for DatabaseUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        Self::parse(text, parameters::environment)
+    }
+}
+
+impl DatabaseUrl {
+    pub(crate) fn parse(text: &str, environment: Environment) -> Result<Self, String> {
         let (scheme, after_scheme) = text.split_once("://").unwrap_or_default();
         let is_postgres = match scheme {
             "mysql" | "mariadb" => false,
@@ -218,7 +229,8 @@ impl FromStr for DatabaseUrl {
         let (credentials, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
         let rest = rest.replace('+', "%2B");
         let url = Url::parse(&format!("{scheme}://{credentials}localhost{rest}")).map_err(|_| malformed())?;
-        let parameters = if is_postgres { postgres_parameters(&url, hosts)? } else { mysql_parameters(&url)? };
+        let parameters =
+            if is_postgres { postgres_parameters(&url, hosts, environment)? } else { mysql_parameters(&url)? };
         let get = |name: &str| parameters.get(name).map(String::as_str);
         if url.path().len() <= 1 && get("dbname").is_none() {
             return Err(invalid("missing database name"));
@@ -235,7 +247,11 @@ impl FromStr for DatabaseUrl {
             connect_timeout.unwrap_or(if hosts.len() > 1 { LISTED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT });
         let mode = tls.unwrap_or(TlsMode::Prefer);
         let complete = |host: ListedHost| {
-            if is_postgres { host.for_postgres(&parameters, mode) } else { host.for_mysql(&url, &parameters, mode) }
+            if is_postgres {
+                host.for_postgres(&parameters, mode, environment)
+            } else {
+                host.for_mysql(&url, &parameters, mode)
+            }
         };
         Ok(Self(Arc::new(Parsed {
             hosts: hosts.into_iter().map(complete).collect::<Result<_, _>>()?,
@@ -257,7 +273,7 @@ fn query_parameters(url: &Url) -> Parameters {
 }
 
 /// Returns the parameters from the query of `url`, else from its other parts, and else from the environment.
-fn postgres_parameters(url: &Url, hosts: &str) -> Result<Parameters, String> {
+fn postgres_parameters(url: &Url, hosts: &str, environment: Environment) -> Result<Parameters, String> {
     let mut parameters = query_parameters(url);
     let database = url.path().trim_start_matches('/');
     for (name, value) in [("user", url.username()), ("password", url.password().unwrap_or("")), ("dbname", database)] {
@@ -269,7 +285,7 @@ fn postgres_parameters(url: &Url, hosts: &str) -> Result<Parameters, String> {
     if let Some(host) = environment("PGHOST").filter(|_| hosts.is_empty() || hosts.starts_with(':')) {
         parameters.entry("host".to_owned()).or_insert(host);
     }
-    parameters::complete(&mut parameters)?;
+    parameters::complete(&mut parameters, environment)?;
     Ok(parameters)
 }
 
@@ -333,7 +349,7 @@ fn list_hosts(
 }
 
 impl ListedHost {
-    fn for_postgres(self, parameters: &Parameters, mode: TlsMode) -> Result<Host, String> {
+    fn for_postgres(self, parameters: &Parameters, mode: TlsMode, environment: Environment) -> Result<Host, String> {
         let Self { mut name, port, ip } = self;
         let port = match (port, environment("PGPORT")) {
             (None, Some(port)) => port.parse().map_err(|_| "invalid PGPORT: expected one port".to_owned())?,

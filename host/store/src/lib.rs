@@ -65,6 +65,7 @@ pub use compat::{LegacyScan, SchedulerLease};
 pub use error::StoreError;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
 pub use flows::journal::ReplayBasis;
+pub use flows::records::feed::{FeedCursor, InvalidFeedCursor};
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};

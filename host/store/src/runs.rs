@@ -23,7 +23,6 @@ use std::mem::take;
 
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::journal::Effect;
-use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
@@ -35,7 +34,7 @@ use sha2::{Digest, Sha256};
 use self::children::NewChild;
 use self::signals::{NewWait, Rendezvous};
 use crate::blobs::references;
-use crate::flows::records::StepOnRecords;
+use crate::flows::records::{self, StepOnRecords};
 use crate::flows::resume::{self, StepKey};
 use crate::transaction::effects::WindDown;
 use crate::transaction::milestone::Milestone;
@@ -171,14 +170,13 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     descendants::cancel_growth(tx, growth, now).await
 }
 
-/// Carries out steps on records one by one, and ends them. The stripes of signals also serve as their locks.
+/// Carries out steps on records one by one, and ends them.
 async fn use_records(
     tx: &mut Transaction<'_>,
     steps: Vec<(StepKey, StepOnRecords<'_>)>,
     now: Timestamp,
 ) -> Result<(), SqlError> {
-    let owner = |step: &StepOnRecords<'_>| digest_parts([step.tenant.as_str(), step.pack.as_str()].map(str::as_bytes));
-    signals::lock(tx, steps.iter().map(|(_, step)| owner(step)));
+    records::lock(tx, steps.iter().map(|(_, step)| (step.tenant, step.pack)));
     let mut outcomes = Vec::new();
     for (key, step) in &steps {
         outcomes.push((*key, step.carry_out(tx, now).await?));

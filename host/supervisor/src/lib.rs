@@ -93,6 +93,7 @@ use self::loader::Loader;
 use self::pools::Pools;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
+pub use self::schedules::SchedulePlanner;
 use self::schedules::ScheduleRunner;
 use self::start::Staged;
 use self::sweeper::Sweeper;
@@ -409,11 +410,21 @@ impl Supervisor {
         }
     }
 
+    /// Returns what decides when the schedules of each tenant tick.
+    pub fn schedule_planner(&self) -> SchedulePlanner {
+        let Shared { options, deps, .. } = &*self.shared;
+        SchedulePlanner {
+            tenants: options.tenants.clone(),
+            resources: deps.resources.clone(),
+            credentials: deps.credentials.clone(),
+        }
+    }
+
     async fn poll_schedules(&self) {
         let Shared { options, deps, routes, tick_batches, .. } = &*self.shared;
         let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone(), Arc::clone(tick_batches));
         loop {
-            if let Err(error) = runner.poll(&routes.scheduled(), &options.tenants).await {
+            if let Err(error) = runner.poll(&routes.scheduled(), &self.schedule_planner()).await {
                 tracing::warn!(%error, "failed to enqueue scheduled events; will retry");
                 env::sleep(options.reconcile_interval).await;
             }

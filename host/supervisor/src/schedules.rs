@@ -4,22 +4,25 @@
 //! the latest tick is ever enqueued, which collapses those missed during downtime. At most one tick queues up
 //! behind a slow or failing run, and stands in for all that follow until it starts.
 
-use std::collections::HashMap;
+mod plan;
+
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
+use forebay_api::ScheduleState;
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::storage::QuotaLevel;
-use forebay_core::model::tenant::{TenantDirectory, TenantState};
+use forebay_core::model::pack::{Cadence, GenerationNumber};
+use forebay_core::model::tenant::TenantState;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_platform::trace::Operation;
 use forebay_store::{RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError, Webhook};
-use forebay_wasm::latest_tick;
 use futures_util::future::try_join_all;
+
+pub use self::plan::SchedulePlanner;
 
 /// Interval between checks for due ticks: half the shortest interval that a manifest can set.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,20 +37,35 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
 pub(super) struct ScheduleRunner {
     store: Store,
     env: Env,
-    /// The latest tick of each schedule that is known to be handled, and the generation that declared it.
-    handled: HashMap<TenantName, HashMap<ScheduleId, (GenerationNumber, Timestamp)>>,
-    /// The state in which nothing was due. Until the next tick, a poll visits only the tenants that changed.
-    settled: Option<Inputs>,
+    tenants: HashMap<TenantName, Progress>,
+    /// When each tenant has to be looked at next. One whose schedules do not tick is left out until it changes.
+    agenda: BTreeSet<(Timestamp, TenantName)>,
+    /// What the agenda is based on: the generations, the time, and the revisions of the tenants and of their resources.
+    generations: Vec<(PackName, GenerationNumber)>,
+    polled_at: Timestamp,
+    tenant_revision: u64,
+    resource_revision: u64,
     batches: Arc<AtomicU64>,
 }
 
-/// The revision of the tenants, and the latest tick of each schedule.
-type Inputs = (u64, Vec<(PackName, GenerationNumber, Option<Timestamp>)>);
+#[derive(Default)]
+struct Progress {
+    /// The latest tick of each schedule, which is known to be handled.
+    handled: Vec<Tick>,
+    /// The tenant's time in the agenda.
+    due_at: Option<Timestamp>,
+}
 
+/// The latest tick, and when the next is due, by cadence and delay. Most tenants share them, and cron is slow.
+type Times = HashMap<(Cadence, Duration), (Option<Timestamp>, Option<Timestamp>)>;
+
+#[derive(Clone, PartialEq)]
 struct Tick {
     schedule: ScheduleId,
     generation: GenerationNumber,
     cadence: String,
+    /// When the tenant's own period was last changed.
+    changed_at: Option<Timestamp>,
     at: Timestamp,
 }
 
@@ -55,7 +73,7 @@ impl Tick {
     /// Returns `true` if the tick creates an Event.
     fn fires(&self, status: &ScheduleStatus) -> bool {
         // A new cadence applies from its activation. Its earlier ticks were not missed: they never happened.
-        let happened = status.last.cadence == self.cadence || status.activated_at < Some(self.at);
+        let happened = status.last.cadence == self.cadence || status.activated_at.max(self.changed_at) < Some(self.at);
         status.last.at < self.at && happened && !status.has_blocked_tick
     }
 
@@ -65,79 +83,118 @@ impl Tick {
     }
 }
 
-/// Returns `true` if the schedules of `pack` run for a tenant. The watchdog expects their ticks exactly then.
-///
-/// Like timers, schedules need no input to store more and more, so they wait once it is far over its quota (QUO-4).
-pub(super) fn gets_ticks(tenants: &TenantDirectory, name: &TenantName, pack: &PackName) -> bool {
-    !tenants.is_on_hold()
-        && tenants.level(name) < QuotaLevel::Overrun
-        && tenants.get(name).is_some_and(|tenant| tenant.state == TenantState::Active && tenant.uses(pack))
-}
-
 impl ScheduleRunner {
     /// Creates a runner that counts the batches of ticks that it has handled in `batches`.
     pub(super) fn new(store: Store, env: Env, batches: Arc<AtomicU64>) -> Self {
-        Self { store, env, handled: HashMap::new(), settled: None, batches }
+        let (tenants, agenda, generations, polled_at) = Default::default();
+        Self { store, env, tenants, agenda, generations, polled_at, tenant_revision: 0, resource_revision: 0, batches }
     }
 
     /// Enqueues the latest tick of each schedule in each tenant, unless some host already has.
     pub(super) async fn poll(
         &mut self,
         active: &[ActiveGeneration],
-        tenants: &TenantDirectory,
+        planner: &SchedulePlanner,
     ) -> Result<(), StoreError> {
-        let now = self.env.time().earliest();
-        let mut inputs = (tenants.revision(), Vec::new());
-        for ActiveGeneration { pack, number, manifest } in active {
-            inputs.1.extend(
-                manifest.schedules.iter().map(|declared| (pack.clone(), *number, latest_tick(&declared.cadence, now))),
-            );
+        let mut now = self.env.time().earliest();
+        for tenant in self.changed_tenants(active, planner, now) {
+            self.set_due(&tenant, Some(Timestamp::default()));
         }
-        let settled = self.settled.as_ref().filter(|(_, ticks)| *ticks == inputs.1);
-        let names = settled.and_then(|&(mut revision, _)| tenants.catch_up(&mut revision)).unwrap_or_else(|| {
-            self.handled.retain(|name, _| tenants.serves(name));
-            tenants.in_state(TenantState::Active)
-        });
-        names.iter().filter(|name| !tenants.serves(name)).for_each(|name| _ = self.handled.remove(name));
-        let mut due = self.due_ticks(active, tenants, &names, now);
-        if due.is_empty() {
-            self.settled = Some(inputs);
-        } else if self.store.uses_database_clock() {
-            // A host whose clock is ahead must not fire early.
-            let now = self.store.database_time().await?.now.earliest();
-            due = self.due_ticks(active, tenants, &names, now);
-        }
-        for batch in due.chunks(BATCH_MAX) {
-            self.enqueue(batch).await?;
-            self.batches.fetch_add(1, Ordering::Relaxed);
-            for Tick { schedule, generation, at, .. } in batch {
-                self.handled.entry(schedule.tenant.clone()).or_default().insert(schedule.clone(), (*generation, *at));
+        let due = Vec::from_iter(self.agenda.iter().take_while(|(at, _)| *at <= now).map(|(_, tenant)| tenant.clone()));
+        let mut needs_clock = self.store.uses_database_clock();
+        let mut times = Times::new();
+        for tenants in due.chunks(BATCH_MAX) {
+            let (mut ticks, mut progress) = self.due_ticks(active, planner, tenants, &mut times, now);
+            if needs_clock && !ticks.is_empty() {
+                // A host whose clock is ahead must not fire early.
+                (now, needs_clock) = (self.store.database_time().await?.now.earliest(), false);
+                times.clear();
+                (ticks, progress) = self.due_ticks(active, planner, tenants, &mut times, now);
             }
+            for batch in ticks.chunks(BATCH_MAX) {
+                self.enqueue(batch).await?;
+                self.batches.fetch_add(1, Ordering::Relaxed);
+            }
+            for (tenant, Progress { handled, due_at }) in tenants.iter().zip(progress) {
+                self.tenants.entry(tenant.clone()).or_default().handled = handled;
+                // The agenda follows the host's clock, which may be far behind the database's.
+                self.set_due(tenant, due_at.map(|at| at - now.since(self.polled_at)));
+            }
+            tokio::task::yield_now().await;
         }
         Ok(())
     }
 
+    /// Returns the tenants whose times in the agenda may have become wrong since the last poll.
+    fn changed_tenants(
+        &mut self,
+        active: &[ActiveGeneration],
+        planner: &SchedulePlanner,
+        now: Timestamp,
+    ) -> Vec<TenantName> {
+        let generations = Vec::from_iter(active.iter().map(|generation| (generation.pack.clone(), generation.number)));
+        let is_unchanged = generations == self.generations && now >= self.polled_at;
+        (self.generations, self.polled_at) = (generations, now);
+        let by_resource = match &planner.resources {
+            Some(resources) => resources.changed_schedules(&mut self.resource_revision),
+            None => Some(Vec::new()),
+        };
+        match (planner.tenants.catch_up(&mut self.tenant_revision), by_resource) {
+            (Some(by_state), Some(by_resource)) if is_unchanged => [by_state, by_resource].concat(),
+            _ => self.tenants.keys().cloned().chain(planner.tenants.in_state(TenantState::Active)).collect(),
+        }
+    }
+
+    /// Moves a tenant in the agenda, or with `None` forgets it.
+    fn set_due(&mut self, tenant: &TenantName, due_at: Option<Timestamp>) {
+        let progress = self.tenants.remove(tenant).unwrap_or_default();
+        if let Some(previous) = progress.due_at {
+            self.agenda.remove(&(previous, tenant.clone()));
+        }
+        if let Some(at) = due_at {
+            self.agenda.insert((at, tenant.clone()));
+            self.tenants.insert(tenant.clone(), Progress { due_at, ..progress });
+        }
+    }
+
+    /// Returns the ticks of `tenants` that are not known to be handled, and each tenant's progress once they are.
     fn due_ticks(
         &self,
         active: &[ActiveGeneration],
-        tenants: &TenantDirectory,
-        names: &[TenantName],
+        planner: &SchedulePlanner,
+        tenants: &[TenantName],
+        times: &mut Times,
         now: Timestamp,
-    ) -> Vec<Tick> {
-        let mut due = Vec::new();
-        for ActiveGeneration { pack, number, manifest } in active {
-            for declared in &manifest.schedules {
-                let Some(at) = latest_tick(&declared.cadence, now) else { continue };
-                for tenant in names.iter().filter(|name| gets_ticks(tenants, name, pack)).cloned() {
-                    let schedule = ScheduleId { tenant, pack: pack.clone(), name: declared.name.clone() };
-                    let handled = self.handled.get(&schedule.tenant).and_then(|handled| handled.get(&schedule));
-                    if handled != Some(&(*number, at)) {
-                        due.push(Tick { schedule, generation: *number, cadence: declared.cadence.to_string(), at });
+    ) -> (Vec<Tick>, Vec<Progress>) {
+        let (mut due, mut all) = (Vec::new(), Vec::new());
+        for tenant in tenants {
+            let mut progress = Progress::default();
+            for ActiveGeneration { pack, number, manifest } in active {
+                for declared in &manifest.schedules {
+                    let schedule =
+                        ScheduleId { tenant: tenant.clone(), pack: pack.clone(), name: declared.name.clone() };
+                    let plan = planner.plan(&schedule, declared);
+                    if plan.state != ScheduleState::Active {
+                        continue;
                     }
+                    let known = times.entry((plan.cadence.clone(), plan.delay));
+                    let (latest, next_due) = *known.or_insert_with(|| (plan.latest_tick(now), plan.next_due(now)));
+                    progress.due_at = progress.due_at.into_iter().chain(next_due).min();
+                    let (cadence, changed_at) = (plan.cadence.to_string(), plan.own.changed_at);
+                    progress.handled.extend(latest.map(|at| Tick {
+                        schedule,
+                        generation: *number,
+                        cadence,
+                        changed_at,
+                        at,
+                    }));
                 }
             }
+            let handled = &self.tenants[tenant].handled;
+            due.extend(progress.handled.iter().filter(|tick| !handled.contains(tick)).cloned());
+            all.push(progress);
         }
-        due
+        (due, all)
     }
 
     /// Stores the Events before recording their ticks. After a crash in between, the second Event is a duplicate.
@@ -176,9 +233,11 @@ impl ScheduleRunner {
 
 #[cfg(test)]
 mod tests {
+    use forebay_core::model::tenant::TenantDirectory;
     use forebay_store::testing::{Fixture, pack};
     use forebay_wasm::parse_manifest;
 
+    use super::plan::gets_ticks;
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3_600);
@@ -192,7 +251,8 @@ mod tests {
         fixture.store.packs().ensure_tenants(&tenants.configured(), fixture.now()).await.unwrap();
         let mut hosts =
             [(); 3].map(|()| ScheduleRunner::new(fixture.store.clone(), fixture.env.clone(), Arc::default()));
-        try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &tenants))).await.unwrap();
+        let planner = SchedulePlanner { tenants, resources: None, credentials: None };
+        try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &planner))).await.unwrap();
         fixture.store.queries().stats().await.unwrap().work_items.values().sum()
     }
 
@@ -207,6 +267,30 @@ mod tests {
         fixture.advance(100 * HOUR);
         assert_eq!(poll_all(&fixture).await, 4, "missed ticks should collapse");
         assert_eq!(fixture.claim(10).await.len(), 2, "runs of a schedule must not overlap");
+    }
+
+    // TMR-5
+    #[tokio::test]
+    async fn ticks_of_many_tenants_are_spread_over_a_quarter_of_the_period() {
+        let fixture = Fixture::new().await;
+        let manifest =
+            "name = 'github'\nversion = '1'\nschedules = [{ name = 'poll', every_seconds = 3600, spread = true }]";
+        let manifest = Arc::new(parse_manifest(manifest).unwrap());
+        let active = [ActiveGeneration { pack: pack(), number: GenerationNumber(1), manifest }];
+        let tenants = TenantDirectory::new((0..150).map(|number| format!("t{number}").parse().unwrap()));
+        fixture.store.packs().ensure_tenants(&tenants.configured(), fixture.now()).await.unwrap();
+        let planner = SchedulePlanner { tenants, resources: None, credentials: None };
+        let mut host = ScheduleRunner::new(fixture.store.clone(), fixture.env.clone(), Arc::default());
+        let hour = forebay_wasm::next_tick(&Cadence::Every(HOUR), fixture.now() + HOUR).unwrap();
+        fixture.advance(hour.since(fixture.now()) - HOUR / 60);
+        let mut totals: Vec<u64> = Vec::new();
+        for _ in 0..18 {
+            host.poll(&active, &planner).await.unwrap();
+            totals.push(fixture.store.queries().stats().await.unwrap().work_items.values().sum());
+            fixture.advance(HOUR / 60);
+        }
+        assert_eq!((totals[0], totals[17]), (0, 150));
+        assert!(totals.windows(2).all(|pair| pair[1] - pair[0] <= 25), "{totals:?}");
     }
 
     // REW-8

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use forebay_api::ScheduleState;
 use forebay_core::health::Finding;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, TenantName};
@@ -27,7 +28,6 @@ use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use tokio::time::{Instant, timeout};
 
 use super::preconditions::Verdict;
-use super::schedules::gets_ticks;
 use super::{Supervisor, probe};
 
 const OVERDUE: &str = "forebay_overdue_seconds";
@@ -269,11 +269,12 @@ impl Watchdog {
             self.store.watchdog().last_ticks(self.ticks_after.as_ref()).await?
         };
         let shared = &self.supervisor.shared;
+        let planner = self.supervisor.schedule_planner();
         let is_overdue = |LastTick { schedule, tick }: &&LastTick| {
             let generation = active.iter().find(|generation| generation.pack == schedule.pack);
-            let mut declared = generation.iter().flat_map(|generation| &generation.manifest.schedules);
-            gets_ticks(&shared.options.tenants, &schedule.tenant, &schedule.pack)
-                && declared.any(|found| found.name == schedule.name && latest_tick(&found.cadence, now) > Some(*tick))
+            let declared = generation.and_then(|generation| generation.manifest.schedule(&schedule.name));
+            let plan = declared.map(|declared| planner.plan(schedule, declared));
+            plan.is_some_and(|plan| plan.state == ScheduleState::Active && plan.latest_tick(now) > Some(*tick))
         };
         let first = page.iter().find(is_overdue).cloned();
         if first.is_none() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, Verdict};
-use forebay_core::model::destination::Destination;
+use forebay_core::model::destination::{Destination, HttpTarget};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::fold_header;
 use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
@@ -13,7 +13,7 @@ use forebay_core::model::tenant::TenantState;
 use forebay_core::model::url::{self, decode_fully};
 use forebay_platform::offload;
 use forebay_platform::semaphore::FairSemaphore;
-use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use memchr::memmem;
 use metrics::counter;
 
@@ -30,6 +30,8 @@ pub struct Access {
     url: Option<Uri>,
     credential: Option<Arc<ActiveCredential>>,
     signer: Option<Arc<AwsSigner>>,
+    /// The secrets that the tenant's flows have registered, which a provider may show in any response.
+    route_secrets: Vec<String>,
     /// Whether a `401` should replace the access token.
     is_renewable: bool,
     /// Set if the access token cannot be refreshed, so that its rejections are counted.
@@ -149,9 +151,19 @@ impl Tenants {
         let rate_limit = binding.and_then(|binding| binding.rate_limit);
         let limits = Limits { tenant: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
         let windows = Some((Arc::clone(&self.windows), tenant.clone()));
-        let access = Access { is_bound: binding.is_some(), windows, ..Access::default() };
+        let is_bound = binding.is_some();
+        let Some(target) = destination.http() else {
+            if binding.is_some_and(|binding| binding.url.is_some() || binding.credential.is_some()) {
+                return Err(Hold::unusable(
+                    "a binding to a database can only have a `rate_limit`: bind it again".to_owned(),
+                ));
+            }
+            return self.database_account(destination).map(|_| (Access { is_bound, ..Access::default() }, limits));
+        };
+        let route_secrets = self.registered_secrets(tenant);
         let Some(id) = self.credential_id(tenant, destination, binding)? else {
-            return Ok((Access { url: Some(effective_url(destination, binding, None)), ..access }, limits));
+            let url = Some(effective_url(target, binding, None));
+            return Ok((Access { url, route_secrets, is_bound, windows, ..Access::default() }, limits));
         };
         let credential = self.credentials.try_use(&id)?;
         credential.check_user(run)?;
@@ -160,21 +172,31 @@ impl Tenants {
         }
         if credential.has_tenant_url() && !destination.name.is_owned() && binding.is_none_or(|own| own.url.is_none()) {
             return Err(Hold::unusable(format!(
-                "credential `{}` has an `api_url` or `query_param`, which only an operator may set for a shared \
-                 destination",
+                "credential `{}` has an `api_url` or `query_param`, or a template's `path` or `query`, which only an \
+                 operator may set for a shared destination",
                 id.name
             )));
         }
-        let url = effective_url(destination, binding, credential.api_url.as_ref());
+        let url = effective_url(target, binding, credential.api_url.as_ref());
         let is_renewable = self.credentials.is_renewable(&credential);
         let observer = credential.is_unrefreshable().then(|| Arc::clone(&self.credentials));
-        // As part of the base URL, a token is protected like the operator's own parameters (CRD-3, CRD-9).
-        let url = match &credential.query {
-            Some(pair) => with_parameter(&url, pair)?,
-            None => url,
-        };
-        let signer = self.credentials.signer(&id.name, &credential, &url)?;
-        Ok((Access { url: Some(url), credential: Some(credential), signer, is_renewable, observer, ..access }, limits))
+        let access = Access::with_credential(&self.credentials, &id.name, credential, url)?;
+        Ok((Access { route_secrets, is_renewable, observer, is_bound, windows, ..access }, limits))
+    }
+
+    /// Returns the user name and password with which the host logs in to a SQL destination, if it has a credential.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless that is a shared credential of the type `basic`. A tenant's own is never used (DST-1).
+    pub fn database_account(&self, destination: &Destination) -> Result<Option<(String, String)>, Hold> {
+        let Some(name) = &destination.access.credential else { return Ok(None) };
+        let account = self.credentials.try_use(&CredentialId { tenant: None, name: name.clone() })?.account();
+        account.map(Some).ok_or_else(|| {
+            Hold::unusable(format!(
+                "a database needs a user and a password: run forebay credential set {name} --shared basic"
+            ))
+        })
     }
 
     /// Returns the base URL at which `tenant` reaches `destination`, unless its binding is unusable.
@@ -182,7 +204,7 @@ impl Tenants {
         let binding = self.resources.binding(tenant, &destination.name).ok()?;
         let id = self.credential_id(tenant, destination, binding.as_deref()).ok().flatten();
         let api_url = id.and_then(|id| self.credentials.api_url(&id));
-        Some(effective_url(destination, binding.as_deref(), api_url.as_ref()))
+        Some(effective_url(destination.http()?, binding.as_deref(), api_url.as_ref()))
     }
 
     /// Returns the credential that `tenant` sends to `destination`, which may not exist.
@@ -213,9 +235,22 @@ impl Tenants {
     }
 }
 
-fn effective_url(destination: &Destination, binding: Option<&Binding>, api_url: Option<&Uri>) -> Uri {
+fn effective_url(destination: &HttpTarget, binding: Option<&Binding>, api_url: Option<&Uri>) -> Uri {
     let bound = binding.and_then(|binding| binding.url.clone());
     bound.or_else(|| Some(rebase(&destination.url, api_url?))).unwrap_or_else(|| destination.url.clone())
+}
+
+/// Replaces the copies of `secrets` in the first `end` bytes of `body` with asterisks.
+fn overwrite<'a>(mut body: Bytes, end: usize, secrets: impl Iterator<Item = &'a str>) -> Bytes {
+    for secret in secrets.filter(|secret| secret.len() <= end) {
+        // The search takes linear time, even if the server chooses both the token and the body.
+        let mut masked = None;
+        for start in memmem::find_iter(&body[..end], secret) {
+            masked.get_or_insert_with(|| body.to_vec())[start..][..secret.len()].fill(b'*');
+        }
+        body = masked.map_or(body, Bytes::from);
+    }
+    body
 }
 
 fn misused_connection(name: &CredentialName) -> Hold {
@@ -225,19 +260,44 @@ fn misused_connection(name: &CredentialName) -> Hold {
     ))
 }
 
-fn with_parameter(base: &Uri, pair: &str) -> Result<Uri, Hold> {
-    url::join(base, &format!("?{pair}")).map_err(|_| {
-        Hold::unusable(
-            "the credential's `query_param` cannot be added: remove it from the destination's URL".to_owned(),
-        )
-    })
-}
-
 impl Access {
     /// Header that marks a message as deliverable only while its tenant has a binding (ACC-3). It is never sent.
     pub const REQUIRES_BINDING: &str = "forebay-requires-binding";
     /// Shorter secrets are not masked, because they would also match ordinary data.
-    pub(crate) const MASKED_BYTES_MIN: usize = 12;
+    pub const MASKED_BYTES_MIN: usize = 12;
+
+    /// Returns the permission to send `credential` below `base`.
+    pub(crate) fn with_credential(
+        credentials: &Credentials,
+        name: &CredentialName,
+        credential: Arc<ActiveCredential>,
+        base: Uri,
+    ) -> Result<Self, Hold> {
+        // As part of the base URL, a secret is protected like the operator's own path and parameters (CRD-3, CRD-9).
+        let url = url::join(&base, &credential.rendered.url_suffix).map_err(|_| {
+            Hold::unusable(
+                "the credential's `query_param` or `query` cannot be added: remove it from the destination's URL"
+                    .to_owned(),
+            )
+        })?;
+        let signer = credentials.signer(name, &credential, &url)?;
+        Ok(Self { url: Some(url), credential: Some(credential), signer, ..Self::default() })
+    }
+
+    /// Also masks `secret` in the response.
+    pub fn hide(&mut self, secret: String) {
+        self.route_secrets.push(secret);
+    }
+
+    /// Builds the request for a hop. Below the base URL, it has the credential's client certificate.
+    pub fn request<B>(&self, hop: Hop, headers: HeaderMap, body: B) -> Request<B> {
+        let is_outside = hop.is_outside;
+        let mut request = hop.into_request(headers, body);
+        if !is_outside && let Some(identity) = self.credential.as_ref().and_then(|own| own.rendered.identity.clone()) {
+            request.extensions_mut().insert(identity);
+        }
+        request
+    }
 
     /// Returns `true` if the tenant has a binding for the destination.
     pub fn is_bound(&self) -> bool {
@@ -249,8 +309,13 @@ impl Access {
         self.credential.is_some() || self.signer.is_some()
     }
 
+    /// Returns `true` if a `401` is the answer that a connection's flow is waiting for, and no retry would change it.
+    pub fn is_on_trial(&self) -> bool {
+        self.credential.as_ref().is_some_and(|credential| credential.is_on_trial())
+    }
+
     /// Returns the tenant's base URL for `destination`.
-    pub fn base_url<'a>(&'a self, destination: &'a Destination) -> &'a Uri {
+    pub fn base_url<'a>(&'a self, destination: &'a HttpTarget) -> &'a Uri {
         self.url.as_ref().unwrap_or(&destination.url)
     }
 
@@ -267,7 +332,7 @@ impl Access {
         if self.signer.is_some() {
             return AwsSigner::is_signature_header(name);
         }
-        self.header().is_some_and(|(own, _)| {
+        self.headers().iter().any(|(own, _)| {
             let folded = fold_header(name.as_str());
             folded == "authorization" || folded == fold_header(own.as_str())
         })
@@ -275,11 +340,13 @@ impl Access {
 
     /// Adds the credential to a request's headers, in place of any placeholder.
     pub(crate) fn authenticate(&self, headers: &mut HeaderMap) {
-        let Some((name, value)) = self.header() else { return };
+        if self.headers().is_empty() {
+            return;
+        }
         while let Some(placeholder) = headers.keys().find(|name| self.is_credential_header(name)).cloned() {
             headers.remove(placeholder);
         }
-        headers.insert(name, value.clone());
+        headers.extend(self.headers().iter().cloned());
     }
 
     /// Signs a hop if the credential is a key that does so, and may respell its URL. Nothing may change afterwards.
@@ -303,8 +370,8 @@ impl Access {
         self.signer.as_deref().filter(|_| !hop.is_outside)
     }
 
-    fn header(&self) -> Option<&(HeaderName, HeaderValue)> {
-        self.credential.as_ref()?.header.as_ref()
+    fn headers(&self) -> &[(HeaderName, HeaderValue)] {
+        self.credential.as_ref().map_or(&[], |credential| &credential.rendered.headers)
     }
 
     /// Returns `true` if `url` contains a secret, whether or not it is percent-encoded.
@@ -319,9 +386,13 @@ impl Access {
         offload::compute(tenant, bytes * self.secrets().count(), work).await
     }
 
-    /// Returns the length of the longest secret that is masked.
-    pub(crate) fn secret_bytes_max(&self) -> usize {
-        self.secrets().map(str::len).max().unwrap_or(0)
+    /// Returns how many bytes at the end of an incomplete body may belong to a secret that is not masked yet.
+    pub(crate) fn held_bytes(&self) -> usize {
+        if self.route_secrets.is_empty() { self.partial_bytes_max() } else { 2 * self.partial_bytes_max() }
+    }
+
+    fn partial_bytes_max(&self) -> usize {
+        self.secrets().map(|secret| secret.len() - 1).max().unwrap_or(0)
     }
 
     /// Reports the response to a request with the credential. Returns `true` if it causes a new access token.
@@ -337,26 +408,53 @@ impl Access {
     }
 
     /// Overwrites verbatim copies of the credential, and of the base URL's query parameters, with asterisks.
-    pub(crate) fn mask(&self, mut body: Bytes) -> Bytes {
-        let bytes = body.len();
-        for secret in self.secrets().filter(|secret| secret.len() <= bytes) {
-            // The search takes linear time, even if the server chooses both the token and the body.
-            let mut masked = None;
-            for start in memmem::find_iter(&body, secret) {
-                masked.get_or_insert_with(|| body.to_vec())[start..][..secret.len()].fill(b'*');
-            }
-            body = masked.map_or(body, Bytes::from);
-        }
-        body
+    pub(crate) fn mask(&self, body: Bytes) -> Bytes {
+        let end = body.len();
+        overwrite(body, end, self.secrets())
+    }
+
+    /// Like [`Self::mask`], for the start of a body. Its last [`Self::held_bytes`] are not safe to show yet.
+    pub(crate) fn mask_start(&self, body: Bytes) -> Bytes {
+        let end = body.len();
+        let masked = overwrite(body, end, self.credential_secrets());
+        // A copy of the credential may begin in the last bytes, and must still be found once it is complete.
+        overwrite(masked, end.saturating_sub(self.partial_bytes_max()), self.route_secrets())
+    }
+
+    /// Returns what is masked, in that order. What a tenant can choose comes last. If it overlapped a copy of an
+    /// operator's secret, it would otherwise hide that copy from the search, and confirm a guess at its first bytes.
+    fn secrets(&self) -> impl Iterator<Item = &str> {
+        self.credential_secrets().chain(self.route_secrets())
     }
 
     /// Returns the credential, and each `name=value` of the base URL's query. A bare value or the path is not masked,
     /// because these often hold an account ID that responses rightly contain.
-    fn secrets(&self) -> impl Iterator<Item = &str> {
-        let secrets = self.credential.iter().flat_map(|credential| &credential.secrets);
+    fn credential_secrets(&self) -> impl Iterator<Item = &str> {
+        let secrets = self.credential.iter().flat_map(|credential| &credential.rendered.secrets);
         let secrets = secrets.chain(self.signer.iter().flat_map(|signer| signer.secrets()));
         let parameters = self.url.iter().filter_map(Uri::query).flat_map(|query| query.split('&'));
         parameters.chain(secrets.map(String::as_str)).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
+    }
+
+    fn route_secrets(&self) -> impl Iterator<Item = &str> {
+        self.route_secrets.iter().map(String::as_str).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
+    }
+
+    /// Returns the path that an absolute URL means if a template has put a secret into the base URL's path.
+    ///
+    /// A flow knows that base only without the template's part, or masked, as in a link to the next page.
+    pub(crate) fn below_template(&self, target: &str) -> Option<String> {
+        let suffix = self.credential.as_ref()?.rendered.url_suffix.split('?').next()?;
+        if suffix.is_empty() {
+            return None;
+        }
+        let (base, target) = (self.url.as_ref()?, url::parse(target).ok()?);
+        let masked = self.mask(Bytes::copy_from_slice(base.path().as_bytes()));
+        let query = base.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let paths = [base.path(), str::from_utf8(&masked).ok()?, base.path().strip_suffix(suffix)?];
+        paths.into_iter().find_map(|path| {
+            url::relative_to(&url::parse(&format!("{}{path}{query}", url::origin(base))).ok()?, &target)
+        })
     }
 
     /// Like [`Access::mask`], for response headers. One with a secret in its name is removed.

@@ -3,6 +3,7 @@
 mod apps;
 mod aws;
 mod changes;
+mod forms;
 pub mod fuzzing;
 mod links;
 mod oauth;
@@ -16,7 +17,7 @@ mod template;
 use std::sync::Arc;
 
 use forebay_api::{Credential, CredentialSpec, CredentialState, ImportedGrant, OAuth2Spec};
-use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_core::model::names::{CredentialName, SecretName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::Client;
@@ -96,10 +97,14 @@ struct Document {
     is_tenant_defined: bool,
     /// When a link or an import last gave a grant, as Unix time in milliseconds.
     authorized_at: Option<i64>,
-    /// For a connection, the app's client ID when the grant was given.
+    /// For a connection, the app's [client ID](apps::AppKeys::client_id) when the grant was given.
     client_id: Option<String>,
     /// The variables of the link that gave the grant.
     variables: Variables,
+    /// For a connection to a form, what the customer has entered.
+    fields: Variables,
+    /// For a connection, the secrets of the routes that have been registered through it. They end with it.
+    route_secrets: Vec<SecretName>,
     revealed: Revealed,
     /// Why a part of the last refresh's response was ignored.
     refusal: Option<String>,
@@ -124,6 +129,8 @@ impl Document {
             authorized_at: None,
             client_id: None,
             variables: Variables::new(),
+            fields: Variables::new(),
+            route_secrets: Vec::new(),
             revealed: Revealed::default(),
             refusal: None,
             phase: None,
@@ -168,6 +175,15 @@ impl Document {
             CredentialState::Ready
         }
     }
+}
+
+/// A grant that a provider has accepted, and that is not stored yet.
+#[derive(Clone)]
+struct NewGrant {
+    session: Session,
+    variables: Variables,
+    fields: Variables,
+    revealed: Revealed,
 }
 
 /// The credentials of all tenants.
@@ -247,7 +263,7 @@ impl Credentials {
         };
         (status.state, status.error) = match self.resolve(&entry.resource.key, &mut document) {
             Ok(()) if document.session.is_rejected && !document.can_refresh() => {
-                (CredentialState::NeedsAuthorization, Some(rejections::ERROR.to_owned()))
+                (CredentialState::NeedsAuthorization, Some(rejections::error(&document).to_owned()))
             }
             Ok(()) => (document.state(self.env.now()), document.session.error.or(document.refusal)),
             Err(error) => (CredentialState::NeedsAuthorization, Some(error.to_string())),

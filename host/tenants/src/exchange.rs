@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use forebay_core::http::{
     Hop, PREFIX_BYTES_MAX, RedirectError, Redirects, ResponseMeaning, ResponseRule, Scope, Verdict,
 };
-use forebay_core::model::destination::Destination;
+use forebay_core::model::destination::HttpTarget;
 use forebay_core::model::message::fold_header;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::{self, HostPattern};
@@ -95,19 +95,27 @@ impl Exchange<'_> {
     ///
     /// `send` adds the body unless the hop [is a retrieval](Hop::is_retrieval). For a hop that [is
     /// outside](Hop::is_outside), it must add nothing else, and must use the address guard of tenants' URLs.
-    /// Its last change to any hop is [`Access::sign`].
+    /// Its last change to any hop is [`Access::sign`], and it builds the request with [`Access::request`].
     pub async fn run<'a, F, E>(
         mut self,
-        destination: &'a Destination,
+        destination: &'a HttpTarget,
         access: &'a Access,
         send: impl Fn(Hop, HeaderMap) -> F,
     ) -> Result<Reply<'a>, ExchangeError<E>>
     where
         F: Future<Output = Result<Response<DecodedBody>, E>>,
     {
-        let scope = Scope { base: access.base_url(destination), hosts: self.hosts, redirects: self.redirects };
+        let scope = Scope {
+            base: access.base_url(destination),
+            hosts: self.hosts,
+            redirect_hosts: &destination.redirect_hosts,
+            redirects: self.redirects,
+        };
         access.check_binding(&mut self.headers).map_err(ExchangeError::Invalid)?;
         self.headers.entry(header::USER_AGENT).or_insert(USER_AGENT);
+        if let Some(path) = access.below_template(&self.target) {
+            self.target = path.into();
+        }
         let mut hop =
             scope.first(self.method, &self.target).map_err(|error| ExchangeError::Invalid(error.to_string()))?;
         let (response, unfollowed) = loop {
@@ -167,7 +175,7 @@ impl Reply<'_> {
     }
 }
 
-fn headers_for(hop: &Hop, own: &HeaderMap, destination: &Destination, access: &Access) -> HeaderMap {
+fn headers_for(hop: &Hop, own: &HeaderMap, destination: &HttpTarget, access: &Access) -> HeaderMap {
     let mut headers = own.clone();
     if hop.is_retrieval || hop.is_diverted {
         for name in own.keys() {
@@ -265,16 +273,17 @@ impl ReplyBody<'_> {
     ///
     /// The bytes that it holds back are searched again. Waiting for as many new ones keeps that linear.
     pub fn lookahead_bytes(&self) -> u64 {
-        2 * self.access.secret_bytes_max().saturating_sub(1) as u64
+        2 * self.access.held_bytes() as u64
     }
 
     /// Returns the next part of the body, starting with the buffered one, or `None` at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         // A secret that begins in the last bytes may continue in the next chunk.
-        let held_bytes = self.access.secret_bytes_max().saturating_sub(1);
+        let held_bytes = self.access.held_bytes();
         self.fill(self.lookahead_bytes()).await?;
+        let mask = if self.is_complete { Access::mask } else { Access::mask_start };
         let Self { access, buffer, .. } = self;
-        let mut masked = access.offload_masking(buffer.len(), || access.mask(buffer.split().freeze())).await;
+        let mut masked = access.offload_masking(buffer.len(), || mask(access, buffer.split().freeze())).await;
         if !self.is_complete {
             self.buffer.extend_from_slice(&masked.split_off(masked.len() - held_bytes));
         }
@@ -286,10 +295,11 @@ impl ReplyBody<'_> {
     /// It is cut after masking, and only whole copies are masked. Masking a secret's start at the cut would confirm the
     /// guesses of a sender whose input the server quotes, byte by byte (CRD-1).
     pub fn excerpt(&self, bytes_max: usize) -> Bytes {
-        let held_bytes = self.access.secret_bytes_max().saturating_sub(1);
+        let held_bytes = self.access.held_bytes();
         let window = &self.buffer[..self.buffer.len().min(bytes_max + held_bytes)];
         let is_whole = self.is_complete && window.len() == self.buffer.len();
         let safe_bytes = if is_whole { window.len() } else { window.len().saturating_sub(held_bytes) };
-        self.access.mask(Bytes::copy_from_slice(window)).slice(..safe_bytes.min(bytes_max))
+        let mask = if is_whole { Access::mask } else { Access::mask_start };
+        mask(self.access, Bytes::copy_from_slice(window)).slice(..safe_bytes.min(bytes_max))
     }
 }

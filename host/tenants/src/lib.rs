@@ -19,6 +19,7 @@ mod presets;
 mod quotas;
 mod rate_limiter;
 mod resources;
+mod schedules;
 mod secrets;
 mod seed_keys;
 mod settings;
@@ -52,6 +53,7 @@ pub use self::presets::ApiPreset;
 use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
 pub use self::resources::{Listing, ResourceCache};
+pub use self::schedules::ScheduleOverride;
 pub use self::settings::Settings;
 pub use self::tokens::PresentedToken;
 

@@ -26,6 +26,7 @@ use crate::keyring::Keyring;
 
 pub(crate) const CREDENTIAL_KIND: &str = "credential";
 pub(crate) const LINK_KIND: &str = "link";
+pub(crate) const SCHEDULES_KIND: &str = "schedules";
 pub(crate) const SECRET_KIND: &str = "secret";
 pub(crate) const SEED_KEY_KIND: &str = "seed_key";
 /// The kinds of resources that are encrypted.
@@ -60,6 +61,7 @@ struct State {
     by_unique_key: HashMap<String, ResourceKey>,
     destination_changes: ChangeLog<DestinationName>,
     credential_changes: ChangeLog<ResourceKey>,
+    schedule_changes: ChangeLog<TenantName>,
     /// Number of changes to encrypted resources.
     encrypted_revision: u64,
     /// Monotonic time of the last store failure.
@@ -186,6 +188,13 @@ impl ResourceCache {
             state.credential_changes.record(key.clone());
             self.credential_changed.notify_one();
         }
+        if key.kind == CREDENTIAL_KIND || key.kind == SCHEDULES_KIND {
+            match &key.tenant {
+                Some(tenant) => state.schedule_changes.record(tenant.clone()),
+                // A change to an app can make all of its connections work again.
+                None => state.schedule_changes.record_all(),
+            }
+        }
         state.encrypted_revision += u64::from(ENCRYPTED_KINDS.contains(&&*key.kind));
         // The next holder of a unique key may have been applied first.
         if let Some(unique_key) = state.entries.get(&key).and_then(|old| old.resource.unique_key.as_ref())
@@ -221,6 +230,11 @@ impl ResourceCache {
     /// Like [`Self::changed_destinations`], for credentials.
     pub(crate) fn changed_credentials(&self, revision: &mut u64) -> Option<Vec<ResourceKey>> {
         self.state.read().credential_changes.catch_up(revision)
+    }
+
+    /// Like [`Self::changed_destinations`], for the tenants whose schedules or connections may have changed.
+    pub fn changed_schedules(&self, revision: &mut u64) -> Option<Vec<TenantName>> {
+        self.state.read().schedule_changes.catch_up(revision)
     }
 
     /// Returns a number that changes whenever an encrypted resource does.

@@ -1,19 +1,33 @@
 //! A tenant's verification and signing secrets, stored encrypted, and the rotation of the encryption key.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use forebay_api::{Rekeyed, StoredSecret};
 use forebay_core::model::names::{SecretName, TenantName};
+use forebay_platform::env;
 use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secrets};
 use forebay_store::ResourceKey;
 use serde_json::Value;
 
 use crate::keyring::{encrypted, key_id};
-use crate::resources::{Entry, SECRET_KIND, not_found};
+use crate::resources::{Entry, Listing, SECRET_KIND, not_found};
 use crate::{TenantError, Tenants};
 
 /// Maximum resources re-encrypted per call.
 const REKEY_BATCH_MAX: usize = 100;
+
+/// Maximum number of a tenant's registered secrets that each response is searched for.
+const REGISTERED_MAX: usize = 64;
+/// Maximum size of a secret that a provider has chosen.
+const REGISTERED_BYTES_MAX: usize = 1_024;
+/// Time after which every host that shares the database has loaded a new secret.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
+
+fn is_line(value: &str) -> bool {
+    !value.is_empty() && !value.contains(['\r', '\n'])
+}
 
 fn key(tenant: &TenantName, name: &SecretName) -> ResourceKey {
     ResourceKey::new(SECRET_KIND, Some(tenant), name.as_str())
@@ -50,8 +64,7 @@ impl Tenants {
         name: &SecretName,
         values: &[String],
     ) -> Result<(), TenantError> {
-        let is_line = |value: &String| !value.is_empty() && !value.contains(['\r', '\n']);
-        if !(1..=SECRETS_PER_FILE_MAX).contains(&values.len()) || !values.iter().all(is_line) {
+        if !(1..=SECRETS_PER_FILE_MAX).contains(&values.len()) || !values.iter().all(|value| is_line(value)) {
             return Err(TenantError::Invalid(format!(
                 "a secret needs 1 to {SECRETS_PER_FILE_MAX} values, each one non-empty line"
             )));
@@ -59,6 +72,76 @@ impl Tenants {
         self.keyring.generate_if_missing(&self.resources);
         let key = key(tenant, name);
         self.resources.update(&key, |_| self.keyring.seal(&key, &values).map(Some)).await
+    }
+
+    /// Returns the newest value of a secret, which is made first if the tenant has none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret cannot be stored or decrypted.
+    pub async fn ensure_secret(&self, tenant: &TenantName, name: &SecretName) -> Result<String, TenantError> {
+        self.keyring.generate_if_missing(&self.resources);
+        let key = key(tenant, name);
+        // 48 hexadecimal digits need no escaping anywhere, and are also the base64 that Standard Webhooks expects.
+        let mut bytes = [0; 24];
+        self.resources.env.entropy.fill(&mut bytes);
+        let create = |entry: Option<&Entry>| match entry {
+            Some(_) => Ok(None),
+            None => self.keyring.seal(&key, &[HEXLOWER.encode(&bytes)]).map(Some),
+        };
+        self.resources.update(&key, create).await?;
+        let entry = self.propagated(&key).await?;
+        self.keyring.open::<Vec<String>>(&entry)?.into_iter().next().ok_or_else(|| entry.unsupported())
+    }
+
+    /// Adds a value to a secret. The earlier ones stay valid for the subscriptions that have them, up to the limit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is not one short line, or cannot be stored.
+    pub async fn add_secret(&self, tenant: &TenantName, name: &SecretName, value: &str) -> Result<(), TenantError> {
+        if !is_line(value) || value.len() > REGISTERED_BYTES_MAX {
+            return Err(TenantError::Invalid(format!("it is not one line of at most {REGISTERED_BYTES_MAX} bytes")));
+        }
+        self.keyring.generate_if_missing(&self.resources);
+        let key = key(tenant, name);
+        let add = |entry: Option<&Entry>| {
+            let mut values: Vec<String> = entry.map(|entry| self.keyring.open(entry)).transpose()?.unwrap_or_default();
+            values.retain(|earlier| earlier != value);
+            values.insert(0, value.to_owned());
+            values.truncate(SECRETS_PER_FILE_MAX);
+            self.keyring.seal(&key, &values).map(Some)
+        };
+        self.resources.update(&key, add).await?;
+        self.propagated(&key).await.map(drop)
+    }
+
+    /// Returns a secret once the other hosts have had time to load it. Any of them may have to verify the first webhook,
+    /// which the provider may never send again, or to mask the flow's next response.
+    async fn propagated(&self, key: &ResourceKey) -> Result<Arc<Entry>, TenantError> {
+        let entry = self.resources.get(key).ok_or_else(|| not_found(key))?;
+        if self.resources.store.is_shared() {
+            env::sleep(PROPAGATION_DELAY.saturating_sub(self.resources.unchanged_for(&entry))).await;
+        }
+        Ok(entry)
+    }
+
+    /// Returns the values of the secrets of a tenant's registered routes.
+    pub(crate) fn registered_secrets(&self, tenant: &TenantName) -> Vec<String> {
+        let prefix = SecretName::REGISTERED_PREFIX;
+        let after = Some((Some(tenant.clone()), prefix.to_owned()));
+        let listing = Listing { tenant: Some(tenant.clone()), after, limit: REGISTERED_MAX };
+        let mut values = Vec::new();
+        for entry in self.resources.page(SECRET_KIND, &listing, |entry| Some(Arc::clone(entry))) {
+            if entry.resource.key.name.starts_with(prefix)
+                && let Ok(secrets) = self.open_secret(&entry)
+            {
+                // A tenant can store a longer one under such a name, but no provider has that.
+                let secrets = secrets.iter().map(Secret::expose).filter(|bytes| bytes.len() <= REGISTERED_BYTES_MAX);
+                values.extend(secrets.map(|bytes| String::from_utf8_lossy(bytes).into_owned()));
+            }
+        }
+        values
     }
 
     /// Deletes a secret.

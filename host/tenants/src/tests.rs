@@ -188,7 +188,7 @@ async fn streamed_body_is_masked_across_chunks() {
     };
     let (method, redirects) = (http::Method::GET, forebay_core::http::Redirects::All);
     let exchange = Exchange { method, target: "".into(), headers: HeaderMap::new(), hosts: &[], redirects };
-    let mut body = exchange.run(&cluster.destination, &access, send).await.unwrap().body;
+    let mut body = exchange.run(cluster.destination.http().unwrap(), &access, send).await.unwrap().body;
     assert_eq!(body.fill(5).await, Ok(false));
     let mut streamed = Vec::new();
     while let Some(chunk) = body.chunk().await.unwrap() {
@@ -215,10 +215,15 @@ async fn header_with_the_credential_in_its_name_is_removed() {
 async fn only_hops_below_the_base_url_are_signed() {
     let mut cluster = Cluster::new().await;
     cluster.set("acme", json!({"type": "aws_sigv4", "access_key_id": "ID", "secret_access_key": TOKEN})).await;
-    cluster.destination.url = "https://s3.eu-west-1.amazonaws.com/mine".parse().unwrap();
+    cluster.destination.http_mut().unwrap().url = "https://s3.eu-west-1.amazonaws.com/mine".parse().unwrap();
     let (access, hosts) = (cluster.access(1).unwrap(), ["*".parse().unwrap()]);
     let redirects = forebay_core::http::Redirects::All;
-    let scope = forebay_core::http::Scope { base: &cluster.destination.url, hosts: &hosts, redirects };
+    let scope = forebay_core::http::Scope {
+        base: &cluster.destination.http().unwrap().url,
+        hosts: &hosts,
+        redirect_hosts: &[],
+        redirects,
+    };
     for (target, is_signed) in [
         ("https://s3.eu-west-1.amazonaws.com/mine/a", true),
         ("https://s3.eu-west-1.amazonaws.com/mine-too/a", false),
@@ -254,7 +259,11 @@ async fn decoder_windows_are_bounded_and_shared() {
     let body = async |access, coding| {
         let (method, redirects) = (http::Method::GET, forebay_core::http::Redirects::All);
         let exchange = Exchange { method, target: "".into(), headers: HeaderMap::new(), hosts: &[], redirects };
-        exchange.run(&destination, access, |_, _| client.send(None, request(coding), deadline)).await.unwrap().body
+        exchange
+            .run(destination.http().unwrap(), access, |_, _| client.send(None, request(coding), deadline))
+            .await
+            .unwrap()
+            .body
     };
     let mut held = Vec::new();
     for _ in 0..WINDOW_BYTES_MAX >> 24 {
@@ -285,7 +294,7 @@ async fn shared_credential_needs_consent_and_ignores_bindings() {
     assert!(cluster.header().contains("is not set"));
     cluster.set("acme", bearer("own")).await;
     assert_eq!(cluster.header(), "Bearer own");
-    assert_eq!(cluster.access(0).unwrap().base_url(&cluster.destination), "https://acme.example/");
+    assert_eq!(cluster.access(0).unwrap().base_url(cluster.destination.http().unwrap()), "https://acme.example/");
     cluster.hosts[0].credentials.remove(&id("acme"), Removal::Orderly).await.unwrap();
     cluster.settle().await;
     assert!(cluster.header().contains("is not set"));

@@ -9,11 +9,12 @@ use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::message::limits::check_content_type;
 use forebay_core::model::names::{DestinationName, RouteName, SignalName};
-use forebay_core::model::pack::Manifest;
-use forebay_core::model::record::{CALL_RECORDS_MAX, RecordCall, RecordWrite, VALUE_BYTES_MAX};
+use forebay_core::model::pack::{Manifest, Route};
+use forebay_core::model::record::{CALL_RECORDS_MAX, RecordCall, RecordRange, RecordWrite, VALUE_BYTES_MAX};
 use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
 use forebay_core::model::step::{
-    ChildRun, Operation, Relation, RequestOptions, Retries, StepRequest, StepResponse, TIMEOUT_MAX,
+    ChildRun, Operation, ROUTE_SECRET_PLACEHOLDER, Registration, Relation, RequestOptions, Retries, StepRequest,
+    StepResponse, TIMEOUT_MAX,
 };
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_core::model::{url, url_mapping};
@@ -56,12 +57,10 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
             check_record_keys(keys.iter())?;
             records_operation(&RecordCall::Get(keys))
         }
-        steps::Step::ListRecords(steps::RecordRange { prefix, after, limit }) => {
-            check_record_keys(after.iter().chain([&prefix]).filter(|key| !key.is_empty()))?;
-            if !(1..=CALL_RECORDS_MAX).contains(&(limit as usize)) {
-                return Err(bad_output(format!("cannot list {limit} records (expected 1 to {CALL_RECORDS_MAX})")));
-            }
-            records_operation(&RecordCall::List { prefix, after, limit })
+        steps::Step::ListRecords(range) => records_operation(&RecordCall::List(validate_range(range)?)),
+        steps::Step::BeginRound => records_operation(&RecordCall::BeginRound),
+        steps::Step::DeleteRecords((range, round)) => {
+            records_operation(&RecordCall::Delete { range: validate_range(range)?, round })
         }
         steps::Step::WriteRecords(writes) => records_operation(&validate_writes(writes, manifest)?),
     })
@@ -89,6 +88,14 @@ pub(super) fn take_successor(
 
 fn records_operation(call: &RecordCall) -> Operation {
     Operation::Records { verb: call.verb(), body: serde_json::to_vec(call).expect("a call is JSON").into() }
+}
+
+fn validate_range(steps::RecordRange { prefix, after, limit }: steps::RecordRange) -> Result<RecordRange, Failure> {
+    check_record_keys(after.iter().chain([&prefix]).filter(|key| !key.is_empty()))?;
+    if !(1..=CALL_RECORDS_MAX).contains(&(limit as usize)) {
+        return Err(bad_output(format!("cannot list {limit} records (expected 1 to {CALL_RECORDS_MAX})")));
+    }
+    Ok(RecordRange { prefix, after, limit })
 }
 
 fn check_record_keys<'a>(keys: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
@@ -137,9 +144,49 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
     };
     let headers = validate_headers(headers)?;
     let report_uncertain = step.options.as_ref().is_some_and(|options| options.report_uncertain);
+    let registration = step.options.as_ref().and_then(|options| options.registers.clone());
     let options = step.options.map(|options| validate_options(options, body.len())).transpose();
     let options = options.map_err(|problem| invalid(&problem))?.unwrap_or_default();
-    Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain, options })
+    let mut request =
+        StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain, options };
+    if let Some(registration) = registration {
+        request.options.registers = Some(Box::new(validate_registration(registration, &request, manifest)?));
+    }
+    Ok(request)
+}
+
+fn validate_registration(
+    steps::Registration { route, pointer }: steps::Registration,
+    request: &StepRequest,
+    manifest: &Manifest,
+) -> Result<Registration, Failure> {
+    let invalid = |problem: &str| {
+        Err(invalid_request(
+            request.destination.as_ref(),
+            &request.path,
+            &format!("registers `{route:.80}`, {problem}"),
+        ))
+    };
+    let declared = manifest.routes.iter().find(|declared| declared.path.as_str() == route);
+    let Some(secret) = declared.and_then(Route::registered_secret) else {
+        return invalid("which must be a route with `registered = true` in pack.toml");
+    };
+    if request.options.store || !request.options.attachments.is_empty() {
+        return invalid("and so cannot send or store a blob");
+    }
+    let mut parts =
+        request.headers.iter().map(|header| &header.value[..]).chain([request.path.as_bytes(), &request.body]);
+    let has_placeholder = parts.any(|part| String::from_utf8_lossy(part).contains(ROUTE_SECRET_PLACEHOLDER));
+    match &pointer {
+        None if !has_placeholder => {
+            invalid("and so needs the SDK's `ROUTE_SECRET`, or a pointer to the provider's secret")
+        }
+        Some(_) if has_placeholder => invalid("and has both `ROUTE_SECRET` and a pointer: remove one"),
+        Some(pointer) if !pointer.starts_with('/') || pointer.len() > KEY_BYTES_MAX => {
+            invalid("and needs a JSON pointer such as `/secret`")
+        }
+        _ => Ok(Registration { secret: secret.clone(), pointer }),
+    }
 }
 
 /// Returns the destination and the path of a request, as far as the manifest determines them.
@@ -201,7 +248,7 @@ fn validate_options(options: steps::RequestOptions, body_bytes: usize) -> Result
         Ok::<_, String>(Attachment { position, blob, offset, length })
     };
     let attachments = attachments.into_iter().map(validate_attachment).collect::<Result<_, _>>()?;
-    Ok(RequestOptions { timeout, retries, manual_redirect, store, attachments, hosts: Vec::new() })
+    Ok(RequestOptions { timeout, retries, manual_redirect, store, attachments, ..RequestOptions::default() })
 }
 
 fn validate_address(steps::Address { name, key }: steps::Address) -> Result<SignalAddress, Failure> {
@@ -290,6 +337,7 @@ fn describe_options(StepRequest { report_uncertain, options, .. }: &StepRequest)
         (*report_uncertain, ", report-uncertain"),
         (*manual_redirect, ", manual-redirect"),
         (*store, ", store"),
+        (options.registers.is_some(), ", registers"),
         (!attachments.is_empty(), &blobs),
     ];
     parts.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect()

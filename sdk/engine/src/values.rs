@@ -297,8 +297,9 @@ lower_records! {
     steps::Attachment { position, blob, offset, length }
     steps::RequestOptions {
         report_uncertain: "reportUncertain", timeout, manual_redirect: "manualRedirect", store, attachments, attempts,
-        retry_time: "retryTime", allow,
+        retry_time: "retryTime", allow, registers,
     }
+    steps::Registration { route, pointer }
     steps::RecordRange { prefix, after, limit }
     steps::RecordWrite { key, value, version }
     steps::Request { destination, request, options }
@@ -324,7 +325,7 @@ lower_variants! {
         Request(val): "request", Sleep(val): "sleep", Wait(val): "wait", CreateCallback: "create-callback",
         WaitCallback(val): "wait-callback", Start(val): "start", Call(val): "call", Signal(val): "signal",
         Respond(val): "respond", GetRecords(val): "get-records", ListRecords(val): "list-records",
-        WriteRecords(val): "write-records",
+        WriteRecords(val): "write-records", BeginRound: "begin-round", DeleteRecords(val): "delete-records",
     }
 }
 

@@ -112,6 +112,87 @@ impl<'a> Records<'a> {
         }
         WriteRecords(step)
     }
+
+    /// Begins a round of a sync. Write every record that the provider has, and then [sweep](Self::sweep).
+    ///
+    /// ```
+    /// # use forebay_sdk::{Context, Failure};
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// let records = ctx.records();
+    /// let round = records.begin_round().await?;
+    /// records.put("issue/7", &"open").await?;
+    /// let deleted = records.sweep("issue/", round).finish().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn begin_round(self) -> Result<Round, Failure> {
+        #[derive(Deserialize)]
+        struct Begun {
+            round: Round,
+        }
+
+        let mut step = StepFuture::new(self.0, ());
+        let (_, response) = poll_fn(|cx| step.poll(cx, |()| (Step::BeginRound, "begin a round".to_owned()))).await?;
+        read_json("the round", &response.body).map(|Begun { round }| round)
+    }
+
+    /// Deletes the records under `prefix` that no run has written since `round` began.
+    ///
+    /// Let any failure of the round end the flow before this, as `?` does. The records of a missed page would be deleted.
+    pub fn sweep(self, prefix: impl Into<String>, round: Round) -> DeleteRecords<'a> {
+        DeleteRecords { round: Some(round.0), ..self.delete_prefix(prefix) }
+    }
+
+    /// Deletes all records whose keys start with `prefix`.
+    pub fn delete_prefix(self, prefix: impl Into<String>) -> DeleteRecords<'a> {
+        let range = RecordRange { prefix: prefix.into(), after: None, limit: PAGE_RECORDS_MAX };
+        DeleteRecords { queue: self.0, range: Some(range), round: None }
+    }
+}
+
+/// The result of [`Records::begin_round`]. It can be passed to a child or a successor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Round(u64);
+
+/// A deletion that takes one step for every 1,000 records under its prefix.
+#[must_use = "records are not deleted without `finish` or `next_page`"]
+pub struct DeleteRecords<'a> {
+    queue: &'a StepQueue,
+    /// `None` after the last page.
+    range: Option<RecordRange>,
+    round: Option<u64>,
+}
+
+impl DeleteRecords<'_> {
+    /// Deletes some records and returns their keys, or returns `None` if none is left.
+    pub async fn next_page(&mut self) -> Result<Option<Vec<String>>, Failure> {
+        #[derive(Deserialize)]
+        struct Page {
+            deleted: Vec<String>,
+            next: Option<String>,
+        }
+
+        while let Some(range) = self.range.clone() {
+            let mut step = StepFuture::new(self.queue, (range.clone(), self.round));
+            let build = |page| (Step::DeleteRecords(page), "delete records".to_owned());
+            let (_, response) = poll_fn(|cx| step.poll(cx, build)).await?;
+            let Page { deleted, next } = read_json("the deleted keys", &response.body)?;
+            self.range = next.map(|next| RecordRange { after: Some(next), ..range });
+            if !deleted.is_empty() {
+                return Ok(Some(deleted));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Deletes all that are left, and returns their number.
+    pub async fn finish(mut self) -> Result<usize, Failure> {
+        let mut count = 0;
+        while let Some(keys) = self.next_page().await? {
+            count += keys.len();
+        }
+        Ok(count)
+    }
 }
 
 /// The future of [`Records::list`].

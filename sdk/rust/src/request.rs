@@ -13,6 +13,9 @@ use crate::export::millis;
 use crate::step::{Step, StepFuture, StepQueue};
 use crate::{Body, Context, Failure, Header, HttpRequest, Multipart, Response, StepErrorKind, form};
 
+/// The text that the host replaces with a route's secret in a request that [registers](Request::registers) it.
+pub const ROUTE_SECRET: &str = "FOREBAY_ROUTE_SECRET";
+
 impl Context {
     /// Starts a request to an absolute URL. The host selects the destination by the `url` and `hosts` in `pack.toml`.
     ///
@@ -211,6 +214,21 @@ impl<'a, R> Request<'a, R> {
         self
     }
 
+    /// Subscribes a route that has `registered = true`. The host puts the tenant's secret for it in place of each
+    /// [`ROUTE_SECRET`] in the path, the headers and the body.
+    pub fn registers(mut self, route: &str) -> Self {
+        self.options().registers = Some(steps::Registration { route: route.to_owned(), pointer: None });
+        self
+    }
+
+    /// Like [`Self::registers`], for a provider that chooses the secret. The host takes it out of the response, at this
+    /// JSON pointer.
+    pub fn registers_from(mut self, route: &str, pointer: &str) -> Self {
+        self.options().registers =
+            Some(steps::Registration { route: route.to_owned(), pointer: Some(pointer.to_owned()) });
+        self
+    }
+
     /// Starts the request like a spawned task: it is sent even if the flow never awaits it, returns or fails.
     ///
     /// # Errors
@@ -231,6 +249,7 @@ impl<'a, R> Request<'a, R> {
             attempts: None,
             retry_time: None,
             allow: Vec::new(),
+            registers: None,
         })
     }
 

@@ -68,6 +68,7 @@ impl Step {
             Self::Sleep(_) | Self::Call(_) => Class::Pause,
             Self::CreateCallback | Self::Start(_) | Self::Signal(_) | Self::Respond(_) => Class::Immediate,
             Self::GetRecords(_) | Self::ListRecords(_) | Self::WriteRecords(_) => Class::Immediate,
+            Self::BeginRound | Self::DeleteRecords(_) => Class::Immediate,
         }
     }
 }

@@ -25,6 +25,7 @@ export interface HostOptions {
   attempts: number | null;
   retryTime: bigint | null;
   allow: number[];
+  registers: { route: string; pointer: string | null } | null;
 }
 
 export interface HostRequest {
@@ -55,6 +56,12 @@ export interface HostWrite {
   version: bigint | null;
 }
 
+export interface HostRange {
+  prefix: string;
+  after: string | null;
+  limit: number;
+}
+
 export type Step =
   | { tag: "request"; val: HostRequest }
   | { tag: "sleep"; val: HostDue }
@@ -65,7 +72,9 @@ export type Step =
   | { tag: "signal"; val: [Address, Uint8Array] }
   | { tag: "respond"; val: HostResponse }
   | { tag: "get-records"; val: string[] }
-  | { tag: "list-records"; val: { prefix: string; after: string | null; limit: number } }
+  | { tag: "list-records"; val: HostRange }
+  | { tag: "begin-round" }
+  | { tag: "delete-records"; val: [HostRange, bigint | null] }
   | { tag: "write-records"; val: HostWrite[] };
 
 export type Outcome<Kind = HostErrorKind> =

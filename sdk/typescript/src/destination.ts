@@ -3,7 +3,7 @@ import type { HostResponse, Outcome } from "./contract.js";
 import { Failure, STEP, StepError, latestRequest } from "./failure.js";
 import { type DeliveryOptions, Payload, type RequestOptions } from "./http.js";
 import { REDIRECT_STATUSES, toHostOptions, toRequest } from "./http.js";
-import { type Part, partsOf, readParts } from "./parts.js";
+import { type Part, partsOf, readParts, tagOf } from "./parts.js";
 import type { Response } from "./payload.js";
 import type { Steps } from "./steps.js";
 
@@ -13,6 +13,17 @@ export interface StepOptions extends RequestOptions, DeliveryOptions {
   signal?: AbortSignal;
   /** With `manual`, a redirect is returned instead of being followed. */
   redirect?: "follow" | "manual";
+}
+
+/** The options of a call of a statement. */
+export type StatementOptions = Pick<StepOptions, "timeout" | "attempts" | "retryTime" | "signal">;
+
+/** The result of a statement. An integer beyond 2^53 is a `BigInt`. Decimals, times and bytes (in base64) are strings. */
+export interface Rows<T = Record<string, unknown>> {
+  /** The rows that it has returned, for all rows of values in their order. */
+  rows: T[];
+  /** The number of rows that it has changed, or else returned. */
+  count: number;
 }
 
 /**
@@ -75,6 +86,43 @@ export class Destination {
   /** Sends a `DELETE` request. */
   delete(path: string | URL, options?: StepOptions): Promise<Response> {
     return this.request("DELETE", path, options);
+  }
+
+  /**
+   * Executes a statement that the operator has defined for this database, exactly once unless it keeps no receipts.
+   *
+   * `values` has a property for each parameter, or is an array of up to 1,000 such rows, which share a transaction. A
+   * violated constraint throws a `StepError` with the status 409, and an invalid value one with 422. Nothing has then
+   * changed, and its response is `{ code, message, row }`.
+   */
+  execute<T = Record<string, unknown>>(name: string, values: object = {}, options?: StatementOptions): Promise<Rows<T>> {
+    return this.#call("POST", name, values, options);
+  }
+
+  /** Like `execute`, for a statement that only reads. It needs no receipt. */
+  query<T = Record<string, unknown>>(name: string, values: object = {}, options?: StatementOptions): Promise<Rows<T>> {
+    return this.#call("GET", name, values, options);
+  }
+
+  async #call<T>(method: string, name: string, json: object, options: StatementOptions = {}): Promise<Rows<T>> {
+    for (const row of Array.isArray(json) ? json : [json]) {
+      for (const [parameter, value] of Object.entries(row ?? {})) checkValue(parameter, value);
+    }
+    const { timeout, attempts, retryTime, signal } = options;
+    return (await this.request(method, `/${name}`, { json, timeout, attempts, retryTime, signal })).json();
+  }
+}
+
+/** Refuses what JSON would turn into `null`, or spell with other digits, and a database would then store. */
+function checkValue(parameter: string, value: unknown): void {
+  if (Array.isArray(value)) return value.forEach((item) => checkValue(parameter, item));
+  // From 1e21 on, a number has an exponent, which only a float accepts.
+  if (typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER && Math.abs(value) < 1e21) {
+    throw Failure.reject(`the value of \`:${parameter}\` is beyond 2^53, and may have been rounded: pass a BigInt`);
+  }
+  const isNumeric = typeof value === "number" || tagOf(value) === "Date";
+  if (isNumeric && !Number.isFinite(Number(value))) {
+    throw Failure.reject(`the value of \`:${parameter}\` is not a finite number or a valid date: pass null if that is meant`);
   }
 }
 

@@ -104,7 +104,16 @@ export interface DeliveryOptions {
   reportUncertain?: boolean;
   /** Keep the body of a 2xx response in the object store, even if it is within `limits.response_kib`. */
   store?: boolean;
+  /**
+   * Subscribes a route that has `registered = true`. The host puts the tenant's secret for it in place of each
+   * `ROUTE_SECRET` in the request. If the provider chooses the secret instead, give a JSON `pointer` to it in the
+   * response, from which the host then removes it.
+   */
+  registers?: string | { route: string; pointer: string };
 }
+
+/** The text that the host replaces with a route's secret in a request that `registers` it. */
+export const ROUTE_SECRET = "FOREBAY_ROUTE_SECRET";
 
 declare global {
   interface RequestInit {
@@ -179,12 +188,13 @@ export function toRequest(method: string, path: string | URL, options: RequestOp
  * @internal
  */
 export function toHostOptions(
-  { timeout, attempts, retryTime, allow, reportUncertain, store }: DeliveryOptions,
+  { timeout, attempts, retryTime, allow, reportUncertain, store, registers }: DeliveryOptions,
   manualRedirect: boolean,
   attachments: Attachment[] | undefined,
 ): HostOptions | null {
   const hasLimits = timeout !== undefined || attempts !== undefined || retryTime !== undefined;
-  if (!hasLimits && !allow && !reportUncertain && !store && !manualRedirect && !attachments?.length) return null;
+  const hasFlags = reportUncertain || store || manualRedirect;
+  if (!hasLimits && !hasFlags && !allow && registers == null && !attachments?.length) return null;
   if (attempts !== undefined && !(Number.isInteger(attempts) && attempts >= 1 && attempts < 2 ** 32)) {
     throw Failure.reject("`attempts` must be a positive integer");
   }
@@ -200,7 +210,15 @@ export function toHostOptions(
     attempts: attempts ?? null,
     retryTime: toHostMillis(retryTime, "retryTime"),
     allow: allow ?? [],
+    registers: toRegistration(registers),
   };
+}
+
+function toRegistration(registers: DeliveryOptions["registers"]): HostOptions["registers"] {
+  if (registers == null) return null;
+  if (typeof registers === "string") return { route: registers, pointer: null };
+  if (typeof registers.route === "string" && typeof registers.pointer === "string") return registers;
+  throw Failure.reject("`registers` must be the name of a route, or have a `route` and a `pointer`");
 }
 
 function toHostMillis(millis: number | undefined, name: string): bigint | null {

@@ -1,6 +1,6 @@
 // The key-value store of a tenant and pack. A pack has this code only if it mentions `records`.
 
-import type { HostWrite, Step } from "./contract.js";
+import type { HostRange, HostWrite, Step } from "./contract.js";
 import { Failure, StepError } from "./failure.js";
 import { type Steps, responseOf } from "./steps.js";
 import { type Key, codec, decodeJson, encodeJson, toKey } from "./text.js";
@@ -43,6 +43,9 @@ export interface RecordPage<T = unknown> {
   /** Set if there are further records. */
   next: string | undefined;
 }
+
+/** Receives the keys that one step has deleted, which are 1 to 1,000. The next step waits for it. */
+export type OnDeleted = (keys: string[]) => unknown;
 
 /**
  * JSON values by key, which all runs of the tenant and pack share. Each call is a step, so a write takes effect at once
@@ -107,6 +110,46 @@ export class Records {
     if (!conflicts) return version;
     const reason = `a write of records failed: ${conflicts.length} of them had another version than required`;
     throw new StepError("conflict", reason, undefined, conflicts);
+  }
+
+  /**
+   * Begins a round of a sync, and returns its number, which can be passed to a child or a successor. Write every record
+   * that the provider has, and then `sweep`.
+   */
+  async beginRound(): Promise<number> {
+    const { body } = await this.#steps.start({ tag: "begin-round" }, responseOf, "beginning of a round");
+    return decodeJson<{ round: number }>(body, "response").round;
+  }
+
+  /**
+   * Deletes the records under `prefix` that no run has written since `round` began, and returns their number.
+   *
+   * Let any error of the round end the flow before this. The records of a missed page would be deleted.
+   */
+  async sweep(prefix: string, round: number, onDeleted?: OnDeleted): Promise<number> {
+    if (!Number.isSafeInteger(round) || round < 1) throw Failure.reject("`round` must be the result of `beginRound`");
+    return this.#deletePages(prefix, BigInt(round), onDeleted);
+  }
+
+  /** Deletes all records whose keys start with `prefix`, and returns their number. */
+  deletePrefix(prefix: string, onDeleted?: OnDeleted): Promise<number> {
+    return this.#deletePages(prefix, null, onDeleted);
+  }
+
+  async #deletePages(prefix: string, round: bigint | null, onDeleted?: OnDeleted): Promise<number> {
+    if (typeof prefix !== "string") throw Failure.reject("`prefix` must be a string");
+    let count = 0;
+    let after: string | null = null;
+    do {
+      const range: HostRange = { prefix: prefix && toRecordKey(prefix), after, limit: CALL_RECORDS_MAX };
+      const step: Step = { tag: "delete-records", val: [range, round] };
+      const { body } = await this.#steps.start(step, responseOf, "deletion of records");
+      const page: { deleted: string[]; next?: string } = decodeJson(body, "response");
+      count += page.deleted.length;
+      if (page.deleted.length > 0) await onDeleted?.(page.deleted);
+      after = page.next ?? null;
+    } while (after !== null);
+    return count;
   }
 
   async #read<T>(step: Step): Promise<RecordPage<T>> {

@@ -28,7 +28,7 @@ fn check(input: &[u8]) -> bool {
         return false;
     };
     let hosts = Vec::from_iter(pattern.parse().ok());
-    let scope = Scope { base: &base, hosts: &hosts, redirects: Redirects::All };
+    let scope = Scope { base: &base, hosts: &hosts, redirect_hosts: &[], redirects: Redirects::All };
     let Ok(mut hop) = scope.first(Method::POST, &target) else { return false };
     let mut url = assert_in_scope(&scope, &hop);
 

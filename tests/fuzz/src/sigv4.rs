@@ -39,7 +39,7 @@ fn check(input: &[u8]) -> bool {
     let Some(base) = parse(&format!("https://{host}")).ok().filter(|_| !host.contains(['/', '?'])) else {
         return false;
     };
-    let scope = Scope { base: &base, hosts: &[], redirects: Redirects::Manual };
+    let scope = Scope { base: &base, hosts: &[], redirect_hosts: &[], redirects: Redirects::Manual };
     let Ok(mut hop) = scope.first(Method::PUT, target) else { return false };
     let (requested, mut headers) = (hop.url.clone(), parse_headers(header_text));
     if sign_for_aws(&KEY, &mut hop, &mut headers, body, ENV.clone()).is_none() {

@@ -6,13 +6,17 @@ mod blobs;
 #[cfg(target_os = "linux")]
 mod clock;
 mod connections;
+mod feed;
+mod forms;
 mod http_rules;
 mod keys;
 mod monitoring;
 mod presets;
 mod resident;
 mod runs;
+mod servers;
 mod slots;
+mod sql;
 mod urls;
 mod view;
 
@@ -25,6 +29,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{TENANT, destination};
+use forebay_testkit::http::{Connection, HttpResponse};
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_testkit::{all_engines, apply, server_engines};
 use forebay_tests::browser::Browser;
@@ -164,6 +169,30 @@ impl TestEnv {
             await_one_active_shard(host).await?;
         }
         Ok(())
+    }
+
+    /// Changes the manifest of the pack that the host starts with.
+    fn edit_manifest(&self, from: &str, to: &str) -> anyhow::Result<()> {
+        let path = &self.harness.deployment.host.packs[0];
+        let pack = PackFile::parse(&std::fs::read(path)?)?;
+        ensure!(pack.manifest_text.contains(from), "{}", pack.manifest_text);
+        Ok(std::fs::write(path, PackFile::encode(&pack.manifest_text.replace(from, to), &pack.component)?)?)
+    }
+
+    async fn try_api(&self, method: &str, path: &str, body: Value) -> anyhow::Result<HttpResponse> {
+        Connection::open(self.harness.admin().address).await?.call(method, &format!("/api/v1/{path}"), &body).await
+    }
+
+    async fn api(&self, method: &str, path: &str, body: Value) -> anyhow::Result<Value> {
+        let response = self.try_api(method, path, body).await?;
+        ensure!(response.status.is_success(), "{method} {path}: {response:?}");
+        response.json()
+    }
+
+    /// Waits until the first step of an event's run has had an attempt whose error contains `text`. Returns its message.
+    async fn waits_because(&self, event: &str, text: &str) -> anyhow::Result<String> {
+        let item = self.item(event, 0, |item| item["steps"][0].to_string().contains(text)).await?;
+        Ok(item["steps"][0]["message_id"].as_str().context("no message")?.to_owned())
     }
 
     fn hosts(&self) -> impl Iterator<Item = &Harness> {

@@ -1,7 +1,7 @@
 // Form fields of dialogs.
 //
 // A field is `{ name, label, value, hint, placeholder, required }`, and optionally:
-// - `type`: `password`, `number`, `list` for comma-separated strings, or `lines` for text with line breaks.
+// - `type`: `password`, `number`, `list` for comma-separated strings, `lines` for text with line breaks, or `json`.
 // - `options`: `[value, label]` pairs, which make it a select.
 // - `when(values)`: whether the field applies.
 // - `advanced`: whether it starts collapsed.
@@ -41,7 +41,7 @@ function renderField({ name, label, value, type, options, hint, placeholder, req
   if (options) {
     const renderOption = ([option, text]) => h("option", { value: option, selected: option === value }, text);
     control = h("select", { name }, options.map(renderOption));
-  } else if (type === "lines") {
+  } else if (type === "lines" || type === "json") {
     control = h("textarea", { ...attributes, rows: 3, autocomplete: "off" }, value);
   } else {
     const autocomplete = type === "password" ? "new-password" : "off";
@@ -70,5 +70,15 @@ function parse({ type, options }, text) {
   if (text === "") return null;
   if (options) return options.find(([option]) => String(option) === text)[0];
   if (type === "list") return text.split(/[\s,]+/).filter(Boolean);
+  if (type === "json") return parseJson(text);
   return type === "number" ? Number(text) : text;
+}
+
+/** Text that is not JSON yet stays a string, for which the host says what it has expected. */
+function parseJson(text) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return text;
+  }
 }

@@ -39,7 +39,7 @@ export function sectionOf(path) {
   return (
     Object.values(NAVIGATION)
       .flat()
-      .find((entry) => entry.path === root) ?? sectionOf("/events")
+      .find((entry) => entry.path === root) ?? sectionOf(root === "/schedules" ? "/tenants" : "/events")
   );
 }
 

@@ -12,19 +12,20 @@ import { overview } from "./views/overview.js";
 import { packs } from "./views/packs.js";
 import { queue } from "./views/queue.js";
 import { parked, parkedEvents } from "./views/parked.js";
-import { record, records } from "./views/records.js";
+import { changes, record, records } from "./views/records.js";
 import { rejections } from "./views/rejections.js";
 import { routes } from "./views/routes.js";
 import { run } from "./views/run.js";
 import { runs } from "./views/runs.js";
 import { search } from "./views/search.js";
 import { shards } from "./views/shards.js";
-import { tenant, tenants } from "./views/tenants.js";
+import { schedules, tenant, tenants } from "./views/tenants.js";
 
 /** Views by path. `:id` matches one path segment. */
 const VIEWS = {
   "/": overview,
   "/audit": audit,
+  "/changes": changes,
   "/credentials": credentials,
   "/destinations": destinations,
   "/destinations/:id": destination,
@@ -44,6 +45,7 @@ const VIEWS = {
   "/routes": routes,
   "/runs": runs,
   "/runs/:id": run,
+  "/schedules": schedules,
   "/search": search,
   "/shards": shards,
   "/tenants": tenants,

@@ -32,12 +32,15 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[codes::CONFLICT]),
         put("/api/v1/credentials/{name}", "set_credential", set)
             .requires(Role::Admin, Scope::Tenant)
+            .admits_connectors()
             .audit_values(&["type", "preset", "force"])
             .summary("Creates or replaces a credential")
             .description(
                 "An OAuth2 grant survives if `client_id` and `token_url` are unchanged, and an app's connections and \
                  omitted `webhook_secrets` if `client_id` is. Nothing survives if a tenant replaces what an operator \
-                 has set, or the reverse. The type `connection` imports a grant, and needs a token for all tenants.",
+                 has set, or the reverse. The type `connection` imports a grant, and needs a token for all tenants. \
+                 With `fields`, it connects the tenant to a form instead, which is all that the role `connect` may do \
+                 here. A key that the provider rejects gets a `422`, and changes nothing.",
             )
             .errors(&[codes::CONFLICT]),
         patch("/api/v1/credentials/{name}", "patch_credential", update)
@@ -201,7 +204,7 @@ impl Describe for Target {
 
 fn status(services: &Services, id: &CredentialId) -> Reply<api::Credential> {
     let mut status = services.tenants().credentials().status(id)?;
-    if let Some(app) = &mut status.app {
+    if let Some(app) = status.app.as_mut().filter(|app| app.fields.is_empty()) {
         app.redirect_uri = services.intake.link_base().map(|base| redirect_uri(&base, id.name.as_str()));
         // An app needs no grant of its own, unless it has lost one or a destination would send it.
         let is_sent = |destination: &Arc<Destination>| {
@@ -258,6 +261,9 @@ async fn set(
     Query(force): Query<ForceChange>,
     JsonBody(Spec(spec)): JsonBody<Spec>,
 ) -> Reply<api::Credential> {
+    if !matches!(&spec, api::CredentialSpec::Connection(grant) if !grant.fields.is_empty()) {
+        caller.check(Some(Role::Admin), Scope::Tenant)?;
+    }
     submit(&*deps.synced_services().await?, &id, Change::Replace(&spec), force.author(&caller)).await
 }
 

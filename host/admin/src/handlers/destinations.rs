@@ -29,8 +29,17 @@ type Document = Map<String, Value>;
 
 static SCHEMA: LazyLock<Value> = LazyLock::new(forebay_settings::schema::generate::<RawDestination>);
 
-const AUDITED_KEYS: &[&str] =
-    &["preset", "subscribe", "allow_shared_credential", "rate_limit", "ordering", "uncertain", "pack_retries"];
+const AUDITED_KEYS: &[&str] = &[
+    "preset",
+    "subscribe",
+    "allow_shared_credential",
+    "rate_limit",
+    "ordering",
+    "uncertain",
+    "pack_retries",
+    "redirect_hosts",
+    "receipt_days",
+];
 const CHANGE_ERRORS: &[Code] = &[codes::CONFIGURED, codes::MESSAGES_PENDING, codes::VERSION_CONFLICT];
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -168,9 +177,11 @@ async fn set(
     let to_error = |problems: Vec<String>| ApiError::Unprocessable(problems.join("; "));
     let (destination, mut notes) = registry.check(&name, &document).map_err(to_error)?;
     notes.extend(kept);
-    let url_check = if name.is_owned() { Publisher::check_for_tenant } else { Publisher::check };
-    url_check(publisher, &destination.url)
-        .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.url`: {reason}")))?;
+    if let Some(target) = destination.http() {
+        let url_check = if name.is_owned() { Publisher::check_for_tenant } else { Publisher::check };
+        url_check(publisher, &target.url)
+            .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.url`: {reason}")))?;
+    }
     if let Some(row) = &row
         && !reorder
         && registry.ordering(row) != destination.ordering
@@ -190,6 +201,12 @@ async fn set(
         }
     }
     change(deps, &name, ResourceOp::Set(document), expected).await?;
+    // These are no errors, because the application's migration may come later.
+    let problems = publisher.check_database(&destination, registry.tenants()).await;
+    notes.extend(problems.iter().map(|problem| format!("steps will wait until this is corrected: {problem}")));
+    if destination.sql().is_some_and(|target| target.receipts.is_none()) {
+        notes.push("without receipts, a write is applied again if its commit is unconfirmed".to_owned());
+    }
     Ok(Json(api::DestinationUpdated { destination: find(registry, &name).await?, notes }))
 }
 

@@ -9,6 +9,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, is_resolvable};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_publisher::CAPABILITY_LOST;
 use forebay_store::{StoredMessage, UNSEQUENCED};
 
 use crate::deps::AdminDeps;
@@ -91,6 +92,13 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
     }
     if let Some(diagnosis) = diagnose_gates(deps, entry).await? {
         return Ok(diagnosis);
+    }
+    if detail.error.as_deref() == Some(CAPABILITY_LOST) {
+        return Ok(Diagnosis {
+            reason: Some(BlockReason::Capability),
+            explanation: "The write must apply exactly once, but the destination no longer keeps receipts.".to_owned(),
+            advice: Some(format!("Run: forebay destination set {} receipt_days=30", entry.destination)),
+        });
     }
     let block_reason = match deps.services() {
         Ok(services) => services.timeline.block_reason(shard, entry.clone()).await,

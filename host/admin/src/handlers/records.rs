@@ -4,7 +4,8 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_core::model::record::{RecordId, RecordKind};
+use forebay_core::model::record::{CALL_RECORDS_MAX, RecordId, RecordKind};
+use forebay_store::FeedCursor;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -22,6 +23,17 @@ pub(super) fn operations() -> Vec<Operation> {
             .audit_values(&["pack", "kind"])
             .summary("Lists a pack's records or the states of its sources, ordered by key")
             .errors(&[codes::NOT_FOUND]),
+        delete("/api/v1/records", "delete_records", remove_many)
+            .requires(Role::Operate, Scope::Pack)
+            .audit_values(&["pack", "kind"])
+            .summary("Deletes up to 1,000 records whose keys start with a prefix")
+            .errors(&[codes::NOT_FOUND]),
+        get("/api/v1/records/changes", "list_record_changes", changes)
+            .requires(Role::Read, Scope::Pack)
+            .audit_values(&["pack"])
+            .summary("Returns the changes to a pack's records after a cursor, with their values")
+            .description("A reader that applies them in order has an exact copy whenever `has_more` is false.")
+            .errors(&[codes::NOT_FOUND, codes::CURSOR_EXPIRED]),
         get("/api/v1/record", "show_record", show)
             .requires(Role::Read, Scope::Pack)
             .audit_values(&["pack", "kind"])
@@ -43,7 +55,7 @@ struct Owner {
     tenant: TenantName,
     /// Pack name.
     pack: PackName,
-    /// `state` selects the states of the pack's sources. Defaults to `shared`.
+    /// `state` selects the states of the pack's sources, and `deleted` the feed's tombstones. Defaults to `shared`.
     #[serde(default)]
     kind: RecordKind,
 }
@@ -79,6 +91,60 @@ async fn list(
     Ok(Paged(deps.store.records().list(&owner.id(prefix), page.into(), deps.env.now()).await?.into()))
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct FeedQuery {
+    /// Tenant name.
+    tenant: TenantName,
+    /// Pack name.
+    pack: PackName,
+    /// The `cursor` of the previous response, for the same `prefix`. Without it, the feed begins with all records.
+    cursor: Option<String>,
+    /// Maximum number of changes. The default is 1,000.
+    #[param(minimum = 1, maximum = 1_000)]
+    limit: Option<u32>,
+}
+
+async fn changes(
+    State(deps): Deps,
+    Query(FeedQuery { tenant, pack, cursor, limit }): Query<FeedQuery>,
+    Query(Prefix { prefix }): Query<Prefix>,
+) -> Reply<api::RecordChanges> {
+    let limit = limit.unwrap_or(CALL_RECORDS_MAX as u32);
+    if !(1..=CALL_RECORDS_MAX).contains(&(limit as usize)) {
+        return Err(ApiError::Invalid(format!("`limit` must be from 1 to {CALL_RECORDS_MAX}")));
+    }
+    let cursor = cursor.map(|text| text.parse::<FeedCursor>()).transpose();
+    let cursor = cursor.map_err(|error| ApiError::Unprocessable(error.to_string()))?.unwrap_or_default();
+    deps.check_installed(&pack).await?;
+    // An empty feed would pass for an exact copy.
+    deps.synced_services().await?.check_tenant(&tenant)?;
+    let prefix = RecordId { tenant, pack, kind: RecordKind::Shared, key: prefix };
+    deps.store.records().changes(&prefix, cursor, limit).await?.map(Json).ok_or_else(|| {
+        let message = "the cursor is too old, precedes a rewind, or is that of another tenant, pack or prefix: start again \
+                       without it, and replace your copy";
+        ApiError::new(codes::CURSOR_EXPIRED, message)
+    })
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct RequiredPrefix {
+    /// What the keys start with. If it is empty, all records are deleted.
+    prefix: String,
+}
+
+async fn remove_many(
+    State(deps): Deps,
+    Query(owner): Query<Owner>,
+    Query(RequiredPrefix { prefix }): Query<RequiredPrefix>,
+) -> Reply<api::RecordsDeleted> {
+    deps.check_installed(&owner.pack).await?;
+    let deleted =
+        deps.store.records().delete_prefix(&owner.id(prefix), CALL_RECORDS_MAX as u32, deps.env.now()).await?;
+    Ok(Json(api::RecordsDeleted { deleted: deleted as u64, has_more: deleted == CALL_RECORDS_MAX }))
+}
+
 async fn show(
     State(deps): Deps,
     Query(owner): Query<Owner>,
@@ -94,7 +160,7 @@ async fn remove(
 ) -> Reply<api::RecordDetail> {
     let id = owner.id(key);
     let deleted = find(&deps, id.clone()).await?;
-    deps.store.records().delete(id).await?;
+    deps.store.records().delete(id, deps.env.now()).await?;
     Ok(deleted)
 }
 

@@ -19,6 +19,7 @@ use forebay_core::model::pack::Manifest;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
 use forebay_platform::env::Env;
 use forebay_store::{EnqueueOutcome, RowId, Webhook};
+use forebay_supervisor::SchedulePlanner;
 use http::{HeaderMap, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
@@ -46,12 +47,14 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Starts a flow, and optionally waits for its result")
             .description(
                 "The status is `200` if the run has ended within `wait_ms`, whether or not it has succeeded, and \
-                 otherwise `202`. After a `503` or a lost response, retry with the same idempotency key.",
+                 otherwise `202`. After a `503` or a lost response, retry with the same idempotency key. The name of \
+                 a schedule runs that now, after any run of it that is in progress.",
             )
             .body(api::StartRun::content())
             .response(StatusCode::OK, api::StartedRun::content())
             .response(StatusCode::ACCEPTED, api::StartedRun::content())
-            .errors(&errors),
+            .errors(&errors)
+            .errors(&[codes::CONFLICT]),
         post("/api/v1/signals", "send_signal", signal)
             .requires(Role::Send, Scope::Tenant)
             .class(Class::Send)
@@ -76,6 +79,7 @@ struct Parser {
     caller: Caller,
     tenant: TenantName,
     routes: RouteTable,
+    planner: SchedulePlanner,
     env: Env,
 }
 
@@ -155,7 +159,8 @@ async fn store(
     let tenant = owner.tenant();
     let started = deps.env.clock.monotonic();
     let routes = services.intake.table.clone();
-    let parser = Parser { caller: caller.clone(), tenant: tenant.clone(), routes, env: deps.env.clone() };
+    let planner = services.supervisor.schedule_planner();
+    let parser = Parser { caller: caller.clone(), tenant: tenant.clone(), routes, planner, env: deps.env.clone() };
     let (webhook, permit) =
         send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
     let pack = webhook.pack.clone();
@@ -186,6 +191,20 @@ impl Parser {
     fn start(&self, json: &[u8]) -> Result<Webhook, ApiError> {
         let api::StartRun { pack, flow, input, source_key, idempotency_key } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
+        let key = idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
+        if let Some(schedule) = manifest.schedule(&flow) {
+            super::schedules::check_offered(&self.caller, schedule)?;
+            if input.is_some() || source_key.is_some() {
+                return Err(ApiError::Unprocessable(format!("`{flow}` is a schedule: omit `input` and `source_key`")));
+            }
+            if !self.planner.is_connected(&self.tenant, schedule) {
+                return Err(ApiError::new(
+                    codes::CONFLICT,
+                    format!("the tenant is not connected to the app of `{flow}`"),
+                ));
+            }
+            return Ok(recipient.extra_tick(flow, key.as_deref(), &self.env));
+        }
         self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
         if source_key.is_some() {
             // Sources belong to the whole pack, so the run would read a webhook's state and block its lane.
@@ -200,7 +219,6 @@ impl Parser {
         if source_key.as_ref().is_some_and(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(ApiError::Unprocessable(format!("`source_key` must have 1 to {KEY_BYTES_MAX} bytes")));
         }
-        let key = idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
         Ok(recipient.start(flow, json_bytes(input), source_key, key.as_deref(), &self.env))
     }
 
@@ -278,7 +296,13 @@ mod tests {
         let active = ActiveGeneration { pack: manifest.name.clone(), number: GenerationNumber(3), manifest };
         let (tenant, routes): (TenantName, _) = ("acme".parse().unwrap(), RouteTable::empty());
         routes.replace(&TenantDirectory::new([tenant.clone()]), &[active]).unwrap();
-        Parser { caller: Caller::root(Caller::LOCAL), tenant, routes, env: Env::system() }
+        Parser {
+            caller: Caller::root(Caller::LOCAL),
+            tenant,
+            routes,
+            planner: SchedulePlanner::default(),
+            env: Env::system(),
+        }
     }
 
     // RUN-1

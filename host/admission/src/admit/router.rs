@@ -47,7 +47,7 @@ async fn link_or_callback(
     if !intake.unfinished.is_closed()
         && let Some(page) = LinkPage::parse(&parts)
     {
-        return intake.serve_link(page, body).await;
+        return intake.serve_link(page, body, &connection).await;
     }
     let target = callback_in(parts.uri.path());
     intake.handle(target, Request::from_parts(parts, body), &connection).await

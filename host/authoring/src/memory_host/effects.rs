@@ -13,7 +13,7 @@ use forebay_core::model::lineage::FamilyLimits;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::SignalName;
 use forebay_core::model::pack::Manifest;
-use forebay_core::model::record::{RecordCall, decide_writes, read_response};
+use forebay_core::model::record::{Record, RecordCall, RecordRange, decide_writes, read_response, round_response};
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_core::model::step::{ChildRun, Operation, Relation, StepError, StepErrorKind, StepKind, StepResponse};
@@ -354,6 +354,13 @@ impl MemoryHost {
         }
     }
 
+    /// Returns the records of a page, and one more if there is any.
+    fn page_of_records(&self, RecordRange { prefix, after, limit }: &RecordRange) -> Vec<(&String, &Record)> {
+        let range = self.records.range(after.as_ref().unwrap_or(prefix).max(prefix).clone()..);
+        let range = range.filter(|(key, _)| Some(*key) != after.as_ref());
+        range.take_while(|(key, _)| key.starts_with(prefix)).take(*limit as usize + 1).collect()
+    }
+
     /// Returns the outcome of the step on records that has this message ID.
     fn use_records(&mut self, id: MessageId, call: &[u8], bytes_max: u64) -> StepOutcome {
         let call: RecordCall = serde_json::from_slice(call).expect("the host has written the call");
@@ -361,16 +368,27 @@ impl MemoryHost {
             RecordCall::Get(keys) => {
                 BTreeSet::from_iter(keys).into_iter().filter_map(|key| self.records.get_key_value(key)).collect()
             }
-            RecordCall::List { prefix, after, limit } => {
-                let range = self.records.range(after.as_ref().unwrap_or(prefix).max(prefix).clone()..);
-                let range = range.filter(|(key, _)| Some(*key) != after.as_ref());
-                range.take_while(|(key, _)| key.starts_with(prefix)).take(*limit as usize + 1).collect()
+            RecordCall::List(range) => self.page_of_records(range),
+            RecordCall::BeginRound => {
+                self.last_round += 1;
+                return Ok(round_response(self.last_round));
+            }
+            RecordCall::Delete { range, .. } => {
+                let keys = self.page_of_records(range).into_iter().map(|(key, _)| key);
+                let found =
+                    Vec::from_iter(keys.map(|key| (key.clone(), self.seen_rounds.get(key).copied().unwrap_or(0))));
+                let (response, deleted) = call.decide_deletion(&found, self.last_round, bytes_max)?;
+                for key in deleted {
+                    self.records.remove(&key);
+                }
+                return Ok(response);
             }
             RecordCall::Write(writes) => {
                 let version_of = |key: &str| Some(self.records.get(key)?.version);
                 let (response, changes) = decide_writes(writes.clone(), version_of, id, self.now);
                 for (key, record) in changes {
                     self.records.remove(&key);
+                    self.seen_rounds.insert(key.clone(), self.last_round);
                     self.records.extend(record.map(|record| (key, record)));
                 }
                 return Ok(response);

@@ -47,7 +47,10 @@ pub(super) async fn run(Arguments { target, variables, no_wait }: Arguments) -> 
     }
     let Link { url, expires_at, redirect_uri } = response.json()?;
     eprintln!("Open this link in a browser and grant access:\n\n  {}\n", sanitize(&url));
-    eprintln!("Waiting. The provider must know the redirect URI {}", sanitize(&redirect_uri));
+    match redirect_uri {
+        Some(uri) => eprintln!("Waiting. The provider must know the redirect URI {}", sanitize(&uri)),
+        None => eprintln!("Waiting for the form."),
+    }
     let authorized_at = previous.and_then(|credential| credential.authorized_at);
     let deadline = env::deadline(expires_at.since(Env::system().now()) + CONSENT_TIMEOUT);
     while !env::has_passed(deadline) {

@@ -12,8 +12,9 @@ use utoipa::{PartialSchema, ToSchema};
 use crate::exit::CliError;
 
 /// Keys whose values must stay out of the shell's history and the list of processes.
-const SECRETS: [&str; 11] = [
+const SECRETS: [&str; 13] = [
     "access_token",
+    "certificate",
     "client_secret",
     "key",
     "password",
@@ -21,6 +22,7 @@ const SECRETS: [&str; 11] = [
     "refresh_token",
     "secret_access_key",
     "secret_params",
+    "secrets",
     "session_token",
     "token",
     "webhook_secrets",
@@ -62,7 +64,7 @@ impl Types {
             let _ = write!(text, "\n\nKeys of {kind}:");
             for (name, schema) in keys {
                 let entry = if has_type(schema, "object") { ".NAME" } else { "" };
-                let file = if SECRETS.contains(&name.as_str()) { "=@FILE" } else { "" };
+                let file = if is_secret(kind, name) { "=@FILE" } else { "" };
                 let description =
                     items(&schema["allOf"]).chain([schema]).filter_map(|part| part["description"].as_str());
                 let mut description = description.last().unwrap_or_default().to_owned();
@@ -102,9 +104,9 @@ impl Keys<'_> {
             let schema = self.schemas.get(name).ok_or_else(|| self.unknown(name))?;
             let path = quotable(path);
             let text = match text.strip_prefix('@') {
-                _ if text.is_empty() || !SECRETS.contains(&name) => text.to_owned(),
-                Some(file) => read(&path, file)?,
-                None => {
+                Some(file) if is_secret(self.kind, name) || is_json(schema) && entry.is_none() => read(&path, file)?,
+                _ if text.is_empty() || !is_secret(self.kind, name) => text.to_owned(),
+                _ => {
                     let hint = format!("use {path}=@FILE, or {path}=@- for standard input");
                     return Err(CliError::Usage(format!(
                         "`{path}` is a secret, which must not be an argument: {hint}"
@@ -135,11 +137,24 @@ impl Keys<'_> {
     }
 }
 
+/// The `fields` of a form describe its inputs, and those of a connection are their values.
+fn is_secret(kind: &str, name: &str) -> bool {
+    SECRETS.contains(&name) || (kind, name) == ("connection", "fields")
+}
+
+fn is_json(schema: &Value) -> bool {
+    has_type(schema, "object") || has_type(&schema["items"], "object")
+}
+
 /// Converts `text` to the JSON type of the key `name`. Any other validation is left to the host.
 fn convert(name: &str, schema: &Value, text: String) -> Result<Value, CliError> {
     let expected = |what: &str| CliError::Usage(format!("`{name}` must be {what}"));
     if text.is_empty() && !MAY_BE_EMPTY.contains(&name) {
         Ok(Value::Null)
+    } else if has_type(&schema["items"], "object") {
+        serde_json::from_str(&text)
+            .map(Value::Array)
+            .map_err(|_| expected(r#"a JSON array, such as [{"name":"token"}]"#))
     } else if has_type(schema, "array") {
         let separator = if SECRETS.contains(&name) { '\n' } else { ',' };
         Ok(text.split(separator).map(str::trim).filter(|item| !item.is_empty()).collect())

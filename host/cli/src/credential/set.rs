@@ -27,12 +27,16 @@ Standard input by type:
   api_key     the key
   oauth2      the client secret, a private key in PEM or a service account's JSON key file
   aws_sigv4   the secret access key, or the JSON that `aws configure export-credentials` prints
-  connection  the refresh token of a grant to import
+  connection  the refresh token of a grant to import, unless `fields` are given
 
 Examples:
   forebay credential set crm --tenant acme bearer < token
   forebay credential set crm --tenant acme api_key header=x-api-key < key
   forebay credential set crm --tenant acme oauth2 client_id=ID token_url=https://id.example/token
+  forebay credential set bot --tenant acme template 'path=/bot{token}' secrets.token=@- < token
+  forebay credential set bank --shared template certificate=@client.pem
+  forebay credential set crm --shared form fields=@fields.json credential=@credential.json
+  forebay credential set crm --tenant acme connection fields.token=@- < token
   forebay credential set aws --tenant acme aws_sigv4 access_key_id=ID < secret
   forebay credential set hubspot --shared preset=hubspot client_id=ID scopes=oauth < secret
   forebay credential set hubspot --shared return_urls=https://app.example/connected
@@ -153,8 +157,11 @@ fn read_document(
         "basic" if has("password") => Some("username"),
         "basic" => Some("USER:PASSWORD"),
         // A service account has no client secret, so the command must not wait for one.
-        "oauth2" => Some("client_secret").filter(|_| !has("private_key") || has("authorize_url")),
-        "connection" => Some("refresh_token").filter(|_| matches!(change, Change::Replace(_)) && !has("access_token")),
+        "oauth2" if !has("private_key") || has("authorize_url") => Some("client_secret"),
+        "connection" if matches!(change, Change::Replace(_)) && !has("access_token") && !has("fields") => {
+            Some("refresh_token")
+        }
+        "template" if pairs.is_empty() => return Err(usage("name the secret: secrets.NAME=@- or certificate=@FILE")),
         _ => None,
     };
     if let Some(main) = main.filter(|main| needs_secret && !is_input_used && !has(main)) {

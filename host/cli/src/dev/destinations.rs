@@ -200,7 +200,7 @@ mod tests {
             document["destinations"][name] = destinations.document(name, ([127, 0, 0, 1], 9).into());
         }
         let config = Config::load(&Sources { document: Some(document), ..Sources::default() }).unwrap();
-        Ok(config.destinations.values().map(|destination| destination.url.to_string()).collect())
+        Ok(config.destinations.values().map(|destination| destination.http().unwrap().url.to_string()).collect())
     }
 
     #[test]

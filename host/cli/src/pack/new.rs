@@ -93,7 +93,7 @@ const RUST_TEMPLATE: [(&str, &str); 9] = embed_files! {
 };
 
 /// Files copied verbatim: the SDK, the WIT contract and the examples' lockfile.
-const VENDORED_FILES: [(&str, &str); 33] = embed_files! {
+const VENDORED_FILES: [(&str, &str); 34] = embed_files! {
     "Cargo.lock" <- "guest-examples/Cargo.lock"
     "forebay/sdk/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
     "forebay/sdk/src/blob.rs" <- "sdk/rust/src/blob.rs"
@@ -119,6 +119,7 @@ const VENDORED_FILES: [(&str, &str); 33] = embed_files! {
     "forebay/sdk/src/response.rs" <- "sdk/rust/src/response.rs"
     "forebay/sdk/src/runtime.rs" <- "sdk/rust/src/runtime.rs"
     "forebay/sdk/src/scope.rs" <- "sdk/rust/src/scope.rs"
+    "forebay/sdk/src/sql.rs" <- "sdk/rust/src/sql.rs"
     "forebay/sdk/src/step.rs" <- "sdk/rust/src/step.rs"
     "forebay/sdk/src/task.rs" <- "sdk/rust/src/task.rs"
     "forebay/sdk/src/testing.rs" <- "sdk/rust/src/testing.rs"

@@ -53,7 +53,7 @@ Exit code 4: a run has already ended.";
 pub(crate) struct StartArguments {
     /// Pack name
     pack: PackName,
-    /// Flow name
+    /// Flow name, or that of a schedule to run now
     flow: RouteName,
     /// The input, as JSON; defaults to null
     #[arg(long, value_name = "JSON")]

@@ -1,7 +1,8 @@
 //! Where a request and its redirects may go.
 //!
 //! Invariants:
-//! - A hop that is not [outside](Hop::is_outside) has a URL that [`url::join`] has built from the base URL (CRD-3).
+//! - A hop that is not [outside](Hop::is_outside) has a URL that [`url::join`] has built from the base URL (CRD-3),
+//!   or from one of the operator's `redirect_hosts`.
 //! - Once a hop is outside, all later ones are, even if they lead back to the base URL.
 
 use std::collections::HashSet;
@@ -24,6 +25,8 @@ pub struct Scope<'a> {
     pub base: &'a Uri,
     /// Hosts that may be called without it.
     pub hosts: &'a [HostPattern],
+    /// Hosts that count as the base URL once the API itself has redirected to them (HTP-9).
+    pub redirect_hosts: &'a [HostPattern],
     /// The redirects to follow.
     pub redirects: Redirects,
 }
@@ -76,7 +79,7 @@ pub enum RedirectError {
     /// The target is out of scope.
     #[error(
         "it leaves the destination's base URL: correct that URL or, for a step, add the target's host to the \
-         destination's `hosts` in pack.toml"
+         destination's `hosts` in pack.toml (or to its `redirect_hosts` on the host, if it needs the credential)"
     )]
     Undeclared,
     /// The target is not a valid outbound URL, or overrides the base URL's query.
@@ -129,8 +132,9 @@ impl Scope<'_> {
         if hop.url.scheme() == Some(&Scheme::HTTPS) && target.scheme() != Some(&Scheme::HTTPS) {
             return Err(RedirectError::Downgrade);
         }
-        let (url, is_outside) = match url::relative_to(self.base, &target).filter(|_| !hop.is_outside) {
-            Some(path) => (url::join(self.base, &path).map_err(|_| RedirectError::Invalid)?, false),
+        let inside = if hop.is_outside { None } else { self.keep_inside(&target)? };
+        let (url, is_outside) = match inside {
+            Some(url) => (url, false),
             None if self.declares(&target) => (target, true),
             None => return Err(RedirectError::Undeclared),
         };
@@ -143,6 +147,17 @@ impl Scope<'_> {
             is_diverted: hop.is_diverted || is_outside && !(hop.is_outside && is_same_origin),
             is_retrieval: hop.is_retrieval || becomes_get,
         }))
+    }
+
+    /// Returns the URL for a redirect to `target` if that keeps the credential. It has the base URL's parameters again.
+    fn keep_inside(&self, target: &Uri) -> Result<Option<Uri>, RedirectError> {
+        let mut base = self.base.clone();
+        if self.redirect_hosts.iter().any(|pattern| pattern.matches(target)) {
+            let query = base.query().map(|query| format!("?{query}")).unwrap_or_default();
+            base = url::parse(&format!("{}/{query}", url::origin(target))).map_err(|_| RedirectError::Invalid)?;
+        }
+        let Some(path) = url::relative_to(&base, target) else { return Ok(None) };
+        url::join(&base, &path).map(Some).map_err(|_| RedirectError::Invalid)
     }
 
     fn declares(&self, url: &Uri) -> bool {
@@ -197,7 +212,7 @@ mod tests {
     fn chain(method: Method, has_hosts: bool, redirects: &[(u16, &str)]) -> Result<Hop, RedirectError> {
         let hosts = ["*.files.example", "a.example"].map(|host| host.parse().unwrap());
         let hosts = if has_hosts { &hosts[..] } else { &[] };
-        let scope = Scope { base: &url::parse(BASE).unwrap(), hosts, redirects: Redirects::All };
+        let scope = Scope { base: &url::parse(BASE).unwrap(), hosts, redirect_hosts: &[], redirects: Redirects::All };
         redirects.iter().try_fold(scope.first(method, "/x").unwrap(), |hop, (status, location)| {
             let headers = HeaderMap::from_iter([(LOCATION, location.parse().unwrap())]);
             scope.follow(&hop, StatusCode::from_u16(*status).unwrap(), &headers).map(Option::unwrap)
@@ -208,7 +223,8 @@ mod tests {
     #[test]
     fn absolute_url_is_inside_only_below_the_base_url() {
         let hosts = ["a.example".parse().unwrap()];
-        let scope = Scope { base: &url::parse(BASE).unwrap(), hosts: &hosts, redirects: Redirects::All };
+        let scope =
+            Scope { base: &url::parse(BASE).unwrap(), hosts: &hosts, redirect_hosts: &[], redirects: Redirects::All };
         let inside = scope.first(Method::GET, "https://A.example:443/api/x?page=2").unwrap();
         assert_eq!(
             (inside.url.to_string().as_str(), inside.is_outside),

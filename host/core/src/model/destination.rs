@@ -10,6 +10,8 @@ use super::message::UncertainPolicy;
 use super::names::{CredentialName, DestinationName, SecretName, TypePattern};
 use super::rate_limit::RateLimit;
 use super::retry::RetryPolicy;
+use super::sql::SqlTarget;
+use super::url::HostPattern;
 use crate::http::ResponseRule;
 
 /// Maximum number of shared destinations created through the API, including removed ones that still have messages.
@@ -150,15 +152,13 @@ impl FromIterator<Destination> for Destinations {
 /// The header name that Stripe and the IETF draft use.
 pub const DEFAULT_IDEMPOTENCY_HEADER: &str = "idempotency-key";
 
-/// An HTTP receiver of outbound messages.
+/// A receiver of outbound messages and steps: where it is, and the policy under which its lanes send to it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Destination {
     /// Name that flows use to address the destination.
     pub name: DestinationName,
-    /// Target URL: `http` or `https`, without userinfo.
-    pub url: http::Uri,
-    /// Name of the signing secret, which may have several values during a rotation.
-    pub secret: Option<SecretName>,
+    /// What only its adapter needs to know.
+    pub target: Target,
     /// Message types that an owned destination receives.
     pub subscribe: Vec<TypePattern>,
     /// Credential and rate limits.
@@ -169,16 +169,8 @@ pub struct Destination {
     pub retry: RetryPolicy,
     /// Handling of attempts with an unknown outcome.
     pub uncertain: UncertainPolicy,
-    /// HTTP statuses that make a message dead at once. All other failures are retried.
-    pub permanent_statuses: Vec<u16>,
     /// Whether a pack's own limits on the retries of its steps apply.
     pub pack_retries: bool,
-    /// What responses from below the base URL mean. The first rule that matches decides.
-    pub response_rules: Vec<ResponseRule>,
-    /// Headers for the requests below the base URL that do not set them.
-    pub headers: Vec<(http::HeaderName, http::HeaderValue)>,
-    /// Header that carries a step's idempotency key.
-    pub idempotency_header: http::HeaderName,
     /// Ordering guarantee.
     pub ordering: Ordering,
     /// In-flight limits for the destination's lanes.
@@ -187,6 +179,74 @@ pub struct Destination {
     pub weight: u32,
     /// Number of shards that each tenant's messages are spread over; 1 if the destination is ordered.
     pub partitions: u16,
+}
+
+/// The server behind a destination. Each kind has an adapter.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Target {
+    /// An API or a receiver of webhooks.
+    Http(HttpTarget),
+    /// A database.
+    Sql(SqlTarget),
+}
+
+impl Target {
+    /// Returns `true` if both have the same URL, so that what is known about the health of one holds for the other.
+    pub fn is_same_server(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Http(left), Self::Http(right)) => left.url == right.url,
+            (Self::Sql(left), Self::Sql(right)) => left.url == right.url,
+            _ => false,
+        }
+    }
+}
+
+/// The settings of an HTTP destination.
+#[derive(Clone, PartialEq, Eq)]
+pub struct HttpTarget {
+    /// Base URL: `http` or `https`, without userinfo.
+    pub url: http::Uri,
+    /// Name of the signing secret, which may have several values during a rotation.
+    pub secret: Option<SecretName>,
+    /// HTTP statuses that make a message dead at once. All other failures are retried.
+    pub permanent_statuses: Vec<u16>,
+    /// What responses from below the base URL mean. The first rule that matches decides.
+    pub response_rules: Vec<ResponseRule>,
+    /// Headers for the requests below the base URL that do not set them.
+    pub headers: Vec<(http::HeaderName, http::HeaderValue)>,
+    /// Header that carries a step's idempotency key.
+    pub idempotency_header: http::HeaderName,
+    /// The API's other hosts, to which it may redirect a request together with its credential.
+    pub redirect_hosts: Vec<HostPattern>,
+}
+
+impl HttpTarget {
+    /// Returns the default settings for `url`.
+    pub fn new(url: http::Uri) -> Self {
+        Self {
+            url,
+            secret: None,
+            permanent_statuses: Vec::new(),
+            response_rules: Vec::new(),
+            headers: Vec::new(),
+            idempotency_header: http::HeaderName::from_static(DEFAULT_IDEMPOTENCY_HEADER),
+            redirect_hosts: Vec::new(),
+        }
+    }
+}
+
+/// What a step takes over from its destination's settings when it is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StepTerms {
+    /// See [`Destination::pack_retries`].
+    pub pack_retries: bool,
+    /// See [`SqlTarget::receipts`].
+    pub receipts: Option<Duration>,
+}
+
+impl StepTerms {
+    /// The terms of a destination with default settings, and of an unknown one.
+    pub const DEFAULT: Self = Self { pack_retries: true, receipts: None };
 }
 
 /// Requirements for sending a request to a destination. A tenant's binding can override them.
@@ -202,10 +262,10 @@ pub struct AccessPolicy {
     pub total_rate_limit: Option<RateLimit>,
 }
 
-/// Omits the URL's path and query, which may contain a token.
+/// Omits the URL, which may contain a token.
 impl std::fmt::Debug for Destination {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Destination").field("name", &self.name).field("host", &self.url.host()).finish_non_exhaustive()
+        f.debug_struct("Destination").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
@@ -261,23 +321,43 @@ impl Destination {
         let DeliveryPolicy { retry, uncertain, ordering, limits, weight } = DEFAULT_DELIVERY_POLICY;
         Self {
             name,
-            url,
-            secret: None,
+            target: Target::Http(HttpTarget::new(url)),
             subscribe: Vec::new(),
             access: AccessPolicy::default(),
             deadline: DEFAULT_DEADLINE,
             retry,
             uncertain,
-            permanent_statuses: Vec::new(),
             pack_retries: true,
-            response_rules: Vec::new(),
-            headers: Vec::new(),
-            idempotency_header: http::HeaderName::from_static(DEFAULT_IDEMPOTENCY_HEADER),
             ordering,
             limits,
             weight,
             partitions: 1,
         }
+    }
+
+    /// Returns the settings of an HTTP destination.
+    pub fn http(&self) -> Option<&HttpTarget> {
+        if let Target::Http(target) = &self.target { Some(target) } else { None }
+    }
+
+    /// Mutable version of [`Self::http`].
+    pub fn http_mut(&mut self) -> Option<&mut HttpTarget> {
+        if let Target::Http(target) = &mut self.target { Some(target) } else { None }
+    }
+
+    /// Returns the settings of a SQL destination.
+    pub fn sql(&self) -> Option<&SqlTarget> {
+        if let Target::Sql(target) = &self.target { Some(target) } else { None }
+    }
+
+    /// Returns the name of the secret that signs its requests.
+    pub fn signing_secret(&self) -> Option<&SecretName> {
+        self.http()?.secret.as_ref()
+    }
+
+    /// Returns the terms under which its steps are stored now.
+    pub fn step_terms(&self) -> StepTerms {
+        StepTerms { pack_retries: self.pack_retries, receipts: self.sql().and_then(|target| target.receipts) }
     }
 
     /// Returns which shards the destination's messages may be stored in.

@@ -23,6 +23,7 @@ pub use self::amendments::{Amendments, DeferredSteps, KeyChoice, StartTimes};
 pub use self::cursor::{Cursor, JournalPrefix, Next, Origin, StartError};
 pub use self::timer::HELD;
 pub use self::turn::TURN_STEPS_MIN;
+use super::destination::StepTerms;
 use super::header::Header;
 use super::ids::{MessageId, WorkItemId};
 use super::keys::RunKeys;
@@ -276,8 +277,8 @@ pub struct StepContext<'a> {
     pub destinations: &'a [DeclaredDestination],
     /// The tenant's base URLs for them. Only needed if [`Cursor::needs_base_urls`].
     pub base_urls: &'a BaseUrls,
-    /// The destinations for which the operator overrides the pack's limits on retries.
-    pub overridden: &'a [DestinationName],
+    /// The destinations whose terms are not the default ones.
+    pub terms: &'a [(DestinationName, StepTerms)],
     /// Time at which the flow reaches its maximum age.
     pub expire_at: Timestamp,
     /// The URL under which providers reach this host, if it is configured.

@@ -160,6 +160,16 @@ impl From<&SignalName> for RouteName {
     }
 }
 
+impl SecretName {
+    /// The start of the names of the secrets that flows have registered with providers.
+    pub const REGISTERED_PREFIX: &str = "registered-";
+
+    /// Returns the name of the secret of a registered route, or `None` if the route's own is too long.
+    pub fn for_route(route: &RouteName) -> Option<Self> {
+        format!("{}{route}", Self::REGISTERED_PREFIX).parse().ok()
+    }
+}
+
 impl TypePattern {
     /// Returns `true` if the pattern covers the type `name`.
     pub fn matches(&self, name: &str) -> bool {

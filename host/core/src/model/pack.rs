@@ -9,7 +9,7 @@ use macro_rules_attribute::apply;
 
 use super::handshake::Handshake;
 use super::names::{
-    CredentialName, DestinationName, PackName, ReaderName, RouteName, SignalName, TenantName, TypePattern,
+    CredentialName, DestinationName, PackName, ReaderName, RouteName, SecretName, SignalName, TenantName, TypePattern,
 };
 use super::queue::{QueueClass, QueueClasses};
 use super::step::Retries;
@@ -152,10 +152,21 @@ pub struct Schedule {
     pub name: RouteName,
     /// Times of the ticks.
     pub cadence: Cadence,
+    /// If set, only the tenants that are connected to this app get ticks.
+    pub app: Option<CredentialName>,
+    /// Each tenant's ticks are late by a fixed time of less than this, so that they do not all start together.
+    pub spread: Duration,
+}
+
+impl Schedule {
+    /// Returns the time over which ticks with this period are spread: a quarter of it, up to 15 minutes.
+    pub fn spread_for(period: Duration) -> Duration {
+        (period / 4).min(Duration::from_secs(15 * 60))
+    }
 }
 
 /// Times at which a [`Schedule`] ticks.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Cadence {
     /// At multiples of this interval since the Unix epoch.
     Every(Duration),
@@ -345,6 +356,11 @@ pub struct Route {
 }
 
 impl Route {
+    /// Returns the name of the route's secret if a flow registers that, so that no operator has to supply it.
+    pub fn registered_secret(&self) -> Option<&SecretName> {
+        self.verification.secret().filter(|name| SecretName::for_route(&self.path).as_ref() == Some(name))
+    }
+
     /// Iterates over all rules that read a request, each with its key in the manifest.
     pub fn rules(&self) -> impl Iterator<Item = (&'static str, &KeyRule)> {
         let class_rule = match &self.queue_class {

@@ -30,6 +30,8 @@ pub enum RecordKind {
     Shared,
     /// It is the state of the source whose key it has.
     State,
+    /// It has no value, and tells the readers of the feed that the shared record with its key was deleted.
+    Deleted,
 }
 
 /// Identifies a record.
@@ -60,7 +62,7 @@ pub struct Record {
     pub value: Bytes,
     /// Differs after every write. It is 0 for a state, whose writers the source's lane serializes.
     pub version: u64,
-    /// Time of the last write.
+    /// Time of the last write that has changed the value.
     pub updated_at: Timestamp,
     /// Time from which a state counts as deleted.
     pub expire_at: Option<Timestamp>,
@@ -73,16 +75,29 @@ pub enum RecordCall {
     /// Reads the records with these keys.
     Get(Vec<String>),
     /// Reads a page of records in the order of their keys.
-    List {
-        /// What the keys start with.
-        prefix: String,
-        /// The last key of the previous page.
-        after: Option<String>,
-        /// Maximum number of records.
-        limit: u32,
-    },
+    List(RecordRange),
     /// Makes all of these changes, or none.
     Write(Vec<RecordWrite>),
+    /// Begins a round (REC-3).
+    BeginRound,
+    /// Deletes records of a page.
+    Delete {
+        /// The page.
+        range: RecordRange,
+        /// If set, the records that have been written since this round began are spared.
+        round: Option<u64>,
+    },
+}
+
+/// A page of records in the order of their keys.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RecordRange {
+    /// What the keys start with.
+    pub prefix: String,
+    /// The last key of the previous page.
+    pub after: Option<String>,
+    /// Maximum number of records.
+    pub limit: u32,
 }
 
 /// A change to one record.
@@ -108,8 +123,9 @@ impl RecordCall {
     pub fn verb(&self) -> RecordVerb {
         match self {
             Self::Get(_) => RecordVerb::Get,
-            Self::List { .. } => RecordVerb::List,
-            Self::Write(_) => RecordVerb::Write,
+            Self::List(_) => RecordVerb::List,
+            // A replay does not repeat writes, so it must not begin a later round than the one in which they were seen.
+            Self::Write(_) | Self::BeginRound | Self::Delete { .. } => RecordVerb::Write,
         }
     }
 
@@ -126,7 +142,7 @@ impl RecordCall {
         };
         let fitting = found.iter().take_while(fits).count();
         match self {
-            Self::List { limit, .. } if fitting > 0 => Ok(fitting.min(*limit as usize)),
+            Self::List(range) | Self::Delete { range, .. } if fitting > 0 => Ok(fitting.min(range.limit as usize)),
             _ if fitting == found.len() => Ok(fitting),
             _ => Err(StepError {
                 kind: StepErrorKind::TooLarge,
@@ -134,6 +150,39 @@ impl RecordCall {
             }),
         }
     }
+
+    /// Decides on a deletion, and returns its response and the keys to delete.
+    ///
+    /// `found` has the keys of its range in order, each with the round of its last write. It may exceed the limit.
+    ///
+    /// # Errors
+    ///
+    /// Refuses a round after the `current` one, which would spare nothing.
+    pub fn decide_deletion(
+        &self,
+        found: &[(String, u64)],
+        current: u64,
+        bytes_max: u64,
+    ) -> Result<(StepResponse, Vec<String>), StepError> {
+        let round = if let Self::Delete { round, .. } = self { *round } else { None };
+        if round.is_some_and(|round| !(1..=current).contains(&round)) {
+            let message = "the round has not begun: pass the number that beginning it has returned".to_owned();
+            return Err(StepError { kind: StepErrorKind::Refused, message });
+        }
+        let count = self.count_returned(&Vec::from_iter(found.iter().map(|(key, _)| (key.clone(), 0))), bytes_max)?;
+        let unseen = found[..count].iter().filter(|(_, seen)| round.is_none_or(|round| *seen < round));
+        let deleted = Vec::from_iter(unseen.map(|(key, _)| key.clone()));
+        let mut response = json!({ "deleted": deleted });
+        if count < found.len() {
+            response["next"] = json!(found[count - 1].0);
+        }
+        Ok((StepResponse::ok(response.to_string()), deleted))
+    }
+}
+
+/// Returns the response to the beginning of a round.
+pub fn round_response(round: u64) -> StepResponse {
+    StepResponse::ok(json!({ "round": round }).to_string())
 }
 
 /// Returns the response to a read. If it leaves records out, they follow the key `next`.
@@ -178,8 +227,8 @@ pub fn decide_writes(
 pub fn read_bytes_max(call: &[u8], response_bytes_max: u64) -> u64 {
     let records = match serde_json::from_slice(call) {
         Ok(RecordCall::Get(keys)) => keys.len() as u64,
-        Ok(RecordCall::List { limit, .. }) => u64::from(limit),
-        Ok(RecordCall::Write(_)) | Err(_) => 0,
+        Ok(RecordCall::List(range) | RecordCall::Delete { range, .. }) => u64::from(range.limit),
+        Ok(RecordCall::Write(_) | RecordCall::BeginRound) | Err(_) => 0,
     };
     response_bytes_max.min(records * VALUE_BYTES_MAX)
 }

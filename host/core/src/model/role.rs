@@ -13,7 +13,7 @@ pub enum Role {
     Read,
     /// Sends, cancels and reschedules messages. Sends signals, and starts flows whose runs it can then read and cancel.
     Send,
-    /// Creates links, and reads and deletes connections.
+    /// Creates links, submits keys, reads and deletes connections, and changes their schedules.
     Connect,
     /// Reads, sends, and repairs work by replaying, redriving or pausing it.
     Operate,

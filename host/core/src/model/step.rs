@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 
 use super::blob::{Attachment, Blob};
 use super::header::Header;
-use super::names::{DestinationName, RouteName};
+use super::names::{DestinationName, RouteName, SecretName};
 use super::signal::SignalAddress;
 use super::time::Due;
 use super::url::{self, HostPattern};
@@ -223,6 +223,10 @@ impl Operation {
             add(content_type.as_bytes());
             // The timeout and the retries are left out, so that a replay can change them.
             add(&[*report_uncertain, options.manual_redirect, options.store].map(u8::from));
+            if let Some(Registration { secret, pointer }) = options.registers.as_deref() {
+                add(secret.as_str().as_bytes());
+                add(pointer.as_deref().unwrap_or_default().as_bytes());
+            }
             for Attachment { position, blob, offset, length } in &options.attachments {
                 add(blob.as_bytes());
                 add([position, offset, length].map(|number| number.to_be_bytes()).as_flattened());
@@ -290,6 +294,25 @@ pub struct RequestOptions {
     /// Hosts outside the base URL that the request may go to, without a credential. They come from the manifest, so
     /// only a [`StepCall`] has them.
     pub hosts: Vec<HostPattern>,
+    /// Set if the request subscribes one of the pack's routes to the provider's webhooks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub registers: Option<Box<Registration>>,
+    /// Set in a [`StepCall`] if its destination kept receipts for this long when it was stored. The write is then never
+    /// sent without one (DST-3).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub receipts: Option<Duration>,
+}
+
+/// The text in a registering request that the host replaces with the route's secret. No encoding changes it.
+pub const ROUTE_SECRET_PLACEHOLDER: &str = "FOREBAY_ROUTE_SECRET";
+
+/// How a request gives a route its secret (APP-23).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    /// Name of the tenant's secret that verifies the route.
+    pub secret: SecretName,
+    /// Where the response has the secret that the provider has chosen. Without it, the host chooses one.
+    pub pointer: Option<String>,
 }
 
 /// The limits that a pack puts on the retries of a request (STP-5). Those of the destination apply too.
@@ -436,7 +459,7 @@ pub enum RecordVerb {
     Get,
     /// Reads a page of records.
     List,
-    /// Sets and deletes records.
+    /// Sets and deletes records, or begins a round.
     Write,
 }
 

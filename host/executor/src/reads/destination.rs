@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, Redirects};
-use forebay_core::model::destination::{Destination, Destinations};
+use forebay_core::model::destination::{Destination, Destinations, StepTerms};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::Reader;
 use forebay_platform::env::{self, Env};
@@ -46,6 +46,10 @@ impl DestinationTransport {
             let reason = format!("unknown destination: run forebay destination set {name} url=https://…");
             ReadCallError::transient(CallOutcome::Denied, reader, None, reason)
         })?;
+        let Some(target) = destination.http() else {
+            let reason = format!("`{name}` is a SQL destination: call its statements in the flow, with `query`");
+            return Err(ReadCallError::permanent(CallOutcome::Denied, reader, reason));
+        };
         let access = self.access(&call, destination, deadline).await?;
         let deadline = reader.timeout.map_or(deadline, |timeout| env::deadline(timeout).min(deadline));
         let ReadRequest { method, path, headers, body } = call.request;
@@ -55,16 +59,16 @@ impl DestinationTransport {
         let send = |mut hop: Hop, mut headers| {
             let body = if hop.is_retrieval { Bytes::new() } else { body.clone() };
             let signed = access.sign(&mut hop, &mut headers, SignedBody::Bytes(&body));
+            let request = access.request(hop, headers, Full::new(body));
             async move {
                 signed.map_err(invalid)?;
-                let response =
-                    self.client.send(Some(call.tenant), hop.into_request(headers, Full::new(body)), deadline);
+                let response = self.client.send(Some(call.tenant), request, deadline);
                 response.await.map_err(|failure| classify(failure, reader))
             }
         };
         let exchange =
             Exchange { method, target: path.as_str().into(), headers, hosts: &[], redirects: Redirects::All };
-        let mut reply = exchange.run(destination, &access, send).await.map_err(|error| match error {
+        let mut reply = exchange.run(target, &access, send).await.map_err(|error| match error {
             ExchangeError::Invalid(reason) => invalid(reason),
             ExchangeError::Send(error) => error,
         })?;
@@ -141,8 +145,8 @@ impl ReadTransport for DestinationTransport {
         self.tenants.base_url(tenant, &destination)
     }
 
-    fn has_pack_retries(&self, destination: &DestinationName) -> bool {
-        self.destinations.borrow().get(destination).is_none_or(|destination| destination.pack_retries)
+    fn step_terms(&self, destination: &DestinationName) -> StepTerms {
+        self.destinations.borrow().get(destination).map_or(StepTerms::DEFAULT, Destination::step_terms)
     }
 }
 

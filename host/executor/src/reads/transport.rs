@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::http::Verdict;
+use forebay_core::model::destination::StepTerms;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -31,9 +32,9 @@ pub trait ReadTransport: Send + Sync {
         None
     }
 
-    /// Returns `false` if the operator has turned off `pack_retries` for a destination.
-    fn has_pack_retries(&self, _destination: &DestinationName) -> bool {
-        true
+    /// Returns the terms under which the steps to a destination are stored.
+    fn step_terms(&self, _destination: &DestinationName) -> StepTerms {
+        StepTerms::DEFAULT
     }
 }
 

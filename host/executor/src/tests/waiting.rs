@@ -1,5 +1,6 @@
 //! Tests of runs that sleep, wait, start children, abort requests, are cancelled, or replay another's writes.
 
+use forebay_core::model::destination::StepTerms;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
 use forebay_core::model::journal::Completion;
@@ -388,8 +389,8 @@ impl ReadTransport for PackRetries {
         DisabledTransport.call(call, by)
     }
 
-    fn has_pack_retries(&self, _: &DestinationName) -> bool {
-        self.0
+    fn step_terms(&self, _: &DestinationName) -> StepTerms {
+        StepTerms { pack_retries: self.0, ..StepTerms::DEFAULT }
     }
 }
 

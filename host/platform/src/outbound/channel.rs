@@ -56,7 +56,7 @@ impl Channels {
     }
 
     /// Counts a connection until the result is dropped.
-    pub(super) fn count(&self) -> Counted {
+    pub fn count(&self) -> Counted {
         self.0.fetch_add(1, Ordering::Relaxed);
         Counted(self.clone())
     }
@@ -64,7 +64,7 @@ impl Channels {
 
 /// One of the [`Channels`].
 #[derive(Debug)]
-pub(super) struct Counted(Channels);
+pub struct Counted(Channels);
 
 impl Drop for Counted {
     fn drop(&mut self) {

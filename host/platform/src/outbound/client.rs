@@ -12,7 +12,8 @@ use hyper::body::Body;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    BodyError, ConnectError, DecodedBody, Dialer, Guard, Pool, PoolLimits, Proxy, client_config, find_cause, root_cause,
+    BodyError, ConnectError, DecodedBody, Dialer, Guard, Pool, PoolKey, PoolLimits, Proxy, client_config,
+    describe_refused_certificate, find_cause, root_cause,
 };
 
 /// Configuration of a [`Client`].
@@ -108,14 +109,14 @@ impl Client {
         if request.body().is_end_stream() && matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH) {
             request.headers_mut().insert(CONTENT_LENGTH, 0.into());
         }
-        let url = request.uri().clone();
+        let key = PoolKey::of(&request);
         let failure = match timeout_at(deadline, self.pool.request(tenant, request)).await {
             Ok(Ok(response)) => return Ok(DecodedBody::wrap(tenant, response)),
             Ok(Err(error)) => classify_error(&error),
             Err(_elapsed) => CallFailure::TimedOut,
         };
         if matches!(failure, CallFailure::Interrupted(_) | CallFailure::TimedOut) {
-            self.pool.retire(&url);
+            self.pool.retire(&key);
         }
         Err(failure)
     }
@@ -128,6 +129,9 @@ impl From<BodyError> for CallFailure {
 }
 
 fn classify_error(error: &hyper_util::client::legacy::Error) -> CallFailure {
+    if let Some(reason) = describe_refused_certificate(error) {
+        return CallFailure::Unreachable(reason.to_owned());
+    }
     match find_cause::<ConnectError>(error) {
         Some(error @ (ConnectError::Denied(_) | ConnectError::Host(_))) => CallFailure::Denied(error.to_string()),
         Some(error) => CallFailure::Unreachable(error.to_string()),

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - The checked addresses are the ones dialled. A name is resolved once per connection, which defeats DNS rebinding.
 //! - A name is rejected if any of its addresses is denied.
+//! - With `proxy.resolves_names`, the operator has left both of these to the proxy.
 //! - Proxy environment variables are ignored.
 //! - Connecting has its own timeout, because the pool continues it after the request is cancelled.
 
@@ -12,6 +13,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,6 +25,7 @@ use futures_util::stream::FuturesUnordered;
 use http::Uri;
 use http::uri::Scheme;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
+use hyper_util::client::legacy::connect::Connection as _;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use socket2::{SockRef, TcpKeepalive};
@@ -33,6 +36,7 @@ use super::channel::{Channel, ChannelIo, Channels};
 use super::guard::{AddressDenied, Guard, canonical};
 use super::proxy::Proxy;
 use super::resolver::Resolver;
+use super::tls::is_authority;
 use super::{find_cause, root_cause};
 use crate::net::{self, Socket};
 use crate::rate_limited_log::RateLimitedLog;
@@ -61,6 +65,9 @@ const LOGGED_HOSTS_MAX: usize = 32;
 /// Describes a denied address and an unknown name alike. Telling them apart would let a tenant probe internal names.
 const NO_ALLOWED_ADDRESS: &str = "the URL's host does not resolve, or its address is not allowed (the log says which): check \
     the name, and allow a private address with `publish.allow_networks` (for a tenant's own URL, `publish.tenant_networks`)";
+
+const CLIENT_REFUSED: &str =
+    "the server needs a valid client certificate: give the destination a `template` credential with a `certificate`";
 
 /// Failure to establish a connection. No part of the request was sent.
 ///
@@ -110,25 +117,49 @@ impl ConnectError {
     }
 }
 
+/// Returns rustls's error, which is wrapped in `io::Error`s that do not expose it through `source()`.
+fn find_tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
+    find_cause(error).or_else(|| find_tls_error(find_cause::<io::Error>(error)?.get_ref()?))
+}
+
+fn is_about_certificate(alert: rustls::AlertDescription) -> bool {
+    use rustls::AlertDescription::*;
+
+    matches!(alert, CertificateRequired | BadCertificate | CertificateExpired | CertificateRevoked | UnknownCA)
+}
+
+/// Explains `error` if the server has refused the client's certificate. With TLS 1.3, that shows only after the request
+/// has been written, although the server has not read it.
+pub fn describe_refused_certificate(error: &(dyn StdError + 'static)) -> Option<&'static str> {
+    match find_tls_error(error)? {
+        rustls::Error::AlertReceived(alert) if is_about_certificate(*alert) => Some(CLIENT_REFUSED),
+        _ => None,
+    }
+}
+
 /// Describes a TLS error for operators. rustls prints only variant names for certificate errors.
 fn describe_tls_error(error: &(dyn StdError + 'static)) -> String {
+    use rustls::AlertDescription::{HandshakeFailure, ProtocolVersion};
     use rustls::CertificateError;
 
-    // The rustls error is wrapped in an `io::Error`, which does not expose it through `source()`.
-    let inner = find_cause::<io::Error>(error).and_then(io::Error::get_ref);
-    let inner = inner.and_then(|error| error.downcast_ref::<rustls::Error>());
-    let certificate_error = match inner.or_else(|| find_cause::<rustls::Error>(error)) {
+    let certificate_error = match find_tls_error(error) {
         Some(rustls::Error::InvalidCertificate(certificate_error)) => certificate_error,
+        Some(rustls::Error::AlertReceived(alert)) if is_about_certificate(*alert) => return CLIENT_REFUSED.to_owned(),
+        Some(error @ rustls::Error::AlertReceived(HandshakeFailure | ProtocolVersion)) => {
+            return format!("{error} (the server needs a client certificate, or lacks TLS 1.2 with ECDHE and an AEAD)");
+        }
         Some(_) | None => return root_cause(error).to_string(),
     };
     let reason = match certificate_error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "expired",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => "not yet valid",
         CertificateError::UnknownIssuer => "unknown issuer (add the CA to `publish.ca_file`)",
-        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => "hostname mismatch",
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            "hostname mismatch (the URL's host must be in the certificate's subjectAltName)"
+        }
         CertificateError::Revoked => "revoked",
         CertificateError::BadSignature => "invalid signature",
-        other if format!("{other:?}").contains("CaUsedAsEndEntity") => "CA certificate used as server certificate",
+        other if is_authority(other) => "it is self-signed (add that very certificate to `publish.ca_file`)",
         other => return format!("certificate verification failed: {other}"),
     };
     format!("certificate verification failed: {reason}")
@@ -180,8 +211,22 @@ impl Dialer {
     }
 
     async fn connect(self, url: Uri) -> Result<Socket, ConnectError> {
-        let connected = async { self.dial(self.resolve(&url).await?).await }.await;
-        connected.inspect_err(|error| self.log_detail(&url, error))
+        self.route(&url).await.inspect_err(|error| self.log_detail(&url, error))
+    }
+
+    async fn route(&self, url: &Uri) -> Result<Socket, ConnectError> {
+        let proxy = self.proxy.as_ref().filter(|proxy| proxy.resolves_names);
+        let (Some(proxy), Host::Name(name)) = (proxy, Host::from_url(url)?) else {
+            return self.dial(self.resolve(url).await?).await;
+        };
+        // Only a lookup tells whether a name bypasses the proxy. It may well fail, if the proxy alone has a resolver.
+        if proxy.has_bypass()
+            && let Ok(addresses) = self.resolve(url).await
+            && addresses.iter().all(|address| !proxy.applies_to(canonical(*address).ip()))
+        {
+            return self.dial(addresses).await;
+        }
+        self.tunnel(proxy, &format!("{name}:{}", port_or_default(url)?)).await
     }
 
     fn log_detail(&self, url: &Uri, error: &ConnectError) {
@@ -205,10 +250,14 @@ impl Dialer {
         let Some(proxy) = self.proxy.as_ref().filter(|proxy| proxy.applies_to(address.ip())) else {
             return connect_tcp(address).await;
         };
+        self.tunnel(proxy, &address.to_string()).await
+    }
+
+    async fn tunnel(&self, proxy: &Proxy, target: &str) -> Result<Socket, ConnectError> {
         // The operator chose the proxy, so its own address may be private.
         let connecting = async { race(self.resolve(&proxy.url).await?, connect_tcp).await };
         let mut stream = connecting.await.map_err(|error| ConnectError::Proxy(error.explain()))?;
-        proxy.tunnel(&mut stream, address).await.map_err(|error| ConnectError::Proxy(error.to_string()))?;
+        proxy.tunnel(&mut stream, target).await.map_err(|error| ConnectError::Proxy(error.to_string()))?;
         Ok(stream)
     }
 
@@ -284,14 +333,21 @@ impl Service<Uri> for Dialer {
 #[derive(Clone)]
 pub(super) struct Connector {
     inner: HttpsConnector<Dialer>,
+    /// Set to whether the last connection has negotiated HTTP/2.
+    is_multiplexed: Arc<AtomicBool>,
 }
 
 impl Connector {
     /// Creates a connector that uses `tls` for `https` URLs and plain TCP for `http` URLs, and counts its connections in
     /// `host_channels`.
-    pub(super) fn new(dialer: Dialer, tls: ClientConfig, host_channels: Channels) -> Self {
-        let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        Self { inner: builder.wrap_connector(Dialer { host_channels, ..dialer }) }
+    pub(super) fn new(
+        dialer: Dialer,
+        tls: ClientConfig,
+        host_channels: Channels,
+        is_multiplexed: Arc<AtomicBool>,
+    ) -> Self {
+        let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_all_versions();
+        Self { inner: builder.wrap_connector(Dialer { host_channels, ..dialer }), is_multiplexed }
     }
 }
 
@@ -312,8 +368,12 @@ impl Service<Uri> for Connector {
         let connecting =
             async move { if is_tls { offload::run(tenant.as_ref(), connecting).await } else { connecting.await } };
         let connecting = timeout_at(env::deadline(CONNECT_TIMEOUT), connecting);
+        let is_multiplexed = Arc::clone(&self.is_multiplexed);
         Box::pin(async move {
             let connected = connecting.await.map_err(|_elapsed| ConnectError::TimedOut)?;
+            if let Ok(stream) = &connected {
+                is_multiplexed.store(stream.connected().is_negotiated_h2(), Ordering::Relaxed);
+            }
             // Any error that is not the dialer's comes from the TLS handshake.
             connected.map_err(|error| match error.downcast::<ConnectError>() {
                 Ok(error) => *error,

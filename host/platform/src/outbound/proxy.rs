@@ -1,10 +1,11 @@
 //! Tunnels through an HTTP egress proxy.
 //!
 //! The `CONNECT` request names the IP address that the guard checked. Given a hostname, the proxy would resolve it
-//! again, and DNS rebinding could lead it into a private network.
+//! again, and DNS rebinding could lead it into a private network. An operator whose proxy guards against that itself
+//! can [leave names to it](Proxy::resolves_names).
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -28,6 +29,8 @@ pub struct Proxy {
     /// The complete `Proxy-Authorization` header line.
     authorization: Option<Secret>,
     bypass: Vec<IpNet>,
+    /// Whether `CONNECT` has the host's name, whose addresses only the proxy then checks.
+    pub resolves_names: bool,
 }
 
 impl Proxy {
@@ -43,7 +46,16 @@ impl Proxy {
             decoded.extend((!credentials.contains(':')).then_some(b':'));
             Secret::new(format!("Proxy-Authorization: Basic {}\r\n", STANDARD.encode(decoded)).into_bytes())
         });
-        (url.path() == "/" && url.query().is_none()).then_some(Self { url, authorization, bypass })
+        (url.path() == "/" && url.query().is_none()).then_some(Self {
+            url,
+            authorization,
+            bypass,
+            resolves_names: false,
+        })
+    }
+
+    pub(super) fn has_bypass(&self) -> bool {
+        !self.bypass.is_empty()
     }
 
     /// Returns `true` if connections to `ip` go through the proxy.
@@ -52,7 +64,7 @@ impl Proxy {
     }
 
     /// Turns a connection to the proxy into a tunnel to `target`.
-    pub(super) async fn tunnel(&self, stream: &mut Socket, target: SocketAddr) -> io::Result<()> {
+    pub(super) async fn tunnel(&self, stream: &mut Socket, target: &str) -> io::Result<()> {
         let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
         let authorization = self.authorization.as_ref().map_or(&[][..], Secret::expose);
         stream.write_all(&[request.as_bytes(), authorization, b"\r\n"].concat()).await?;
@@ -68,6 +80,10 @@ impl Proxy {
         Err(io::Error::other(match status {
             Some(200..=299) => return Ok(()),
             Some(407) => "HTTP 407: check the credentials in `proxy.url`".to_owned(),
+            Some(403) if !self.resolves_names => {
+                "HTTP 403: check that the proxy allows the destination. If it allows names, set `proxy.resolves_names`"
+                    .to_owned()
+            }
             Some(status) => format!("HTTP {status}: check that the proxy allows and can reach the destination"),
             None => "response is not HTTP: check `proxy.url`".to_owned(),
         }))

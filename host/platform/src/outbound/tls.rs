@@ -1,13 +1,16 @@
-//! TLS trust roots: the public webpki roots plus the operator's own CAs.
+//! TLS trust roots: the public webpki roots plus the operator's own CAs. Also the certificates of clients.
 
+use std::hash::{Hash, Hasher};
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 /// Number of a server's intermediate certificates that are considered, which is the longest path that webpki accepts.
 ///
@@ -19,17 +22,22 @@ const INTERMEDIATES_MAX: usize = 6;
 /// `key` is the name of the setting, used in error messages.
 pub fn client_config(key: &str, ca_file: Option<&Path>) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+    let mut listed = Vec::new();
     if let Some(file) = ca_file {
-        add_ca_file(&mut roots, file).map_err(|reason| format!("{key}: {} {reason}", file.display()))?;
+        listed = add_ca_file(&mut roots, file).map_err(|reason| format!("{key}: {} {reason}", file.display()))?;
     }
     let verifier = WebPkiServerVerifier::builder(Arc::new(roots)).build().expect("there are public roots");
-    let verifier = Arc::new(BoundedVerifier(verifier));
+    let verifier = Arc::new(BoundedVerifier { standard: verifier, listed });
     Ok(ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
 /// The standard verifier, which sees only the first [`INTERMEDIATES_MAX`] intermediates.
 #[derive(Debug)]
-struct BoundedVerifier(Arc<WebPkiServerVerifier>);
+struct BoundedVerifier {
+    standard: Arc<WebPkiServerVerifier>,
+    /// The certificates of the operator's file.
+    listed: Vec<CertificateDer<'static>>,
+}
 
 impl ServerCertVerifier for BoundedVerifier {
     fn verify_server_cert(
@@ -41,7 +49,15 @@ impl ServerCertVerifier for BoundedVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let intermediates = &intermediates[..intermediates.len().min(INTERMEDIATES_MAX)];
-        self.0.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
+        match self.standard.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
+            // `openssl req -x509` marks its certificate as an authority, which OpenSSL accepts from a server and webpki
+            // does not. webpki has checked the dates by then, and the handshake proves that the server has the key.
+            Err(Error::InvalidCertificate(error)) if is_authority(&error) && self.listed.contains(end_entity) => {
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
+                Ok(ServerCertVerified::assertion())
+            }
+            result => result,
+        }
     }
 
     fn verify_tls12_signature(
@@ -50,7 +66,7 @@ impl ServerCertVerifier for BoundedVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signature)
+        self.standard.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -59,31 +75,93 @@ impl ServerCertVerifier for BoundedVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signature)
+        self.standard.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }
 
 /// Checks that `file` is a valid CA file for [`client_config`]. Errors are phrased to follow the file name.
 pub fn check_ca_file(file: &Path) -> Result<(), String> {
-    add_ca_file(&mut RootCertStore::empty(), file)
+    add_ca_file(&mut RootCertStore::empty(), file).map(drop)
 }
 
-fn add_ca_file(roots: &mut RootCertStore, file: &Path) -> Result<(), String> {
+fn add_ca_file(roots: &mut RootCertStore, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     if std::fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err("is not a regular file".to_owned());
     }
     let certificates =
         CertificateDer::pem_file_iter(file).map_err(|error| format!("cannot be read as a PEM file: {error}"))?;
-    let before = roots.len();
+    let mut added = Vec::new();
     for certificate in certificates {
         let certificate = certificate.map_err(|error| format!("cannot be read as a PEM file: {error}"))?;
+        added.push(certificate.clone());
         roots.add(certificate).map_err(|error| format!("contains an invalid CA certificate: {error}"))?;
     }
-    if roots.len() == before { Err("contains no certificates".to_owned()) } else { Ok(()) }
+    if added.is_empty() { Err("contains no certificates".to_owned()) } else { Ok(added) }
+}
+
+/// Returns `true` if a server has presented the certificate of an authority as its own.
+pub(super) fn is_authority(error: &CertificateError) -> bool {
+    matches!(error, CertificateError::Other(other) if other.0.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity))
+}
+
+/// A client certificate with its key. A request that has one as an extension shares no connection with other requests.
+#[derive(Clone)]
+pub struct ClientIdentity(Arc<CertifiedKey>);
+
+/// Why PEM text is not a [`ClientIdentity`]. The message follows the name of the setting.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// There is no readable certificate.
+    #[error("must have a certificate in PEM, followed by any intermediate ones")]
+    Certificate,
+    /// There is no readable key.
+    #[error("must have the certificate's private key in PEM, without a passphrase: see `openssl pkey`")]
+    Key,
+    /// The two cannot be used together.
+    #[error("must have an X.509 v3 certificate and the RSA (2,048 to 4,096 bits), P-256, P-384 or Ed25519 key for it")]
+    Mismatch,
+}
+
+impl ClientIdentity {
+    /// Reads a chain of certificates and its private key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either is missing, or if they do not belong together.
+    pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or(IdentityError::Certificate)?;
+        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| IdentityError::Key)?;
+        // A certificate is public. Without this check, anyone who has a copy could use its owner's connections.
+        let certified = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
+        let certified = certified.map_err(|_| IdentityError::Mismatch)?;
+        Ok(Self(Arc::new(certified)))
+    }
+
+    /// Makes `config` present this certificate.
+    pub(super) fn apply(&self, config: &mut ClientConfig) {
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(Arc::clone(&self.0)));
+        // Clones of a configuration share their sessions, and a resumed session keeps its first identity.
+        config.resumption = Resumption::default();
+    }
+}
+
+impl PartialEq for ClientIdentity {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.cert == other.0.cert
+    }
+}
+
+impl Eq for ClientIdentity {}
+
+impl Hash for ClientIdentity {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.cert.hash(state);
+    }
 }
 
 #[cfg(test)]

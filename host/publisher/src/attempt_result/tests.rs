@@ -3,6 +3,9 @@ use std::io;
 use http::header::RETRY_AFTER;
 use http::{HeaderMap, HeaderValue, StatusCode};
 
+use forebay_core::http::Verdict;
+use forebay_platform::outbound::ConnectError;
+
 use super::*;
 use crate::send_deadline::DeadlineExceeded;
 

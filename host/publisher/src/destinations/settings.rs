@@ -11,16 +11,18 @@ use std::time::Duration;
 use forebay_core::http::ResponseRule;
 use forebay_core::model::destination::{
     ADAPTIVE_LIMIT_MAX, AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DEFAULT_IDEMPOTENCY_HEADER,
-    DESTINATION_SHARE_DIVISOR, Destination, LaneLimits, OWNED_ORDERING,
+    DESTINATION_SHARE_DIVISOR, Destination, HttpTarget, LaneLimits, OWNED_ORDERING, Target,
 };
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::message::{UncertainPolicy, fold_header, is_privileged_header};
 use forebay_core::model::names::{DestinationName, SecretName};
 use forebay_core::model::redact::quotable;
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::url::{self, UrlError};
+use forebay_core::model::sql::{SqlTarget, StatementSpec};
+use forebay_core::model::url::{self, HostPattern, UrlError};
 use forebay_settings::units::{MIB, Mib, Millis};
 use forebay_settings::{Report, schema, section, validate};
+use forebay_sql::destination::{Family, ServerAddress, Statement};
 use forebay_tenants::ApiPreset;
 use http::{HeaderName, HeaderValue};
 use schemars::JsonSchema;
@@ -47,8 +49,8 @@ section! {
         /// Name of an API preset, which supplies defaults for the other keys.
         #[schemars(extend("enum" = ApiPreset::names()))]
         preset: Option<String> = None,
-        /// The `http` or `https` URL to post messages to. Must not contain credentials. Required, unless the preset has
-        /// one.
+        /// The `http` or `https` URL to post messages to, or the `postgres` or `mysql` URL of a database. Must not
+        /// contain credentials. Required, unless the preset has one.
         #[schemars(length(min = 1), example = &"https://crm.example/hooks")]
         url: Option<String> = None,
         /// Name of the secret used to sign messages (Standard Webhooks). If unset, messages are unsigned.
@@ -58,7 +60,7 @@ section! {
         #[schemars(length(max = 256))]
         subscribe: Vec<String> = Vec::new(),
         /// Name of the credential to send, as stored by `forebay credential set`. Each tenant uses its own, and its
-        /// requests wait until it has one.
+        /// requests wait until it has one. A database always uses the shared one, whose type must be `basic`.
         credential: Option<String> = None,
         /// Whether a tenant without its own credential uses the shared credential of the same name.
         allow_shared_credential: bool = false,
@@ -102,6 +104,19 @@ section! {
         headers: BTreeMap<String, String> = BTreeMap::new(),
         /// Header that carries the idempotency key of a step, unless the flow sets that header itself.
         idempotency_header: String = DEFAULT_IDEMPOTENCY_HEADER.to_owned(),
+        /// The API's other hosts, such as `["*.api.example"]`. A redirect to one of them keeps the credential.
+        #[schemars(length(max = 16))]
+        redirect_hosts: Vec<String> = Vec::new(),
+        /// For a database: the statements that flows may call, by name, such as `{ add = { sql = "INSERT …" } }`.
+        #[schemars(extend("maxProperties" = 128))]
+        statements: BTreeMap<String, StatementSpec> = BTreeMap::new(),
+        /// For a database: days for which it keeps the receipts that make writes apply exactly once. With 0, it keeps
+        /// none, and writes are at-least-once.
+        #[schemars(range(min = 0, max = 3_650))]
+        receipt_days: u16 = 30,
+        /// For a database: maximum number of connections from each host.
+        #[schemars(range(min = 1, max = 64))]
+        connections: u16 = 16,
         /// Exact limit on each tenant's unordered messages and steps in flight. Must not exceed half of
         /// `publish.in_flight_max`. By default the limit follows the destination: it starts at 64, grows up to 1,024
         /// while that raises throughput, and shrinks when requests are refused or come near their timeout.
@@ -160,31 +175,20 @@ impl RawDestination {
         }
         let subscribe =
             self.subscribe.iter().filter_map(|text| parse_key(Some(text), &path("subscribe"), report)).collect();
-        // `expand_preset` has already reported a missing URL.
-        let url = self.url.as_deref().map(parse_url).transpose();
-        let url = url.map_err(|reason| report.reject(&path("url"), reason));
-        let secret = self.secret.as_deref().map(str::parse::<SecretName>).transpose().map_err(|_| {
-            let reason = "must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value";
-            report.reject(&path("secret"), reason);
-        });
+        let target = match self.url.as_deref().and_then(Family::of_url) {
+            Some(_) if is_owned => {
+                report.reject(&path("url"), "must be http or https for a tenant's own destination");
+                None
+            }
+            Some(family) => self.sql_target(name, family, report).map(Target::Sql),
+            None => self.http_target(name, report).map(Target::Http),
+        };
         if self.partitions > 1 && self.ordering != RawOrdering::None {
             report
                 .reject(&path("partitions"), "must be 1 unless `ordering` is `none`: order holds only within a shard");
         }
         if self.retry_initial > self.retry_max {
             report.reject(&path("retry_initial_ms"), "must not exceed `retry_max_ms`");
-        }
-        let permanent_statuses = parse_statuses(&self.permanent_statuses).map_err(|text| {
-            report.reject(
-                &path("permanent_statuses"),
-                format_args!("contains `{}`: expected a status from 300 to 599", quotable(&text)),
-            )
-        });
-        let headers = self.check_http(name, report);
-        let idempotency_header =
-            self.idempotency_header.parse::<HeaderName>().ok().filter(|name| !is_privileged_header(name.as_str()));
-        if idempotency_header.is_none() {
-            report.reject(&path("idempotency_header"), "must be a header name that the host does not reserve");
         }
         if let Some(messages) = self.in_flight_messages
             && let Err(reason) = check_message_share(messages, limits.messages)
@@ -203,18 +207,13 @@ impl RawDestination {
         let retry = RetryPolicy::outlasting_outage(self.retry_initial, self.retry_max);
         Some(Destination {
             name: parsed_name?,
-            url: url.ok()??,
-            secret: secret.ok()?,
+            target: target?,
             subscribe,
             access,
             deadline: self.deadline,
             retry: RetryPolicy { failures_max: self.attempts_max.unwrap_or(retry.failures_max), ..retry },
             uncertain: self.uncertain,
-            permanent_statuses: permanent_statuses.ok()?,
             pack_retries: self.pack_retries,
-            response_rules: self.response_rules,
-            headers,
-            idempotency_header: idempotency_header?,
             ordering: match self.ordering {
                 _ if is_owned => OWNED_ORDERING,
                 RawOrdering::None => Ordering::None,
@@ -225,6 +224,78 @@ impl RawDestination {
             weight: self.weight,
             partitions: self.partitions,
         })
+    }
+
+    fn http_target(&self, name: &str, report: &mut Report) -> Option<HttpTarget> {
+        let path = |key: &str| format!("destinations.{name}.{key}");
+        let defaults = Self::default();
+        let sql_keys = [
+            ("statements", !self.statements.is_empty()),
+            ("receipt_days", self.receipt_days != defaults.receipt_days),
+            ("connections", self.connections != defaults.connections),
+        ];
+        reject_keys(&sql_keys, name, "a `postgres` or `mysql` URL", report);
+        // `expand_preset` has already reported a missing URL.
+        let url = self.url.as_deref().map(parse_url).transpose();
+        let url = url.map_err(|reason| report.reject(&path("url"), reason));
+        let secret = self.secret.as_deref().map(str::parse::<SecretName>).transpose().map_err(|_| {
+            let reason = "must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value";
+            report.reject(&path("secret"), reason);
+        });
+        let permanent_statuses = parse_statuses(&self.permanent_statuses).map_err(|text| {
+            report.reject(
+                &path("permanent_statuses"),
+                format_args!("contains `{}`: expected a status from 300 to 599", quotable(&text)),
+            )
+        });
+        let headers = self.check_http(name, report);
+        let idempotency_header =
+            self.idempotency_header.parse::<HeaderName>().ok().filter(|name| !is_privileged_header(name.as_str()));
+        if idempotency_header.is_none() {
+            report.reject(&path("idempotency_header"), "must be a header name that the host does not reserve");
+        }
+        let mut redirect_hosts = Vec::new();
+        for text in &self.redirect_hosts {
+            if text.starts_with('*') && text.matches('.').count() < 2 {
+                report.reject(&path("redirect_hosts"), "must name the API's own domains, such as `*.api.example`");
+            }
+            redirect_hosts.extend(parse_key::<HostPattern>(Some(text), &path("redirect_hosts"), report));
+        }
+        Some(HttpTarget {
+            url: url.ok()??,
+            secret: secret.ok()?,
+            permanent_statuses: permanent_statuses.ok()?,
+            response_rules: self.response_rules.clone(),
+            headers,
+            idempotency_header: idempotency_header?,
+            redirect_hosts,
+        })
+    }
+
+    fn sql_target(&self, name: &str, family: Family, report: &mut Report) -> Option<SqlTarget> {
+        let http_keys = [
+            ("secret", self.secret.is_some()),
+            ("permanent_statuses", !self.permanent_statuses.is_empty()),
+            ("response_rules", !self.response_rules.is_empty()),
+            ("headers", !self.headers.is_empty()),
+            ("idempotency_header", self.idempotency_header != DEFAULT_IDEMPOTENCY_HEADER),
+            ("redirect_hosts", !self.redirect_hosts.is_empty()),
+        ];
+        reject_keys(&http_keys, name, "an `http` or `https` URL", report);
+        let url = self.url.clone()?;
+        if let Err(error) = ServerAddress::parse(&url, None) {
+            report.reject(&format!("destinations.{name}.url"), format_args!("is invalid: {error}"));
+        }
+        for (statement, spec) in &self.statements {
+            let path = format!("destinations.{name}.statements.{statement}");
+            if let Err(error) = Statement::parse(statement, spec, family) {
+                report.reject(&path, error);
+            } else if self.receipt_days == 0 && !spec.key.is_empty() {
+                report.reject(&path, "has a `key`, which needs receipts: raise `receipt_days`");
+            }
+        }
+        let receipts = (self.receipt_days > 0).then(|| Duration::from_secs(u64::from(self.receipt_days) * 86_400));
+        Some(SqlTarget { url, statements: self.statements.clone(), receipts, connections: self.connections })
     }
 
     /// Checks `response_rules` and `headers`, and returns the valid headers.
@@ -246,6 +317,13 @@ impl RawDestination {
             }
         }
         headers
+    }
+}
+
+/// Reports those `keys` of the other adapter that are set.
+fn reject_keys(keys: &[(&str, bool)], name: &str, requirement: &str, report: &mut Report) {
+    for (key, _) in keys.iter().filter(|(_, is_set)| *is_set) {
+        report.reject(&format!("destinations.{name}.{key}"), format_args!("needs {requirement}: remove it"));
     }
 }
 

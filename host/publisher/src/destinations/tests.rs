@@ -87,7 +87,8 @@ async fn config_overrides_stored_and_invalid_ones_are_reported() {
     harness.set("strange", r#"{"url":"https://strange.example/","future_option":1}"#).await;
     assert!(!changes.has_changed().unwrap(), "overridden and invalid destinations change nothing");
     assert_eq!(harness.names(), ["crm", "fixed"]);
-    let fixed = harness.registry.subscribe().borrow().get(&"fixed".parse().unwrap()).unwrap().url.clone();
+    let fixed =
+        harness.registry.subscribe().borrow().get(&"fixed".parse().unwrap()).unwrap().http().unwrap().url.clone();
     assert_eq!(fixed, "https://fixed.example/");
     let declare = |name: &str| DeclaredDestination {
         url: Some("https://api.example/v1".parse().unwrap()),

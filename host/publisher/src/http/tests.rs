@@ -272,7 +272,7 @@ async fn private_addresses_are_denied_in_any_notation() {
     ] {
         let destination = destination(&format!("http://{host}:{port}/"));
         let adapter = adapter_with_guard(Guard::new(&[], &[]).unwrap());
-        let is_malformed = matches!(adapter.dialer.check(&destination.url), Err(ConnectError::Host(_)));
+        let is_malformed = matches!(adapter.dialer.check(&destination.http().unwrap().url), Err(ConnectError::Host(_)));
         let result = adapter.send(&destination, &[], payload(), &no_deadline()).await;
         assert!(is_malformed || matches!(result, AttemptResult::Denied(_)), "{host}: {result:?}");
         assert_eq!(result.outcome(), Outcome::Retriable { retry_after: None }, "the DNS record may be corrected");

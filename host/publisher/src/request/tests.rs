@@ -28,7 +28,12 @@ fn payload(headers: &[(&str, &[u8])]) -> Payload {
 }
 
 fn build(payload: &Payload, secrets: &[Secret]) -> Result<HeaderMap, AttemptResult> {
-    let scope = Scope { base: &"http://sink.example/".parse().unwrap(), hosts: &[], redirects: Redirects::Repeating };
+    let scope = Scope {
+        base: &"http://sink.example/".parse().unwrap(),
+        hosts: &[],
+        redirect_hosts: &[],
+        redirects: Redirects::Repeating,
+    };
     let identity =
         Identity { tenant: &"acme".parse().unwrap(), idempotency_header: &"x-key".parse().unwrap(), secrets };
     let mut headers = sender_headers(payload)?;

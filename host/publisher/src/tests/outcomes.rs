@@ -109,7 +109,8 @@ async fn retry_after_delays_lane_up_to_max() {
 #[tokio::test]
 async fn missing_secret_blocks_delivery_until_added() {
     let mut sink = Sink::start(|_| SinkResponse::status(200)).await;
-    let signed = Destination { secret: Some("signing".parse().unwrap()), ..destination(&sink) };
+    let mut signed = destination(&sink);
+    signed.http_mut().unwrap().secret = Some("signing".parse().unwrap());
     let fixture = Fixture::with_destination(signed, options(64)).await;
     let message = fixture.emit(1).await.remove(0);
     assert_eq!(after(fixture.publish_one(&message).await).state(), MessageState::RetryWait);
@@ -126,7 +127,8 @@ async fn missing_secret_blocks_delivery_until_added() {
 #[tokio::test]
 async fn missing_secret_consumes_no_attempts() {
     let sink = Sink::start(|_| SinkResponse::status(500)).await;
-    let signed = Destination { secret: Some("signing".parse().unwrap()), ..destination(&sink) };
+    let mut signed = destination(&sink);
+    signed.http_mut().unwrap().secret = Some("signing".parse().unwrap());
     let fixture = Fixture::with_destination(signed, options(64)).await;
     let message = fixture.emit(1).await.remove(0);
     for _ in 0..2 * RETRY.failures_max {
@@ -199,7 +201,9 @@ async fn admitted_attempt_survives_a_change_of_host() {
     let url = format!("http://localhost:{}/", sink.address.port()).parse().unwrap();
     let mut options = options(64);
     options.outbound.allow_networks.push("::1/128".to_owned());
-    let fixture = Fixture::with_destination(Destination { url, ..destination(&sink) }, options).await;
+    let mut moved = destination(&sink);
+    moved.http_mut().unwrap().url = url;
+    let fixture = Fixture::with_destination(moved, options).await;
     let message = fixture.emit(1).await.remove(0);
     let route = fixture.publisher.engine.routes.get(&message.destination).unwrap();
     fixture.publisher.set_destinations(&[destination(&sink)].into_iter().collect());

@@ -34,7 +34,7 @@ impl Fixture {
             limits: &GuestLimits::DEFAULT,
             destinations: &[],
             base_urls: &[],
-            overridden: &[],
+            terms: &[],
             expire_at: START + GuestLimits::DEFAULT.flow_age,
             public_url: None,
             entropy: [0; 32],
@@ -74,8 +74,14 @@ fn failures() -> [(Option<SinkResponse>, Result<u16, StepErrorKind>); 5] {
 async fn exhaust(response: Option<SinkResponse>, retries: Retries) -> (u32, Result<u16, StepErrorKind>) {
     let is_listening = response.is_some();
     let sink = Sink::start(move |_| response.clone().unwrap()).await;
-    let url = if is_listening { destination(&sink).url } else { "http://127.0.0.1:1/".parse().unwrap() };
-    let fixture = Fixture::with_destination(Destination { url, ..destination(&sink) }, options(64)).await;
+    let url = if is_listening {
+        destination(&sink).http().unwrap().url.clone()
+    } else {
+        "http://127.0.0.1:1/".parse().unwrap()
+    };
+    let mut moved = destination(&sink);
+    moved.http_mut().unwrap().url = url;
+    let fixture = Fixture::with_destination(moved, options(64)).await;
     let (run, claims) = fixture.start_steps(1, retries).await;
     for attempts in 1..RETRY.failures_max {
         fixture.publish_one(&claims[0]).await;
@@ -111,7 +117,8 @@ async fn step_ends_when_its_next_attempt_would_be_too_late() {
 #[tokio::test]
 async fn failure_of_the_host_is_not_the_last_attempt() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
-    let signed = Destination { secret: Some("missing".parse().unwrap()), ..destination(&sink) };
+    let mut signed = destination(&sink);
+    signed.http_mut().unwrap().secret = Some("missing".parse().unwrap());
     let fixture = Fixture::with_destination(signed, options(64)).await;
     let (_, claims) = fixture.start_steps(1, Retries { attempts: Some(1), ..Retries::default() }).await;
     assert_eq!(after(fixture.publish_one(&claims[0]).await).state(), MessageState::RetryWait);

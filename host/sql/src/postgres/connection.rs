@@ -21,7 +21,7 @@ const NOTIFICATIONS_MAX: usize = 1_024;
 /// Before it says goodbye, tokio-postgres waits for outstanding replies, which a server that hangs never sends.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) struct PolledConnection {
+pub(crate) struct PolledConnection {
     /// The connection, or why it has ended. Dropping it fails the requests that have no reply yet.
     state: Result<Connection, SqlError>,
     /// The ID of the server's process, which receives its own notifications too.
@@ -30,25 +30,30 @@ pub(super) struct PolledConnection {
 }
 
 impl PolledConnection {
-    pub(super) fn new(connection: Connection, process_id: i32) -> Self {
+    pub(crate) fn new(connection: Connection, process_id: i32) -> Self {
         Self { state: Ok(connection), process_id, notifications: VecDeque::new() }
     }
 
     /// Sends and receives until `request`, which belongs to this connection's client, completes.
-    pub(super) async fn drive<T>(
+    pub(crate) async fn drive<T>(
         &mut self,
         request: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, SqlError> {
-        let mut request = pin!(request);
-        let result = poll_fn(|context| {
-            self.transfer(context);
-            request.as_mut().poll(context)
-        })
-        .await;
+        let result = self.run_until(request).await;
         result.map_err(|error| match &self.state {
             Err(cause) if error.is_closed() => cause.clone(),
             _ => error.into(),
         })
+    }
+
+    /// Like [`Self::drive`], for a caller that interprets the errors itself.
+    pub(crate) async fn run_until<T>(&mut self, requests: impl Future<Output = T>) -> T {
+        let mut requests = pin!(requests);
+        poll_fn(|context| {
+            self.transfer(context);
+            requests.as_mut().poll(context)
+        })
+        .await
     }
 
     /// Returns the payload of the next notification. Cancel safe.

@@ -42,11 +42,11 @@ pub(crate) struct Login {
 }
 
 /// The result of a login.
-pub(super) struct LoggedIn {
-    pub(super) client: tokio_postgres::Client,
-    pub(super) connection: Connection,
+pub(crate) struct LoggedIn {
+    pub(crate) client: tokio_postgres::Client,
+    pub(crate) connection: Connection,
     /// The process ID that the server, or a pooler, has reported.
-    pub(super) process_id: i32,
+    pub(crate) process_id: i32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl Login {
         self.config.get_dbname().unwrap_or_default()
     }
 
-    pub(super) async fn connect(&self) -> Result<LoggedIn, SqlError> {
+    pub(crate) async fn connect(&self) -> Result<LoggedIn, SqlError> {
         let Some(ip) = self.ip else {
             // As in libpq, a Unix socket is never encrypted.
             let socket = UnixStream::connect(format!("{}/.s.PGSQL.{}", self.host, self.port)).await?;

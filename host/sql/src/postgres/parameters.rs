@@ -64,7 +64,7 @@ const PARAMETERS: [(&str, &str, Support); 39] = [
 ];
 
 /// Adds the parameters that only the environment sets, and checks all of them.
-pub(crate) fn complete(parameters: &mut Parameters) -> Result<(), String> {
+pub(crate) fn complete(parameters: &mut Parameters, environment: Environment) -> Result<(), String> {
     if let Some(name) = parameters.keys().find(|name| !PARAMETERS.iter().any(|(known, ..)| known == name)) {
         return Err(format!("unknown URL parameter `{name}`: expected one of libpq's, or allow_unsafe"));
     }
@@ -87,6 +87,9 @@ pub(crate) fn complete(parameters: &mut Parameters) -> Result<(), String> {
     }
     Ok(())
 }
+
+/// Looks up one of the variables from which libpq takes its defaults.
+pub(crate) type Environment = fn(&str) -> Option<String>;
 
 /// Returns the value of an environment variable, unless it is empty.
 pub(crate) fn environment(variable: &str) -> Option<String> {

@@ -3,35 +3,55 @@
 //! A step's call runs in the transaction that stores the step, under a lock for its tenant and pack. That also covers
 //! records which do not exist yet. A state needs no such lock, because the source's lane serializes the flows that use it.
 
+pub(crate) mod feed;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use forebay_api::RecordSummary;
+use forebay_api::{RawJson, RecordSummary};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_core::model::record::{Record, RecordCall, RecordId, RecordKind, decide_writes, read_response};
+use forebay_core::model::record::{
+    Record, RecordCall, RecordId, RecordKind, RecordRange, decide_writes, read_response, round_response,
+};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, from_row, query};
+use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, from_row, query, row_struct};
+use sha2::{Digest, Sha256};
 
+use self::feed::{Feed, TOMBSTONE_LIFETIME};
 use crate::handles::Records;
+use crate::runs::signals;
 use crate::transaction::Transaction;
 use crate::{Page, PageRequest, StoreError};
+
+/// Size of the values at which a page for the API ends.
+const PAGE_BYTES_MAX: u64 = 4 << 20;
 
 const SELECT: &str = "
     SELECT tenant, pack, kind, record_key, version, document, updated_at, expire_at
     FROM {batch} {join} pack_record ON tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key";
 
 const SET: &str = "
-    INSERT INTO pack_record (tenant, pack, kind, record_key, version, updated_at, expire_at, document) VALUES {batch}
+    INSERT INTO pack_record
+        (tenant, pack, kind, record_key, version, updated_at, expire_at, change_number, first_number, seen_round, digest,
+        document)
+    VALUES {batch}
     ON CONFLICT (tenant, pack, kind, record_key) DO UPDATE
     SET version = excluded.version, updated_at = excluded.updated_at, expire_at = excluded.expire_at,
+        change_number = excluded.change_number, seen_round = excluded.seen_round, digest = excluded.digest,
         document = excluded.document";
+
+/// The row exists and is locked, so nothing is inserted. A batched `UPDATE` cannot have a key of four columns.
+const MARK_SEEN: &str = "
+    INSERT INTO pack_record (tenant, pack, kind, record_key, version, seen_round, updated_at, document) VALUES {batch}
+    ON CONFLICT (tenant, pack, kind, record_key) DO UPDATE SET version = excluded.version, seen_round = excluded.seen_round";
 
 /// The caller stops at the first key that lacks the prefix.
 const LIST: &str = "
-    SELECT record_key, version, length(document) AS bytes, updated_at, expire_at FROM pack_record
+    SELECT record_key, version, length(document) AS bytes, expire_at, change_number, seen_round, digest FROM pack_record
     WHERE tenant = :tenant AND pack = :pack AND kind = :kind AND record_key >= :start AND record_key <> :after
     ORDER BY record_key LIMIT :limit";
 
@@ -42,14 +62,34 @@ const DELETE: &str =
     "DELETE FROM pack_record WHERE tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key";
 
 const LOCK: &str = "
-    SELECT tenant, pack, kind, record_key, version, length(document) AS bytes, updated_at, expire_at
+    SELECT tenant, pack, kind, record_key, version, length(document) AS bytes, expire_at, change_number, seen_round, digest
     FROM {batch} {join} pack_record {index:PRIMARY}
         ON tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key
     FOR UPDATE OF pack_record";
 
 from_row!(|row| RecordId { tenant, pack, kind, key: row.get("record_key")? });
 from_row!(|row| Record { value: row.get("document")?, version, updated_at, expire_at });
-from_row!(|row| RecordSummary { key: row.get("record_key")?, version, bytes, updated_at, expire_at });
+
+row_struct! {
+    /// A record without its value.
+    struct Stored {
+        record_key: String,
+        version: u64,
+        bytes: u64,
+        expire_at: Option<Timestamp>,
+        change_number: Option<u64>,
+        seen_round: Option<u64>,
+        digest: Option<Bytes>,
+    }
+}
+
+/// What a shared record or its tombstone has beyond a state.
+#[derive(Default)]
+struct Tracking {
+    change_number: Option<u64>,
+    seen_round: Option<u64>,
+    digest: Option<Bytes>,
+}
 
 impl Records<'_> {
     /// Returns a record, unless it has expired at `now`.
@@ -58,37 +98,77 @@ impl Records<'_> {
         Ok(record.filter(|record| record.expire_at.is_none_or(|expire_at| now < expire_at)))
     }
 
-    /// Lists the records whose keys start with that of `prefix`, ordered by key. Expired ones make a page shorter.
+    /// Lists the records whose keys start with that of `prefix`, ordered by key. Large and expired ones shorten a page.
     pub async fn list(
         self,
         prefix: &RecordId,
         page: PageRequest<String>,
         now: Timestamp,
     ) -> Result<Page<RecordSummary, String>, StoreError> {
-        let mut items: Vec<RecordSummary> =
-            self.store.query_all(list(prefix, page.after.as_deref(), page.limit)).await?;
-        items.retain(|record| record.key.starts_with(&prefix.key));
-        let next = items.last().filter(|_| items.len() == page.limit as usize).map(|last| last.key.clone());
-        items.retain(|record| record.expire_at.is_none_or(|expire_at| now < expire_at));
+        let mut found: Vec<Stored> = self.store.query_all(list(prefix, page.after.as_deref(), page.limit)).await?;
+        found.retain(|record| record.record_key.starts_with(&prefix.key));
+        let count = count_fitting(found.iter().map(|record| record.bytes));
+        let has_more = count < found.len() || count == page.limit as usize;
+        found.truncate(count);
+        let next = if has_more { found.last().map(|last| last.record_key.clone()) } else { None };
+        let selects = found.into_iter().map(|record| select(&RecordId { key: record.record_key, ..prefix.clone() }));
+        let records: Vec<(String, Record)> =
+            self.store.query(Vec::from_iter(selects)).await?.all(columns!(record_key, record))?;
+        let mut items = Vec::new();
+        for (key, Record { value, version, updated_at, expire_at }) in BTreeMap::from_iter(records) {
+            if expire_at.is_none_or(|expire_at| now < expire_at) {
+                let (bytes, value) = (value.len() as u64, RawJson::exact(&value));
+                items.push(RecordSummary { key, version, bytes, updated_at, expire_at, value });
+            }
+        }
         Ok(Page { items, next })
     }
 
     /// Deletes a record. A flow that has already read it may still write it again.
-    pub async fn delete(self, id: RecordId) -> Result<(), StoreError> {
-        self.store.write_rows("delete_record", 1, move |tx| Box::pin(delete(tx, vec![id], |_| true))).await
+    pub async fn delete(self, id: RecordId, now: Timestamp) -> Result<(), StoreError> {
+        self.store.write_rows("delete_record", 1, move |tx| Box::pin(delete(tx, vec![id], now, |_| true))).await
     }
 
-    /// Deletes up to `limit` expired states and returns how many it found.
+    /// Deletes up to `limit` of the records whose keys start with that of `prefix`, and returns how many it found.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn delete_prefix(self, prefix: &RecordId, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
+        let mut found: Vec<Stored> = self.store.query_all(list(prefix, None, limit)).await?;
+        found.retain(|record| record.record_key.starts_with(&prefix.key));
+        let ids = Vec::from_iter(found.into_iter().map(|record| RecordId { key: record.record_key, ..prefix.clone() }));
+        let count = ids.len();
+        if count > 0 {
+            self.store.write_rows("delete_record", count, move |tx| Box::pin(delete(tx, ids, now, |_| true))).await?;
+        }
+        Ok(count)
+    }
+
+    /// Deletes up to `limit` expired states and tombstones, and returns how many it found.
     pub async fn purge_states(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let now = self.store.retention_time(now).await?;
         let expired: Vec<RecordId> = self.store.query_all(query!(EXPIRED, now, limit)).await?;
         let found = expired.len();
         if found > 0 {
-            let is_expired = move |state: &RecordSummary| state.expire_at.is_some_and(|expire_at| expire_at <= now);
-            self.store.write_rows("purge_states", found, move |tx| Box::pin(delete(tx, expired, is_expired))).await?;
+            let is_expired = move |state: &Stored| state.expire_at.is_some_and(|expire_at| expire_at <= now);
+            self.store
+                .write_rows("purge_states", found, move |tx| Box::pin(delete(tx, expired, now, is_expired)))
+                .await?;
         }
         Ok(found)
     }
+}
+
+/// Returns how many of the values with these sizes begin within [`PAGE_BYTES_MAX`].
+fn count_fitting(sizes: impl Iterator<Item = u64>) -> usize {
+    let starts = sizes.scan(0, |total, bytes| Some(std::mem::replace(total, *total + bytes)));
+    starts.take_while(|start| *start < PAGE_BYTES_MAX).count()
+}
+
+/// Takes the locks under which the shared records and the feeds of these owners change. They are stripes of signals.
+pub(crate) fn lock<'a>(tx: &mut Transaction<'_>, owners: impl Iterator<Item = (&'a TenantName, &'a PackName)>) {
+    signals::lock(tx, owners.map(|(tenant, pack)| digest_parts([tenant.as_str(), pack.as_str()].map(str::as_bytes))));
 }
 
 pub(super) fn select(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
@@ -101,7 +181,7 @@ fn list(RecordId { tenant, pack, kind, key: prefix }: &RecordId, after: Option<&
 }
 
 /// The records that exist among those that a transaction may change. Their sizes are needed to count the change.
-pub(crate) struct LockedRecords(BTreeMap<RecordId, RecordSummary>);
+pub(crate) struct LockedRecords(BTreeMap<RecordId, Stored>);
 
 impl LockedRecords {
     /// Adds the query that locks `ids` to `reads`. Pass its results to [`Self::receive`].
@@ -122,34 +202,143 @@ impl LockedRecords {
         Self::receive(&reads.fetch(&mut tx.connection).await?, handle)
     }
 
-    /// Stores or deletes each record.
+    /// Stores or deletes each row, without telling any feed.
     pub(super) fn write(&self, tx: &mut Transaction<'_>, records: BTreeMap<RecordId, Option<Record>>) {
         let mut upserts = Vec::new();
         for (id, record) in records {
-            if let Some(old) = self.0.get(&id) {
-                tx.usage.add(&id.tenant, -Usage::row(old.bytes));
+            match record {
+                Some(record) => upserts.push(self.upsert(tx, &id, record, Tracking::default())),
+                None => self.remove(tx, &id),
             }
-            let RecordId { ref tenant, ref pack, kind, key } = id;
-            let Some(Record { value: document, version, updated_at, expire_at }) = record else {
-                tx.connection.buffer(query!(DELETE, tenant, pack, kind, key));
-                continue;
-            };
-            tx.usage.add(tenant, Usage::row(document.len() as u64));
-            upserts.push(query!(SET, tenant, pack, kind, record_key = key, version, updated_at, expire_at, document));
         }
         tx.connection.buffer(upserts);
     }
+
+    /// Stores or deletes shared records, and numbers the changes in their `feed`. Their tombstones must be locked too.
+    fn change(
+        &self,
+        tx: &mut Transaction<'_>,
+        feed: &mut Feed,
+        records: Vec<(RecordId, Option<Record>)>,
+        now: Timestamp,
+    ) {
+        let seen_round = Some(feed.last_round);
+        let (mut upserts, mut marks) = (Vec::new(), Vec::new());
+        for (id, record) in records {
+            let digest = record.as_ref().map(|record| Bytes::copy_from_slice(&Sha256::digest(&record.value)));
+            let (replaced, id, record) = match (self.0.get(&id), record) {
+                (None, None) => continue,
+                (Some(old), Some(Record { version, .. })) if old.digest == digest => {
+                    let RecordId { ref tenant, ref pack, kind, key: record_key } = id;
+                    let (updated_at, document) = (now, Bytes::new());
+                    marks.push(query!(
+                        MARK_SEEN, tenant, pack, kind, record_key, version, seen_round, updated_at, document
+                    ));
+                    continue;
+                }
+                (_, Some(record)) => (tombstone_of(&id), id, record),
+                (Some(_), None) => {
+                    let expire_at = Some(now + TOMBSTONE_LIFETIME);
+                    (
+                        id.clone(),
+                        tombstone_of(&id),
+                        Record { value: Bytes::new(), version: 0, updated_at: now, expire_at },
+                    )
+                }
+            };
+            feed.last_number += 1;
+            self.remove(tx, &replaced);
+            upserts.push(self.upsert(
+                tx,
+                &id,
+                record,
+                Tracking { change_number: Some(feed.last_number), seen_round, digest },
+            ));
+        }
+        if !upserts.is_empty() {
+            feed.save(tx);
+        }
+        tx.connection.buffer(upserts.into_iter().chain(marks));
+    }
+
+    /// Counts a row's new content, and returns the query that stores it.
+    fn upsert(&self, tx: &mut Transaction<'_>, id: &RecordId, record: Record, tracking: Tracking) -> Query {
+        if let Some(old) = self.0.get(id) {
+            tx.usage.add(&id.tenant, -Usage::row(old.bytes));
+        }
+        let RecordId { ref tenant, ref pack, kind, key: record_key } = id.clone();
+        let Record { value: document, version, updated_at, expire_at } = record;
+        let Tracking { change_number, seen_round, digest } = tracking;
+        tx.usage.add(tenant, Usage::row(document.len() as u64));
+        query!(
+            SET,
+            tenant,
+            pack,
+            kind,
+            record_key,
+            version,
+            updated_at,
+            expire_at,
+            change_number,
+            first_number = change_number,
+            seen_round,
+            digest,
+            document
+        )
+    }
+
+    fn remove(&self, tx: &mut Transaction<'_>, id: &RecordId) {
+        if let Some(old) = self.0.get(id) {
+            let RecordId { tenant, pack, kind, key } = id;
+            tx.usage.add(tenant, -Usage::row(old.bytes));
+            tx.connection.buffer(query!(DELETE, tenant, pack, kind = *kind, key = key.as_str()));
+        }
+    }
+}
+
+fn tombstone_of(id: &RecordId) -> RecordId {
+    RecordId { kind: RecordKind::Deleted, ..id.clone() }
+}
+
+/// Deletes the rows of a tenant or pack that is going away together with its feed.
+pub(crate) async fn erase(tx: &mut Transaction<'_>, ids: Vec<RecordId>) -> Result<(), SqlError> {
+    let locked = LockedRecords::load(tx, ids).await?;
+    // A pack can be installed again before all of its rows are gone. No cursor may then go on without these.
+    let changes = locked.0.iter().filter(|(_, record)| record.change_number.is_some());
+    feed::invalidate(tx, changes.map(|(id, _)| (&id.tenant, &id.pack)).collect());
+    locked.0.keys().for_each(|id| locked.remove(tx, id));
+    Ok(())
 }
 
 /// Locks the records `ids`, and deletes those that satisfy `condition`.
-pub(crate) async fn delete(
+async fn delete(
     tx: &mut Transaction<'_>,
     ids: Vec<RecordId>,
-    condition: impl Fn(&RecordSummary) -> bool,
+    now: Timestamp,
+    condition: impl Fn(&Stored) -> bool,
 ) -> Result<(), SqlError> {
+    lock(tx, ids.iter().filter(|id| id.kind != RecordKind::State).map(|id| (&id.tenant, &id.pack)));
     let locked = LockedRecords::load(tx, ids).await?;
-    let matching = locked.0.iter().filter(|(_, record)| condition(record));
-    locked.write(tx, matching.map(|(id, _)| (id.clone(), None)).collect());
+    let mut shared: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut pruned = BTreeMap::new();
+    for (id, record) in &locked.0 {
+        let owner = (&id.tenant, &id.pack);
+        match id.kind {
+            _ if !condition(record) => {}
+            RecordKind::Shared => shared.entry(owner).or_default().push((id.clone(), None)),
+            RecordKind::State => locked.remove(tx, id),
+            RecordKind::Deleted => {
+                let highest = pruned.entry(owner).or_insert(0);
+                *highest = record.change_number.unwrap_or(0).max(*highest);
+                locked.remove(tx, id);
+            }
+        }
+    }
+    feed::record_pruning(tx, pruned);
+    for ((tenant, pack), records) in shared {
+        let (mut feed, _) = Feed::load_with(tx, tenant, pack, Vec::new(), now).await?;
+        locked.change(tx, &mut feed, records, now);
+    }
     Ok(())
 }
 
@@ -167,25 +356,45 @@ impl StepOnRecords<'_> {
     /// Carries out the call, and returns the step's outcome.
     pub(crate) async fn carry_out(&self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<StepOutcome, SqlError> {
         let call = serde_json::from_slice(&self.call).map_err(|error| corrupt("call on records", error))?;
-        let found: Vec<RecordSummary> = match &call {
+        let found: Vec<Stored> = match &call {
             RecordCall::Get(keys) => {
                 let ids = keys.iter().map(|key| self.id(key)).collect();
                 LockedRecords::load(tx, ids).await?.0.into_values().collect()
             }
-            RecordCall::List { prefix, after, limit } => {
-                let page = list(&self.id(prefix), after.as_deref(), limit + 1);
-                let page: Vec<RecordSummary> = tx.connection.query_all(page).await?;
-                page.into_iter().take_while(|record| record.key.starts_with(prefix)).collect()
-            }
+            RecordCall::List(range) => self.page(tx, range).await?,
             RecordCall::Write(writes) => {
-                let locked = LockedRecords::load(tx, writes.iter().map(|write| self.id(&write.key)).collect()).await?;
+                let ids =
+                    writes.iter().map(|write| self.id(&write.key)).flat_map(|id| [tombstone_of(&id), id]).collect();
+                let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
                 let version_of = |key: &str| Some(locked.0.get(&self.id(key))?.version);
                 let (response, changes) = decide_writes(writes.clone(), version_of, self.message, now);
-                locked.write(tx, changes.into_iter().map(|(key, record)| (self.id(&key), record)).collect());
+                locked.change(
+                    tx,
+                    &mut feed,
+                    changes.into_iter().map(|(key, record)| (self.id(&key), record)).collect(),
+                    now,
+                );
                 return Ok(Ok(response));
             }
+            RecordCall::BeginRound => {
+                let (mut feed, _) = Feed::load_with(tx, self.tenant, self.pack, Vec::new(), now).await?;
+                feed.last_round += 1;
+                feed.save(tx);
+                return Ok(Ok(round_response(feed.last_round)));
+            }
+            RecordCall::Delete { range, round } => {
+                let page = self.page(tx, range).await?.into_iter();
+                let found = Vec::from_iter(page.map(|record| (record.record_key, record.seen_round.unwrap_or(0))));
+                let unseen = found.iter().filter(|(_, seen)| round.is_none_or(|round| *seen < round));
+                let ids = unseen.map(|(key, _)| self.id(key)).collect();
+                let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
+                return Ok(call.decide_deletion(&found, feed.last_round, self.bytes_max).map(|(response, keys)| {
+                    locked.change(tx, &mut feed, keys.iter().map(|key| (self.id(key), None)).collect(), now);
+                    response
+                }));
+            }
         };
-        let found = Vec::from_iter(found.into_iter().map(|record| (record.key, record.bytes)));
+        let found = Vec::from_iter(found.into_iter().map(|record| (record.record_key, record.bytes)));
         let count = match call.count_returned(&found, self.bytes_max) {
             Ok(count) => count,
             Err(error) => return Ok(Err(error)),
@@ -196,6 +405,15 @@ impl StepOnRecords<'_> {
         records.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
         let next = (count < found.len()).then(|| found[count - 1].0.as_str());
         Ok(Ok(read_response(&records, next)))
+    }
+
+    /// Returns the records of `range`, and one more if there is any.
+    async fn page(&self, tx: &mut Transaction<'_>, range: &RecordRange) -> Result<Vec<Stored>, SqlError> {
+        let RecordRange { prefix, after, limit } = range;
+        let mut page: Vec<Stored> =
+            tx.connection.query_all(list(&self.id(prefix), after.as_deref(), limit + 1)).await?;
+        page.retain(|record| record.record_key.starts_with(prefix));
+        Ok(page)
     }
 
     fn id(&self, key: &str) -> RecordId {

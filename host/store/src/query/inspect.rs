@@ -240,7 +240,7 @@ from_row!(|row| Run {
     status,
     queued_for: queue_reason(row)?,
     waiting_for: Vec::new(),
-    result: row.get::<Option<Bytes>>("result")?.as_deref().map(forebay_api::RunResult::new),
+    result: row.get::<Option<Bytes>>("result")?.as_deref().map(forebay_api::RawJson::new),
     result_bytes,
     response_step,
     parent_id,

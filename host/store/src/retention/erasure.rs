@@ -319,7 +319,7 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
             owners.extend(with_parked_events);
             owners.extend(ids.iter().map(|id| id.tenant.clone()));
             tx.connection.buffer(lanes.into_iter().map(|id| query!("DELETE FROM lane WHERE id IN {batch}", id)));
-            records::delete(tx, ids, |_| true).await?;
+            records::erase(tx, ids).await?;
             owners.extend(blobs::erase(tx, deletions.keys().cloned().collect(), limit).await?);
             owners.extend(erased::forget_tenants(tx, deletions.keys().cloned().collect(), limit).await?);
             record_progress(tx, &deletions, &[], &[]);
@@ -367,6 +367,7 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
     connection.buffer(each().map(|tenant| query!("DELETE FROM erasure WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM lane_backoff WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM incident WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM record_feed WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM schedule_tick WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM service_window WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM usage_counter WHERE tenant IN {batch}", tenant)));

@@ -239,12 +239,13 @@ async fn purge_pack(tx: &mut Transaction<'_>, pack: PackName, before: Timestamp,
     let Some(&(_, removed_at)) = empty.iter().find(|(name, _)| name == pack) else { return Ok(false) };
     let ids: Vec<RecordId> = tx.connection.query_all(query!(RECORDS, pack, limit)).await?;
     if !ids.is_empty() {
-        records::delete(tx, ids, |_| true).await?;
+        records::erase(tx, ids).await?;
         return Ok(true);
     }
     tx.connection.buffer([
         query!("DELETE FROM claim_budget WHERE pack = :pack", pack),
         query!("DELETE FROM cutover WHERE pack = :pack", pack),
+        query!("DELETE FROM record_feed WHERE pack = :pack", pack),
         query!("DELETE FROM scheduler_lease WHERE pack = :pack", pack),
         query!("DELETE FROM startup_file WHERE pack = :pack", pack),
         query!("DELETE FROM work_hold WHERE pack = :pack", pack),

@@ -235,7 +235,7 @@ impl QueuedWait {
 }
 
 /// Locks the stripes of `addresses` with the transaction's next request. SQLite's only writer needs no lock.
-pub(super) fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Address>) {
+pub(crate) fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Address>) {
     if tx.connection.engine().is_server() {
         let stripes = BTreeSet::from_iter(addresses.map(|[high, low, ..]| u16::from_be_bytes([high, low])));
         tx.connection.buffer(stripes.into_iter().map(|stripe| query!(LOCK_STRIPE, stripe, uses = 1_u32)));

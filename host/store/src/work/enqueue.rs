@@ -172,7 +172,9 @@ impl EncodedWebhook {
     /// Compresses `webhook` on the current thread.
     pub(crate) fn new(webhook: Webhook) -> Self {
         let bodies = webhook.events.iter().map(|event| EncodedBody::new(&event.body)).collect();
-        let is_accepted = matches!(webhook.kind, WebhookKind::Tick | WebhookKind::Connection);
+        // A tick that the API asks for is new input, so the quota applies to it.
+        let is_requested = webhook.reused_key == ReusedKey::Refuse;
+        let is_accepted = !is_requested && matches!(webhook.kind, WebhookKind::Tick | WebhookKind::Connection);
         let headers = headers::encode_compressed(&webhook.headers).into();
         Self { headers, bodies, is_accepted, sender: None, cause: None, chain_route: None, webhook }
     }

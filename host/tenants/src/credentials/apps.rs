@@ -1,7 +1,8 @@
 //! Apps, and the connections of tenants to them.
 //!
-//! An app is a shared OAuth2 credential with an `authorize_url`. A connection is a tenant's credential of the same name.
-//! It stores only its grant, and borrows the app's client whenever it is [opened](Credentials::open).
+//! An app is a shared OAuth2 credential with an `authorize_url`, or a form. A connection is a tenant's credential of the
+//! same name. It stores only its grant, which for a form is what the customer has entered, and borrows the rest from the
+//! app whenever it is [opened](Credentials::open).
 //!
 //! Invariant: a connection's account is its resource's unique key, so an account has at most one tenant per app.
 
@@ -10,26 +11,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use forebay_api::{App, CredentialSpec, OAuth2Spec, WebhookSecretSource};
+use forebay_api::{App, CredentialSpec, FormSpec, OAuth2Spec, WebhookSecretSource};
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::url;
+use forebay_core::model::url::{self, HostPattern};
 use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret};
 use forebay_store::{ResourceKey, ResourceOp};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::template::{self, Variables};
-use super::{CredentialId, Credentials, Document};
+use super::template::{self, CALLBACK_PREFIX, Variables};
+use super::{CredentialId, Credentials, Document, forms};
 use crate::TenantError;
 use crate::resources::{CREDENTIAL_KIND, Entry, Listing};
 
 /// Time for which a replaced client secret still verifies webhooks. Providers sign with it for a while, and retry.
 const ROTATION_OVERLAP: Duration = Duration::from_secs(3_600);
 
-/// The OAuth2 keys that a status shows. Parameters and headers are left out, because they may hold secrets.
-const PUBLIC_KEYS: [&str; 13] = [
+/// The keys of a client or a form that a status shows. Parameters and headers are left out, because they may hold secrets.
+const PUBLIC_KEYS: [&str; 15] = [
+    "title",
+    "check",
     "client_id",
     "client_auth",
     "authorize_url",
@@ -70,6 +73,91 @@ pub(super) struct Resolved {
     pub(super) spec: CredentialSpec,
     /// For a connection, the version of the app that it came from.
     pub(super) app_version: Option<u64>,
+    /// For a connection to a form, the values of its secret fields.
+    pub(super) secrets: Vec<String>,
+    /// For a connection to a form, the secrets that the operator has put into its template.
+    pub(super) app_secrets: Vec<String>,
+}
+
+/// What a link can lead to.
+#[derive(Clone)]
+pub(super) enum AppSpec {
+    Consent(Box<OAuth2Spec>),
+    Form(Box<FormSpec>),
+}
+
+impl AppSpec {
+    pub(super) fn of(spec: &CredentialSpec) -> Option<Self> {
+        match spec {
+            CredentialSpec::Oauth2(client) if client.authorize_url.is_some() => {
+                Some(Self::Consent(client.clone().into()))
+            }
+            CredentialSpec::Form(form) => Some(Self::Form(form.clone().into())),
+            _ => None,
+        }
+    }
+
+    pub(super) fn keys(&self) -> AppKeys<'_> {
+        match self {
+            Self::Consent(client) => AppKeys::from(&**client),
+            Self::Form(form) => AppKeys::from(&**form),
+        }
+    }
+}
+
+/// The keys that an OAuth2 client and a form have in common.
+#[derive(Clone, Copy)]
+pub(super) struct AppKeys<'a> {
+    /// A grant works only as long as this stays the same. It is empty for a form.
+    pub(super) client_id: &'a str,
+    pub(super) client_secret: Option<&'a String>,
+    /// The URL that accepts a new grant, and thereby vouches for the variables in it. It may be empty for a form.
+    pub(super) proof_url: &'a str,
+    pub(super) account: Option<&'a str>,
+    pub(super) api_url: Option<&'a str>,
+    pub(super) api_hosts: &'a [HostPattern],
+    pub(super) return_urls: &'a [String],
+    pub(super) webhook_secrets: &'a [String],
+}
+
+impl<'a> AppKeys<'a> {
+    /// Returns the keys of `spec` if it is an app.
+    pub(super) fn of(spec: &'a CredentialSpec) -> Option<Self> {
+        match spec {
+            CredentialSpec::Oauth2(client) if client.authorize_url.is_some() => Some(client.into()),
+            _ => spec.form().map(Self::from),
+        }
+    }
+}
+
+impl<'a> From<&'a OAuth2Spec> for AppKeys<'a> {
+    fn from(client: &'a OAuth2Spec) -> Self {
+        Self {
+            client_id: &client.client_id,
+            client_secret: client.client_secret.as_ref(),
+            proof_url: &client.token_url,
+            account: client.account.as_deref(),
+            api_url: client.api_url.as_deref(),
+            api_hosts: &client.api_hosts,
+            return_urls: &client.return_urls,
+            webhook_secrets: &client.webhook_secrets,
+        }
+    }
+}
+
+impl<'a> From<&'a FormSpec> for AppKeys<'a> {
+    fn from(form: &'a FormSpec) -> Self {
+        Self {
+            client_id: "",
+            client_secret: None,
+            proof_url: forms::proof_url(form).unwrap_or_default(),
+            account: form.account.as_deref(),
+            api_url: form.api_url.as_deref(),
+            api_hosts: &form.api_hosts,
+            return_urls: &form.return_urls,
+            webhook_secrets: &form.webhook_secrets,
+        }
+    }
 }
 
 impl Credentials {
@@ -97,7 +185,7 @@ impl Credentials {
             |secret: &&PreviousSecret| self.env.now() < Timestamp::from_millis(secret.replaced_at) + ROTATION_OVERLAP;
         let previous = active.document.previous_secret.iter().filter(is_recent).map(|secret| &secret.value);
         let secret = |value: &String| Secret::new(value.as_bytes());
-        match (&client.webhook_secrets[..], &client.client_secret) {
+        match (client.webhook_secrets, client.client_secret) {
             ([], None) => Err(TenantError::Conflict(format!("app `{app}` has no secret: set its `webhook_secrets`"))),
             ([], Some(current)) => Ok([current].into_iter().chain(previous).map(secret).collect()),
             (secrets, _) => Ok(secrets.iter().map(secret).collect()),
@@ -131,10 +219,11 @@ impl Credentials {
         self.resources.get(&ResourceKey::new(CREDENTIAL_KIND, None, name)).ok_or_else(|| not_an_app(name))
     }
 
-    /// Returns the client of the app `name`, with its placeholders, and the app's version.
-    pub(super) fn app(&self, name: &str) -> Result<(OAuth2Spec, u64), TenantError> {
+    /// Returns the app `name`, with its placeholders, and its version.
+    pub(super) fn app(&self, name: &str) -> Result<(AppSpec, u64), TenantError> {
         let entry = self.app_entry(name)?;
-        Ok((app_client(name, &self.active(&entry)?.document)?.clone(), entry.resource.version))
+        let app = AppSpec::of(&self.active(&entry)?.document.spec).ok_or_else(|| not_an_app(name))?;
+        Ok((app, entry.resource.version))
     }
 
     /// Decrypts a credential and resolves its client.
@@ -149,28 +238,46 @@ impl Credentials {
         let name = &key.name;
         let (client, app_version) = match &document.spec {
             CredentialSpec::Connection(_) => {
-                let (client, version) = self.app(name)?;
+                let (app, version) = self.app(name)?;
                 if document.client_id.is_none() {
                     return Err(TenantError::Conflict(format!(
                         "the connection to `{name}` has no grant: connect again"
                     )));
                 }
-                if document.client_id.as_ref() != Some(&client.client_id) {
+                if document.client_id.as_deref() != Some(app.keys().client_id) {
                     let message = format!("app `{name}` has another `client_id` than this grant: connect again");
                     return Err(TenantError::Conflict(message));
                 }
-                document.revealed.adapt(&client, &document.variables).map_err(|refusal| {
+                document.revealed.adapt(app.keys(), &document.variables).map_err(|refusal| {
                     TenantError::Conflict(format!("{refusal}: change app `{name}`, or connect again"))
                 })?;
-                (client, Some(version))
+                match app {
+                    AppSpec::Consent(client) => (*client, Some(version)),
+                    AppSpec::Form(form) => {
+                        let resolved = forms::resolve(&form, &document.fields).map_err(|error| {
+                            TenantError::Conflict(format!("app `{name}` has changed, and now {error}: connect again"))
+                        })?;
+                        document.resolved = Some(Resolved { app_version: Some(version), ..resolved });
+                        return Ok(());
+                    }
+                }
             }
             CredentialSpec::Oauth2(client) if !document.variables.is_empty() => (client.clone(), None),
             _ => return Ok(()),
         };
-        let client = with_variables(client, &document.variables).map_err(|variable| {
+        let outdated = |variable: String| {
             TenantError::Conflict(format!("`{name}` now needs the variable `{variable}`: connect again"))
-        })?;
-        document.resolved = Some(Resolved { spec: CredentialSpec::Oauth2(client), app_version });
+        };
+        if let Some(missing) = callback_names(&client).into_iter().find(|name| !document.variables.contains_key(name)) {
+            return Err(outdated(missing));
+        }
+        let client = with_variables(client, &document.variables).map_err(outdated)?;
+        document.resolved = Some(Resolved {
+            spec: CredentialSpec::Oauth2(client),
+            app_version,
+            secrets: Vec::new(),
+            app_secrets: Vec::new(),
+        });
         Ok(())
     }
 
@@ -183,13 +290,14 @@ impl Credentials {
     }
 }
 
-fn app_client<'a>(name: &str, document: &'a Document) -> Result<&'a OAuth2Spec, TenantError> {
-    document.spec.oauth2().filter(|client| client.authorize_url.is_some()).ok_or_else(|| not_an_app(name))
+fn app_client<'a>(name: &str, document: &'a Document) -> Result<AppKeys<'a>, TenantError> {
+    AppKeys::of(&document.spec).ok_or_else(|| not_an_app(name))
 }
 
 fn not_an_app(name: &str) -> TenantError {
     TenantError::Conflict(format!(
-        "there is no app `{name}`: run `forebay credential set {name} --shared oauth2` with an `authorize_url`"
+        "there is no app `{name}`: run `forebay credential set {name} --shared oauth2` with an `authorize_url`, \
+         or the same with the type `form`"
     ))
 }
 
@@ -213,7 +321,33 @@ pub(super) fn endpoints(client: &mut OAuth2Spec) -> impl Iterator<Item = (&'stat
 pub(super) fn variable_names(client: &OAuth2Spec) -> BTreeSet<String> {
     let mut copy = client.clone();
     let templates = endpoints(&mut copy).map(|(_, url)| &*url).chain(&client.api_url).chain(&client.issuer);
-    templates.flat_map(|text| template::variables(text)).map(str::to_owned).collect()
+    let names = templates.flat_map(|text| template::variables(text));
+    names.filter(|name| !name.starts_with(CALLBACK_PREFIX)).map(str::to_owned).collect()
+}
+
+/// Returns the variables that the provider's redirect must supply, with their prefix.
+fn callback_names(client: &OAuth2Spec) -> BTreeSet<String> {
+    let names = client.api_headers.values().chain(&client.api_url).flat_map(|text| template::variables(text));
+    names.filter(|name| name.starts_with(CALLBACK_PREFIX)).map(str::to_owned).collect()
+}
+
+/// Returns the variables that the client takes from the `query` of a redirect, or the first that is missing or invalid.
+///
+/// The browser can change them, so they can choose among a customer's own accounts, but prove nothing.
+pub(super) fn callback_variables(client: &OAuth2Spec, query: &BTreeMap<String, String>) -> Result<Variables, String> {
+    let mut variables = Variables::new();
+    for name in callback_names(client) {
+        match query.get(&name[CALLBACK_PREFIX.len()..]) {
+            Some(value) if template::is_identifier(value) => variables.insert(name, value.clone()),
+            _ => return Err(name),
+        };
+    }
+    Ok(variables)
+}
+
+/// Returns a value for each variable, with which the client's templates can be tried.
+pub(super) fn example_variables(client: &OAuth2Spec) -> Variables {
+    variable_names(client).into_iter().chain(callback_names(client)).map(|name| (name, "a".to_owned())).collect()
 }
 
 /// Returns the variables of a link or an import, normalized, if they are exactly those that the client needs.
@@ -235,10 +369,17 @@ pub(super) fn check_variables(client: &OAuth2Spec, given: &BTreeMap<String, Stri
 
 /// Returns the keys of a credential that its status shows.
 pub(super) fn public_keys(spec: &CredentialSpec) -> BTreeMap<String, Value> {
-    let Some(mut shown) = spec.oauth2().cloned() else { return BTreeMap::new() };
-    endpoints(&mut shown).for_each(|(_, text)| *text = url::elide_query(text.clone()));
-    shown.api_url = shown.api_url.map(url::elide_query);
-    let mut keys = serde_json::json!(shown);
+    if !matches!(spec, CredentialSpec::Oauth2(_) | CredentialSpec::Form(_)) {
+        return BTreeMap::new();
+    }
+    let mut keys = serde_json::json!(spec);
+    for key in ["token_url", "authorize_url", "refresh_url", "revoke_url", "api_url", "check"] {
+        if let Value::String(text) = &mut keys[key]
+            && let Some((base, _)) = text.split_once('?')
+        {
+            *text = format!("{base}?…");
+        }
+    }
     let options = PUBLIC_KEYS.iter().map(|key| ((*key).to_owned(), keys[*key].take()));
     let is_set = |value: &Value| !value.is_null() && value.as_array().is_none_or(|values| !values.is_empty());
     options.filter(|(_, value)| is_set(value)).collect()
@@ -246,25 +387,30 @@ pub(super) fn public_keys(spec: &CredentialSpec) -> BTreeMap<String, Value> {
 
 /// Describes a shared credential if it is an app. The caller knows the redirect URI.
 pub(super) fn describe(spec: &CredentialSpec) -> Option<App> {
-    let client = spec.oauth2().filter(|client| client.authorize_url.is_some())?;
-    let webhooks_verified_with = match (&client.webhook_secrets[..], &client.client_secret) {
+    let client = AppKeys::of(spec)?;
+    let webhooks_verified_with = match (client.webhook_secrets, client.client_secret) {
         ([], None) => None,
         ([], Some(_)) => Some(WebhookSecretSource::ClientSecret),
         _ => Some(WebhookSecretSource::WebhookSecrets),
     };
-    let variables = variable_names(client).into_iter().collect();
-    Some(App { redirect_uri: None, variables, webhooks_verified_with })
+    let variables = spec.oauth2().into_iter().flat_map(variable_names).collect();
+    let fields = spec.form().map(|form| form.fields.clone()).unwrap_or_default();
+    Some(App { redirect_uri: None, variables, fields, webhooks_verified_with })
 }
 
 /// Gives a replacement the webhook secrets of the same client, if it has none.
 ///
 /// They cannot be read back, and without them the webhooks of all tenants would fail.
 pub(super) fn keep_webhook_secrets(old: &CredentialSpec, new: &mut CredentialSpec) {
-    if let (CredentialSpec::Oauth2(old), CredentialSpec::Oauth2(new)) = (old, new)
-        && old.client_id == new.client_id
-        && new.webhook_secrets.is_empty()
-    {
-        new.webhook_secrets.clone_from(&old.webhook_secrets);
+    let (old, new) = match (old, new) {
+        (CredentialSpec::Oauth2(old), CredentialSpec::Oauth2(new)) if old.client_id == new.client_id => {
+            (&old.webhook_secrets, &mut new.webhook_secrets)
+        }
+        (CredentialSpec::Form(old), CredentialSpec::Form(new)) => (&old.webhook_secrets, &mut new.webhook_secrets),
+        _ => return,
+    };
+    if new.is_empty() {
+        new.clone_from(old);
     }
 }
 
@@ -280,25 +426,43 @@ pub(super) fn with_variables(mut client: OAuth2Spec, variables: &Variables) -> R
 
 /// Validates the keys that concern links and what a grant reveals. Returns the client with examples for its variables.
 pub(super) fn validate(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
-    let invalid = |key: &str, problem: &str| TenantError::Invalid(format!("`{key}` {problem}"));
-    let check = |key: &str, text: &str| template::check(text).map_err(|problem| invalid(key, &problem));
-    let check_fixed = |key: &str, url: &str| {
-        check(key, url)?;
-        if template::reads_response(url) {
-            return Err(invalid(key, "cannot depend on the token response"));
+    for (key, url) in endpoints(&mut client.clone()).chain(client.issuer.clone().as_mut().map(|url| ("issuer", url))) {
+        check_fixed(key, url)?;
+        if template::variables(url).any(|name| name.starts_with(CALLBACK_PREFIX)) {
+            return Err(invalid(key, "cannot use the callback's parameters: only `api_url` and `api_headers` can"));
         }
-        if template::variables(url).next().is_some() && !template::has_fixed_domain(url) {
-            return Err(invalid(key, "may have variables only in its path or before a domain, as in `{shop}.a.com`"));
-        }
-        Ok(())
-    };
-    endpoints(&mut client.clone()).try_for_each(|(key, url)| check_fixed(key, url))?;
-    client.issuer.iter().try_for_each(|issuer| check_fixed("issuer", issuer))?;
-    let examples: Variables = variable_names(client).into_iter().map(|name| (name, "a".to_owned())).collect();
+    }
+    let examples = example_variables(client);
     if client.authorize_url.is_none() && !(examples.is_empty() && client.return_urls.is_empty()) {
         return Err(invalid("authorize_url", "is needed for variables and `return_urls`, which belong to links"));
     }
-    match &client.api_url {
+    validate_keys(client.into(), &examples)?;
+    with_variables(client.clone(), &examples).map_err(|_| invalid("token_url", "has an invalid placeholder"))
+}
+
+fn invalid(key: &str, problem: &str) -> TenantError {
+    TenantError::Invalid(format!("`{key}` {problem}"))
+}
+
+fn check(key: &str, text: &str) -> Result<(), TenantError> {
+    template::check(text).map_err(|problem| invalid(key, &problem))
+}
+
+/// Checks the template of a URL whose server no customer may choose.
+pub(super) fn check_fixed(key: &str, url: &str) -> Result<(), TenantError> {
+    check(key, url)?;
+    if template::reads_response(url) {
+        return Err(invalid(key, "cannot depend on the token response"));
+    }
+    if template::variables(url).next().is_some() && !template::has_fixed_domain(url) {
+        return Err(invalid(key, "may have variables only in its path or before a domain, as in `{shop}.a.com`"));
+    }
+    Ok(())
+}
+
+/// Validates the keys that all apps have, given `examples` for their variables.
+pub(super) fn validate_keys(client: AppKeys<'_>, examples: &Variables) -> Result<(), TenantError> {
+    match client.api_url {
         Some(text) if template::reads_response(text) => {
             check("api_url", text)?;
             if client.api_hosts.is_empty() {
@@ -307,7 +471,7 @@ pub(super) fn validate(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
         }
         Some(text) => {
             check_fixed("api_url", text)?;
-            let example = template::expand(text, &examples, &Value::Null).unwrap_or_default();
+            let example = template::expand(text, examples, &Value::Null).unwrap_or_default();
             url::parse(&example).map_err(|error| invalid("api_url", &error.to_string()))?;
         }
         None => {}
@@ -316,12 +480,12 @@ pub(super) fn validate(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
     if client.api_hosts.iter().map(ToString::to_string).any(is_wide) {
         return Err(invalid("api_hosts", "must name the provider's domains, such as `*.my.example.com`"));
     }
-    if let Some(account) = &client.account {
+    if let Some(account) = client.account {
         check("account", account)?;
-        // The provider vouches for a variable only by issuing tokens at the URL that contains it.
-        let proven: Vec<_> = template::variables(&client.token_url).collect();
+        // The provider vouches for a variable only by accepting the grant at the URL that contains it.
+        let proven: Vec<_> = template::variables(client.proof_url).collect();
         if template::variables(account).any(|name| !proven.contains(&name)) {
-            return Err(invalid("account", "may only use the variables of `token_url`"));
+            return Err(invalid("account", "may only use the variables of `token_url`, or of a form's `check`"));
         }
         if !account.contains('{') {
             return Err(invalid("account", "must have a placeholder, such as `{/team/id}`"));
@@ -330,11 +494,11 @@ pub(super) fn validate(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
     if client.webhook_secrets.len() > SECRETS_PER_FILE_MAX || client.webhook_secrets.iter().any(String::is_empty) {
         return Err(invalid("webhook_secrets", &format!("may have up to {SECRETS_PER_FILE_MAX} non-empty values")));
     }
-    for text in &client.return_urls {
+    for text in client.return_urls {
         let parsed = url::parse(text).map_err(|error| invalid("return_urls", &error.to_string()))?;
         if parsed.query().is_some() || text.contains('*') || url::check_path(parsed.path()).is_err() {
             return Err(invalid("return_urls", "must be exact URLs, without a query, wildcards or dot segments"));
         }
     }
-    with_variables(client.clone(), &examples).map_err(|_| invalid("token_url", "has an invalid placeholder"))
+    Ok(())
 }

@@ -3,23 +3,23 @@
 //! An operator's URLs are trusted. A tenant's must not reach the operator's networks, receive the requests of a shared
 //! destination, or be the target of a redirect from the public listener.
 
-use forebay_api::{CredentialSpec, ImportedGrant, OAuth2Spec};
+use forebay_api::{CredentialSpec, FormField, ImportedGrant, OAuth2Spec};
 use forebay_core::model::url;
 use forebay_store::ResourceKey;
 use serde_json::{Map, Value};
 
-use super::apps::{self, PreviousSecret};
+use super::apps::{self, AppKeys, AppSpec, PreviousSecret};
 use super::oauth::Tokens;
 use super::refresh::Session;
 use super::revealed::{Refusal, Revealed};
-use super::template::{self, Variables};
-use super::{CredentialId, Credentials, Document, spec};
+use super::template::{self, CALLBACK_PREFIX, Variables};
+use super::{CredentialId, Credentials, Document, NewGrant, spec};
 use crate::resources::{Entry, not_found};
 use crate::{TenantError, random_token};
 
 /// The keys that a tenant may patch in a credential that an operator has set. Others could send its secrets elsewhere.
 /// That includes `private_key`, because a key file names a token endpoint.
-const ROTATED_KEYS: [&str; 9] = [
+const ROTATED_KEYS: [&str; 11] = [
     "token",
     "username",
     "password",
@@ -29,6 +29,8 @@ const ROTATED_KEYS: [&str; 9] = [
     "access_key_id",
     "secret_access_key",
     "session_token",
+    "secrets",
+    "certificate",
 ];
 
 /// A request to change a credential.
@@ -60,6 +62,11 @@ impl Credentials {
     /// or the reverse.
     pub async fn submit(&self, id: &CredentialId, change: Change<'_>, author: Author) -> Result<(), TenantError> {
         self.keyring.generate_if_missing(&self.resources);
+        if let Change::Replace(CredentialSpec::Connection(grant)) = change
+            && !grant.fields.is_empty()
+        {
+            return Box::pin(self.connect(id, grant)).await;
+        }
         let key = id.key();
         let decide = |entry: Option<&Entry>| {
             let old = entry.map(|entry| self.keyring.open::<Document>(entry));
@@ -80,6 +87,9 @@ impl Credentials {
             let document = match &spec {
                 CredentialSpec::Connection(grant) => {
                     self.imported(&key, old.unwrap_or_else(Document::connection), grant)?
+                }
+                CredentialSpec::Form(_) if id.tenant.is_some() => {
+                    return Err(spec::invalid("a form is an app for all tenants: make it shared"));
                 }
                 _ => {
                     spec::validate(&spec)?;
@@ -122,11 +132,23 @@ impl Credentials {
             return Err(TenantError::Conflict(format!("`{name}` is a connection: delete it first")));
         }
         old.check_idle().map_err(|_| TenantError::Conflict(format!("`{name}` is being deleted: retry shortly")))?;
-        let app_id = |spec: &CredentialSpec| {
-            spec.oauth2().filter(|client| client.authorize_url.is_some()).map(|client| client.client_id.clone())
-        };
+        let app_id = |spec| AppKeys::of(spec).map(|keys| keys.client_id);
         let ends_app = id.tenant.is_none() && app_id(&old.spec).is_some() && app_id(&old.spec) != app_id(spec);
-        if ends_app && author != (Author::Operator { force: true }) && self.has_connections(name) {
+        let is_forced = author == Author::Operator { force: true };
+        if let Some(form) = old.spec.form() {
+            let is_known =
+                |new: &FormField| form.fields.iter().any(|old| (&old.name, old.kind) == (&new.name, new.kind));
+            if !is_forced
+                && !spec.form().is_some_and(|new| new.fields.iter().all(is_known))
+                && self.has_connections(name)
+            {
+                return Err(TenantError::Conflict(format!(
+                    "app `{name}` has connections, which have only its present `fields`: define another app, or force \
+                     the change and let every customer connect again"
+                )));
+            }
+        }
+        if ends_app && !is_forced && self.has_connections(name) {
             return Err(TenantError::Conflict(format!(
                 "app `{name}` has connections, which only work with its `client_id` and an `authorize_url`: define \
                  another app, or force the change and let every customer connect again"
@@ -147,7 +169,7 @@ impl Credentials {
         };
         document.session.failures = 0;
         let is_outdated =
-            spec.oauth2().is_some_and(|client| document.revealed.adapt(client, &document.variables).is_err());
+            spec.oauth2().is_some_and(|client| document.revealed.adapt(client.into(), &document.variables).is_err());
         if is_outdated || spec.oauth2().is_some_and(|client| client.api_url.is_none()) {
             document.revealed.api_url = None;
         }
@@ -167,8 +189,10 @@ impl Credentials {
         if !old.is_connection() {
             return Err(TenantError::Conflict(format!("the tenant has its own `{}`: delete it first", key.name)));
         }
-        let (client, _) = self.app(&key.name)?;
-        let variables = apps::check_variables(&client, &grant.variables)?;
+        let (AppSpec::Consent(client), _) = self.app(&key.name)? else {
+            return Err(invalid("the app is a form: set `fields`"));
+        };
+        let variables = imported_variables(&client, &grant.variables)?;
         let given_or_fixed = |given: &Option<String>, text: &Option<String>| {
             given.clone().or_else(|| template::expand(text.as_ref()?, &variables, &Value::Null).ok())
         };
@@ -188,13 +212,14 @@ impl Credentials {
             ..Session::default()
         };
         if let Some(access) = grant.access_token.clone() {
-            spec::render(&CredentialSpec::Oauth2(client.clone()), Some(&access))?;
+            spec::render(&CredentialSpec::Oauth2(*client.clone()), Some(&access), &variables)?;
             let tokens = Tokens { access, refresh: None, lifetime: None, response: Value::Null, account: None };
             session = self.next_session(session, Ok(tokens), self.env.now());
         } else if !session.can_refresh(&client) {
             return Err(invalid("set `refresh_token` or `access_token`"));
         }
-        let document = self.with_grant(key, &client, old, session, variables, Revealed { account, api_url });
+        let grant = NewGrant { session, variables, fields: Variables::new(), revealed: Revealed { account, api_url } };
+        let document = self.with_grant(key, (&*client).into(), old, grant);
         document.map_err(|refusal| match refusal {
             Refusal::InvalidAccount(_) | Refusal::InvalidApiUrl(_) => TenantError::Invalid(refusal.to_string()),
             _ => TenantError::Conflict(refusal.to_string()),
@@ -205,14 +230,12 @@ impl Credentials {
     pub(super) fn with_grant(
         &self,
         key: &ResourceKey,
-        client: &OAuth2Spec,
+        client: AppKeys<'_>,
         old: Document,
-        mut session: Session,
-        variables: Variables,
-        revealed: Revealed,
+        NewGrant { mut session, variables, fields, revealed }: NewGrant,
     ) -> Result<Document, Refusal> {
         old.check_idle()?;
-        let client_id = old.is_connection().then(|| client.client_id.clone());
+        let client_id = old.is_connection().then(|| client.client_id.to_owned());
         // Another client may have other IDs for the same accounts.
         let account = old.revealed.account.filter(|_| old.client_id == client_id);
         // Some providers issue a refresh token only at the first consent. That of another account must never be kept.
@@ -226,6 +249,7 @@ impl Credentials {
             session,
             client_id,
             variables,
+            fields,
             authorized_at,
             revealed: kept,
             refusal: None,
@@ -235,6 +259,21 @@ impl Credentials {
         self.reveal(key, client, &mut document, revealed)?;
         Ok(document)
     }
+}
+
+/// Returns the variables of an import, which also has those that the provider's redirect would supply.
+fn imported_variables(client: &OAuth2Spec, given: &Variables) -> Result<Variables, TenantError> {
+    let (mut of_link, mut query) = (Variables::new(), Variables::new());
+    for (name, value) in given.clone() {
+        match name.strip_prefix(CALLBACK_PREFIX) {
+            Some(parameter) => query.insert(parameter.to_owned(), value),
+            None => of_link.insert(name, value),
+        };
+    }
+    let mut variables = apps::callback_variables(client, &query)
+        .map_err(|name| spec::invalid(format!("`variables` needs `{name}`, of letters, digits, `-` and `_`")))?;
+    variables.extend(apps::check_variables(client, &of_link)?);
+    Ok(variables)
 }
 
 fn check_may_set(author: Author, spec: &CredentialSpec) -> Result<(), TenantError> {
@@ -259,8 +298,16 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
         return Err(TenantError::Invalid(format!("the credential has the type `{kind}`: replace it to change that")));
     }
     let is_rotation = patch.keys().all(|key| key == "type" || ROTATED_KEYS.contains(&key.as_str()));
-    if author == Author::Tenant && !old.is_tenant_defined && !is_rotation {
-        return Err(forbidden("patch more than the secrets of a credential that an operator has set: replace it"));
+    if author == Author::Tenant && !old.is_tenant_defined {
+        if !is_rotation {
+            return Err(forbidden("patch more than the secrets of a credential that an operator has set: replace it"));
+        }
+        // A secret that it has chosen could overlap a copy of one that it does not know, and so defeat the masking.
+        if let (CredentialSpec::Template(template), Some(new)) = (&old.spec, patch.get("secrets"))
+            && template.secrets.keys().any(|name| new.get(name).is_none())
+        {
+            return Err(forbidden("rotate only some of a template's `secrets`: send all of them"));
+        }
     }
     let mut keys = serde_json::json!(old.spec);
     merge(&mut keys, patch);

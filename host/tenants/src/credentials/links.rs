@@ -4,6 +4,8 @@
 //! create_link ──► Issued ──open_link──► Opened ──take_link──► removed ──finish_link──► the grant is stored
 //! ```
 //!
+//! The link of a form leads straight to its callback, which shows the form. That stays open for a few attempts.
+//!
 //! The unfinished links of a credential are one resource, apart from the credential itself, so any host can continue
 //! them and none affects the current grant.
 //!
@@ -12,6 +14,7 @@
 //! - A request without the step's secrets writes nothing, and so cannot spoil another browser's link.
 //! - The credential changes in one write, after every check has passed.
 
+mod form;
 pub(super) mod fuzzing;
 mod pages;
 #[cfg(test)]
@@ -29,12 +32,14 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 pub use self::pages::LinkPage;
+use super::apps::{AppKeys, AppSpec};
+use super::forms::{self, FormError};
 use super::oauth::{self, Grant, PendingAuthorization};
 use super::phases::{Progress, SavedGrant};
 use super::refresh::Session;
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
-use super::{CredentialId, Credentials, Document, apps};
+use super::{CredentialId, Credentials, Document, NewGrant, apps};
 use crate::resources::{Entry, LINK_KIND};
 use crate::{TenantError, TenantUpdate, random_token};
 
@@ -72,6 +77,8 @@ enum LinkError {
     WrongIssuer,
     #[error("The provider did not issue a token.")]
     TokenRequestFailed(String),
+    #[error(transparent)]
+    Form(#[from] FormError),
     #[error("The connection was refused, because {0}.")]
     Refused(Refusal),
     #[error("Your account with the application is disabled or has been deleted.")]
@@ -84,15 +91,20 @@ enum LinkError {
 
 impl LinkError {
     fn code(&self) -> &'static str {
-        if let Self::Refused(refusal) = self { refusal.into() } else { self.into() }
+        match self {
+            Self::Refused(refusal) => refusal.into(),
+            Self::Form(error) => error.into(),
+            _ => self.into(),
+        }
     }
 
     /// Returns what only the operator is told.
     fn detail(&self) -> Option<String> {
         match self {
-            Self::ProviderError(detail) | Self::TokenRequestFailed(detail) | Self::Unavailable(detail) => {
-                Some(detail.clone())
-            }
+            Self::ProviderError(detail)
+            | Self::TokenRequestFailed(detail)
+            | Self::Unavailable(detail)
+            | Self::Form(FormError::KeyRejected(detail) | FormError::CheckFailed(detail)) => Some(detail.clone()),
             Self::Refused(refusal) => Some(refusal.detail()),
             _ => None,
         }
@@ -115,8 +127,8 @@ struct Link {
     stage: Stage,
     /// The end of the current stage, as Unix time in milliseconds.
     expires_at: i64,
-    /// Tells the tenant from a later one of the same name.
-    tenant_id: Option<u64>,
+    /// How often its form can still be submitted. A redirect from a provider has one attempt.
+    attempts_left: u32,
     provider: Provider,
     redirect_uri: String,
     return_url: Option<String>,
@@ -137,17 +149,20 @@ struct Provider {
     ///
     /// No two clients share a redirect URI, so one provider cannot obtain a code that another has issued.
     segment: String,
+    /// Tells the tenant from a later one of the same name.
+    tenant_id: Option<u64>,
     client_id: String,
     token_url: String,
+    /// `None` for a form.
     authorize_url: Option<String>,
     /// Whether a tenant has set the client. Its other keys could send the grant of an operator's link anywhere.
     is_tenant_defined: bool,
 }
 
-/// The client that a credential's links use.
+/// The app or client that a credential's links use.
 struct Target {
     /// Its variables are not filled in.
-    client: OAuth2Spec,
+    app: AppSpec,
     provider: Provider,
     /// The credential as it is now, or a connection without a grant if there is none.
     document: Document,
@@ -155,12 +170,44 @@ struct Target {
 
 /// A link that has just been opened.
 struct Consent {
-    /// The provider's consent page.
+    /// The provider's consent page, or the host's form.
     url: String,
     /// Whether a tenant has chosen that URL.
     is_tenant_defined: bool,
     pending: PendingAuthorization,
     cookie: String,
+}
+
+impl Link {
+    /// Returns the OAuth2 client of its `target`, with the variables filled in.
+    fn client(&self, target: &Target) -> Result<OAuth2Spec, LinkError> {
+        let AppSpec::Consent(client) = target.app.clone() else { return Err(LinkError::CredentialChanged) };
+        apps::with_variables(*client, &self.variables).map_err(|_| LinkError::CredentialChanged)
+    }
+}
+
+/// What a request for a callback presents.
+struct Visit<'a> {
+    segment: &'a str,
+    state: &'a str,
+    cookies: Vec<&'a str>,
+}
+
+impl Visit<'_> {
+    /// Returns the index of the link that this browser has opened.
+    fn find(&self, links: &[Link]) -> Result<(usize, PendingAuthorization), LinkError> {
+        for (index, link) in links.iter().enumerate() {
+            if let Stage::Opened { pending, cookie } = &link.stage
+                && link.provider.segment == self.segment
+                && is_same_secret(&pending.state, self.state)
+            {
+                let expected = pages::cookie_pair(pending, cookie);
+                let has_cookie = self.cookies.iter().any(|sent| is_same_secret(&expected, sent));
+                return if has_cookie { Ok((index, pending.clone())) } else { Err(LinkError::WrongBrowser) };
+            }
+        }
+        Err(LinkError::InvalidState)
+    }
 }
 
 /// Returns the redirect URI for a host's public URL and the name of an app.
@@ -177,13 +224,20 @@ impl Credentials {
         public_url: &str,
     ) -> Result<api::Link, TenantError> {
         self.resources.sync().await?;
-        let Target { client, provider, .. } = self.target(id, self.resources.get(&id.key()).as_deref())?;
-        let variables = apps::check_variables(&client, &request.variables)?;
-        request.return_url.iter().try_for_each(|text| check_return_url(&client, text))?;
+        let Target { app, mut provider, .. } = self.target(id, self.resources.get(&id.key()).as_deref())?;
+        let (variables, attempts_left) = match &app {
+            AppSpec::Consent(client) => (apps::check_variables(client, &request.variables)?, 1),
+            AppSpec::Form(form) => (forms::check_variables(form, &request.variables)?, form::ATTEMPTS_MAX),
+        };
+        request.return_url.iter().try_for_each(|text| check_return_url(app.keys(), text))?;
         request.origin.iter().try_for_each(|text| check_origin(text))?;
         let tenants = self.resources.tenants();
         if let Some(tenant) = id.tenant.as_ref().filter(|tenant| request.create_tenant && !tenants.serves(tenant)) {
             self.resources.update_tenant(tenant, &TenantUpdate { create: true, ..TenantUpdate::default() }).await?;
+        }
+        provider.tenant_id = id.tenant.as_ref().map(|tenant| self.connectable_tenant(tenant)).transpose()?;
+        if let AppSpec::Form(form) = &app {
+            self.require_check(id, form)?;
         }
         let token = self.new_token(id);
         let expires_at = self.env.now() + LINK_LIFETIME;
@@ -191,7 +245,7 @@ impl Credentials {
         let link = Link {
             stage: Stage::Issued { token },
             expires_at: expires_at.as_millis(),
-            tenant_id: id.tenant.as_ref().map(|tenant| self.connectable_tenant(tenant)).transpose()?,
+            attempts_left,
             redirect_uri: redirect_uri(public_url, &provider.segment),
             provider,
             return_url: request.return_url.clone(),
@@ -205,7 +259,7 @@ impl Credentials {
             Ok::<_, TenantError>(())
         };
         self.change_links(id, add).await?;
-        Ok(api::Link { url, expires_at, redirect_uri: link.redirect_uri })
+        Ok(api::Link { url, expires_at, redirect_uri: matches!(app, AppSpec::Consent(_)).then_some(link.redirect_uri) })
     }
 
     /// Uses up a link, and starts its authorization.
@@ -220,7 +274,7 @@ impl Credentials {
             if link.origin.as_ref().is_some_and(|origin| !referer.is_some_and(|referer| is_at(origin, referer))) {
                 return Err(LinkError::WrongOrigin);
             }
-            let target = self.current_target(&id, link, self.resources.get(&id.key()).as_deref())?;
+            let target = self.current_target(&id, &link.provider, self.resources.get(&id.key()).as_deref())?;
             let pending = PendingAuthorization {
                 state: self.new_token(&id),
                 verifier: random_token(&self.env),
@@ -229,38 +283,28 @@ impl Credentials {
             let cookie = random_token(&self.env);
             link.stage = Stage::Opened { pending: pending.clone(), cookie: cookie.clone() };
             link.expires_at = (self.env.now() + CONSENT_TIMEOUT).as_millis();
-            let url = oauth::authorize_url(&target.client, &pending)?;
+            let url = match &target.app {
+                AppSpec::Consent(_) => oauth::authorize_url(&link.client(&target)?, &pending)?,
+                // The token is used up, so the form has a URL of its own, at which it can be reloaded.
+                AppSpec::Form(_) => format!("{}?state={}", pending.redirect_uri, pending.state),
+            };
             let is_tenant_defined = target.document.is_tenant_defined;
             Ok(Consent { url, is_tenant_defined, pending, cookie })
         };
         self.change_links(&id, open).await
     }
 
-    /// Removes the link that has this `state`, if the browser has its cookie.
+    /// Uses up an attempt of the link that has this `state`, if the browser has its cookie. The last one removes the link.
     ///
     /// Providers revoke a grant whose code is used twice, so this precedes the exchange.
-    async fn take_link(
-        &self,
-        segment: &str,
-        state: &str,
-        cookies: &[&str],
-    ) -> Result<(CredentialId, Link, PendingAuthorization), LinkError> {
-        let id = identify(segment, state).ok_or(LinkError::InvalidState)?;
+    async fn take_link(&self, id: &CredentialId, visit: &Visit<'_>) -> Result<(Link, PendingAuthorization), LinkError> {
         let take = |links: &mut Vec<Link>| {
-            let found = links.iter().enumerate().find_map(|(index, link)| match &link.stage {
-                Stage::Opened { pending, cookie }
-                    if link.provider.segment == segment && is_same_secret(&pending.state, state) =>
-                {
-                    let expected = pages::cookie_pair(pending, cookie);
-                    Some((index, pending.clone(), cookies.iter().any(|sent| is_same_secret(&expected, sent))))
-                }
-                Stage::Opened { .. } | Stage::Issued { .. } => None,
-            });
-            let (index, pending, has_cookie) = found.ok_or(LinkError::InvalidState)?;
-            if has_cookie { Ok((links.remove(index), pending)) } else { Err(LinkError::WrongBrowser) }
+            let (index, pending) = visit.find(links)?;
+            links[index].attempts_left -= 1;
+            let link = if links[index].attempts_left == 0 { links.remove(index) } else { links[index].clone() };
+            Ok((link, pending))
         };
-        let (link, pending) = self.change_links(&id, take).await?;
-        Ok((id, link, pending))
+        self.change_links(id, take).await
     }
 
     /// Exchanges the code in the provider's redirect, stores the grant, and waits briefly for its flows.
@@ -274,9 +318,12 @@ impl Credentials {
         query: &BTreeMap<String, String>,
     ) -> Result<Progress, LinkError> {
         let key = id.key();
-        let target = self.current_target(id, link, self.resources.get(&key).as_deref())?;
-        let client = &target.client;
+        let target = self.current_target(id, &link.provider, self.resources.get(&key).as_deref())?;
+        let client = &link.client(&target)?;
         let code = authorization_code(client, query)?;
+        let mut variables = apps::callback_variables(client, query)
+            .map_err(|name| LinkError::ProviderError(format!("the redirect has no valid value for `{{{name}}}`")))?;
+        variables.extend(link.variables.clone());
         target.document.check_idle().map_err(LinkError::Refused)?;
         let (tokens, requested_at) = {
             let _permit = self.permits.acquire(id.tenant.as_ref(), 1).await;
@@ -285,14 +332,23 @@ impl Credentials {
             let tokens = oauth::exchange(caller, client, Grant::Code { code, pending, query }).await;
             (tokens.map_err(|error| LinkError::TokenRequestFailed(error.to_string()))?, now)
         };
-        let revealed = Revealed::from_tokens(client, &link.variables, &tokens).map_err(LinkError::Refused)?;
+        let revealed = Revealed::from_tokens(client, &variables, &tokens).map_err(LinkError::Refused)?;
         let session = self.next_session(Session::default(), Ok(tokens), requested_at);
+        self.store_grant(id, &link.provider, NewGrant { session, variables, fields: Variables::new(), revealed }).await
+    }
+
+    /// Stores a grant that `provider` has accepted, and waits briefly for its flows.
+    async fn store_grant(
+        &self,
+        id: &CredentialId,
+        provider: &Provider,
+        grant: NewGrant,
+    ) -> Result<Progress, LinkError> {
+        let key = id.key();
         let save = |entry: Option<&Entry>| {
-            let old = self.current_target(id, link, entry)?.document;
+            let Target { app, document: old, .. } = self.current_target(id, provider, entry)?;
             let previous = SavedGrant::of(&old);
-            let document =
-                self.with_grant(&key, client, old, session.clone(), link.variables.clone(), revealed.clone());
-            let mut document = document.map_err(LinkError::Refused)?;
+            let mut document = self.with_grant(&key, app.keys(), old, grant.clone()).map_err(LinkError::Refused)?;
             self.begin_connecting(id, &mut document, previous);
             Ok::<_, LinkError>(Some(self.seal(&key, &document)?))
         };
@@ -321,11 +377,10 @@ impl Credentials {
         id: &CredentialId,
         mut change: impl FnMut(&mut Vec<Link>) -> Result<T, E>,
     ) -> Result<T, E> {
-        let key = ResourceKey::new(LINK_KIND, id.tenant.as_ref(), id.name.as_str());
+        let key = links_key(id);
         let mut result = None;
         let decide = |entry: Option<&Entry>| {
-            let mut links: Vec<Link> = entry.and_then(|entry| self.keyring.open(entry).ok()).unwrap_or_default();
-            links.retain(|link| self.env.now().as_millis() < link.expires_at);
+            let mut links = self.unexpired_links(entry);
             result = Some(change(&mut links)?);
             Ok::<_, E>(Some(if links.is_empty() { ResourceOp::Purge } else { self.keyring.seal(&key, &links)? }))
         };
@@ -333,14 +388,23 @@ impl Credentials {
         Ok(result.expect("a successful update has run the closure"))
     }
 
+    fn unexpired_links(&self, entry: Option<&Entry>) -> Vec<Link> {
+        let mut links: Vec<Link> = entry.and_then(|entry| self.keyring.open(entry).ok()).unwrap_or_default();
+        links.retain(|link| self.env.now().as_millis() < link.expires_at);
+        links
+    }
+
     /// Finds the client for the links of `id`, whose resource is `entry`.
     fn target(&self, id: &CredentialId, entry: Option<&Entry>) -> Result<Target, TenantError> {
         let document = entry.map(|entry| self.keyring.open::<Document>(entry)).transpose()?;
         let document = document.unwrap_or_else(Document::connection);
-        let (client, segment) = match &document.spec {
+        let (app, segment) = match &document.spec {
             CredentialSpec::Connection(_) => (self.app(id.name.as_str())?.0, id.name.to_string()),
             CredentialSpec::Oauth2(client) if client.authorize_url.is_some() => {
-                (client.clone(), qualify(id.tenant.as_ref(), id.name.as_str()))
+                (AppSpec::Consent(client.clone().into()), qualify(id.tenant.as_ref(), id.name.as_str()))
+            }
+            CredentialSpec::Form(_) => {
+                return Err(TenantError::Conflict("a form connects a tenant: name one".to_owned()));
             }
             _ => {
                 return Err(TenantError::Conflict(format!(
@@ -351,23 +415,27 @@ impl Credentials {
         };
         let provider = Provider {
             segment,
-            client_id: client.client_id.clone(),
-            token_url: client.token_url.clone(),
-            authorize_url: client.authorize_url.clone(),
+            tenant_id: id.tenant.as_ref().and_then(|tenant| self.connectable_tenant(tenant).ok()),
+            client_id: app.keys().client_id.to_owned(),
+            token_url: app.keys().proof_url.to_owned(),
+            authorize_url: if let AppSpec::Consent(client) = &app { client.authorize_url.clone() } else { None },
             is_tenant_defined: document.is_tenant_defined,
         };
-        Ok(Target { client, provider, document })
+        Ok(Target { app, provider, document })
     }
 
-    /// Returns the target of `link` with its variables filled in, unless the tenant or the provider has changed.
-    fn current_target(&self, id: &CredentialId, link: &Link, entry: Option<&Entry>) -> Result<Target, LinkError> {
-        if id.tenant.as_ref().is_some_and(|tenant| self.connectable_tenant(tenant).ok() != link.tenant_id) {
+    /// Returns the target of a link to `provider`, unless the tenant or the provider has changed.
+    fn current_target(
+        &self,
+        id: &CredentialId,
+        provider: &Provider,
+        entry: Option<&Entry>,
+    ) -> Result<Target, LinkError> {
+        if id.tenant.as_ref().is_some_and(|tenant| self.connectable_tenant(tenant).ok() != provider.tenant_id) {
             return Err(LinkError::TenantUnavailable);
         }
-        let target = self.target(id, entry).ok().filter(|target| target.provider == link.provider);
-        let target = target.ok_or(LinkError::CredentialChanged)?;
-        let client = apps::with_variables(target.client, &link.variables).map_err(|_| LinkError::CredentialChanged)?;
-        Ok(Target { client, ..target })
+        let target = self.target(id, entry).ok().filter(|target| target.provider == *provider);
+        target.ok_or(LinkError::CredentialChanged)
     }
 
     /// Returns the ID of a tenant, if it can connect.
@@ -384,6 +452,10 @@ impl Credentials {
     fn new_token(&self, id: &CredentialId) -> String {
         qualify(id.tenant.as_ref(), &random_token(&self.env))
     }
+}
+
+fn links_key(id: &CredentialId) -> ResourceKey {
+    ResourceKey::new(LINK_KIND, id.tenant.as_ref(), id.name.as_str())
 }
 
 fn qualify(tenant: Option<&TenantName>, text: &str) -> String {
@@ -419,7 +491,7 @@ fn authorization_code<'a>(client: &OAuth2Spec, query: &'a BTreeMap<String, Strin
 }
 
 /// Compares the text before the query exactly, so that no difference between URL parsers matters.
-fn check_return_url(client: &OAuth2Spec, text: &str) -> Result<(), TenantError> {
+fn check_return_url(client: AppKeys<'_>, text: &str) -> Result<(), TenantError> {
     let invalid = |problem: &str| Err(TenantError::Invalid(format!("`return_url` {problem}")));
     let (base, query) = text.split_once('?').unwrap_or((text, ""));
     if !client.return_urls.iter().any(|allowed| allowed == base) {

@@ -37,11 +37,11 @@ use tokio::time::Instant;
 pub(super) use self::refusal::Cause;
 pub(super) use self::request::Provider;
 use self::request::{Parameters, Placeholders};
-pub(super) use self::response::tokens;
+pub(super) use self::response::{decode, tokens};
 pub(super) use self::validation::validate;
 use crate::TenantError;
 
-const RESPONSE_BYTES_MAX: usize = 256 * 1_024;
+pub(super) const RESPONSE_BYTES_MAX: usize = 256 * 1_024;
 /// Maximum length of a token. Every host keeps it in memory, and searches responses for it.
 pub(super) const TOKEN_BYTES_MAX: usize = 16 * 1_024;
 const JWT_BEARER_GRANT: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
@@ -245,7 +245,7 @@ async fn request_revocation(
     }
     let request = provider.request(parameters, "revoke_params", &spec.revoke_params, &placeholders)?;
     let response = caller.call(request, RESPONSE_BYTES_MAX).await?;
-    let body = response::decode(&response);
+    let body = decode(&response);
     let error = refusal::error(&response, &body, caller.env.now());
     let is_accepted = response.status.is_success() && !body["error"].is_string();
     if is_accepted || error.cause == Cause::Revoked { Ok(()) } else { Err(error) }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use forebay_api::{ConnectionInput, CredentialState};
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::{CredentialName, SecretName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_platform::env;
 use forebay_store::{CancelMode, ResourceKey, ResourceOp};
@@ -31,7 +32,7 @@ use super::refresh::{self, Session};
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
 use super::{CredentialId, Credentials, Document, oauth};
-use crate::resources::{CREDENTIAL_KIND, Entry};
+use crate::resources::{CREDENTIAL_KIND, Entry, SECRET_KIND};
 use crate::{Hold, HoldReason, TenantError, random_token};
 
 /// Time for which the provider's redirect waits for the flows, and the interval at which it looks at the cache.
@@ -115,6 +116,7 @@ pub(super) struct SavedGrant {
     session: Session,
     client_id: Option<String>,
     variables: Variables,
+    fields: Variables,
     revealed: Revealed,
     refusal: Option<String>,
 }
@@ -159,13 +161,14 @@ impl Phase {
 
 impl SavedGrant {
     pub(super) fn of(document: &Document) -> Self {
-        let Document { session, client_id, variables, revealed, refusal, .. } = document.clone();
-        Self { session, client_id, variables, revealed, refusal }
+        let Document { session, client_id, variables, fields, revealed, refusal, .. } = document.clone();
+        Self { session, client_id, variables, fields, revealed, refusal }
     }
 
     fn restore(self, document: &mut Document) {
-        let Self { session, client_id, variables, revealed, refusal } = self;
-        *document = Document { session, client_id, variables, revealed, refusal, resolved: None, ..document.clone() };
+        let Self { session, client_id, variables, fields, revealed, refusal } = self;
+        *document =
+            Document { session, client_id, variables, fields, revealed, refusal, resolved: None, ..document.clone() };
     }
 }
 
@@ -241,6 +244,20 @@ impl Credentials {
             input: ConnectionInput { account, api_url, reconnected, revoked, ..ConnectionInput::new(id.name.clone()) },
             store_failed_at: self.resources.failed_at(),
         }))
+    }
+
+    /// Returns `true` if a tenant has a grant for `app` that has been accepted, and has not ended.
+    ///
+    /// A key that the API rejects still counts, because only a further request can show that it works again.
+    pub fn is_connected(&self, tenant: &TenantName, app: &CredentialName) -> bool {
+        let id = CredentialId { tenant: Some(tenant.clone()), name: app.clone() };
+        // This bypasses the cache, so that the credentials of all tenants do not stay decrypted in memory.
+        let Ok(document) = self.entry(&id).and_then(|entry| self.open(&entry)) else { return false };
+        // A key that the tenant has set under the app's name has passed neither the check nor the flows.
+        if document.is_tenant_defined && self.is_app(app) {
+            return false;
+        }
+        document.phase.is_none() && document.state(self.env.now()) != CredentialState::NeedsAuthorization
     }
 
     /// Returns `true` if a connection would lose its account if its flows failed, or has just lost it.
@@ -339,7 +356,7 @@ impl Credentials {
             *token = token.take().or_else(|| previous.session.refresh_token.clone());
         }
         let (app, _) = self.app(id.name.as_str()).map_err(|error| Refusal::FlowFailed(error.to_string()))?;
-        self.reveal(&id.key(), &app, document, revealed)
+        self.reveal(&id.key(), app.keys(), document, revealed)
     }
 
     /// Makes a connection that has just been given a grant run its flows, if it has any. It must be idle.
@@ -434,7 +451,7 @@ impl Credentials {
                 Step::Save => {}
                 Step::Remove => {
                     let runs = document.phase.take().and_then(|phase| phase.runs);
-                    if runs.is_none() && !self.is_revocable(&key, &mut document) {
+                    if runs.is_none() && document.route_secrets.is_empty() && !self.is_revocable(&key, &mut document) {
                         return Ok(Some(ResourceOp::Purge));
                     }
                     document.phase = Some(Phase { runs, ..self.new_phase(Stage::Revoking) });
@@ -463,6 +480,7 @@ impl Credentials {
         if let Some(runs) = runs {
             self.resources.store.runs().cancel(runs, CancelMode::Force, self.env.now()).await?;
         }
+        self.remove_route_secrets(key, document.route_secrets.clone()).await?;
         if document.session.phase == refresh::Phase::Refreshing
             && let Ok(Some(session)) = timeout(REVOKE_TIMEOUT, self.refreshed_session(key, &id)).await
         {
@@ -489,6 +507,40 @@ impl Credentials {
             Ok(current.is_some_and(|current| current.is_in_phase(&id)).then_some(ResourceOp::Purge))
         };
         self.resources.update(key, purge).await
+    }
+
+    /// Makes a route's secret end with the credential `id`, if that is a connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store does.
+    pub async fn attach_route_secret(&self, id: &CredentialId, name: &SecretName) -> Result<(), TenantError> {
+        let attach = |document: &mut Document| {
+            if !document.is_connection() || document.route_secrets.contains(name) {
+                return Step::Keep;
+            }
+            document.route_secrets.push(name.clone());
+            Step::Save
+        };
+        self.step(id, attach).await.map(drop)
+    }
+
+    /// Deletes those of a connection's route secrets that no other has. The account that has been disconnected knows
+    /// them, and could otherwise send webhooks in the name of the next.
+    async fn remove_route_secrets(&self, key: &ResourceKey, mut names: Vec<SecretName>) -> Result<(), TenantError> {
+        let Some(tenant) = &key.tenant else { return Ok(()) };
+        for entry in self.resources.list_in(CREDENTIAL_KIND, tenant) {
+            if entry.resource.key != *key
+                && let Ok(other) = self.keyring.open::<Document>(&entry)
+            {
+                names.retain(|name| !other.route_secrets.contains(name));
+            }
+        }
+        for name in names {
+            let secret = ResourceKey::new(SECRET_KIND, Some(tenant), name.as_str());
+            self.resources.update(&secret, |entry| Ok(entry.map(|_| ResourceOp::Purge))).await?;
+        }
+        Ok(())
     }
 
     /// Waits for the refresh that is running during `phase`, because it may replace the token that is to be revoked.

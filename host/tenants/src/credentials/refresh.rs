@@ -22,7 +22,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env;
 use forebay_store::ResourceKey;
-use http::{HeaderName, HeaderValue, Uri};
+use http::Uri;
 use metrics::counter;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::aws::AwsKey;
 use super::oauth::{self, Cause, Grant, TokenError, Tokens};
 use super::rejections::Rejections;
+use super::spec::Rendered;
 use super::{CredentialId, Credentials, Document};
 use crate::resources::{CREDENTIAL_KIND, Entry, STORE_RETRY_INTERVAL};
 use crate::{Access, Hold, HoldReason, TenantError, random_token};
@@ -208,12 +209,8 @@ pub(crate) struct ActiveCredential {
     pub(super) document: Document,
     /// The base URL that the grant has revealed.
     pub(crate) api_url: Option<Uri>,
-    /// `None` while there is no access token.
-    pub(crate) header: Option<(HeaderName, HeaderValue)>,
-    /// The `name=value` to add to the base URL, if the access token is sent that way.
-    pub(crate) query: Option<String>,
-    /// Strings to mask in responses.
-    pub(crate) secrets: Vec<String>,
+    /// Empty while there is no access token.
+    pub(crate) rendered: Rendered,
     /// The key that signs requests, in place of a header.
     pub(crate) aws: Option<Arc<AwsKey>>,
     pub(super) rejections: Rejections,
@@ -224,32 +221,49 @@ pub(crate) struct ActiveCredential {
 }
 
 impl ActiveCredential {
-    fn new(entry: &Entry, document: Document) -> Result<Self, TenantError> {
+    pub(super) fn new(key: &ResourceKey, document: Document) -> Result<Self, TenantError> {
         let token = document.session.access_token.as_ref().map(|token| token.value.as_str());
-        let (header, secrets) = super::spec::render(document.effective_spec(), token)?.unzip();
-        let (query, query_secrets) = super::spec::render_query(document.effective_spec(), token).unzip();
-        let secrets = secrets.or(query_secrets).unwrap_or_default();
-        let aws = match &document.spec {
+        let mut rendered = super::spec::render(document.effective_spec(), token, &document.variables)?;
+        if let Some(resolved) = &document.resolved {
+            // The operator's are masked first, for the reason that `Access::secrets` gives.
+            rendered.secrets.sort_by_key(|secret| !resolved.app_secrets.contains(secret));
+            // A field may be only a part of what is sent.
+            for secret in &resolved.secrets {
+                if !rendered.secrets.contains(secret) {
+                    rendered.secrets.push(secret.clone());
+                }
+            }
+        }
+        let aws = match document.effective_spec() {
             CredentialSpec::AwsSigv4(key) => Some(Arc::new(AwsKey::new(key)?)),
             _ => None,
         };
         let api_url = document.revealed.api_url.as_ref().and_then(|url| url.parse().ok());
         Ok(Self {
-            rejections: Rejections::new(entry.resource.key.clone(), document.session.is_rejected),
+            rejections: Rejections::new(key.clone(), document.session.is_rejected),
             document,
             api_url,
-            header,
-            query,
-            secrets,
+            rendered,
             aws,
             is_rejected: false.into(),
             is_refreshing: false.into(),
         })
     }
 
-    /// Returns `true` if a server that a tenant chose has named the base URL or a parameter of it.
+    /// Returns `true` if a tenant, or a server that it chose, has named the base URL or a part of it.
     pub(crate) fn has_tenant_url(&self) -> bool {
-        self.document.is_tenant_defined && (self.api_url.is_some() || self.query.is_some())
+        self.document.is_tenant_defined && (self.api_url.is_some() || !self.rendered.url_suffix.is_empty())
+    }
+
+    /// Returns the user name and the password of a credential of the type `basic`.
+    pub(crate) fn account(&self) -> Option<(String, String)> {
+        let CredentialSpec::Basic { username, password } = &self.document.spec else { return None };
+        Some((username.clone(), password.clone()))
+    }
+
+    /// Returns `true` for the key of a form while its connect or disconnect flows run. Nobody can replace it then.
+    pub(crate) fn is_on_trial(&self) -> bool {
+        self.document.phase.is_some() && !self.document.fields.is_empty() && self.is_unrefreshable()
     }
 
     pub(crate) fn is_connection(&self) -> bool {
@@ -274,7 +288,7 @@ impl ActiveCredential {
 impl Credentials {
     /// Returns the decrypted credential, which is cached until it or its app changes.
     pub(super) fn active(&self, entry: &Entry) -> Result<Arc<ActiveCredential>, TenantError> {
-        let load = |entry: &Entry| ActiveCredential::new(entry, self.open(entry)?).map(Arc::new);
+        let load = |entry: &Entry| ActiveCredential::new(&entry.resource.key, self.open(entry)?).map(Arc::new);
         let cached = entry.derived(|entry| load(entry).map(RwLock::new))?;
         let active = Arc::clone(&cached.read());
         let Some(version) = active.document.resolved.as_ref().and_then(|resolved| resolved.app_version) else {
@@ -301,6 +315,9 @@ impl Credentials {
         let active = self.active(&entry)?;
         let document = &active.document;
         let now = self.env.now();
+        if document.spec.form().is_some() {
+            return Err(Hold::unusable(format!("credential `{}` is not connected: give the customer a link", id.name)));
+        }
         if document.oauth2().is_none() {
             return Ok(active);
         }
@@ -361,7 +378,8 @@ impl Credentials {
     pub(crate) async fn refresh_idle(self: &Arc<Self>) {
         for entry in self.resources.list(CREDENTIAL_KIND) {
             // This bypasses the cache, so that unused credentials do not stay decrypted in memory.
-            if let Ok(active) = self.open(&entry).and_then(|document| ActiveCredential::new(&entry, document))
+            if let Ok(active) =
+                self.open(&entry).and_then(|document| ActiveCredential::new(&entry.resource.key, document))
                 && active.document.session.refresh_token.is_some()
                 && active.access_token().is_none_or(|token| token.age(self.env.now()) >= IDLE_AGE_MAX)
             {

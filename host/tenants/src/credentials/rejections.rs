@@ -1,4 +1,4 @@
-//! Shows in a credential's status that the API keeps rejecting an access token that cannot be refreshed.
+//! Shows in a credential's status that the API keeps rejecting a key, or an access token that cannot be refreshed.
 //!
 //! No token request would ever reveal that such a grant has ended. A rejection may also concern only one request, so
 //! the mark never holds requests, and a success removes it. Each host counts in memory, and writes only to change the
@@ -17,8 +17,16 @@ use crate::resources::{Entry, STORE_RETRY_INTERVAL};
 /// Number of rejections without a success between them, after which a token is marked.
 const REJECTIONS_MAX: u32 = 3;
 
-/// The error in the status of a marked credential.
-pub(super) const ERROR: &str = "the API keeps rejecting the access token, which cannot be refreshed: connect again";
+/// Returns the error in the status of a marked credential.
+pub(super) fn error(document: &Document) -> &'static str {
+    if document.oauth2().is_some() {
+        "the API keeps rejecting the access token, which cannot be refreshed: connect again"
+    } else if document.is_connection() {
+        "the API keeps rejecting the key: connect again"
+    } else {
+        "the API keeps rejecting the key: replace it with forebay credential set"
+    }
+}
 
 /// The rejections that this host has seen for one version of a credential.
 pub(super) struct Rejections {
@@ -39,9 +47,9 @@ impl Rejections {
 }
 
 impl ActiveCredential {
-    /// Returns `true` for an OAuth2 token that only a user can replace.
+    /// Returns `true` for a key or an OAuth2 token that only a user can replace.
     pub(crate) fn is_unrefreshable(&self) -> bool {
-        self.document.oauth2().is_some() && !self.document.can_refresh()
+        !self.document.can_refresh()
     }
 }
 

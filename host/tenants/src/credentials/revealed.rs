@@ -1,6 +1,6 @@
 //! What a grant reveals: the customer's account, and the base URL of that customer's API.
 //!
-//! The values come from a token response, a connect flow or an import. They all pass [`Credentials::reveal`].
+//! The values come from a token response, the check of a form, a connect flow or an import. They all pass [`Credentials::reveal`].
 
 use forebay_api::OAuth2Spec;
 use forebay_core::model::url;
@@ -10,6 +10,7 @@ use http::uri::Scheme;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::apps::AppKeys;
 use super::oauth::Tokens;
 use super::template::{self, Variables};
 use super::{Credentials, Document};
@@ -52,7 +53,7 @@ impl Refusal {
 
 impl Revealed {
     /// Brings the API URL in line with the keys of a client that may have changed. Fails if they no longer allow it.
-    pub(super) fn adapt(&mut self, client: &OAuth2Spec, variables: &Variables) -> Result<(), Refusal> {
+    pub(super) fn adapt(&mut self, client: AppKeys<'_>, variables: &Variables) -> Result<(), Refusal> {
         let fixed = fixed_api_url(client, variables);
         match self.api_url.as_ref().map(|text| check_api_url(client, variables, text)) {
             Some(Ok(_)) => {}
@@ -64,18 +65,24 @@ impl Revealed {
         Ok(())
     }
 
-    /// Fills in the client's templates from a token response. Every template must have a value.
+    /// Like [`Self::from_response`], for a token response, which may have proved an installation instead of an account.
     pub(super) fn from_tokens(client: &OAuth2Spec, variables: &Variables, tokens: &Tokens) -> Result<Self, Refusal> {
-        let expand = |text: &Option<String>| {
-            let expanded = text.as_ref().map(|text| template::expand(text, variables, &tokens.response)).transpose();
+        let Some(installation) = &tokens.account else {
+            return Self::from_response(client.into(), variables, &tokens.response);
+        };
+        let revealed = Self::from_response(AppKeys { account: None, ..client.into() }, variables, &tokens.response)?;
+        Ok(Self { account: Some(installation.clone()), ..revealed })
+    }
+
+    /// Fills in the app's templates from a provider's response. Every template must have a value.
+    pub(super) fn from_response(app: AppKeys<'_>, variables: &Variables, response: &Value) -> Result<Self, Refusal> {
+        let expand = |text: Option<&str>| {
+            let expanded = text.map(|text| template::expand(text, variables, response)).transpose();
             expanded.map_err(|placeholder| format!("is unknown, because `{{{placeholder}}}` has no value"))
         };
         Ok(Self {
-            account: match &tokens.account {
-                Some(installation) => Some(installation.clone()),
-                None => expand(&client.account).map_err(Refusal::InvalidAccount)?,
-            },
-            api_url: expand(&client.api_url).map_err(Refusal::InvalidApiUrl)?,
+            account: expand(app.account).map_err(Refusal::InvalidAccount)?,
+            api_url: expand(app.api_url).map_err(Refusal::InvalidApiUrl)?,
         })
     }
 }
@@ -87,7 +94,7 @@ impl Credentials {
     pub(super) fn reveal(
         &self,
         key: &ResourceKey,
-        client: &OAuth2Spec,
+        client: AppKeys<'_>,
         document: &mut Document,
         new: Revealed,
     ) -> Result<(), Refusal> {
@@ -134,7 +141,7 @@ impl Credentials {
         let result = if client.api_url.is_some() && api_url.is_none() && document.revealed.api_url.is_none() {
             Err(Refusal::InvalidApiUrl("is missing from the token response".to_owned()))
         } else {
-            self.reveal(key, client, document, Revealed { account, api_url })
+            self.reveal(key, client.into(), document, Revealed { account, api_url })
         };
         if let Err(refusal) = &result {
             let code: &str = refusal.into();
@@ -145,11 +152,11 @@ impl Credentials {
 }
 
 /// Returns the API URL if it does not depend on the token response.
-fn fixed_api_url(client: &OAuth2Spec, variables: &Variables) -> Option<String> {
-    template::expand(client.api_url.as_ref()?, variables, &Value::Null).ok()
+fn fixed_api_url(client: AppKeys<'_>, variables: &Variables) -> Option<String> {
+    template::expand(client.api_url?, variables, &Value::Null).ok()
 }
 
-pub(super) fn check_api_url(client: &OAuth2Spec, variables: &Variables, text: &str) -> Result<Uri, String> {
+pub(super) fn check_api_url(client: AppKeys<'_>, variables: &Variables, text: &str) -> Result<Uri, String> {
     let url = url::parse(text).map_err(|error| error.to_string())?;
     if text.len() > API_URL_BYTES_MAX || url.query().is_some() || url::check_path(url.path()).is_err() {
         return Err("must be a plain base URL, without a query or dot segments".to_owned());
@@ -160,7 +167,7 @@ pub(super) fn check_api_url(client: &OAuth2Spec, variables: &Variables, text: &s
     if !client.api_hosts.iter().any(|pattern| pattern.matches(&url)) {
         return Err(format!("is at {}, which is not among the `api_hosts`", url::origin(&url)));
     }
-    if url.scheme() != Some(&Scheme::HTTPS) && !client.token_url.starts_with("http://") {
+    if url.scheme() != Some(&Scheme::HTTPS) && !client.proof_url.starts_with("http://") {
         return Err("must use HTTPS".to_owned());
     }
     Ok(url)

@@ -1,7 +1,7 @@
-//! The placeholders in an OAuth2 credential's URLs, `account` and `api_url`.
+//! The placeholders in a credential's URLs, `account` and `api_url`, and in the templates for its secrets.
 //!
 //! `{shop}` is a variable of the link, and `{/team/id}` is a JSON pointer into the token response. `{/a|/b}` takes the
-//! first pointer that has a value.
+//! first pointer that has a value. `{callback.realmId}` is a variable that the provider's redirect supplies.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,10 @@ const LOOKUPS_MAX: usize = 16;
 /// Maximum depth at which a pointer can enter a JWT.
 const JWT_DEPTH_MAX: usize = 8;
 
-/// The values of a link's variables, by name. Each has passed [`normalize_value`].
+/// The start of the names of the variables that are parameters of the provider's redirect.
+pub(super) const CALLBACK_PREFIX: &str = "callback.";
+
+/// The values of variables, by name. Those that can be part of a URL are [identifiers](is_identifier).
 pub(super) type Variables = BTreeMap<String, String>;
 
 /// Returns the contents of each placeholder.
@@ -40,15 +43,31 @@ pub(super) fn check(template: &str) -> Result<(), String> {
     if has_too_many_lookups(template) {
         return Err(format!("must not have more than {LOOKUPS_MAX} variables and pointers"));
     }
-    let is_name = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
     let is_pointers = |text: &str| text.split('|').all(|pointer| pointer.starts_with('/') && !pointer.contains('}'));
-    let valid = placeholders(template).filter(|text| is_name(text) || is_pointers(text)).count();
+    let valid =
+        placeholders(template).filter(|text| is_name(text) || is_callback_name(text) || is_pointers(text)).count();
     if template.matches('{').count() == valid && template.matches('}').count() == valid {
         Ok(())
     } else {
         Err("may only have placeholders such as `{shop}`, a variable, or `{/team/id}`, a part of the token response"
             .into())
     }
+}
+
+/// Returns `true` if `text` can be the name of a variable, a secret or a field.
+pub(super) fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+}
+
+/// The `code` and the `state` of a redirect are secrets, and variables are shown.
+fn is_callback_name(text: &str) -> bool {
+    text.strip_prefix(CALLBACK_PREFIX).is_some_and(|name| is_identifier(name) && !matches!(name, "code" | "state"))
+}
+
+/// Returns `true` if `text` can stand anywhere in a URL without changing the rest of it.
+pub(super) fn is_identifier(text: &str) -> bool {
+    (1..=VALUE_BYTES_MAX).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 fn has_too_many_lookups(template: &str) -> bool {

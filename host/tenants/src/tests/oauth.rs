@@ -176,7 +176,7 @@ async fn token_in_the_query_is_masked_and_stays_below_the_base_url() {
         }
     })
     .await;
-    cluster.destination.url = format!("http://{}/v1", api.address).parse().unwrap();
+    cluster.destination.http_mut().unwrap().url = format!("http://{}/v1", api.address).parse().unwrap();
     cluster.set("acme", with(client_credentials(&endpoint), json!({"query_param": "token"}))).await;
     drop(cluster.access(1));
     cluster.settle().await;
@@ -188,7 +188,7 @@ async fn token_in_the_query_is_masked_and_stays_below_the_base_url() {
         };
         let (method, headers, target) = (http::Method::GET, HeaderMap::new(), target.to_owned().into());
         let exchange = Exchange { method, target, headers, hosts: &hosts, redirects: Redirects::All };
-        let mut reply = exchange.run(&cluster.destination, &access, send).await.ok()?;
+        let mut reply = exchange.run(cluster.destination.http().unwrap(), &access, send).await.ok()?;
         reply.body.fill(1_024).await.unwrap();
         let body = reply.body.into_bytes().await;
         assert!(!format!("{body:?} {:?} {:?}", reply.headers, reply.redirected_to).contains("secret"));

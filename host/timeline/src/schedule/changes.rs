@@ -53,7 +53,7 @@ impl Schedule {
         for destination in destinations.changed_since(previous) {
             let new = destinations.get(destination);
             let old = previous.get(destination);
-            let url_changed = new.map(|destination| &destination.url) != old.map(|destination| &destination.url);
+            let url_changed = !new.zip(old).is_some_and(|(new, old)| new.target.is_same_server(&old.target));
             for endpoint in self.endpoints.of_destination(destination) {
                 *changes.endpoints.entry(endpoint).or_default() |= url_changed;
             }

@@ -10,7 +10,7 @@ use super::values::{Invalid, Parsed, invalid};
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawConnection {
-    /// Name of the app: a shared `oauth2` credential with an `authorize_url`.
+    /// Name of the app: a shared `oauth2` credential with an `authorize_url`, or a `form`.
     #[schemars(example = &"crm")]
     pub(super) app: Parsed<CredentialName>,
     /// Flow that runs after a tenant has connected or reconnected. It may return `account` and `api_url`.

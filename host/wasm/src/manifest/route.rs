@@ -34,6 +34,9 @@ pub(super) struct RawRoute {
     verify: RawVerify,
     /// Name of the secret that verifies requests.
     secret: Option<Parsed<SecretName>>,
+    /// Gives each tenant its own secret, in place of `secret`, when a request with `registers` subscribes the route.
+    #[serde(default)]
+    registered: bool,
     /// Receives the events of all tenants that connect this app at one URL. The app's secrets replace `secret`.
     app: Option<Parsed<CredentialName>>,
     /// With `app`: the location of the account, which selects the tenant. `outer` points outside the event list.
@@ -146,6 +149,7 @@ impl RawRoute {
     pub(super) fn check(mut self) -> Result<Route, Invalid> {
         self.check_signal()?;
         let (ordering, coalescing, failed_head) = self.check_ordering()?;
+        self.check_registered()?;
         let app = self.check_app()?;
         let verification = check_verify(self.verify, self.secret.map(|secret| secret.0))?;
         if self.reused_key.is_some() && self.dedup_key.is_none() {
@@ -183,6 +187,25 @@ impl RawRoute {
         check_secrets(&route)?;
         check_flow_response(&route)?;
         Ok(route)
+    }
+
+    /// Gives a registered route the name of its secret.
+    fn check_registered(&mut self) -> Result<(), Invalid> {
+        if !self.registered {
+            return Ok(());
+        }
+        forbid(
+            &[("secret", self.secret.is_some()), ("app", self.app.is_some())],
+            "cannot be combined with `registered`: remove one",
+        )?;
+        if is_plain(&self.verify) {
+            return invalid("verify", "cannot be `plain` with `registered`: choose the provider's scheme");
+        }
+        let Some(secret) = SecretName::for_route(&self.path.0) else {
+            return invalid("path", "is too long to name the route's secret");
+        };
+        self.secret = Some(Parsed(secret));
+        Ok(())
     }
 
     /// Checks the keys of an app's route, and makes the app the route's secret.
@@ -353,6 +376,9 @@ fn check_secrets(route: &Route) -> Result<(), Invalid> {
     if let Some((key, name)) = stored.find(|(_, name)| is_secret(name, &route.verification)) {
         let reason = format!("cannot contain `{name}`: it carries a secret that would be stored with the event");
         return invalid(key, reason);
+    }
+    if route.registered_secret().is_some() && matches!(route.verification, Verification::Basic { .. }) {
+        return invalid("verify", "cannot be `basic` with `registered`: use a signature or a shared token");
     }
     let token = route.handshake.as_ref().and_then(Handshake::secret);
     if route.app.is_none() && token.is_some() && token == route.verification.secret() {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use croner::Cron;
-use forebay_core::model::names::RouteName;
+use forebay_core::model::names::{CredentialName, RouteName};
 use forebay_core::model::pack::{Cadence, Schedule};
 use forebay_core::model::time::Timestamp;
 use jiff::ZonedDateTime;
@@ -29,6 +29,11 @@ pub(super) struct RawSchedule {
     cron: Option<String>,
     /// IANA time zone of `cron`. Defaults to `UTC`.
     time_zone: Option<String>,
+    /// Ticks only for the tenants that are connected to this app. Applications can then also run and pause it.
+    app: Option<Parsed<CredentialName>>,
+    /// Delays each tenant's ticks by a fixed time of up to a quarter of the period, and at most 15 minutes. Defaults to
+    /// true with `app`.
+    spread: Option<bool>,
 }
 
 impl RawSchedule {
@@ -52,10 +57,16 @@ impl RawSchedule {
                 Cadence::Cron { expression, time_zone }
             }
         };
-        if next_tick(&cadence, Timestamp::from_millis(0)).is_none() {
+        let Some(first) = next_tick(&cadence, Timestamp::from_millis(0)) else {
             return invalid("cron", "matches no date");
+        };
+        let mut spread = Duration::ZERO;
+        if self.spread.unwrap_or(self.app.is_some())
+            && let Some(second) = next_tick(&cadence, first)
+        {
+            spread = Schedule::spread_for(second.since(first));
         }
-        Ok(Schedule { name: self.name.0, cadence })
+        Ok(Schedule { name: self.name.0, cadence, app: self.app.map(|app| app.0), spread })
     }
 }
 

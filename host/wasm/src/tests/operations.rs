@@ -69,6 +69,7 @@ fn retries_of_a_request_are_validated() {
             body: Vec::new(),
         };
         let options = steps::RequestOptions {
+            registers: None,
             report_uncertain: false,
             timeout: None,
             manual_redirect: false,

@@ -95,7 +95,7 @@ impl<'a> TestFlow<'a> {
             limits: &self.generation.manifest().limits,
             destinations: &[],
             base_urls: &[],
-            overridden: &[],
+            terms: &[],
             expire_at: Timestamp::MAX,
             public_url: None,
             entropy: [0; 32],

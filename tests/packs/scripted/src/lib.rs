@@ -18,6 +18,8 @@
 //! | `{"get_records": [KEY, ..]}` | `records KEY=JSON ..` |
 //! | `{"list_records": {"prefix"?: "", "after"?: KEY, "limit"?: 1000}}` | The same, and `next KEY` if there are more |
 //! | `{"write_records": [{"key": KEY, "value"?: JSON, "if_unchanged"?: false}, ..]}` | `written` |
+//! | `{"fill": {"prefix": TEXT, "count": N, "value": JSON}}`, which numbers its keys | None |
+//! | `{"round": {"prefix": TEXT, "ops": [OP, ..]}}`, `{"delete_prefix": TEXT}` | Those of `ops`, and `deleted N` |
 //! | `{"respond": {"status"?: 200, "headers"?: {..}, "body"?: TEXT, "detached"?: false}}` | `responded` |
 //!
 //! With `header`, a wait's result has that header's value in place of the body. A child without `ops` gets its parent's whole
@@ -153,6 +155,16 @@ enum Op {
         limit: Option<u32>,
     },
     WriteRecords(Vec<Write>),
+    Round {
+        prefix: String,
+        ops: Vec<Op>,
+    },
+    DeletePrefix(String),
+    Fill {
+        prefix: String,
+        count: usize,
+        value: Value,
+    },
     Respond(Answer),
     Now,
     ReadBlob(Range),
@@ -249,6 +261,9 @@ struct Call {
     allow: Vec<u16>,
     manual_redirect: bool,
     store: bool,
+    /// The route that the request subscribes, and where its response has the secret.
+    registers: Option<String>,
+    pointer: Option<String>,
     show: Option<Show>,
     /// Responses that contain this text are retried after `retry_ms`.
     retry_on: Option<String>,
@@ -473,6 +488,18 @@ impl Scope<'_, '_> {
                 }
                 results.push("responded".to_owned());
             }
+            Op::Round { prefix, ops } => {
+                let round = ctx.records().begin_round().await?;
+                self.sequence(ops, results).await?;
+                results.push(format!("deleted {}", ctx.records().sweep(prefix, round).finish().await?));
+            }
+            Op::DeletePrefix(prefix) => {
+                results.push(format!("deleted {}", ctx.records().delete_prefix(prefix).finish().await?));
+            }
+            Op::Fill { prefix, count, value } => {
+                let records = ctx.records();
+                records.write((0..*count).map(|index| records.put(format!("{prefix}{index:04}"), value))).await?;
+            }
             Op::ReadBlob(range) => {
                 results.push(format!("read {}", String::from_utf8_lossy(&self.range(*range)?.read())))
             }
@@ -604,6 +631,11 @@ impl Scope<'_, '_> {
         if call.manual_redirect {
             request = request.manual_redirect();
         }
+        request = match (&call.registers, &call.pointer) {
+            (Some(route), Some(pointer)) => request.registers_from(route, pointer),
+            (Some(route), None) => request.registers(route),
+            (None, _) => request,
+        };
         if call.store {
             request = request.store();
         }

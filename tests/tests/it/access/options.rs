@@ -1,5 +1,7 @@
 //! What a tenant's token must not repeat, skip or reach through an operation that it may call.
 
+use forebay_testkit::receiver::{Receiver, Reply};
+
 use super::leaks::{id, script, send, wait_for};
 use super::roles::{activate_with, admitted, waiting_run};
 use super::*;
@@ -66,5 +68,51 @@ async fn manifest_says_whether_callers_may_name_a_source() -> anyhow::Result<()>
     app.expect(403, "POST runs", request.clone()).await;
     activate_with(&harness, &root, "api = { flows = ['child'], with_source_key = ['child'] }")?;
     app.expect(202, "POST runs", request).await;
+    Ok(())
+}
+
+// TMR-6, APP-22
+#[tokio::test(flavor = "multi_thread")]
+async fn application_controls_only_what_belongs_to_connections() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let bearer = json!({"type": "bearer", "token": "{key}"});
+    let provider = Receiver::start(|_| Reply::Status(http::StatusCode::OK)).await?;
+    let check = format!("http://{}/me", provider.address);
+    let form = json!({"type": "form", "check": check, "fields": [{"name": "key"}], "credential": bearer});
+    root.expect(200, "PUT credentials/crm?shared=true", form.clone()).await;
+    let schedules =
+        "schedules = [{ name = 'sync', app = 'crm', every_seconds = 3600 }, { name = 'bill', every_seconds = 3600 }]";
+    activate_with(&harness, &root, schedules)?;
+
+    let app = root.create_token("app --role connect --tenant demo");
+    let connection = json!({"type": "connection", "fields": {"key": "0123456789"}});
+    app.expect(200, "PUT credentials/crm?tenant=demo", connection.clone()).await;
+    let change = "PATCH packs/scripted/schedules/demo";
+    app.expect(200, change, json!({"name": "sync", "every_seconds": 7200})).await;
+    let requests = [
+        ("PUT credentials/crm?tenant=demo", bearer),
+        ("PUT credentials/crm?shared=true", form),
+        ("PUT credentials/crm?tenant=other", connection),
+        (change, json!({"name": "sync", "every_seconds": 60})),
+        (change, json!({"name": "bill", "paused": true})),
+        ("PATCH packs/scripted/schedules/other", json!({"name": "sync", "paused": true})),
+    ];
+    for (line, body) in requests {
+        let (status, response) = app.call(line, body).await;
+        assert!(status == 403 || status == 404, "{line}: {response}");
+    }
+
+    let sender = root.create_token("sender --role send --tenant demo");
+    sender.expect(202, "POST runs", json!({"pack": "scripted", "flow": "sync"})).await;
+    sender.expect(403, "POST runs", json!({"pack": "scripted", "flow": "bill"})).await;
+
+    let owner = root.create_token("owner --role admin --tenant demo");
+    owner.expect(200, "DELETE credentials/crm?tenant=demo", Value::Null).await;
+    owner.expect(200, "PUT credentials/crm?tenant=demo", json!({"type": "bearer", "token": "unchecked"})).await;
+    sender.expect(409, "POST runs", json!({"pack": "scripted", "flow": "sync"})).await;
+    let template = json!({"type": "template", "headers": {"x-keys": "{a}{b}"}, "secrets": {"a": "1", "b": "2"}});
+    root.expect(200, "PUT credentials/two?tenant=demo", template).await;
+    owner.expect(403, "PATCH credentials/two?tenant=demo", json!({"secrets": {"a": "3"}})).await;
+    owner.expect(200, "PATCH credentials/two?tenant=demo", json!({"secrets": {"a": "3", "b": "4"}})).await;
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The flows that run when a tenant connects to an app or disconnects from it.
 
-use forebay_testkit::http::{self as client, Connection, HttpResponse};
+use forebay_testkit::http as client;
 use http::Request;
 use http::header::{COOKIE, HOST, LOCATION};
 
@@ -32,7 +32,7 @@ impl Host {
             "authorize_url": "https://crm.example/authorize",
             "token_url": format!("http://{api}/token"), "revoke_url": format!("http://{api}/revoke"),
         });
-        host.api("PUT", "credentials/crm?shared=true", app).await?;
+        host.0.api("PUT", "credentials/crm?shared=true", app).await?;
         host.issue(StatusCode::OK, json!({"access_token": TOKEN, "refresh_token": "r", "expires_in": 3_600}));
         Ok(host)
     }
@@ -41,20 +41,10 @@ impl Host {
         self.0.answer("/token", Reply::Custom { status, headers: HeaderMap::new(), body: body.to_string().into() });
     }
 
-    async fn try_api(&self, method: &str, path: &str, body: Value) -> anyhow::Result<HttpResponse> {
-        Connection::open(self.0.harness.admin().address).await?.call(method, &format!("/api/v1/{path}"), &body).await
-    }
-
-    async fn api(&self, method: &str, path: &str, body: Value) -> anyhow::Result<Value> {
-        let response = self.try_api(method, path, body).await?;
-        ensure!(response.status.is_success(), "{method} {path}: {response:?}");
-        response.json()
-    }
-
     /// Follows a new link as a browser would, and returns the query of the return URL.
     async fn connect(&self, tenant: &str) -> anyhow::Result<String> {
         let (intake, request) = (self.0.harness.deployment.host.intake, json!({"return_url": RETURN_URL}));
-        let link = self.api("POST", &format!("credentials/crm/links?tenant={tenant}"), request).await?;
+        let link = self.0.api("POST", &format!("credentials/crm/links?tenant={tenant}"), request).await?;
         let link: http::Uri = link["url"].as_str().context("no URL")?.parse()?;
         let opened = client::get(intake, link.path()).await?;
         let state = opened.headers[LOCATION].to_str()?.split(['?', '&']).find(|pair| pair.starts_with("state="));
@@ -73,7 +63,7 @@ impl Host {
     }
 
     async fn disconnect(&self, tenant: &str) -> anyhow::Result<Value> {
-        self.api("DELETE", &format!("credentials/crm?tenant={tenant}"), Value::Null).await
+        self.0.api("DELETE", &format!("credentials/crm?tenant={tenant}"), Value::Null).await
     }
 
     /// Returns the run that a connection waits for, and its input.
@@ -110,7 +100,7 @@ async fn flows_subscribe_and_unsubscribe_across_kills() -> anyhow::Result<()> {
     assert_eq!(host.0.count("/subscribe").1, 1, "the flow should have run once");
 
     let start = json!({"pack": "scripted", "flow": "subscribe"});
-    assert_eq!(host.try_api("POST", &format!("runs?tenant={TENANT}"), start).await?.status, 404);
+    assert_eq!(host.0.try_api("POST", &format!("runs?tenant={TENANT}"), start).await?.status, 404);
     assert!(host.connect("other").await?.starts_with("?status=failed&error=account_taken&"));
     host.disconnect("other").await?;
     host.status("other", |status| status["state"].is_null()).await?;
@@ -137,7 +127,8 @@ async fn flows_subscribe_and_unsubscribe_across_kills() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_command_reports_a_failed_flow() -> anyhow::Result<()> {
     let host = Host::start().await?;
-    host.api("PUT", &format!("credentials/crm?tenant={TENANT}"), json!({"type": "connection", "refresh_token": "r"}))
+    host.0
+        .api("PUT", &format!("credentials/crm?tenant={TENANT}"), json!({"type": "connection", "refresh_token": "r"}))
         .await?;
     host.0.forebay(&format!("pack settings scripted --tenant {TENANT} unsubscribe=invalid")).await?;
     let output = host.0.try_forebay(&format!("credential delete crm --tenant {TENANT}")).await?;
@@ -162,7 +153,7 @@ async fn cancelled_flow_and_revoked_grant_end_their_phases() -> anyhow::Result<(
     latch.open();
 
     let grant = json!({"type": "connection", "refresh_token": "ended"});
-    host.api("PUT", &format!("credentials/crm?tenant={TENANT}"), grant).await?;
+    host.0.api("PUT", &format!("credentials/crm?tenant={TENANT}"), grant).await?;
     host.issue(StatusCode::BAD_REQUEST, json!({"error": "invalid_grant"}));
     host.disconnect(TENANT).await?;
     host.status(TENANT, |status| status["state"].is_null()).await?;
@@ -188,10 +179,10 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     };
     let revoked = json!({"type": "connection", "refresh_token": "ended", "account": "7"});
     host.issue(StatusCode::BAD_REQUEST, json!({"error": "invalid_grant"}));
-    host.api("PUT", &format!("credentials/crm?tenant={TENANT}"), revoked).await?;
+    host.0.api("PUT", &format!("credentials/crm?tenant={TENANT}"), revoked).await?;
     let message = |n| json!({"destination": "api", "body": n, "ordering_key": (n < ORDERED).then_some("k")});
     let backlog = json!({"messages": Value::from_iter((0..BACKLOG).map(message))});
-    let sent = host.api("POST", &format!("messages?tenant={TENANT}"), backlog).await?;
+    let sent = host.0.api("POST", &format!("messages?tenant={TENANT}"), backlog).await?;
     let head = sent["items"][0]["messages"][0]["id"].as_str().with_context(|| sent.to_string())?;
     let other_run = host.0.send("k", json!([call("/other")])).await?;
     host.0.waiting_at(&other_run, 0).await?;
@@ -227,7 +218,7 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     let _latch = host.0.hold("/api/unsubscribe");
     host.disconnect(TENANT).await?;
     let (run, _) = host.pending_run(TENANT).await?;
-    host.api("DELETE", &format!("credentials/crm?tenant={TENANT}&force=true"), Value::Null).await?;
+    host.0.api("DELETE", &format!("credentials/crm?tenant={TENANT}&force=true"), Value::Null).await?;
     host.status(TENANT, |status| status["state"].is_null()).await?;
     assert_eq!(host.0.harness.admin().get(&format!("/api/v1/runs/{run}")).await?["status"], "cancelled");
     assert_eq!(host.revocations(), 1);
@@ -242,7 +233,7 @@ async fn flow_of_a_connection_cannot_continue() -> anyhow::Result<()> {
     host.0.forebay(&format!("pack settings scripted --tenant {TENANT} subscribe={script}")).await?;
     host.connect(TENANT).await?;
     host.status(TENANT, |status| status["state"] == "needs_authorization").await?;
-    let event = host.api("GET", "events?route=subscribe", Value::Null).await?["items"][0].take();
+    let event = host.0.api("GET", "events?route=subscribe", Value::Null).await?["items"][0].take();
     let run = host.0.finished(event["id"].as_str().context("no event")?, 0).await?;
     assert!(run["failure"].to_string().contains("cannot continue as a new run"), "{run}");
     Ok(())

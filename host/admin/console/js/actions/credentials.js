@@ -13,9 +13,19 @@ const TYPES = [
   ["api_key", "API key"],
   ["oauth2", "OAuth2"],
   ["aws_sigv4", "AWS access key"],
+  ["template", "Template or client certificate"],
+  ["form", "Form for customers' keys"],
 ];
 
 const FROM_HOST_NAME = "Leave empty to take it from the destination's host name.";
+
+/** @type {Fields<"PUT", "/api/v1/credentials/{name}">} */
+const APP_FIELDS = [
+  { name: "return_urls", label: "Return URLs", type: "list", hint: "Where an app's links may send the browser." },
+  { name: "account", label: "Account ID", placeholder: "{/team/id}", advanced: true },
+  { name: "api_url", label: "API URL", placeholder: "{/instance_url}", advanced: true },
+  { name: "api_hosts", label: "API hosts", type: "list", placeholder: "*.my.example.com", advanced: true },
+];
 
 /** @type {Record<string, Fields<"PUT", "/api/v1/credentials/{name}">>} */
 const FIELDS_BY_TYPE = {
@@ -35,10 +45,7 @@ const FIELDS_BY_TYPE = {
     { name: "client_id", label: "Client ID" },
     { name: "client_secret", label: "Client secret", type: "password" },
     { name: "scopes", label: "Scopes", type: "list" },
-    { name: "return_urls", label: "Return URLs", type: "list", hint: "Where an app's links may send the browser." },
-    { name: "account", label: "Account ID", placeholder: "{/team/id}", advanced: true },
-    { name: "api_url", label: "API URL", placeholder: "{/instance_url}", advanced: true },
-    { name: "api_hosts", label: "API hosts", type: "list", placeholder: "*.my.example.com", advanced: true },
+    ...APP_FIELDS,
     { name: "private_key", label: "Private key", type: "lines", hint: "PEM, or a JSON key file.", advanced: true },
   ],
   aws_sigv4: [
@@ -48,13 +55,28 @@ const FIELDS_BY_TYPE = {
     { name: "region", label: "Region", placeholder: "eu-west-1", hint: FROM_HOST_NAME },
     { name: "service", label: "Service", placeholder: "sqs", hint: FROM_HOST_NAME },
   ],
+  template: [
+    { name: "secrets", label: "Secrets", type: "json", placeholder: '{"token": "…"}' },
+    { name: "headers", label: "Headers", type: "json", placeholder: '{"x-token": "{token}"}' },
+    { name: "query", label: "Query", type: "json", placeholder: '{"token": "{token}"}', advanced: true },
+    { name: "path", label: "Path", placeholder: "/bot{token}", advanced: true },
+    { name: "certificate", label: "Client certificate and key", type: "lines", hint: "PEM.", advanced: true },
+  ],
+  form: [
+    { name: "title", label: "Title" },
+    { name: "fields", label: "Fields", type: "json", placeholder: '[{"name": "token", "label": "API token"}]' },
+    { name: "credential", label: "Credential", type: "json", placeholder: '{"type": "bearer", "token": "{token}"}' },
+    { name: "check", label: "Check", placeholder: "https://api.example/me", hint: "Succeeds only with a working key." },
+    ...APP_FIELDS,
+  ],
 };
 /** @type {Fields<"PUT", "/api/v1/credentials/{name}">} */
 const SPEC_FIELDS = [
   { name: "preset", label: "Preset", placeholder: "hubspot", hint: "Supplies the keys that you leave empty." },
-  ...Object.entries(FIELDS_BY_TYPE).flatMap(([type, fields]) =>
-    fields.map((field) => ({ ...field, when: (values) => values.type === type })),
-  ),
+  ...[...new Set(Object.values(FIELDS_BY_TYPE).flat().reverse())].reverse().map((field) => ({
+    ...field,
+    when: (values) => FIELDS_BY_TYPE[values.type].includes(field),
+  })),
 ];
 
 /** OAuth2 has too many rare keys for a field each. */
@@ -167,7 +189,7 @@ export function removeCredential(credential) {
 
 /** Returns the button that creates a link to the provider's consent page. @param {Schema<"Credential">} credential */
 export function authorizeCredential({ name, tenant, type, app }) {
-  if (type !== "oauth2" && type !== "connection") return null;
+  if (!app && type !== "oauth2" && type !== "connection") return null;
   const variablesField = {
     name: "variables",
     label: "Variables",
@@ -177,7 +199,7 @@ export function authorizeCredential({ name, tenant, type, app }) {
   return actionButton("Connect…", "primary", {
     operation: "create_link",
     title: `Connect ${name}`,
-    paragraphs: ["Creates a link to the provider's consent page, which works once."],
+    paragraphs: ["Creates a link to the provider's consent page or the app's form, which works once."],
     label: "Create link",
     fields: [...(app ? [tenantField(null, "Leave empty to authorize the shared credential.")] : []), variablesField],
     command: (values) => `forebay credential authorize ${target({ name, tenant, ...values })} ${values.variables}`,
@@ -190,7 +212,7 @@ export function authorizeCredential({ name, tenant, type, app }) {
         h("p", null, h("a", { href: url, target: "_blank", rel: "noopener" }, "Open the link"), ", or copy it:"),
         copyable(url),
         h("p", null, "It expires ", time(expires_at), "."),
-        redirectHint(redirect_uri),
+        redirect_uri && redirectHint(redirect_uri),
       ];
     },
   });
@@ -202,7 +224,9 @@ export function showApp({ name, app, options }) {
   const format = (value) => h("code", null, typeof value === "string" ? value : JSON.stringify(value));
   const details = async () =>
     propertyList([
-      ["Redirect URI", app.redirect_uri ? copyable(app.redirect_uri) : hint("Set `intake.public_url` on the host.")],
+      app.fields.length > 0
+        ? ["Fields", app.fields.map(({ name, kind }) => `${name} (${kind})`).join(", ")]
+        : ["Redirect URI", app.redirect_uri ? copyable(app.redirect_uri) : hint("Set `intake.public_url` on the host.")],
       ["Webhooks verified with", app.webhooks_verified_with ? format(app.webhooks_verified_with) : hint("No secret")],
       ["Connections", link("Show", "/credentials", { name })],
       ...Object.entries(options).map(([key, value]) => [key, format(value)]),

@@ -35,6 +35,10 @@ function settingFields(isOwned) {
     { name: "total_rate_limit", label: "Total rate limit", when },
     { name: "ordering", label: "Ordering", options: choices("none", "exact", "hashed"), when },
     { name: "allow_shared_credential", label: "Allow shared credential", options: choices(true, false), when },
+    { name: "redirect_hosts", label: "Redirects that keep the credential", type: "list", placeholder: "*.api.example" },
+    { name: "statements", label: "SQL statements", type: "json", placeholder: '{"name": {"sql": "SELECT …"}}', when },
+    { name: "receipt_days", label: "Days to keep SQL receipts", type: "number", when },
+    { name: "connections", label: "SQL connections per host", type: "number", when },
     { name: "weight", label: "Weight", type: "number", when },
   ];
   return [
@@ -45,8 +49,11 @@ function settingFields(isOwned) {
   ];
 }
 
+/** Returns a setting as a field or an argument has it. */
+const toText = (value) => (value?.constructor === Object ? JSON.stringify(value) : value);
+
 function setCommand(name, settings) {
-  const pairs = Object.entries(settings).map(([key, value]) => shellQuote(`${key}=${value ?? ""}`));
+  const pairs = Object.entries(settings).map(([key, value]) => shellQuote(`${key}=${toText(value) ?? ""}`));
   return ["forebay destination set", name, ...pairs].join(" ");
 }
 
@@ -77,7 +84,7 @@ export function createDestination(tenant) {
 export function editDestination({ name, version, settings }) {
   const fields = [
     { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
-    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: settings?.[field.name] })),
+    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: toText(settings?.[field.name]) })),
   ];
   const reorder = {
     name: "reorder",

@@ -1,11 +1,11 @@
-// Actions on tenants, their secrets and their pack settings.
+// Actions on tenants, their secrets, and their settings, schedules and records of packs.
 
 import { get, send } from "../api.js";
 import { button } from "../components.js";
 import { confirm, inspect } from "../dialog.js";
 import { NAME_FIELD, changes } from "../fields.js";
 import { can } from "../session.js";
-import { actionButton, stateMessage } from "./common.js";
+import { actionButton, shellQuote, stateMessage } from "./common.js";
 
 /** @type {(tenant: Partial<Schema<"Tenant">>) => Fields<"PATCH", "/api/v1/tenants/{tenant}">} */
 const settingFields = ({ weight, packs, storage }) => [
@@ -181,4 +181,58 @@ export function editPackSettings(tenant, pack) {
   return button("Settings…", "plain", () =>
     get(path, { pack, tenant }).then(open, (error) => inspect(title, () => Promise.reject(error))),
   );
+}
+
+/** Returns the buttons that run, pause and change a schedule in a tenant. @param {Schema<"TenantSchedule">} schedule */
+export function scheduleActions(tenant, pack, { name, state, every_seconds }) {
+  const command = `forebay pack schedule ${pack} ${name} --tenant ${tenant}`;
+  const change = async (keys) => {
+    const changed = await send("PATCH", "/api/v1/packs/{pack}/schedules/{tenant}", { pack, tenant }, { name, ...keys });
+    return stateMessage(`Schedule ${name}`, changed.state);
+  };
+  const verb = state === "paused" ? "Resume" : "Pause";
+  return [
+    actionButton("Run now…", "primary", {
+      operation: "start_run",
+      title: `Run ${name} now`,
+      paragraphs: ["It starts after any run of the schedule that is in progress."],
+      command: `forebay run start ${pack} ${name} --tenant ${tenant}`,
+      run: async () => {
+        await send("POST", "/api/v1/runs", { tenant }, { pack, flow: name });
+        return "The run is queued.";
+      },
+    }),
+    actionButton(`${verb}…`, "primary", {
+      operation: "patch_schedule",
+      title: `${verb} ${name} for ${tenant}`,
+      command: `${command} --${verb.toLowerCase()}`,
+      run: () => change({ paused: state !== "paused" }),
+    }),
+    actionButton("Period…", "primary", {
+      operation: "patch_schedule",
+      title: `Period of ${name} for ${tenant}`,
+      label: "Save",
+      fields: [{ name: "seconds", label: "Seconds", type: "number", value: every_seconds, hint: "Empty for the pack's." }],
+      command: ({ seconds }) => `${command} --every-seconds ${Number(seconds)}`,
+      run: ({ seconds }) => change({ every_seconds: Number(seconds) }),
+    }),
+  ];
+}
+
+/** Returns the button that deletes the records whose keys start with `prefix`. */
+export function deleteRecords({ tenant, pack, kind }, prefix) {
+  return actionButton("Delete all…", "danger", {
+    operation: "delete_records",
+    title: `Delete all that start with ${prefix}`,
+    paragraphs: ["This includes later pages. The pack may write them again."],
+    command: `forebay record delete ${pack} --prefix ${shellQuote(prefix)} --tenant ${tenant}${kind ? " --state" : ""}`,
+    run: async (_, progress) => {
+      for (let total = 0; ; ) {
+        const { deleted, has_more } = await send("DELETE", "/api/v1/records", { tenant, pack, kind, prefix });
+        total += deleted;
+        if (!has_more) return `Deleted ${total}.`;
+        progress(`Deleted ${total} so far…`);
+      }
+    },
+  });
 }

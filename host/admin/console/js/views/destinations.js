@@ -10,6 +10,7 @@ import {
 } from "../actions/destinations.js";
 import { pauseLane, resumeLane } from "../actions/lanes.js";
 import { badge, clip, heading, link, notice, panel, propertyList, rowActions, section, table } from "../components.js";
+import { h } from "../dom.js";
 import { count, duration } from "../format.js";
 import { TENANT_FILTER, fetchPage, filters, pager } from "../lists.js";
 import { ownTenant } from "../session.js";
@@ -76,6 +77,7 @@ export async function destination({ id, path, query, get }) {
     item.error ? notice("bad", item.error) : null,
     item.missing_secrets.slice(0, 3).map(({ reason }) => notice("warn", reason)),
     settingSection(item),
+    item.settings?.statements && section("Statements", statementTable(item.settings.statements)),
     panel(
       "Latest messages",
       [link("Lanes", "/lanes", target), link("View all", "/messages", { ...target, kind: "all" })],
@@ -119,7 +121,7 @@ function settingSection(item) {
     ["Defined in", origin(item)],
     ["Pending messages", pending && `${count(pending.messages)}${pending.has_more ? "+" : ""}`],
     ["Subscribes to", settings.subscribe?.join(", ")],
-    ["Signing secret", settings.secret ?? "none"],
+    ["Signing secret", settings.connections ? null : (settings.secret ?? "none")],
     ["Credential", settings.credential],
     ["Rate limit per tenant", settings.rate_limit],
     ["Total rate limit", settings.total_rate_limit],
@@ -127,7 +129,10 @@ function settingSection(item) {
     ["Attempts", count(settings.attempts_max)],
     ["Packs may limit retries", settings.pack_retries ? "yes" : "no"],
     ["Backoff", `${duration(settings.retry_initial_ms)} to ${duration(settings.retry_max_ms)}`],
-    ["Permanent statuses", settings.permanent_statuses.join(", ")],
+    ["Permanent statuses", settings.permanent_statuses?.join(", ")],
+    ["Redirect hosts", settings.redirect_hosts?.join(", ")],
+    ["Writes", guarantee(settings.receipt_days)],
+    ["Connections per host", settings.connections],
     ["Response rules", settings.response_rules?.length],
     ["Headers", settings.headers && JSON.stringify(settings.headers)],
     ["Unknown outcomes", settings.uncertain],
@@ -136,6 +141,22 @@ function settingSection(item) {
     ["Weight", settings.weight],
   ]);
   return section("Settings", list);
+}
+
+function guarantee(receiptDays) {
+  if (receiptDays == null) return null;
+  return receiptDays > 0 ? `Exactly once, with receipts for ${receiptDays} days` : "At least once, without receipts";
+}
+
+/** @param {Record<string, Schema<"StatementSpec">>} statements */
+function statementTable(statements) {
+  /** @type {Column<string>[]} */
+  const columns = [
+    ["Statement", (name) => name, "fit primary"],
+    ["SQL", (name) => h("code", null, statements[name].sql), "wide"],
+    ["Business key", (name) => statements[name].key?.join(", "), "fit"],
+  ];
+  return table("Statements", columns, Object.keys(statements), (name) => name, "");
 }
 
 function bindingTable(name, bindings) {

@@ -1,7 +1,8 @@
 // The records of packs, and the state of their sources.
 
+import { deleteRecords } from "../actions/tenants.js";
 import { deleteRecord } from "../actions/work.js";
-import { body, emptyState, heading, link, panel, propertyList, table, time } from "../components.js";
+import { badge, body, emptyState, heading, link, panel, propertyList, table, time } from "../components.js";
 import { bytes } from "../format.js";
 import { fetchPage, filters, pager } from "../lists.js";
 import { eventTable } from "./events.js";
@@ -31,10 +32,31 @@ export async function records({ path, query, get }) {
   const title = kind ? "Sources" : "Records";
   const description = kind ? `Sources for which ${pack} keeps state` : `Records that ${pack} keeps`;
   return [
-    heading(title, { description: `${description} in ${tenant}.` }),
+    heading(title, {
+      description: [`${description} in ${tenant}. `, kind ? null : link("Feed of changes", "/changes", { ...owner, prefix })],
+      actions: [prefix && page.items.length > 0 ? deleteRecords(owner, prefix) : null],
+    }),
     filters(path, query, FILTERS, owner),
     table(title, columns, page.items, ({ key }) => key, `No ${title.toLowerCase()} found.`),
     pager(path, query, page.next),
+  ];
+}
+
+/** The feed of changes, as an application reads it. @param {View} view */
+export async function changes({ path, query, get }) {
+  const { tenant, pack, prefix, after: cursor } = Object.fromEntries(query);
+  const page = await get("/api/v1/records/changes", { tenant, pack, prefix, cursor, limit: 100 });
+  /** @type {Columns<"RecordChange">} */
+  const columns = [
+    ["Key", ({ key, change }) => (change === "deleted" ? key : link(key, "/record", { tenant, pack, key })), "wide primary"],
+    ["Change", ({ change }) => badge(change), "fit"],
+    ["Time", ({ at }) => time(at), "fit"],
+  ];
+  return [
+    heading("Changes", { description: `The last change of each record of ${pack} in ${tenant}, oldest first.` }),
+    filters(path, query, FILTERS, { tenant, pack }),
+    table("Changes", columns, page.items, ({ key }) => key, "No changes on this page."),
+    pager(path, query, page.has_more ? page.cursor : null),
   ];
 }
 

@@ -8,6 +8,7 @@ import {
   editPackSettings,
   editTenant,
   removeSecret,
+  scheduleActions,
   setSecret,
   toggleSuspension,
 } from "../actions/tenants.js";
@@ -119,6 +120,25 @@ export async function tenant({ id: tenant, path, query, get }) {
   ];
 }
 
+/** The schedules of one pack in one tenant. @param {View} view */
+export async function schedules({ query, get }) {
+  const { tenant, pack } = Object.fromEntries(query);
+  const { items } = await get("/api/v1/packs/{pack}/schedules/{tenant}", { pack, tenant });
+  /** @type {Columns<"TenantSchedule">} */
+  const columns = [
+    ["Schedule", ({ name }) => name, "fit primary"],
+    ["State", ({ state }) => badge(state), "fit"],
+    ["App", ({ app }) => app && link(app, "/credentials", { tenant, name: app }), "fit"],
+    ["Cadence", ({ cadence, every_seconds }) => `${cadence}${every_seconds ? ", for this tenant" : ""}`, "wide"],
+    ["Next run", ({ next_at }) => time(next_at), "fit"],
+    rowActions((item) => scheduleActions(tenant, pack, item)),
+  ];
+  return [
+    heading("Schedules", { description: `Schedules of ${pack} in ${tenant}.` }),
+    table("Schedules", columns, items, ({ name }) => name, "This pack has no schedules."),
+  ];
+}
+
 /**
  * Returns the names of the tenant's active packs. A tenant's own token knows only those with routes.
  * @param {Get} get
@@ -148,6 +168,7 @@ function packTable(tenant, packs) {
     ["Pack", (pack) => pack, "wide primary"],
     ["Records", (pack) => can("list_records") && link("Records", "/records", { tenant, pack }), "fit"],
     ["State", (pack) => can("list_records") && link("Sources", "/records", { tenant, pack, kind: "state" }), "fit"],
+    ["Schedules", (pack) => link("Schedules", "/schedules", { tenant, pack }), "fit"],
     [
       "Timers",
       (pack) => link("Pending timers", "/messages", { tenant, destination: `timer:${pack}`, state: "scheduled" }),

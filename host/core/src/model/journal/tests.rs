@@ -29,7 +29,7 @@ fn context(item: u8) -> StepContext<'static> {
         limits: &LIMITS,
         destinations: &[],
         base_urls: &[],
-        overridden: &[],
+        terms: &[],
         expire_at: NOW + LIMITS.flow_age,
         public_url: Some("https://hooks.example"),
         entropy: [item; 32],

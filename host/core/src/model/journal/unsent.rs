@@ -229,8 +229,17 @@ impl StepContext<'_> {
             options.retries = options.retries.or(&declared.retries);
             options.hosts.clone_from(&declared.hosts);
         }
-        if self.overridden.contains(&destination) {
-            options.retries = Retries::default();
+        if options.registers.is_some() {
+            // The route's secret must not leave the base URL, even by a redirect (APP-23).
+            options.hosts.clear();
+        }
+        if let Some((_, terms)) = self.terms.iter().find(|(name, _)| *name == destination) {
+            if !terms.pack_retries {
+                options.retries = Retries::default();
+            }
+            if !method.is_safe() {
+                options.receipts = terms.receipts;
+            }
         }
         let expire_at = options.retries.time.map_or(self.expire_at, |time| self.expire_at.min(self.now + delay + time));
         let response_bytes_max = self.limits.response_bytes;

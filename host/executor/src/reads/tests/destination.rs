@@ -98,7 +98,8 @@ async fn response_rules_keep_an_error_from_the_guest() {
     .await;
     let rules = ["unauthorized", "throttled", "transient", "refused"]
         .map(|means| serde_json::json!({"statuses": [200], "pointer": "/error", "equals": [means], "means": means}));
-    let api = Destination { response_rules: serde_json::from_value(rules.into()).unwrap(), ..destination(&sink) };
+    let mut api = destination(&sink);
+    api.http_mut().unwrap().response_rules = serde_json::from_value(rules.into()).unwrap();
     let fixture = Fixture::new().await;
     let (transport, reader) = (transport(&fixture, api, LOOPBACK), reader(10));
     for (path, outcome) in [

@@ -24,7 +24,13 @@ fn judge(destination: &Destination, case: &Value) -> (Verdict, Option<usize>) {
     let headers: HeaderMap =
         headers.map(|(name, value)| (name.parse().unwrap(), value.as_str().unwrap().parse().unwrap())).collect();
     let body = case["body"].as_str().unwrap_or_default().as_bytes();
-    let mut rules = destination.response_rules.iter().enumerate().filter(|(_, rule)| rule.applies_to(&method, status));
+    let mut rules = destination
+        .http()
+        .unwrap()
+        .response_rules
+        .iter()
+        .enumerate()
+        .filter(|(_, rule)| rule.applies_to(&method, status));
     let by_rule = rules.find_map(|(index, rule)| Some((rule.judge(&headers, body, NOW)?, Some(index))));
     by_rule.unwrap_or((Verdict::of(status, &headers, NOW), None))
 }
@@ -53,7 +59,7 @@ fn every_preset_gives_a_destination_that_judges_its_samples() {
             assert_eq!(verdict, expected, "{name}: {case}");
             used.extend(rule);
         }
-        assert_eq!(used.len(), destination.response_rules.len(), "{name}: every rule needs a case");
+        assert_eq!(used.len(), destination.http().unwrap().response_rules.len(), "{name}: every rule needs a case");
     }
 }
 
@@ -62,8 +68,11 @@ fn every_preset_gives_a_destination_that_judges_its_samples() {
 fn own_keys_take_precedence_over_the_preset() {
     let own = json!({"preset": "notion", "url": "https://a.example/", "credential": null, "headers": {"a": "1"}});
     let destination = parse(&own).unwrap();
-    assert_eq!((destination.url.host(), &destination.access.credential), (Some("a.example"), &None));
-    assert_eq!(Vec::from_iter(destination.headers.iter().map(|(name, _)| name.as_str())), ["a", "notion-version"]);
+    assert_eq!((destination.http().unwrap().url.host(), &destination.access.credential), (Some("a.example"), &None));
+    assert_eq!(
+        Vec::from_iter(destination.http().unwrap().headers.iter().map(|(name, _)| name.as_str())),
+        ["a", "notion-version"]
+    );
 }
 
 // HTP-6, HTP-7

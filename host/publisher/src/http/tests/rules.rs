@@ -24,8 +24,8 @@ async fn attempt(sink: &Sink, step: Option<StepCall>, headers: Vec<Header>) -> A
     let (adapter, mut destination) = setup(sink.address);
     let rules = ["unauthorized", "throttled", "transient", "refused"]
         .map(|means| json!({"statuses": [200], "pointer": "/error", "equals": [means], "means": means}));
-    destination.response_rules = serde_json::from_value(rules.into()).unwrap();
-    destination.headers = vec![("api-version".parse().unwrap(), "3".parse().unwrap())];
+    destination.http_mut().unwrap().response_rules = serde_json::from_value(rules.into()).unwrap();
+    destination.http_mut().unwrap().headers = vec![("api-version".parse().unwrap(), "3".parse().unwrap())];
     let (tenant, payload) = ("acme".parse().unwrap(), Payload { step, headers, ..payload() });
     adapter.call(&destination, &tenant, &Access::default(), &[], payload, &no_deadline()).await
 }

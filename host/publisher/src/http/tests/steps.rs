@@ -100,7 +100,7 @@ async fn response_may_outlast_the_timeout_unless_it_stalls() {
         let (adapter, mut destination) = setup(sink.address);
         if target == "rule" {
             let rules = json!([{"statuses": [200], "pointer": "/error", "equals": ["busy"], "means": "transient"}]);
-            destination.response_rules = serde_json::from_value(rules).unwrap();
+            destination.http_mut().unwrap().response_rules = serde_json::from_value(rules).unwrap();
         }
         let mut step = step();
         step.options.store = target == "blob";

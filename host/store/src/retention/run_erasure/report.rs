@@ -29,7 +29,8 @@ const SIGNAL_PARTIES: &str = "SELECT sent_by, consumed_by FROM {batch} {join} si
 const SIBLINGS: &str = "SELECT receipt, id FROM {batch} {join} event {index:event_by_receipt} ON receipt = :receipt";
 
 const ANY_RECORD: &str = "
-    SELECT pack FROM pack_record WHERE tenant = :tenant AND pack = :pack AND kind = {record_shared} LIMIT 1 {union_all}";
+    SELECT pack FROM pack_record WHERE tenant = :tenant AND pack = :pack AND kind IN ({record_shared}, {record_deleted})
+    LIMIT 1 {union_all}";
 
 const STATE: &str = "
     SELECT pack, record_key FROM {batch} {join} pack_record

@@ -83,7 +83,7 @@ pub(super) fn context(fixture: &Fixture, work_item: WorkItemId) -> StepContext<'
         limits: &LIMITS,
         destinations: &[],
         base_urls: &[],
-        overridden: &[],
+        terms: &[],
         expire_at: fixture.now() + LEASE * 4,
         public_url: None,
         entropy: [0; 32],

@@ -131,7 +131,7 @@ async fn usage_follows_every_kind_of_write() {
         .unwrap();
     let replay = fixture.finish_next(done_with(set_state("1"), Vec::new())).await;
     assert_change("a replay that shrinks the state", 1, -4, 0).await;
-    store.records().delete(source()).await.unwrap();
+    store.records().delete(source(), START).await.unwrap();
     assert_change("deleting the state", -1, -1, 0).await;
     fixture
         .store

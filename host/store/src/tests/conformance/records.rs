@@ -1,7 +1,7 @@
 //! Steps that read and write records.
 
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::record::{Record, RecordCall, RecordId, RecordKind, RecordWrite};
+use forebay_core::model::record::{Record, RecordCall, RecordId, RecordKind, RecordRange, RecordWrite};
 use forebay_core::model::step::Operation;
 use futures_util::future::join_all;
 use serde_json::value::RawValue;
@@ -21,7 +21,7 @@ fn get(keys: &[&str]) -> Operation {
 }
 
 fn list(prefix: &str, after: Option<&str>, limit: u32) -> Operation {
-    operation(&RecordCall::List { prefix: prefix.to_owned(), after: after.map(str::to_owned), limit })
+    operation(&RecordCall::List(RecordRange { prefix: prefix.to_owned(), after: after.map(str::to_owned), limit }))
 }
 
 /// Each change has a key, the new value and the required version.
@@ -153,7 +153,7 @@ async fn write_happens_once_with_its_step() {
         }
         let written = perform(&fixture, get(&[key])).await["records"][0]["version"].clone();
         assert_eq!(outcomes(&fixture, run.item.id).await, [json!({"version": written}).to_string()]);
-        fixture.store.records().delete(record_id(key)).await.unwrap();
+        fixture.store.records().delete(record_id(key), START).await.unwrap();
         assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
         assert_eq!(fixture.store.records().get(&record_id(key), START).await.unwrap(), None);
     }
@@ -214,7 +214,7 @@ async fn records_are_counted_and_erased_with_their_tenant() {
     }
     assert_eq!(keys(&perform(&fixture, list("", None, 1_000)).await).len(), 1_000);
     let before = usage(&fixture).await;
-    fixture.store.records().delete(record_id("a")).await.unwrap();
+    fixture.store.records().delete(record_id("a"), START).await.unwrap();
     assert_eq!(before.bytes - usage(&fixture).await.bytes, 2);
 
     fixture.change_tenant(ResourceOp::Remove).await;
@@ -239,5 +239,34 @@ async fn one_of_concurrent_conditional_writes_succeeds() {
         assert_eq!(bodies.iter().filter(|body| body.contains("version")).count(), 1, "{bodies:?}");
         version = fixture.store.records().get(&record_id("a"), START).await.unwrap().map_or(0, |record| record.version);
     }
+    assert_settled(&fixture).await;
+}
+
+// REC-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn cursor_ends_only_when_a_deletion_that_it_needs_has_expired() {
+    let fixture = start().await;
+    let read = async |cursor: &str| {
+        fixture.store.records().changes(&record_id(""), cursor.parse().unwrap_or_default(), 1).await.unwrap()
+    };
+    for key in ["a", "b", "c"] {
+        perform(&fixture, set(key, "1")).await;
+    }
+    let behind = read("").await.unwrap().cursor;
+    perform(&fixture, write([("a", None, None)])).await;
+    let mut current = behind.clone();
+    for key in ["b", "c", "a"] {
+        let page = read(&current).await.unwrap();
+        assert_eq!(page.items[0].key, key);
+        current = page.cursor;
+    }
+    for (days, purged) in [(29, 0), (31, 1)] {
+        assert!(read(&behind).await.is_some());
+        assert_eq!(fixture.store.records().purge_states(9, START.shifted(days * 86_400_000)).await.unwrap(), purged);
+    }
+    assert!(read(&behind).await.is_none() && read(&current).await.is_some());
+    // A new reader passes the numbers before the lost deletion, and has never had its record.
+    assert_eq!(read(&read("").await.unwrap().cursor).await.unwrap().items[0].key, "c");
     assert_settled(&fixture).await;
 }

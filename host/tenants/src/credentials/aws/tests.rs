@@ -31,7 +31,10 @@ fn prepare(spec: Value, method: Method, url: &str) -> (AwsSigner, Hop) {
     let clock = Arc::new(ManualClock::at("2026-01-02T03:04:05Z".parse().unwrap()));
     let base = url::parse(url).unwrap();
     let signer = AwsSigner::new(&key(spec).unwrap(), &base, Env { clock, ..Env::system() }).unwrap();
-    (signer, Scope { base: &base, hosts: &[], redirects: Redirects::All }.first(method, "").unwrap())
+    (
+        signer,
+        Scope { base: &base, hosts: &[], redirect_hosts: &[], redirects: Redirects::All }.first(method, "").unwrap(),
+    )
 }
 
 fn header_map<T: AsRef<str>>(pairs: &[(T, T)]) -> HeaderMap {

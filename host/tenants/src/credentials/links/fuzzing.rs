@@ -30,6 +30,6 @@ pub fn callback_code<'a>(client: &OAuth2Spec, query: &'a BTreeMap<String, String
 
 /// Returns where the browser goes after access was denied, if the client allows `return_url`.
 pub fn return_location(client: &OAuth2Spec, return_url: &str, id: &CredentialId) -> Option<String> {
-    check_return_url(client, return_url).ok()?;
+    check_return_url(client.into(), return_url).ok()?;
     Some(pages::with_result(return_url, id, &Err(LinkError::AccessDenied)))
 }

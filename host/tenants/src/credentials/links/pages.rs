@@ -17,7 +17,8 @@ use http::response::Builder;
 use http::{Method, Response, StatusCode};
 use metrics::counter;
 
-use super::{CONSENT_TIMEOUT, Consent, LinkError, OUTCOMES};
+use super::{CONSENT_TIMEOUT, Consent, LinkError, OUTCOMES, Visit, identify, links_key};
+use crate::TenantError;
 use crate::credentials::oauth::PendingAuthorization;
 use crate::credentials::phases::Progress;
 use crate::credentials::{CredentialId, Credentials};
@@ -33,32 +34,43 @@ pub struct LinkPage<'a> {
     pub(super) segment: &'a str,
     /// The link's token, or `callback`.
     pub(super) last: &'a str,
+    /// The body of a `POST`, which the caller has to read.
+    pub body: Bytes,
 }
 
 impl<'a> LinkPage<'a> {
+    /// Maximum size of [`Self::body`].
+    pub const BODY_BYTES_MAX: usize = 64 * 1_024;
+
+    /// Returns `true` if the request submits a form.
+    pub fn has_body(&self) -> bool {
+        self.request.method == Method::POST
+    }
+
     /// Recognizes a request by the end of its path, because a proxy may leave the path of the public URL in front.
     pub fn parse(request: &'a Parts) -> Option<Self> {
         let path = request.uri.path();
-        if !matches!(request.method, Method::GET | Method::HEAD) || path.starts_with("/in/") {
+        let is_form = request.method == Method::POST && path.ends_with("/callback");
+        if !(is_form || matches!(request.method, Method::GET | Method::HEAD)) || path.starts_with("/in/") {
             return None;
         }
         let mut segments = path.rsplit('/');
         let last = segments.next()?;
         let segment = segments.next()?;
-        (segments.next()? == "connect").then_some(Self { request, segment, last })
+        (segments.next()? == "connect").then_some(Self { request, segment, last, body: Bytes::new() })
     }
 }
 
 impl Credentials {
     /// Responds to a request for a link or its callback. Anyone may send one.
     pub async fn serve_link(self: &Arc<Self>, page: LinkPage<'_>) -> Response<Bytes> {
-        let LinkPage { request, segment, last } = page;
+        let LinkPage { request, segment, last, body } = page;
         let result = if request.method == Method::HEAD {
             Ok(finish(start(), String::new()))
         } else if !is_navigation(&request.headers) {
             Err(LinkError::NotNavigation)
         } else if last == "callback" {
-            self.serve_callback(segment, request).await
+            self.serve_callback(segment, request, &body).await
         } else {
             let referer = request.headers.get(header::REFERER).and_then(|value| value.to_str().ok());
             self.open_link(segment, last, referer).await.map(|consent| send_to_provider(&consent))
@@ -69,13 +81,28 @@ impl Credentials {
         })
     }
 
-    async fn serve_callback(self: &Arc<Self>, segment: &str, request: &Parts) -> Result<Response<Bytes>, LinkError> {
+    async fn serve_callback(
+        self: &Arc<Self>,
+        segment: &str,
+        request: &Parts,
+        body: &[u8],
+    ) -> Result<Response<Bytes>, LinkError> {
         let query = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
         let query: BTreeMap<String, String> = query.into_owned().collect();
         let state = query.get("state").ok_or(LinkError::InvalidState)?;
-        let (id, link, pending) = self.take_link(segment, state, &cookies(&request.headers)).await?;
-        let response = start().header(header::SET_COOKIE, cookie(&pending, "", Duration::ZERO));
-        let return_url = link.return_url.clone();
+        let id = identify(segment, state).ok_or(LinkError::InvalidState)?;
+        let visit = Visit { segment, state, cookies: cookies(&request.headers) };
+        self.resources.sync().await.map_err(TenantError::from)?;
+        let links = self.unexpired_links(self.resources.get(&links_key(&id)).as_deref());
+        let link = &links[visit.find(&links)?.0];
+        if link.provider.authorize_url.is_none() {
+            return Box::pin(self.serve_form(&id, link, &visit, &request.method, body)).await;
+        }
+        if request.method == Method::POST {
+            return Err(LinkError::NotNavigation);
+        }
+        let (link, pending) = self.take_link(&id, &visit).await?;
+        let (return_url, ended) = (link.return_url.clone(), pending.clone());
 
         // The code works only once, so the exchange goes on if the browser disconnects.
         let this = Arc::clone(self);
@@ -87,18 +114,29 @@ impl Credentials {
         });
         let result = env::spawn("link callback", task).await;
         let result = result.unwrap_or_else(|error| Err(LinkError::Unavailable(error.to_string())));
-        Ok(match (return_url, result) {
-            (Some(url), result) => redirect(response, &with_result(&url, &id, &result)),
-            (None, Ok(Progress::Connected)) => html(response, "Connected", "<p>You can close this page.</p>"),
-            (None, Ok(Progress::Pending)) => {
-                html(response, "Almost connected", "<p>The connection is being set up. You can close this page.</p>")
-            }
-            (None, Err(error)) => error_page(response, &error),
-        })
+        Ok(conclude(&id, return_url.as_deref(), &ended, &result))
     }
 }
 
-fn report(id: &CredentialId, result: &Result<Progress, LinkError>) {
+/// Returns the last response of a link, which also deletes its cookie.
+pub(super) fn conclude(
+    id: &CredentialId,
+    return_url: Option<&str>,
+    pending: &PendingAuthorization,
+    result: &Result<Progress, LinkError>,
+) -> Response<Bytes> {
+    let response = start().header(header::SET_COOKIE, cookie(pending, "", Duration::ZERO));
+    match (return_url, result) {
+        (Some(url), result) => redirect(response, &with_result(url, id, result)),
+        (None, Ok(Progress::Connected)) => html(response, "Connected", "<p>You can close this page.</p>"),
+        (None, Ok(Progress::Pending)) => {
+            html(response, "Almost connected", "<p>The connection is being set up. You can close this page.</p>")
+        }
+        (None, Err(error)) => error_page(response, error),
+    }
+}
+
+pub(super) fn report(id: &CredentialId, result: &Result<Progress, LinkError>) {
     let credential = id.name.as_str();
     let tenant = id.tenant.as_ref().map(TenantName::as_str);
     let outcome = result.as_ref().map_or_else(LinkError::code, <&str>::from);
@@ -183,7 +221,7 @@ fn error_page(response: Builder, error: &LinkError) -> Response<Bytes> {
     html(response.status(status).header("forebay-error", error.code()), "Not connected", &body)
 }
 
-fn start() -> Builder {
+pub(super) fn start() -> Builder {
     Response::builder()
         .header(header::CACHE_CONTROL, "no-store")
         .header(header::REFERRER_POLICY, "no-referrer")
@@ -198,12 +236,14 @@ fn redirect(response: Builder, url: &str) -> Response<Bytes> {
     finish(response.status(StatusCode::SEE_OTHER).header(header::LOCATION, url), String::new())
 }
 
-fn html(response: Builder, title: &str, body: &str) -> Response<Bytes> {
+pub(super) fn html(response: Builder, title: &str, body: &str) -> Response<Bytes> {
     let page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width\"><title>{title}</title>\
          <style>html{{color-scheme:light dark;font:1rem/1.5 system-ui}}body{{max-width:32rem;margin:4rem auto;\
-         padding:0 1rem}}</style><h1>{title}</h1>{body}</html>"
+         padding:0 1rem}}label{{font-weight:600}}input,textarea,button{{display:block;box-sizing:border-box;font:inherit;\
+         padding:.5rem 1rem}}input,textarea{{width:100%}}[role=alert]{{border-left:4px solid #d33;padding-left:1rem}}\
+         </style><h1>{title}</h1>{body}</html>"
     );
     finish(response.header(header::CONTENT_TYPE, "text/html; charset=utf-8"), page)
 }
@@ -212,6 +252,6 @@ fn finish(response: Builder, body: String) -> Response<Bytes> {
     response.body(body.into()).expect("the headers consist of validated URLs and random tokens")
 }
 
-fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

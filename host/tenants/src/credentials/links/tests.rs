@@ -175,7 +175,7 @@ impl World {
             Ok(access) => access,
             Err(hold) => return hold.reason.to_string(),
         };
-        let (mut headers, url) = (HeaderMap::new(), access.base_url(&self.destination));
+        let (mut headers, url) = (HeaderMap::new(), access.base_url(self.destination.http().unwrap()));
         access.authenticate(&mut headers);
         assert_eq!(host.base_url(&tenant, &self.destination).as_ref(), Some(url));
         format!("{url} {}", headers["authorization"].to_str().unwrap())
@@ -471,7 +471,9 @@ async fn link_does_not_outlive_its_tenant() {
 
     // This link has passed its callback's first step when the tenant is replaced.
     let tab = world.open(&world.link("ada").await).await;
-    let (id, link, pending) = world.hosts[0].credentials.take_link("crm", &tab.state, &[&tab.cookie]).await.unwrap();
+    let id = super::identify("crm", &tab.state).unwrap();
+    let visit = super::Visit { segment: "crm", state: &tab.state, cookies: vec![&tab.cookie] };
+    let (link, pending) = world.hosts[0].credentials.take_link(&id, &visit).await.unwrap();
     resources.delete_tenant(&ada).await.unwrap();
     assert_eq!(outcome(&world.send(0, Request::get(&unopened)).await), "tenant_unavailable");
     while world

@@ -22,7 +22,7 @@ const LIFETIME_MAX_S: f64 = 100.0 * 365.0 * 86_400.0;
 const VALUES_MAX: usize = 4_096;
 
 /// Parses a body as JSON or as a form, whatever its `Content-Type` says. Anything else, or anything too large, is null.
-pub(super) fn decode(response: &Response) -> Value {
+pub(in crate::credentials) fn decode(response: &Response) -> Value {
     let values_max = || response.body.iter().filter(|byte| b",[{&".contains(byte)).count();
     if response.body.len() > RESPONSE_BYTES_MAX || values_max() > VALUES_MAX {
         return Value::Null;

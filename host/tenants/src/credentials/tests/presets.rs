@@ -75,7 +75,8 @@ async fn every_preset_gives_a_credential_that_reads_its_sample() {
             "{name}"
         );
         if let Some(api_url) = &revealed.api_url {
-            revealed::check_api_url(&client, &variables, api_url).unwrap_or_else(|error| panic!("{name}: {error}"));
+            revealed::check_api_url((&client).into(), &variables, api_url)
+                .unwrap_or_else(|error| panic!("{name}: {error}"));
         }
     }
 }

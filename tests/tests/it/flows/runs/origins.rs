@@ -2,6 +2,8 @@
 //!
 //! Each cell of [`cell`] is a scenario, names the test that has one, or says why the rule does not apply. A new [`RunOrigin`] or [`Rule`]
 //! does not compile without its cells.
+//!
+//! A statement is a step and no origin, so its rules are those of lanes: see `flows::sql::rules_of_destinations_apply`.
 
 mod scenarios;
 mod stage;
@@ -17,6 +19,8 @@ enum Origin {
     New(RunOrigin),
     /// It is a route's run that a drain has moved to code which repeats its read.
     Drained,
+    /// It is a tick that the API has asked for, of a schedule that belongs to a connection by a form.
+    Requested,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -68,13 +72,19 @@ rules! {
 
 fn cell(origin: Origin, rule: Rule) -> Cell {
     use Cell::{DoesNotApply, Holds, ShownBy};
-    use Origin::{Drained, New};
+    use Origin::{Drained, New, Requested};
     use RunOrigin::{Api, App, Child, Connection, Replay, Route, Schedule, Successor, Timer};
 
     const NO_ROUTE: Cell = DoesNotApply("this is a setting of a route, and the run neither has nor continues one");
     const NO_CALLER: Cell = DoesNotApply("the pack causes the run, and no caller does");
 
     match (rule, origin) {
+        (Rule::Role, Requested) => {
+            ShownBy("access/options.rs", "application_controls_only_what_belongs_to_connections")
+        }
+        (Rule::Audit, Requested) => cell(New(Api), rule),
+        (_, Requested) => cell(New(Schedule), rule),
+
         (Rule::Suspended, New(Successor)) => Holds(Scenario::HeldBySuspension),
         (Rule::Suspended, New(Route | App | Api | Schedule | Timer | Child | Connection | Replay) | Drained) => {
             Holds(Scenario::StepsHeldBySuspension)
@@ -135,7 +145,7 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
 
 async fn check(rule: Rule) {
     let mut failures = Vec::new();
-    for origin in RunOrigin::ALL.into_iter().map(Origin::New).chain([Origin::Drained]) {
+    for origin in RunOrigin::ALL.into_iter().map(Origin::New).chain([Origin::Drained, Origin::Requested]) {
         match cell(origin, rule) {
             Cell::Holds(scenario) => {
                 if let Err(error) = Box::pin(scenario.run(origin)).await {

@@ -86,6 +86,10 @@ impl Stage {
 
     async fn create_subject(&mut self, ops: Value) -> anyhow::Result<String> {
         let key = self.key();
+        if self.origin == Origin::Requested {
+            self.block().await?;
+            return self.request_tick().await;
+        }
         let Origin::New(origin) = self.origin else {
             return self
                 .send(key, json!([call("/read/{setting}"), wait("drained"), call("/gate"), {"seq": ops}]))
@@ -133,6 +137,17 @@ impl Stage {
         }
     }
 
+    async fn request_tick(&self) -> anyhow::Result<String> {
+        let check = format!("http://{}/check", self.host.env.api.address);
+        let credential = json!({"type": "bearer", "token": "{key}"});
+        let form = json!({"type": "form", "fields": [{"name": "key"}], "credential": credential, "check": check});
+        self.api("PUT", "credentials/keyed?shared=true", form).await?;
+        self.api("PUT", "credentials/keyed?tenant=acme", json!({"type": "connection", "fields": {"key": "k"}})).await?;
+        self.host.env.requests.lock().clear();
+        self.deploy("quiet", &format!("{RARELY}\napp = 'keyed'")).await?;
+        id(&self.api("POST", "runs?tenant=acme", json!({"pack": "scripted", "flow": "poll"})).await?["id"])
+    }
+
     /// Queues a run that never ends in the subject's lane.
     async fn block(&mut self) -> anyhow::Result<()> {
         let event = self.host.env.send_to("acme", json!({"key": self.key(), "ops": [wait("never")]})).await?;
@@ -176,7 +191,7 @@ impl Stage {
     /// Returns the subject's source key.
     pub(super) fn key(&self) -> &'static str {
         match self.origin {
-            Origin::New(RunOrigin::Schedule) => "poll",
+            Origin::New(RunOrigin::Schedule) | Origin::Requested => "poll",
             Origin::New(RunOrigin::Connection) => "connection:crm",
             _ => "subject",
         }
@@ -213,10 +228,7 @@ impl Stage {
     }
 
     pub(super) async fn api(&self, method: &str, path: &str, body: Value) -> anyhow::Result<Value> {
-        let mut connection = Connection::open(self.host.env.harness.admin().address).await?;
-        let response = connection.call(method, &format!("/api/v1/{path}"), &body).await?;
-        ensure!(response.status.is_success(), "{method} {path}: {response:?}");
-        response.json()
+        self.host.env.api(method, path, body).await
     }
 
     /// Returns the IDs of the tenant's events on a route, newest first.

@@ -1,0 +1,108 @@
+//! The schedules of a pack in one tenant (TMR-6). `POST /api/v1/runs` runs one now.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use forebay_api as api;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::{Manifest, Schedule};
+use forebay_core::model::time::Timestamp;
+use forebay_store::ScheduleId;
+use forebay_wasm::next_tick;
+
+use crate::deps::Services;
+use crate::error::ApiError;
+use crate::error_codes as codes;
+use crate::extract::{Deps, JsonBody, Path, Reply};
+use crate::operation::{Operation, get, patch};
+use crate::scope::{Caller, Role, Scope};
+
+/// The longest period, as in a manifest.
+const PERIOD_SECONDS_MAX: u32 = 31_536_000;
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/packs/{pack}/schedules/{tenant}", "list_schedules", list)
+            .requires(Role::Monitor, Scope::Pack)
+            .admits_connectors()
+            .summary("Lists a pack's schedules in a tenant"),
+        patch("/api/v1/packs/{pack}/schedules/{tenant}", "patch_schedule", modify)
+            .requires(Role::Operate, Scope::Pack)
+            .admits_connectors()
+            .audit_values(&["name", "paused", "every_seconds"])
+            .summary("Pauses or resumes a schedule in a tenant, or changes its period")
+            .description(
+                "Only an operator of all tenants can change a schedule without an `app`. A tenant's own token cannot \
+                 make one tick more often than its manifest says.",
+            )
+            .errors(&[codes::CONFLICT]),
+    ]
+}
+
+async fn list(
+    State(deps): Deps,
+    caller: Caller,
+    Path(pack): Path<PackName>,
+    Path(tenant): Path<TenantName, 1>,
+) -> Reply<api::Schedules> {
+    let services = deps.synced_services().await?;
+    let planner = services.supervisor.schedule_planner();
+    let mut items = Vec::new();
+    for declared in find_manifest(&services, &pack, &tenant)?.schedules {
+        if declared.app.is_some() || caller.has_role(Role::Monitor) {
+            let id = ScheduleId { tenant: tenant.clone(), pack: pack.clone(), name: declared.name.clone() };
+            items.push(planner.describe(&id, &declared, deps.env.now()));
+        }
+    }
+    Ok(Json(api::Schedules { items }))
+}
+
+async fn modify(
+    State(deps): Deps,
+    caller: Caller,
+    Path(pack): Path<PackName>,
+    Path(tenant): Path<TenantName, 1>,
+    JsonBody(update): JsonBody<api::ScheduleUpdate>,
+) -> Reply<api::TenantSchedule> {
+    let seconds = update.every_seconds.unwrap_or(0);
+    if seconds > PERIOD_SECONDS_MAX {
+        return Err(ApiError::Unprocessable(format!("`every_seconds` must be at most {PERIOD_SECONDS_MAX}")));
+    }
+    let services = deps.synced_services().await?;
+    let manifest = find_manifest(&services, &pack, &tenant)?;
+    let name = update.name.clone();
+    let declared =
+        manifest.schedule(&name).ok_or_else(|| ApiError::NotFound(format!("schedule `{name}` of pack `{pack}`")))?;
+    check_offered(&caller, declared)?;
+    let period = declared_period(declared, deps.env.now()).unwrap_or(Duration::MAX).as_secs();
+    if caller.tenant.is_some() && (1..period).contains(&seconds.into()) {
+        return Err(ApiError::Forbidden(format!(
+            "this token is limited to a tenant, and cannot set less than {period} s"
+        )));
+    }
+    let id = ScheduleId { tenant, pack, name };
+    services.resources().patch_schedule(&id, &update, &manifest).await?;
+    Ok(Json(services.supervisor.schedule_planner().describe(&id, declared, deps.env.now())))
+}
+
+/// Fails unless the schedule belongs to a connection, or the caller is an operator. Others may bill or expire a tenant.
+pub(super) fn check_offered(caller: &Caller, schedule: &Schedule) -> Result<(), ApiError> {
+    if caller.is_operator() || schedule.app.is_some() {
+        return Ok(());
+    }
+    Err(ApiError::Forbidden(format!(
+        "schedule `{}` has no `app` in pack.toml, so only an operator controls it",
+        schedule.name
+    )))
+}
+
+fn declared_period(schedule: &Schedule, now: Timestamp) -> Option<Duration> {
+    let next = next_tick(&schedule.cadence, now)?;
+    Some(next_tick(&schedule.cadence, next)?.since(next))
+}
+
+fn find_manifest(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<Manifest, ApiError> {
+    services.check_tenant(tenant)?;
+    services.supervisor.active_manifest(pack).ok_or_else(|| ApiError::NotFound(format!("active pack `{pack}`")))
+}

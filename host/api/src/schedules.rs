@@ -1,0 +1,57 @@
+//! Request and response types for the schedules of one tenant.
+
+use forebay_core::model::names::{CredentialName, RouteName};
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The schedules of a pack in one tenant.
+#[apply(response!)]
+pub struct Schedules {
+    /// In the order of the manifest.
+    pub items: Vec<TenantSchedule>,
+}
+
+/// A schedule in one tenant.
+#[apply(response!)]
+pub struct TenantSchedule {
+    /// Its name. Starting the flow of this name runs it now.
+    pub name: RouteName,
+    /// The app to which the tenant must be connected, if any.
+    pub app: Option<CredentialName>,
+    /// Whether it ticks.
+    pub state: ScheduleState,
+    /// When it ticks, such as `every 3600 s`.
+    pub cadence: String,
+    /// The tenant's own period, or null if the manifest's cadence applies.
+    pub every_seconds: Option<u32>,
+    /// When its next run starts, or null unless it is active.
+    pub next_at: Option<Timestamp>,
+}
+
+/// Whether a schedule ticks for a tenant.
+#[apply(forebay_core::named_enum!)]
+pub enum ScheduleState {
+    /// It does.
+    Active,
+    /// An operator or the application has paused it.
+    Paused,
+    /// The tenant is not connected to its app.
+    NotConnected,
+    /// The tenant is not active, is far over its quota or lacks the pack, or all work is on hold.
+    Held,
+}
+
+/// A change to a schedule in one tenant. Omitted keys are unchanged.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ScheduleUpdate {
+    /// Name of the schedule.
+    pub name: RouteName,
+    /// Whether it is paused. If it has missed any ticks when it is resumed, it runs once.
+    pub paused: Option<bool>,
+    /// The tenant's own period in seconds. 0 restores the manifest's cadence.
+    #[schema(maximum = 31_536_000)]
+    pub every_seconds: Option<u32>,
+}

@@ -1,0 +1,61 @@
+//! The settings of SQL destinations, whose statements an operator defines and flows call by name (DST-1).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+
+use crate::named_enum;
+
+/// The settings of a SQL destination.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SqlTarget {
+    /// A `postgres` or `mysql` URL without a password.
+    pub url: String,
+    /// The statements by name.
+    pub statements: BTreeMap<String, StatementSpec>,
+    /// For how long the database keeps the receipts that make writes apply once. With `None`, they are at-least-once.
+    pub receipts: Option<Duration>,
+    /// Maximum number of connections from each host.
+    pub connections: u16,
+}
+
+/// A statement that flows can call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct StatementSpec {
+    /// One statement, with parameters such as `:id`. The host binds `:tenant` to the name of the run's tenant.
+    #[schemars(length(min = 1, max = 16_384), example = &"DELETE FROM issue WHERE tenant = :tenant AND id = :id")]
+    pub sql: String,
+    /// The parameters that form a business key. A row whose key has a receipt is not applied again, by any run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key: Vec<String>,
+    /// For the MySQL family: the type of each parameter, and of the result columns that are `json` or `boolean`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub types: BTreeMap<String, ValueType>,
+}
+
+/// The type of a statement's parameter, which determines its form in JSON.
+#[apply(named_enum!)]
+#[derive(schemars::JsonSchema)]
+pub enum ValueType {
+    /// A string.
+    Text,
+    /// A whole number, or a string of its digits.
+    Integer,
+    /// A number, or a string of its digits.
+    Decimal,
+    /// A number.
+    Float,
+    /// `true` or `false`.
+    Boolean,
+    /// An RFC 3339 string with an offset, and at most microseconds.
+    Timestamp,
+    /// A string such as `2027-01-31`.
+    Date,
+    /// A string in base64.
+    Bytes,
+    /// Any value.
+    Json,
+}

@@ -1,0 +1,94 @@
+//! Classifies HTTP responses and errors.
+//!
+//! | result                                 | outcome             | circuit      |
+//! |----------------------------------------|---------------------|--------------|
+//! | 2xx                                    | published           | healthy      |
+//! | one of `permanent_statuses`            | permanent           | healthy      |
+//! | told not to retry                      | permanent           | healthy      |
+//! | throttled                              | retriable, refunded | inconclusive |
+//! | 410 (also pauses the lane)             | retriable, refunded | inconclusive |
+//! | 502, 504                               | unknown             | rejected*    |
+//! | no response after sending              | unknown             | rejected*    |
+//! | 400, 409, 413, 415, 422                | retriable           | invalid*     |
+//! | any other status                       | retriable           | rejected*    |
+//! | DNS, connect, proxy or TLS failure     | retriable           | failed       |
+//! | address denied by the guard            | retriable           | failed       |
+//! | invalid message                        | permanent           | not called   |
+//! | missing or invalid secret              | retriable, refunded | failed       |
+//! | aborted by the host before sending     | retriable, refunded | not called   |
+//!
+//! The message itself may cause the results marked `*`, so after its first attempt they count as `repeated`.
+//! Otherwise the retries of a few poison messages would open the circuit of a healthy destination.
+//!
+//! A failure of a host outside the base URL is inconclusive, and delays only its own step.
+//!
+//! A response that matches one of the destination's `response_rules` has the rule's verdict, even with a 2xx status.
+//! Otherwise only the head matters, and a slow, truncated or endless body does not change the result. Steps differ; see
+//! `step`.
+
+use forebay_core::http::{Hop, Verdict};
+use forebay_core::model::step::StepCall;
+use forebay_platform::outbound::ConnectError;
+
+use crate::attempt_result::{AttemptReport, AttemptResult, GONE, describe_failure};
+
+/// Number of uncertain attempts after which a step's write is not repeated if it times out or its response is cut off.
+/// The server has probably carried out each of them, and another would end in the same way.
+const UNFINISHED_WRITES_MAX: u32 = 3;
+
+impl AttemptReport {
+    /// Returns the report for a request that has probably been carried out, but has no complete response (HTP-5).
+    pub(crate) fn unfinished(
+        call: Option<&StepCall>,
+        uncertain_attempts: u32,
+        status: Option<u16>,
+        error: String,
+    ) -> Self {
+        let is_write = call.is_some_and(|call| !call.method.is_safe());
+        let is_last = is_write && uncertain_attempts + 1 >= UNFINISHED_WRITES_MAX;
+        Self { is_last, ..AttemptResult::Unknown { status, error }.into() }
+    }
+
+    /// Attributes a failure to `hop`.
+    pub(crate) fn at(self, hop: &Hop) -> Self {
+        let report = Self { is_unrelated: hop.is_outside, ..self };
+        if hop.is_retrieval { report.after_write() } else { report }
+    }
+
+    /// Reclassifies the failure to retrieve the result of a write. Another attempt would repeat that write.
+    pub(crate) fn after_write(self) -> Self {
+        let cause = self.result.error().unwrap_or_default();
+        let error = format!("the request was answered with a redirect to its result, which could not be read: {cause}");
+        Self { result: AttemptResult::Unknown { status: self.result.status(), error }, is_last: true, ..self }
+    }
+}
+
+impl AttemptResult {
+    /// Classifies an HTTP response.
+    pub(crate) fn from_response(status: u16, verdict: Verdict, permanent_statuses: &[u16]) -> Self {
+        let error = || describe_failure(status);
+        match (verdict, status) {
+            (Verdict::Success, _) => AttemptResult::Accepted(Some(status)),
+            _ if permanent_statuses.contains(&status) => {
+                AttemptResult::Permanent { status: Some(status), error: error() }
+            }
+            (Verdict::Throttled(retry_after), _) => AttemptResult::Busy { status, retry_after },
+            // A gateway error does not reveal whether the upstream server accepted the message.
+            (_, 502 | 504) => AttemptResult::Unknown { status: Some(status), error: error() },
+            (Verdict::Refused, _) => {
+                AttemptResult::Permanent { status: Some(status), error: format!("{} and forbids a retry", error()) }
+            }
+            (_, GONE) => AttemptResult::Gone,
+            // Includes non-standard status codes.
+            _ => AttemptResult::Failed { status: Some(status), error: error() },
+        }
+    }
+
+    /// Classifies a connection failure.
+    pub(crate) fn from_connect_error(error: &ConnectError) -> Self {
+        match error {
+            ConnectError::Denied(_) => AttemptResult::Denied(error.to_string()),
+            _ => AttemptResult::not_sent(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Keeps the `hosts` of a pack from taking all of their destination's lane (HTP-10).
+//!
+//! They have no circuit, because they say nothing about the API. So one that hangs would fill the lane with its retries.
+//! An origin may hold as many requests as the lane's other origins and itself leave free: half of the lane for the first
+//! one, and a quarter for a second.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_platform::env;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// A request waits for its share for up to this long after the origin's last response. It holds its lane's permit
+/// meanwhile, which is cheaper than a retry as long as the origin answers.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+type Lane = (TenantName, DestinationName);
+
+/// The requests in flight outside their base URLs, by lane and origin.
+#[derive(Default)]
+pub(crate) struct OriginShares {
+    lanes: Mutex<HashMap<Lane, HashMap<String, Origin>>>,
+    released: Notify,
+}
+
+struct Origin {
+    requests: u32,
+    /// When waiting for it ends.
+    silent_at: Instant,
+}
+
+/// One request's part of an origin's share. Released on drop.
+pub(crate) struct OriginPermit<'a> {
+    shares: &'a OriginShares,
+    lane: Lane,
+    origin: String,
+}
+
+impl OriginShares {
+    /// Returns `None` if `origin` has its share of a lane of `limit` requests, and does not give any back soon.
+    pub(super) async fn acquire(&self, lane: Lane, limit: u32, origin: String) -> Option<OriginPermit<'_>> {
+        let deadline = env::deadline(PATIENCE);
+        loop {
+            let released = self.released.notified();
+            let silent_at = {
+                let mut lanes = self.lanes.lock();
+                let origins = lanes.entry(lane.clone()).or_default();
+                let free = limit.saturating_sub(origins.values().map(|origin| origin.requests).sum());
+                let own = origins.entry(origin.clone()).or_insert(Origin { requests: 0, silent_at: deadline });
+                if own.requests < free.max(1) {
+                    own.requests += 1;
+                    return Some(OriginPermit { shares: self, lane, origin });
+                }
+                own.silent_at
+            };
+            timeout_at(deadline.min(silent_at), released).await.ok()?;
+        }
+    }
+}
+
+impl OriginPermit<'_> {
+    /// Records that the origin has responded.
+    pub(super) fn record_response(&self) {
+        let mut lanes = self.shares.lanes.lock();
+        if let Some(origin) = lanes.get_mut(&self.lane).and_then(|origins| origins.get_mut(&self.origin)) {
+            origin.silent_at = env::deadline(PATIENCE);
+        }
+    }
+}
+
+impl Drop for OriginPermit<'_> {
+    fn drop(&mut self) {
+        let mut lanes = self.shares.lanes.lock();
+        let origins = lanes.get_mut(&self.lane).expect("a permit keeps its lane");
+        let origin = origins.get_mut(&self.origin).expect("a permit keeps its origin");
+        origin.requests -= 1;
+        if origin.requests == 0 {
+            origins.remove(&self.origin);
+        }
+        if origins.is_empty() {
+            lanes.remove(&self.lane);
+        }
+        self.shares.released.notify_waiters();
+    }
+}

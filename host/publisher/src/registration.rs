@@ -1,0 +1,121 @@
+//! Gives a route its secret while a flow subscribes it to a provider's webhooks, unseen by that flow (APP-23).
+//!
+//! Invariants:
+//! - A secret of the host's is durable before it is sent, and is the same in every attempt.
+//! - A secret of the provider's is durable before the response is recorded, and is not part of that.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_core::model::step::{ROUTE_SECRET_PLACEHOLDER, Registration, StepError, StepErrorKind, StepResponse};
+use forebay_core::pointer;
+use forebay_platform::env;
+use forebay_store::Payload;
+use forebay_tenants::{Access, CredentialId, TenantError, Tenants};
+
+use super::attempt_result::AttemptReport;
+
+/// A provider shows its secret only once, so saving it is tried for a minute.
+const SAVE_ATTEMPTS_MAX: u32 = 60;
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// What the flow sees in place of the provider's secret.
+const MASK: &str = "********";
+
+/// The part of an attempt that concerns its route's secret.
+pub(super) struct Registrar<'a> {
+    pub(super) tenants: &'a Tenants,
+    pub(super) tenant: &'a TenantName,
+    /// The destination's credential.
+    pub(super) credential: Option<&'a CredentialName>,
+    pub(super) registration: Registration,
+}
+
+impl Registrar<'_> {
+    /// Puts the host's secret into the request, unless the provider chooses one.
+    pub(super) async fn prepare(&self, payload: &mut Payload, access: &mut Access) -> Result<(), TenantError> {
+        let Some(call) = &mut payload.step else { return Ok(()) };
+        if let Some(name) = self.credential {
+            let id = CredentialId { tenant: Some(self.tenant.clone()), name: name.clone() };
+            self.tenants.credentials().attach_route_secret(&id, &self.registration.secret).await?;
+        }
+        if self.registration.pointer.is_some() {
+            // A blob would be stored before the secret could be taken out of it.
+            call.blob_bytes_max = 0;
+            return Ok(());
+        }
+        let secret = self.tenants.ensure_secret(self.tenant, &self.registration.secret).await?;
+        call.path = call.path.replace(ROUTE_SECRET_PLACEHOLDER, &secret);
+        for part in payload.headers.iter_mut().map(|header| &mut header.value).chain([&mut payload.body]) {
+            *part = replace(part, ROUTE_SECRET_PLACEHOLDER, &secret);
+        }
+        access.hide(secret);
+        Ok(())
+    }
+
+    /// Takes the provider's secret out of the response, if it has chosen one.
+    pub(super) async fn conclude(&self, mut report: AttemptReport) -> AttemptReport {
+        let Some(pointer) = &self.registration.pointer else { return report };
+        // Even an error can describe the subscription, and the secret cannot be found in an excerpt.
+        report.response = Bytes::new();
+        if let Some(Ok(response)) = &mut report.step_outcome
+            && let Err(problem) = self.take_secret(response, pointer).await
+        {
+            let message = format!("the provider has accepted the subscription, but {problem}");
+            report.step_outcome = Some(Err(StepError { kind: StepErrorKind::Uncertain, message }));
+        }
+        report
+    }
+
+    async fn take_secret(&self, response: &mut StepResponse, pointer: &str) -> Result<(), Problem> {
+        let is_success = (200..300).contains(&response.status);
+        let literal = pointer::find_raw(&response.body, pointer).unwrap_or_default().to_owned();
+        let secret = serde_json::from_str::<String>(&literal).unwrap_or_default();
+        if secret.is_empty() {
+            // The secret is probably elsewhere in the response, which therefore must not be recorded.
+            return if is_success { Err(Problem::Missing(pointer.to_owned())) } else { Ok(()) };
+        }
+        response.body = replace(&response.body, &literal, &format!("\"{MASK}\""));
+        if secret.len() >= Access::MASKED_BYTES_MIN {
+            for part in response.headers.iter_mut().map(|header| &mut header.value).chain([&mut response.body]) {
+                *part = replace(part, &secret, MASK);
+            }
+        }
+        if !is_success {
+            return Ok(());
+        }
+        // Either the host has masked a secret that the tenant already has, or the provider hides it.
+        if secret.bytes().all(|byte| byte == b'*') {
+            let known = self.tenants.secret(self.tenant, &self.registration.secret);
+            return known.map(drop).map_err(|_| Problem::Missing(pointer.to_owned()));
+        }
+        let mut attempts = 1;
+        loop {
+            match self.tenants.add_secret(self.tenant, &self.registration.secret, &secret).await {
+                Err(TenantError::Store(_)) if attempts < SAVE_ATTEMPTS_MAX => env::sleep(SAVE_INTERVAL).await,
+                result => return Ok(result?),
+            }
+            attempts += 1;
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Problem {
+    #[error("its response has no secret at `{0}`: correct the pointer")]
+    Missing(String),
+    #[error("its secret was not stored: {0}")]
+    Unsaved(#[from] TenantError),
+}
+
+fn replace(text: &[u8], from: &str, to: &str) -> Bytes {
+    let mut replaced = Vec::new();
+    let mut copied = 0;
+    for start in memchr::memmem::find_iter(text, from) {
+        replaced.extend_from_slice(&text[copied..start]);
+        replaced.extend_from_slice(to.as_bytes());
+        copied = start + from.len();
+    }
+    replaced.extend_from_slice(&text[copied..]);
+    replaced.into()
+}

@@ -1,0 +1,313 @@
+//! The adapter for SQL destinations. A step calls the statement `NAME` as `POST /NAME`, or read-only as `GET /NAME`.
+//!
+//! | result                                        | outcome                 | circuit      |
+//! |-----------------------------------------------|-------------------------|--------------|
+//! | committed, or found in a receipt              | `200` for the flow      | healthy      |
+//! | a constraint is violated                      | `409` for the flow      | healthy      |
+//! | a value is refused                            | `422` for the flow      | healthy      |
+//! | deadlock, or timeout before the commit        | retriable               | inconclusive |
+//! | no connection, or lost before the commit      | retriable               | failed       |
+//! | connection lost, or timeout, in the commit    | unknown                 | rejected     |
+//! | login refused                                 | retriable, refunded     | failed       |
+//! | statement is missing, or does not fit a table | retriable, refunded     | not called   |
+
+mod pool;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::destination::Destination;
+use forebay_core::model::header::Header;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::sql::SqlTarget;
+use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
+use forebay_platform::env::{self, Env};
+use forebay_platform::outbound::{Channels, Guard};
+use forebay_platform::semaphore::FairSemaphore;
+use forebay_sql::destination::{Call, CallError, ConnectError, Executed, Family, Mode, Session, Statement};
+use forebay_store::Payload;
+use forebay_tenants::{Access, Hold, Tenants, Traffic};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use http::Method;
+use serde_json::json;
+use tokio::time::{Instant, timeout_at};
+
+use self::pool::{Pool, Pooled};
+use super::adapter::Adapter;
+use super::attempt::SMALL_RESPONSE_BYTES;
+use super::attempt_result::{AttemptReport, AttemptResult};
+use super::http::timeout_of;
+use super::message::ClaimedMessage;
+use super::send_deadline::SendDeadline;
+
+/// Time allowed for checking a destination that an operator has just set.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Receipts stay for this much longer than promised, which covers the difference between the hosts' clocks.
+const RECEIPT_MARGIN: Duration = Duration::from_secs(3_600);
+
+/// What the SQL destinations of a host share.
+pub(super) struct SqlContext {
+    pub(super) guard: Guard,
+    pub(super) channels: Channels,
+    pub(super) response_memory: Arc<FairSemaphore>,
+    pub(super) env: Env,
+}
+
+/// Adapter for one SQL destination.
+pub(super) struct SqlDestination {
+    pool: Arc<Pool>,
+    statements: BTreeMap<String, Statement>,
+    receipts: Option<Duration>,
+}
+
+impl SqlDestination {
+    pub(super) fn new(
+        context: Arc<SqlContext>,
+        tenants: Tenants,
+        destination: Arc<Destination>,
+        target: &SqlTarget,
+    ) -> Self {
+        let family = Family::of_url(&target.url).expect("the URL has been validated");
+        let mut statements = BTreeMap::new();
+        for (name, spec) in &target.statements {
+            statements.insert(name.clone(), Statement::parse(name, spec, family).expect("it has been validated"));
+        }
+        Self { pool: Arc::new(Pool::new(context, tenants, destination, target)), statements, receipts: target.receipts }
+    }
+
+    /// Closes idle connections and deletes expired receipts from now on, until the adapter is dropped.
+    pub(super) fn maintained(self) -> Self {
+        self.pool.start_maintenance();
+        self
+    }
+
+    /// Tries the login, the receipts and each statement, and returns the problems for the operator.
+    pub(super) async fn check(&self) -> Vec<String> {
+        let problems = async {
+            let mut pooled = match self.pool.connect().await {
+                Ok(pooled) => pooled,
+                Err(error) => return vec![format!("cannot connect: {}", error.explain())],
+            };
+            let mut problems = Vec::new();
+            if self.receipts.is_some() {
+                problems.extend(pooled.session.ensure_receipts().await.err().map(|error| error.to_string()));
+            }
+            for (name, statement) in &self.statements {
+                if let Err(error) = pooled.session.check(statement).await {
+                    problems.push(format!("statement `{name}`: {error}"));
+                }
+            }
+            problems
+        };
+        let problems = timeout_at(env::deadline(CHECK_TIMEOUT), problems).await;
+        problems.unwrap_or_else(|_| vec!["the database does not answer".to_owned()])
+    }
+
+    async fn send(&self, tenant: &TenantName, payload: &Payload, send_deadline: &SendDeadline) -> AttemptReport {
+        let Some((step, name)) = payload.step.as_ref().and_then(|step| Some((step, statement_name(step)?))) else {
+            return AttemptResult::invalid("a SQL destination takes only a flow's `execute` and `query`").into();
+        };
+        // A pack may be deployed before its statement, and an earlier attempt may have applied one that is now gone.
+        let Some(statement) = self.statements.get(name) else {
+            let reason = format!("the destination has no statement `{name:.63}`: add it to its `statements`");
+            return AttemptReport::waiting(reason, payload.failed_attempts);
+        };
+        let now = self.pool.context.env.now();
+        let mode = match self.receipts.max(step.options.receipts) {
+            _ if step.method == Method::GET => Mode::Read,
+            Some(period) => {
+                Mode::ExactlyOnce { key: &payload.idempotency_key, expire_at: now + period + RECEIPT_MARGIN }
+            }
+            None => Mode::AtLeastOnce,
+        };
+        let timeout = self.timeout(Some(payload));
+        let bytes_max = step.response_bytes_max as usize;
+        let is_too_old = step.options.receipts.is_some_and(|period| now > payload.id.time() + period);
+        let attempt = SqlAttempt {
+            pool: &self.pool,
+            call: Call { statement, tenant, body: &payload.body, mode, bytes_max, timeout },
+            name,
+            failed_attempts: payload.failed_attempts,
+            may_lack_receipt: is_too_old && payload.uncertain_attempts > 0,
+            send_deadline,
+        };
+        attempt.run().await
+    }
+}
+
+/// Returns the name of the statement that a step calls, unless it is some other request.
+fn statement_name(step: &StepCall) -> Option<&str> {
+    let is_call = matches!(step.method, Method::GET | Method::POST)
+        && step.options.attachments.is_empty()
+        && step.options.registers.is_none();
+    if is_call { step.path.strip_prefix('/') } else { None }
+}
+
+/// One attempt in progress.
+struct SqlAttempt<'a> {
+    pool: &'a Pool,
+    call: Call<'a>,
+    /// The statement's name.
+    name: &'a str,
+    failed_attempts: u32,
+    /// Whether an earlier attempt may have been applied so long ago that its receipt has expired.
+    may_lack_receipt: bool,
+    send_deadline: &'a SendDeadline,
+}
+
+impl SqlAttempt<'_> {
+    async fn run(&self) -> AttemptReport {
+        let tenant = Some(self.call.tenant);
+        let Ok(_permit) = timeout_at(env::deadline(self.call.timeout), self.pool.reserve(tenant)).await else {
+            return AttemptReport::waiting("the destination's `connections` are busy", self.failed_attempts);
+        };
+        let deadline = env::deadline(self.call.timeout);
+        let (mut pooled, executed) = match timeout_at(deadline, self.execute()).await {
+            Ok(Ok(executed)) => executed,
+            Ok(Err(error @ ConnectError::Denied)) => return AttemptResult::Denied(error.to_string()).into(),
+            Ok(Err(error @ ConnectError::Refused(_))) => return AttemptResult::Misconfigured(error.to_string()).into(),
+            Ok(Err(error @ ConnectError::Unreachable(_))) => return AttemptResult::not_sent(error.to_string()).into(),
+            // If it is the server that hangs, the next login fails, and that opens the circuit.
+            Err(_elapsed) => {
+                let millis = self.call.timeout.as_millis();
+                return self
+                    .rolled_back(format!("no result within {millis} ms: if it is slow, raise the step's `timeout`"));
+            }
+        };
+        let mut report = self.conclude(&mut pooled.session, executed, deadline).await;
+        self.pool.release(pooled);
+        // The connection's permit bounds the results that wait for this (SHR-9).
+        if let Some(Ok(StepResponse { body, .. })) = &report.step_outcome
+            && body.len() as u64 > SMALL_RESPONSE_BYTES
+        {
+            report.response_permit = Some(self.pool.context.response_memory.acquire(tenant, body.len() as u64).await);
+        }
+        report
+    }
+
+    async fn execute(&self) -> Result<(Pooled, Result<Executed, CallError>), ConnectError> {
+        if let Some(mut pooled) = self.pool.take_idle() {
+            match pooled.session.execute(&self.call).await {
+                // The server may have closed it while it was idle. Nothing has been committed.
+                Err(CallError::Disconnected(_)) => {}
+                executed => return Ok((pooled, executed)),
+            }
+        }
+        let mut pooled = self.pool.connect().await?;
+        let executed = pooled.session.execute(&self.call).await;
+        Ok((pooled, executed))
+    }
+
+    async fn conclude(
+        &self,
+        session: &mut Session,
+        executed: Result<Executed, CallError>,
+        deadline: Instant,
+    ) -> AttemptReport {
+        let write = match executed {
+            Ok(Executed::Done(result)) => return respond(200, result),
+            Ok(Executed::Uncommitted(_)) | Err(CallError::Refused(_) | CallError::TooLarge)
+                if self.may_lack_receipt =>
+            {
+                let error = "an attempt may have been applied, and its receipt would have expired: check the database";
+                return AttemptReport { is_last: true, is_unrelated: true, ..AttemptResult::no_response(error).into() };
+            }
+            Ok(Executed::Uncommitted(write)) => write,
+            Err(error) => return self.report(error),
+        };
+        // The commit is what sends a write. The shard's next owner may already have told the flow something else.
+        if let Err(reason) = self.send_deadline.remaining() {
+            return AttemptResult::Aborted(reason.to_string()).into();
+        }
+        match timeout_at(deadline, session.commit(write)).await {
+            Ok(Ok(result)) => respond(200, result),
+            Ok(Err(error @ (CallError::Disconnected(_) | CallError::Other(_)))) => {
+                AttemptResult::no_response(format!("the commit is unconfirmed: {error}")).into()
+            }
+            // The server has rolled back, as for a deferred constraint or a serialization failure.
+            Ok(Err(error)) => self.report(error),
+            Err(_elapsed) => AttemptResult::no_response("the commit was not confirmed in time").into(),
+        }
+    }
+
+    /// Returns the report for a call that has not been applied.
+    fn report(&self, error: CallError) -> AttemptReport {
+        match error {
+            CallError::Refused(refusal) => {
+                let body = json!({"code": refusal.code, "message": refusal.message, "row": refusal.row}).to_string();
+                respond(if refusal.is_violation() { 409 } else { 422 }, body)
+            }
+            CallError::TooLarge => {
+                let limit = self.call.bytes_max;
+                let message = format!(
+                    "the result exceeds `limits.response_kib` ({limit} bytes), and nothing was changed: return fewer rows"
+                );
+                deliver(Err(StepError { kind: StepErrorKind::TooLarge, message }))
+            }
+            CallError::Conflict(_) | CallError::Other(_) => self.rolled_back(error),
+            CallError::Misconfigured(_) => {
+                AttemptReport::waiting(format!("statement `{}`: {error}", self.name), self.failed_attempts)
+            }
+            CallError::Disconnected(_) => AttemptResult::not_sent(error.to_string()).into(),
+        }
+    }
+
+    /// Returns the report for a failure that concerns only the rows of this call.
+    fn rolled_back(&self, reason: impl std::fmt::Display) -> AttemptReport {
+        let result = AttemptResult::not_sent(format!("statement `{}`: {reason}", self.name));
+        AttemptReport { is_unrelated: true, ..result.into() }
+    }
+}
+
+fn respond(status: u16, json: String) -> AttemptReport {
+    let content_type = Header { name: "content-type".to_owned(), value: "application/json".into() };
+    deliver(Ok(StepResponse::new(status, vec![content_type], json)))
+}
+
+fn deliver(outcome: StepOutcome) -> AttemptReport {
+    let status = outcome.as_ref().ok().map(|response| response.status);
+    AttemptReport { step_outcome: Some(outcome), ..AttemptResult::Accepted(status).into() }
+}
+
+impl Adapter for SqlDestination {
+    fn needs_payload(&self) -> bool {
+        true
+    }
+
+    fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Hold> {
+        self.pool.tenants.try_access(run, tenant, &self.pool.destination, Traffic::Messages)
+    }
+
+    fn timeout(&self, payload: Option<&Payload>) -> Duration {
+        let destination = &self.pool.destination;
+        payload.map_or(destination.deadline, |payload| timeout_of(payload, destination))
+    }
+
+    fn keeps_receipts(&self) -> bool {
+        self.receipts.is_some()
+    }
+
+    fn attempt<'a>(
+        &'a self,
+        message: &'a ClaimedMessage,
+        _: &'a Access,
+        payload: Option<Payload>,
+        send_deadline: &'a SendDeadline,
+    ) -> BoxFuture<'a, AttemptReport> {
+        async move {
+            match payload {
+                Some(payload) => self.send(&message.tenant, &payload, send_deadline).await,
+                None => AttemptResult::Aborted("failed to load the message body".to_owned()).into(),
+            }
+        }
+        .boxed()
+    }
+
+    fn config_error(&self, tenant: &TenantName) -> Option<String> {
+        self.pool.tenants.problem(tenant, &self.pool.destination)
+    }
+}

@@ -1,0 +1,402 @@
+//! Calls an operator's statements in another application's database (DST-1 to DST-4). The publisher's SQL adapter owns
+//! the connections, the retries and the deadline.
+//!
+//! A call is one transaction, whatever its number of rows:
+//!
+//! ```text
+//! begin ──▶ lock the call's receipt ──▶ lock its rows' receipts ──▶ execute the other rows ──▶ fill in, and commit
+//!                    │ it has a result
+//!                    └──▶ roll back, and return that result
+//! ```
+//!
+//! A receipt is locked by inserting it. An attempt that overlaps an earlier one therefore waits for that one's commit or
+//! rollback, and then knows its outcome. A receipt without a result is never committed.
+
+mod address;
+mod mysql;
+mod postgres;
+mod postgres_types;
+mod statement;
+mod values;
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use forebay_core::model::failure::truncate_message;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::time::Timestamp;
+use serde_json::value::RawValue;
+
+pub use self::address::{Account, ConnectError, ServerAddress};
+pub use self::statement::{Family, InvalidStatement, Statement};
+use self::values::Row;
+use crate::SqlError;
+
+/// Number of expired receipts that one statement deletes.
+const PURGED_RECEIPTS_MAX: u64 = 1_000;
+
+/// A digest of a tenant and an idempotency key, or of a tenant, a statement and a business key.
+type ReceiptId = [u8; 32];
+
+/// A flow's call of a statement.
+pub struct Call<'a> {
+    /// What to execute.
+    pub statement: &'a Statement,
+    /// The value of `:tenant`.
+    pub tenant: &'a TenantName,
+    /// A JSON object with the other parameters, or an array of such objects.
+    pub body: &'a [u8],
+    /// Whether it writes, and under what guarantee.
+    pub mode: Mode<'a>,
+    /// Maximum size of the result.
+    pub bytes_max: usize,
+    /// Time after which the server is to give up a statement, or a transaction whose host has vanished.
+    pub timeout: Duration,
+}
+
+/// What a [`Call`] may do.
+#[derive(Clone, Copy)]
+pub enum Mode<'a> {
+    /// It runs in a read-only transaction.
+    Read,
+    /// It writes without a receipt.
+    AtLeastOnce,
+    /// It writes unless `key` has a receipt.
+    ExactlyOnce {
+        /// The step's idempotency key.
+        key: &'a str,
+        /// When the receipts may be deleted.
+        expire_at: Timestamp,
+    },
+}
+
+/// The state in which [`Session::execute`] leaves a call.
+pub enum Executed {
+    /// The call has this result, and needs no commit: it has only read, or an earlier attempt has applied it.
+    Done(String),
+    /// The write is in an open transaction.
+    Uncommitted(Uncommitted),
+}
+
+/// A write that is yet to be [committed](Session::commit).
+pub struct Uncommitted {
+    result: String,
+    receipts: Vec<(ReceiptId, String)>,
+}
+
+/// Why a call has not been applied. Only [`Self::Disconnected`] or [`Self::Other`] from a commit leaves that open.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    /// The values are at fault, so the flow has to decide.
+    #[error("the database has refused the values")]
+    Refused(Refusal),
+    /// The result exceeds the call's limit.
+    #[error("the result is too large")]
+    TooLarge,
+    /// A deadlock, a serialization failure or a timeout, with its code.
+    #[error("the statement has met a deadlock, a lock or its timeout (error {0}), and was rolled back")]
+    Conflict(String),
+    /// The statement does not fit the database, or the account lacks a privilege. Only an operator can correct that.
+    #[error("{0}")]
+    Misconfigured(String),
+    /// Any other error of a server that works, with its number. Its message could quote a value.
+    #[error("the database has returned the error {0}")]
+    Other(u16),
+    /// The connection has failed, or the server cannot serve it.
+    #[error("the connection to the database has failed: {0}")]
+    Disconnected(#[source] SqlError),
+}
+
+/// What a flow is told about values that were refused. It may quote them.
+#[derive(Debug)]
+pub struct Refusal {
+    /// The SQLSTATE.
+    pub code: String,
+    /// What is wrong.
+    pub message: String,
+    /// The index of the row, if one is to blame.
+    pub row: Option<usize>,
+}
+
+impl Refusal {
+    /// Returns `true` if the values are valid, but violate a constraint.
+    pub fn is_violation(&self) -> bool {
+        self.code.starts_with("23")
+    }
+}
+
+impl CallError {
+    /// Returns the error for values that the host itself refuses, with the SQLSTATE for an invalid parameter.
+    fn invalid(message: impl Into<String>) -> Self {
+        Self::refused("22023", message)
+    }
+
+    fn refused(code: &str, message: impl Into<String>) -> Self {
+        Self::Refused(Refusal { code: code.to_owned(), message: truncate_message(message.into()), row: None })
+    }
+
+    fn in_row(self, index: usize) -> Self {
+        match self {
+            Self::Refused(refusal) => Self::Refused(Refusal { row: Some(index), ..refusal }),
+            error => error,
+        }
+    }
+
+    fn unreadable(column: &str, type_name: &str) -> Self {
+        Self::Misconfigured(format!(
+            "the result's column `{column}` has a value of the type {type_name} that has no form in JSON: cast it to text"
+        ))
+    }
+
+    /// Explains a refused write. In a transaction that may write, it means that the server is no longer the primary.
+    fn in_mode(self, mode: Mode<'_>) -> Self {
+        match (&self, mode) {
+            (Self::Disconnected(error), Mode::Read) if matches!(error.code(), Some("25006" | "1792")) => {
+                Self::refused("25006", "the statement writes: call it with `execute` instead of `query`")
+            }
+            _ => self,
+        }
+    }
+}
+
+/// What a statement has returned for one or more rows of parameters.
+#[derive(Default)]
+struct Output {
+    /// JSON objects.
+    rows: Vec<String>,
+    /// The number of rows that it has changed, or else returned.
+    count: u64,
+}
+
+impl Output {
+    /// Size of [`Self::to_json`] without any rows.
+    const FRAME_BYTES: usize = 40;
+
+    /// Adds a row, given the name and the JSON of each column, and takes its size from `budget`.
+    fn push(&mut self, columns: Vec<(&str, String)>, budget: &mut usize) -> Result<(), CallError> {
+        let mut members = Vec::new();
+        for (index, (name, json)) in columns.iter().enumerate() {
+            if columns[..index].iter().any(|(earlier, _)| earlier == name) {
+                return Err(CallError::Misconfigured(format!(
+                    "the result has two columns `{name}`: rename one with AS"
+                )));
+            }
+            members.push(format!("{}:{json}", values::quote(name)));
+        }
+        let row = format!("{{{}}}", members.join(","));
+        *budget = budget.checked_sub(row.len() + 1).ok_or(CallError::TooLarge)?;
+        self.rows.push(row);
+        Ok(())
+    }
+
+    fn to_json(&self) -> String {
+        format!(r#"{{"rows":[{}],"count":{}}}"#, self.rows.join(","), self.count)
+    }
+
+    fn from_json(json: &str) -> Option<Self> {
+        let members: HashMap<&str, &RawValue> = serde_json::from_str(json).ok()?;
+        let rows: Vec<&RawValue> = serde_json::from_str(members.get("rows")?.get()).ok()?;
+        Some(Self {
+            rows: rows.iter().map(ToString::to_string).collect(),
+            count: members.get("count")?.get().parse().ok()?,
+        })
+    }
+}
+
+/// What differs between the families of servers.
+trait Driver {
+    /// Creates the table of receipts. It is called only if `SELECT` does not find that, so it needs no privilege otherwise.
+    const CREATE_RECEIPTS: &str;
+
+    /// Executes statements that have no parameters.
+    async fn script(&mut self, sql: &str) -> Result<(), CallError>;
+
+    async fn begin(&mut self, call: &Call<'_>) -> Result<(), CallError>;
+
+    /// Locks the receipts with these sorted IDs, inserting those that are missing. Returns the results of the others.
+    async fn lock_receipts(&mut self, ids: &[ReceiptId], expire_at: Timestamp) -> Result<Receipts, CallError>;
+
+    /// Executes the statement for each of `rows`, in order.
+    async fn run(&mut self, statement: &Statement, rows: &[&Row], budget: usize) -> Result<Vec<Output>, CallError>;
+
+    /// Gives the new receipts their results, and commits.
+    async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError>;
+
+    /// Deletes up to [`PURGED_RECEIPTS_MAX`] receipts that have expired both at `now` and by the server's clock.
+    async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError>;
+}
+
+/// The results of committed receipts, by ID.
+type Receipts = HashMap<Vec<u8>, String>;
+
+/// A connection to a destination's database. It must be dropped if a call is cancelled.
+pub struct Session {
+    server: Server,
+    has_receipts: bool,
+    /// Whether it works, and has no open transaction.
+    is_idle: bool,
+}
+
+enum Server {
+    Postgres(Box<postgres::Postgres>),
+    MySql(Box<mysql::MySql>),
+}
+
+/// Evaluates an expression with the [`Driver`] of a session, whichever type that has.
+macro_rules! with_driver {
+    ($session:expr, $driver:ident => $body:expr) => {
+        match &mut $session.server {
+            Server::Postgres($driver) => $body,
+            Server::MySql($driver) => $body,
+        }
+    };
+}
+
+impl Session {
+    /// Returns `true` if another call can use the session.
+    pub fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
+    /// Carries out a call, up to its commit.
+    ///
+    /// # Errors
+    ///
+    /// After any error, this attempt has changed nothing.
+    pub async fn execute(&mut self, call: &Call<'_>) -> Result<Executed, CallError> {
+        self.is_idle = false;
+        if matches!(call.mode, Mode::ExactlyOnce { .. }) {
+            self.ensure_receipts().await?;
+        }
+        let result = with_driver!(self, driver => transact(&mut **driver, call).await);
+        let result = result.map_err(|error| error.in_mode(call.mode));
+        // The rest of a large result would have to be read first, so that connection is closed instead.
+        if !matches!(result, Ok(Executed::Uncommitted(_)) | Err(CallError::Disconnected(_) | CallError::TooLarge)) {
+            self.is_idle = with_driver!(self, driver => driver.script("ROLLBACK").await).is_ok();
+        }
+        result
+    }
+
+    /// Commits a write, and returns its result.
+    ///
+    /// # Errors
+    ///
+    /// After [`CallError::Disconnected`] and [`CallError::Other`], the write may have been applied.
+    pub async fn commit(&mut self, write: Uncommitted) -> Result<String, CallError> {
+        with_driver!(self, driver => driver.commit(&write.receipts).await)?;
+        self.is_idle = true;
+        Ok(write.result)
+    }
+
+    /// Has the server parse a statement without executing it.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Misconfigured`] has the server's objection.
+    pub async fn check(&mut self, statement: &Statement) -> Result<(), CallError> {
+        with_driver!(self, driver => driver.run(statement, &[], 0).await).map(drop)
+    }
+
+    /// Creates the table of receipts, unless it exists.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Misconfigured`] if the account may not.
+    pub async fn ensure_receipts(&mut self) -> Result<(), CallError> {
+        if !self.has_receipts {
+            with_driver!(self, driver => create_receipts(&mut **driver).await)?;
+            self.has_receipts = true;
+        }
+        Ok(())
+    }
+
+    /// Deletes a page of expired receipts. Returns `true` if more may remain.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn purge_receipts(&mut self, now: Timestamp) -> Result<bool, CallError> {
+        Ok(with_driver!(self, driver => driver.purge(now).await)? == PURGED_RECEIPTS_MAX)
+    }
+}
+
+async fn create_receipts<D: Driver>(driver: &mut D) -> Result<(), CallError> {
+    const PROBE: &str = "SELECT id, expire_at, result FROM forebay_receipt WHERE 1 = 0";
+    match driver.script(PROBE).await {
+        Err(CallError::Misconfigured(_)) => {}
+        result => return result,
+    }
+    // Another connection may be creating it too, so only the second look decides.
+    let created = driver.script(D::CREATE_RECEIPTS).await;
+    match driver.script(PROBE).await {
+        Err(missing @ CallError::Misconfigured(_)) => Err(CallError::Misconfigured(format!(
+            "cannot use the table `forebay_receipt` ({}): create it and grant access as docs/reference/sql.md shows, or \
+             set `receipt_days=0` to make new writes at-least-once",
+            created.err().unwrap_or(missing)
+        ))),
+        result => result,
+    }
+}
+
+async fn transact(driver: &mut impl Driver, call: &Call<'_>) -> Result<Executed, CallError> {
+    driver.begin(call).await?;
+    // The receipt comes before any check of the values, because the statement may have changed since it was applied.
+    let mut call_id = None;
+    if let Mode::ExactlyOnce { key, expire_at } = call.mode {
+        let id = *call_id.insert(values::digest(["call", call.tenant.as_str(), key]));
+        if let Some(result) = driver.lock_receipts(&[id], expire_at).await?.into_values().next() {
+            return Ok(Executed::Done(result));
+        }
+    }
+    let rows = values::parse_rows(call)?;
+    let (row_ids, mut outputs) = lock_business_keys(driver, call, &rows).await?;
+    let new_rows = Vec::from_iter(rows.iter().filter(|row| !outputs.contains_key(&row.index)));
+    let budget = call.bytes_max.saturating_sub(Output::FRAME_BYTES);
+    let new_outputs = driver.run(call.statement, &new_rows, budget).await?;
+    let mut receipts = Vec::new();
+    for (row, output) in new_rows.iter().zip(new_outputs) {
+        if let Some(id) = row_ids.get(row.index) {
+            receipts.push((*id, output.to_json()));
+        }
+        outputs.insert(row.index, output);
+    }
+    let count = outputs.values().map(|output| output.count).sum();
+    let result = Output { rows: outputs.into_values().flat_map(|output| output.rows).collect(), count }.to_json();
+    if result.len() > call.bytes_max {
+        return Err(CallError::TooLarge);
+    }
+    receipts.extend(call_id.map(|id| (id, result.clone())));
+    Ok(match call.mode {
+        Mode::Read => Executed::Done(result),
+        Mode::AtLeastOnce | Mode::ExactlyOnce { .. } => Executed::Uncommitted(Uncommitted { result, receipts }),
+    })
+}
+
+/// Returns the ID of each row's receipt, if the statement has a business key, and the outputs of the rows that have been
+/// applied before, by index.
+async fn lock_business_keys(
+    driver: &mut impl Driver,
+    call: &Call<'_>,
+    rows: &[Row],
+) -> Result<(Vec<ReceiptId>, BTreeMap<usize, Output>), CallError> {
+    let Mode::ExactlyOnce { expire_at, .. } = call.mode else { return Ok(Default::default()) };
+    if call.statement.key.is_empty() || rows.is_empty() {
+        return Ok(Default::default());
+    }
+    let ids: Vec<ReceiptId> = rows.iter().map(|row| row.business_key(call)).collect::<Result<_, _>>()?;
+    // Calls that lock in the same order cannot deadlock.
+    let mut sorted = ids.clone();
+    sorted.sort_unstable();
+    if sorted.windows(2).any(|pair| pair[0] == pair[1]) {
+        return Err(CallError::invalid("two rows have the same business key: remove one"));
+    }
+    let receipts = driver.lock_receipts(&sorted, expire_at).await?;
+    let mut outputs = BTreeMap::new();
+    for (index, id) in ids.iter().enumerate() {
+        if let Some(result) = receipts.get(id.as_slice()) {
+            let damaged = || CallError::Misconfigured("a row of `forebay_receipt` has been edited".to_owned());
+            outputs.insert(index, Output::from_json(result).ok_or_else(damaged)?);
+        }
+    }
+    Ok((ids, outputs))
+}

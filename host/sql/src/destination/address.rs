@@ -1,0 +1,160 @@
+//! The URL of a SQL destination, and logging in to it.
+
+use forebay_platform::env;
+use forebay_platform::outbound::Guard;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::time::timeout_at;
+
+use super::mysql::MySql;
+use super::postgres::Postgres;
+use super::{Family, Server, Session};
+use crate::url::{Address, Options};
+use crate::{Class, DatabaseUrl, SqlError};
+
+/// The parameters of the store's URL that can neither hold a secret nor name another server.
+const PARAMETERS: [&str; 9] = [
+    "application_name",
+    "channel_binding",
+    "connect_timeout",
+    "options",
+    "require_auth",
+    "sslcert",
+    "sslkey",
+    "sslmode",
+    "sslrootcert",
+];
+
+/// A user name and its password.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Account {
+    /// Replaces any user in the URL.
+    pub user: String,
+    /// May be empty.
+    pub password: String,
+}
+
+/// Where and as whom to log in.
+#[derive(Clone)]
+pub struct ServerAddress(DatabaseUrl);
+
+/// Failure to log in. The message is stored where tenants can read it, so only the source names the server (ACC-11).
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The guard has denied an address.
+    #[error("the database's address is not allowed: add its network to `publish.allow_networks`")]
+    Denied,
+    /// The server has refused the account.
+    #[error("the database has refused the login (the log says why): check the destination's `credential` and `url`")]
+    Refused(#[source] SqlError),
+    /// No server has answered.
+    #[error("cannot connect to the database (the log says why)")]
+    Unreachable(#[source] SqlError),
+}
+
+impl ConnectError {
+    /// Returns the message for an operator.
+    pub fn explain(&self) -> String {
+        match self {
+            Self::Denied => self.to_string(),
+            Self::Refused(error) | Self::Unreachable(error) => error.to_string(),
+        }
+    }
+}
+
+impl ServerAddress {
+    /// Parses the URL of a destination. The `PG*` variables are ignored, because they describe the host's own database.
+    ///
+    /// # Errors
+    ///
+    /// Returns what is wrong with the URL, without quoting it.
+    pub fn parse(url: &str, account: Option<&Account>) -> Result<Self, SqlError> {
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        let (user, location) = rest.rsplit_once('@').unwrap_or(("", rest));
+        if user.contains([':', '/', '?']) {
+            return Err(SqlError::unusable(
+                "a password in it would be stored in plain text: run `forebay credential set NAME --shared basic`, and \
+                 set `credential=NAME`",
+            ));
+        }
+        if location.starts_with(['/', '%', ':']) {
+            return Err(SqlError::unusable("it needs a host, because a Unix socket cannot be a destination"));
+        }
+        let query = location.split_once('?').map_or("", |(_, query)| query);
+        if url::form_urlencoded::parse(query.as_bytes()).any(|(name, _)| !PARAMETERS.contains(&&*name)) {
+            return Err(SqlError::unusable(format!("it may only have the parameters {}", PARAMETERS.join(", "))));
+        }
+        let login = match account {
+            Some(Account { user, password }) => {
+                [user, password].map(|part| utf8_percent_encode(part, NON_ALPHANUMERIC).to_string()).join(":")
+            }
+            None => user.to_owned(),
+        };
+        // A wildcard in `~/.pgpass` would give this server the password of the host's own database.
+        let environment = |variable: &str| (variable == "PGPASSFILE").then(|| "/nonexistent".to_owned());
+        DatabaseUrl::parse(&format!("{scheme}://{login}@{location}"), environment).map(Self).map_err(SqlError::unusable)
+    }
+
+    /// Logs in to the first server that answers. Of several hosts, that is the first one that accepts writes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `guard` denies any address that it comes to, or with the error of the last server.
+    pub async fn connect(&self, guard: &Guard) -> Result<Session, ConnectError> {
+        let url = &self.0;
+        let mut last_error = SqlError::unusable("the host has no address");
+        for host in url.hosts() {
+            let addresses = url.resolve(host).await.unwrap_or_else(|error| {
+                last_error = error.into();
+                Vec::new()
+            });
+            for address in addresses {
+                if url.socket_address(address).is_none_or(|socket| guard.check(socket).is_err()) {
+                    return Err(ConnectError::Denied);
+                }
+                match timeout_at(env::deadline(url.connect_timeout()), self.log_in(address)).await {
+                    Ok(Ok(server)) => {
+                        url.prefer(address);
+                        return Ok(Session { server, has_receipts: false, is_idle: true });
+                    }
+                    // A wrong password, user or database, on PostgreSQL and then on MySQL.
+                    Ok(Err(error))
+                        if matches!(error.code(), Some("28P01" | "28000" | "3D000" | "1044" | "1045" | "1049")) =>
+                    {
+                        return Err(ConnectError::Refused(error));
+                    }
+                    Ok(Err(error)) => last_error = error,
+                    Err(_elapsed) => last_error = SqlError::new(Class::Disconnected, "the server does not answer"),
+                }
+            }
+        }
+        Err(ConnectError::Unreachable(last_error))
+    }
+
+    async fn log_in(&self, address: Address) -> Result<Server, SqlError> {
+        let mut server = match self.0.options(address) {
+            Options::Postgres(login) => Server::Postgres(Box::new(Postgres::connect(&login).await?)),
+            Options::MySql(options) => Server::MySql(Box::new(MySql::connect(*options).await?)),
+        };
+        if self.0.hosts().len() > 1 {
+            let is_read_only = match &mut server {
+                Server::Postgres(server) => server.is_read_only().await?,
+                Server::MySql(server) => server.is_read_only().await?,
+            };
+            if is_read_only {
+                return Err(SqlError::new(Class::NotPrimary, "the server is read-only"));
+            }
+        }
+        Ok(server)
+    }
+}
+
+impl Family {
+    /// Returns the family that the scheme of `url` names, if any.
+    pub fn of_url(url: &str) -> Option<Self> {
+        match url.split_once("://")?.0 {
+            "postgres" | "postgresql" => Some(Self::Postgres),
+            "mysql" | "mariadb" => Some(Self::MySql),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! A destination on PostgreSQL. It shares the store's login, which is tokio-postgres's.
+//!
+//! Nothing outlives a transaction, neither a setting nor a prepared statement. So a pooler can be in between, and a
+//! parameter always has the type that its column has now.
+
+use std::pin::pin;
+
+use forebay_core::model::time::Timestamp;
+use futures_util::future::{maybe_done, try_join};
+use futures_util::{FutureExt as _, TryStreamExt as _};
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, RowStream};
+
+use super::postgres_types::{Json, Parameter};
+use super::values::Row;
+use super::{Call, CallError, Driver, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
+use crate::SqlError;
+use crate::postgres::Login;
+use crate::postgres::connection::PolledConnection;
+
+const LOCK_RECEIPTS: &str = "
+    INSERT INTO forebay_receipt AS receipt (id, expire_at) SELECT unnest($1), $2
+    ON CONFLICT (id) DO UPDATE SET expire_at = greatest(receipt.expire_at, excluded.expire_at) RETURNING id, result";
+
+const SET_RESULTS: &str = "
+    INSERT INTO forebay_receipt (id, expire_at, result) SELECT unnest($1), 0, unnest($2)
+    ON CONFLICT (id) DO UPDATE SET result = excluded.result";
+
+const PURGE: &str = "
+    DELETE FROM forebay_receipt WHERE id = ANY (ARRAY(
+        SELECT id FROM forebay_receipt WHERE expire_at < least($1, (extract(epoch FROM now()) * 1000)::bigint)
+        ORDER BY expire_at LIMIT $2 FOR UPDATE SKIP LOCKED))
+    RETURNING 1";
+
+pub(super) struct Postgres {
+    client: Client,
+    connection: PolledConnection,
+}
+
+impl Postgres {
+    pub(super) async fn connect(login: &Login) -> Result<Self, SqlError> {
+        let session = login.connect().await?;
+        Ok(Self { client: session.client, connection: PolledConnection::new(session.connection, session.process_id) })
+    }
+
+    pub(super) async fn is_read_only(&mut self) -> Result<bool, SqlError> {
+        let rows = self.connection.drive(self.client.query_typed("SELECT 1 WHERE pg_is_in_recovery()", &[])).await?;
+        Ok(!rows.is_empty())
+    }
+}
+
+impl Driver for Postgres {
+    const CREATE_RECEIPTS: &str = "
+        CREATE TABLE forebay_receipt (id bytea PRIMARY KEY, expire_at bigint NOT NULL, result text);
+        CREATE INDEX forebay_receipt_expiry ON forebay_receipt (expire_at)";
+
+    async fn script(&mut self, sql: &str) -> Result<(), CallError> {
+        Ok(self.connection.run_until(self.client.batch_execute(sql)).await?)
+    }
+
+    async fn begin(&mut self, call: &Call<'_>) -> Result<(), CallError> {
+        let access = if matches!(call.mode, Mode::Read) { "READ ONLY" } else { "" };
+        let millis = call.timeout.as_millis();
+        self.script(&format!(
+            "BEGIN {access}; SET LOCAL statement_timeout = {millis}; \
+             SET LOCAL idle_in_transaction_session_timeout = {millis}; SET LOCAL TIME ZONE 'UTC'"
+        ))
+        .await
+    }
+
+    async fn lock_receipts(&mut self, ids: &[ReceiptId], expire_at: Timestamp) -> Result<Receipts, CallError> {
+        let ids = Vec::from_iter(ids.iter().map(<[u8; 32]>::as_slice));
+        let expire_at = expire_at.as_millis();
+        let values = [(&ids as _, Type::BYTEA_ARRAY), (&expire_at as _, Type::INT8)];
+        let mut receipts = Receipts::new();
+        for row in self.connection.run_until(self.client.query_typed(LOCK_RECEIPTS, &values)).await? {
+            if let Some(result) = row.try_get("result")? {
+                receipts.insert(row.try_get("id")?, result);
+            }
+        }
+        Ok(receipts)
+    }
+
+    async fn run(&mut self, statement: &Statement, rows: &[&Row], budget: usize) -> Result<Vec<Output>, CallError> {
+        self.connection.run_until(run_pipeline(&self.client, statement, rows, budget)).await
+    }
+
+    async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError> {
+        if receipts.is_empty() {
+            return self.script("COMMIT").await;
+        }
+        let (ids, results): (Vec<&[u8]>, Vec<&str>) = receipts.iter().map(|(id, text)| (&id[..], &text[..])).unzip();
+        let values = [(&ids as _, Type::BYTEA_ARRAY), (&results as _, Type::TEXT_ARRAY)];
+        // The two share a round trip. If the first fails, the server turns the second into a rollback.
+        let both = try_join(self.client.query_typed(SET_RESULTS, &values), self.client.batch_execute("COMMIT"));
+        self.connection.run_until(both).await?;
+        Ok(())
+    }
+
+    async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError> {
+        let (now, limit) = (now.as_millis(), PURGED_RECEIPTS_MAX.cast_signed());
+        let values = [(&now as _, Type::INT8), (&limit as _, Type::INT8)];
+        Ok(self.connection.run_until(self.client.query_typed(PURGE, &values)).await?.len() as u64)
+    }
+}
+
+/// Prepares the statement, and then executes all rows in one round trip.
+async fn run_pipeline(
+    client: &Client,
+    statement: &Statement,
+    rows: &[&Row],
+    mut budget: usize,
+) -> Result<Vec<Output>, CallError> {
+    let prepared = client.prepare(&statement.sql).await.map_err(|error| match error.into() {
+        // No value has been sent, so it is a literal of the statement that is wrong.
+        CallError::Refused(refusal) => CallError::Misconfigured(refusal.message),
+        error => error,
+    })?;
+    if let Some(column) = prepared.columns().iter().find(|column| !Json::supports(column.type_())) {
+        return Err(CallError::unreadable(column.name(), column.type_().name()));
+    }
+    let mut requests = Vec::new();
+    for row in rows {
+        let mut values = Vec::new();
+        for (name, kind) in statement.parameters.iter().zip(prepared.params()) {
+            values.push(row.bind(name, |json| Parameter::new(json, kind))?);
+        }
+        requests.push(Box::pin(maybe_done(client.query_raw(&prepared, values))));
+    }
+    // tokio-postgres queues a request when it is first polled. The replies must be read in the same order.
+    for request in &mut requests {
+        request.now_or_never();
+    }
+    let mut outputs = Vec::new();
+    for (row, mut request) in rows.iter().zip(requests) {
+        request.as_mut().await;
+        let output = match request.as_mut().take_output().expect("the request has completed") {
+            Ok(stream) => read_output(stream, &mut budget).await,
+            Err(error) => Err(error.into()),
+        };
+        outputs.push(output.map_err(|error| error.in_row(row.index))?);
+    }
+    Ok(outputs)
+}
+
+async fn read_output(stream: RowStream, budget: &mut usize) -> Result<Output, CallError> {
+    let mut stream = pin!(stream);
+    let mut output = Output::default();
+    while let Some(row) = stream.try_next().await? {
+        // No binary form is more than eight times as long as its JSON, so this need not be converted to know.
+        if row.raw_size_bytes() / 8 > *budget {
+            return Err(CallError::TooLarge);
+        }
+        let mut columns = Vec::new();
+        for (index, column) in row.columns().iter().enumerate() {
+            let Json(json) =
+                row.try_get(index).map_err(|_| CallError::unreadable(column.name(), column.type_().name()))?;
+            columns.push((column.name(), json));
+        }
+        output.push(columns, budget)?;
+    }
+    output.count = stream.rows_affected().unwrap_or(0);
+    Ok(output)
+}
+
+/// Classifies an error by its SQLSTATE (<https://www.postgresql.org/docs/current/errcodes-appendix.html>).
+impl From<tokio_postgres::Error> for CallError {
+    fn from(error: tokio_postgres::Error) -> Self {
+        let Some(reported) = error.as_db_error() else { return Self::Disconnected(error.into()) };
+        let code = reported.code().code();
+        match code.get(..2).unwrap_or_default() {
+            // The outcome of the statement is unknown.
+            _ if code == "40003" => Self::Disconnected(error.into()),
+            // A function such as `to_tsquery` cannot parse a value, or a row violates a policy of row-level security.
+            "42" if code == "42601" || reported.routine() == Some("ExecWithCheckOptions") => {
+                Self::refused(code, reported.message())
+            }
+            "40" => Self::Conflict(code.to_owned()),
+            _ if matches!(code, "55P03" | "57014") => Self::Conflict(code.to_owned()),
+            "08" | "25" | "26" | "53" | "57" | "58" | "XX" => Self::Disconnected(error.into()),
+            "0A" | "3F" | "42" | "55" => Self::Misconfigured(format!("{} (error {code})", reported.message())),
+            // A trigger can raise any code. The detail is left out, because it can quote another tenant's row.
+            _ => Self::refused(code, reported.message()),
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Converts between JSON and PostgreSQL's types. Parameters are sent as text, and results arrive in the binary format.
+
+use std::error::Error;
+
+use bytes::{Buf as _, BytesMut};
+use data_encoding::{BASE64, HEXLOWER};
+use forebay_core::model::sql::ValueType;
+use serde_json::value::RawValue;
+use tokio_postgres::types::{Format, FromSql, IsNull, Kind, ToSql, Type, to_sql_checked};
+
+use super::values::{Bound, convert, float_json, quote};
+
+type ConversionError = Box<dyn Error + Send + Sync>;
+
+/// PostgreSQL counts from the year 2000.
+const EPOCH_MICROS: i64 = 946_684_800_000_000;
+const DAY_MICROS: i64 = 86_400_000_000;
+
+/// Returns the form that the scalar type `kind` has in JSON, unless it is one that only the server can read and write.
+fn value_type(kind: &Type) -> Option<ValueType> {
+    Some(match *kind {
+        Type::BOOL => ValueType::Boolean,
+        Type::INT2 | Type::INT4 | Type::INT8 => ValueType::Integer,
+        Type::FLOAT4 | Type::FLOAT8 => ValueType::Float,
+        Type::NUMERIC => ValueType::Decimal,
+        Type::TIMESTAMP | Type::TIMESTAMPTZ => ValueType::Timestamp,
+        Type::DATE => ValueType::Date,
+        Type::BYTEA => ValueType::Bytes,
+        Type::JSON | Type::JSONB => ValueType::Json,
+        Type::UUID | Type::VOID => ValueType::Text,
+        _ if matches!(kind.kind(), Kind::Enum(_)) || <&str as FromSql>::accepts(kind) => ValueType::Text,
+        _ => return None,
+    })
+}
+
+/// A parameter in the text format, or null.
+#[derive(Debug)]
+pub(super) struct Parameter(Option<String>);
+
+impl Parameter {
+    /// Converts JSON text, or returns what was expected instead.
+    pub(super) fn new(json: &str, kind: &Type) -> Result<Self, &'static str> {
+        match kind.kind() {
+            Kind::Domain(base) => Self::new(json, base),
+            Kind::Array(member) if json != "null" => {
+                let mut items = Vec::new();
+                for item in serde_json::from_str::<Vec<&RawValue>>(json).map_err(|_| "an array")? {
+                    items.push(match Self::new(item.get(), member)?.0 {
+                        Some(text) => format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\"")),
+                        None => "NULL".to_owned(),
+                    });
+                }
+                Ok(Self(Some(format!("{{{}}}", items.join(",")))))
+            }
+            _ => Ok(Self(match convert(json, value_type(kind).unwrap_or(ValueType::Text))? {
+                Bound::Null => None,
+                // The transaction's time zone is UTC.
+                Bound::Text(text) | Bound::Timestamp(text) => Some(text),
+                Bound::Integer(number) => Some(number.to_string()),
+                Bound::Float(_) | Bound::Boolean(_) => Some(json.to_owned()),
+                Bound::Bytes(bytes) => Some(format!(r"\x{}", HEXLOWER.encode(&bytes))),
+            })),
+        }
+    }
+}
+
+impl ToSql for Parameter {
+    fn to_sql(&self, _: &Type, output: &mut BytesMut) -> Result<IsNull, ConversionError> {
+        let Some(text) = &self.0 else { return Ok(IsNull::Yes) };
+        output.extend_from_slice(text.as_bytes());
+        Ok(IsNull::No)
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    fn encode_format(&self, _: &Type) -> Format {
+        Format::Text
+    }
+
+    to_sql_checked!();
+}
+
+/// The JSON text for a value of a result.
+pub(super) struct Json(pub(super) String);
+
+impl Json {
+    pub(super) fn supports(kind: &Type) -> bool {
+        match kind.kind() {
+            Kind::Domain(inner) | Kind::Array(inner) => Self::supports(inner),
+            _ => value_type(kind).is_some(),
+        }
+    }
+}
+
+impl FromSql<'_> for Json {
+    fn from_sql(kind: &Type, raw: &[u8]) -> Result<Self, ConversionError> {
+        match kind.kind() {
+            Kind::Domain(base) => return Self::from_sql(base, raw),
+            Kind::Array(_) => {
+                let items = Vec::from_iter(Vec::<Self>::from_sql(kind, raw)?.into_iter().map(|item| item.0));
+                return Ok(Self(format!("[{}]", items.join(","))));
+            }
+            _ => {}
+        }
+        Ok(Self(match *kind {
+            Type::BOOL => bool::from_sql(kind, raw)?.to_string(),
+            Type::INT2 => i16::from_sql(kind, raw)?.to_string(),
+            Type::INT4 => i32::from_sql(kind, raw)?.to_string(),
+            Type::INT8 => i64::from_sql(kind, raw)?.to_string(),
+            Type::FLOAT4 => float_json(f32::from_sql(kind, raw)?),
+            Type::FLOAT8 => float_json(f64::from_sql(kind, raw)?),
+            Type::NUMERIC => quote(&numeric(raw)?),
+            Type::TIMESTAMP | Type::TIMESTAMPTZ => quote(&time(i64::from_sql(kind, raw)?)?),
+            Type::DATE => {
+                let midnight = time(i64::from(i32::from_sql(kind, raw)?).saturating_mul(DAY_MICROS))?;
+                quote(midnight.trim_end_matches("T00:00:00Z"))
+            }
+            Type::BYTEA => quote(&BASE64.encode(raw)),
+            Type::JSON => str::from_utf8(raw)?.to_owned(),
+            Type::JSONB => str::from_utf8(raw.strip_prefix(&[1]).ok_or("unknown version of jsonb")?)?.to_owned(),
+            Type::UUID => quote(&uuid::Uuid::from_slice(raw)?.to_string()),
+            Type::VOID => "null".to_owned(),
+            _ => quote(<&str>::from_sql(kind, raw)?),
+        }))
+    }
+
+    fn from_sql_null(_: &Type) -> Result<Self, ConversionError> {
+        Ok(Self("null".to_owned()))
+    }
+
+    fn accepts(kind: &Type) -> bool {
+        Self::supports(kind)
+    }
+}
+
+/// Formats a time in UTC. A civil time is used because it reaches 9999-12-31, which often stands for "never".
+fn time(micros: i64) -> Result<String, ConversionError> {
+    Ok(match micros {
+        i64::MAX => "infinity".to_owned(),
+        i64::MIN => "-infinity".to_owned(),
+        _ => {
+            let since = jiff::SignedDuration::from_micros(micros.saturating_add(EPOCH_MICROS));
+            format!("{}Z", jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0).checked_add(since)?)
+        }
+    })
+}
+
+/// Formats a `numeric`, which has digits to the base 10,000 (`numeric_send` in PostgreSQL's `numeric.c`).
+fn numeric(mut raw: &[u8]) -> Result<String, ConversionError> {
+    let count = raw.try_get_u16()?;
+    // The exponent of the first digit.
+    let weight = i32::from(raw.try_get_i16()?);
+    let sign = match raw.try_get_u16()? {
+        0x0000 => "",
+        0x4000 => "-",
+        0xd000 => return Ok("Infinity".to_owned()),
+        0xf000 => return Ok("-Infinity".to_owned()),
+        _ => return Ok("NaN".to_owned()),
+    };
+    let scale = raw.try_get_u16()?;
+    let digits: Vec<u16> = (0..count).map(|_| raw.try_get_u16()).collect::<Result<_, _>>()?;
+    let digit_at = |exponent: i32| {
+        let digit = usize::try_from(weight - exponent).ok().and_then(|index| digits.get(index));
+        format!("{:04}", digit.unwrap_or(&0))
+    };
+    let whole = String::from_iter((0..=weight).rev().map(digit_at));
+    let mut text = format!("{sign}{:0>1}", whole.trim_start_matches('0'));
+    if scale > 0 {
+        let fraction = String::from_iter((1..=i32::from(scale.div_ceil(4))).map(|place| digit_at(-place)));
+        text = format!("{text}.{}", &fraction[..scale.into()]);
+    }
+    Ok(text)
+}

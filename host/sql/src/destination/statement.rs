@@ -1,0 +1,198 @@
+//! Finds the named parameters of an operator's statement, and replaces them with the server's placeholders.
+
+use std::collections::BTreeMap;
+
+use forebay_core::model::sql::{StatementSpec, ValueType};
+
+/// The parameter that the host binds.
+pub(super) const TENANT: &str = "tenant";
+
+/// Any other statement could end the transaction, and so commit a write without its receipt.
+const VERBS: [&str; 7] = ["SELECT", "INSERT", "UPDATE", "DELETE", "WITH", "MERGE", "REPLACE"];
+
+/// A family of database servers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    /// PostgreSQL.
+    Postgres,
+    /// MySQL, MariaDB and the servers that speak their protocol.
+    MySql,
+}
+
+/// A statement in the form in which its server takes it.
+#[derive(Debug)]
+pub struct Statement {
+    pub(super) name: String,
+    pub(super) sql: String,
+    /// The name of each placeholder. For MySQL, a name occurs as often as in the text.
+    pub(super) parameters: Vec<String>,
+    pub(super) key: Vec<String>,
+    pub(super) types: BTreeMap<String, ValueType>,
+}
+
+/// What is wrong with a statement. The message follows its name.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum InvalidStatement {
+    #[error("must have a name of 1 to 63 letters, digits, `_` and `-`")]
+    Name,
+    #[error("must be one statement that starts with one of {}", VERBS.join(", "))]
+    Verb,
+    #[error("has a quotation or a comment that does not end")]
+    Unterminated,
+    #[error("must name its parameters, as in `:id`")]
+    Positional,
+    #[error("has `{0}` in its `key`, but no parameter `:{0}`")]
+    UnknownKey(String),
+    #[error(
+        "needs the type of `:{0}`, because MySQL would silently convert a wrong value: add e.g. \
+         `types = {{ {0} = \"text\" }}`, or `integer` for a numeric column"
+    )]
+    Untyped(String),
+    #[error(
+        "cannot have `types`, because PostgreSQL infers them: where it does not, write a cast such as `:id::bigint`"
+    )]
+    NeedlessTypes,
+}
+
+impl Statement {
+    /// Validates a statement as far as that is possible without its server.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first problem.
+    pub fn parse(name: &str, spec: &StatementSpec, family: Family) -> Result<Self, InvalidStatement> {
+        if !(1..=63).contains(&name.len()) || !name.chars().all(|character| is_word(character) || character == '-') {
+            return Err(InvalidStatement::Name);
+        }
+        if family == Family::Postgres && !spec.types.is_empty() {
+            return Err(InvalidStatement::NeedlessTypes);
+        }
+        let mut statement = Self {
+            name: name.to_owned(),
+            sql: String::new(),
+            parameters: Vec::new(),
+            key: spec.key.clone(),
+            types: spec.types.clone(),
+        };
+        // The order in the configuration must not change the receipts.
+        statement.key.sort_unstable();
+        let mut verb = None;
+        let mut rest = spec.sql.trim_end().trim_end_matches(';');
+        while !rest.is_empty() {
+            let token;
+            (token, rest) = rest.split_at(token_bytes(rest, family).ok_or(InvalidStatement::Unterminated)?);
+            match token.as_bytes() {
+                b";" => return Err(InvalidStatement::Verb),
+                b"?" if family == Family::MySql => return Err(InvalidStatement::Positional),
+                [b'$', b'0'..=b'9', ..] => return Err(InvalidStatement::Positional),
+                [b':', b'a'..=b'z' | b'A'..=b'Z' | b'_', ..] => statement.push_parameter(&token[1..], family)?,
+                _ => statement.sql.push_str(token),
+            }
+            if verb.is_none() && token.starts_with(is_word) {
+                verb = Some(token.to_ascii_uppercase());
+            }
+        }
+        if verb.is_none_or(|verb| !VERBS.contains(&verb.as_str())) {
+            return Err(InvalidStatement::Verb);
+        }
+        match spec.key.iter().find(|name| !statement.parameters.contains(name)) {
+            Some(name) => Err(InvalidStatement::UnknownKey(name.clone())),
+            None => Ok(statement),
+        }
+    }
+
+    fn push_parameter(&mut self, name: &str, family: Family) -> Result<(), InvalidStatement> {
+        if family == Family::Postgres {
+            let index = self.parameters.iter().take_while(|known| *known != name).count();
+            if index == self.parameters.len() {
+                self.parameters.push(name.to_owned());
+            }
+            self.sql.push_str(&format!("${}", index + 1));
+            return Ok(());
+        }
+        self.sql.push_str(match self.types.get(name) {
+            None => return Err(InvalidStatement::Untyped(name.to_owned())),
+            // It is sent as a string, which MySQL would add to a column, or compare with one, as a double.
+            Some(ValueType::Decimal) => "CAST(? AS DECIMAL(65, 30))",
+            Some(_) => "?",
+        });
+        self.parameters.push(name.to_owned());
+        Ok(())
+    }
+}
+
+fn is_word(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '_'
+}
+
+/// Returns the length of the first token of `text`, or `None` if that is a quotation or comment without an end.
+fn token_bytes(text: &str, family: Family) -> Option<usize> {
+    let word_end = |start: usize| text.len() - text[start..].trim_start_matches(is_word).len();
+    match (text.as_bytes(), family) {
+        ([b'-', b'-', ..], Family::Postgres) | ([b'-', b'-', ..=b' ', ..] | [b'#', ..], Family::MySql) => {
+            Some(text.find('\n').unwrap_or(text.len()))
+        }
+        ([b'/', b'*', ..], _) => Some(text[2..].find("*/")? + 4),
+        ([b':', b':', ..], _) => Some(2),
+        ([b':', ..], _) => Some(word_end(1)),
+        ([b'e' | b'E', b'\'', ..], Family::Postgres) => Some(1 + escaped_quotation_bytes(&text[1..])?),
+        ([b'\'' | b'"', ..], Family::MySql) => escaped_quotation_bytes(text),
+        // A doubled quotation mark is read as two quotations, which comes to the same.
+        ([mark @ (b'\'' | b'"' | b'`'), ..], _) => Some(text[1..].find(char::from(*mark))? + 2),
+        ([b'$', ..], Family::Postgres) if text[word_end(1)..].starts_with('$') => {
+            let (tag, rest) = text.split_at(word_end(1) + 1);
+            Some(rest.find(tag)? + 2 * tag.len())
+        }
+        ([b'$', ..], Family::Postgres) => Some(word_end(1)),
+        _ => Some(word_end(0).max(text.chars().next()?.len_utf8())),
+    }
+}
+
+/// Returns the length of a quotation in which a backslash escapes the next byte.
+fn escaped_quotation_bytes(text: &str) -> Option<usize> {
+    let bytes = text.as_bytes();
+    let mut index = 1;
+    while *bytes.get(index)? != bytes[0] {
+        index += if bytes[index] == b'\\' { 2 } else { 1 };
+    }
+    Some(index + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(sql: &str, family: Family) -> Result<String, InvalidStatement> {
+        let types = BTreeMap::from_iter((family == Family::MySql).then(|| ("a".to_owned(), ValueType::Integer)));
+        Ok(Statement::parse("s", &StatementSpec { sql: sql.to_owned(), key: Vec::new(), types }, family)?.sql)
+    }
+
+    #[test]
+    fn parameters_are_found_only_outside_quotations_and_comments() {
+        let postgres = r#"-- :x
+            select :a::int, ':x''\', E'\':x', ":x", $é$ $q$ :x; $q$, j ? 'é', v[1:2] /* :x */, :tenant, :a;"#;
+        let expected = postgres.replace(":a", "$1").replace(":tenant", "$2");
+        assert_eq!(parse(postgres, Family::Postgres).unwrap() + ";", expected);
+        let mysql = r#"SELECT :a, '\':x?', "\":x", `:x`, 1--:a # :x"#;
+        assert_eq!(parse(mysql, Family::MySql).unwrap(), mysql.replace(":a", "?"));
+    }
+
+    #[test]
+    fn statement_that_could_end_its_transaction_or_lose_a_value_is_refused() {
+        for (sql, expected) in [
+            ("COMMIT", InvalidStatement::Verb),
+            ("/* SELECT */ TRUNCATE t", InvalidStatement::Verb),
+            ("CALL p()", InvalidStatement::Verb),
+            ("SELECT 1; COMMIT", InvalidStatement::Verb),
+            ("SELECT 'a", InvalidStatement::Unterminated),
+            ("SELECT ?", InvalidStatement::Positional),
+            // As text, the tenant `7-up` would equal the number 7.
+            ("SELECT :tenant", InvalidStatement::Untyped("tenant".to_owned())),
+            ("SELECT :b", InvalidStatement::Untyped("b".to_owned())),
+        ] {
+            assert_eq!(parse(sql, Family::MySql), Err(expected), "{sql}");
+        }
+        assert_eq!(parse("SELECT $1", Family::Postgres), Err(InvalidStatement::Positional));
+    }
+}

@@ -1,0 +1,174 @@
+//! The values of a call, which pass from JSON to the server exactly, or are refused (DST-4).
+//!
+//! They stay JSON text until their type is known, because a parser would round large numbers.
+
+use std::collections::BTreeMap;
+
+use data_encoding::BASE64;
+use forebay_core::model::keys::digest_parts;
+use forebay_core::model::sql::ValueType;
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::statement::TENANT;
+use super::{Call, CallError, ReceiptId};
+
+/// Maximum number of rows of parameters in one call.
+const ROWS_MAX: usize = 1_000;
+
+/// The values for one execution. It has exactly the statement's parameters.
+pub(super) struct Row {
+    /// Its position in the call.
+    pub(super) index: usize,
+    values: BTreeMap<String, Box<RawValue>>,
+}
+
+/// A value that has been checked against its parameter's type.
+#[derive(Debug, PartialEq)]
+pub(super) enum Bound {
+    Null,
+    Text(String),
+    Integer(i128),
+    Float(f64),
+    Boolean(bool),
+    /// In UTC, as `2027-01-31 12:00:00.000000`.
+    Timestamp(String),
+    Bytes(Vec<u8>),
+}
+
+/// Parses the body of a call.
+pub(super) fn parse_rows(call: &Call<'_>) -> Result<Vec<Row>, CallError> {
+    let malformed = |_| CallError::invalid("the values must be a JSON object, or an array of objects");
+    let objects: Vec<&RawValue> = match call.body.trim_ascii_start().first() {
+        Some(b'[') => serde_json::from_slice(call.body).map_err(malformed)?,
+        _ => vec![serde_json::from_slice(call.body).map_err(malformed)?],
+    };
+    if objects.len() > ROWS_MAX {
+        return Err(CallError::invalid(format!("a call may have up to {ROWS_MAX} rows: split it")));
+    }
+    let mut rows = Vec::new();
+    for (index, object) in objects.into_iter().enumerate() {
+        let mut values: BTreeMap<String, Box<RawValue>> = serde_json::from_str(object.get()).map_err(malformed)?;
+        let parameters = &call.statement.parameters;
+        let invalid = |message: String| Err(CallError::invalid(message).in_row(index));
+        if values.contains_key(TENANT) {
+            return invalid(format!("the host binds `:{TENANT}`: remove it from the values"));
+        }
+        if let Some(name) = values.keys().find(|name| !parameters.contains(name)) {
+            return invalid(format!("the statement has no parameter `:{name:.64}`: remove it from the values"));
+        }
+        values.insert(TENANT.to_owned(), to_raw_value(call.tenant.as_str()).map_err(malformed)?);
+        if let Some(name) = parameters.iter().find(|name| !values.contains_key(*name)) {
+            return invalid(format!("`:{name}` has no value: pass null if that is meant"));
+        }
+        rows.push(Row { index, values });
+    }
+    Ok(rows)
+}
+
+impl Row {
+    /// Converts the JSON of a parameter. If `convert` fails, it returns what it has expected.
+    pub(super) fn bind<T>(
+        &self,
+        name: &str,
+        convert: impl FnOnce(&str) -> Result<T, &'static str>,
+    ) -> Result<T, CallError> {
+        let converted = convert(self.values[name].get());
+        converted.map_err(|expected| CallError::invalid(format!("`:{name}` must be {expected}")).in_row(self.index))
+    }
+
+    /// Returns the ID of the row's receipt. A number and the string of its digits are the same key.
+    pub(super) fn business_key(&self, call: &Call<'_>) -> Result<ReceiptId, CallError> {
+        let mut parts = vec!["row".to_owned(), call.tenant.to_string(), call.statement.name.clone()];
+        for name in &call.statement.key {
+            parts.push(self.bind(name, |json| {
+                let text = serde_json::from_str(json).unwrap_or_else(|_| json.to_owned());
+                match text.parse::<i128>() {
+                    Err(_) if !json.starts_with('"') => {
+                        Err("a string or an integer, because it is in the business key")
+                    }
+                    _ => Ok(text),
+                }
+            })?);
+        }
+        Ok(digest(parts.iter().map(String::as_str)))
+    }
+}
+
+pub(super) fn digest<'a>(parts: impl IntoIterator<Item = &'a str>) -> ReceiptId {
+    digest_parts(parts.into_iter().map(str::as_bytes))
+}
+
+/// Returns `text` as a JSON string.
+pub(super) fn quote(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+/// Returns the JSON for a float. JSON has no number for `NaN` and the infinities, so they become strings.
+pub(super) fn float_json<T: Into<f64> + std::fmt::Debug + Copy>(value: T) -> String {
+    match value.into() {
+        f64::INFINITY => quote("Infinity"),
+        f64::NEG_INFINITY => quote("-Infinity"),
+        wide if wide.is_nan() => quote("NaN"),
+        _ => format!("{value:?}"),
+    }
+}
+
+/// Converts JSON text for a parameter of the type `kind`, or returns what was expected instead.
+pub(super) fn convert(json: &str, kind: ValueType) -> Result<Bound, &'static str> {
+    if json == "null" {
+        return Ok(Bound::Null);
+    }
+    let string: Option<String> = serde_json::from_str(json).ok();
+    let digits = string.as_deref().unwrap_or(json);
+    match kind {
+        ValueType::Json => Ok(Bound::Text(json.to_owned())),
+        ValueType::Text => string.map(Bound::Text).ok_or("a string"),
+        ValueType::Boolean => json.parse().map(Bound::Boolean).map_err(|_| "true or false"),
+        // Only one spelling is accepted, so that equal values are equal business keys.
+        ValueType::Integer => match digits.parse::<i128>() {
+            Ok(number) if number.to_string() == digits => Ok(Bound::Integer(number)),
+            _ => Err("an integer"),
+        },
+        ValueType::Float => match json.parse::<f64>() {
+            Ok(number) if number.is_finite() => Ok(Bound::Float(number)),
+            _ => Err("a number"),
+        },
+        ValueType::Decimal => match decimal_digits(digits) {
+            Some(_) => Ok(Bound::Text(digits.to_owned())),
+            None => Err("a decimal without an exponent, such as \"12.50\""),
+        },
+        ValueType::Bytes => match string.map(|text| BASE64.decode(text.as_bytes())) {
+            Some(Ok(bytes)) => Ok(Bound::Bytes(bytes)),
+            _ => Err("a string in base64"),
+        },
+        ValueType::Date => match digits.parse::<jiff::civil::Date>() {
+            Ok(date) if date.to_string() == digits => Ok(Bound::Text(digits.to_owned())),
+            _ => Err("a date such as \"2027-01-31\""),
+        },
+        ValueType::Timestamp => match utc_time(digits) {
+            Some(time) if time.subsec_nanosecond() % 1_000 == 0 => {
+                Ok(Bound::Timestamp(format!("{time:.6}").replace('T', " ")))
+            }
+            _ => Err("a time with an offset and at most microseconds, such as \"2027-01-31T12:00:00Z\""),
+        },
+    }
+}
+
+/// Parses a time with an offset. jiff's own timestamps end before 9999-12-31, which schemas use for "never".
+fn utc_time(text: &str) -> Option<jiff::civil::DateTime> {
+    // jiff would turn a leap second into the one before it.
+    if text.contains(":60") {
+        return None;
+    }
+    let pieces = jiff::fmt::temporal::Pieces::parse(text).ok()?;
+    let offset = jiff::SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
+    pieces.date().to_datetime(pieces.time()?).checked_sub(offset).ok()
+}
+
+/// Returns the number of digits before and after the point, if `text` is a plain decimal.
+pub(super) fn decimal_digits(text: &str) -> Option<(usize, usize)> {
+    let unsigned = text.strip_prefix('-').unwrap_or(text);
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    let is_plain = !whole.is_empty() && whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
+    is_plain.then_some((whole.len(), fraction.len()))
+}

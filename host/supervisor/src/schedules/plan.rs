@@ -1,0 +1,97 @@
+//! Decides whether and when a schedule ticks for one tenant. The runner, the watchdog and the API all ask here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_api::{ScheduleState, TenantSchedule};
+use forebay_core::model::keys::digest_parts;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::{Cadence, Schedule};
+use forebay_core::model::storage::QuotaLevel;
+use forebay_core::model::tenant::{TenantDirectory, TenantState};
+use forebay_core::model::time::Timestamp;
+use forebay_store::ScheduleId;
+use forebay_tenants::{Credentials, ResourceCache, ScheduleOverride};
+use forebay_wasm::{latest_tick, next_tick};
+
+/// What the ticks of a tenant depend on, besides the manifest.
+#[derive(Clone, Default)]
+pub struct SchedulePlanner {
+    pub(crate) tenants: TenantDirectory,
+    pub(crate) resources: Option<Arc<ResourceCache>>,
+    pub(crate) credentials: Option<Arc<Credentials>>,
+}
+
+/// A schedule as it applies to one tenant.
+pub(crate) struct Plan {
+    pub(crate) state: ScheduleState,
+    pub(super) cadence: Cadence,
+    /// How long after its time each tick is due.
+    pub(super) delay: Duration,
+    pub(super) own: ScheduleOverride,
+}
+
+impl Plan {
+    /// Returns the time of the last tick that is due at `now`.
+    pub(crate) fn latest_tick(&self, now: Timestamp) -> Option<Timestamp> {
+        latest_tick(&self.cadence, now - self.delay)
+    }
+
+    /// Returns when the tick after that one is due.
+    pub(super) fn next_due(&self, now: Timestamp) -> Option<Timestamp> {
+        Some(next_tick(&self.cadence, now - self.delay)? + self.delay)
+    }
+}
+
+impl SchedulePlanner {
+    pub(crate) fn plan(&self, id: &ScheduleId, declared: &Schedule) -> Plan {
+        let own = self.resources.as_ref().map(|resources| resources.schedule_override(id)).unwrap_or_default();
+        let state = if own.is_paused {
+            ScheduleState::Paused
+        } else if !gets_ticks(&self.tenants, &id.tenant, &id.pack) {
+            ScheduleState::Held
+        } else if self.is_connected(&id.tenant, declared) {
+            ScheduleState::Active
+        } else {
+            ScheduleState::NotConnected
+        };
+        let (cadence, spread) = match own.every_seconds.map(|seconds| Duration::from_secs(seconds.into())) {
+            None => (declared.cadence.clone(), declared.spread),
+            Some(period) if declared.spread.is_zero() => (Cadence::Every(period), Duration::ZERO),
+            Some(period) => (Cadence::Every(period), Schedule::spread_for(period)),
+        };
+        // Every host must compute the same delay, and names that differ in one digit must get unrelated ones.
+        let [high, low, ..] = digest_parts([id.tenant.as_str(), id.pack.as_str(), id.name.as_str()].map(str::as_bytes));
+        let delay =
+            Duration::from_millis((spread.as_millis() as u64 * u64::from(u16::from_be_bytes([high, low]))) >> 16);
+        Plan { state, cadence, delay, own }
+    }
+
+    /// Returns `false` if the schedule names an app to which the tenant is not connected.
+    pub fn is_connected(&self, tenant: &TenantName, declared: &Schedule) -> bool {
+        let Some(app) = &declared.app else { return true };
+        self.credentials.as_ref().is_some_and(|credentials| credentials.is_connected(tenant, app))
+    }
+
+    /// Describes the schedule `id`, which its manifest has `declared`.
+    pub fn describe(&self, id: &ScheduleId, declared: &Schedule, now: Timestamp) -> TenantSchedule {
+        let plan = self.plan(id, declared);
+        TenantSchedule {
+            name: id.name.clone(),
+            app: declared.app.clone(),
+            state: plan.state,
+            cadence: plan.cadence.to_string(),
+            every_seconds: plan.own.every_seconds,
+            next_at: if plan.state == ScheduleState::Active { plan.next_due(now) } else { None },
+        }
+    }
+}
+
+/// Returns `true` if the schedules of `pack` run for a tenant.
+///
+/// Like timers, schedules need no input to store more and more, so they wait once it is far over its quota (QUO-4).
+pub(super) fn gets_ticks(tenants: &TenantDirectory, name: &TenantName, pack: &PackName) -> bool {
+    !tenants.is_on_hold()
+        && tenants.level(name) < QuotaLevel::Overrun
+        && tenants.get(name).is_some_and(|tenant| tenant.state == TenantState::Active && tenant.uses(pack))
+}

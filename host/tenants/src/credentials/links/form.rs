@@ -1,0 +1,137 @@
+//! The two ways in which the fields of a form arrive: from the host's own page, and from the application.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use forebay_api::{FieldKind, FormField, FormSpec, ImportedGrant};
+use http::{Method, Response, StatusCode};
+
+use super::pages::{self, escape};
+use super::{Link, LinkError, Provider, Visit};
+use crate::TenantError;
+use crate::credentials::apps::AppSpec;
+use crate::credentials::forms::FormError;
+use crate::credentials::phases::Progress;
+use crate::credentials::{CredentialId, Credentials};
+
+/// How often the form of one link can be submitted. More would let its holder guess keys from the host's address.
+pub(super) const ATTEMPTS_MAX: u32 = 8;
+
+type Fields = BTreeMap<String, String>;
+
+impl Credentials {
+    /// Connects a tenant with the fields that the application has collected itself.
+    pub(in crate::credentials) async fn connect(
+        &self,
+        id: &CredentialId,
+        grant: &ImportedGrant,
+    ) -> Result<(), TenantError> {
+        let ImportedGrant { refresh_token: None, access_token: None, account: None, api_url: None, variables, fields } =
+            grant
+        else {
+            return Err(TenantError::Invalid("`fields` cannot be combined with other keys".to_owned()));
+        };
+        let (Some(tenant), true) = (&id.tenant, variables.is_empty()) else {
+            return Err(TenantError::Invalid("`fields` need a tenant, and no `variables`".to_owned()));
+        };
+        self.connectable_tenant(tenant)?;
+        let target = self.target(id, self.resources.get(&id.key()).as_deref())?;
+        let AppSpec::Form(form) = &target.app else {
+            return Err(TenantError::Conflict(format!("app `{}` has no form: create a link instead", id.name)));
+        };
+        self.require_check(id, form)?;
+        let result = self.submit_fields(id, &target.provider, fields).await;
+        pages::report(id, &result);
+        result.map(drop).map_err(|error| match error {
+            LinkError::Form(FormError::InvalidField(error)) => error,
+            LinkError::Form(FormError::KeyRejected(detail)) => TenantError::Invalid(format!(
+                "the provider has rejected the key ({detail}): ask the customer for another"
+            )),
+            error => {
+                let detail = error.detail().unwrap_or_else(|| error.to_string());
+                TenantError::Conflict(format!("the key was not kept ({}): {detail}", error.code()))
+            }
+        })
+    }
+
+    async fn submit_fields(
+        &self,
+        id: &CredentialId,
+        provider: &Provider,
+        fields: &Fields,
+    ) -> Result<Progress, LinkError> {
+        let form = self.current_form(id, provider)?;
+        let grant = self.try_fields(id, &form, fields).await?.map_err(LinkError::Refused)?;
+        self.store_grant(id, provider, grant).await
+    }
+
+    fn current_form(&self, id: &CredentialId, provider: &Provider) -> Result<Box<FormSpec>, LinkError> {
+        match self.current_target(id, provider, self.resources.get(&id.key()).as_deref())?.app {
+            AppSpec::Form(form) if self.require_check(id, &form).is_ok() => Ok(form),
+            AppSpec::Form(_) | AppSpec::Consent(_) => Err(LinkError::CredentialChanged),
+        }
+    }
+
+    /// Shows the form of a link that this browser has opened, or accepts it.
+    pub(super) async fn serve_form(
+        &self,
+        id: &CredentialId,
+        link: &Link,
+        visit: &Visit<'_>,
+        method: &Method,
+        body: &[u8],
+    ) -> Result<Response<Bytes>, LinkError> {
+        let form = self.current_form(id, &link.provider)?;
+        if method != Method::POST {
+            return Ok(page(id, &form, link, &link.variables, None));
+        }
+        let (link, pending) = self.take_link(id, visit).await?;
+        let mut fields: Fields = form_urlencoded::parse(body).into_owned().collect();
+        fields.extend(link.variables.clone());
+        let result = self.submit_fields(id, &link.provider, &fields).await;
+        pages::report(id, &result);
+        if let Err(error @ (LinkError::Form(_) | LinkError::Refused(_) | LinkError::Unavailable(_))) = &result
+            && link.attempts_left > 0
+        {
+            return Ok(page(id, &form, &link, &fields, Some(error)));
+        }
+        // The last attempt, or a concurrent one, has removed the link already. If the store fails, the link expires.
+        _ = self.change_links(id, |links| visit.find(links).map(|(index, _)| drop(links.remove(index)))).await;
+        Ok(pages::conclude(id, link.return_url.as_deref(), &pending, &result))
+    }
+}
+
+/// Returns the form, with those of the `entered` values that are no secrets.
+fn page(
+    id: &CredentialId,
+    form: &FormSpec,
+    link: &Link,
+    entered: &Fields,
+    error: Option<&LinkError>,
+) -> Response<Bytes> {
+    let mut response = pages::start();
+    let mut body = String::new();
+    if let Some(error) = error {
+        response = response.status(StatusCode::UNPROCESSABLE_ENTITY).header("forebay-error", error.code());
+        _ = write!(body, r#"<p role="alert">{}</p>"#, escape(&error.to_string()));
+    }
+    body.push_str(r#"<form method="post" autocomplete="off" spellcheck="false" autocapitalize="none">"#);
+    for FormField { name, kind, label, help } in &form.fields {
+        _ = write!(body, r#"<p><label for="{name}">{}</label>"#, escape(label.as_ref().unwrap_or(name)));
+        let attributes = format!(r#"id="{name}" name="{name}" aria-describedby="{name}-help" required"#);
+        _ = match kind {
+            // Otherwise a browser fills in the customer's password for the application.
+            FieldKind::Secret => write!(body, r#"<input type="password" autocomplete="one-time-code" {attributes}>"#),
+            FieldKind::Pem => write!(body, r#"<textarea rows="6" {attributes}></textarea>"#),
+            FieldKind::Text | FieldKind::Subdomain => {
+                let value = escape(entered.get(name).map_or("", String::as_str));
+                let fixed = if link.variables.contains_key(name) { " readonly" } else { "" };
+                write!(body, r#"<input value="{value}" {attributes}{fixed}>"#)
+            }
+        };
+        _ = write!(body, r#"<small id="{name}-help">{}</small></p>"#, escape(help.as_deref().unwrap_or_default()));
+    }
+    body.push_str("<button>Connect</button></form>");
+    pages::html(response, &format!("Connect {}", escape(form.title.as_deref().unwrap_or(id.name.as_str()))), &body)
+}

@@ -1,0 +1,52 @@
+//! The statements of SQL destinations.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::{Destination, Failure, Request, Response};
+
+/// The result of a statement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rows<T> {
+    /// The rows that it has returned, for all rows of values in their order.
+    pub rows: Vec<T>,
+    /// The number of rows that it has changed, or else returned.
+    pub count: u64,
+}
+
+impl<'a> Destination<'a> {
+    /// Executes a statement that the operator has defined for this database, exactly once unless it keeps no receipts.
+    ///
+    /// `values` has a field for each parameter, or is a sequence of up to 1,000 such rows, which share a transaction.
+    /// A violated constraint fails with the status 409, and an invalid value with 422. Nothing has then changed.
+    ///
+    /// ```
+    /// # use forebay_sdk::{Context, Failure};
+    /// # use serde_json::{Value, json};
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// let database = ctx.destination("app");
+    /// database.execute("save_issue", &json!({"id": 7, "title": "Crash"})).await?;
+    /// let open = database.query("open_issues", &json!({})).await?.rows::<Value>()?.rows;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn execute(self, statement: &str, values: &impl Serialize) -> Request<'a> {
+        self.post(format!("/{statement}")).json(values)
+    }
+
+    /// Like [`Self::execute`], for a statement that only reads. It needs no receipt.
+    pub fn query(self, statement: &str, values: &impl Serialize) -> Request<'a> {
+        self.get(format!("/{statement}")).json(values)
+    }
+}
+
+impl Response {
+    /// Parses the response to a statement.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a row does not fit `T`. Decimals, times and bytes are strings.
+    pub fn rows<T: DeserializeOwned>(&self) -> Result<Rows<T>, Failure> {
+        self.json()
+    }
+}

@@ -1,0 +1,378 @@
+//! SQL destinations on real servers.
+
+use forebay_testkit::database::{self, DatabaseServer, Product};
+use forebay_testkit::local_servers;
+use forebay_testkit::proxy::Proxy;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::*;
+
+const ADD: &str = "UPDATE counter SET n = n + :n WHERE tenant = :tenant";
+
+/// A host whose destination `db` reaches a database through a proxy. That has a counter for each tenant.
+struct Host {
+    env: TestEnv,
+    url: String,
+    proxy: Proxy,
+}
+
+fn execute(statement: &str, values: impl ToString) -> Value {
+    json!({"call": {"to": "db", "method": "POST", "path": format!("/{statement}"), "body": values.to_string()}})
+}
+
+fn query(statement: &str, values: impl ToString) -> Value {
+    json!({"call": {"to": "db", "path": format!("/{statement}"), "body": values.to_string()}})
+}
+
+fn add(n: i32) -> Value {
+    execute("add", json!({"n": n}))
+}
+
+impl Host {
+    async fn prepare() -> anyhow::Result<Self> {
+        let route = "[[routes]]\npath = 'once'\nverify = 'plain'\ndedup_key = { pointer = '/id' }\n\
+                     ordering = 'source'\nsource_key = { pointer = '/id' }";
+        let env = TestEnv::prepare(route, "").await?;
+        env.edit_manifest("\"sink\"", "'db'")?;
+        let url = Backend::current().create_database();
+        database::execute(
+            &url,
+            "CREATE TABLE counter (tenant varchar(63) PRIMARY KEY, n bigint NOT NULL CHECK (n >= 0))",
+        )?;
+        database::execute(&url, &format!("INSERT INTO counter VALUES ('{TENANT}', 0), ('other', 0)"))?;
+        Ok(Self { env, proxy: Proxy::for_url(&url)?.0, url })
+    }
+
+    async fn start() -> anyhow::Result<Self> {
+        let mut host = Self::prepare().await?;
+        host.env.harness.restart().await?;
+        Ok(host)
+    }
+
+    fn is_postgres(&self) -> bool {
+        self.url.starts_with("postgres")
+    }
+
+    /// Creates the destination with `add` and these statements. Returns the host's notes.
+    async fn define(&self, mut statements: Value) -> anyhow::Result<Value> {
+        statements["add"] = json!({"sql": ADD, "types": {"n": "integer"}});
+        for statement in statements.as_object_mut().unwrap().values_mut() {
+            if self.is_postgres() {
+                statement["types"] = json!({});
+            } else if statement["types"]["tenant"].is_null() {
+                statement["types"]["tenant"] = "text".into();
+            }
+        }
+        let url: url::Url = self.url.parse()?;
+        let account = json!({"type": "basic", "username": url.username(), "password": url.password().unwrap_or("")});
+        self.env.api("PUT", "credentials/db?shared=true", account).await?;
+        let url = format!("{}://{}{}?sslmode=disable", url.scheme(), self.proxy.address(), url.path());
+        let settings = json!({
+            "url": url, "credential": "db", "statements": statements, "retry_initial_ms": 20, "retry_max_ms": 200,
+            "connections": 4,
+        });
+        Ok(self.env.api("PUT", "destinations/db", settings).await?["notes"].take())
+    }
+
+    fn counter(&self) -> anyhow::Result<usize> {
+        Ok(database::query(&self.url, &format!("SELECT n FROM counter WHERE tenant = '{TENANT}'"))?[0].parse()?)
+    }
+
+    async fn await_counter(&self, at_least: usize) -> anyhow::Result<()> {
+        wait::until("the counter grows", async || self.counter(), |count| *count >= at_least).await.map(drop)
+    }
+
+    /// Lets the server get the next `COMMIT`, and holds back its answer. The patterns do not match `READ COMMITTED`.
+    fn hold_next_commit(&self) {
+        self.proxy.freeze_after(if self.is_postgres() { b"COMMIT\0" } else { b"\x03COMMIT" });
+    }
+}
+
+// DST-4
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn values_survive_or_are_refused() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let (time, bytes) = if host.is_postgres() { ("timestamptz", "bytea") } else { ("datetime(6)", "blob") };
+    let columns =
+        format!("i bigint, d decimal(40, 12), t {time}, a date, b {bytes}, j json, s varchar(12), f float8, o boolean");
+    let charset = if host.is_postgres() { "" } else { "COLLATE utf8mb4_bin" };
+    database::execute(&host.url, &format!("CREATE TABLE sample ({columns}) {charset}"))?;
+    let types = json!({
+        "i": "integer", "d": "decimal", "t": "timestamp", "a": "date", "b": "bytes", "j": "json", "s": "text", "f": "float",
+        "o": "boolean",
+    });
+    let notes = host.define(json!({
+        "put": {"sql": "INSERT INTO sample VALUES (:i, :d, :t, :a, :b, :j, :s, :f, :o)", "types": types},
+        "get": {"sql": "SELECT * FROM sample WHERE i = :i", "types": types},
+    }));
+    assert_eq!(notes.await?, json!([]));
+    let nulls = r#"{"i":1,"d":null,"t":null,"a":null,"b":null,"j":null,"s":null,"f":null,"o":null}"#;
+    for row in [
+        r#"{"i":9007199254740993,"d":"-1234567890123456789000000000.000000000001","t":"2027-01-31T12:00:00.123456Z","a":"9999-12-31","b":"AP8n","j":[9007199254740993],"s":"'); --\\ 😀","f":0.1,"o":true}"#,
+        r#"{"i":-9223372036854775808,"d":"0.000050000000","t":"9999-12-31T23:59:59Z","a":"1969-07-20","b":"","j":"null","s":"","f":1e300,"o":false}"#,
+        nulls,
+    ] {
+        let id = &serde_json::from_str::<Value>(row)?["i"];
+        let results = host.env.run("k", json!([execute("put", row), query("get", json!({"i": id}))])).await?;
+        assert_eq!(results[1], format!(r#"200 {{"rows":[{row}],"count":1}}"#), "{}", results[0]);
+    }
+    for (name, value) in [
+        ("i", json!(1.5)),
+        ("i", json!("1abc")),
+        ("i", json!("9223372036854775808")),
+        ("d", json!("1,5")),
+        ("t", json!("2027-01-31T12:00:00")),
+        ("t", json!("2027-01-31T12:00:00.123456789Z")),
+        ("t", json!("2016-12-31T23:59:60Z")),
+        ("a", json!("2027-01-31T23:00:00-05:00")),
+        ("b", json!("not base64")),
+        ("s", json!(0)),
+        ("s", json!("more than twelve")),
+        ("o", json!("yes")),
+        ("tenant", json!("other")),
+        ("misspelled", json!(1)),
+    ] {
+        let mut row: Value = serde_json::from_str(nulls)?;
+        row[name] = value;
+        let result = host.env.run("k", json!([execute("put", format!("[{nulls},{row}]"))])).await?.remove(0);
+        assert!(result.starts_with("422") && result.contains(r#""row":1"#), "{row}: {result}");
+    }
+    assert_eq!(database::query(&host.url, "SELECT count(*) FROM sample")?, ["3"]);
+    Ok(())
+}
+
+// DST-4
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn unusual_refusals_go_to_the_flow_within_its_limit() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let (partition, mut statements) = if host.is_postgres() {
+        ("", vec!["SELECT to_tsquery(:v)::text", "SELECT repeat(:v, 100000)::int"])
+    } else {
+        ("(PARTITION small VALUES LESS THAN (1))", vec!["SELECT 'a' REGEXP :v"])
+    };
+    database::execute(&host.url, &format!("CREATE TABLE part (n int) PARTITION BY RANGE (n) {partition}"))?;
+    statements.extend(["INSERT INTO part VALUES (length(:v))", "SELECT n FROM part WHERE n = :tenant AND :v <> ''"]);
+    for sql in statements {
+        host.define(json!({"s": {"sql": sql, "types": {"v": "text", "tenant": "integer"}}})).await?;
+        let result = host.env.run("k", json!([execute("s", json!({"v": "a b ("}))])).await?.remove(0);
+        assert!(result.starts_with('4') && result.len() < 4_096, "{sql}: {result:.200}");
+    }
+    Ok(())
+}
+
+// DST-1, DST-2
+#[apply(server_engines)]
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals_go_to_the_flow_and_mistakes_wait_for_the_operator() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let notes = host.define(json!({
+        "pay": {"sql": format!("{ADD} AND :id <> ''"), "key": ["id"], "types": {"n": "integer", "id": "text"}},
+        "large": {"sql": "SELECT repeat('x', 40000) AS x FROM counter"},
+        "early": {"sql": "DELETE FROM later"},
+    }));
+    assert!(notes.await?[0].to_string().contains("statement `early`"));
+    let early = env.send("early", json!([execute("early", "{}")])).await?;
+    env.waits_because(&early, "later").await?;
+    env.waits_because(&env.send("typo", json!([execute("typo", "{}")])).await?, "no statement `typo`").await?;
+
+    let pay = |ids: &[&str]| execute("pay", Value::from_iter(ids.iter().map(|id| json!({"id": id, "n": 10}))));
+    let violation = execute("add", json!([{"n": 5}, {"n": -100}]));
+    let script =
+        json!([violation, query("add", r#"{"n":1}"#), execute("add", "{}"), pay(&["a", "a"]), query("large", "{}")]);
+    let results = env.run("k", script).await?;
+    for (result, expected) in results.iter().zip(["409", "422", "422", "422", "error too"]) {
+        assert!(result.starts_with(expected), "{results:#?}");
+    }
+    assert_eq!(host.counter()?, 0);
+    assert_eq!(env.run("k", json!([pay(&["a", "b"]), pay(&["b", "c"])])).await?, [r#"200 {"rows":[],"count":2}"#; 2]);
+    env.results(&env.send_to("other", json!({"key": "k", "ops": [pay(&["a"])]})).await?).await?;
+    assert_eq!(database::query(&host.url, "SELECT n FROM counter ORDER BY n")?, ["10", "30"]);
+    database::execute(&host.url, "CREATE TABLE later (n int)")?;
+    assert_eq!(env.results(&early).await?, [r#"200 {"rows":[],"count":0}"#]);
+
+    // A destination purges its receipts when it is set.
+    database::execute(&host.url, "UPDATE forebay_receipt SET expire_at = 1 WHERE result NOT LIKE '%:2}'")?;
+    env.forebay("destination set db weight=2").await?;
+    let receipts = async || database::query(&host.url, "SELECT count(*) FROM forebay_receipt");
+    wait::until("expired receipts are deleted", receipts, |count| count == &["2"]).await.map(drop)
+}
+
+// DST-1
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_of_destinations_apply() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    host.define(json!({})).await?;
+    let tenant = format!("--tenant {TENANT}");
+    for (count, (hold, reason, release)) in [
+        ("lane set db paused".to_owned(), "paused", "lane set db open".to_owned()),
+        (format!("tenant set {TENANT} --state suspended"), "suspended", format!("tenant set {TENANT} --state active")),
+        ("destination set db credential=none".to_owned(), "is not set", "destination set db credential=db".to_owned()),
+        (
+            format!("destination bind db {tenant} --credential own"),
+            "only have",
+            format!("destination bind db {tenant} --delete"),
+        ),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        env.forebay(&hold).await?;
+        let event = env.send("k", json!([add(1)])).await?;
+        let why = format!("message why {}", env.waits_because(&event, "scheduled").await?);
+        wait::until(&hold, async || env.forebay(&why).await, |text| text.contains(reason)).await?;
+        assert_eq!(host.counter()?, count, "{hold}");
+        env.forebay(&release).await?;
+        env.results(&event).await?;
+    }
+    env.await_sum("forebay_publish_attempts_total", r#"destination="db""#, 4).await?;
+    env.forebay("destination set db rate_limit=1/h").await?;
+    let limited = env.send("k", json!([add(1), add(1)])).await?;
+    env.harness.admin().wait_for_metric(r#"forebay_requests_held_total{reason="rate_limit"}"#, 3.0).await?;
+    env.waiting_at(&limited, 1).await?;
+    assert_eq!(host.counter()?, 5);
+
+    env.forebay(
+        "destination set db rate_limit= url=postgres://u@10.1.2.3/app statements={\"add\":{\"sql\":\"SELECT(1)\"}}",
+    )
+    .await?;
+    env.waits_because(&env.send_to("other", json!({"key": "k", "ops": [add(1)]})).await?, "allow_networks").await?;
+    for (name, url, problem) in
+        [("other.db", "postgres://db.example/app", "tenant's own"), ("db", "postgres://u:hunter2@db/app", "plain text")]
+    {
+        let refusal =
+            env.try_api("PUT", &format!("destinations/{name}"), json!({"url": url})).await?.json()?.to_string();
+        assert!(refusal.contains(problem) && !refusal.contains("hunter2"), "{refusal}");
+    }
+    Ok(())
+}
+
+// DST-1
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn deadlocks_are_retried_and_a_slow_tenant_leaves_connections_free() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let (sleep, has_slept) = if host.is_postgres() { ("pg_sleep", "IS NOT NULL") } else { ("sleep", "= 0") };
+    let slow = format!("UPDATE counter SET n = n + 1 WHERE tenant = :name AND {sleep}(0.3) {has_slept}");
+    host.define(
+        json!({"slow": {"sql": slow, "types": {"name": "text"}}, "hang": {"sql": format!("SELECT {sleep}(200)")}}),
+    )
+    .await?;
+    let both = |first: &str, second: &str| execute("slow", json!([{"name": first}, {"name": second}]));
+    let results = env.run("k", json!([{"join": [both(TENANT, "other"), both("other", TENANT)]}])).await?;
+    assert_eq!(results, [r#"200 {"rows":[],"count":2}"#; 2]);
+    assert_eq!(host.counter()?, 2);
+
+    let mut hang = query("hang", "{}");
+    hang["call"]["timeout_ms"] = 200_000.into();
+    let hanging = env.send_to("other", json!({"key": "k", "ops": [{"join": vec![hang; 10]}]})).await?;
+    env.waiting_at(&hanging, 9).await?;
+    env.run("k", json!([add(1)])).await?;
+    assert_eq!(host.counter()?, 3);
+    Ok(())
+}
+
+// DST-2, DST-3
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn unconfirmed_write_waits_for_its_receipt_and_is_repeated_without_one() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    host.define(json!({})).await?;
+    host.hold_next_commit();
+    let promised = env.send("promised", json!([add(1)])).await?;
+    host.await_counter(1).await?;
+    assert!(env.forebay("destination set db receipt_days=0").await?.contains("at least once"));
+    host.proxy.drop_connections();
+    let message = env.waits_because(&promised, "no longer keeps receipts").await?;
+    let why = async || env.forebay(&format!("message why {message} --json")).await;
+    wait::until("the message says why", why, |text| text.contains("capability")).await?;
+
+    // This also shows that the fault would be noticed.
+    host.hold_next_commit();
+    let unpromised = env.send("unpromised", json!([add(10)])).await?;
+    host.await_counter(11).await?;
+    host.proxy.drop_connections();
+    env.results(&unpromised).await?;
+    assert_eq!(host.counter()?, 21);
+
+    env.forebay("destination set db receipt_days=1").await?;
+    assert_eq!(env.results(&promised).await?, [r#"200 {"rows":[],"count":1}"#]);
+    assert_eq!(host.counter()?, 21);
+    Ok(())
+}
+
+/// Sends a webhook for each of `ids` that adds 1, and repeats it until it is acknowledged.
+async fn send_webhooks(host: &Harness, ids: std::ops::Range<usize>) -> anyhow::Result<()> {
+    let send = async |id: usize| {
+        let (path, body) = (format!("/in/{TENANT}/once"), json!({"id": id, "ops": [add(1)]}));
+        let post = async || forebay_testkit::http::post(host.deployment.host.intake, &path, &body).await;
+        wait::until("the webhook is acknowledged", post, |response| response.status.is_success()).await.map(drop)
+    };
+    stream::iter(ids).map(send).buffer_unordered(32).try_collect().await
+}
+
+/// Each round has a fault while a commit is unconfirmed. Then Forebay's database goes back to the middle of the first.
+async fn count_under_faults(rounds: usize, per_round: usize) -> anyhow::Result<()> {
+    let mut host = Host::prepare().await?;
+    let mut server = DatabaseServer::start(Product::Postgres)?;
+    host.env.start_two_hosts(server.create_database()?).await?;
+    host.define(json!({})).await?;
+    let mut snapshot = None;
+    for round in 0..rounds {
+        let ids = round * per_round..(round + 1) * per_round;
+        host.hold_next_commit();
+        // Both hosts get every webhook, as from a provider that retries.
+        try_join_all(host.env.hosts().map(|own| send_webhooks(own, ids.clone()))).await?;
+        host.await_counter(ids.start + 1).await?;
+        match round % 3 {
+            0 if round == 0 => snapshot = Some(server.snapshot()?),
+            1 => host.env.crash().await?,
+            2 => host.env.peer.as_mut().unwrap().kill().await?,
+            _ => {}
+        }
+        host.proxy.drop_connections();
+        host.env.harness.settle_all().await?;
+        assert_eq!(host.counter()?, ids.end, "round {round}");
+        // The other host has taken its shard over.
+        if round % 3 == 2 {
+            host.env.peer.as_mut().unwrap().restart().await?;
+        }
+    }
+    host.env.peer.take().unwrap().kill().await?;
+    host.env.harness.kill().await?;
+    server.restore(&snapshot.unwrap())?;
+    host.env.harness.restart().await?;
+    let succeeded =
+        async || Ok(host.env.harness.admin().stats().await?["runs"]["succeeded"].as_u64().unwrap_or(0) as usize);
+    assert!(succeeded().await? <= per_round, "the restore has lost the later rounds");
+    for round in 0..rounds {
+        send_webhooks(&host.env.harness, round * per_round..(round + 1) * per_round).await?;
+        wait::until("the runs succeed again", succeeded, |count| *count == (round + 1) * per_round).await?;
+    }
+    assert_eq!(host.counter()?, rounds * per_round);
+    Ok(())
+}
+
+// DST-2
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn counter_is_exact_under_faults() -> anyhow::Result<()> {
+    count_under_faults(3, 40).await
+}
+
+mod campaign {
+    use super::*;
+
+    #[apply(local_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sync_counts_ten_thousand_webhooks() -> anyhow::Result<()> {
+        count_under_faults(10, 1_000).await
+    }
+}
