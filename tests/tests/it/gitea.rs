@@ -2,6 +2,7 @@
 
 mod clients;
 mod connect;
+mod issue_sync;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -36,7 +37,7 @@ const PASSWORD: &str = "only-for-this-test";
 struct Gitea {
     address: SocketAddr,
     _process: Child,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl Gitea {
@@ -74,7 +75,7 @@ impl Gitea {
         wait::until("Gitea is ready", async || get(address, "/api/healthz").await, |reply| reply.status.is_success())
             .await
             .with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
-        Ok(Self { address, _process: process, _dir: dir })
+        Ok(Self { address, _process: process, dir })
     }
 
     async fn create(&self, path: &str, body: Value) -> anyhow::Result<Value> {
@@ -105,7 +106,7 @@ async fn call(address: SocketAddr, method: &str, path: &str, body: Value) -> any
         .body(body.to_string().into())?;
     let response = Connection::open(address).await?.send(request).await?;
     ensure!(response.status.is_success(), "{path}: {response:?}");
-    response.json()
+    if response.body.is_empty() { Ok(Value::Null) } else { response.json() }
 }
 
 /// Adds an example pack with an edited manifest.

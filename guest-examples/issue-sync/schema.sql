@@ -1,0 +1,8 @@
+CREATE TABLE issue (
+    tenant     text NOT NULL,
+    id         bigint NOT NULL,
+    title      text NOT NULL,
+    state      text NOT NULL,
+    updated_at timestamptz NOT NULL,
+    PRIMARY KEY (tenant, id)
+);
