@@ -170,6 +170,6 @@ async fn certificates_that_issue_each_other_are_not_tried_in_every_order() -> an
     let server = TlsProxy::start_with(chain, key, harness.sink.address()).await?;
     let message = attempt(&tenant, format!("https://{}/", server.address)).await?;
     // With all of them, the search ends only when it has used up its 200,000 steps.
-    assert!(message["error"].to_string().contains("UnknownIssuer"), "{}", message["error"]);
+    assert!(message["error"].to_string().contains("unknown issuer"), "{}", message["error"]);
     Ok(())
 }

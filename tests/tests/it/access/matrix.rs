@@ -36,14 +36,14 @@ const POLICY: &[(&str, bool, &str)] = &[
     ),
     ("monitor", true, "list_rejections list_events show_event show_run list_messages show_message list_lanes"),
     ("monitor", true, "list_credentials show_credential list_routes"),
-    ("monitor", true, "list_destinations show_destination show_tenant list_secrets"),
+    ("monitor", true, "list_destinations show_destination show_tenant list_secrets list_schedules"),
     ("read", false, "list_legacy_events"),
-    ("read", true, "export_fixture list_records show_record show_settings"),
+    ("read", true, "export_fixture list_records list_record_changes show_record show_settings"),
     ("send", true, "send_messages cancel_message cancel_messages reschedule_message start_run send_signal"),
     ("connect", true, "create_link"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
     ("operate", false, "claim_legacy_event update_legacy_event update_rewinds accept_clock"),
-    ("operate", true, "skip_run replay_runs delete_record set_gate"),
+    ("operate", true, "skip_run replay_runs delete_record delete_records set_gate patch_schedule"),
     ("operate", true, "redrive_messages resolve_message cancel_run cancel_runs"),
     ("admin", true, "set_credential remove_credential patch_credential patch_settings"),
     ("admin", true, "list_tokens create_token revoke_token"),
@@ -55,7 +55,9 @@ const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
 /// The operations that the role `send` may call only for messages that no run has emitted.
 const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
 /// The operations that the role `connect` may also call, but only for connections.
-const FOR_CONNECTORS: [&str; 2] = ["show_credential", "remove_credential"];
+const FOR_CONNECTORS: [&str; 3] = ["show_credential", "set_credential", "remove_credential"];
+/// The operations that it may call for the schedules of connections. `options.rs` tries the other schedules.
+const FOR_SCHEDULES: [&str; 2] = ["list_schedules", "patch_schedule"];
 
 /// A request for one operation that aims at the victim's data.
 struct Attack {
@@ -100,6 +102,8 @@ impl Attack {
         let body = match spec["requestBody"]["content"]["application/json"].get("schema") {
             Some(schema) if schema["properties"]["ids"].is_object() => json!({"ids": [row]}),
             Some(_) if id == "set_gate" => json!({"tenant": VICTIM, "destination": "sink", "gate": "closed"}),
+            // Its role depends on the type. The empty token is refused only after that.
+            Some(_) if id == "set_credential" => json!({"type": "bearer", "token": ""}),
             Some(_) => json!({}),
             None => Value::Null,
         };
@@ -196,7 +200,9 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
         assert_eq!(attack.spec["security"][0]["token"][0].as_str().unwrap_or("any"), role, "{}", attack.id);
         for (advertised, client, meets, tenant) in &callers {
             let context = format!("{} as {}", attack.id, client.token);
-            let may_call = meets.contains(role) && (admits_tenants || tenant.is_none());
+            let has_role =
+                meets.contains(role) || meets.contains("connect") && FOR_SCHEDULES.contains(&attack.id.as_str());
+            let may_call = has_role && (admits_tenants || tenant.is_none());
             let is_starter = meets.contains("send") && FOR_STARTERS.contains(&attack.id.as_str());
             // The victim's credential is not a connection, so it is refused below.
             let is_connector = meets.contains("connect") && FOR_CONNECTORS.contains(&attack.id.as_str());

@@ -306,10 +306,12 @@ async fn customers_key_does_not_unmask_the_apps_by_overlapping_it() -> anyhow::R
     let host = Host::start("").await?;
     let mut app = host.app();
     let headers = json!({"x-app": "a good and long prefix {own}", "x-user": "{user} {key}"});
-    app["credential"] = json!({"type": "template", "headers": headers, "secrets": {"own": "app-0123456789"}});
+    app["credential"] = json!({"type": "template", "headers": headers, "secrets": {"own": "app-own-secret"}});
     host.define(app).await?;
     assert_eq!(host.connect(TENANT, "a good and long prefix a").await?, 200);
-    host.sent().await.map(drop)
+    let echo = host.env.run("k", json!([call_crm("/")])).await?.remove(0);
+    assert!(echo.contains("long prefix **************") && !echo.contains("own-secret"), "{echo}");
+    Ok(())
 }
 
 // APP-23

@@ -157,8 +157,11 @@ async fn unusual_refusals_go_to_the_flow_within_its_limit() -> anyhow::Result<()
     statements.extend(["INSERT INTO part VALUES (length(:v))", "SELECT n FROM part WHERE n = :tenant AND :v <> ''"]);
     for sql in statements {
         host.define(json!({"s": {"sql": sql, "types": {"v": "text", "tenant": "integer"}}})).await?;
-        let result = host.env.run("k", json!([execute("s", json!({"v": "a b ("}))])).await?.remove(0);
-        assert!(result.starts_with('4') && result.len() < 4_096, "{sql}: {result:.200}");
+        let event = host.env.send("k", json!([execute("s", json!({"v": "a b ("}))])).await?;
+        let path = format!("runs/{}?journal=true", host.env.finished(&event, 0).await?["id"].as_str().unwrap());
+        let response = host.env.api("GET", &path, Value::Null).await?["journal"]["steps"][0]["response"].take();
+        assert!(matches!(response["status"].as_u64(), Some(409 | 422)), "{sql}: {response}");
+        assert!(response["body"]["bytes"].as_u64().unwrap() < 4_096, "{sql}");
     }
     Ok(())
 }
