@@ -123,9 +123,11 @@ impl AgeingHost {
             .map(async |(number, ops)| host.env.send(&format!("{day}-{number}"), ops).await);
         try_join_all(sends).await?;
         let soon = Env::system().now().as_millis() as u64 + u64::from(day) * DAY_MS + NEVER_MS;
+        // A deleted tenant's request is never sent. It stays for seconds of real time, until the erasure begins.
         let busy = format!(
             "(SELECT 1 AS one FROM work_item WHERE status_key IN (0, 1, 3) UNION ALL SELECT 1 FROM step WHERE shard >= 0 \
-             UNION ALL SELECT 1 FROM message WHERE finished_at IS NULL AND eligible_at < {soon}) AS busy"
+             UNION ALL SELECT 1 FROM message WHERE finished_at IS NULL AND eligible_at < {soon} \
+             AND tenant IN (SELECT name FROM tenant WHERE deleted_at IS NULL)) AS busy"
         );
         wait::until("the day's work is done", async || host.count(&busy).await, |rows| *rows == 0).await.map(drop)
     }
