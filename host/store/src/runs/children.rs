@@ -98,6 +98,13 @@ row_struct! {
     }
 }
 
+/// The latest run of a child that was started before its parent was replayed.
+struct EarlierChild {
+    id: WorkItemId,
+    /// `None` until it has ended.
+    outcome: Option<StepOutcome>,
+}
+
 /// Starts children and successors. Returns the runs by which existing families have grown below their roots, together
 /// with the runs that have started them.
 pub(super) async fn start(
@@ -125,14 +132,19 @@ pub(super) async fn start(
         let kinship = parent.child(link.clone());
         // Only a step that takes the place of an inherited one can have a child already.
         let earlier = if new.id == new.replay_id { None } else { resume(tx, &new, now).await? };
-        match &earlier {
-            Some((id, _)) => adopt(tx, *id, kinship.clone()).await?,
-            None => events.push(new.event(Origin::Child { parent: Box::new(parent.clone()), link }, now)),
+        let (id, end) = if let Some(EarlierChild { id, outcome }) = earlier {
+            adopt(tx, id, kinship.clone()).await?;
+            (id, outcome)
+        } else {
+            events.push(new.event(Origin::Child { parent: Box::new(parent.clone()), link }, now));
+            (new.id, None)
+        };
+        if !new.is_awaited() {
+            // A step that does not wait for its child ends at once.
+            outcomes.push((new.step, Ok(StepResponse::ok(id.to_string()))));
+        } else if let Some(outcome) = end {
+            outcomes.push((new.step, outcome));
         }
-        let (id, end) = earlier.unwrap_or((new.id, None));
-        // A step that does not wait for its child ends at once.
-        let outcome = if new.is_awaited() { end } else { Some(Ok(StepResponse::ok(id.to_string()))) };
-        outcomes.extend(outcome.map(|outcome| (new.step, outcome)));
         if parent.kinship.ancestry.is_some() {
             growth.extend([(parent.id, parent.kinship.clone()), (id, kinship)]);
         }
@@ -158,13 +170,13 @@ async fn resume(
     tx: &mut Transaction<'_>,
     new: &NewChild<'_>,
     now: Timestamp,
-) -> Result<Option<(WorkItemId, Option<StepOutcome>)>, SqlError> {
-    let id = latest_runs(tx, vec![new.id]).await?[0];
+) -> Result<Option<EarlierChild>, SqlError> {
+    let id = latest_run(tx, new.id).await?;
     let Some(child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else {
         // Starting it again would repeat its writes, and bring its data back.
         if erased::contains(&mut tx.connection, EventId::from_bytes(*id.as_bytes())).await? {
             let error = StepError { kind: StepErrorKind::Cancelled, message: format!("the child {id} was erased") };
-            return Ok(Some((id, Some(Err(error)))));
+            return Ok(Some(EarlierChild { id, outcome: Some(Err(error)) }));
         }
         return Ok(None);
     };
@@ -183,10 +195,10 @@ async fn resume(
             replay::apply(tx, vec![request]).await?[..]
         {
             let replay: Child = tx.connection.query_one(query!(ENDS, id = replay)).await?;
-            return Ok(Some((replay.id, replay.outcome())));
+            return Ok(Some(EarlierChild { id: replay.id, outcome: replay.outcome() }));
         }
     }
-    Ok(Some((id, child.outcome())))
+    Ok(Some(EarlierChild { id, outcome: child.outcome() }))
 }
 
 /// Starts the successors of runs that have just ended, and whose lanes are locked (CHD-4).
@@ -222,7 +234,8 @@ impl Runs<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the database cannot be read.
+    /// [`StoreError::Busy`] if the read queue is full, [`StoreError::Unavailable`] if the query fails, and
+    /// [`StoreError::InvalidState`] if the database is unusable or the row cannot be decoded.
     pub async fn last_successor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
         match self.store.query(query!(LAST_OF_CHAIN, id = run)).await?.optional(columns!(is_continued, id))? {
             Some((true, last)) => Ok(last),
@@ -236,13 +249,15 @@ pub(crate) async fn follow_chains(tx: &mut Transaction<'_>, runs: &mut [WorkItem
     follow(tx, runs, |id| query!(LAST_OF_CHAIN, id)).await
 }
 
-/// Replaces each run with the last of its replays and successors, if it has any.
-async fn latest_runs(tx: &mut Transaction<'_>, mut runs: Vec<WorkItemId>) -> Result<Vec<WorkItemId>, SqlError> {
+/// Returns the last of the replays and successors of `run`, or `run` itself if it has none.
+async fn latest_run(tx: &mut Transaction<'_>, run: WorkItemId) -> Result<WorkItemId, SqlError> {
+    let mut runs = [run];
     follow_chains(tx, &mut runs).await?;
     while follow(tx, &mut runs, |id| query!(REPLAYS, id)).await? {
         follow_chains(tx, &mut runs).await?;
     }
-    Ok(runs)
+    let [latest] = runs;
+    Ok(latest)
 }
 
 /// Replaces each run with the `id` that `lookup` selects for it. Returns `false` if it selects none.
@@ -253,15 +268,26 @@ async fn follow(
 ) -> Result<bool, SqlError> {
     let rows = tx.connection.query(Vec::from_iter(runs.iter().copied().map(lookup))).await?;
     let next = HashMap::<WorkItemId, WorkItemId>::from_iter(rows.all(columns!(run, id))?);
-    runs.iter_mut().for_each(|run| *run = next.get(run).copied().unwrap_or(*run));
+    for run in runs {
+        if let Some(&later) = next.get(run) {
+            *run = later;
+        }
+    }
     Ok(!next.is_empty())
 }
 
 /// Ends the steps that wait for these runs, which have just ended.
 pub(super) async fn report(tx: &mut Transaction<'_>, runs: Vec<WorkItemId>, now: Timestamp) -> Result<(), SqlError> {
     let children: Vec<Child> = tx.connection.query_all(runs.into_iter().map(|id| query!(ENDS, id))).await?;
-    let outcome = |child: Child| Some((child.parent_id.zip(child.parent_step)?, child.outcome()?));
-    finish_steps(tx, children.into_iter().filter_map(outcome).collect(), now).await
+    let mut outcomes = Vec::new();
+    for child in children {
+        if let Some(step) = child.parent_id.zip(child.parent_step)
+            && let Some(outcome) = child.outcome()
+        {
+            outcomes.push((step, outcome));
+        }
+    }
+    finish_steps(tx, outcomes, now).await
 }
 
 impl Child {
@@ -297,7 +323,9 @@ row_struct! {
 }
 
 /// The locked counts of some families.
-struct Families(BTreeMap<WorkItemId, Counts>);
+struct Families {
+    counts: BTreeMap<WorkItemId, Counts>,
+}
 
 impl Families {
     async fn lock(tx: &mut Transaction<'_>, children: &[NewChild<'_>]) -> Result<Self, SqlError> {
@@ -312,28 +340,29 @@ impl Families {
         let rows = tx.connection.query(roots.into_iter().map(|id| query!(LOCK_COUNTS, id))).await?;
         let mut counts = BTreeMap::<WorkItemId, Counts>::from_iter(rows.all(columns!(id, counts))?);
         for (family, room) in room {
+            // The stored count is only an upper bound, so it is counted again before it can refuse a child.
             if counts.get(&family).is_none_or(|counts| counts.live_descendants > room) {
                 counts.entry(family).or_default().live_descendants = descendants::count(tx, family).await?;
             }
         }
-        Ok(Self(counts))
+        Ok(Self { counts })
     }
 
     /// Counts a new child, or returns why it is refused.
     fn admit(&mut self, new: &NewChild<'_>) -> Result<ChildLink, StepError> {
         let parent = new.source.run.lineage();
-        let started = self.0.entry(parent.root).or_default().family_size;
+        let started = self.counts.entry(parent.root).or_default().family_size;
         let lineage = parent.child(new.source.source_key.as_deref(), &new.child, started, new.limits)?;
-        let family = self.0.entry(new.source.run.family()).or_default();
+        let family = self.counts.entry(new.source.run.family()).or_default();
         new.limits.check_live(family.live_descendants)?;
         family.live_descendants += 1;
-        self.0.entry(parent.root).or_default().family_size += 1;
+        self.counts.entry(parent.root).or_default().family_size += 1;
         let (_, number) = new.step;
         Ok(ChildLink { awaiting_step: new.is_awaited().then_some(number), is_shielded: new.is_shielded, lineage })
     }
 
     fn save(self, tx: &mut Transaction<'_>) {
-        tx.connection.buffer(self.0.into_iter().map(|(id, Counts { family_size, live_descendants })| {
+        tx.connection.buffer(self.counts.into_iter().map(|(id, Counts { family_size, live_descendants })| {
             query!(SET_COUNTS, id, family_size, live_descendants)
         }));
     }

@@ -190,11 +190,12 @@ pub(crate) async fn finish(
         let outcomes = || finishes().flat_map(Finish::outcomes);
         let queued = outcomes().filter(|outcome| outcome.direct.is_none());
         let messages = MessageSet::lock(reads, queued.map(|outcome| outcome.record.id).collect());
-        let rows = lock(reads, finishes().flat_map(item_ids).collect());
+        let rows = lock_items(reads, finishes().flat_map(item_ids).collect());
         let direct = InFlight::read(reads, outcomes().filter_map(|outcome| outcome.direct));
-        let states = finishes().flat_map(Finish::changes).filter_map(|changes| Some(&changes.state.as_ref()?.0));
+        let states = finishes().flat_map(Finish::changes).filter_map(|changes| changes.state.as_ref());
+        let state_ids = states.map(|(id, _)| id);
         let logs = StoredLogs::read(reads, finishes().flat_map(Finish::logging_items).collect());
-        (messages, rows, direct, LockedRecords::lock(reads, states), logs)
+        (messages, rows, direct, LockedRecords::lock(reads, state_ids), logs)
     };
     let needs_shards = |finish: &Finish| finish.continuation.is_some() || !finish.admissions.is_empty();
     let (locked, (messages, rows, direct, states, logs)) = if finishes().any(needs_shards) {
@@ -231,17 +232,17 @@ pub(crate) async fn finish(
         database_now,
     };
     let mut results = Vec::with_capacity(attempts.len());
-    for attempt in attempts {
-        let is_busy = is_waking_busy_parent[results.len()]
-            || item_ids(&attempt.request).filter_map(|id| plan.rows.get(&id)).any(|row| plan.lanes.is_busy(row.lanes));
-        let result =
-            if is_busy { attempt.defer() } else { Attempted::Done(plan.add(tx, results.len(), attempt.request)?) };
-        results.push(Ok(result));
+    for (index, attempt) in attempts.into_iter().enumerate() {
+        if is_waking_busy_parent[index] || plan.has_busy_lane(&attempt.request) {
+            results.push(Ok(attempt.defer()));
+        } else {
+            results.push(Ok(Attempted::Done(plan.add(tx, index, attempt.request)?)));
+        }
     }
     write_logs(tx, logs, &mut plan.updates);
     let Plan { updates, finished, admissions, lanes, handoffs, .. } = plan;
-    for (finish, item) in write(tx, updates, finished, admissions, lanes, states, handoffs).await? {
-        results[finish] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
+    for (index, item) in write(tx, updates, finished, admissions, lanes, states, handoffs).await? {
+        results[index] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
     }
     plan.messages.save(tx).await?;
     for timer in plan.emitted.iter().filter(|emitted| emitted.message.action.is_some()) {
@@ -253,7 +254,7 @@ pub(crate) async fn finish(
 /// Returns the parents that wait for the items that `finish` may end.
 fn parents_to_wake(finish: &Finish, rows: &HashMap<WorkItemId, LockedItem>) -> impl Iterator<Item = WorkItemId> {
     let ends = matches!(finish.disposition, Disposition::Done { .. } | Disposition::Dead { .. });
-    item_ids(finish).filter(move |_| ends).filter_map(|id| rows.get(&id)?.awaited_by)
+    item_ids(finish).filter_map(move |id| if ends { rows.get(&id)?.awaited_by } else { None })
 }
 
 /// Locks `parents`, and returns those that were skipped. Waiting for them would often deadlock, because their group may
@@ -272,6 +273,7 @@ async fn lock_parents(
     let lock = if on_busy == OnBusy::Wait || are_siblings { Lock::Update } else { Lock::SkipLocked };
     let mut reads = ReadBatch::default();
     let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENT, id).with_lock(lock)));
+    // The locking read omits both busy and missing parents. A plain read tells them apart.
     let existing = reads.add(parents.iter().map(|&id| query!(LOCK_PARENT, id).with_lock(Lock::None)));
     let results = reads.fetch(&mut tx.connection).await?;
     let locked = BTreeSet::from_iter(results.read(locked)?);
@@ -293,6 +295,11 @@ fn item_ids(finish: &Finish) -> impl Iterator<Item = WorkItemId> {
 }
 
 impl Plan<'_> {
+    /// Returns `true` if another transaction holds a lane of one of the items of `finish`.
+    fn has_busy_lane(&self, finish: &Finish) -> bool {
+        item_ids(finish).filter_map(|id| self.rows.get(&id)).any(|row| self.lanes.is_busy(row.lanes))
+    }
+
     /// Adds the finish with the given index in the group.
     fn add(&mut self, tx: &mut Transaction<'_>, index: usize, mut finish: Finish) -> Result<FinishOutcome, SqlError> {
         let head = match finish.continuation.take() {
@@ -311,6 +318,11 @@ impl Plan<'_> {
             self.update(head, finish.disposition, finish.now);
             return Ok(FinishOutcome::Applied);
         }
+        self.add_with_followers(head, finish)
+    }
+
+    /// Adds `head`, and then each follower for as long as the item before it is done and it can be taken.
+    fn add_with_followers(&mut self, head: LockedItem, finish: Finish) -> Result<FinishOutcome, SqlError> {
         let scope = head.scope.clone();
         let offered = finish.followers.len();
         let mut taken = 0;
@@ -319,12 +331,16 @@ impl Plan<'_> {
         while let Some((row, disposition)) = next.take() {
             let departure = row.departure();
             let is_done = matches!(disposition, Disposition::Done { .. });
-            if self.update(row, disposition, finish.now) {
+            let advances_lanes = self.update(row, disposition, finish.now);
+            if advances_lanes {
                 self.lanes.advance(departure)?;
             }
-            if is_done && let Some((id, disposition)) = followers.next() {
-                next = self.take_follower(id, &scope).map(|row| (row, disposition));
-                taken += usize::from(next.is_some());
+            if is_done
+                && let Some((id, disposition)) = followers.next()
+                && let Some(row) = self.take_follower(id, &scope)
+            {
+                next = Some((row, disposition));
+                taken += 1;
             }
         }
         Ok(if taken == offered { FinishOutcome::Applied } else { FinishOutcome::Truncated(taken) })
@@ -332,7 +348,9 @@ impl Plan<'_> {
 
     /// Only the owner's finish takes the row, so that a repeat of it in this group sees a lost lease.
     fn take_leased(&mut self, finish: &Finish) -> Option<LockedItem> {
-        self.rows.get(&finish.work_item_id).filter(|row| row.is_held_by(finish))?;
+        if !self.rows.get(&finish.work_item_id)?.is_held_by(finish) {
+            return None;
+        }
         self.rows.remove(&finish.work_item_id)
     }
 
@@ -372,15 +390,16 @@ impl Plan<'_> {
         Some(row)
     }
 
-    /// Returns `true` if `outcome` is a response that ends an outstanding step of the run.
+    /// Returns `true` if `outcome` is a response that ends an outstanding step of the run. A direct attempt is
+    /// taken out of `self.direct` in the process.
     fn awaits(&mut self, run: WorkItemId, AttemptOutcome { lease, direct, record }: &AttemptOutcome) -> bool {
-        record.response().is_some()
-            && match direct {
-                Some(attempt) => {
-                    attempt.run == run && self.messages.is_owner(lease) && self.direct.take(attempt, lease)
-                }
-                None => self.messages.awaits(run, lease, record),
-            }
+        if record.response().is_none() {
+            return false;
+        }
+        match direct {
+            Some(attempt) => attempt.run == run && self.messages.is_owner(lease) && self.direct.take(attempt, lease),
+            None => self.messages.awaits(run, lease, record),
+        }
     }
 
     /// Takes the steps that can be attempted directly out of the messages of a suspension, and returns their IDs.
@@ -389,18 +408,16 @@ impl Plan<'_> {
         let leases: HashMap<_, _> = finish.admissions.iter().copied().collect();
         let mut admitted = Vec::new();
         for message in std::mem::take(messages) {
-            let lease = leases.get(&message.id).filter(|lease| {
-                message.due_after == Some(Duration::ZERO)
-                    && message.expire_at.is_none_or(|expire_at| tx.time(finish.now).now < expire_at)
-                    && lease.shard == tx.partitions.shard_of(tenant, &message, tx.context.shard_count)
-                    && self.messages.can_admit(lease, finish.now)
-            });
-            match lease {
-                Some(lease) => {
-                    admitted.push(message.id);
-                    self.admissions.insert(message.id, DirectAdmission { shard: lease.shard, at: finish.now, message });
-                }
-                None => messages.push(message),
+            if let Some(lease) = leases.get(&message.id)
+                && message.due_after == Some(Duration::ZERO)
+                && message.expire_at.is_none_or(|expire_at| tx.time(finish.now).now < expire_at)
+                && lease.shard == tx.partitions.shard_of(tenant, &message, tx.context.shard_count)
+                && self.messages.can_admit(lease, finish.now)
+            {
+                admitted.push(message.id);
+                self.admissions.insert(message.id, DirectAdmission { shard: lease.shard, at: finish.now, message });
+            } else {
+                messages.push(message);
             }
         }
         admitted
@@ -408,8 +425,11 @@ impl Plan<'_> {
 
     /// Takes a follower's row as if it had been claimed, provided that it now heads its lanes and was not drained.
     fn take_follower(&mut self, id: WorkItemId, scope: &Scope) -> Option<LockedItem> {
-        let row = self.rows.get(&id).filter(|row| row.scope == *scope && !row.is_projected)?;
-        let row = self.lanes.take_promoted(row.ordinal).then(|| self.rows.remove(&id))??;
+        let row = self.rows.get(&id)?;
+        if row.scope != *scope || row.is_projected || !self.lanes.take_promoted(row.ordinal) {
+            return None;
+        }
+        let row = self.rows.remove(&id)?;
         Some(LockedItem { attempt: row.attempt + 1, ..row })
     }
 
@@ -422,7 +442,7 @@ impl Plan<'_> {
             *run_after = database_now + run_after.since(now);
         }
         let (mut update, messages) = ItemUpdate::new(row, disposition, now);
-        update.set_wake_at(self.database_now.unwrap_or(now));
+        update.wake_at = update.next_wake_at(self.database_now.unwrap_or(now));
         self.emitted.extend(messages.into_iter().map(|message| EmittedMessage {
             event_id: Some(update.row.event_id),
             work_item_id: Some(update.row.id),
@@ -466,9 +486,13 @@ async fn write(
             let key = IncidentKey::new(IncidentKind::DeadWorkItem, &update.row.tenant, &update.row.scope.pack);
             tx.incidents.count(key, update.row.id, at);
         }
-        tx.milestones.extend(update.state.is_terminal().then_some((update.row.id, Milestone::Ended)));
+        if update.state.is_terminal() {
+            tx.milestones.push((update.row.id, Milestone::Ended));
+        }
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
-        if let Some(at) = update.finished_at.filter(|_| update.row.awaited_by.is_some() || update.has_timers()) {
+        if let Some(at) = update.finished_at
+            && (update.row.awaited_by.is_some() || update.has_timers())
+        {
             tx.effects.end(update.row.id, Ending::Finished, at);
         }
     }
@@ -511,9 +535,12 @@ impl LockedItem {
     fn handoff(&self, index: usize, finish: &Finish) -> Option<Handoff> {
         let succeeded = matches!(finish.disposition, Disposition::Done { .. })
             && !finish.disposition.changes().is_some_and(FlowChanges::has_successor);
+        if !succeeded || self.lanes.source.is_none() {
+            return None;
+        }
         Some(Handoff {
             finish_index: index,
-            lanes: (succeeded && self.lanes.source.is_some()).then_some(self.lanes)?,
+            lanes: self.lanes,
             scope: self.scope.clone(),
             route: self.coalesces.clone()?,
             queue_class: self.queue_class,
@@ -605,17 +632,23 @@ impl ItemUpdate {
         self.changes.as_ref()?.changes.journal.as_ref()
     }
 
-    /// A wakeup that is too early does no harm. So a run that sets a long timer at every step rarely changes the index.
-    fn set_wake_at(&mut self, now: Timestamp) {
-        let wake_after = self.journal().and_then(|journal| journal.wake_after);
-        self.wake_at = wake_after.filter(|_| self.state == WorkState::Waiting).map(|delay| {
-            let is_close = |stored: &Timestamp| (now + delay / 2..=now + delay).contains(stored);
-            self.row.wake_at.filter(is_close).unwrap_or(now + delay)
-        });
+    /// Returns when the timer of a waiting run should wake it.
+    fn next_wake_at(&self, now: Timestamp) -> Option<Timestamp> {
+        if self.state != WorkState::Waiting {
+            return None;
+        }
+        let delay = self.journal()?.wake_after?;
+        let due = now + delay;
+        match self.row.wake_at {
+            // A wakeup that is too early does no harm. Keeping it means that a run that sets a long timer at every step
+            // rarely changes the index.
+            Some(stored) if (now + delay / 2..=due).contains(&stored) => Some(stored),
+            _ => Some(due),
+        }
     }
 
     fn goes_on_waiting(&self) -> bool {
-        [self.row.state, self.state] == [WorkState::Waiting; 2] && self.wake_at == self.row.wake_at
+        self.row.state == WorkState::Waiting && self.state == WorkState::Waiting && self.wake_at == self.row.wake_at
     }
 
     fn has_timers(&self) -> bool {
@@ -627,15 +660,16 @@ impl ItemUpdate {
         let changes = &self.changes.as_ref()?.changes;
         let has_timers = self.has_timers();
         let cancellation = changes.cancellation;
-        (has_timers != self.row.has_timers || cancellation.is_some() || changes.result.is_some()).then(|| {
-            query!(
-                SET_RARE_COLUMNS,
-                ordinal = self.row.ordinal,
-                has_timers,
-                cancellation,
-                result = changes.result.clone()
-            )
-        })
+        if has_timers == self.row.has_timers && cancellation.is_none() && changes.result.is_none() {
+            return None;
+        }
+        Some(query!(
+            SET_RARE_COLUMNS,
+            ordinal = self.row.ordinal,
+            has_timers,
+            cancellation,
+            result = changes.result.clone()
+        ))
     }
 
     fn tag_change(&self) -> Option<TagChange> {
@@ -718,12 +752,15 @@ pub(crate) async fn renew(
         let checks = renewals.iter().flatten().map(|&(id, lease, epoch)| query!(SELECT_OWNED, id, lease, epoch));
         let owned = tx.connection.query(checks).await?.all(columns!(id, lease_token, epoch))?;
         let owned: HashSet<(WorkItemId, LeaseToken, u32)> = HashSet::from_iter(owned);
-        renewals.iter_mut().for_each(|rows| rows.retain(|row| owned.contains(row)));
+        for rows in &mut renewals {
+            rows.retain(|row| owned.contains(row));
+        }
     }
     Ok(renewals.into_iter().map(|rows| Ok(rows.into_iter().map(|(id, _, _)| id).collect())).collect())
 }
 
-fn lock(reads: &mut ReadBatch, mut ids: Vec<WorkItemId>) -> ReadHandle {
+/// Locks the items in the order of their IDs, as `renew` does, so that the two do not deadlock.
+fn lock_items(reads: &mut ReadBatch, mut ids: Vec<WorkItemId>) -> ReadHandle {
     ids.sort_unstable();
     ids.dedup();
     reads.add(ids.into_iter().map(|id| query!(LOAD, id)))

@@ -9,6 +9,7 @@
 //! If an existing Event has no WorkItem, the next webhook with its key creates one.
 
 use std::collections::HashSet;
+use std::ops::Range;
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::Ordering;
@@ -52,6 +53,14 @@ struct Plan<'a> {
     signals: Vec<Query>,
 }
 
+/// A webhook that is authorized and within its quota, and whose lanes are not busy.
+struct Admitted {
+    /// Its position in the group.
+    position: usize,
+    /// The positions of its events among the arrivals of the group.
+    arrivals: Range<usize>,
+}
+
 /// Applies webhooks in order, deferring those whose lanes are busy.
 pub(crate) async fn enqueue(
     tx: &mut Transaction<'_>,
@@ -60,7 +69,12 @@ pub(crate) async fn enqueue(
     let on_busy = OnBusy::for_group(tx.connection.engine(), &attempts);
     let group: Vec<_> = attempts.iter().map(|attempt| &attempt.request).collect();
     let results = apply(tx, &group, on_busy).await?.into_iter().zip(attempts);
-    Ok(results.map(|(result, attempt)| Ok(result?.map_or_else(|| attempt.defer(), Attempted::Done))).collect())
+    let results = results.map(|(result, attempt)| match result {
+        Ok(Some(outcome)) => Ok(Attempted::Done(outcome)),
+        Ok(None) => Ok(attempt.defer()),
+        Err(error) => Err(error),
+    });
+    Ok(results.collect())
 }
 
 /// Applies webhooks in order. The result is `None` for a webhook that was skipped because its lane is busy.
@@ -82,34 +96,43 @@ pub(crate) async fn apply(
     let mut results = Vec::new();
     let mut admitted = Vec::new();
     let mut arrivals = Vec::new();
-    let mut needed = Vec::new();
-    for (encoded @ EncodedWebhook { webhook, .. }, keys) in group.iter().copied().zip(lane_keys) {
-        let authorized = authorize(tx, &owners, encoded);
-        if refused.contains(&results.len()) {
-            results.push(authorized.map(|()| Some(EnqueueOutcome::OverQuota)));
+    let mut needed_lanes = Vec::new();
+    for (position, (encoded, keys)) in group.iter().copied().zip(lane_keys).enumerate() {
+        let webhook = &encoded.webhook;
+        if let Err(error) = authorize(tx, &owners, encoded) {
+            results.push(Err(error));
             continue;
         }
-        let is_busy = on_busy == OnBusy::Skip && keys.iter().any(|key| lanes.is_unlocked(key));
-        if authorized.is_ok() && !is_busy {
-            let receipt = tx.sequences.receipt();
-            admitted.push((results.len(), arrivals.len()..arrivals.len() + webhook.events.len()));
-            let tenant_created_at = tx.authority.created_at(&webhook.tenant);
-            arrivals
-                .extend(webhook.events.iter().map(|event| Arrival::new(encoded, event, receipt, tenant_created_at)));
-            // A lane would store the source key of an erased Event again. `create_runs` adds any that is needed after all.
-            if offers.mode(webhook).creates_work_items() && !owners.may_be_erased(webhook) {
-                needed.extend(keys);
-            }
+        if refused.contains(&position) {
+            results.push(Ok(Some(EnqueueOutcome::OverQuota)));
+            continue;
         }
-        results.push(authorized.map(|()| None));
+        // A webhook counts as skipped until the plan gives it an outcome, which needs the owners of its keys.
+        results.push(Ok(None));
+        let is_lane_busy = on_busy == OnBusy::Skip && keys.iter().any(|key| lanes.is_unlocked(key));
+        if is_lane_busy {
+            continue;
+        }
+        let receipt = tx.sequences.receipt();
+        let tenant_created_at = tx.authority.created_at(&webhook.tenant);
+        let first_arrival = arrivals.len();
+        arrivals.extend(webhook.events.iter().map(|event| Arrival::new(encoded, event, receipt, tenant_created_at)));
+        admitted.push(Admitted { position, arrivals: first_arrival..arrivals.len() });
+        // A lane would store the source key of an erased Event again. `create_runs` adds any that is needed after all.
+        if offers.mode(webhook).creates_work_items() && !owners.may_be_erased(webhook) {
+            needed_lanes.extend(keys);
+        }
     }
+
+    // The lanes are locked in the round trip that inserts the Events.
     let mut reads = ReadBatch::default();
-    let locks = lanes.lock(tx, &mut reads, needed);
+    let locks = lanes.lock(tx, &mut reads, needed_lanes);
     lanes.receive(&owners.resolve(tx, &mut arrivals, reads).await?, locks)?;
 
     let mut plan = Plan { offers, ..Plan::default() };
-    for (index, range) in admitted {
-        results[index] = Ok(Some(plan.add(tx, group[index], &arrivals[range], &mut owners)));
+    for Admitted { position, arrivals: range } in admitted {
+        let outcome = plan.add(tx, group[position], &arrivals[range], &mut owners);
+        results[position] = Ok(Some(outcome));
     }
     plan.store(tx, lanes).await?;
     Ok(results)
@@ -135,25 +158,28 @@ async fn over_quota(
     mut usage: UsageByTenant,
 ) -> Result<HashSet<usize>, SqlError> {
     let mut positions = Vec::new();
-    let mut late = Vec::new();
+    let mut excess = Vec::new();
     for (position, EncodedWebhook { webhook, is_accepted, .. }) in group.iter().enumerate() {
         let tenant = &webhook.tenant;
         let quota = tx.tenants.quota(&webhook.tenant);
         if *is_accepted || quota.admits(usage.get(tenant) + tx.usage.get(tenant)) {
             // Assumes that each event is new, and gets a WorkItem.
-            webhook.events.iter().for_each(|event| usage.add(tenant, webhook.usage_of(event) + Usage::rows(1)));
+            for event in &webhook.events {
+                usage.add(tenant, webhook.usage_of(event) + Usage::rows(1));
+            }
         } else {
             positions.push(position);
-            late.push(webhook);
+            excess.push(webhook);
         }
     }
-    let are_stored = owners.are_stored(tx, &late).await?;
-    Ok(positions
-        .into_iter()
-        .zip(are_stored)
-        .filter(|(_, is_stored)| !is_stored)
-        .map(|(position, _)| position)
-        .collect())
+    let are_stored = owners.are_stored(tx, &excess).await?;
+    let mut refused = HashSet::new();
+    for (position, is_stored) in positions.into_iter().zip(are_stored) {
+        if !is_stored {
+            refused.insert(position);
+        }
+    }
+    Ok(refused)
 }
 
 /// Reads the tenants, the owners of the dedup keys, the lanes, the packs' modes, and the usage of tenants with a quota.
@@ -207,7 +233,9 @@ impl<'a> Plan<'a> {
             let owner = owners.get(arrival);
             events.push(owner.id);
             if arrival.inserted.is_some() {
-                arrival.anomalies.iter().for_each(|anomaly| counts.anomalies[anomaly as usize] += 1);
+                for anomaly in arrival.anomalies.iter() {
+                    counts.anomalies[anomaly as usize] += 1;
+                }
                 tx.usage.add(&encoded.webhook.tenant, encoded.webhook.usage_of(arrival.event));
                 self.bodies.push((owner.ordinal, body.clone()));
                 self.offers.add(owner.ordinal, arrival.webhook, arrival.event);
@@ -221,7 +249,9 @@ impl<'a> Plan<'a> {
                 }
                 self.duplicates.add(owner.ordinal, arrival.webhook, arrival.event, body, difference);
             }
-            if mode.creates_work_items() && !std::mem::replace(&mut owner.has_work_item, true) {
+            if mode.creates_work_items() && !owner.has_work_item {
+                // A later arrival in this group may have the same owner, and must not create a second item.
+                owner.has_work_item = true;
                 let item = NewRun::original(owner, arrival, encoded.origin(mode.offers_to_legacy()));
                 match encoded.webhook.signal_address(arrival.event) {
                     Some(address) => self.signals.push(item.insert_signal(tx, address, encoded.sender)),

@@ -4,10 +4,15 @@
 //! completion, and collects what has to be stored. It works the same during a replay and after it, so a guest cannot tell
 //! whether it has stayed in memory.
 //!
+//! A step's *number* is its place in the order of starts, and its *position* is its place in the order of completions.
+//! The `commit` module turns what the cursor has collected into updates for the store.
+//!
 //! Invariants:
 //! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step,
 //!   withdrawal or timer.
 //! - A completed step leaves nothing in memory but a count for each distinct request, from which keys derive.
+
+mod commit;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,14 +22,13 @@ use super::timer::{HELD, Timer};
 use super::turn::Turn;
 use super::unsent::{Key, Pacing, Unsent};
 use super::{
-    Amendments, Completion, Effect, Finished, JournalUpdate, KeyChoice, PAGE_STEPS, Reception, Step, StepContext,
-    StepEntry, StepOutcome, operation_bytes, outcome_bytes,
+    Amendments, Completion, Effect, Finished, KeyChoice, PAGE_STEPS, Reception, Step, StepContext, StepEntry,
+    StepOutcome, operation_bytes, outcome_bytes,
 };
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
 use crate::model::ids::MessageId;
 use crate::model::keys::{Occurrence, Occurrences, spends_key};
-use crate::model::message::NewMessage;
 use crate::model::pack::GuestLimits;
 use crate::model::record::read_bytes_max;
 use crate::model::retry::RetryPolicy;
@@ -148,8 +152,8 @@ pub struct Cursor {
     recent: VecDeque<Received>,
     /// The completions from the first response on after which nothing but sleeps has been stored.
     reversible: Vec<Reversible>,
-    /// What a [retry](Self::retry) takes back: the steps from a number on, and the receptions of others.
-    reversal: Option<(u32, Vec<u32>)>,
+    /// What a [retry](Self::retry) takes back.
+    reversal: Option<Reversal>,
     /// Steps that it has started, and that are not stored.
     unsent: VecDeque<Unsent>,
     /// How often it has started each operation.
@@ -160,8 +164,8 @@ pub struct Cursor {
     started_bytes: u64,
     /// The change of the stored size that is not due to `unsent`.
     size_change: i64,
-    /// Steps that it has withdrawn, and that are not stored as such, each with the value of `received` at the time.
-    withdrawn: BTreeMap<u32, (u32, Effect)>,
+    /// Steps that it has withdrawn, and that are not stored as such.
+    withdrawn: BTreeMap<u32, Withdrawal>,
     /// The outstanding requests in `open` that it has withdrawn. The run cannot end before they have.
     aborted: BTreeSet<u32>,
     /// Whether the steps that it starts are shielded.
@@ -182,12 +186,20 @@ pub struct Cursor {
 /// Beyond this, the host is just slow.
 const IMMEDIATE_STEP_MAX: Duration = Duration::from_millis(100);
 
+/// A completion as the guest has received it, and what the store has of that.
 #[derive(Debug, Clone)]
 struct Received {
     number: u32,
     reception: Reception,
     stored: Option<Reception>,
     arrival: Arrival,
+}
+
+impl Received {
+    /// Returns `true` if the reception is stored, and is among the first `settled`.
+    fn is_final(&self, settled: u32) -> bool {
+        self.stored == Some(self.reception) && self.reception.position < settled
+    }
 }
 
 /// A completion, and how far the guest had come when it received it.
@@ -199,14 +211,38 @@ struct Reversible {
     started_bytes: u64,
 }
 
-/// Tells an outcome from another one of the same step: its message, time, status and size.
-type Arrival = (MessageId, Timestamp, Option<u16>, u64);
+/// The part of the journal that a retry undoes.
+#[derive(Debug, Clone)]
+struct Reversal {
+    /// The number of steps that remain.
+    steps_kept: u32,
+    /// Those of them that were received after the retried response, and so lose their receptions.
+    unreceived: Vec<u32>,
+}
+
+/// A withdrawal that has yet to be stored.
+#[derive(Debug, Clone)]
+struct Withdrawal {
+    /// The number of completions that preceded it.
+    received: u32,
+    effect: Effect,
+}
+
+/// Tells an outcome from another one of the same step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Arrival {
+    message: MessageId,
+    at: Timestamp,
+    status: Option<u16>,
+    bytes: u64,
+}
 
 impl Cursor {
     /// Creates a cursor at the beginning of a journal, given its first page and the guest's clock.
     pub fn new(origin: Origin, page: Vec<StepEntry>, clock: Timestamp) -> Self {
         let size_change = match origin {
             Origin::Own => 0,
+            // Inherited steps count as discarded until `reuse` adds their size back.
             Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
         };
         let turn = Turn::new(0, clock);
@@ -270,7 +306,10 @@ impl Cursor {
 
     /// Returns the number of the next stored step if an earlier execution of this run has got further.
     pub fn replaying(&self) -> Option<u32> {
-        self.ahead.front().filter(|_| self.origin == Origin::Own).map(|entry| entry.number)
+        match self.origin {
+            Origin::Own => self.ahead.front().map(|entry| entry.number),
+            Origin::Inherited { .. } => None,
+        }
     }
 
     /// Returns the kinds of the stored steps that the guest has started, and that have no outcome.
@@ -308,7 +347,8 @@ impl Cursor {
     ///
     /// # Errors
     ///
-    /// Fails if the step differs from the run's own stored step, or exceeds a limit. The guest must then be ended.
+    /// [`StartError::Diverged`] if the step differs from the run's own stored step, and [`StartError::Limit`] if it
+    /// exceeds a limit or is a second response. The guest must then be ended.
     pub fn start(&mut self, operation: &Operation, limits: &GuestLimits) -> Result<(), StartError> {
         self.start_as(operation, None, limits)
     }
@@ -444,11 +484,15 @@ impl Cursor {
         match self.open.entries().get(&number).map(|entry| entry.kind).or(unsent_kind) {
             Some(StepKind::Request) => self.abort(number, unsent),
             Some(kind) if kind.has_timer() => {
-                if self.open.remove(number).is_some_and(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn)) {
+                let removed = self.open.remove(number);
+                if removed.is_some_and(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn)) {
+                    // The store has this withdrawal already, so what preceded it cannot be taken back.
                     self.settle();
                     self.reversible.clear();
                 } else {
-                    self.withdrawn.entry(number).or_insert((self.received, Effect::Withdraw(number)));
+                    self.withdrawn
+                        .entry(number)
+                        .or_insert(Withdrawal { received: self.received, effect: Effect::Withdraw(number) });
                 }
             }
             _ => return false,
@@ -465,7 +509,7 @@ impl Cursor {
         } else if self.open.entries()[&number].finished.is_some() {
             self.open.remove(number);
         } else if self.aborted.insert(number) {
-            self.withdrawn.insert(number, (self.received, Effect::Abort(number)));
+            self.withdrawn.insert(number, Withdrawal { received: self.received, effect: Effect::Abort(number) });
         }
     }
 
@@ -482,10 +526,7 @@ impl Cursor {
 
     /// Drops the completions whose receptions are stored and cannot change.
     fn forget_settled(&mut self) {
-        let is_final = |received: &Received| {
-            received.stored == Some(received.reception) && received.reception.position < self.settled
-        };
-        let count = self.recent.iter().take_while(|received| is_final(received)).count();
+        let count = self.recent.iter().take_while(|received| received.is_final(self.settled)).count();
         self.recent.drain(..count);
     }
 
@@ -512,9 +553,13 @@ impl Cursor {
         check_size(self.total_bytes, limits)
     }
 
-    /// Fails if a run whose journal has `stored_bytes` is beyond its limit, and has more new steps than a commit holds.
+    /// Checks the size of the stored journal, if the run has more new steps than a commit holds.
     ///
     /// Outcomes count when the guest receives them, and it receives none until all those steps are stored.
+    ///
+    /// # Errors
+    ///
+    /// [`FailureClass::FlowLimit`] if such a run's `stored_bytes` exceed its limit. An inherited journal is not checked.
     pub fn check_stored_size(&self, stored_bytes: u64, limits: &GuestLimits) -> Result<(), Failure> {
         if self.origin == Origin::Own && self.commit_len() < self.unsent.len() {
             check_size(stored_bytes, limits)?;
@@ -535,19 +580,22 @@ impl Cursor {
         {
             return Next::Diverged(number);
         }
-        let is_closed = |unsent: &Unsent| unsent.is_closed() || self.withdrawn.contains_key(&unsent.number);
-        if self.open.entries().len() == self.aborted.len() && self.unsent.iter().all(is_closed) {
+        if self.has_nothing_to_await() {
             return Next::Failed(Failure::new(FailureClass::BadOutput, "the flow waits, but has started no step"));
         }
         let first = first.filter(|first| first.position == self.received || self.can_receive(first));
         let is_recorded = first.is_some_and(|first| first.position != UNPLACED);
-        let timer = match delay.filter(|_| !is_recorded).map(|delay| self.start_timer(delay)).transpose() {
-            Ok(timer) => timer,
-            Err(unchecked) => {
-                self.attempts_checked_at = now;
-                return Next::CheckAttempts(unchecked);
+        let mut timer = None;
+        // A completion that has a stored position came before the timer, and must do so again.
+        if !is_recorded && let Some(delay) = delay {
+            match self.start_timer(delay) {
+                Ok(started) => timer = Some(started),
+                Err(unchecked) => {
+                    self.attempts_checked_at = now;
+                    return Next::CheckAttempts(unchecked);
+                }
             }
-        };
+        }
         // A response may have arrived since the attempts were checked, so a slow host must not count that time.
         let waited_until = if self.outstanding_sent_at.is_some() { self.attempts_checked_at } else { now };
         // A timer that has fired is stored before the next one can, so a short interval cannot keep the slot.
@@ -557,7 +605,7 @@ impl Cursor {
         {
             return self.fire(timer.delay, now, limits);
         }
-        let Some(CompletionOrder { at, number, is_cancelled, .. }) = first else {
+        let Some(first) = first else {
             // The timer counts from the guest's clock, which a replay must therefore find.
             if timer.is_some() {
                 self.settle();
@@ -566,6 +614,25 @@ impl Cursor {
             self.outstanding_sent_at = None;
             return Next::Suspend;
         };
+        self.deliver(&first, limits, delay, timer, now)
+    }
+
+    /// Returns `true` if the guest has received or given up every step that it has started.
+    fn has_nothing_to_await(&self) -> bool {
+        self.open.entries().len() == self.aborted.len()
+            && self.unsent.iter().all(|unsent| unsent.is_closed() || self.withdrawn.contains_key(&unsent.number))
+    }
+
+    /// Gives the guest the completion that [`Self::next`] has chosen, unless its outcome must be loaded first.
+    fn deliver(
+        &mut self,
+        chosen: &CompletionOrder,
+        limits: &GuestLimits,
+        delay: Option<Duration>,
+        timer: Option<Timer>,
+        now: Timestamp,
+    ) -> Next {
+        let CompletionOrder { at, number, is_cancelled, .. } = *chosen;
         if self.open.entries()[&number].finished.as_ref().is_some_and(|finished| finished.outcome.is_none()) {
             return Next::Load(number);
         }
@@ -625,16 +692,22 @@ impl Cursor {
 
     /// Returns the guest's timer, or else the requests whose attempts must be checked first.
     fn start_timer(&self, delay: Duration) -> Result<Timer, Vec<u32>> {
-        let timer =
-            |sent_at: Timestamp| Timer { delay, set_at: self.clock, sent_at: sent_at.max(self.finished_sent_at) };
-        if let Some(sent_at) = self.unsent.iter().any(Unsent::is_sent).then_some(HELD).or(self.outstanding_sent_at) {
-            return Ok(timer(sent_at));
+        if self.unsent.iter().any(Unsent::is_sent) {
+            // A request that is not stored yet is not in flight, so the timer stands still (SLP-2).
+            return Ok(self.new_timer(delay, HELD));
+        }
+        if let Some(sent_at) = self.outstanding_sent_at {
+            return Ok(self.new_timer(delay, sent_at));
         }
         let outstanding = self.open.outstanding().rev();
         let requests = outstanding.filter(|entry| entry.kind == StepKind::Request).map(|entry| entry.number);
         let awaited =
             Vec::from_iter(requests.filter(|number| !self.aborted.contains(number)).take(CHECKED_REQUESTS_MAX));
-        if awaited.is_empty() { Ok(timer(self.clock)) } else { Err(awaited) }
+        if awaited.is_empty() { Ok(self.new_timer(delay, self.clock)) } else { Err(awaited) }
+    }
+
+    fn new_timer(&self, delay: Duration, sent_at: Timestamp) -> Timer {
+        Timer { delay, set_at: self.clock, sent_at: sent_at.max(self.finished_sent_at) }
     }
 
     /// Returns the delay of the timer with which the guest has suspended, if any.
@@ -772,17 +845,23 @@ impl Cursor {
     /// undone.
     ///
     /// The guest has ended, so the cursor can only [suspend](Self::suspension) afterwards.
+    ///
+    /// # Panics
+    ///
+    /// May panic if [`Self::can_retry`] is `false` for the step.
     pub fn retry(&mut self, step: Step, delay: Option<Duration>, reason: &str) {
         let retries = step.retries + 1;
         let backoff = FLOW_RETRY.delay_after(retries, step.idempotency_key.as_bytes());
         let throttle = delay.filter(|delay| !delay.is_zero());
         let delay = throttle.or(backoff).unwrap_or_default().min(FLOW_RETRY_DELAY_MAX);
-        let exhausted = backoff.is_none().then(|| StepError {
-            kind: StepErrorKind::Failed,
-            message: format!("the flow found {retries} responses retryable: {reason}"),
-        });
-        let is_refused = self.cancellation == Cancellation::Requested && !step.is_shielded;
-        let error = is_refused.then(StepError::after_cancellation).or(exhausted);
+        let error = if self.cancellation == Cancellation::Requested && !step.is_shielded {
+            Some(StepError::after_cancellation())
+        } else if backoff.is_none() {
+            let message = format!("the flow found {retries} responses retryable: {reason}");
+            Some(StepError { kind: StepErrorKind::Failed, message })
+        } else {
+            None
+        };
         let bytes = operation_bytes(&step.operation);
         let outcome = step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
         self.size_change -= (bytes + outcome).cast_signed();
@@ -810,9 +889,10 @@ impl Cursor {
         let unsent = self.unsent.split_off(self.unsent.partition_point(|unsent| unsent.number < started));
         let unsent_bytes: u64 = unsent.iter().map(|unsent| operation_bytes(&unsent.operation)).sum();
         self.size_change -= (self.started_bytes - started_bytes - unsent_bytes).cast_signed();
-        self.withdrawn.retain(|_, (received, _)| *received <= position);
+        self.withdrawn.retain(|_, withdrawal| withdrawal.received <= position);
         self.recent.retain(|received| received.reception.position < position);
-        self.reversal = Some((started, undone.map(|later| later.number).filter(|later| *later < started).collect()));
+        let unreceived = undone.map(|later| later.number).filter(|later| *later < started).collect();
+        self.reversal = Some(Reversal { steps_kept: started, unreceived });
         self.settled = self.settled.min(position);
     }
 
@@ -831,18 +911,26 @@ impl Cursor {
         self.unsent().any(|(_, operation)| operation.absolute_url().is_some())
     }
 
-    /// Fails if a new step would begin or end after the flow's maximum age.
+    /// Checks the new steps against the flow's maximum age.
+    ///
+    /// # Errors
+    ///
+    /// [`FailureClass::FlowLimit`] if one of them would begin or end after it.
     pub fn check_age(&self, context: StepContext<'_>) -> Result<(), Failure> {
-        let mut effective = self.unsent.iter().filter(|unsent| unsent.error.is_none() && !unsent.is_closed());
-        let is_late = |unsent: &&Unsent| {
+        for unsent in &self.unsent {
+            if unsent.error.is_some() || unsent.is_closed() {
+                continue;
+            }
             let end = unsent.operation.due().map(|due| due.at(unsent.first_started_at.unwrap_or(context.now)));
-            context.now >= context.expire_at || end.is_some_and(|end| end > context.expire_at)
-        };
-        let Some(Unsent { number, .. }) = effective.find(is_late) else { return Ok(()) };
-        let seconds = context.limits.flow_age.as_secs();
-        Err(limit(format!(
-            "step {number} would end after the flow's maximum age of {seconds} s: raise `limits.flow_age_seconds`"
-        )))
+            if context.now >= context.expire_at || end.is_some_and(|end| end > context.expire_at) {
+                let number = unsent.number;
+                let seconds = context.limits.flow_age.as_secs();
+                return Err(limit(format!(
+                    "step {number} would end after the flow's maximum age of {seconds} s: raise `limits.flow_age_seconds`"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns an inherited write that the flow has changed or not come to, and that suspending would therefore forget.
@@ -853,137 +941,7 @@ impl Cursor {
         self.replaced_write.or(unreached).or((last >= self.started).then_some(last))
     }
 
-    /// Returns what to store when the run suspends, and the messages to send. Call [`Self::confirm`] once it is stored.
-    pub fn suspension(&self, context: StepContext<'_>) -> (JournalUpdate, Vec<NewMessage>) {
-        // A successor is stored only with the completion.
-        let has_successor = self.unsent.back().is_some_and(|last| last.operation.kind() == StepKind::Continue);
-        let storable = self.unsent.len() - usize::from(has_successor);
-        let count = self.commit_len().min(storable);
-        let is_partial = count < storable;
-        let deferred = self.unsent.range(count..).take_while(|unsent| unsent.replaces_row);
-        let ends_inheritance = self.origin != Origin::Own;
-        let settled = if is_partial && ends_inheritance {
-            // Steps that are reused can follow those that do not fit.
-            self.settled
-        } else if is_partial {
-            self.unsent[count - 1].started_after
-        } else {
-            self.withdrawn.values().map(|(received, _)| *received).fold(self.settled, u32::max)
-        };
-        let (mut update, messages) = self.update(context, count, settled);
-        if ends_inheritance {
-            update.deferred.0.extend(deferred.map(|unsent| (unsent.number, unsent.key.choice())));
-        }
-        if !is_partial {
-            update.effects.extend(self.withdrawn.values().map(|(_, effect)| effect.clone()));
-        }
-        let is_available = |(step, unsent): (&Step, &Unsent)| step.finished.is_some() && !unsent.is_closed();
-        update.can_continue = is_partial || update.steps.iter().zip(&self.unsent).any(is_available);
-        // A signal that was kept back for new waits can follow as soon as they are stored.
-        update.can_continue |= count > 0 && self.open.first_available().is_some_and(|first| first.signal.is_some());
-        // A guest that has ended to ask for a retry must be replayed at once, so that its timer sees the new attempt.
-        update.can_continue |= self.reversal.is_some() && self.has_timers;
-        let wake_after = self.timer.map(|timer| timer.wake_after(context.now));
-        update.wake_after = wake_after.filter(|delay| *delay < context.expire_at.since(context.now));
-        (update, messages)
-    }
-
-    /// Returns what to store when the run completes, or `None` if it must first suspend: to store some of its steps, or
-    /// until its requests have ended, which a later run of its source must not overtake (STP-12).
-    ///
-    /// The end of the run withdraws the other steps that it has not received.
-    pub fn completion(&self, context: StepContext<'_>) -> Option<(JournalUpdate, Vec<NewMessage>)> {
-        let has_requests =
-            self.unsent.iter().any(Unsent::is_sent) || self.outstanding().any(|kind| kind == StepKind::Request);
-        let can_complete = !has_requests && self.commit_len() == self.unsent.len();
-        can_complete.then(|| self.update(context, self.unsent.len(), self.received))
-    }
-
-    /// Returns what to store when a cancelled run ends with an error. Its unsent steps are dropped.
-    pub fn abandonment(&self) -> JournalUpdate {
-        let dropped_timer = self.unsent.iter().find_map(|unsent| unsent.reception);
-        self.placement(dropped_timer.map_or(self.received, |reception| reception.position))
-    }
-
-    /// Builds the update that stores the receptions of the first `settled` completions.
-    fn placement(&self, settled: u32) -> JournalUpdate {
-        let mut update = JournalUpdate { bytes: self.size_change, ..JournalUpdate::default() };
-        // Only inherited steps can have a stored reception that is not settled. A large join has many such completions.
-        let may_change = |received: &&Received| received.reception.position < settled || self.origin != Origin::Own;
-        for received in self.recent.iter().take_while(may_change) {
-            let reception = Some(received.reception).filter(|reception| reception.position < settled);
-            update.receptions.extend((reception != received.stored).then_some((received.number, reception)));
-        }
-        if self.origin != Origin::Own {
-            update.truncate = Some(self.started);
-            let stale = self.open.entries().values().filter(|entry| entry.reception.is_some());
-            update.receptions.extend(stale.map(|entry| (entry.number, None)));
-        }
-        if let Some((length, unreceived)) = &self.reversal {
-            if *length < self.started {
-                update.truncate = Some(*length);
-            }
-            update.receptions.extend(unreceived.iter().map(|number| (*number, None)));
-        }
-        update
-    }
-
-    /// Builds the update for the first `count` unsent steps and the first `settled` completions.
-    fn update(&self, context: StepContext<'_>, count: usize, settled: u32) -> (JournalUpdate, Vec<NewMessage>) {
-        let mut update = self.placement(settled);
-        let mut messages = Vec::with_capacity(count);
-        for unsent in self.unsent.iter().take(count) {
-            messages.extend(unsent.add_to(&mut update, context));
-            if unsent.replaces_row {
-                // This deletes nothing further, but tells the store that rows are replaced.
-                update.truncate.get_or_insert(self.started);
-            }
-        }
-        (update, messages)
-    }
-
-    /// Records that the result of [`Self::suspension`] has been stored.
-    pub fn confirm(&mut self, update: &JournalUpdate) {
-        for step in &update.steps {
-            let is_closed = self.unsent.pop_front().is_some_and(|unsent| unsent.is_closed());
-            self.forget_reversible(step.number, step.operation.kind());
-            if !is_closed && !self.withdrawn.contains_key(&step.number) {
-                self.insert(step.entry());
-            }
-        }
-        for effect in &update.effects {
-            if let Effect::Withdraw(number) | Effect::Abort(number) = effect
-                && let Some((received, _)) = self.withdrawn.remove(number)
-            {
-                self.settled = self.settled.max(received);
-                self.reversible.retain(|completion| completion.position >= received);
-            }
-        }
-        // The receptions are in the order of `recent`.
-        let mut recent = self.recent.iter_mut();
-        for &(number, reception) in &update.receptions {
-            if let Some(received) = recent.find(|received| received.number == number) {
-                received.stored = reception;
-            }
-        }
-        self.forget_settled();
-        (self.origin, self.size_change, self.has_more) = (Origin::Own, 0, false);
-        self.ahead = VecDeque::new();
-    }
-
-    /// Returns the number of unsent steps that fit in one transaction.
-    fn commit_len(&self) -> usize {
-        let mut bytes = 0;
-        let mut record_calls = 0;
-        let has_room = |unsent: &&Unsent| {
-            let has_room = bytes < COMMIT_BYTES_MAX && record_calls < COMMIT_RECORD_CALLS_MAX;
-            bytes += operation_bytes(&unsent.operation) + unsent.read_bytes_max;
-            record_calls += usize::from(unsent.operation.kind() == StepKind::Records);
-            has_room
-        };
-        self.unsent.iter().take(COMMIT_STEPS_MAX).take_while(has_room).count()
-    }
-
+    /// Adds or updates an open step. An aborted request is dropped once it has ended, as the guest will not receive it.
     fn insert(&mut self, entry: StepEntry) {
         if entry.finished.is_some() && self.aborted.remove(&entry.number) {
             self.open.remove(entry.number);
@@ -997,7 +955,8 @@ impl Cursor {
 }
 
 fn arrival(entry: &StepEntry) -> Option<Arrival> {
-    entry.finished.as_ref().map(|finished| (entry.message, finished.at, finished.status, finished.bytes))
+    let finished = entry.finished.as_ref()?;
+    Some(Arrival { message: entry.message, at: finished.at, status: finished.status, bytes: finished.bytes })
 }
 
 fn check_size(bytes: u64, limits: &GuestLimits) -> Result<(), Failure> {
