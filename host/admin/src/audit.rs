@@ -218,6 +218,12 @@ fn is_audited(operation: &Operation, caller: &Caller) -> bool {
     }
 }
 
+/// Returns `true` for the dry run with which clients precede every replay. It changes nothing, and an entry for it would
+/// look like a second replay. A repeated `dry_run` never reaches the handler.
+pub(crate) fn is_replay_forecast(operation: &Operation, uri: &Uri) -> bool {
+    operation.id == "replay_runs" && uri.query().unwrap_or_default().split('&').any(|pair| pair == "dry_run=true")
+}
+
 /// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). One that has
 /// only just reached it can still repair its destinations and rotate its secrets.
 pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {

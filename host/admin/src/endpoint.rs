@@ -28,7 +28,7 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::AdminOptions;
 use crate::access::{AccessControl, denied, guard, reauthenticate};
-use crate::audit::{Audit, AuditDetails, RecentReads, check_quota};
+use crate::audit::{Audit, AuditDetails, RecentReads, check_quota, is_replay_forecast};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::{Query, WaitTime, read_json};
@@ -187,7 +187,11 @@ impl Endpoint {
             (Err(error), _) => return Err(error),
         };
         let (body, json) = body?;
-        if !is_read && let Some(audit) = &mut audit {
+        let is_forecast = is_replay_forecast(operation, &parts.uri);
+        if !is_read
+            && !is_forecast
+            && let Some(audit) = &mut audit
+        {
             audit.begin(tenant.clone(), &json).await?;
         }
         let uri = parts.uri.clone();
@@ -197,6 +201,13 @@ impl Endpoint {
         };
         let Some(mut audit) = audit else { return Ok(response) };
         let details = response.extensions().get::<AuditDetails>();
+        if is_forecast {
+            if details.is_none() && response.status().is_success() {
+                return Ok(response);
+            }
+            // It was refused, or shows a part of a journal (ACC-18).
+            audit.begin(tenant.clone(), &json).await?;
+        }
         if !is_read {
             audit.extend(details);
             audit.finish(response.status()).await;

@@ -48,6 +48,12 @@ impl Describe for Response {}
 impl<T> Describe for Extension<T> {}
 impl<T> Describe for Option<Extension<T>> {}
 
+impl<E, T: Describe> Describe for (Option<Extension<E>>, T) {
+    fn describe(operation: &mut Operation) {
+        T::describe(operation);
+    }
+}
+
 impl<T: Describe> Describe for Result<T, ApiError> {
     fn describe(operation: &mut Operation) {
         T::describe(operation);

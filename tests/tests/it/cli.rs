@@ -124,6 +124,8 @@ async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
     let (code, replay) = json(&harness, &["event", "replay", &event, "--json"]);
     assert_eq!((code, &replay["already_replayed"]), (Some(0), &Value::from(false)), "{replay}");
     assert_eq!(replay["run"]["replay_of"], parent);
+    let audit = harness.admin().get("/api/v1/audit?operation=replay_runs").await?;
+    assert_eq!(audit["items"].as_array().map(Vec::len), Some(1), "{audit}");
     harness.settle().await?;
     let (code, repeated) = json(&harness, &["event", "replay", parent, "--json"]);
     assert_eq!((code, &repeated["already_replayed"]), (Some(0), &Value::from(true)), "{repeated}");

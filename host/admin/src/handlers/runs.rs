@@ -1,7 +1,7 @@
 //! Runs, which the host stores as WorkItems.
 
-use axum::Json;
 use axum::extract::State;
+use axum::{Extension, Json};
 use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::GenerationNumber;
@@ -12,6 +12,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::packs::PACK_TIMEOUT;
+use crate::audit::AuditDetails;
 use crate::batch::{Batch, Ids};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -189,7 +190,7 @@ async fn replay(
     caller: Caller,
     Query(options): Query<ReplayOptions>,
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
-) -> Reply<api::Replays> {
+) -> Result<(Option<Extension<AuditDetails>>, Json<api::Replays>), ApiError> {
     let ReplayOptions { generation, from_start, from_step, allow_repeats: allows_repeats, same_writes, dry_run } =
         options;
     let from_step = if from_start { Some(0) } else { from_step };
@@ -261,7 +262,9 @@ async fn replay(
         };
         Err(ApiError::new(code, message))
     });
-    Ok(Json(api::Replays { result, replays, conflicts, unchecked }))
+    let shown =
+        (!conflicts.is_empty()).then(|| Extension(AuditDetails(vec![("conflicts", conflicts.len().to_string())])));
+    Ok((shown, Json(api::Replays { result, replays, conflicts, unchecked })))
 }
 
 /// Describes the first writes that could be repeated. They contain only what a flow sends, which its journal shows too.

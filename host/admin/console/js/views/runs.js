@@ -50,7 +50,7 @@ export function runTable(rows, empty, selectColumn) {
   const columns = [
     selectColumn,
     ["Started", (event) => time(event.started_at), "fit"],
-    [hasTenants ? "Pack, tenant" : "Pack", (event) => lines(event.pack, hasTenants && event.tenant), "clip stacked"],
+    [hasTenants ? "Pack, tenant" : "Pack", (event) => lines(event.pack, hasTenants && event.tenant), "stacked names-column"],
     ["Flow", (event) => [idLink(event.run_ids[0], event.route), aside(event.type)], "clip stacked primary"],
     ["Status", status, "fit"],
     ["Duration", (event) => event.started_at && elapsed(event.started_at, event.finished_at), "number fit"],
