@@ -143,9 +143,9 @@ pub fn convert_whole_floats(value: &mut Value) -> bool {
     match value {
         Value::Object(fields) => fields.values_mut().map(convert_whole_floats).filter(|found| *found).count() > 0,
         Value::Number(number) if number.is_f64() => {
-            let is_whole = |float: &f64| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float);
+            let is_whole = |float: &f64| float.fract() == 0.0 && (i64::MIN as f64..u64::MAX as f64).contains(float);
             let Some(float) = number.as_f64().filter(is_whole) else { return false };
-            *number = (float as u64).into();
+            *number = if float < 0.0 { (float as i64).into() } else { (float as u64).into() };
             true
         }
         _ => false,

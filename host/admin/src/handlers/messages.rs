@@ -118,7 +118,7 @@ async fn list(
     let cipher = CursorCipher::load(&deps, &caller).await?;
     page.after = page.after.map(|cursor| MessageId::from_bytes(cipher.decrypt(cursor.as_bytes())));
     if !page.after.is_none_or(forebay_store::is_message_cursor) {
-        return Err(ApiError::Invalid("parameter `after`: pass the `next` of the previous page".to_owned()));
+        return Err(ApiError::Unprocessable("parameter `after`: pass the `next` of the previous page".to_owned()));
     }
     let mut page = deps.store.queries().list_messages(&filter, page.into()).await?;
     page.next = page.next.map(|id| MessageId::from_bytes(cipher.encrypt(id.as_bytes())));
