@@ -196,7 +196,8 @@ async fn check_stored_data(
     let mut findings = Vec::new();
     // A directory that is missing has no key either.
     if let Ok(secrets) = Secrets::open(&directories.secrets, env.clone()).or_else(|_| Secrets::empty(env.clone())) {
-        findings = forebay_tenants::check_encryption(&secrets, &reader.resources().await?);
+        let resources = reader.resources().await?;
+        findings = forebay_tenants::check_encryption(&secrets, &resources);
         // Hosts that may share a database do not generate the file.
         if config.database_url.is_some()
             && secrets.encryption_keys() == Ok(None)
@@ -205,6 +206,13 @@ async fn check_stored_data(
             let detail = format!("the secrets directory has no {ENCRYPTION_KEY_FILE}, so no flow would run");
             let remedy = "write the output of `openssl rand -base64 32` to it, and copy it to every host";
             findings = vec![Finding::warning("encryption key", detail).with_remedy(remedy)];
+        }
+        let is_plain = config.intake.public_url.as_deref().is_some_and(|url| url.starts_with("http:"));
+        if is_plain && forebay_tenants::uses_links(&secrets, &resources) {
+            let detail =
+                "`intake.public_url` lacks HTTPS, so customers' keys and authorization codes are not encrypted";
+            let remedy = "serve intake over TLS, or behind a proxy that does, and use its https URL";
+            findings.push(Finding::warning("links", detail).with_remedy(remedy));
         }
     }
     let load = || reader.blob_catalog(SAMPLE_BLOBS);

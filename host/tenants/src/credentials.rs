@@ -30,6 +30,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::apps::uses_links;
 use self::apps::{PreviousSecret, Resolved};
 pub(crate) use self::aws::AwsSigner;
 pub use self::aws::SignedBody;

@@ -43,7 +43,7 @@ pub use self::bindings::{BINDING_KIND, Binding};
 pub use self::credentials::fuzzing;
 pub use self::credentials::{
     Author, Change, CredentialId, Credentials, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignedBody,
-    TokenClients, redirect_uri,
+    TokenClients, redirect_uri, uses_links,
 };
 pub use self::encryption_check::{EncryptionCheck, check_encryption};
 pub use self::exchange::{Exchange, ExchangeError, Judgement, MatchedRule, Reply, ReplyBody};

@@ -118,3 +118,18 @@ async fn replication_of_mysql_is_unknown_without_a_privilege() -> anyhow::Result
     server.execute("GRANT PROCESS ON *.* TO forebay")?;
     assert_replication(&url, "ok", "no replica is connected").await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn links_without_https_get_a_warning() -> anyhow::Result<()> {
+    let mut host = Harness::start(&[]).await?;
+    let mut admin = forebay_testkit::http::Connection::open(host.admin().address).await?;
+    let bearer = serde_json::json!({"type": "bearer", "token": "{key}"});
+    let form = serde_json::json!({"type": "form", "fields": [{"name": "key"}], "credential": bearer});
+    for (credential, scheme, warns) in [(&bearer, "http", false), (&form, "https", false), (&form, "http", true)] {
+        assert_eq!(admin.call("PUT", "/api/v1/credentials/crm?shared=true", credential).await?.status, 200);
+        host.deployment.host.env.push(("FOREBAY_INTAKE_PUBLIC_URL", format!("{scheme}://hooks.example")));
+        let (_, report) = doctor(&host, &[]).await?;
+        assert_eq!(finding(&report, "links").contains("lacks HTTPS"), warns, "{report}");
+    }
+    Ok(())
+}

@@ -15,16 +15,16 @@ use forebay_api::{App, CredentialSpec, FormSpec, OAuth2Spec, WebhookSecretSource
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::{self, HostPattern};
-use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret};
-use forebay_store::{ResourceKey, ResourceOp};
+use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, Secrets};
+use forebay_store::{Resource, ResourceKey, ResourceOp};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::template::{self, CALLBACK_PREFIX, Variables};
 use super::{CredentialId, Credentials, Document, forms};
-use crate::TenantError;
 use crate::resources::{CREDENTIAL_KIND, Entry, Listing};
+use crate::{TenantError, keyring};
 
 /// Time for which a replaced client secret still verifies webhooks. Providers sign with it for a while, and retry.
 const ROTATION_OVERLAP: Duration = Duration::from_secs(3_600);
@@ -292,6 +292,14 @@ impl Credentials {
 
 fn app_client<'a>(name: &str, document: &'a Document) -> Result<AppKeys<'a>, TenantError> {
     AppKeys::of(&document.spec).ok_or_else(|| not_an_app(name))
+}
+
+/// Returns `true` if links can be made for any credential among `resources` that `secrets` can decrypt.
+pub fn uses_links(secrets: &Secrets, resources: &[Resource]) -> bool {
+    let keys = keyring::read(secrets).unwrap_or_default();
+    let credentials = resources.iter().filter(|resource| resource.key.kind == CREDENTIAL_KIND);
+    let mut documents = credentials.filter_map(|resource| keyring::open::<Document>(&keys, resource).ok());
+    documents.any(|document| AppKeys::of(&document.spec).is_some())
 }
 
 fn not_an_app(name: &str) -> TenantError {
