@@ -239,7 +239,8 @@ section! {
         /// endpoints of their own credentials. Also applies to the `hosts` that packs declare. Every tenant can reach
         /// these networks.
         pub tenant_networks: Vec<String> = Vec::new(),
-        /// PEM file of CA certificates to trust for destinations and the object store, in addition to the public roots.
+        /// PEM file of CA certificates to trust for destinations and the object store, in addition to the public roots
+        /// and those that the system's store, or `SSL_CERT_FILE`, has when the host starts.
         #[schemars(length(min = 1))]
         pub ca_file: Option<PathBuf> = None,
     }

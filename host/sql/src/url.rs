@@ -348,6 +348,15 @@ fn list_hosts(
     names.into_iter().enumerate().map(host).collect()
 }
 
+fn system_pem() -> Vec<u8> {
+    let mut pem = String::new();
+    for certificate in forebay_platform::outbound::system_certificates() {
+        let text = data_encoding::BASE64.encode(certificate);
+        pem.extend(["-----BEGIN CERTIFICATE-----\n", &text, "\n-----END CERTIFICATE-----\n"]);
+    }
+    pem.into_bytes()
+}
+
 impl ListedHost {
     fn for_postgres(self, parameters: &Parameters, mode: TlsMode, environment: Environment) -> Result<Host, String> {
         let Self { mut name, port, ip } = self;
@@ -367,12 +376,16 @@ impl ListedHost {
         let mut url = url.clone();
         let mut query = url.query_pairs_mut();
         query.clear();
-        // As in libpq, `system` stands for the public authorities, which the driver always trusts.
-        query.extend_pairs(parameters.get("sslrootcert").filter(|path| *path != "system").map(|path| ("ssl-ca", path)));
+        let authorities = parameters.get("sslrootcert").filter(|path| *path != "system");
+        query.extend_pairs(authorities.map(|path| ("ssl-ca", path)));
         query.extend_pairs(["sslcert", "sslkey", "socket"].iter().filter_map(|name| parameters.get_key_value(*name)));
         drop(query);
         // The statements contain data, so they must not be logged.
-        let options = MySqlConnectOptions::from_url(&url).map_err(|_| malformed())?.disable_statement_logging();
+        let mut options = MySqlConnectOptions::from_url(&url).map_err(|_| malformed())?.disable_statement_logging();
+        // By itself, the driver knows only the public authorities.
+        if authorities.is_none() && mode == TlsMode::VerifyFull {
+            options = options.ssl_ca_from_pem(system_pem());
+        }
         let mut name = if self.name.is_empty() { options.get_host().to_owned() } else { self.name };
         let port = self.port.unwrap_or(options.get_port());
         let options = options.host(&name).port(port).ssl_mode(match mode {

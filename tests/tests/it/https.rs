@@ -1,6 +1,8 @@
 //! Publishing to an HTTPS destination.
 
+use forebay_testkit::database::{Backend, DatabaseServer, ServerOptions};
 use forebay_testkit::github::push_body;
+use forebay_testkit::{apply, local_servers};
 use forebay_tests::harness::{Harness, event_ids, signed};
 use forebay_tests::received;
 use forebay_tests::tls::{TlsProxy, ca_file};
@@ -70,5 +72,29 @@ async fn https_delivery_is_tunnelled_through_egress_proxy() -> anyhow::Result<()
         settled = harness.settle() => settled?,
     };
     assert_eq!(harness.sink.received()[0].headers["forebay-tenant"], "demo");
+    Ok(())
+}
+
+// SQL-3
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn machines_authorities_count_for_destinations_and_the_database() -> anyhow::Result<()> {
+    let options = ServerOptions { tls: true, ..ServerOptions::default() };
+    let server = DatabaseServer::start_with(Backend::current().product().unwrap(), options)?;
+    let url = server.create_database()?.replace("127.0.0.1", "localhost") + "?sslrootcert=system";
+    let mut harness = Harness::prepare(&["github"], "").await?;
+    let proxy = TlsProxy::start(harness.sink.address()).await?;
+    reconfigure(&harness, &format!("http://{}", harness.sink.address()), &format!("https://{}", proxy.address))?;
+    let bundle = harness.deployment.path().join("bundle.pem");
+    std::fs::write(&bundle, [std::fs::read(server.ca_file())?, std::fs::read(ca_file())?].concat())?;
+    harness
+        .deployment
+        .host
+        .env
+        .extend([("SSL_CERT_FILE", bundle.display().to_string()), ("FOREBAY_DATABASE_URL", url)]);
+    harness.restart().await?;
+    harness.deliver(&signed("one", "push", push_body(1, 2_000))).await?;
+    harness.settle().await?;
+    assert_eq!(received::messages(&harness.sink).len(), 1);
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! TLS trust roots: the public webpki roots plus the operator's own CAs. Also the certificates of clients.
+//! TLS trust roots: Mozilla's, the machine's and the operator's own. Also the certificates of clients.
 
 use std::hash::{Hash, Hasher};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
@@ -17,11 +17,36 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 /// webpki tries every order of certificates that name each other as their issuer. Ten of them take it 200,000 steps.
 const INTERMEDIATES_MAX: usize = 6;
 
-/// Builds a TLS client configuration that trusts the public roots and the PEM certificates in `ca_file`.
+/// Returns the usable certificates of the system's store, or of `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
+///
+/// They are read once.
+pub fn system_certificates() -> &'static [CertificateDer<'static>] {
+    static CERTIFICATES: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
+        let mut found = rustls_native_certs::load_native_certs();
+        if let Some(error) = found.errors.first() {
+            tracing::warn!(%error, "some of the system's certificates cannot be read");
+        }
+        found.certs.retain(|certificate| webpki::anchor_from_trusted_cert(certificate).is_ok());
+        found.certs
+    });
+    &CERTIFICATES
+}
+
+/// Returns the system's authorities, and Mozilla's, without which a minimal container would trust nobody.
+pub fn default_roots() -> RootCertStore {
+    static ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
+        let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+        roots.add_parsable_certificates(system_certificates().iter().cloned());
+        roots
+    });
+    ROOTS.clone()
+}
+
+/// Builds a TLS client configuration that trusts the [`default_roots`] and the PEM certificates in `ca_file`.
 ///
 /// `key` is the name of the setting, used in error messages.
 pub fn client_config(key: &str, ca_file: Option<&Path>) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+    let mut roots = default_roots();
     let mut listed = Vec::new();
     if let Some(file) = ca_file {
         listed = add_ca_file(&mut roots, file).map_err(|reason| format!("{key}: {} {reason}", file.display()))?;
@@ -39,6 +64,12 @@ struct BoundedVerifier {
     listed: Vec<CertificateDer<'static>>,
 }
 
+impl BoundedVerifier {
+    fn is_listed(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.listed.contains(certificate) || system_certificates().contains(certificate)
+    }
+}
+
 impl ServerCertVerifier for BoundedVerifier {
     fn verify_server_cert(
         &self,
@@ -52,7 +83,7 @@ impl ServerCertVerifier for BoundedVerifier {
         match self.standard.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
             // `openssl req -x509` marks its certificate as an authority, which OpenSSL accepts from a server and webpki
             // does not. webpki has checked the dates by then, and the handshake proves that the server has the key.
-            Err(Error::InvalidCertificate(error)) if is_authority(&error) && self.listed.contains(end_entity) => {
+            Err(Error::InvalidCertificate(error)) if is_authority(&error) && self.is_listed(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }

@@ -44,7 +44,7 @@ pub(crate) enum TlsMode {
 #[derive(Clone)]
 pub(super) struct Tls {
     pub(super) mode: TlsMode,
-    /// The only authorities to trust. Without them, `verify-full` trusts the public ones.
+    /// The only authorities to trust. Without them, `verify-full` trusts the public ones and the system's.
     authorities: Option<PathBuf>,
     /// The client's certificate and key.
     identity: Option<(PathBuf, PathBuf)>,
@@ -79,11 +79,9 @@ impl Tls {
     }
 
     fn roots(&self) -> io::Result<RootCertStore> {
+        let Some(path) = &self.authorities else { return Ok(forebay_platform::outbound::default_roots()) };
         let mut roots = RootCertStore::empty();
-        match &self.authorities {
-            Some(path) => _ = roots.add_parsable_certificates(read_certificates(path)?),
-            None => roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned()),
-        }
+        roots.add_parsable_certificates(read_certificates(path)?);
         Ok(roots)
     }
 
