@@ -7,6 +7,7 @@ use forebay_api as api;
 use forebay_core::model::escape::{escape_controls, is_control};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
+use unicode_width::UnicodeWidthStr as _;
 
 /// Length at which table cells are truncated.
 const CELL_CHARS_MAX: usize = 60;
@@ -50,14 +51,14 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
         let mut widths = [0; COLUMNS];
         for row in &self.rows {
             for (width, cell) in widths.iter_mut().zip(row) {
-                *width = cell.chars().count().max(*width);
+                *width = cell.width().max(*width);
             }
         }
         let mut text = String::new();
         for row in &self.rows {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(widths) {
-                let _ = write!(line, "{cell:<width$}  ");
+                let _ = write!(line, "{}  ", pad(cell, width));
             }
             text.push_str(line.trim_end());
             text.push('\n');
@@ -68,13 +69,11 @@ impl<const COLUMNS: usize> Table<COLUMNS> {
 
 /// Formats aligned name-value pairs, skipping those without a value.
 pub(super) fn format_fields(pairs: &[(&str, Option<&dyn Display>)]) -> String {
-    let width = pairs.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
+    let width = pairs.iter().map(|(name, _)| name.width()).max().unwrap_or(0);
     let mut text = String::new();
     for (name, value) in pairs {
         if let Some(value) = value {
-            // Further lines are indented, so that they cannot pass for another field.
-            let lines = Vec::from_iter(value.to_string().lines().map(sanitize));
-            let _ = writeln!(text, "{name:<width$}  {}", lines.join(&format!("\n{:width$}  ", "")));
+            let _ = writeln!(text, "{}  {}", pad(name, width), sanitize_indented(&value.to_string(), width + 2));
         }
     }
     text
@@ -116,6 +115,16 @@ pub(super) fn sanitize_multiline(text: &str) -> String {
     text.chars().map(|character| if is_allowed(character) { character } else { '\u{fffd}' }).collect()
 }
 
+/// Like [`sanitize`], but keeps further lines. They are indented, so that they cannot pass for other output.
+pub(super) fn sanitize_indented(text: &str, indent: usize) -> String {
+    Vec::from_iter(text.lines().map(sanitize)).join(&format!("\n{:indent$}", ""))
+}
+
+/// Pads `text` to `width` columns of a terminal, of which a CJK character takes two and a combining accent none.
+fn pad(text: &str, width: usize) -> String {
+    format!("{text}{}", " ".repeat(width - text.width()))
+}
+
 fn truncate(text: &str) -> String {
     if text.chars().count() <= CELL_CHARS_MAX {
         return text.to_owned();
@@ -141,4 +150,19 @@ pub(super) fn join(values: impl IntoIterator<Item: Display>, separator: &str) ->
 /// Like [`join`], but returns `None` instead of an empty string.
 pub(super) fn join_any(values: impl IntoIterator<Item: Display>, separator: &str) -> Option<String> {
     Some(join(values, separator)).filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_are_aligned_as_a_terminal_shows_them() {
+        let mut table = Table::new(["KEY", "N"]);
+        for key in ["注文", "😀", "e\u{301}"] {
+            table.row([&key, &1]);
+        }
+        assert_eq!(table.render(), "KEY   N\n注文  1\n😀    1\ne\u{301}     1\n");
+        assert_eq!(format_fields(&[("名", Some(&"a\r\nb\x1b")), ("n", Some(&1))]), "名  a\n    b\u{fffd}\nn   1\n");
+    }
 }

@@ -14,7 +14,7 @@ use crate::bulk::{Bulk, note};
 use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::input::read;
-use crate::output::sanitize;
+use crate::output::sanitize_indented;
 use crate::search::EventFilter;
 use forebay_authoring::duration::parse_delay_ms;
 
@@ -158,7 +158,8 @@ fn check_outcome(api::Run { id, status, failure, .. }: &api::Run) -> Result<(), 
     match (status, failure) {
         (RunStatus::Succeeded | RunStatus::Ignored, _) => Ok(()),
         (RunStatus::Failed, Some(failure)) => {
-            Err(CliError::Failed(sanitize(&format!("{id} has failed ({}): {}", failure.class, failure.message))))
+            let message = sanitize_indented(&failure.message, 2);
+            Err(CliError::Failed(format!("{id} has failed ({}): {message}", failure.class)))
         }
         _ if status.is_terminal() => Err(CliError::Failed(format!("{id} has ended as {status}"))),
         _ => Err(CliError::TimedOut(format!("{id} is still {status}, and goes on: see `forebay run show {id}`"))),

@@ -11,7 +11,7 @@ use forebay_core::model::step::StepKind;
 
 use crate::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join_any, optional, plural,
-    sanitize,
+    sanitize, sanitize_indented,
 };
 
 /// Formats everything that `GET /api/v1/runs/{id}` returns.
@@ -162,7 +162,7 @@ fn format_step(step: &api::Step) -> String {
     let title = Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ");
     let reused = if step.reused { " (from the previous run)" } else { "" };
     let mut text = format!("step {:<3} {}{reused}\n", step.number, sanitize(title.trim_end()));
-    let _ = writeln!(text, "         {}", sanitize(&format_outcome(step)));
+    let _ = writeln!(text, "         {}", sanitize_indented(&format_outcome(step), 11));
     if let Some(excerpt) = step.excerpt.as_deref().filter(|excerpt| !excerpt.is_empty()) {
         let _ = writeln!(text, "         {}", sanitize(excerpt));
     }
