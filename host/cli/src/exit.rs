@@ -58,8 +58,13 @@ impl CliError {
             CliError::TimedOut(message) => (7, message),
             CliError::OutputClosed => return ExitCode::SUCCESS,
         };
+        let mut text = format!("forebay: {}", sanitize_multiline(&message));
+        // The reason why a service has not started must show in `journalctl -p err`.
+        if forebay_server::telemetry::is_stderr_journal() {
+            text = format!("<3>{}", text.replace('\n', "\n<3>"));
+        }
         // If stderr is not writable, the exit code still reports the failure.
-        let _ = writeln!(io::stderr(), "forebay: {}", sanitize_multiline(&message));
+        let _ = writeln!(io::stderr(), "{text}");
         ExitCode::from(code)
     }
 }

@@ -6,6 +6,7 @@ use clap::Args;
 use forebay_platform::env::Env;
 use forebay_server::telemetry;
 use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources, StartError};
+use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::CliError;
@@ -15,7 +16,8 @@ pub(super) const DEFAULT_DATA_DIR: &str = "forebay-data";
 
 const HELP: &str = "\
 On SIGTERM or SIGINT, the host stops accepting work, finishes running work and exits with code 0 within \
-`shutdown.timeout_seconds`. A second signal exits immediately; unfinished work resumes after a restart.
+`shutdown.timeout_seconds`. A second signal exits immediately; unfinished work resumes after a restart. SIGHUP is \
+ignored.
 
 Examples:
   forebay serve --pack github.fpk
@@ -64,7 +66,25 @@ impl LocationArguments {
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let config = load_config(Sources { file: args.config.as_deref(), ..args.host.sources() })?;
-    serve(config, LaunchOptions { data: args.host.data, secrets: args.secrets, packs: args.packs }, |_| {}).await
+    let launch = LaunchOptions { data: args.host.data, secrets: args.secrets, packs: args.packs };
+    // Tools that rotate logs or renew certificates send this signal, whose default action would end the host.
+    let mut hangups = signal(SignalKind::hangup())?;
+    let mut host = Box::pin(serve(config, launch, |_| notify_systemd(NotifyState::Ready)));
+    loop {
+        tokio::select! {
+            result = &mut host => return result,
+            Some(()) = hangups.recv() => {
+                tracing::warn!("SIGHUP ignored: secrets and certificates reload by themselves, and settings need a restart");
+            }
+        }
+    }
+}
+
+/// Does nothing unless the process is a service with `Type=notify`.
+fn notify_systemd(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(&[state]) {
+        tracing::warn!(%error, "failed to notify the service manager");
+    }
 }
 
 /// Runs a host until a signal stops it. Calls `started` once it accepts webhooks.
@@ -86,6 +106,7 @@ pub(super) async fn serve(
     };
     started(&running);
     let Some(running) = running.serve_until(signals.next()).await else { return Ok(()) };
+    notify_systemd(NotifyState::Stopping);
     tracing::info!("shutting down; send a second signal to exit immediately");
     let shutdown = async {
         let clock = Env::system().clock;

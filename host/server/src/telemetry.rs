@@ -5,12 +5,17 @@
 
 pub mod traces;
 
+use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 
 use forebay_config::{LogConfig, LogFormat};
 use forebay_core::model::escape::escape_controls;
 use forebay_platform::trace;
+use tracing::{Level, Metadata};
 use tracing_subscriber::filter::{FilterExt, LevelFilter, filter_fn};
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
@@ -48,7 +53,7 @@ pub fn init(config: &LogConfig) -> Option<TraceExport> {
 
 fn install(config: &LogConfig, export: Option<&TraceExport>) {
     let format = tracing_subscriber::fmt::layer()
-        .with_writer(|| EscapingStderr { line_break: "\\n" })
+        .with_writer(HostLog { is_journal: is_stderr_journal() })
         // Drop lines that cannot be written, for example on a full disk. Reporting the failure on stderr would panic.
         .log_internal_errors(false);
     let format = match config.format {
@@ -70,13 +75,49 @@ pub fn init_dev_logging() {
     let level = std::env::var("FOREBAY_LOG_LEVEL").ok().filter(|level| !level.is_empty());
     let filter = EnvFilter::new(level.as_deref().unwrap_or(DEV_FILTER));
     // Stack traces stay readable, and their indented lines cannot pass for entries.
-    let writer = || EscapingStderr { line_break: "\n      | " };
+    let writer = || EscapingStderr { prefix: "", line_break: "\n      | " };
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).without_time();
     let _ = subscriber.log_internal_errors(false).with_ansi(false).try_init();
 }
 
+/// Returns `true` if standard error is systemd's journal, which takes a line's priority from a prefix such as `<4>`.
+///
+/// Every descendant of a service inherits the variable, so it has to name this very stream (see `systemd.exec(5)`).
+pub fn is_stderr_journal() -> bool {
+    let Ok(journal) = std::env::var("JOURNAL_STREAM") else { return false };
+    let stderr = io::stderr().as_fd().try_clone_to_owned().and_then(|descriptor| File::from(descriptor).metadata());
+    stderr.is_ok_and(|stderr| journal == format!("{}:{}", stderr.dev(), stderr.ino()))
+}
+
+/// The log of a host, which has one line for each entry.
+struct HostLog {
+    is_journal: bool,
+}
+
+impl MakeWriter<'_> for HostLog {
+    type Writer = EscapingStderr;
+
+    fn make_writer(&self) -> EscapingStderr {
+        EscapingStderr { prefix: "", line_break: "\\n" }
+    }
+
+    fn make_writer_for(&self, entry: &Metadata<'_>) -> EscapingStderr {
+        let mut writer = self.make_writer();
+        if self.is_journal {
+            writer.prefix = match *entry.level() {
+                Level::ERROR => "<3>",
+                Level::WARN => "<4>",
+                Level::INFO => "<6>",
+                Level::DEBUG | Level::TRACE => "<7>",
+            };
+        }
+        writer
+    }
+}
+
 /// Escapes the control characters in each log entry, whichever field they are in (OBS-12).
 struct EscapingStderr {
+    prefix: &'static str,
     /// Replaces a line feed within an entry.
     line_break: &'static str,
 }
@@ -85,7 +126,7 @@ impl Write for EscapingStderr {
     /// The subscriber passes one whole entry, with its final line feed.
     fn write(&mut self, entry: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(entry.strip_suffix(b"\n").unwrap_or(entry));
-        io::stderr().write_all((escape_controls(&text, self.line_break) + "\n").as_bytes())?;
+        io::stderr().write_all(format!("{}{}\n", self.prefix, escape_controls(&text, self.line_break)).as_bytes())?;
         Ok(entry.len())
     }
 

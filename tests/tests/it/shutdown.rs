@@ -1,5 +1,6 @@
 //! Graceful shutdown on SIGTERM and forced exit on a second signal. Neither may lose data.
 
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use forebay_platform::env;
@@ -141,4 +142,31 @@ async fn second_signal_forces_exit_without_data_loss() -> anyhow::Result<()> {
     assert!(log.contains("forced shutdown"), "{log}");
     harness.sink.set_reply(Reply::OK);
     restart_and_assert_done(&mut harness, &acknowledged).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_reports_its_state_and_survives_sighup() -> anyhow::Result<()> {
+    let mut harness = Harness::prepare(&[], "").await?;
+    let socket = harness.deployment.path().join("notify");
+    let manager = tokio::net::UnixDatagram::bind(&socket)?;
+    let next_state = async || {
+        let mut state = Vec::with_capacity(64);
+        manager.recv_buf(&mut state).await?;
+        anyhow::Ok(String::from_utf8(state)?)
+    };
+    let command = &mut harness.deployment.host;
+    let journal = std::fs::File::create(&command.log)?.metadata()?;
+    command.env.push(("NOTIFY_SOCKET", socket.display().to_string()));
+    command.env.push(("JOURNAL_STREAM", format!("{}:{}", journal.dev(), journal.ino())));
+    let host = command.spawn()?;
+    assert_eq!(next_state().await?.trim(), "READY=1");
+    harness.admin().stats().await?;
+
+    host.signal(Signal::HUP)?;
+    let log = async || Ok(harness.deployment.host.log_tail());
+    let has_warning = |log: &String| log.lines().any(|line| line.starts_with("<4>") && line.contains("SIGHUP"));
+    wait::until("the signal is logged as a warning", log, has_warning).await?;
+    assert!(host.stop().await?.success());
+    assert_eq!(next_state().await?.trim(), "STOPPING=1");
+    Ok(())
 }
