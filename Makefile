@@ -68,7 +68,7 @@ check: ## Run what CI runs: also the lints, PostgreSQL, MariaDB, the console, th
 .PHONY: test-all
 test-all: ## Run every test
 	@.ci/test all $(FILTER)
-	@$(if $(ONLY),,$(MAKE) $(CHECKS) test-crates test-residency test-faults test-packages rustdoc)
+	@$(if $(ONLY),,$(MAKE) $(CHECKS) test-crates test-residency test-faults test-deploy test-packages rustdoc)
 
 CHECKS := test-sdk test-tutorial check-binaries lint docs doctests
 
@@ -103,6 +103,10 @@ test-faults: ## Inject each kind of fault of the chaos campaign at least once (E
 	@.ci/setup debug packs node postgres mariadb galera patroni $(filter oceanbase,$(ENGINES))
 	@tests/chaos/run build
 	@for engine in $(ENGINES); do ENGINES=$$engine tests/chaos/run short; done
+
+.PHONY: test-deploy
+test-deploy: build ## Follow the deployment guide under systemd, Docker and Compose, in namespaces (needs root)
+	@if $(call provides,containers); then .ci/setup packs; .ci/build-packs checkout; tests/deploy/run; fi
 
 .PHONY: test-packages
 test-packages: dist ## Follow the tutorial with the packages of a release build, without Rust

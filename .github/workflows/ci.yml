@@ -26,7 +26,8 @@ jobs:
     # The tests need Debian's packages, and some need root.
     container:
       image: rust:1.95-bookworm
-      options: --init --shm-size 4g
+      # `test-all` creates namespaces and cgroups.
+      options: --init --shm-size 4g ${{ (github.ref_type == 'tag' || github.event_name == 'schedule') && '--privileged' || '' }}
     env:
       FOREBAY_CI_CACHE: /var/cache/forebay
     steps:

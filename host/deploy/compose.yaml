@@ -23,7 +23,9 @@ services:
       # Set this in .env to export traces.
       OTEL_EXPORTER_OTLP_ENDPOINT:
     secrets:
-      - { source: credentials-key, target: /run/secrets/credentials.key, uid: "10001", gid: "10001", mode: 0o400 }
+      # With `uid` or `gid`, Debian 12's Docker cannot start the container. So root owns the file, and all users of
+      # the container may read it. The host is the only one.
+      - { source: credentials-key, target: /run/secrets/credentials.key }
     volumes:
       - ./forebay.toml:/etc/forebay/forebay.toml:ro
       # A further host is a copy of this service with its own data volume and ports.

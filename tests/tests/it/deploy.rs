@@ -1,7 +1,7 @@
 //! The files in `host/deploy`: their own tools accept them, and a host starts as they describe.
 //!
 //! No container runtime or service manager is involved. Each test reads the command line, variables and files from the
-//! artifact, and moves its paths and ports into a [`Sandbox`].
+//! artifact, and moves its paths and ports into a [`Sandbox`]. `make test-deploy` uses systemd and Docker themselves.
 
 use std::collections::BTreeMap;
 use std::fs;
