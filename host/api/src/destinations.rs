@@ -178,7 +178,8 @@ impl From<&Destination> for DestinationSettings {
             Ordering::Exact => ("exact", None),
             Ordering::Hashed { domains } => ("hashed", Some(domains)),
         };
-        let (http, sql) = (destination.http(), destination.sql());
+        let http = destination.http();
+        let sql = destination.sql();
         let headers = http.iter().flat_map(|http| &http.headers);
         Self {
             url: match &destination.target {

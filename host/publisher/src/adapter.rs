@@ -121,7 +121,8 @@ impl Adapter for HttpDestination {
             Box::pin(async {
                 let credential = destination.access.credential.as_ref();
                 let registrar = Registrar { tenants, tenant, credential, registration: *registration };
-                let (mut access, mut payload) = (access.clone(), payload);
+                let mut access = access.clone();
+                let mut payload = payload;
                 if let Err(error) = registrar.prepare(&mut payload, &mut access).await {
                     return AttemptReport::waiting(
                         format!("the route has no secret: {error}"),

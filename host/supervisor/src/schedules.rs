@@ -166,7 +166,8 @@ impl ScheduleRunner {
         times: &mut Times,
         now: Timestamp,
     ) -> (Vec<Tick>, Vec<Progress>) {
-        let (mut due, mut all) = (Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut all = Vec::new();
         for tenant in tenants {
             let mut progress = Progress::default();
             for ActiveGeneration { pack, number, manifest } in active {
@@ -180,7 +181,8 @@ impl ScheduleRunner {
                     let known = times.entry((plan.cadence.clone(), plan.delay));
                     let (latest, next_due) = *known.or_insert_with(|| (plan.latest_tick(now), plan.next_due(now)));
                     progress.due_at = progress.due_at.into_iter().chain(next_due).min();
-                    let (cadence, changed_at) = (plan.cadence.to_string(), plan.own.changed_at);
+                    let cadence = plan.cadence.to_string();
+                    let changed_at = plan.own.changed_at;
                     progress.handled.extend(latest.map(|at| Tick {
                         schedule,
                         generation: *number,

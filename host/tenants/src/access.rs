@@ -448,7 +448,8 @@ impl Access {
         if suffix.is_empty() {
             return None;
         }
-        let (base, target) = (self.url.as_ref()?, url::parse(target).ok()?);
+        let base = self.url.as_ref()?;
+        let target = url::parse(target).ok()?;
         let masked = self.mask(Bytes::copy_from_slice(base.path().as_bytes()));
         let query = base.query().map(|query| format!("?{query}")).unwrap_or_default();
         let paths = [base.path(), str::from_utf8(&masked).ok()?, base.path().strip_suffix(suffix)?];

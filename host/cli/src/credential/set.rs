@@ -270,7 +270,7 @@ mod tests {
             ("slack", Some("webhook_secrets"), false),
             ("hubspot", Some("client_secret"), false),
         ] {
-            let app = json!({"redirect_uri": null, "variables": [], "webhooks_verified_with": source});
+            let app = json!({"redirect_uri": null, "variables": [], "fields": [], "webhooks_verified_with": source});
             let app = serde_json::from_value(app).unwrap();
             assert_eq!(lacks_webhook_secrets(ApiPreset::find(preset).unwrap(), &app), expected, "{preset}");
         }

@@ -254,6 +254,10 @@ fn check_api_calls(page: &str) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     for (text, line) in page.lines().zip(1..) {
         for (start, _) in text.match_indices(PREFIX) {
+            // Gitea's API has the same prefix.
+            if text[..start].ends_with("gitea.example") {
+                continue;
+            }
             let before = text[..start].trim_end().rsplit([' ', '`']).next();
             let method = before.filter(|word| ["GET", "POST", "PUT", "PATCH", "DELETE"].contains(word));
             let target = text[start..].split([' ', '`', '\'', '"', ')']).next().unwrap();

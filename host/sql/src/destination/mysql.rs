@@ -175,7 +175,8 @@ fn bind<'a>(query: Query<'a>, json: &str, kind: ValueType) -> Result<Query<'a>, 
 /// Returns the JSON for a value of `row` whose bytes are `raw`. The protocol tells neither a boolean from a small
 /// integer, nor MariaDB's JSON from text, so those have to be `declared`.
 fn to_json(row: &MySqlRow, column: &MySqlColumn, raw: &[u8], declared: Option<ValueType>) -> Option<String> {
-    let (index, kind) = (column.ordinal(), column.type_info());
+    let index = column.ordinal();
+    let kind = column.type_info();
     let integer = if <u64 as Type<sqlx::MySql>>::compatible(kind) || kind.name() == "BIT" {
         Some(i128::from(row.try_get_unchecked::<u64, _>(index).ok()?))
     } else {
@@ -214,7 +215,8 @@ impl From<sqlx::Error> for CallError {
     fn from(error: sqlx::Error) -> Self {
         let reported = error.as_database_error().and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
         let Some(reported) = reported else { return Self::Disconnected(error.into()) };
-        let (number, state) = (reported.number(), reported.code().unwrap_or_default());
+        let number = reported.number();
+        let state = reported.code().unwrap_or_default();
         match (number, state.get(..2).unwrap_or_default()) {
             // A lock's timeout, a changed snapshot, and a statement's timeout on MariaDB and on MySQL.
             (1205 | 1020 | 1969 | 3024, _) | (_, "40") => Self::Conflict(number.to_string()),

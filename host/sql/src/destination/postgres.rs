@@ -98,7 +98,8 @@ impl Driver for Postgres {
     }
 
     async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError> {
-        let (now, limit) = (now.as_millis(), PURGED_RECEIPTS_MAX.cast_signed());
+        let now = now.as_millis();
+        let limit = PURGED_RECEIPTS_MAX.cast_signed();
         let values = [(&now as _, Type::INT8), (&limit as _, Type::INT8)];
         Ok(self.connection.run_until(self.client.query_typed(PURGE, &values)).await?.len() as u64)
     }

@@ -117,7 +117,8 @@ impl Records<'_> {
         let mut items = Vec::new();
         for (key, Record { value, version, updated_at, expire_at }) in BTreeMap::from_iter(records) {
             if expire_at.is_none_or(|expire_at| now < expire_at) {
-                let (bytes, value) = (value.len() as u64, RawJson::exact(&value));
+                let bytes = value.len() as u64;
+                let value = RawJson::exact(&value);
                 items.push(RecordSummary { key, version, bytes, updated_at, expire_at, value });
             }
         }
@@ -223,14 +224,16 @@ impl LockedRecords {
         now: Timestamp,
     ) {
         let seen_round = Some(feed.last_round);
-        let (mut upserts, mut marks) = (Vec::new(), Vec::new());
+        let mut upserts = Vec::new();
+        let mut marks = Vec::new();
         for (id, record) in records {
             let digest = record.as_ref().map(|record| Bytes::copy_from_slice(&Sha256::digest(&record.value)));
             let (replaced, id, record) = match (self.0.get(&id), record) {
                 (None, None) => continue,
                 (Some(old), Some(Record { version, .. })) if old.digest == digest => {
                     let RecordId { ref tenant, ref pack, kind, key: record_key } = id;
-                    let (updated_at, document) = (now, Bytes::new());
+                    let updated_at = now;
+                    let document = Bytes::new();
                     marks.push(query!(
                         MARK_SEEN, tenant, pack, kind, record_key, version, seen_round, updated_at, document
                     ));

@@ -263,7 +263,8 @@ impl Credentials {
 
 /// Returns the variables of an import, which also has those that the provider's redirect would supply.
 fn imported_variables(client: &OAuth2Spec, given: &Variables) -> Result<Variables, TenantError> {
-    let (mut of_link, mut query) = (Variables::new(), Variables::new());
+    let mut of_link = Variables::new();
+    let mut query = Variables::new();
     for (name, value) in given.clone() {
         match name.strip_prefix(CALLBACK_PREFIX) {
             Some(parameter) => query.insert(parameter.to_owned(), value),

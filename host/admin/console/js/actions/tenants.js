@@ -184,7 +184,8 @@ export function editPackSettings(tenant, pack) {
 }
 
 /** Returns the buttons that run, pause and change a schedule in a tenant. @param {Schema<"TenantSchedule">} schedule */
-export function scheduleActions(tenant, pack, { name, state, every_seconds }) {
+export function scheduleActions(tenant, pack, schedule) {
+  const { name, state, every_seconds } = schedule;
   const command = `forebay pack schedule ${pack} ${name} --tenant ${tenant}`;
   const change = async (keys) => {
     const changed = await send("PATCH", "/api/v1/packs/{pack}/schedules/{tenant}", { pack, tenant }, { name, ...keys });

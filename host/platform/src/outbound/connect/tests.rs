@@ -83,16 +83,13 @@ async fn refusing_proxy_affects_all_but_bypassed_networks() {
 #[test]
 fn certificate_errors_are_readable() {
     use rustls::{CertificateError, OtherError};
-
-    #[derive(Debug, thiserror::Error)]
-    #[error("CaUsedAsEndEntity")]
-    struct CaUsedAsEndEntity;
+    use webpki::Error::CaUsedAsEndEntity;
 
     let describe = |error: rustls::Error| ConnectError::Tls(io::Error::other(error).into()).to_string();
     for (error, expected) in [
         (CertificateError::UnknownIssuer, "unknown issuer"),
         (CertificateError::Expired, "expired"),
-        (CertificateError::Other(OtherError(Arc::new(CaUsedAsEndEntity))), "CA certificate used as server certificate"),
+        (CertificateError::Other(OtherError(Arc::new(CaUsedAsEndEntity))), "it is self-signed"),
     ] {
         let text = describe(rustls::Error::InvalidCertificate(error));
         assert!(

@@ -87,7 +87,8 @@ impl Feed {
         let records = LockedRecords::lock(&mut reads, ids.iter());
         let feed = reads.add(query!(SELECT, tenant, pack));
         let results = reads.fetch(&mut tx.connection).await?;
-        let (tenant, pack) = (tenant.clone(), pack.clone());
+        let tenant = tenant.clone();
+        let pack = pack.clone();
         let new = Self { tenant, pack, created_at: now, last_number: 0, pruned_number: 0, last_round: 0 };
         Ok((results.read::<Self, _>(feed)?.pop().unwrap_or(new), LockedRecords::receive(&results, records)?))
     }
@@ -193,7 +194,8 @@ impl Records<'_> {
         if !extent.continues(cursor) {
             return Ok(None);
         }
-        let (after, mut last) = (cursor.position, extent.last_number);
+        let after = cursor.position;
+        let mut last = extent.last_number;
         if after == last {
             return Ok(Some(RecordChanges { items: Vec::new(), cursor: cursor.to_string(), has_more: false }));
         }

@@ -150,6 +150,7 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
         "work_hold (tenant, pack, origin, claims) SELECT tenant, 'p', 1, 1",
         "run_log (work_item_id, segment, logged_at, bytes, entries) \
          SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 0, 0, id",
+        "record_feed (tenant, pack, created_at, last_number, pruned_number, last_round) SELECT tenant, 'p', 0, 0, 0, 0",
         "erasure (chain_id, tenant) SELECT id, tenant",
         "erased_event (key_hash, payload_hash, source_hash, id, receipt_id, tenant, pack, generation, erased_at) \
          SELECT (SELECT timer.id FROM timer JOIN message ON message.id = message_id WHERE message.tenant = 'NAME'), \

@@ -102,7 +102,8 @@ impl Credentials {
             return Err(LinkError::NotNavigation);
         }
         let (link, pending) = self.take_link(&id, &visit).await?;
-        let (return_url, ended) = (link.return_url.clone(), pending.clone());
+        let return_url = link.return_url.clone();
+        let ended = pending.clone();
 
         // The code works only once, so the exchange goes on if the browser disconnects.
         let this = Arc::clone(self);
