@@ -1,5 +1,10 @@
 //! The publisher: performs Publish Admission, calls the destination and records the Publish Outcome.
 //!
+//! *Publish Admission* is the commit that marks an attempt as begun, so that a crash cannot hide a request that was
+//! sent. `batch` makes it for a queued message, and the run makes it for a `direct` step. Both then go through
+//! `Engine::attempt`. A step's response is read in `step` and offered to its run in `answer`. `outcomes` records
+//! whatever no run has recorded.
+//!
 //! Invariants:
 //! - A destination is called only after the admission is durable, and only while the shard's lease is valid.
 //! - Every admitted attempt gets a recorded outcome, or stays `publishing` until the shard's owner recovers it.
@@ -155,9 +160,7 @@ impl Publisher {
             let tenants = tenants.clone();
             match &destination.target {
                 Target::Http(_) => Box::new(HttpDestination { http, secrets: secrets.clone(), tenants, destination }),
-                Target::Sql(target) => {
-                    Box::new(SqlDestination::new(sql, tenants, Arc::clone(&destination), target).maintained())
-                }
+                Target::Sql(target) => Box::new(SqlDestination::start(sql, tenants, Arc::clone(&destination), target)),
             }
         })
     }
@@ -184,7 +187,13 @@ impl Publisher {
         let http = Arc::clone(&shared);
         let tenant_http = Arc::clone(&owned);
         let guard = Guard::new(allow_networks, deny_addresses)?;
-        let sql = Arc::new(SqlContext { guard, channels: http.dialer.channels(), response_memory, env: env.clone() });
+        let sql = Arc::new(SqlContext {
+            guard,
+            channels: http.dialer.channels(),
+            response_memory,
+            pools: Default::default(),
+            env: env.clone(),
+        });
         let sql_context = Arc::clone(&sql);
         let make_adapter = move |destination: &Arc<Destination>| {
             let http = Arc::clone(if destination.name.is_owned() { &owned } else { &shared });
@@ -225,11 +234,20 @@ impl Publisher {
     }
 
     /// Checks a URL against the address guard, without resolving DNS names.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host or port is invalid, or the host is a denied IP address. The message names the reason, so it is
+    /// only for an operator or for whoever wrote the URL.
     pub fn check(&self, url: &::http::Uri) -> Result<(), String> {
         self.http.dialer.check(url).map_err(|error| error.explain())
     }
 
     /// Like [`Publisher::check`], for a URL that a tenant has chosen.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Publisher::check`] does, by the guard for tenants' URLs.
     pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), String> {
         self.tenant_http.dialer.check(url).map_err(|error| error.explain())
     }
@@ -237,7 +255,9 @@ impl Publisher {
     /// Tries a SQL destination on its server, and returns what would make its steps wait.
     pub async fn check_database(&self, destination: &Destination, tenants: &Tenants) -> Vec<String> {
         let Some(target) = destination.sql() else { return Vec::new() };
-        SqlDestination::new(Arc::clone(&self.sql), tenants.clone(), Arc::new(destination.clone()), target).check().await
+        SqlDestination::detached(Arc::clone(&self.sql), tenants.clone(), Arc::new(destination.clone()), target)
+            .check()
+            .await
     }
 
     /// Returns a shard's handle for acquiring permits. A shard must have only one handle at a time.

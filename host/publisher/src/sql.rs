@@ -36,7 +36,7 @@ use http::Method;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use self::pool::{Pool, Pooled};
+use self::pool::{Pool, Pools, Reservation};
 use super::adapter::Adapter;
 use super::attempt::SMALL_RESPONSE_BYTES;
 use super::attempt_result::{AttemptReport, AttemptResult};
@@ -54,6 +54,7 @@ pub(super) struct SqlContext {
     pub(super) guard: Guard,
     pub(super) channels: Channels,
     pub(super) response_memory: Arc<FairSemaphore>,
+    pub(super) pools: Pools,
     pub(super) env: Env,
 }
 
@@ -65,39 +66,49 @@ pub(super) struct SqlDestination {
 }
 
 impl SqlDestination {
-    pub(super) fn new(
+    /// Creates the adapter that takes the destination's calls.
+    pub(super) fn start(
         context: Arc<SqlContext>,
         tenants: Tenants,
         destination: Arc<Destination>,
         target: &SqlTarget,
     ) -> Self {
+        Self::new(Pool::new(context, tenants, destination, target).start(target), target)
+    }
+
+    /// Creates an adapter for [`Self::check`], which must not wait behind the destination's calls.
+    pub(super) fn detached(
+        context: Arc<SqlContext>,
+        tenants: Tenants,
+        destination: Arc<Destination>,
+        target: &SqlTarget,
+    ) -> Self {
+        Self::new(Arc::new(Pool::new(context, tenants, destination, target)), target)
+    }
+
+    fn new(pool: Arc<Pool>, target: &SqlTarget) -> Self {
         let family = Family::of_url(&target.url).expect("the URL has been validated");
         let mut statements = BTreeMap::new();
         for (name, spec) in &target.statements {
             statements.insert(name.clone(), Statement::parse(name, spec, family).expect("it has been validated"));
         }
-        Self { pool: Arc::new(Pool::new(context, tenants, destination, target)), statements, receipts: target.receipts }
-    }
-
-    /// Closes idle connections and deletes expired receipts from now on, until the adapter is dropped.
-    pub(super) fn maintained(self) -> Self {
-        self.pool.start_maintenance();
-        self
+        Self { pool, statements, receipts: target.receipts }
     }
 
     /// Tries the login, the receipts and each statement, and returns the problems for the operator.
     pub(super) async fn check(&self) -> Vec<String> {
         let problems = async {
-            let mut pooled = match self.pool.connect().await {
-                Ok(pooled) => pooled,
+            let mut reservation = self.pool.reserve(None).await;
+            let session = match reservation.connect().await {
+                Ok(session) => session,
                 Err(error) => return vec![format!("cannot connect: {}", error.explain())],
             };
             let mut problems = Vec::new();
             if self.receipts.is_some() {
-                problems.extend(pooled.session.ensure_receipts().await.err().map(|error| error.to_string()));
+                problems.extend(session.ensure_receipts().await.err().map(|error| error.to_string()));
             }
             for (name, statement) in &self.statements {
-                if let Err(error) = pooled.session.check(statement).await {
+                if let Err(error) = session.check(statement).await {
                     problems.push(format!("statement `{name}`: {error}"));
                 }
             }
@@ -162,11 +173,11 @@ struct SqlAttempt<'a> {
 impl SqlAttempt<'_> {
     async fn run(&self) -> AttemptReport {
         let tenant = Some(self.call.tenant);
-        let Ok(_permit) = timeout_at(env::deadline(self.call.timeout), self.pool.reserve(tenant)).await else {
+        let Ok(mut reservation) = timeout_at(env::deadline(self.call.timeout), self.pool.reserve(tenant)).await else {
             return AttemptReport::waiting("the destination's `connections` are busy", self.failed_attempts);
         };
         let deadline = env::deadline(self.call.timeout);
-        let (mut pooled, executed) = match timeout_at(deadline, self.execute()).await {
+        let executed = match timeout_at(deadline, self.execute(&mut reservation)).await {
             Ok(Ok(executed)) => executed,
             Ok(Err(error @ ConnectError::Denied)) => return AttemptResult::Denied(error.to_string()).into(),
             Ok(Err(error @ ConnectError::Refused(_))) => return AttemptResult::Misconfigured(error.to_string()).into(),
@@ -178,8 +189,8 @@ impl SqlAttempt<'_> {
                     .rolled_back(format!("no result within {millis} ms: if it is slow, raise the step's `timeout`"));
             }
         };
-        let mut report = self.conclude(&mut pooled.session, executed, deadline).await;
-        self.pool.release(pooled);
+        let session = reservation.session().expect("it has executed the call");
+        let mut report = self.conclude(session, executed, deadline).await;
         // The connection's permit bounds the results that wait for this (SHR-9).
         if let Some(Ok(StepResponse { body, .. })) = &report.step_outcome
             && body.len() as u64 > SMALL_RESPONSE_BYTES
@@ -189,17 +200,15 @@ impl SqlAttempt<'_> {
         report
     }
 
-    async fn execute(&self) -> Result<(Pooled, Result<Executed, CallError>), ConnectError> {
-        if let Some(mut pooled) = self.pool.take_idle() {
-            match pooled.session.execute(&self.call).await {
+    async fn execute(&self, reservation: &mut Reservation<'_>) -> Result<Result<Executed, CallError>, ConnectError> {
+        if let Some(session) = reservation.reuse() {
+            match session.execute(&self.call).await {
                 // The server may have closed it while it was idle. Nothing has been committed.
                 Err(CallError::Disconnected(_)) => {}
-                executed => return Ok((pooled, executed)),
+                executed => return Ok(executed),
             }
         }
-        let mut pooled = self.pool.connect().await?;
-        let executed = pooled.session.execute(&self.call).await;
-        Ok((pooled, executed))
+        Ok(reservation.connect().await?.execute(&self.call).await)
     }
 
     async fn conclude(

@@ -20,12 +20,16 @@ mod statement;
 mod values;
 
 use std::collections::{BTreeMap, HashMap};
+use std::pin::pin;
 use std::time::Duration;
 
 use forebay_core::model::failure::truncate_message;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
 use serde_json::value::RawValue;
+use tokio::time::timeout_at;
 
 pub use self::address::{Account, ConnectError, ServerAddress};
 pub use self::statement::{Family, InvalidStatement, Statement};
@@ -34,6 +38,9 @@ use crate::SqlError;
 
 /// Number of expired receipts that one statement deletes.
 const PURGED_RECEIPTS_MAX: u64 = 1_000;
+
+/// Time before an abandoned statement is interrupted. Usually the server's own timeout has ended it by then.
+const INTERRUPT_DELAY: Duration = Duration::from_millis(250);
 
 /// A digest of a tenant and an idempotency key, or of a tenant, a statement and a business key.
 type ReceiptId = [u8; 32];
@@ -205,6 +212,9 @@ impl Output {
 
 /// What differs between the families of servers.
 trait Driver {
+    /// What the server has said about a statement.
+    type Prepared;
+
     /// Creates the table of receipts. It is called only if `SELECT` does not find that, so it needs no privilege otherwise.
     const CREATE_RECEIPTS: &str;
 
@@ -216,8 +226,23 @@ trait Driver {
     /// Locks the receipts with these sorted IDs, inserting those that are missing. Returns the results of the others.
     async fn lock_receipts(&mut self, ids: &[ReceiptId], expire_at: Timestamp) -> Result<Receipts, CallError>;
 
+    /// Has the server parse the statement.
+    async fn prepare(&mut self, statement: &Statement) -> Result<Self::Prepared, CallError>;
+
+    /// Returns the type of the parameter `name`, unless only the server understands its values.
+    fn parameter_type(statement: &Statement, prepared: &Self::Prepared, name: &str) -> Option<ValueType>;
+
     /// Executes the statement for each of `rows`, in order.
-    async fn run(&mut self, statement: &Statement, rows: &[&Row], budget: usize) -> Result<Vec<Output>, CallError>;
+    async fn run(
+        &mut self,
+        statement: &Statement,
+        prepared: &Self::Prepared,
+        rows: &[&Row],
+        budget: usize,
+    ) -> Result<Vec<Output>, CallError>;
+
+    /// Returns a request to stop whatever this session is executing, which goes over a connection of its own.
+    fn interrupter(&self) -> Interrupter;
 
     /// Gives the new receipts their results, and commits.
     async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError>;
@@ -226,10 +251,25 @@ trait Driver {
     async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError>;
 }
 
+/// Stops the statement that another session is executing.
+enum Interrupter {
+    Postgres(Box<postgres::Interrupter>),
+    MySql(Box<mysql::Interrupter>),
+}
+
+impl Interrupter {
+    async fn send(&self) -> Result<(), SqlError> {
+        match self {
+            Self::Postgres(interrupter) => interrupter.send().await,
+            Self::MySql(interrupter) => interrupter.send().await,
+        }
+    }
+}
+
 /// The results of committed receipts, by ID.
 type Receipts = HashMap<Vec<u8>, String>;
 
-/// A connection to a destination's database. It must be dropped if a call is cancelled.
+/// A connection to a destination's database. It must be [abandoned](Self::abandon) if a call is cancelled.
 pub struct Session {
     server: Server,
     has_receipts: bool,
@@ -258,6 +298,24 @@ impl Session {
         self.is_idle
     }
 
+    /// Rolls back and closes a session that is not idle. Returns when the server has stopped working for it, which is
+    /// never if that has vanished.
+    ///
+    /// Closing the socket is not enough, because a server notices that only when it has a result to send.
+    pub async fn abandon(mut self) {
+        let interrupter = with_driver!(self, driver => driver.interrupter());
+        // The server answers in order, so any answer to this means that the earlier statements have ended.
+        let mut rollback = pin!(async { with_driver!(self, driver => driver.script("ROLLBACK").await) });
+        let mut delay = INTERRUPT_DELAY;
+        // A request that arrives between two statements has no effect, so it is repeated.
+        while timeout_at(env::deadline(delay), &mut rollback).await.is_err() {
+            if let Err(error) = interrupter.send().await {
+                tracing::debug!(%error, "failed to interrupt a statement");
+            }
+            delay *= 2;
+        }
+    }
+
     /// Carries out a call, up to its commit.
     ///
     /// # Errors
@@ -270,7 +328,7 @@ impl Session {
         }
         let result = with_driver!(self, driver => transact(&mut **driver, call).await);
         let result = result.map_err(|error| error.in_mode(call.mode));
-        // The rest of a large result would have to be read first, so that connection is closed instead.
+        // The rest of a large result would have to be read first, so that session is abandoned instead.
         if !matches!(result, Ok(Executed::Uncommitted(_)) | Err(CallError::Disconnected(_) | CallError::TooLarge)) {
             self.is_idle = with_driver!(self, driver => driver.script("ROLLBACK").await).is_ok();
         }
@@ -294,7 +352,7 @@ impl Session {
     ///
     /// [`CallError::Misconfigured`] has the server's objection.
     pub async fn check(&mut self, statement: &Statement) -> Result<(), CallError> {
-        with_driver!(self, driver => driver.run(statement, &[], 0).await).map(drop)
+        with_driver!(self, driver => prepare(&mut **driver, statement).await.map(drop))
     }
 
     /// Creates the table of receipts, unless it exists.
@@ -316,7 +374,11 @@ impl Session {
     ///
     /// Fails if the database does.
     pub async fn purge_receipts(&mut self, now: Timestamp) -> Result<bool, CallError> {
-        Ok(with_driver!(self, driver => driver.purge(now).await)? == PURGED_RECEIPTS_MAX)
+        self.is_idle = false;
+        self.ensure_receipts().await?;
+        let deleted = with_driver!(self, driver => driver.purge(now).await)?;
+        self.is_idle = true;
+        Ok(deleted == PURGED_RECEIPTS_MAX)
     }
 }
 
@@ -338,6 +400,28 @@ async fn create_receipts<D: Driver>(driver: &mut D) -> Result<(), CallError> {
     }
 }
 
+/// Has the server parse a statement. Also returns the type of each parameter in its business key.
+async fn prepare<D: Driver>(driver: &mut D, statement: &Statement) -> Result<(D::Prepared, Vec<ValueType>), CallError> {
+    let prepared = match driver.prepare(statement).await {
+        // No value has been sent, so it is a literal of the statement that is wrong.
+        Err(CallError::Refused(refusal)) => return Err(CallError::Misconfigured(refusal.message)),
+        result => result?,
+    };
+    let mut key_types = Vec::new();
+    for name in &statement.key {
+        match D::parameter_type(statement, &prepared, name) {
+            None | Some(ValueType::Float | ValueType::Json) => {
+                return Err(CallError::Misconfigured(format!(
+                    "`:{name}` cannot be in a business key, because the host cannot tell which values of its type are \
+                     equal: use text, a UUID, an integer, a decimal or a time"
+                )));
+            }
+            Some(kind) => key_types.push(kind),
+        }
+    }
+    Ok((prepared, key_types))
+}
+
 async fn transact(driver: &mut impl Driver, call: &Call<'_>) -> Result<Executed, CallError> {
     driver.begin(call).await?;
     // The receipt comes before any check of the values, because the statement may have changed since it was applied.
@@ -349,10 +433,11 @@ async fn transact(driver: &mut impl Driver, call: &Call<'_>) -> Result<Executed,
         }
     }
     let rows = values::parse_rows(call)?;
-    let (row_ids, mut outputs) = lock_business_keys(driver, call, &rows).await?;
+    let (prepared, key_types) = prepare(driver, call.statement).await?;
+    let (row_ids, mut outputs) = lock_business_keys(driver, call, &key_types, &rows).await?;
     let new_rows = Vec::from_iter(rows.iter().filter(|row| !outputs.contains_key(&row.index)));
     let budget = call.bytes_max.saturating_sub(Output::FRAME_BYTES);
-    let new_outputs = driver.run(call.statement, &new_rows, budget).await?;
+    let new_outputs = driver.run(call.statement, &prepared, &new_rows, budget).await?;
     let mut receipts = Vec::new();
     for (row, output) in new_rows.iter().zip(new_outputs) {
         if let Some(id) = row_ids.get(row.index) {
@@ -377,13 +462,14 @@ async fn transact(driver: &mut impl Driver, call: &Call<'_>) -> Result<Executed,
 async fn lock_business_keys(
     driver: &mut impl Driver,
     call: &Call<'_>,
+    key_types: &[ValueType],
     rows: &[Row],
 ) -> Result<(Vec<ReceiptId>, BTreeMap<usize, Output>), CallError> {
     let Mode::ExactlyOnce { expire_at, .. } = call.mode else { return Ok(Default::default()) };
     if call.statement.key.is_empty() || rows.is_empty() {
         return Ok(Default::default());
     }
-    let ids: Vec<ReceiptId> = rows.iter().map(|row| row.business_key(call)).collect::<Result<_, _>>()?;
+    let ids: Vec<ReceiptId> = rows.iter().map(|row| row.business_key(call, key_types)).collect::<Result<_, _>>()?;
     // Calls that lock in the same order cannot deadlock.
     let mut sorted = ids.clone();
     sorted.sort_unstable();

@@ -42,6 +42,8 @@ pub struct StatementSpec {
 pub enum ValueType {
     /// A string.
     Text,
+    /// A string with a UUID, which is sent in lower case and with hyphens.
+    Uuid,
     /// A whole number, or a string of its digits.
     Integer,
     /// A number, or a string of its digits.

@@ -1,10 +1,11 @@
 //! The connections of one host to a SQL destination, which its tenants share.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use forebay_core::model::destination::Destination;
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::sql::SqlTarget;
 use forebay_platform::env;
 use forebay_platform::outbound::Counted;
@@ -13,7 +14,7 @@ use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_sql::destination::{Account, ConnectError, ServerAddress, Session};
 use forebay_sql::{Class, SqlError};
 use forebay_tenants::Tenants;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use super::SqlContext;
@@ -24,26 +25,38 @@ const LIFETIME: Duration = Duration::from_secs(60);
 const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Time allowed for each page of them.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for an abandoned statement to end. After that the server is taken to have vanished, and holding the
+/// permit any longer would keep calls from its successor.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Pool {
     pub(super) context: Arc<SqlContext>,
     pub(super) tenants: Tenants,
     pub(super) destination: Arc<Destination>,
     url: String,
-    /// Keeps a tenant whose statements wait for a lock from holding all connections. It can be overdrawn (SHR-2).
-    shares: Arc<FairSemaphore>,
-    /// The database's own limit cannot.
-    connections: Arc<FairSemaphore>,
-    idle: Mutex<Vec<Pooled>>,
+    connections: Arc<Connections>,
     failure_log: RateLimitedLog,
 }
 
+/// The part of a [`Pool`] that outlives a change of its destination.
+struct Connections {
+    /// Keeps a tenant whose statements wait for a lock from holding all connections. It can be overdrawn (SHR-2).
+    shares: Arc<FairSemaphore>,
+    /// The database's own limit cannot.
+    limit: Arc<FairSemaphore>,
+    idle: Mutex<Vec<Pooled>>,
+}
+
+/// The connections of all pools that still exist, by destination, URL and limit.
+#[derive(Default)]
+pub(crate) struct Pools(Mutex<BTreeMap<(DestinationName, String, u16), Weak<Connections>>>);
+
 /// An open connection.
-pub(super) struct Pooled {
-    pub(super) session: Session,
+struct Pooled {
+    session: Session,
     account: Option<Account>,
     retire_at: Instant,
-    _channel: Counted,
+    channel: Counted,
 }
 
 impl Pool {
@@ -53,12 +66,15 @@ impl Pool {
         destination: Arc<Destination>,
         target: &SqlTarget,
     ) -> Self {
-        Self {
-            url: target.url.clone(),
+        let connections = Arc::new(Connections {
             // A lone tenant gets all of these, so the last quarter is what newcomers overdraw.
             shares: FairSemaphore::new(usize::from(target.connections) * 3 / 4, tenants.resources().tenants().clone()),
-            connections: FairSemaphore::strict(target.connections.into()),
+            limit: FairSemaphore::strict(target.connections.into()),
             idle: Mutex::default(),
+        });
+        Self {
+            url: target.url.clone(),
+            connections,
             failure_log: RateLimitedLog::default(),
             context,
             tenants,
@@ -66,25 +82,30 @@ impl Pool {
         }
     }
 
-    /// Waits for the right to use a connection.
-    pub(super) async fn reserve(&self, tenant: Option<&TenantName>) -> [FairPermit; 2] {
-        [self.shares.acquire(tenant, 1).await, self.connections.acquire(tenant, 1).await]
-    }
-
-    /// Returns the connection that was used last, if any is idle.
-    pub(super) fn take_idle(&self) -> Option<Pooled> {
-        self.close_outdated();
-        self.idle.lock().pop()
-    }
-
-    /// Keeps a connection for the next call. One that is in a transaction is closed, which rolls that back.
-    pub(super) fn release(&self, pooled: Pooled) {
-        if pooled.session.is_idle() {
-            self.idle.lock().push(pooled);
+    /// Shares the connections of the destination's earlier definitions, whose calls may still be running. From now on it
+    /// also closes idle connections and deletes expired receipts, until it is dropped.
+    pub(super) fn start(mut self, target: &SqlTarget) -> Arc<Self> {
+        let mut pools = self.context.pools.0.lock();
+        pools.retain(|_, connections| connections.strong_count() > 0);
+        let known = pools.entry((self.destination.name.clone(), target.url.clone(), target.connections)).or_default();
+        match known.upgrade() {
+            Some(connections) => self.connections = connections,
+            None => *known = Arc::downgrade(&self.connections),
         }
+        drop(pools);
+        let pool = Arc::new(self);
+        env::spawn("SQL destination", maintain(Arc::downgrade(&pool)));
+        pool
     }
 
-    pub(super) async fn connect(&self) -> Result<Pooled, ConnectError> {
+    /// Waits for the right to use a connection.
+    pub(super) async fn reserve(&self, tenant: Option<&TenantName>) -> Reservation<'_> {
+        let Connections { shares, limit, .. } = &*self.connections;
+        let permits = [shares.acquire(tenant, 1).await, limit.acquire(tenant, 1).await];
+        Reservation { pool: self, permits: Some(permits), pooled: None }
+    }
+
+    async fn connect(&self) -> Result<Pooled, ConnectError> {
         let account = self.account()?;
         let address = ServerAddress::parse(&self.url, account.as_ref()).map_err(ConnectError::Refused)?;
         let channel = self.context.channels.count();
@@ -94,7 +115,7 @@ impl Pool {
                 tracing::warn!(%destination, error = error.explain(), "cannot connect to a destination");
             }
         })?;
-        Ok(Pooled { session, account, retire_at: env::deadline(LIFETIME), _channel: channel })
+        Ok(Pooled { session, account, retire_at: env::deadline(LIFETIME), channel })
     }
 
     fn account(&self) -> Result<Option<Account>, ConnectError> {
@@ -104,29 +125,24 @@ impl Pool {
         }
     }
 
-    fn close_outdated(&self) {
+    /// Closes the idle connections that are too old or have another account, and returns the rest.
+    fn close_outdated(&self) -> MutexGuard<'_, Vec<Pooled>> {
         let account = self.account().ok().flatten();
-        self.idle.lock().retain(|pooled| pooled.account == account && !env::has_passed(pooled.retire_at));
-    }
-
-    pub(super) fn start_maintenance(self: &Arc<Self>) {
-        env::spawn("SQL destination", maintain(Arc::downgrade(self)));
+        let mut idle = self.connections.idle.lock();
+        idle.retain(|pooled| pooled.account == account && !env::has_passed(pooled.retire_at));
+        idle
     }
 
     /// Deletes the expired receipts, and gives its connection back after each page.
     async fn purge_receipts(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         loop {
-            let _permit = self.reserve(None).await;
-            let mut pooled = match self.take_idle() {
-                Some(pooled) => pooled,
-                None => self.connect().await?,
+            let mut reservation = self.reserve(None).await;
+            let session = match reservation.reuse() {
+                Some(session) => session,
+                None => reservation.connect().await?,
             };
-            let page = async {
-                pooled.session.ensure_receipts().await?;
-                pooled.session.purge_receipts(self.context.env.now()).await
-            };
+            let page = session.purge_receipts(self.context.env.now());
             let has_more = timeout_at(env::deadline(PURGE_TIMEOUT), page).await??;
-            self.release(pooled);
             if !has_more {
                 return Ok(());
             }
@@ -134,10 +150,55 @@ impl Pool {
     }
 }
 
+/// The right to use one connection. It lasts until the server has stopped working on that, even if it is dropped earlier.
+pub(super) struct Reservation<'a> {
+    pool: &'a Pool,
+    permits: Option<[FairPermit; 2]>,
+    pooled: Option<Pooled>,
+}
+
+impl Reservation<'_> {
+    /// Takes the connection that was used last, if any is idle.
+    pub(super) fn reuse(&mut self) -> Option<&mut Session> {
+        self.pooled = self.pool.close_outdated().pop();
+        self.session()
+    }
+
+    /// Opens a connection, in place of one that has failed.
+    pub(super) async fn connect(&mut self) -> Result<&mut Session, ConnectError> {
+        self.pooled = None;
+        Ok(&mut self.pooled.insert(self.pool.connect().await?).session)
+    }
+
+    /// Returns the connection that was last reused or opened.
+    pub(super) fn session(&mut self) -> Option<&mut Session> {
+        Some(&mut self.pooled.as_mut()?.session)
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        let Some(pooled) = self.pooled.take() else { return };
+        if pooled.session.is_idle() {
+            self.pool.connections.idle.lock().push(pooled);
+            return;
+        }
+        let permits = self.permits.take();
+        let connections = Arc::clone(&self.pool.connections);
+        let destination = self.pool.destination.name.clone();
+        env::spawn("abandoned SQL session", async move {
+            let _held = (permits, connections, pooled.channel);
+            if timeout_at(env::deadline(ABANDON_TIMEOUT), pooled.session.abandon()).await.is_err() {
+                tracing::warn!(%destination, "the database has not confirmed the end of an abandoned statement");
+            }
+        });
+    }
+}
+
 async fn maintain(pool: Weak<Pool>) {
     let mut purge_at = env::instant();
     while let Some(pool) = pool.upgrade() {
-        pool.close_outdated();
+        drop(pool.close_outdated());
         // After a restore, receipts are what keeps the held work from being applied again.
         let is_held = pool.tenants.resources().tenants().is_on_hold();
         if pool.destination.step_terms().receipts.is_some() && !is_held && env::has_passed(purge_at) {

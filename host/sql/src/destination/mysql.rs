@@ -7,8 +7,8 @@ use futures_util::TryStreamExt as _;
 use serde_json::value::RawValue;
 use sqlx::mysql::{MySqlArguments, MySqlColumn, MySqlConnectOptions, MySqlConnection, MySqlDatabaseError, MySqlRow};
 use sqlx::{
-    AssertSqlSafe, Column as _, ConnectOptions as _, Either, Executor as _, QueryBuilder, Row as _, SqlSafeStr as _,
-    Type, TypeInfo as _,
+    AssertSqlSafe, Column as _, ConnectOptions as _, Connection as _, Either, Executor as _, QueryBuilder, Row as _,
+    SqlSafeStr as _, Type, TypeInfo as _,
 };
 
 use super::values::{Bound, Row, convert, decimal_digits, float_json, quote};
@@ -21,24 +21,59 @@ const SET_UP: &str = "
     SET SESSION sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'STRICT_ALL_TABLES');
     SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED";
 
+/// An account needs no privilege to see or kill its own sessions.
+const SESSIONS: &str = "SELECT id AS session_id, CONCAT(id, ' ', host) AS identity FROM information_schema.processlist";
+
 const PURGE: &str =
     "DELETE FROM forebay_receipt WHERE expire_at < LEAST(?, UNIX_TIMESTAMP() * 1000) ORDER BY expire_at LIMIT ?";
 
 type Query<'a> = sqlx::query::Query<'a, sqlx::MySql, MySqlArguments>;
 
-pub(super) struct MySql(MySqlConnection);
+pub(super) struct MySql {
+    connection: MySqlConnection,
+    interrupter: Interrupter,
+}
+
+#[derive(Clone)]
+pub(super) struct Interrupter {
+    options: MySqlConnectOptions,
+    /// The session's ID and its client's address, as [`SESSIONS`] has them. A proxy may not reveal them.
+    session: Option<String>,
+}
+
+impl Interrupter {
+    pub(super) async fn send(&self) -> Result<(), SqlError> {
+        let Some(session) = &self.session else { return Ok(()) };
+        let mut connection = self.options.connect().await?;
+        // Behind a load balancer this can be another server, where the same ID belongs to somebody else.
+        for row in connection.fetch_all(SESSIONS).await? {
+            if row.try_get_unchecked::<Option<&str>, _>("identity")? == Some(session) {
+                let id: u64 = row.try_get_unchecked("session_id")?;
+                connection.execute(AssertSqlSafe(format!("KILL QUERY {id}"))).await?;
+            }
+        }
+        Ok(connection.close().await?)
+    }
+}
 
 impl MySql {
     pub(super) async fn connect(options: MySqlConnectOptions) -> Result<Self, SqlError> {
         // sqlx would change the meaning of `||` from what the operator has tried the statement with.
-        let mut connection = options.pipes_as_concat(false).connect().await?;
+        let options = options.pipes_as_concat(false);
+        let mut connection = options.connect().await?;
         connection.execute(SET_UP).await?;
-        Ok(Self(connection))
+        let session = match connection.fetch_one(AssertSqlSafe(format!("{SESSIONS} WHERE id = CONNECTION_ID()"))).await
+        {
+            Ok(row) => row.try_get_unchecked("identity")?,
+            Err(sqlx::Error::Database(_) | sqlx::Error::RowNotFound) => None,
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Self { connection, interrupter: Interrupter { options, session } })
     }
 
     pub(super) async fn is_read_only(&mut self) -> Result<bool, SqlError> {
         Ok(!self
-            .0
+            .connection
             .fetch_all("SELECT 1 FROM DUAL WHERE CAST(@@read_only AS CHAR) NOT IN ('0', 'OFF')")
             .await?
             .is_empty())
@@ -50,7 +85,7 @@ impl MySql {
             query = row.bind(name, |json| bind(query, json, statement.types[name]))?;
         }
         let mut output = Output::default();
-        let mut results = self.0.fetch_many(query);
+        let mut results = self.connection.fetch_many(query);
         while let Some(result) = results.try_next().await? {
             match result {
                 Either::Left(done) => output.count = done.rows_affected().max(output.rows.len() as u64),
@@ -77,13 +112,16 @@ impl MySql {
 }
 
 impl Driver for MySql {
+    /// sqlx keeps the statement with the connection, and the operator declares the types.
+    type Prepared = ();
+
     const CREATE_RECEIPTS: &str = "
         CREATE TABLE forebay_receipt (
             id BINARY(32) PRIMARY KEY, expire_at BIGINT NOT NULL, result LONGBLOB, KEY forebay_receipt_expiry (expire_at)
         ) ENGINE = InnoDB";
 
     async fn script(&mut self, sql: &str) -> Result<(), CallError> {
-        self.0.execute(AssertSqlSafe(sql)).await?;
+        self.connection.execute(AssertSqlSafe(sql)).await?;
         Ok(())
     }
 
@@ -95,7 +133,7 @@ impl Driver for MySql {
         // only the second.
         self.script(&format!(
             "SET SESSION innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds}, wait_timeout = {seconds} + 30 \
-             /*M!100102 , max_statement_time = {seconds} */ /*!50708 , max_execution_time = {millis} */; \
+             /*M!100102 , max_statement_time = {millis} / 1000 */ /*!50708 , max_execution_time = {millis} */; \
              START TRANSACTION {access}"
         ))
         .await
@@ -107,7 +145,7 @@ impl Driver for MySql {
             row.push_bind(&id[..]).push_bind(expire_at.as_millis());
         });
         insert.push(" ON DUPLICATE KEY UPDATE expire_at = GREATEST(expire_at, VALUES(expire_at))");
-        self.0.execute(insert.build()).await?;
+        self.connection.execute(insert.build()).await?;
 
         let mut select =
             QueryBuilder::new("SELECT id, result FROM forebay_receipt WHERE result IS NOT NULL AND id IN ");
@@ -115,25 +153,37 @@ impl Driver for MySql {
             row.push_bind(&id[..]);
         });
         let mut receipts = Receipts::new();
-        for row in self.0.fetch_all(select.build()).await? {
+        for row in self.connection.fetch_all(select.build()).await? {
             receipts.insert(row.try_get("id")?, row.try_get_unchecked("result")?);
         }
         Ok(receipts)
     }
 
-    async fn run(&mut self, statement: &Statement, rows: &[&Row], mut budget: usize) -> Result<Vec<Output>, CallError> {
-        self.0.prepare(AssertSqlSafe(statement.sql.as_str()).into_sql_str()).await.map_err(|error| {
-            match error.into() {
-                // No value has been sent yet.
-                CallError::Refused(refusal) => CallError::Misconfigured(refusal.message),
-                error => error,
-            }
-        })?;
+    async fn prepare(&mut self, statement: &Statement) -> Result<(), CallError> {
+        self.connection.prepare(AssertSqlSafe(statement.sql.as_str()).into_sql_str()).await?;
+        Ok(())
+    }
+
+    fn parameter_type(statement: &Statement, (): &(), name: &str) -> Option<ValueType> {
+        statement.types.get(name).copied()
+    }
+
+    async fn run(
+        &mut self,
+        statement: &Statement,
+        (): &(),
+        rows: &[&Row],
+        mut budget: usize,
+    ) -> Result<Vec<Output>, CallError> {
         let mut outputs = Vec::new();
         for row in rows {
             outputs.push(self.run_row(statement, row, &mut budget).await.map_err(|error| error.in_row(row.index))?);
         }
         Ok(outputs)
+    }
+
+    fn interrupter(&self) -> super::Interrupter {
+        super::Interrupter::MySql(Box::new(self.interrupter.clone()))
     }
 
     async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError> {
@@ -143,13 +193,17 @@ impl Driver for MySql {
                 row.push_bind(&id[..]).push("0").push_bind(result.as_bytes());
             });
             update.push(" ON DUPLICATE KEY UPDATE result = VALUES(result)");
-            self.0.execute(update.build()).await?;
+            self.connection.execute(update.build()).await?;
         }
         self.script("COMMIT").await
     }
 
     async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError> {
-        Ok(self.0.execute(sqlx::query(PURGE).bind(now.as_millis()).bind(PURGED_RECEIPTS_MAX)).await?.rows_affected())
+        Ok(self
+            .connection
+            .execute(sqlx::query(PURGE).bind(now.as_millis()).bind(PURGED_RECEIPTS_MAX))
+            .await?
+            .rows_affected())
     }
 }
 

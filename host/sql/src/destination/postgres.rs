@@ -5,13 +5,14 @@
 
 use std::pin::pin;
 
+use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
 use futures_util::future::{maybe_done, try_join};
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, RowStream};
+use tokio_postgres::{CancelToken, Client, RowStream};
 
-use super::postgres_types::{Json, Parameter};
+use super::postgres_types::{Json, Parameter, value_type};
 use super::values::Row;
 use super::{Call, CallError, Driver, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
 use crate::SqlError;
@@ -35,12 +36,25 @@ const PURGE: &str = "
 pub(super) struct Postgres {
     client: Client,
     connection: PolledConnection,
+    login: Login,
+}
+
+pub(super) struct Interrupter {
+    login: Login,
+    token: CancelToken,
+}
+
+impl Interrupter {
+    pub(super) async fn send(&self) -> Result<(), SqlError> {
+        self.login.cancel(&self.token).await
+    }
 }
 
 impl Postgres {
     pub(super) async fn connect(login: &Login) -> Result<Self, SqlError> {
         let session = login.connect().await?;
-        Ok(Self { client: session.client, connection: PolledConnection::new(session.connection, session.process_id) })
+        let connection = PolledConnection::new(session.connection, session.process_id);
+        Ok(Self { client: session.client, connection, login: login.clone() })
     }
 
     pub(super) async fn is_read_only(&mut self) -> Result<bool, SqlError> {
@@ -50,6 +64,8 @@ impl Postgres {
 }
 
 impl Driver for Postgres {
+    type Prepared = tokio_postgres::Statement;
+
     const CREATE_RECEIPTS: &str = "
         CREATE TABLE forebay_receipt (id bytea PRIMARY KEY, expire_at bigint NOT NULL, result text);
         CREATE INDEX forebay_receipt_expiry ON forebay_receipt (expire_at)";
@@ -81,8 +97,32 @@ impl Driver for Postgres {
         Ok(receipts)
     }
 
-    async fn run(&mut self, statement: &Statement, rows: &[&Row], budget: usize) -> Result<Vec<Output>, CallError> {
-        self.connection.run_until(run_pipeline(&self.client, statement, rows, budget)).await
+    async fn prepare(&mut self, statement: &Statement) -> Result<Self::Prepared, CallError> {
+        let prepared = self.connection.run_until(self.client.prepare(&statement.sql)).await?;
+        match prepared.columns().iter().find(|column| !Json::supports(column.type_())) {
+            Some(column) => Err(CallError::unreadable(column.name(), column.type_().name())),
+            None => Ok(prepared),
+        }
+    }
+
+    fn parameter_type(statement: &Statement, prepared: &Self::Prepared, name: &str) -> Option<ValueType> {
+        let index = statement.parameters.iter().position(|parameter| parameter == name)?;
+        value_type(prepared.params().get(index)?)
+    }
+
+    async fn run(
+        &mut self,
+        statement: &Statement,
+        prepared: &Self::Prepared,
+        rows: &[&Row],
+        budget: usize,
+    ) -> Result<Vec<Output>, CallError> {
+        self.connection.run_until(run_pipeline(&self.client, statement, prepared, rows, budget)).await
+    }
+
+    fn interrupter(&self) -> super::Interrupter {
+        let interrupter = Interrupter { login: self.login.clone(), token: self.client.cancel_token() };
+        super::Interrupter::Postgres(Box::new(interrupter))
     }
 
     async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError> {
@@ -105,28 +145,21 @@ impl Driver for Postgres {
     }
 }
 
-/// Prepares the statement, and then executes all rows in one round trip.
+/// Executes all rows in one round trip.
 async fn run_pipeline(
     client: &Client,
     statement: &Statement,
+    prepared: &tokio_postgres::Statement,
     rows: &[&Row],
     mut budget: usize,
 ) -> Result<Vec<Output>, CallError> {
-    let prepared = client.prepare(&statement.sql).await.map_err(|error| match error.into() {
-        // No value has been sent, so it is a literal of the statement that is wrong.
-        CallError::Refused(refusal) => CallError::Misconfigured(refusal.message),
-        error => error,
-    })?;
-    if let Some(column) = prepared.columns().iter().find(|column| !Json::supports(column.type_())) {
-        return Err(CallError::unreadable(column.name(), column.type_().name()));
-    }
     let mut requests = Vec::new();
     for row in rows {
         let mut values = Vec::new();
         for (name, kind) in statement.parameters.iter().zip(prepared.params()) {
             values.push(row.bind(name, |json| Parameter::new(json, kind))?);
         }
-        requests.push(Box::pin(maybe_done(client.query_raw(&prepared, values))));
+        requests.push(Box::pin(maybe_done(client.query_raw(prepared, values))));
     }
     // tokio-postgres queues a request when it is first polled. The replies must be read in the same order.
     for request in &mut requests {

@@ -17,7 +17,10 @@ const EPOCH_MICROS: i64 = 946_684_800_000_000;
 const DAY_MICROS: i64 = 86_400_000_000;
 
 /// Returns the form that the scalar type `kind` has in JSON, unless it is one that only the server can read and write.
-fn value_type(kind: &Type) -> Option<ValueType> {
+pub(super) fn value_type(kind: &Type) -> Option<ValueType> {
+    if let Kind::Domain(base) = kind.kind() {
+        return value_type(base);
+    }
     Some(match *kind {
         Type::BOOL => ValueType::Boolean,
         Type::INT2 | Type::INT4 | Type::INT8 => ValueType::Integer,
@@ -27,7 +30,8 @@ fn value_type(kind: &Type) -> Option<ValueType> {
         Type::DATE => ValueType::Date,
         Type::BYTEA => ValueType::Bytes,
         Type::JSON | Type::JSONB => ValueType::Json,
-        Type::UUID | Type::VOID => ValueType::Text,
+        Type::UUID => ValueType::Uuid,
+        Type::VOID => ValueType::Text,
         _ if matches!(kind.kind(), Kind::Enum(_)) || <&str as FromSql>::accepts(kind) => ValueType::Text,
         _ => return None,
     })

@@ -76,21 +76,37 @@ impl Row {
         converted.map_err(|expected| CallError::invalid(format!("`:{name}` must be {expected}")).in_row(self.index))
     }
 
-    /// Returns the ID of the row's receipt. A number and the string of its digits are the same key.
-    pub(super) fn business_key(&self, call: &Call<'_>) -> Result<ReceiptId, CallError> {
+    /// Returns the ID of the row's receipt, given the types of the key's parameters.
+    pub(super) fn business_key(&self, call: &Call<'_>, types: &[ValueType]) -> Result<ReceiptId, CallError> {
         let mut parts = vec!["row".to_owned(), call.tenant.to_string(), call.statement.name.clone()];
-        for name in &call.statement.key {
-            parts.push(self.bind(name, |json| {
-                let text = serde_json::from_str(json).unwrap_or_else(|_| json.to_owned());
-                match text.parse::<i128>() {
-                    Err(_) if !json.starts_with('"') => {
-                        Err("a string or an integer, because it is in the business key")
-                    }
-                    _ => Ok(text),
-                }
-            })?);
+        for (name, kind) in call.statement.key.iter().zip(types) {
+            parts.push(self.bind(name, |json| canonical_text(json, *kind))?);
         }
         Ok(digest(parts.iter().map(String::as_str)))
+    }
+}
+
+/// Returns the one spelling that all equal values share. It does not name the type, so that receipts stay valid when a
+/// column is widened from an integer or a UUID to text.
+fn canonical_text(json: &str, kind: ValueType) -> Result<String, &'static str> {
+    Ok(match convert(json, kind)? {
+        Bound::Null | Bound::Float(_) => return Err("a value other than null, because it is in the business key"),
+        Bound::Text(text) if kind == ValueType::Decimal => shortest_decimal(&text),
+        Bound::Text(text) | Bound::Timestamp(text) => text,
+        Bound::Integer(number) => number.to_string(),
+        Bound::Boolean(value) => value.to_string(),
+        Bound::Bytes(bytes) => BASE64.encode(&bytes),
+    })
+}
+
+/// Removes the zeros and the sign that do not change the value of a plain decimal.
+fn shortest_decimal(text: &str) -> String {
+    let (sign, unsigned) = text.split_at(usize::from(text.starts_with('-')));
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    match (whole.trim_start_matches('0'), fraction.trim_end_matches('0')) {
+        ("", "") => "0".to_owned(),
+        (whole, "") => format!("{sign}{whole}"),
+        (whole, fraction) => format!("{sign}{whole:0>1}.{fraction}"),
     }
 }
 
@@ -123,8 +139,12 @@ pub(super) fn convert(json: &str, kind: ValueType) -> Result<Bound, &'static str
     match kind {
         ValueType::Json => Ok(Bound::Text(json.to_owned())),
         ValueType::Text => string.map(Bound::Text).ok_or("a string"),
+        ValueType::Uuid => match string.as_deref().map(uuid::Uuid::try_parse) {
+            Some(Ok(uuid)) => Ok(Bound::Text(uuid.to_string())),
+            _ => Err("a UUID such as \"0b7c1d52-6e0f-4a39-8c11-5d2f9e7ab304\""),
+        },
         ValueType::Boolean => json.parse().map(Bound::Boolean).map_err(|_| "true or false"),
-        // Only one spelling is accepted, so that equal values are equal business keys.
+        // A string such as "007" is more likely an ID than a number, and would lose its zeros.
         ValueType::Integer => match digits.parse::<i128>() {
             Ok(number) if number.to_string() == digits => Ok(Bound::Integer(number)),
             _ => Err("an integer"),

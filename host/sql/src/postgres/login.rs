@@ -8,8 +8,8 @@ use forebay_platform::net;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
-use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
+use tokio_postgres::{CancelToken, Config};
 
 use super::parameters::{Parameters, stored_password};
 use super::startup::{AllowedMethods, Negotiated, Socket, StartupSocket, login_error};
@@ -21,6 +21,9 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// The message that asks a server for TLS.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+
+/// Size of the longest request to cancel that the protocol allows.
+const CANCEL_REQUEST_BYTES_MAX: usize = 268;
 
 /// SQLSTATE of a login that `pg_hba.conf` rejects, which may depend on TLS.
 const REJECTED: &str = "28000";
@@ -106,7 +109,33 @@ impl Login {
         }
     }
 
+    /// Asks the server to cancel the statement of the session that `token` belongs to. That takes no login, and so no
+    /// slot of a limit on connections.
+    pub(crate) async fn cancel(&self, token: &CancelToken) -> Result<(), SqlError> {
+        let ip = self.ip.ok_or_else(|| refusal("cannot cancel a statement over a Unix socket"))?;
+        let transport = if self.tls.mode < TlsMode::Prefer { Transport::Plain } else { Transport::Tls };
+        // tokio-postgres closes its socket right after the request, which crashes PgBouncer 1.18. So it only encodes the
+        // request here, and we wait for the server to close, as libpq does.
+        let (writer, mut reader) = tokio::io::duplex(CANCEL_REQUEST_BYTES_MAX);
+        let writer = StartupSocket::new(Box::new(writer), None, self.methods.clone(), Arc::default());
+        token.cancel_query_raw(writer, Negotiated).await?;
+        let (mut socket, _) = self.open(SocketAddr::new(ip, self.port), transport).await?;
+        tokio::io::copy(&mut reader, &mut socket).await?;
+        _ = socket.read_u8().await;
+        Ok(())
+    }
+
     async fn attempt(&self, address: SocketAddr, transport: Transport) -> Result<LoggedIn, SqlError> {
+        let (socket, end_point) = self.open(address, transport).await?;
+        self.log_in(socket, end_point).await
+    }
+
+    /// Returns a socket, and what identifies the server's certificate if it is encrypted.
+    async fn open(
+        &self,
+        address: SocketAddr,
+        transport: Transport,
+    ) -> Result<(Box<dyn Socket>, Option<Vec<u8>>), SqlError> {
         let mut socket = net::connect(address).await?;
         if let Some(stream) = net::tcp(&socket) {
             let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
@@ -120,14 +149,14 @@ impl Login {
                     let socket = self.tls.handshake(&self.host, socket).await?;
                     let certificate = socket.get_ref().1.peer_certificates().and_then(<[_]>::first);
                     let end_point = certificate.and_then(tls::end_point);
-                    return self.log_in(Box::new(socket), end_point).await;
+                    return Ok((Box::new(socket), end_point));
                 }
                 b'N' if self.tls.mode < TlsMode::Require => {}
                 b'N' => return Err(refusal("the server does not support TLS, which sslmode requires")),
                 _ => return Err(refusal("the server sent an unexpected message")),
             }
         }
-        self.log_in(Box::new(socket), None).await
+        Ok((Box::new(socket), None))
     }
 
     /// `end_point` identifies the server's certificate.

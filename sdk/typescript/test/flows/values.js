@@ -61,3 +61,16 @@ test("a flow reads each cookie, and sends repeated headers", async () => {
   assert.deepEqual(await resultOf(host), ["1, 2", cookies, cookies, cookies]);
   assert.deepEqual(host.requests.slice(0, 2).map((request) => request.headerValues("x-n")), [["1", "2"], ["1", "2"]]);
 });
+
+// DST-4
+test("a statement gets no number that may have been rounded", async () => {
+  for (const id of [2 ** 53, [-(2 ** 60)]]) {
+    const host = new TestHost({ run: (ctx) => ctx.destination("db").execute("put", [{ id: 1 }, { id }]) });
+    await assert.rejects(resultOf(host), /`:id` is beyond 2\^53/);
+    assert.equal(host.requests.length, 0);
+  }
+  const id = 2n ** 53n + 1n;
+  const host = new TestHost({ run: (ctx) => ctx.destination("db").execute("put", { id }) });
+  await resultOf(host.respond("db", 200, { json: { rows: [], count: 1 } }));
+  assert.deepEqual(host.requests[0].json(), { id });
+});

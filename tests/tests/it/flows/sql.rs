@@ -281,6 +281,99 @@ async fn deadlocks_are_retried_and_a_slow_tenant_leaves_connections_free() -> an
     Ok(())
 }
 
+// DST-1
+#[apply(server_engines)]
+#[tokio::test(flavor = "multi_thread")]
+async fn timed_out_statements_count_against_the_connections() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let (sleep, running) = if host.is_postgres() {
+        ("length(pg_sleep(:s)::text)", "pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'")
+    } else {
+        ("sleep(:s)", "information_schema.processlist WHERE db = database() AND state = 'User sleep'")
+    };
+    database::execute(&host.url, "CREATE TABLE slept (n int)")?;
+    host.define(json!({"slow": {"sql": format!("INSERT INTO slept VALUES ({sleep})"), "types": {"s": "float"}}}))
+        .await?;
+    // The server's own timeout starts again with each row, and MySQL has none for a write.
+    let mut slow = execute("slow", json!([{"s": 0.8}, {"s": 200}]));
+    slow["call"]["timeout_ms"] = 1_000.into();
+    host.env.send("k", json!([{"join": vec![slow; 12]}])).await?;
+    let count = async || {
+        let count: usize = database::query(&host.url, &format!("SELECT count(*) FROM {running}"))?[0].parse()?;
+        assert!(count <= 4, "{count} statements run on 4 connections");
+        Ok(count)
+    };
+    let mut weights = [2, 3].into_iter().cycle();
+    let attempts = async || {
+        // A new definition must not get connections of its own beside those that are busy.
+        if count().await? > 0 {
+            host.env.forebay(&format!("destination set db weight={}", weights.next().unwrap())).await?;
+        }
+        host.env.sum("forebay_publish_attempts_total", r#"destination="db""#).await
+    };
+    wait::until("the calls are retried", attempts, |attempts| *attempts >= 36.0).await?;
+    host.env.forebay("lane set db paused").await?;
+    wait::until("the statements have been stopped", &count, |count| *count == 0).await?;
+    assert_eq!(database::query(&host.url, "SELECT count(*) FROM slept")?, ["0"]);
+    Ok(())
+}
+
+// DST-2
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn spellings_of_one_value_are_one_business_key() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let uuid = "0b7c1d52-6e0f-4a39-8c11-5d2f9e7ab304";
+    for (kind, cast, keys, distinct) in [
+        ("uuid", "uuid", json!([uuid, uuid.to_uppercase(), uuid.replace('-', "")]), 1),
+        ("timestamp", "timestamptz", json!(["2027-01-31T12:00:00Z", "2027-01-31T13:00:00.000+01:00"]), 1),
+        ("decimal", "numeric", json!(["10", 10, "010.0", "1", "0.10", 0.1, "0", "-0.0", "-1"]), 5),
+        ("integer", "bigint", json!([7, "7"]), 1),
+        ("text", "text", json!(["a", "A", "07", "7", "7.0", uuid, uuid.to_uppercase()]), 7),
+    ] {
+        let id = if host.is_postgres() { format!(":id::{cast}") } else { ":id".to_owned() };
+        let sql = format!("{ADD} AND {id} IS NOT NULL");
+        host.define(json!({cast: {"sql": sql, "key": ["id"], "types": {"n": "integer", "id": kind}}})).await?;
+        let before = host.counter()?;
+        let calls = keys.as_array().unwrap().iter().map(|id| execute(cast, json!({"id": id, "n": 1})));
+        let results = host.env.run("k", calls.collect()).await?;
+        assert_eq!(host.counter()? - before, distinct, "{keys}");
+        assert!(results.iter().all(|result| result.starts_with("200")), "{results:#?}");
+    }
+    let sql = if host.is_postgres() { "SELECT :id::inet IS NULL" } else { "SELECT :id" };
+    let notes = host.define(json!({"odd": {"sql": sql, "key": ["id"], "types": {"id": "json"}}})).await?;
+    assert!(notes.to_string().contains("cannot be in a business key"), "{notes}");
+    Ok(())
+}
+
+// DST-2
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn late_refusals_leave_no_receipt() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let schema: &[&str] = if host.is_postgres() {
+        &[
+            "CREATE TABLE stored (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)",
+            "ALTER TABLE stored ENABLE ROW LEVEL SECURITY",
+            "CREATE POLICY positive ON stored USING (n > 0)",
+            // The test's superuser is subject to the policy only through another role's view.
+            "CREATE VIEW seat AS SELECT n FROM stored",
+            "ALTER VIEW seat OWNER TO pg_monitor",
+            "GRANT ALL ON stored TO pg_monitor",
+        ]
+    } else {
+        &["CREATE TABLE seat (n int unsigned UNIQUE)"]
+    };
+    schema.iter().try_for_each(|sql| database::execute(&host.url, sql))?;
+    host.define(json!({"take": {"sql": "INSERT INTO seat VALUES (:n)", "types": {"n": "integer"}}})).await?;
+    let take = |second: i32| execute("take", json!([{"n": 1}, {"n": second}]));
+    let results = host.env.run("k", json!([take(1), take(-1), take(2)])).await?;
+    assert_eq!(Vec::from_iter(results.iter().map(|result| &result[..3])), ["409", "422", "200"], "{results:#?}");
+    assert_eq!(database::query(&host.url, "SELECT n FROM seat ORDER BY n")?, ["1", "2"]);
+    assert_eq!(database::query(&host.url, "SELECT count(*) FROM forebay_receipt")?, ["1"]);
+    Ok(())
+}
+
 // DST-2, DST-3
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
