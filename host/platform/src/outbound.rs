@@ -31,7 +31,7 @@ pub use self::connect::{ConnectError, Dialer, describe_refused_certificate};
 pub use self::guard::Guard;
 pub use self::pool::{Pool, PoolKey, PoolLimits};
 pub use self::proxy::Proxy;
-pub use self::tls::{ClientIdentity, IdentityError, check_ca_file, client_config, default_roots, system_certificates};
+pub use self::tls::{ClientIdentity, IdentityError, check_ca_file, client_config, default_authorities, default_roots};
 
 /// The `user-agent` of a request that sets none.
 pub const USER_AGENT: HeaderValue = HeaderValue::from_static(concat!("forebay/", env!("CARGO_PKG_VERSION")));

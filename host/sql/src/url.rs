@@ -184,14 +184,12 @@ impl DatabaseUrl {
         self.0.tidb_dialect
     }
 
-    /// Returns `true` if a server is on another machine, and the URL either does not say how to protect the connection
-    /// or asks for more than it gets. With `verify-ca`, the MySQL driver also trusts every public authority.
+    /// Returns `true` if a server is on another machine, and the URL does not say how to protect the connection.
     pub(crate) fn lacks_tls_mode(&self) -> bool {
         let is_local = |Host { name, ip, .. }: &Host| {
             ip.map_or(name == "localhost" || name.starts_with('/'), |ip| ip.is_loopback())
         };
-        let is_weak = |mode| mode == TlsMode::VerifyCa && self.engine() != Engine::Postgres;
-        self.0.tls.is_none_or(is_weak) && !self.0.hosts.iter().all(is_local)
+        self.0.tls.is_none() && !self.0.hosts.iter().all(is_local)
     }
 
     /// Returns the database name.
@@ -282,7 +280,8 @@ fn postgres_parameters(url: &Url, hosts: &str, environment: Environment) -> Resu
             parameters.entry(name.to_owned()).or_insert(value.into_owned());
         }
     }
-    if let Some(host) = environment("PGHOST").filter(|_| hosts.is_empty() || hosts.starts_with(':')) {
+    let lacks_host = hosts.is_empty() || hosts.starts_with(':');
+    if lacks_host && let Some(host) = environment("PGHOST") {
         parameters.entry("host".to_owned()).or_insert(host);
     }
     parameters::complete(&mut parameters, environment)?;
@@ -348,9 +347,9 @@ fn list_hosts(
     names.into_iter().enumerate().map(host).collect()
 }
 
-fn system_pem() -> Vec<u8> {
+fn default_authorities_pem() -> Vec<u8> {
     let mut pem = String::new();
-    for certificate in forebay_platform::outbound::system_certificates() {
+    for certificate in forebay_platform::outbound::default_authorities() {
         let text = data_encoding::BASE64.encode(certificate);
         pem.extend(["-----BEGIN CERTIFICATE-----\n", &text, "\n-----END CERTIFICATE-----\n"]);
     }
@@ -376,15 +375,18 @@ impl ListedHost {
         let mut url = url.clone();
         let mut query = url.query_pairs_mut();
         query.clear();
-        let authorities = parameters.get("sslrootcert").filter(|path| *path != "system");
+        let authorities = parameters.get("sslrootcert").filter(|path| !path.is_empty() && *path != "system");
+        if authorities.is_none() && mode == TlsMode::VerifyCa {
+            return Err("sslmode=verify-ca needs an authority: set sslrootcert, or use sslmode=verify-full".to_owned());
+        }
         query.extend_pairs(authorities.map(|path| ("ssl-ca", path)));
         query.extend_pairs(["sslcert", "sslkey", "socket"].iter().filter_map(|name| parameters.get_key_value(*name)));
         drop(query);
         // The statements contain data, so they must not be logged.
         let mut options = MySqlConnectOptions::from_url(&url).map_err(|_| malformed())?.disable_statement_logging();
-        // By itself, the driver knows only the public authorities.
+        // By itself, the driver trusts nobody (see host/no-roots).
         if authorities.is_none() && mode == TlsMode::VerifyFull {
-            options = options.ssl_ca_from_pem(system_pem());
+            options = options.ssl_ca_from_pem(default_authorities_pem());
         }
         let mut name = if self.name.is_empty() { options.get_host().to_owned() } else { self.name };
         let port = self.port.unwrap_or(options.get_port());

@@ -20,7 +20,7 @@ const INTERMEDIATES_MAX: usize = 6;
 /// Returns the usable certificates of the system's store, or of `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
 ///
 /// They are read once.
-pub fn system_certificates() -> &'static [CertificateDer<'static>] {
+fn system_certificates() -> &'static [CertificateDer<'static>] {
     static CERTIFICATES: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
         let mut found = rustls_native_certs::load_native_certs();
         if let Some(error) = found.errors.first() {
@@ -33,10 +33,15 @@ pub fn system_certificates() -> &'static [CertificateDer<'static>] {
 }
 
 /// Returns the system's authorities, and Mozilla's, without which a minimal container would trust nobody.
+pub fn default_authorities() -> impl Iterator<Item = &'static CertificateDer<'static>> {
+    webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().chain(system_certificates())
+}
+
+/// Returns the [`default_authorities`] in the form that rustls takes.
 pub fn default_roots() -> RootCertStore {
     static ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
-        let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
-        roots.add_parsable_certificates(system_certificates().iter().cloned());
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(default_authorities().cloned());
         roots
     });
     ROOTS.clone()
@@ -45,6 +50,10 @@ pub fn default_roots() -> RootCertStore {
 /// Builds a TLS client configuration that trusts the [`default_roots`] and the PEM certificates in `ca_file`.
 ///
 /// `key` is the name of the setting, used in error messages.
+///
+/// # Errors
+///
+/// Fails if `ca_file` is unreadable or is not a valid CA file.
 pub fn client_config(key: &str, ca_file: Option<&Path>) -> Result<ClientConfig, String> {
     let mut roots = default_roots();
     let mut listed = Vec::new();
@@ -114,7 +123,11 @@ impl ServerCertVerifier for BoundedVerifier {
     }
 }
 
-/// Checks that `file` is a valid CA file for [`client_config`]. Errors are phrased to follow the file name.
+/// Checks that `file` is a valid CA file for [`client_config`].
+///
+/// # Errors
+///
+/// Fails if `file` cannot be read as PEM certificates. The message is phrased to follow the file name.
 pub fn check_ca_file(file: &Path) -> Result<(), String> {
     add_ca_file(&mut RootCertStore::empty(), file).map(drop)
 }

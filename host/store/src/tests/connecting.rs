@@ -60,6 +60,28 @@ async fn login_verifies_password_and_certificate() {
 // SQL-3
 #[apply(local_servers)]
 #[tokio::test]
+async fn named_authority_excludes_the_public_ones() {
+    let product = Backend::current().product().unwrap();
+    let mut server =
+        DatabaseServer::start_with(product, ServerOptions { tls: true, ..ServerOptions::default() }).unwrap();
+    let url = server.create_database().unwrap().replace("127.0.0.1", "localhost");
+    server.forge_public_certificate().unwrap();
+    let ca = server.ca_file().display().to_string();
+    // Only a client that trusts the issuer gets as far as checking the signature.
+    for (parameters, expected) in [
+        ("sslmode=verify-full".to_owned(), "BadSignature"),
+        ("sslrootcert=system".to_owned(), "BadSignature"),
+        (format!("sslmode=verify-full&sslrootcert={ca}"), "UnknownIssuer"),
+        (format!("sslmode=verify-ca&sslrootcert={ca}"), "UnknownIssuer"),
+    ] {
+        let error = is_encrypted(&format!("{url}?{parameters}")).await.unwrap_err();
+        assert!(error.contains(expected), "{parameters}: {error}");
+    }
+}
+
+// SQL-3
+#[apply(local_servers)]
+#[tokio::test]
 async fn verification_never_falls_back_to_plaintext() {
     let url = create_database_url();
     let error = is_encrypted(&format!("{url}?sslmode=verify-full")).await.unwrap_err();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, ensure};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, DnValue, IsCa, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::daemon::{Guard, Home, fast_temp_dir, find_binary, wait_until};
@@ -113,6 +113,21 @@ impl DatabaseServer {
     /// Returns the PEM certificate of the authority that issued the server's certificate.
     pub fn ca_file(&self) -> PathBuf {
         self.home.path.join("ca.pem")
+    }
+
+    /// Restarts the server with a certificate that names a public authority as its issuer, but has a false signature.
+    pub fn forge_public_certificate(&mut self) -> anyhow::Result<()> {
+        let mut authority = CertificateParams::default();
+        authority.distinguished_name = DistinguishedName::new();
+        for (kind, text) in [
+            (DnType::CountryName, "US"),
+            (DnType::OrganizationName, "Internet Security Research Group"),
+            (DnType::CommonName, "ISRG Root X2"),
+        ] {
+            authority.distinguished_name.push(kind, DnValue::PrintableString(text.try_into()?));
+        }
+        issue_certificate(&self.home, &CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?)?;
+        self.kill_and_restart()
     }
 
     /// Returns the data directory.
@@ -344,9 +359,13 @@ fn write_certificates(home: &Home) -> anyhow::Result<()> {
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, "Forebay test authority");
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
-    let key = KeyPair::generate()?;
-    let certificate = CertificateParams::new(["localhost".to_owned()])?.signed_by(&key, &authority)?;
     home.write("ca.pem", &authority.pem())?;
+    issue_certificate(home, &authority)
+}
+
+fn issue_certificate(home: &Home, authority: &CertifiedIssuer<'_, KeyPair>) -> anyhow::Result<()> {
+    let key = KeyPair::generate()?;
+    let certificate = CertificateParams::new(["localhost".to_owned()])?.signed_by(&key, authority)?;
     home.write("server.pem", &certificate.pem())?;
     home.write("server.key", &key.serialize_pem())
 }
