@@ -3,7 +3,7 @@
 import log from "host:log";
 
 import { building } from "./load-time.js";
-import { mapStack } from "./stack.js";
+import { mapError } from "./stack.js";
 
 /** Replaces the values that JSON would drop or show as `{}`. */
 function reveal(key, value) {
@@ -25,7 +25,7 @@ export function inspect(value) {
         value.cause === undefined
           ? ""
           : `\ncaused by ${value.cause instanceof Error ? value.cause : inspect(value.cause)}`;
-      return value + mapStack(value.stack) + cause;
+      return value + mapError(value) + cause;
     }
     if (typeof value === "object") return JSON.stringify(value, reveal);
     return String(revealPrimitive(value));

@@ -12,10 +12,10 @@ import { runJobs, unhandledRejections } from "./jobs.js";
 import { dispatch } from "./sdk/connector.js";
 import { Context } from "./sdk/context.js";
 import { toHostDue, toMillis } from "./sdk/duration.js";
-import { Failure } from "./sdk/failure.js";
+import { Failure, wrappers } from "./sdk/failure.js";
 import { Payload, toRequest, toResponse } from "./sdk/http.js";
 import { encodeJson, toKey, toText } from "./sdk/text.js";
-import { mapStack, sourceFrames } from "./stack.js";
+import { errorFrames, mapError } from "./stack.js";
 
 let connector;
 const run = (ctx) => dispatch(connector, ctx);
@@ -93,6 +93,9 @@ function describe(error) {
   }
 }
 
+/** Number of lines that the reason of a `Failure` names: where it was thrown, and its nearest callers. */
+const LOCATIONS_MAX = 4;
+
 /** Returns the export's result, which may be a `Failure`. For other exceptions it throws the text to trap with. */
 function guarded(call) {
   return (...args) => {
@@ -100,8 +103,9 @@ function guarded(call) {
       if (!connector) load();
       return { tag: "ok", val: call(...args) };
     } catch (error) {
-      if (!(error instanceof Failure)) throw describe(error) + mapStack(error?.stack);
-      return { tag: "err", val: lowerFailure(error, sourceFrames(error.stack)[0]?.location) };
+      if (!(error instanceof Failure)) throw describe(error) + mapError(error);
+      const locations = [...new Set(errorFrames(wrappers.get(error) ?? error).map((frame) => frame.location))];
+      return { tag: "err", val: lowerFailure(error, locations.slice(0, LOCATIONS_MAX).join(", from ")) };
     }
   };
 }

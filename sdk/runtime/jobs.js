@@ -1,14 +1,23 @@
 // Runs the engine's queue of promise callbacks, and remembers the rejections that nobody has handled.
 
+import { stopWatching, watchNextThrow } from "./stack.js";
+
 /** Callbacks that run when there are no jobs left. */
 const lateJobs = [];
 
 /** Queues a callback as `process.nextTick` does in an `async` function. */
 export const afterJobs = (callback) => void lateJobs.push(callback);
 
+function runPromiseJobs() {
+  if (!forebayEngine.runJobs()) return;
+  do watchNextThrow();
+  while (forebayEngine.runJobs());
+  stopWatching();
+}
+
 /** Runs callbacks until there are none left. */
 export function runJobs() {
-  for (forebayEngine.runJobs(); lateJobs.length > 0; forebayEngine.runJobs()) {
+  for (runPromiseJobs(); lateJobs.length > 0; runPromiseJobs()) {
     // The loop also visits the callbacks that are added meanwhile.
     for (const callback of lateJobs) callback();
     lateJobs.length = 0;

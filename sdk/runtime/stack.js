@@ -33,9 +33,57 @@ export function sourceFrames(stack, { files, pages } = globalThis.forebaySourceM
     });
 }
 
-/** Returns the frames of a stack as text, each after a line break. */
-export function mapStack(stack, sourceMap) {
-  const format = ({ name, location, column }) =>
-    name ? `\n  at ${name} (${location}:${column})` : `\n  at ${location}:${column}`;
-  return sourceFrames(stack, sourceMap).map(format).join("");
+/** Holds, for each error, the frames that have thrown it again. The engine's own stack ends at the last `await`. */
+const awaits = new WeakMap();
+
+/** Returns nothing while an error is being created. Node.js, in which `build.js` runs, has no such getter. */
+const engineStack = Object.getOwnPropertyDescriptor(Error.prototype, "stack")?.get;
+
+/** Formats a call site exactly as the engine does. */
+function formatSite(site) {
+  const position = site.isNative() ? "native" : `${site.getFileName()}:${site.getLineNumber()}:${site.getColumnNumber()}`;
+  return `${PREFIX}${site.getFunctionName() || "<anonymous>"} (${position})\n`;
 }
+
+/**
+ * Records where the next error is thrown again. The hook makes errors slower, and cannot run when the stack is exhausted,
+ * so it is set only for that one. A library's own hook stays, and the property may have been made read-only.
+ */
+export function watchNextThrow() {
+  if (Error.prepareStackTrace === undefined) Reflect.set(Error, "prepareStackTrace", recordAwait);
+}
+
+export function stopWatching() {
+  if (Error.prepareStackTrace === recordAwait) Reflect.set(Error, "prepareStackTrace", undefined);
+}
+
+/** Serves as `Error.prepareStackTrace`, which the engine calls when an error is created, and when it is thrown again. */
+function recordAwait(error, sites) {
+  stopWatching();
+  if (Error.isError(error) && sites.length > 0 && engineStack.call(error) !== undefined) {
+    const frame = formatSite(sites[0]);
+    // An error that is kept, and thrown on several paths, ends with the latest.
+    const others = awaits.get(error)?.filter((other) => other !== frame) ?? [];
+    awaits.set(error, [...others, frame]);
+  }
+  return sites.map(formatSite).join("");
+}
+
+/** Like {@link sourceFrames} for the stack of `error`, followed by the `async` functions that it has passed through. */
+export function errorFrames(error) {
+  const frames = sourceFrames(error?.stack);
+  for (const frame of sourceFrames(awaits.get(error)?.join(""))) {
+    // A function that throws before its first `await` has its caller in the stack already.
+    if (!frames.some(({ location }) => location === frame.location)) frames.push(frame);
+  }
+  return frames;
+}
+
+const formatFrame = ({ name, location, column }) =>
+  name ? `\n  at ${name} (${location}:${column})` : `\n  at ${location}:${column}`;
+
+/** Returns the frames of a stack as text, each after a line break. */
+export const mapStack = (stack, sourceMap) => sourceFrames(stack, sourceMap).map(formatFrame).join("");
+
+/** Like {@link mapStack}, for the {@link errorFrames}. */
+export const mapError = (error) => errorFrames(error).map(formatFrame).join("");

@@ -4,6 +4,7 @@ use rquickjs::{Ctx, Function, IntoJs, Object, Result, TypedArray, Value};
 
 use crate::bindings::forebay::connector::codecs::{self, Algorithm};
 use crate::bindings::forebay::connector::{clock, config, log, random, steps};
+use crate::jobs;
 use crate::keys;
 use crate::progress;
 use crate::values::{Wit, with_bytes};
@@ -22,7 +23,7 @@ macro_rules! object {
 
 pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     let engine = object!(ctx,
-        "runJobs": run_jobs,
+        "runJobs": jobs::run,
         "encodeUtf8": |Wit::<String>(text)| Wit(text.into_bytes()),
         "decodeUtf8": decode_utf8,
     );
@@ -70,11 +71,6 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     engine.set("config", object!(ctx, "get": |Wit::<String>(name)| Wit(config::get(&name))))?;
     engine.set("log", object!(ctx, "write": |Wit(level), Wit::<String>(message)| log::write(level, &message)))?;
     Ok(engine)
-}
-
-/// Runs the callbacks of promises until there are none left, or one of `queueMicrotask` throws.
-fn run_jobs(ctx: Ctx<'_>) -> Result<()> {
-    ctx.drain_jobs().or_else(|error| Err(ctx.throw(error.into_value(&ctx)?)))
 }
 
 /// Replaces invalid sequences as the Encoding Standard does, and keeps a byte order mark.

@@ -7,6 +7,7 @@
 //! `make binaries` builds this crate into `sdk/runtime/engine.wasm`.
 
 mod imports;
+mod jobs;
 mod keys;
 mod memory;
 mod progress;

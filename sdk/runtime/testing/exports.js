@@ -11,7 +11,7 @@ import { isDeferred, loadPack } from "pack:loader";
 import { inspect } from "../console.js";
 import { runJobs, unhandledRejections } from "../jobs.js";
 import { decodeJson, encodeJson, toText } from "../sdk/text.js";
-import { mapStack, sourceFrames } from "../stack.js";
+import { mapError, sourceFrames } from "../stack.js";
 import { logLines } from "./host.js";
 import { runTest, tests } from "./node-test.js";
 
@@ -41,7 +41,6 @@ function load() {
   for (const error of unhandledRejections()) throw error;
 }
 
-const framesOf = (error) => mapStack(error?.stack);
 const shorten = (text) => toText(text.length > TEXT_LENGTH_MAX ? `${text.slice(0, TEXT_LENGTH_MAX)} ..` : text);
 
 function summarize({ name, suites: [file, ...suites], isSkipped, declaration }) {
@@ -68,5 +67,5 @@ function explain(error) {
   if (error?.code !== "ERR_ASSERTION" || error.operator === "fail") return shorten(inspect(error));
   const show = (value) => shorten(typeof value === "string" ? JSON.stringify(value) : inspect(value));
   const values = `\n  actual:   ${show(error.actual)}\n  expected: ${show(error.expected)}`;
-  return shorten(error.message) + values + framesOf(error);
+  return shorten(error.message) + values + mapError(error);
 }

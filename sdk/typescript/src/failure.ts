@@ -134,6 +134,13 @@ export function findCancellation(error: unknown): Failure | undefined {
 }
 
 /**
+ * Holds the error in which each unwrapped failure has passed through the flow's `await`s.
+ *
+ * @internal
+ */
+export const wrappers = new WeakMap<Failure, unknown>();
+
+/**
  * Returns what a flow that has thrown `error` fails with. An error that wraps a failure is treated as that.
  *
  * @internal
@@ -143,6 +150,9 @@ export function unwrapFailure(error: unknown): unknown {
   if (!failure || failure === error) return error;
   // The wrapper's stack leads to the author's code. Its message may contain a payload.
   const frames = (error as Error).stack?.match(/^ +at .*/gm)?.join("\n");
-  if (frames) failure.stack = `${failure}\n${frames}`;
+  if (frames) {
+    failure.stack = `${failure}\n${frames}`;
+    wrappers.set(failure, error);
+  }
   return failure;
 }

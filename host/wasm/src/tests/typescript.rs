@@ -64,7 +64,10 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     check_reads_and_effects(&generation).await;
     for (name, body, expected) in [
         ("throws", "{}", "exception: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
-        ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10)"),
+        ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10, from pack.ts:136)"),
+        ("throwsDeep", "{}", "\n  at middle (pack.ts:116:"),
+        ("throwsDeep", "{", "(at pack.ts:113, from pack.ts:116, from pack.ts:121"),
+        ("overflowsLater", "", "\n  at recurse (pack.ts:127:"),
         ("throwsNameless", "", "exception: ZodError: []"),
         ("throwsObject", "", r#"exception: {"code":7}"#),
         ("throwsWithoutPrototype", "", "exception: {}"),
@@ -118,7 +121,7 @@ async fn check_steps(generation: &LoadedGeneration) {
     assert_eq!(note(&flow).await, "done,done");
     flow.journal[3].finished.as_mut().unwrap().0.as_mut().unwrap().status = 404;
     flow.assert_fails(
-        "rejected: step 3 (POST to `sink`) failed: status 404; see `run show` for the response (at pack.ts:17)",
+        "rejected: step 3 (POST to `sink`) failed: status 404; see `run show` for the response (at pack.ts:17, from pack.ts:136)",
     )
     .await;
 }
@@ -176,7 +179,7 @@ async fn check_fetch_and_timers(generation: &LoadedGeneration) {
     let error = StepError { kind: StepErrorKind::Failed, message: "no route".to_owned() };
     flow.journal.truncate(1);
     flow.journal[0].finished.as_mut().unwrap().0 = Err(error);
-    flow.assert_fails("rejected: step 0 (fetch, POST) failed: no route (at pack.ts:81)").await;
+    flow.assert_fails("rejected: step 0 (fetch, POST) failed: no route (at pack.ts:81, from ").await;
 }
 
 async fn check_cost_per_step(generation: &LoadedGeneration) {

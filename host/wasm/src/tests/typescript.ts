@@ -107,6 +107,26 @@ const cases: Record<string, (ctx: Context) => unknown> = {
   throwsWithoutPrototype() {
     throw Object.create(null);
   },
+  async throwsDeep(ctx) {
+    async function inner() {
+      await null;
+      return ctx.event.json<{ a: { b: 1 } }>().a.b;
+    }
+    async function middle() {
+      await Promise.all([inner(), unrelated().catch(() => {})]);
+    }
+    async function unrelated() {
+      await Promise.reject(new Error("handled"));
+    }
+    await middle();
+  },
+  async overflowsLater() {
+    try {
+      await Promise.reject(new Error("handled"));
+    } catch {}
+    const recurse = (): number => recurse() + 1;
+    return recurse();
+  },
 };
 
 // A run must not inherit this from the build.

@@ -354,7 +354,20 @@ async fn waiting_runs_survive_a_kill() -> anyhow::Result<()> {
 #[ignore = "needs node"]
 async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<()> {
     let host = Host::start_typescript().await?;
-    tokio::try_join!(host.check_each_feature(), half_of_a_surrogate_pair_survives(&host)).map(drop)
+    tokio::try_join!(host.check_each_feature(), half_of_a_surrogate_pair_survives(&host), cli_prints_the_stack(&host))
+        .map(drop)
+}
+
+async fn cli_prints_the_stack(host: &Host) -> anyhow::Result<()> {
+    // The script throws a `TypeError` at the `null`, after it has been suspended.
+    let input = json!({"ops": [sleep(1), null]});
+    let output =
+        host.env.try_forebay(&format!("run start ts-scripted child --tenant {TENANT} --input {input} --wait")).await?;
+    let stderr = String::from_utf8(output.stderr)?;
+    for function in ["perform", "sequence", "runScript"] {
+        assert!(stderr.contains(&format!("\n    at {function} (src/pack.ts:")), "{function}: {stderr}");
+    }
+    Ok(())
 }
 
 async fn half_of_a_surrogate_pair_survives(host: &Host) -> anyhow::Result<()> {
