@@ -140,6 +140,10 @@ struct SecretFile {
 
 impl Secrets {
     /// Opens the secrets directory.
+    ///
+    /// # Errors
+    ///
+    /// [`SecretError::Invalid`] if the directory is missing or cannot be opened.
     pub fn open(directory: &Path, env: Env) -> Result<Self, SecretError> {
         let dir = Dir::open_ambient_dir(directory, cap_std::ambient_authority()).map_err(|error| {
             let location = format!("directory `{}`", directory.display());
@@ -149,6 +153,10 @@ impl Secrets {
     }
 
     /// Creates an instance without any secrets, for use when the directory does not exist yet.
+    ///
+    /// # Errors
+    ///
+    /// [`SecretError::Invalid`] if no temporary directory can be created or opened.
     pub fn empty(env: Env) -> Result<Self, SecretError> {
         let invalid = |error: io::Error| SecretError::Invalid {
             location: "directory".to_owned(),
@@ -164,6 +172,10 @@ impl Secrets {
     }
 
     /// Like [`Secrets::get`], but never reads a file. For names that a tenant has chosen.
+    ///
+    /// # Errors
+    ///
+    /// [`SecretError::NotStored`] if the database has no such secret, or the error of a stored one that is unusable.
     pub fn get_stored(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
         let stored = self.stored.as_ref().and_then(|stored| stored(tenant, name));
         stored.unwrap_or_else(|| Err(SecretError::NotStored { tenant: tenant.clone(), name: name.clone() }))
@@ -173,28 +185,51 @@ impl Secrets {
     ///
     /// Reads a small local file at most once per [`RECHECK_AFTER`] and otherwise uses the cache, so it may be called
     /// from async code.
+    ///
+    /// # Errors
+    ///
+    /// [`SecretError::Missing`] if the secret is neither stored nor in a file, and [`SecretError::Invalid`] if it is
+    /// unreadable or invalid.
     pub fn get(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
         let stored = self.stored.as_ref().and_then(|stored| stored(tenant, name));
         stored.unwrap_or_else(|| self.lookup(CacheKey { tenant: Some(tenant.clone()), name: name.clone() }))
     }
 
     /// Like [`Secrets::get`], for a secret that no tenant can override.
+    ///
+    /// # Errors
+    ///
+    /// [`SecretError::MissingShared`] if there is no file, and [`SecretError::Invalid`] if it is unreadable or invalid.
     pub fn get_shared(&self, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
         self.lookup(CacheKey { tenant: None, name: name.clone() })
     }
 
     /// Reads [`ENCRYPTION_KEY_FILE`], without caching. Returns `None` if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// [`SecretError::Invalid`] if the file exists but is unreadable or invalid.
     pub fn encryption_keys(&self) -> Result<Option<Arc<[Secret]>>, SecretError> {
         Ok(self.shared.read_file(ENCRYPTION_KEY_FILE)?.map(|file| file.secrets))
     }
 
     /// Durably creates [`ENCRYPTION_KEY_FILE`]. Never overwrites it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file exists or cannot be written. It is never left incomplete.
     pub fn create_encryption_key(&self, key: &str) -> io::Result<()> {
         let directory = &self.shared.directory;
-        let mut file =
-            directory.open_with(ENCRYPTION_KEY_FILE, OpenOptions::new().write(true).create_new(true).mode(0o600))?;
-        file.write_all(format!("{key}\n").as_bytes())?;
-        file.sync_all()?;
+        // An empty key file, as after a crash or on a full disk, would be neither usable nor generated again.
+        let partial = format!(".{ENCRYPTION_KEY_FILE}.{}.partial", std::process::id());
+        // A leftover may be a second name of a key, so it must not be written through.
+        _ = directory.remove_file(&partial);
+        let mut file = directory.open_with(&partial, OpenOptions::new().write(true).create_new(true).mode(0o600))?;
+        let written = file.write_all(format!("{key}\n").as_bytes()).and_then(|()| file.sync_all());
+        // Unlike a rename, a link does not replace a key that has appeared meanwhile.
+        let linked = written.and_then(|()| directory.hard_link(&partial, directory, ENCRYPTION_KEY_FILE));
+        directory.remove_file(&partial)?;
+        linked?;
         directory.open(".")?.sync_all()
     }
 
