@@ -76,7 +76,10 @@ struct Progress {
 impl Progress {
     /// Returns the value of `result`, or records its failure.
     fn check<T>(&mut self, result: Result<T, Rejection>) -> Option<T> {
-        result.inspect_err(|rejection| self.rejection = self.rejection.or(Some(*rejection))).ok()
+        if let Err(rejection) = &result {
+            self.rejection.get_or_insert(*rejection);
+        }
+        result.ok()
     }
 }
 
@@ -94,10 +97,12 @@ impl Intake {
             let rest = accounts.split_off(accounts.len().min(ACCOUNTS_PER_ROUND));
             let mut admitted = self.admit_accounts(&routes.app, std::mem::replace(&mut accounts, rest), &mut progress);
             // The permits account for the bodies while the claim waits for the store.
-            if let Some(claim) = claim.filter(|_| !admitted.is_empty())
+            if let Some(claim) = claim
+                && !admitted.is_empty()
                 && !self.claim_signature(signed, claim, request.deadline).await?
             {
-                admitted = Vec::from_iter(disown(admitted));
+                // The events now belong to no tenant, so one permit of the unknown accounts has to cover them all.
+                admitted = self.admit_accounts(&routes.app, Vec::from_iter(disown(admitted)), &mut progress);
             }
             self.store_accounts(&request, &routes, admitted, &mut progress).await?;
         }
@@ -161,7 +166,9 @@ impl Intake {
                 // A tenant can use up its own share through its other routes.
                 Err(Rejection::TenantFull) => unknown.push(events),
                 result => {
-                    admitted.extend(progress.check(result).map(|permit| Admitted { events, permit: Arc::new(permit) }))
+                    if let Some(permit) = progress.check(result) {
+                        admitted.push(Admitted { events, permit: Arc::new(permit) });
+                    }
                 }
             }
         }
@@ -219,7 +226,9 @@ impl Intake {
             progress.distribution.parked += outcome.parked;
             progress.distribution.duplicates += outcome.duplicates;
             progress.distribution.dropped += outcome.dropped;
-            progress.rejection = progress.rejection.or((outcome.refused > 0).then_some(Rejection::ParkingFull));
+            if outcome.refused > 0 {
+                progress.rejection.get_or_insert(Rejection::ParkingFull);
+            }
         }
         Ok(())
     }
@@ -249,6 +258,7 @@ impl Intake {
         let span = self.start_span(request.parts, &webhook, request.started, request.received);
         match self.store_webhook(webhook, Arc::clone(&admitted.permit), span, request.deadline).await {
             Ok(accepted) => Ok(Placement::Stored(tenant, accepted)),
+            // A rejection would fail the request for all accounts because of one tenant's quota.
             Err(Rejection::QuotaExceeded) => Ok(Placement::Unplaced(admitted)),
             Err(rejection) => Err(rejection),
         }
@@ -263,8 +273,12 @@ impl Intake {
     ) -> Result<ParkOutcome, Rejection> {
         let turn = timeout_at(request.deadline, Arc::clone(&self.parking).acquire_owned()).await;
         let turn = turn.map_err(|_| Rejection::ParkingBusy)?;
-        let with_owner = |Admitted { events, permit }| ((self.apps.owner(app, &events.account), events), permit);
-        let (accounts, permits): (Vec<_>, Vec<_>) = unplaced.into_iter().map(with_owner).unzip();
+        let mut accounts = Vec::with_capacity(unplaced.len());
+        let mut permits = Vec::with_capacity(unplaced.len());
+        for Admitted { events, permit } in unplaced {
+            accounts.push((self.apps.owner(app, &events.account), events));
+            permits.push(permit);
+        }
         let route = &request.entry.route;
         let app = app.clone();
         let now = self.env.now();
@@ -287,20 +301,22 @@ impl Intake {
 
 /// Identifies the accounts that a request names.
 fn accounts_digest(accounts: &[AccountEvents]) -> [u8; 32] {
-    let add = |hash: Sha256, events: &AccountEvents| hash.chain_update(Sha256::digest(&events.account));
-    accounts.iter().fold(Sha256::new(), add).finalize().into()
+    let mut hash = Sha256::new();
+    for events in accounts {
+        hash.update(Sha256::digest(&events.account));
+    }
+    hash.finalize().into()
 }
 
 /// Takes the events of a reused signature from their accounts, so that they are parked and never run.
 ///
 /// They are not rejected, because a provider may send the same body for two accounts, and would keep retrying.
-fn disown(admitted: Vec<Admitted>) -> Option<Admitted> {
-    let mut merged = admitted.into_iter().reduce(|mut merged, next| {
-        merged.events.events.extend(next.events.events);
-        merged
-    })?;
-    merged.events.account.clear();
-    for event in &mut merged.events.events {
+fn disown(admitted: Vec<Admitted>) -> Option<AccountEvents> {
+    let mut accounts = admitted.into_iter().map(|admitted| admitted.events);
+    let mut merged = accounts.next()?;
+    merged.events.extend(accounts.flat_map(|account| account.events));
+    merged.account.clear();
+    for event in &mut merged.events {
         event.anomalies = event.anomalies.iter().chain([Anomaly::SignatureReused]).collect();
     }
     Some(merged)
