@@ -4,6 +4,8 @@
 //! - Tests wait by polling a condition with a timeout ([`wait`]) instead of sleeping.
 //! - Assertions use externally visible behavior: HTTP responses, the admin API and the messages at the sink.
 
+#![allow(clippy::missing_errors_doc, reason = "any error fails the test")]
+
 pub mod admin;
 pub mod audit;
 pub mod browser;

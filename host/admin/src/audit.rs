@@ -167,7 +167,7 @@ impl<'a> Audit<'a> {
             return Ok(None);
         }
         let mut owners: BTreeSet<_> = self.store.queries().owners(&rows).await?.into_iter().flatten().collect();
-        Ok(owners.pop_first().filter(|_| owners.is_empty()))
+        Ok(if owners.len() == 1 { owners.pop_first() } else { None })
     }
 
     fn add(&mut self, fields: impl IntoIterator<Item = (String, Value)>) {

@@ -111,7 +111,7 @@ async fn page(State(console): State<Arc<Console>>, headers: HeaderMap) -> Respon
 }
 
 async fn file(State(console): State<Arc<Console>>, Path((hash, name)): Path<(String, String)>) -> Response {
-    let asset = FILES.iter().find(|file| file.name == name).filter(|_| hash == console.assets_hash);
+    let asset = if hash == console.assets_hash { FILES.iter().find(|file| file.name == name) } else { None };
     let Some(file) = asset else {
         return ApiError::NotFound("console asset".to_owned()).into_response();
     };

@@ -243,7 +243,7 @@ impl<Id: ToSchema> Page<Id> {
     pub(crate) fn cut<T>(&self, items: &mut Vec<T>, cursor: impl Fn(&T) -> String) -> Option<String> {
         let has_more = items.len() > self.limit.0 as usize;
         items.truncate(self.limit.0 as usize);
-        items.last().filter(|_| has_more).map(cursor)
+        if has_more { items.last().map(cursor) } else { None }
     }
 }
 

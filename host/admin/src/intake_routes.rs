@@ -53,7 +53,7 @@ impl IntakeRoutes {
             pack: entry.pack.clone(),
             generation: entry.generation,
             verification: verification.to_owned(),
-            secret: entry.route.verification.secret().filter(|_| app.is_none()).cloned(),
+            secret: if app.is_none() { entry.route.verification.secret().cloned() } else { None },
             app,
             problem: self.apps.check_route(entry, &self.secrets, self.public_url.as_deref()).err(),
         }

@@ -306,7 +306,8 @@ impl Operation {
     /// Fails if `caller` may not use the operation, whatever its arguments.
     pub(crate) fn check(&self, caller: &Caller) -> Result<(), ApiError> {
         let has_limited_role = self.limited_role.is_some_and(|role| caller.has_role(role));
-        caller.check(self.role.filter(|_| !has_limited_role), self.scope)
+        let required_role = if has_limited_role { None } else { self.role };
+        caller.check(required_role, self.scope)
     }
 
     /// Fails if the query or the JSON body sets an option that `caller` may not use.

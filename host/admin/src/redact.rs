@@ -187,7 +187,7 @@ pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::Ru
         let is_shared = is_shared_request(caller, step.kind, &step.target);
         let hides = |error: &&mut StepError| is_shared || is_child_failure(step.kind, error);
         step.error.iter_mut().filter(hides).for_each(|error| WITHHELD.clone_into(&mut error.message));
-        if let Some(response) = step.response.as_mut().filter(|_| is_shared) {
+        if is_shared && let Some(response) = &mut step.response {
             response.headers.clear();
             response.body.withhold();
             response.redirected_to = None;

@@ -412,6 +412,7 @@ impl Intake {
         };
         upload.complete()?;
         let task = env::spawn_blocking(move || {
+            // The task outlives a dropped request, so it has to own the permits for its memory and its core.
             let _held = (upload, turn);
             submission.validate()
         });
@@ -435,6 +436,7 @@ impl Intake {
             let queued = RequestPermit::wait_for_writer(permit.borrow(), webhook.events.len()).await;
             let _span = tracing::trace_span!("webhook", tenant = %webhook.tenant);
             let result = store.work().enqueue(webhook).await;
+            // The budget and a drain must count this write until the store responds, even if the client has gone.
             drop((queued, permit, unfinished));
             result
         });

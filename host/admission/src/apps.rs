@@ -94,7 +94,11 @@ impl Apps {
         self.routes.app_routes().into_iter().filter_map(check).collect()
     }
 
-    /// Checks that a route can verify requests. The error is a message for the operator.
+    /// Checks that a route can verify requests.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator if a secret is missing or invalid, or the signature needs an unset `public_url`.
     pub fn check_route(&self, entry: &RouteEntry, secrets: &Secrets, public_url: Option<&str>) -> Result<(), String> {
         let route = &entry.route;
         let Some(app) = app_of(entry) else {
@@ -105,7 +109,10 @@ impl Apps {
         verify::check_secrets(&route.verification, &values)
             .map_err(|expected| format!("a webhook secret of app `{app}` is not a valid key: expected {expected}"))?;
         let token = route.handshake.as_ref().and_then(Handshake::secret);
-        token.map_or(Ok(()), |name| secrets.get_shared(name).map(drop).map_err(|error| error.to_string()))
+        if let Some(name) = token {
+            secrets.get_shared(name).map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
 
     /// Describes what an account has parked, and why.

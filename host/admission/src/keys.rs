@@ -47,7 +47,7 @@ pub(super) enum Extent {
 pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: Extent) -> Keys {
     let needs_source =
         route.signal.is_some() || route.ordering != Ordering::None || route.coalescing == Coalescing::SourceProjection;
-    let source_rule = route.source_key.as_ref().filter(|_| needs_source);
+    let source_rule = if needs_source { route.source_key.as_ref() } else { None };
     let class_rule = match &route.queue_class {
         QueueClassRule::Fixed(_) => None,
         QueueClassRule::ByValue { location, .. } => Some(location),
@@ -135,16 +135,18 @@ fn hash_except(names: &[String], json: &[u8]) -> Option<String> {
 
 fn truncate_type(mut name: String) -> Option<String> {
     name.truncate(name[..name.floor_char_boundary(EVENT_TYPE_BYTES_MAX)].trim_end().len());
-    Some(name).filter(|name| !name.is_empty())
+    if name.is_empty() { None } else { Some(name) }
 }
 
 /// Joins several values into one key, or returns `None` if any is missing. Length prefixes make it unambiguous.
 fn composite(pointers: &[String], body: &[u8]) -> Option<String> {
-    let part = |pointer: &String| {
+    let mut key = String::new();
+    for pointer in pointers {
         let [found] = pointer::find(body, [Some(pointer.as_str())]).ok()?;
-        found.filter(|value| !value.is_empty()).map(|value| format!("{}:{value},", value.len()))
-    };
-    pointers.iter().map(part).collect()
+        let value = found.filter(|value| !value.is_empty())?;
+        key.push_str(&format!("{}:{value},", value.len()));
+    }
+    Some(key)
 }
 
 fn queue_class(rule: &QueueClassRule, value: Option<String>) -> QueueClass {

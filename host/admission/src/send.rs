@@ -90,6 +90,11 @@ impl SendAdmission {
     }
 
     /// Acquires a permit without waiting, and reads the body under it.
+    ///
+    /// # Errors
+    ///
+    /// [`SendRejection::Busy`] or [`SendRejection::TenantBusy`] if the budget has no room, [`SendRejection::TooLarge`]
+    /// if the body exceeds its limit, and [`SendRejection::Incomplete`] if it is cut short or late.
     pub async fn receive<B>(&self, tenant: &TenantName, mut body: B) -> Result<(Vec<u8>, SendPermit), SendRejection>
     where
         B: Body<Data = Bytes> + Send + Unpin + 'static,
@@ -120,11 +125,20 @@ impl SendAdmission {
     }
 
     /// Waits for the turn of `tenant` to parse a large request on the blocking pool.
+    ///
+    /// # Errors
+    ///
+    /// [`SendRejection::TenantBusy`] if the turn has not come by `deadline`.
     pub async fn wait_for_core(&self, tenant: &TenantName, deadline: Instant) -> Result<FairPermit, SendRejection> {
         timeout_at(deadline, self.budget.wait_for_core(Some(tenant))).await.map_err(|_| SendRejection::TenantBusy)
     }
 
     /// Stores a request. Every copy of a message counts against the budget.
+    ///
+    /// # Errors
+    ///
+    /// [`SendRejection::TooLarge`], [`SendRejection::Busy`] or [`SendRejection::TenantBusy`] if the copies do not fit
+    /// the budget. Otherwise like [`Self::enqueue`].
     pub async fn store(&self, request: SendRequest, mut permit: SendPermit) -> Result<SendOutcome, SendRejection> {
         let bytes = within(request.bytes(), self.options.bytes_max.min(MESSAGE_BYTES_MAX as usize))?;
         permit.permit.grow_to(bytes).map_err(overload)?;
@@ -133,6 +147,11 @@ impl SendAdmission {
     }
 
     /// Stores the Event of a flow or a signal. See [`Recipient`](super::Recipient).
+    ///
+    /// # Errors
+    ///
+    /// [`SendRejection::Store`] if the write fails or misses the deadline. After [`StoreError::Unknown`], which
+    /// includes the deadline, it may be committed anyway.
     pub async fn enqueue(&self, webhook: Webhook, permit: SendPermit) -> Result<EnqueueOutcome, SendRejection> {
         let store = self.store.clone();
         permit.write(webhook.events.len(), async move { store.work().enqueue(webhook).await }).await

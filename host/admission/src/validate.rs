@@ -78,11 +78,15 @@ impl Submission {
     pub(super) fn is_cheap(&self) -> bool {
         let route = &self.entry.route;
         let verified_bytes = self.body.len() * passes_max(&route.verification, &self.secrets);
-        if verified_bytes > INLINE_BYTES_MAX || route.event_list.is_none() {
-            return verified_bytes <= INLINE_BYTES_MAX;
+        if verified_bytes > INLINE_BYTES_MAX {
+            return false;
+        }
+        if route.event_list.is_none() {
+            return true;
         }
         let names = route.rules().flat_map(|(_, rule)| rule.headers());
         let header_bytes: usize = names.filter_map(|name| self.headers.get(name)).map(|value| value.len()).sum();
+        // Counting commas bounds the number of events without parsing a body that is not authenticated yet.
         let events_max = 1 + self.body.iter().filter(|byte| **byte == b',').count();
         verified_bytes + events_max * (EVENT_WORK_BYTES + header_bytes) <= INLINE_BYTES_MAX
     }
@@ -170,7 +174,7 @@ impl Submission {
                 groups.push((account.clone().unwrap_or_default(), Vec::new()));
                 groups.len() - 1
             });
-            let group = &mut groups[index].1;
+            let (_, group) = &mut groups[index];
             if let (Extent::Element(_), Some(list)) = (part.extent, &route.event_list) {
                 part.extent = Extent::Element(group.len());
                 part.anomaly = (group.len() >= list.events_max as usize).then_some(Anomaly::TooManyEvents);
@@ -179,12 +183,14 @@ impl Submission {
         }
         let is_needed = |name: &HeaderName| route.keep_headers.contains(name) || is_read_by_rules(route, name);
         let headers = retained_headers(&self.headers, is_needed, companion, query);
-        let to_events = |(index, (account, parts)): (usize, (String, Vec<Part>))| {
+        let mut accounts = Vec::with_capacity(groups.len());
+        for (index, (account, parts)) in groups.into_iter().enumerate() {
             let anomalies = anomalies.iter().chain(account.is_empty().then_some(Anomaly::AccountMissing)).collect();
             let events = self.events(parts, anomalies, &derive_entropy(&self.entropy, index));
-            AccountEvents { account, content_type: content_type.clone(), headers: headers.clone(), events }
-        };
-        groups.into_iter().enumerate().map(to_events).collect()
+            let content_type = content_type.clone();
+            accounts.push(AccountEvents { account, content_type, headers: headers.clone(), events });
+        }
+        accounts
     }
 
     /// Returns `true` if `rule` reads a header of this request that its signature does not cover.
@@ -209,8 +215,11 @@ impl Submission {
         let truncated = (content_type.len() > CONTENT_TYPE_BYTES_MAX).then_some(Anomaly::ContentTypeTruncated);
         content_type.truncate(content_type.floor_char_boundary(CONTENT_TYPE_BYTES_MAX));
         let encoded = is_encoded(&self.headers).then_some(Anomaly::ContentEncoded);
-        let Split { parts, companion } = split(body.clone(), route.event_list.as_ref());
-        let mut companion = companion.filter(|_| route.app.as_ref().is_none_or(|app| app.shares_companion));
+        let Split { parts, mut companion } = split(body.clone(), route.event_list.as_ref());
+        // The JSON around the list may describe the other accounts of the batch.
+        if route.app.as_ref().is_some_and(|app| !app.shares_companion) {
+            companion = None;
+        }
         let oversized = companion.take_if(|json| json.len() > COMPANION_BYTES_MAX).map(|_| Anomaly::CompanionTooLarge);
         let query = query::of_webhook(&self.query, &route.verification, &self.secrets);
         let anomalies = [truncated, encoded, oversized, query.is_truncated.then_some(Anomaly::QueryTruncated)];
@@ -222,10 +231,11 @@ impl Submission {
     fn events(&self, parts: Vec<Part>, common: Anomalies, entropy: &IdEntropy) -> Vec<NewEvent> {
         let route = &self.entry.route;
         let now = self.time.trusted;
-        let to_event = |(position, Part { body, extent, anomaly }): (usize, Part)| {
+        let mut events = Vec::with_capacity(parts.len());
+        for (position, Part { body, extent, anomaly }) in parts.into_iter().enumerate() {
             let keys = keys::extract(route, &self.headers, &body, extent);
             let [_, event, work_item] = if position == 0 { *entropy } else { derive_entropy(entropy, position) };
-            NewEvent {
+            events.push(NewEvent {
                 id: EventId::new(now, event),
                 work_item_id: WorkItemId::new(now, work_item),
                 dedup_key: keys.webhook.unwrap_or_else(|| unique_key(route, ReceiptId::new(now, entropy[0]), position)),
@@ -235,9 +245,8 @@ impl Submission {
                 anomalies: keys.anomalies.iter().chain(anomaly).chain(common.iter()).collect(),
                 payload_digest: Sha256::digest(&body).into(),
                 body,
-            }
-        };
-        let mut events = Vec::from_iter(parts.into_iter().enumerate().map(to_event));
+            });
+        }
         order_ids(events.iter_mut().collect());
         events
     }

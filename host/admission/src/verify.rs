@@ -128,8 +128,10 @@ pub(super) fn verify_token(token: &[u8], secrets: &[Secret]) -> Result<(), Rejec
 fn basic_credentials(headers: &HeaderMap) -> Result<Vec<u8>, Rejection> {
     let value = single_ascii_header(headers, &AUTHORIZATION)?;
     let (scheme, encoded) = value.split_at_checked(BASIC_PREFIX.len()).ok_or(Rejection::SignatureMalformed)?;
-    let decoded = if scheme.eq_ignore_ascii_case(BASIC_PREFIX) { BASE64.decode(encoded.as_bytes()).ok() } else { None };
-    decoded.ok_or(Rejection::SignatureMalformed)
+    if !scheme.eq_ignore_ascii_case(BASIC_PREFIX) {
+        return Err(Rejection::SignatureMalformed);
+    }
+    BASE64.decode(encoded.as_bytes()).map_err(|_| Rejection::SignatureMalformed)
 }
 
 fn verify_signature(
@@ -213,7 +215,10 @@ fn checked_timestamp<'request>(
     };
     let is_numeric =
         !text.is_empty() && text.len() <= TIMESTAMP_DIGITS_MAX && text.bytes().all(|byte| byte.is_ascii_digit());
-    let value: i64 = text.parse().ok().filter(|_| is_numeric).ok_or(Rejection::SignatureMalformed)?;
+    if !is_numeric {
+        return Err(Rejection::SignatureMalformed);
+    }
+    let value: i64 = text.parse().map_err(|_| Rejection::SignatureMalformed)?;
     let signed_at = Timestamp::from_millis(match rule.unit {
         TimestampUnit::Seconds => value.saturating_mul(1_000),
         TimestampUnit::Milliseconds => value,
@@ -248,7 +253,10 @@ fn single_header<'request>(headers: &'request HeaderMap, name: &HeaderName) -> R
 fn single_ascii_header<'request>(headers: &'request HeaderMap, name: &HeaderName) -> Result<&'request str, Rejection> {
     let value = single_header(headers, name)?;
     let is_printable = value.iter().all(|byte| matches!(byte, b' '..=b'~'));
-    std::str::from_utf8(value).ok().filter(|_| is_printable).ok_or(Rejection::SignatureMalformed)
+    if !is_printable {
+        return Err(Rejection::SignatureMalformed);
+    }
+    std::str::from_utf8(value).map_err(|_| Rejection::SignatureMalformed)
 }
 
 #[cfg(test)]

@@ -41,6 +41,10 @@ macro_rules! with_body {
 
         impl $name {
             /// Returns the body, in whichever form it is given.
+            ///
+            /// # Errors
+            ///
+            /// Fails if the body is given in several forms, or its Base64 is malformed.
             pub fn bytes(&self) -> Result<Option<Bytes>, InvalidBody> {
                 decode(self.body.as_deref(), self.body_text.as_deref(), self.body_base64.as_deref())
             }

@@ -121,7 +121,7 @@ impl Wait {
             step: step.number,
             kind: step.kind,
             target: step.target.clone(),
-            key: step.path.clone().filter(|_| step.kind == StepKind::Wait),
+            key: if step.kind == StepKind::Wait { step.path.clone() } else { None },
             until: step.waiting.as_ref().filter(has_time).map(|waiting| waiting.eligible_at),
         })
     }

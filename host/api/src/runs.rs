@@ -247,8 +247,10 @@ impl RawJson {
     /// Wraps a stored result. One that is nested too deeply for a client to parse becomes a string.
     pub fn new(json: &[u8]) -> Self {
         let is_parsable = forebay_core::json::check(json).is_ok();
-        let raw = serde_json::from_slice(json).ok().filter(|_| is_parsable);
-        raw.map_or_else(|| Self::from_value(&String::from_utf8_lossy(json).into()), Self)
+        if is_parsable && let Ok(raw) = serde_json::from_slice(json) {
+            return Self(raw);
+        }
+        Self::from_value(&String::from_utf8_lossy(json).into())
     }
 
     /// Wraps a stored value as it is, unless it is not JSON.

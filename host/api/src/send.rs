@@ -113,6 +113,10 @@ pub struct SentMessage {
 
 impl SendBody {
     /// Parses either form into its messages. An untagged `Deserialize` would lose raw bodies and the cause of errors.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `json` is neither a message nor a batch, or the batch is empty or has too many messages.
     pub fn parse(json: &[u8]) -> serde_json::Result<Vec<SendMessage>> {
         /// Counts a batch without allocating.
         #[derive(Deserialize)]

@@ -114,6 +114,10 @@ pub struct BuiltPack {
 }
 
 /// Builds a pack and writes its file. `progress` receives status messages and compiler output, line by line.
+///
+/// # Errors
+///
+/// Fails if the manifest is invalid, the code does not compile or pass its checks, or the file cannot be written.
 pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)) -> Result<BuiltPack, LoadError> {
     rebuild_pack(options, &mut Bundler::default(), progress)
 }
@@ -121,6 +125,10 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
 /// Checks the types of a pack at a low priority, if [`build_pack`] would check them. `progress` receives the errors.
 ///
 /// Returns whether the types are correct.
+///
+/// # Errors
+///
+/// Fails if the manifest is invalid or the type checker cannot be run.
 pub fn check_types(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)) -> Result<bool, LoadError> {
     let ManifestWithBuild { manifest, build: rule } = parse_with_build(&options.read_manifest()?)?;
     match rule {
@@ -135,6 +143,10 @@ pub fn check_types(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)
 }
 
 /// Like [`build_pack`], for repeated builds of one pack. `bundler` keeps the tools for JavaScript running in between.
+///
+/// # Errors
+///
+/// Fails like [`build_pack`].
 pub fn rebuild_pack(
     options: PackBuildOptions<'_>,
     bundler: &mut Bundler,

@@ -3,6 +3,10 @@
 use jiff::{Span, SpanRelativeTo};
 
 /// Parses a duration such as `90s`, `2h 30m` or `1d` into milliseconds. A day is 24 hours.
+///
+/// # Errors
+///
+/// A message for the user if the duration is malformed or negative, or has months or years.
 pub fn parse_delay_ms(text: &str) -> Result<u64, String> {
     let span: Span = text.parse().map_err(|_| "use a duration like 90s, 15m, 2h or 1d".to_owned())?;
     let duration = span

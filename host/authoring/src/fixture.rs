@@ -74,7 +74,11 @@ pub enum EntryKind<'e> {
 }
 
 impl<'e> EntryKind<'e> {
-    /// Classifies `entry`. Fails if it is of several kinds.
+    /// Classifies `entry`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entry is of several kinds, has a key of another kind, or has an invalid body.
     pub fn of(entry: &'e Entry) -> anyhow::Result<Self> {
         let kinds = [
             (entry.timer.is_some() || entry.stored.is_some()).then_some(Self::Injected),
@@ -101,7 +105,11 @@ impl<'e> EntryKind<'e> {
     }
 }
 
-/// Returns the sorted names of the fixtures in `dir`. Fails if there are none.
+/// Returns the sorted names of the fixtures in `dir`.
+///
+/// # Errors
+///
+/// Fails if `dir` cannot be read, or has no fixtures or too many.
 pub fn names(dir: &Path) -> anyhow::Result<Vec<String>> {
     let entries = fs::read_dir(dir)
         .with_context(|| format!("{}: expected a directory of NAME{REQUEST_SUFFIX} fixtures", dir.display()))?;
@@ -119,12 +127,20 @@ pub fn names(dir: &Path) -> anyhow::Result<Vec<String>> {
 }
 
 /// Loads the fixture `name`.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, too large or not a valid fixture.
 pub fn read(dir: &Path, name: &str) -> anyhow::Result<FixtureFile> {
     let file = dir.join(format!("{name}{REQUEST_SUFFIX}"));
     parse(&read_text(&file)?).with_context(|| file.display().to_string())
 }
 
 /// Reads a fixture file, enforcing the size limit.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, too large or not UTF-8.
 pub fn read_text(file: &Path) -> anyhow::Result<String> {
     let bytes = fs::metadata(file).with_context(|| file.display().to_string())?.len();
     if bytes > FIXTURE_BYTES_MAX {
@@ -145,6 +161,10 @@ fn parse(text: &str) -> anyhow::Result<FixtureFile> {
 }
 
 /// Returns the request that an entry sends to intake, or `None` if it is not a webhook.
+///
+/// # Errors
+///
+/// Fails if the entry is invalid, lacks a body, or does not identify one of the pack's routes.
 pub fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Result<Option<Fixture<'m>>> {
     if !matches!(EntryKind::of(entry)?, EntryKind::Webhook) {
         return Ok(None);

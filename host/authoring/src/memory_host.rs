@@ -339,8 +339,11 @@ impl MemoryHost {
     fn create(&mut self, input: RunInput) -> RunIndex {
         let event = &input.event;
         let route = self.flow.manifest().routes.iter().find(|route| route.path == event.route);
-        let ordering = route.filter(|_| input.timer.is_none()).map_or(Ordering::Source, |route| route.ordering);
-        let source = event.source_key.clone().filter(|_| ordering != Ordering::None).map(Lane::Source);
+        let ordering = match route {
+            Some(route) if input.timer.is_none() => route.ordering,
+            _ => Ordering::Source,
+        };
+        let source = if ordering == Ordering::None { None } else { event.source_key.clone().map(Lane::Source) };
         let route = (ordering == Ordering::Route).then(|| Lane::Route(event.route.clone()));
         let lanes = Vec::from_iter(source.into_iter().chain(route));
         for lane in &lanes {

@@ -277,8 +277,10 @@ fn format_event(event: &api::EventDetail) -> String {
         ("content-type", Some(&event.content_type)),
         ("sha256", Some(&event.payload_sha256)),
     ]);
-    for item in event.runs.iter().filter(|_| event.signal.is_none()) {
-        let _ = write!(text, "\n{}", format_run(item));
+    if event.signal.is_none() {
+        for item in &event.runs {
+            let _ = write!(text, "\n{}", format_run(item));
+        }
     }
     if !event.messages.is_empty() {
         let _ = write!(text, "\n{}", message_table(&event.messages));

@@ -150,6 +150,10 @@ pub struct Config {
 
 impl Config {
     /// Reads, merges and validates the configuration.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a source cannot be read or parsed, or a key is invalid. The error lists the problems found.
     pub fn load(sources: &Sources<'_>) -> Result<Self, ConfigError> {
         let mut report = Report::default();
         let merged = sources.merge(&SCHEMA, &mut report);

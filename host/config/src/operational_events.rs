@@ -28,7 +28,8 @@ impl RawOperationalEvents {
         let text = self.destination?;
         let (name, tenant) = match text.split_once('@') {
             Some((name, sender)) => (name, tenants.iter().find(|tenant| tenant.as_str() == sender)),
-            None => (text.as_str(), tenants.first().filter(|_| tenants.len() == 1)),
+            None if tenants.len() == 1 => (text.as_str(), tenants.first()),
+            None => (text.as_str(), None),
         };
         let destination = name.parse::<DestinationName>().ok().filter(|name| !name.is_timer() && !name.is_owned());
         if destination.is_none() {

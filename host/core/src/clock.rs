@@ -230,7 +230,8 @@ impl ClockSteps {
     pub fn pending(&self, name: ClockName) -> Option<PendingStep> {
         let clock = self.clocks[name as usize].as_ref()?;
         let step_ms = clock.step.as_ref()?.shown.low - clock.trusted.low;
-        let accepted_in = (clock.changed_at + self.acceptance(name)?.0).saturating_sub(clock.read_at);
+        let (accepted_age, _reason) = self.acceptance(name)?;
+        let accepted_in = (clock.changed_at + accepted_age).saturating_sub(clock.read_at);
         Some(PendingStep { clock: name, step_ms, accepted_in })
     }
 

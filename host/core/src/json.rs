@@ -5,9 +5,13 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-/// Fails unless [`well_formed`] makes `text` parsable as a [`serde_json::Value`].
+/// Checks that [`well_formed`] makes `text` parsable as a [`serde_json::Value`].
 ///
 /// Merely skipping over the value would accept more, such as very deep nesting and numbers that are out of range.
+///
+/// # Errors
+///
+/// The parser's error, if `text` is not JSON or exceeds those limits.
 pub fn check(text: &[u8]) -> serde_json::Result<()> {
     serde_json::from_slice(&well_formed(text)).map(|Parsed| ())
 }

@@ -18,6 +18,10 @@ pub struct NotJson;
 ///
 /// For duplicate object keys the last wins, as in the parsers that guests use. If all pointers are `None`, the document
 /// is not parsed.
+///
+/// # Errors
+///
+/// [`NotJson`] if the document is parsed and is not valid JSON.
 pub fn find<const N: usize>(document: &[u8], pointers: [Option<&str>; N]) -> Result<[Option<String>; N], NotJson> {
     let mut values = [None; N];
     walk(document, &pointers, &mut values).map_err(|_| NotJson)?;

@@ -41,6 +41,10 @@ pub trait WorkItemClaims: Send + Sync {
     }
 
     /// Acquires the scheduler lease for `request`, or returns `None` if another owner has it.
+    ///
+    /// # Errors
+    ///
+    /// Any error of the store. After [`StoreError::Unknown`], the lease may have been acquired anyway.
     async fn acquire_lease(&self, request: &ClaimRequest, owner: HostId) -> Result<Option<SchedulerLease>, StoreError> {
         self.repository()
             .cutover()
@@ -49,11 +53,20 @@ pub trait WorkItemClaims: Send + Sync {
     }
 
     /// Renews the scheduler lease for `request`, or returns `false` if it has been lost.
+    ///
+    /// # Errors
+    ///
+    /// Any error of the store. After [`StoreError::Unknown`], the lease may have been renewed anyway.
     async fn renew_lease(&self, request: &ClaimRequest, lease: SchedulerLease) -> Result<bool, StoreError> {
         self.repository().cutover().renew_scheduler_lease(lease, request.lease_duration, request.now).await
     }
 
     /// Claims at most the requested rows. A service that cannot make a stale-only claim must return no rows for it.
+    ///
+    /// # Errors
+    ///
+    /// Any error of the store. After [`StoreError::Unknown`], rows may be leased anyway, until they are released or the
+    /// lease expires.
     async fn claim(&self, request: ClaimRequest, context: ClaimContext) -> Result<Vec<ClaimedWorkItem>, StoreError> {
         match context {
             ClaimContext::Distributed => self.repository().leases().claim(request).await,

@@ -1,21 +1,23 @@
 //! Lets a resident run go on with the responses to its steps, without a claim (STP-10).
 //!
+//! A run is *resident* while its guest stays in memory. An [`Answer`] is a response that is not recorded yet.
+//!
 //! It executes like a claimed run, in a slot. One transaction then records the responses together with its next steps,
 //! or with its result. Guests have no side effects, so it does no harm if that transaction does not apply.
 //!
 //! ```text
-//!              an answer             a slot              the guest suspends or succeeds
+//!              an answer             a slot              the guest suspends or ends
 //!   Waiting ────────────▶ Answered ─────────▶ Executing ───────────────────────────────▶ Committing
-//!    ▲  ▲                    │                    │                                        │    │
-//!    │  └─────────────────── │ ────────────────── │ ──────────── the commit applies ───────┘    │
-//!    │   the answers expire  │                    │ the guest fails, or the answers expire      │ it does not
-//!    ├───────────────────────┘                    ▼                                             │
-//!    └──────────────── a claim ─────────────── Ahead ◀──────────────────────────────────────────┘
+//!      ▲                     │                    │                                        │
+//!      │                     │ no slot in time,   │ no answer is usable, or                │ the commit applies,
+//!      │                     │ or it is ahead     │ the execution is dropped               │ fails or is skipped
+//!      └─────────────────────┴────────────────────┴────────────────────────────────────────┘
 //! ```
 //!
 //! Each [`State`] has one function that leaves it. A run that does not get through its commit drops its answers. The
 //! publisher then records them (see `publisher::answer`), and the run waits for a claim. If its guest is *ahead* of the
-//! journal by then, it keeps that progress, but takes no further answers.
+//! journal by then, it keeps that progress, but takes no further answers until it is claimed. Such a run is `Waiting`,
+//! and its `LiveRun::unconfirmed` is not empty.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,7 +73,7 @@ impl Residents {
     ) -> bool {
         let Some(mut cost) = run.execution.replay_cost(now) else { return false };
         if wait == Wait::InQueue && !run.execution.run().cursor.has_resumed() {
-            // Any number of new runs can wait in a lane, and each is replayed only once for it.
+            // Any number of new runs can wait in a lane, and each is replayed from its journal only once for it.
             cost = 0;
         }
         if self.0.checks_replay(run.execution.run().cursor.started()) {
@@ -94,7 +96,7 @@ impl Residents {
 pub(super) enum Wait {
     /// Its lanes have admitted none of its new steps.
     InQueue,
-    /// Anything else.
+    /// Anything else, such as a request in flight.
     UnderWay,
 }
 
@@ -114,7 +116,7 @@ impl LiveRun {
         Self { item, input: input.into_resumed(execution.seen().clone()), execution, unconfirmed: Vec::new() }
     }
 
-    /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed instead.
+    /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed from it instead.
     pub(super) async fn catch_up(&mut self, claim: &ClaimedWorkItem, journal: &StoredJournal) -> bool {
         let item = &self.item;
         let cursor = self.execution.cursor_mut();
@@ -136,11 +138,23 @@ pub(super) fn journal_update(disposition: &Disposition) -> Option<JournalUpdate>
     disposition.changes()?.journal.clone()
 }
 
+/// Returns `true` if answers are enough authority to record `disposition`. Otherwise the run must be claimed first.
+fn can_commit_without_lease(disposition: &Disposition, coalescing: Coalescing) -> bool {
+    match disposition {
+        Disposition::Wait { .. } => true,
+        // A successor is coalesced by a handoff, which needs a lease.
+        Disposition::Done { .. } => coalescing != Coalescing::LatestBySource,
+        Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release | Disposition::Postpone { .. } => {
+            false
+        }
+    }
+}
+
 /// Where a resident run is on its way from a response to its next step.
 enum State {
     /// Answers have been offered to it, and it needs a slot.
     Answered,
-    /// Its guest has these answers ahead of it.
+    /// Its guest is about to receive these answers.
     Executing { slot: OccupiedSlot, answers: Vec<Answer> },
     /// Its guest has stopped. What follows from that is recorded with the answers, if it can be.
     Committing(Box<Stopped>),
@@ -161,7 +175,7 @@ struct Stopped {
 }
 
 /// A resident run that is locked for going on with its answers.
-struct Continuation<'a> {
+struct AnsweredRun<'a> {
     runner: &'a FlowRunner,
     recorder: &'a Recorder,
     resident: &'a Resident<LiveRun>,
@@ -175,14 +189,14 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
     let answered_at = runner.monotonic();
     let guard = resident.lock().await;
     let span = guard.run.as_ref().map_or_else(Span::none, |run| runner.log_span(&run.item));
-    let mut continuation = Continuation { runner, recorder, resident: &resident, guard, answered_at };
+    let mut answered = AnsweredRun { runner, recorder, resident: &resident, guard, answered_at };
     let advance = async {
         let mut state = State::Answered;
         loop {
             state = match state {
-                State::Answered => continuation.wait_for_slot().await,
-                State::Executing { slot, answers } => continuation.execute(slot, answers).await,
-                State::Committing(stopped) => continuation.commit(*stopped).await,
+                State::Answered => answered.wait_for_slot().await,
+                State::Executing { slot, answers } => answered.execute(slot, answers).await,
+                State::Committing(stopped) => answered.commit(*stopped).await,
                 State::Waiting => return,
             };
         }
@@ -190,7 +204,7 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
     advance.instrument(span).await;
 }
 
-impl Continuation<'_> {
+impl AnsweredRun<'_> {
     async fn wait_for_slot(&mut self) -> State {
         let slot = match (self.guard.run.as_mut(), self.resident.answers_expire_at()) {
             (Some(LiveRun { item, unconfirmed, .. }), Some(expires_at)) if unconfirmed.is_empty() => {
@@ -236,16 +250,8 @@ impl Continuation<'_> {
         let Self { runner, recorder, guard, .. } = self;
         let Executed { disposition, policy, times, span, execution } = executed;
         let delay_max = commit_delay_max(execution.as_ref());
-        let can_commit = !answers.iter().any(Answer::is_withdrawn)
-            && match disposition {
-                Disposition::Wait { .. } => true,
-                // A successor is coalesced by a handoff, which needs a lease.
-                Disposition::Done { .. } => policy.coalescing != Coalescing::LatestBySource,
-                Disposition::Retry { .. }
-                | Disposition::Dead { .. }
-                | Disposition::Release
-                | Disposition::Postpone { .. } => false,
-            };
+        let can_commit =
+            !answers.iter().any(Answer::is_withdrawn) && can_commit_without_lease(&disposition, policy.coalescing);
         let ends = can_commit && matches!(disposition, Disposition::Done { .. });
         let env = &runner.deps.env;
         let mut run = None;
@@ -258,7 +264,7 @@ impl Continuation<'_> {
                 run = Some(live);
             }
         }
-        let update = run.as_ref().and_then(|_| journal_update(&disposition));
+        let update = if run.is_some() { journal_update(&disposition) } else { None };
         let tally = Tally::from(&disposition);
         let finish_start = runner.monotonic();
         let result = if can_commit {
@@ -279,7 +285,7 @@ impl Continuation<'_> {
                     run.unconfirmed.clear();
                 }
             }
-            // The commit may have been applied.
+            // The commit may have been applied, so the guest's place in the journal is unknown, and it is evicted.
             RecordResult::Abandoned => run = None,
             _ => {
                 tracing::trace!("a run is ahead of its journal");

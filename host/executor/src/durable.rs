@@ -95,7 +95,7 @@ pub(super) fn seen_input(
 ) -> RecordedInput {
     input.journal.input.clone().unwrap_or_else(|| RecordedInput {
         started_at: now,
-        state: input.state.clone().filter(|_| manifest.state.is_some()),
+        state: if manifest.state.is_some() { input.state.clone() } else { None },
         settings,
     })
 }
@@ -145,7 +145,7 @@ impl Start {
             timer: input.action.as_ref(),
             state: self.seen.state.as_deref(),
             settings: self.seen.settings.as_ref(),
-            is_replay: self.cursor.replaying().is_some(),
+            is_replaying_journal: self.cursor.replaying().is_some(),
             log: Some(&self.log),
             ..Invocation::new(&input.event, item.attempt)
         }
@@ -369,10 +369,10 @@ impl Execution {
             let instead = replacement(cursor, number);
             return Err(repeated_write(journal, number, &instead).await);
         }
-        match output.and_then(|output| Some((output, cursor.completion(context)?))) {
-            Some((output, (update, steps))) => self.complete(output, update, steps, item, event, context.now),
-            None => Ok(self.suspend(context)),
-        }
+        let Some(output) = output else { return Ok(self.suspend(context)) };
+        // A flow that has returned still suspends until its steps are stored and its requests have ended (STP-12).
+        let Some((update, steps)) = cursor.completion(context) else { return Ok(self.suspend(context)) };
+        self.complete(output, update, steps, item, event, context.now)
     }
 
     /// `steps` are the timers of the steps that the flow started and did not wait for.
@@ -388,7 +388,7 @@ impl Execution {
         // A flow that has finished without learning of its cancellation has succeeded.
         let is_cancelled = self.run.cursor.knows_cancellation();
         let mut changes = FlowChanges {
-            input: self.unrecorded.as_ref().and_then(|_| final_input(&self.seen)),
+            input: if self.unrecorded.is_some() { final_input(&self.seen) } else { None },
             journal: (update != JournalUpdate::default()).then_some(update),
             cancellation: is_cancelled.then_some(Cancellation::Completed),
             ..FlowChanges::default()
@@ -421,7 +421,7 @@ impl Execution {
         let (mut update, messages) = self.run.cursor.suspension(context);
         let records = self.unrecorded.iter().flatten().flat_map(|reading| &reading.value);
         update.bytes += records.map(|value| value.len() as u64).sum::<u64>().cast_signed();
-        let input = self.unrecorded.as_ref().map(|_| self.seen.clone());
+        let input = if self.unrecorded.is_some() { Some(self.seen.clone()) } else { None };
         let reads = self.unrecorded.clone().map_or(RecordedReads::NONE, RecordedReads::Retained);
         let changes = FlowChanges { input, journal: Some(update), ..FlowChanges::default() };
         Disposition::Wait { messages, reads, changes: Box::new(changes) }

@@ -36,6 +36,7 @@ use tracing::{Instrument, Span};
 
 use super::catalog::Generations;
 use super::continuation::{self, LiveRun, Residents, Wait, journal_update};
+use super::durable::Execution;
 use super::finish::{RecordResult, Recorder, commit_delay_max};
 use super::heartbeat::WorkLeaseRenewer;
 use super::input::Input;
@@ -251,25 +252,23 @@ impl Executors {
             return;
         }
         let expires_at = claim.sent + self.lease_duration();
-        let mut assign_slot = |item: ClaimedWorkItem| {
+        let mut rows = Vec::with_capacity(claimed.len());
+        for item in claimed {
             let lease = self.shared.leases.register(&item, expires_at);
             let slot = slots.take_one(&item.tenant);
-            ClaimedRow::new(item, claim, lease, slot, &self.shared.metrics)
-        };
-        let rows: Vec<ClaimedRow> = claimed.into_iter().map(&mut assign_slot).collect();
+            rows.push(ClaimedRow::new(item, claim, lease, slot, &self.shared.metrics));
+        }
         let ExecutorDeps { runtime, residents, .. } = &*self.shared.deps;
         let mut to_load = Vec::with_capacity(rows.len());
         for row in rows {
-            match (row.item.journal_bytes > 0).then(|| residents.0.get(row.item.id)).flatten() {
-                Some(resident) => {
-                    let span = self.shared.runner.log_span(&row.item);
-                    drop(env::spawn_on(
-                        runtime,
-                        "executor",
-                        Arc::clone(&self.shared).resume(row, resident).instrument(span),
-                    ));
-                }
-                None => to_load.push(row),
+            if row.item.journal_bytes > 0
+                && let Some(resident) = residents.0.get(row.item.id)
+            {
+                let span = self.shared.runner.log_span(&row.item);
+                let execution = Arc::clone(&self.shared).resume(row, resident);
+                drop(env::spawn_on(runtime, "executor", execution.instrument(span)));
+            } else {
+                to_load.push(row);
             }
         }
         if !to_load.is_empty() {
@@ -373,16 +372,14 @@ impl Shared {
             return remaining;
         }
         let inputs = self.inputs.load_small(&items(&ready), SMALL_BODY_BYTES).await;
-        let (small, large): (Vec<ClaimedRow>, Vec<ClaimedRow>) =
+        let (mut small, large): (Vec<ClaimedRow>, Vec<ClaimedRow>) =
             ready.into_iter().partition(|row| inputs.body_bytes(&row.item).is_some());
-        let shrink_permit = |mut row: ClaimedRow| {
+        for row in &mut small {
             let bytes = inputs.body_bytes(&row.item).unwrap_or(0) + journal_memory(&row.item);
             if let Some(permit) = &mut row.body_permit {
                 permit.shrink_to(bytes);
             }
-            row
-        };
-        let small = small.into_iter().map(shrink_permit).collect();
+        }
         self.execute_all(small, inputs);
         large.into_iter().map(|row| ClaimedRow { body_permit: None, ..row }).chain(remaining).collect()
     }
@@ -476,7 +473,9 @@ impl Shared {
     async fn start_streaks(self: Arc<Self>, mut heads: Vec<(ClaimedRow, Input)>, items_max: u32) {
         let items: Vec<_> = heads.iter().map(|(row, _)| &row.item).collect();
         let streaks = self.streaks.load(&items, items_max, &self.inputs, &self.body_budget).await;
-        heads.iter_mut().zip(streaks).for_each(|((row, _), streak)| row.streak = streak);
+        for ((row, _), streak) in heads.iter_mut().zip(streaks) {
+            row.streak = streak;
+        }
         self.spawn_executions(heads);
     }
 
@@ -511,9 +510,8 @@ impl Shared {
         mut row: ClaimedRow,
         mut input: Input,
         entry: Entry,
-        mut guard: Option<ResidentGuard<LiveRun>>,
+        guard: Option<ResidentGuard<LiveRun>>,
     ) {
-        let residents = &self.deps.residents;
         let started = self.monotonic();
         let Some(Executed { disposition, policy, times, span, execution }) =
             self.runner.execute(ExecutionRight::Claim(&row), &row.item, &mut input, entry).await
@@ -527,14 +525,15 @@ impl Shared {
         }
         let permits = self.recorder.permits(&row.item, &disposition, &[]).await;
         let wait = if permits.is_empty() { Wait::InQueue } else { Wait::UnderWay };
-        let execution = execution.filter(|_| has_suspended);
-        let mut run = execution.map(|execution| LiveRun::new(row.item.clone(), input, execution));
-        // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
-        let new_entry = || residents.0.new_entry(row.item.id, row.item.tenant.clone(), Arc::clone(&self.continue_run));
-        let entry = &mut guard;
-        run.take_if(|run| !residents.keep(run, wait, self.deps.env.now(), || entry.get_or_insert_with(new_entry)));
-        let update = run.as_ref().and_then(|_| journal_update(&disposition));
-        let kept = run.zip(guard);
+        let kept = match execution {
+            Some(execution) if has_suspended => self.keep_resident(&row.item, input, execution, wait, guard),
+            ended => {
+                // The guest's instance and the body must not stay in memory during the streak and the commit.
+                drop((ended, input, guard));
+                None
+            }
+        };
+        let update = if kept.is_some() { journal_update(&disposition) } else { None };
         self.metrics.record_outcome(&disposition);
         let mut stages = vec![(row.item.event_id, times, span, Span::current())];
         while let Some((item, mut input)) = row.streak.next(&disposition, self.monotonic().saturating_sub(started))
@@ -564,7 +563,8 @@ impl Shared {
         } else if self.should_hand_off(&row, &disposition, policy.coalescing) {
             Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await
         } else {
-            self.record(row, disposition, permits, policy.failed_head).await.1
+            let (_, recorded) = self.record(row, disposition, permits, policy.failed_head).await;
+            recorded
         };
         let finish = self.monotonic().saturating_sub(finish_start);
         for (position, (event_id, times, span, log_span)) in stages.into_iter().enumerate() {
@@ -576,6 +576,26 @@ impl Shared {
                 span::discard(&span);
             }
         }
+    }
+
+    /// Parks a suspending run, and returns it with its locked entry. Returns `None` if the run is evicted instead.
+    fn keep_resident(
+        &self,
+        item: &ClaimedWorkItem,
+        input: Input,
+        execution: Execution,
+        wait: Wait,
+        mut guard: Option<ResidentGuard<LiveRun>>,
+    ) -> Option<(LiveRun, ResidentGuard<LiveRun>)> {
+        let residents = &self.deps.residents;
+        let mut run = LiveRun::new(item.clone(), input, execution);
+        // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
+        let new_entry = || residents.0.new_entry(item.id, item.tenant.clone(), Arc::clone(&self.continue_run));
+        let entry = &mut guard;
+        if !residents.keep(&mut run, wait, self.deps.env.now(), || entry.get_or_insert_with(new_entry)) {
+            return None;
+        }
+        Some((run, guard?))
     }
 
     /// Frees the row's slot, records its outcome while the lease is being renewed, and sends the steps with `permits`.

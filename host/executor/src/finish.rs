@@ -1,6 +1,8 @@
-//! Records an outcome, and sends the steps that it has admitted.
+//! Records the outcome of an execution, and sends the steps that its commit has admitted.
 //!
-//! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `LeaseLost` is ambiguous:
+//! A suspension is an outcome too. The transaction is in `store::work::finalize`.
+//!
+//! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `NotRecorded` is ambiguous:
 //! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.
 //!
 //! A commit costs the database much the same for one run as for twenty. While the cores have a backlog, a run therefore
@@ -16,7 +18,9 @@ use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_platform::env;
 use forebay_publisher::{Answer, StepPermit};
-use forebay_store::{Continuation, Disposition, Finish, FinishOutcome, Store, StoreError, SuccessorLease};
+use forebay_store::{
+    Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, Store, StoreError, SuccessorLease,
+};
 
 use super::durable::Execution;
 use super::leases::LeaseGuard;
@@ -71,7 +75,7 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    /// Asks the lanes for permits for the new steps of a suspension.
+    /// Asks the Destination Lanes for permits for the new steps of a suspension. A step that gets none is queued.
     pub(super) async fn permits(
         &self,
         item: &ClaimedWorkItem,
@@ -98,22 +102,22 @@ impl Recorder {
         failed_head: FailedHeadPolicy,
     ) -> RecordResult {
         let ClaimedRow { item, lease, streak, .. } = row;
-        let finish = Finish { delay_max: row.commit_delay_max, ..self.finish(item, disposition) };
+        let finish = Finish { delay_max: row.commit_delay_max, ..self.new_finish(item, disposition) };
         if !streak.results.is_empty() {
             let finish = Finish { followers: streak.results.clone(), ..finish.clone() };
-            match self.send(item, Some(lease), finish, Vec::new()).await {
+            match self.commit(item, Some(lease), finish, Vec::new()).await {
                 // Any item of the streak may be the cause, so record the head alone.
                 RecordResult::Unstorable(_) => {}
                 result => return result,
             }
         }
-        let result = self.send(item, Some(lease), Finish { successor, ..finish }, permits).await;
+        let result = self.commit(item, Some(lease), Finish { successor, ..finish }, permits).await;
         let RecordResult::Unstorable(reason) = &result else { return result };
         let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
         self.metrics.record_failure(failure.class);
         let fallback =
             outcome::failure_disposition(failure, item, failed_head, &self.deps.options.retry, self.deps.env.now());
-        match self.send(item, Some(lease), self.finish(item, fallback), Vec::new()).await {
+        match self.commit(item, Some(lease), self.new_finish(item, fallback), Vec::new()).await {
             RecordResult::Applied { .. } => RecordResult::Replaced,
             result => result,
         }
@@ -132,12 +136,12 @@ impl Recorder {
         }
         let permits = self.permits(item, &disposition, &answers).await;
         let outcomes = answers.iter().map(|answer| answer.outcome.clone()).collect();
-        let continuation = Some(Continuation { generation: item.generation, outcomes });
+        let authority = FinishAuthority::Continuation(Continuation { generation: item.generation, outcomes });
         for answer in &answers {
             delay_max = delay_max.min(answer.expires_at().saturating_duration_since(env::instant()));
         }
-        let finish = Finish { continuation, delay_max, ..self.finish(item, disposition) };
-        let result = self.send(item, None, finish, permits).await;
+        let finish = Finish { authority, delay_max, ..self.new_finish(item, disposition) };
+        let result = self.commit(item, None, finish, permits).await;
         if matches!(result, RecordResult::Applied { .. }) {
             answers.into_iter().for_each(Answer::confirm);
         }
@@ -146,7 +150,9 @@ impl Recorder {
 
     /// Sends a finish until it is applied or refused, the lease expires or [`ATTEMPTS_MAX`] is reached. Without a lease,
     /// it is repeated only after an unconfirmed commit.
-    async fn send(
+    ///
+    /// Starts the request of each of the `permits` as soon as its admission is known to be durable.
+    async fn commit(
         &self,
         item: &ClaimedWorkItem,
         lease: Option<&LeaseGuard>,
@@ -170,12 +176,14 @@ impl Recorder {
                     return RecordResult::Applied { followers: finish.followers.len() };
                 }
                 Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
-                Ok(FinishOutcome::LeaseLost) if maybe_committed && lease.is_none() => return RecordResult::Abandoned,
-                Ok(FinishOutcome::LeaseLost) if maybe_committed && already_applied(item, store).await => {
+                // Without a claim the row was never processing, so `already_applied` could not tell.
+                Ok(FinishOutcome::NotRecorded) if maybe_committed && lease.is_none() => return RecordResult::Abandoned,
+                Ok(FinishOutcome::NotRecorded) if maybe_committed && already_applied(item, store).await => {
                     tracing::trace!("an unconfirmed commit had recorded the outcome");
                     return RecordResult::Applied { followers: finish.followers.len() };
                 }
-                Ok(FinishOutcome::LeaseLost) => return RecordResult::NotRecorded,
+                Ok(FinishOutcome::NotRecorded) => return RecordResult::NotRecorded,
+                // No retry is needed: the publisher records the dropped answers, and the run waits for a claim.
                 Err(_) if !maybe_committed && lease.is_none() => return RecordResult::NotRecorded,
                 Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
                 Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
@@ -205,7 +213,7 @@ impl Recorder {
     ) -> Option<Vec<MessageId>> {
         match result {
             Ok(FinishOutcome::Admitted(admitted)) => Some(admitted.clone()),
-            Ok(FinishOutcome::LeaseLost) if maybe_committed && !permits.is_empty() => {
+            Ok(FinishOutcome::NotRecorded) if maybe_committed && !permits.is_empty() => {
                 tracing::trace!("an unconfirmed commit may have admitted steps");
                 let attempts = permits.iter().map(StepPermit::attempt).collect();
                 self.deps.service.repository.journals().admitted_attempts(attempts).await.ok()
@@ -216,15 +224,14 @@ impl Recorder {
     }
 
     /// Builds the request that records `disposition` for `item` alone.
-    fn finish(&self, item: &ClaimedWorkItem, disposition: Disposition) -> Finish {
+    fn new_finish(&self, item: &ClaimedWorkItem, disposition: Disposition) -> Finish {
         Finish {
             work_item_id: item.id,
-            lease: item.lease,
+            authority: FinishAuthority::Lease(item.lease),
             epoch: item.epoch,
             disposition,
             followers: Vec::new(),
             successor: None,
-            continuation: None,
             admissions: Vec::new(),
             delay_max: Duration::ZERO,
             now: self.deps.env.now(),
@@ -248,8 +255,12 @@ impl Recorder {
                 return 0;
             }
         };
-        row.streak.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
-        (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.deps.env.clock.monotonic()));
+        for (_, disposition) in &row.streak.results[..followers] {
+            self.metrics.record_outcome(disposition);
+        }
+        for _ in 0..=followers {
+            self.metrics.progress.record_finish(self.deps.env.clock.monotonic());
+        }
         1 + followers
     }
 }

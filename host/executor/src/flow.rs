@@ -17,6 +17,10 @@ pub trait Flow: Send + Sync {
     fn manifest(&self) -> &Arc<Manifest>;
 
     /// Returns the keys to read before `run`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the guest gets no capacity in time, returns an error, traps, exceeds a limit or asks for invalid reads.
     fn prepare<'a>(
         &'a self,
         invocation: Invocation<'a>,
@@ -24,6 +28,11 @@ pub trait Flow: Send + Sync {
     ) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>>;
 
     /// Builds the request that looks up `keys`. Only called on flows with readers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the guest gets no capacity in time, returns an error, traps, exceeds a limit or builds an invalid
+    /// request.
     fn encode_read<'a>(
         &'a self,
         reader: &'a Reader,
@@ -35,6 +44,11 @@ pub trait Flow: Send + Sync {
     }
 
     /// Decodes the response to a request from [`Self::encode_read`]. Only called on flows with readers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the guest gets no capacity in time, returns an error, traps, exceeds a limit or returns invalid
+    /// records.
     fn decode_read<'a>(
         &'a self,
         reader: &'a Reader,

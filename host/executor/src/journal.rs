@@ -35,7 +35,9 @@ impl StoredJournal {
         let Ok(numbers) = self.possibly_changed(cursor.outstanding_numbers(), epoch, &[]).await else { return false };
         let end = cursor.started();
         let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, end)).await;
-        entries.map(|(entries, _)| cursor.add_finished(entries)).is_ok()
+        let Ok((entries, _)) = entries else { return false };
+        cursor.add_finished(entries);
+        true
     }
 
     /// Like [`Self::read_outcomes`], for a run that is about to receive `offered` outcomes without a claim. These must

@@ -77,7 +77,7 @@ impl TracedStep {
 
     /// Describes a step of a run that was created at `created_at`.
     pub fn timed(step: Step, created_at: Timestamp) -> Self {
-        let response = step.response().filter(|_| step.operation.request().is_none());
+        let response = if step.operation.request().is_none() { step.response() } else { None };
         Self {
             received: response.map(|response| response.body.clone()).filter(|body| !body.is_empty()),
             started_at: Some(step.started_at).filter(|at| *at != created_at),
@@ -139,7 +139,7 @@ impl From<&TracedStep> for api::RequestedStep {
         Self {
             kind: Some(operation.kind()),
             name: Some(operation.target()).filter(|name| !name.is_empty()).map(str::to_owned),
-            key: operation.key().filter(|_| !is_callback).map(str::to_owned),
+            key: if is_callback { None } else { operation.key().map(str::to_owned) },
             due: operation.due().map(format_due),
             status: if let Operation::Respond(response) = operation { Some(response.status) } else { None },
             ..step

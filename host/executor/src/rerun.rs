@@ -261,12 +261,19 @@ impl Rerun {
 
     /// Returns how the flow has ended, or [`RunOutcome::Unanswered`] if it waits. This includes a failure that
     /// [`Self::commit`] has found, even if the run still waits for its requests before it ends.
+    ///
+    /// # Errors
+    ///
+    /// The failure that kept the execution from starting, or with which it has ended.
     pub fn outcome(&self) -> Outcome {
         let Some(execution) = &self.execution else { return Ok(RunOutcome::Unanswered) };
         let execution = execution.as_ref().map_err(Failure::clone)?;
         let outcome = execution.run().outcome().cloned().unwrap_or(Ok(RunOutcome::Unanswered));
         let gives_up = matches!(outcome, Ok(RunOutcome::Cancelled { .. })) && self.cancellation != Cancellation::None;
-        execution.failure.clone().filter(|_| !gives_up).map_or(outcome, Err)
+        match &execution.failure {
+            Some(failure) if !gives_up => Err(failure.clone()),
+            _ => outcome,
+        }
     }
 
     /// Returns the guest's place in its journal, if it is in memory.
@@ -285,6 +292,10 @@ impl Rerun {
     }
 
     /// Calls `prepare`, and returns the keys to read.
+    ///
+    /// # Errors
+    ///
+    /// [`FailureClass::Host`] if the pack does not declare the event's route, or else the failure of the guest's call.
     pub async fn prepare(&mut self, now: Timestamp, deadline: Deadline) -> Result<Vec<RequestedRead>, Failure> {
         let (start, item, input) =
             self.begin(JournalHead { began_at: self.head.began_at, ..JournalHead::default() }, now)?;

@@ -202,7 +202,7 @@ impl FlowRunner {
     fn unrecorded_input(&self, item: &ClaimedWorkItem, input: &Input) -> Option<Box<FlowChanges>> {
         let flow = self.deps.generations.get(&self.deps.pack, item.generation)?;
         let seen = seen_input(input, flow.manifest(), self.settings(&input.event).ok()?, self.deps.env.now());
-        let input = final_input(&seen).filter(|_| input.journal.input.is_none());
+        let input = if input.journal.input.is_none() { final_input(&seen) } else { None };
         FlowChanges { input, ..FlowChanges::default() }.boxed()
     }
 
@@ -326,6 +326,7 @@ impl FlowRunner {
         let execution = async {
             let prepare_start = self.monotonic();
             let readings = if start.is_resumed {
+                // The reads were recorded at the first suspension, so the batch must not wait for this run.
                 drop(ticket);
                 self.metrics.resumed_by_replay.increment(1);
                 std::mem::take(&mut input.journal.readings)
@@ -339,8 +340,9 @@ impl FlowRunner {
                     timing.operation.begin_stage("read");
                 }
                 let readings = self.read(flow, item, &input.event, ticket, reads, deadline.clone()).await;
+                let had_no_reads = readings.as_ref().is_ok_and(Vec::is_empty);
                 timing.times.read =
-                    (!readings.as_ref().is_ok_and(Vec::is_empty)).then(|| self.monotonic().saturating_sub(prepared_at));
+                    if had_no_reads { None } else { Some(self.monotonic().saturating_sub(prepared_at)) };
                 readings?
             };
             let run_start = self.monotonic();

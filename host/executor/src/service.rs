@@ -22,6 +22,10 @@ pub(crate) trait Claims: Send + Sync {
 #[async_trait]
 pub trait EventLoader: Send + Sync {
     /// Returns the Events in any order, omitting missing ones and those whose body exceeds `body_bytes_max`.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::InvalidState`] if an Event cannot be decoded. The executor treats any other error as transient.
     async fn load(&self, ids: &[EventId], body_bytes_max: Option<u32>) -> Result<Vec<Event>, StoreError>;
 }
 
@@ -49,6 +53,11 @@ impl WorkItemService {
     }
 
     /// Makes a fresh, stale-only or targeted claim. Only the claim scheduler may call this (SCH-1).
+    ///
+    /// # Errors
+    ///
+    /// Any error of the store. After [`StoreError::Unknown`], rows may be leased anyway, until they are released or the
+    /// lease expires.
     pub async fn claim(&self, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, StoreError> {
         self.claims.claim(request).await
     }

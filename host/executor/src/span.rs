@@ -74,7 +74,10 @@ pub(super) fn conclude(span: &mut Operation, disposition: &mut Disposition) {
 /// signal or its timer continues from there.
 fn adopt(span: &Operation, messages: &mut [NewMessage], update: Option<&mut JournalUpdate>) {
     messages.iter_mut().for_each(|message| message.trace = span.context());
-    let Some(JournalUpdate { steps, effects, .. }) = update.filter(|_| span.context().is_some()) else { return };
+    if span.context().is_none() {
+        return;
+    }
+    let Some(JournalUpdate { steps, effects, .. }) = update else { return };
     let mut by_number = BTreeMap::new();
     let mut by_key = BTreeMap::new();
     for step in steps.iter().filter(|step| step.operation.request().is_none()) {

@@ -101,10 +101,14 @@ impl StreakLoader {
         let mut streaks: Vec<Streak> = heads.iter().map(|_| Streak::default()).collect();
         let mut queues = loader.followers(heads, limit).await;
         for (streak, queue) in streaks.iter_mut().zip(&mut queues) {
-            let small = queue.iter().take_while(|follower| follower.body_bytes <= FOLLOWER_BYTES_MAX);
-            streak.permits = small
-                .map_while(|follower| budget.try_acquire(Some(&follower.item.tenant), follower.body_bytes))
-                .collect();
+            for follower in queue.iter() {
+                // A lane runs in order, so a follower that cannot be loaded ends the streak instead of being skipped.
+                if follower.body_bytes > FOLLOWER_BYTES_MAX {
+                    break;
+                }
+                let Some(permit) = budget.try_acquire(Some(&follower.item.tenant), follower.body_bytes) else { break };
+                streak.permits.push(permit);
+            }
             queue.truncate(streak.permits.len());
         }
         let items: Vec<_> = queues.iter().flatten().map(|follower| &follower.item).collect();
@@ -113,8 +117,10 @@ impl StreakLoader {
         }
         let mut inputs = loader.load_small(&items, u32::MAX).await;
         for (streak, queue) in streaks.iter_mut().zip(queues) {
-            let items = queue.into_iter().map(|follower| follower.item);
-            streak.pending = items.map_while(|item| inputs.take(&item).ok().map(|input| (item, input))).collect();
+            for follower in queue {
+                let Ok(input) = inputs.take(&follower.item) else { break };
+                streak.pending.push_back((follower.item, input));
+            }
         }
         streaks
     }

@@ -180,6 +180,10 @@ pub enum Driver {
 /// Polls `future` on a dedicated thread, which it may block, and which exits when it completes.
 ///
 /// A panic is logged with `name`.
+///
+/// # Errors
+///
+/// Fails if the thread or its runtime cannot be created. `future` is then dropped without being polled.
 pub fn spawn_thread<F>(name: &str, driver: Driver, future: F) -> std::io::Result<()>
 where
     F: Future<Output = ()> + Send + 'static,

@@ -25,6 +25,10 @@ pub fn tcp(socket: &Socket) -> Option<&TcpStream> {
 }
 
 /// Connects to `address`.
+///
+/// # Errors
+///
+/// Fails if the connection cannot be established, or if `TCP_NODELAY` cannot be set on it.
 pub async fn connect(address: SocketAddr) -> io::Result<Socket> {
     if let Some(simulator) = simulator::installed() {
         return simulator.connect(address).map(Either::Right);
@@ -44,6 +48,10 @@ pub enum Acceptor {
 
 impl Acceptor {
     /// Listens on `address`. Without `send_buffer_bytes`, the kernel sizes the send buffer of each connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket cannot be set up, for example because `address` is in use or not local.
     pub fn bind(address: SocketAddr, send_buffer_bytes: Option<u32>) -> io::Result<Self> {
         if let Some(simulator) = simulator::installed() {
             let (address, queue) = simulator.listen(address);
@@ -59,6 +67,10 @@ impl Acceptor {
     }
 
     /// Returns the actual address, which differs from the requested one for port 0.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system cannot report the socket's address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
@@ -67,6 +79,11 @@ impl Acceptor {
     }
 
     /// Returns the next connection and the address of its peer. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns the operating system's error, such as a lack of file descriptors. A simulated listener fails once its
+    /// queue is closed.
     pub async fn accept(&self) -> io::Result<(Socket, SocketAddr)> {
         match self {
             Self::Tcp(listener) => {

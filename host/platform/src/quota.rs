@@ -57,6 +57,11 @@ impl Quota {
     /// Acquires `amount`. A holder without a tenant is bound only by the capacity.
     ///
     /// A tenant's only permit counts as its first request, so it may be larger than the tenant's share.
+    ///
+    /// # Errors
+    ///
+    /// [`QuotaError::Full`] if `amount` exceeds the free capacity, and [`QuotaError::TenantFull`] if it only exceeds
+    /// the tenant's share.
     pub fn acquire(self: &Arc<Self>, tenant: Option<&TenantName>, amount: usize) -> Result<Permit, QuotaError> {
         let mut permit = self.empty_permit(tenant);
         permit.grow_to(amount)?;
@@ -87,7 +92,11 @@ impl Permit {
         self.amount
     }
 
-    /// Raises the permit to `amount`, by the rules of [`Quota::acquire`]. Leaves it unchanged on failure.
+    /// Raises the permit to `amount`, by the rules of [`Quota::acquire`].
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Quota::acquire`] does, and leaves the permit unchanged.
     pub fn grow_to(&mut self, amount: usize) -> Result<(), QuotaError> {
         if amount <= self.amount {
             return Ok(());
@@ -98,6 +107,7 @@ impl Permit {
         let weight = self.weight();
         let is_alone = quota.tenants.count() == 1;
         let mut ledger = quota.ledger.lock();
+        // The permit is judged as a new request for its whole amount, so what it holds must not count twice.
         ledger.release(&self.tenant, before);
         let fits = ledger.total().saturating_add(after) <= quota.capacity;
         let is_admitted = match self.tenant {

@@ -18,6 +18,10 @@ pub const SECONDS_BUCKETS: [f64; 19] = [
 const COUNT_BUCKETS: [f64; 12] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0];
 
 /// Returns a handle to the global recorder, installing it on first use.
+///
+/// # Errors
+///
+/// Fails if the recorder cannot be installed, for example because there is another. Later calls return the same error.
 pub fn install() -> Result<PrometheusHandle, String> {
     static HANDLE: OnceLock<Result<PrometheusHandle, String>> = OnceLock::new();
     HANDLE.get_or_init(|| build().map_err(|error| error.to_string())).clone()

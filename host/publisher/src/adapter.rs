@@ -8,7 +8,7 @@ use std::time::Duration;
 use forebay_core::model::destination::{DEFAULT_DEADLINE, Destination};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
-use forebay_platform::secrets::{Secret, Secrets};
+use forebay_platform::secrets::{Secret, SecretError, Secrets};
 use forebay_store::Payload;
 use forebay_tenants::{Access, Hold, Tenants, Traffic};
 use futures_util::FutureExt;
@@ -112,7 +112,7 @@ impl Adapter for HttpDestination {
             let secrets = match signing_secrets(destination, tenant, secrets) {
                 Ok(secrets) => secrets,
                 // Never fall back to sending unsigned.
-                Err(error) => return AttemptResult::Misconfigured(error).into(),
+                Err(error) => return AttemptResult::Misconfigured(error.to_string()).into(),
             };
             let Some(registration) = payload.step.as_ref().and_then(|call| call.options.registers.clone()) else {
                 return http.call(destination, tenant, access, &secrets, payload, send_deadline).await;
@@ -145,17 +145,25 @@ impl Adapter for HttpDestination {
 }
 
 /// Returns the secrets that sign the requests of `tenant`. There are none if the destination names no secret.
-fn signing_secrets(destination: &Destination, tenant: &TenantName, secrets: &Secrets) -> Result<Arc<[Secret]>, String> {
+fn signing_secrets(
+    destination: &Destination,
+    tenant: &TenantName,
+    secrets: &Secrets,
+) -> Result<Arc<[Secret]>, SecretError> {
     let Some(name) = destination.signing_secret() else { return Ok(Arc::default()) };
     // A tenant chooses the secret's name for its own destinations, so those must not sign with the operator's files.
-    let found = if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) };
-    found.map_err(|error| error.to_string())
+    if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) }
 }
 
 /// Checks that `tenant` has a valid signing secret for `destination`, if the destination requires one.
+///
+/// # Errors
+///
+/// Returns a message for the operator if the secret is missing, unreadable or not a valid signing key.
 pub fn check_secret(destination: &Destination, tenant: &TenantName, secrets: &Secrets) -> Result<(), String> {
     let Some(name) = destination.signing_secret() else { return Ok(()) };
-    let signer = Signer::new(&signing_secrets(destination, tenant, secrets)?, "", 0);
+    let keys = signing_secrets(destination, tenant, secrets).map_err(|error| error.to_string())?;
+    let signer = Signer::new(&keys, "", 0);
     signer.map(drop).map_err(|error| format!("secret `{name}` for tenant `{tenant}`: {error}"))
 }
 

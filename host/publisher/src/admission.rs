@@ -113,7 +113,9 @@ impl AdmissionQueue {
         let (recalled, kept): (VecDeque<_>, _) = queue.drain(..).partition(is_recalled);
         *queue = kept;
         drop(queues);
-        recalled.into_iter().for_each(|entry| entry.claim.settle(ClaimResult::Recalled));
+        for entry in recalled {
+            entry.claim.settle(ClaimResult::Recalled);
+        }
     }
 }
 
@@ -133,6 +135,9 @@ fn pop_batch(queue: &mut VecDeque<QueuedClaim>) -> Option<AdmissionBatch> {
             skipped.push(next);
         }
     }
-    skipped.into_iter().rev().for_each(|claim| queue.push_front(claim));
+    // The claims that did not fit in their tenant's share keep their order, ahead of later arrivals.
+    for claim in skipped.into_iter().rev() {
+        queue.push_front(claim);
+    }
     Some(AdmissionBatch { lease, latest, claims })
 }

@@ -169,6 +169,7 @@ pub(super) async fn offer(
     (recipient.take)(Answer { permit: Some(permit), ..answer });
     let is_recorded = offer.is_recorded().await;
     claim.permit = in_flight_permit.lock().take();
+    // A run also drops its answer after an unconfirmed commit, which may have applied.
     *may_be_recorded = true;
     is_recorded
 }

@@ -97,10 +97,15 @@ impl Attempt<'_> {
         let mut signer = signer.map_err(|result| fail(result, hop))?;
         let is_hashed = if upload.is_some() { self.access.needs_digest(hop) } else { self.access.signs(hop) };
         let mut hasher = is_hashed.then(Sha256::new);
-        let passes = signer.as_ref().map_or(0, |_| self.identity.secrets.len()) + usize::from(is_hashed);
+        let signatures = if signer.is_some() { self.identity.secrets.len() } else { 0 };
+        let passes = signatures + usize::from(is_hashed);
         let mut update = |part: &[u8]| {
-            signer.iter_mut().for_each(|signer| signer.update(part));
-            hasher.iter_mut().for_each(|hasher| hasher.update(part));
+            if let Some(signer) = &mut signer {
+                signer.update(part);
+            }
+            if let Some(hasher) = &mut hasher {
+                hasher.update(part);
+            }
         };
         // A server that redirects or fails has the body hashed again and again, without having to read it.
         let tenant = Some(self.identity.tenant);
@@ -127,8 +132,9 @@ impl Attempt<'_> {
     /// Checks the attachments of a step before anything is sent.
     pub(super) async fn attach(&self, call: &StepCall) -> Result<Upload, Box<AttemptReport>> {
         let invalid = |error: String| Box::new(AttemptResult::invalid(error).into());
-        let (blobs, run) =
-            self.blobs.zip(self.payload.work_item_id).ok_or_else(|| invalid("there are no blobs".into()))?;
+        let (Some(blobs), Some(run)) = (self.blobs, self.payload.work_item_id) else {
+            return Err(invalid("there are no blobs".into()));
+        };
         let _pause = self.timer.pause();
         match blobs.splice(self.identity.tenant, run, self.payload.body.clone(), &call.options.attachments).await {
             Ok(body) => Ok(Upload::new(body)),
@@ -148,9 +154,12 @@ impl Attempt<'_> {
                 format!("destination returned HTTP {status}, but its `response_rules` could not be applied: {cause}");
             AttemptReport::from(AttemptResult::Unknown { status: Some(status), error })
         };
-        let window = match call {
-            Some(_) => self.reserve_window(reply).await,
-            None => reply.body.try_reserve().then_some(()).ok_or(Unavailable::Busy),
+        let window = if call.is_some() {
+            self.reserve_window(reply).await
+        } else if reply.body.try_reserve() {
+            Ok(())
+        } else {
+            Err(Unavailable::Busy)
         };
         let report = match window {
             Ok(()) => match self.fill(&mut reply.body, PREFIX_BYTES_MAX as u64).await {

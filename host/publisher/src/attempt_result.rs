@@ -94,7 +94,7 @@ impl AttemptReport {
 
     /// Returns the backoff for the whole lane. See [`AttemptResult::lane_delay`].
     pub(super) fn lane_delay(&self, retry: &RetryPolicy) -> Option<Duration> {
-        self.result.lane_delay(retry).filter(|_| !self.is_unrelated)
+        if self.is_unrelated { None } else { self.result.lane_delay(retry) }
     }
 
     /// Returns the health signal for the destination's circuit. See [`AttemptResult::health`].

@@ -48,6 +48,7 @@ use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
 use super::outcomes::{FinishedAttempt, OutcomeRecorder};
 use super::routes::Routes;
+use super::send_deadline::SendDeadline;
 use super::span::AttemptSpan;
 use super::store_retry::StoreRetry;
 
@@ -74,12 +75,20 @@ struct AdmittedClaim {
     attempt: u32,
 }
 
+/// The claims that [`Engine::refresh_routes`] has not settled.
+pub(super) struct RoutedClaims {
+    /// Those that have access to their destination.
+    pub(super) granted: Vec<Claim>,
+    /// Those whose tenant is connecting. They settle as [`ClaimResult::Postponed`] if dropped.
+    pub(super) postponed: Vec<Claim>,
+}
+
 impl Engine {
     /// Drains an admission queue for all shards. Returns once it is empty and the attempts have been spawned.
     pub(super) async fn publish(self: Arc<Self>, class: SizeClass) {
         while let Some((mut batches, call_permit)) = self.admission_queues[class as usize].next_batches().await {
             for AdmissionBatch { latest, claims, .. } in &mut batches {
-                let (mut granted, postponed) = self.refresh_routes(std::mem::take(claims), |_| None);
+                let RoutedClaims { mut granted, postponed } = self.refresh_routes(std::mem::take(claims), |_| None);
                 if !postponed.is_empty() {
                     granted.extend(Box::pin(self.connect_steps(postponed)).await);
                 }
@@ -107,37 +116,32 @@ impl Engine {
 
     /// Updates each claim to its destination's current route, and recalls claims whose destination was removed.
     /// Claims that lack a credential or exceed a rate limit return to their lanes.
-    ///
-    /// Returns the claims that have access, and those whose tenant is connecting, which are postponed if dropped.
     pub(super) fn refresh_routes(
         &self,
         claims: Vec<Claim>,
         run_of: impl Fn(MessageId) -> Option<WorkItemId>,
-    ) -> (Vec<Claim>, Vec<Claim>) {
+    ) -> RoutedClaims {
+        let mut granted = Vec::with_capacity(claims.len());
         let mut postponed = Vec::new();
-        let refresh = |mut claim: Claim| match self.routes.get(&claim.message.destination) {
-            Some(route) => match route.adapter.try_access(&claim.message.tenant, run_of(claim.message.id)) {
+        for mut claim in claims {
+            let Some(route) = self.routes.get(&claim.message.destination) else {
+                claim.settle(ClaimResult::Recalled);
+                continue;
+            };
+            match route.adapter.try_access(&claim.message.tenant, run_of(claim.message.id)) {
                 Ok(access) => {
-                    (claim.route, claim.access) = (route, access);
-                    Some(claim)
+                    claim.route = route;
+                    claim.access = access;
+                    granted.push(claim);
                 }
                 Err(Hold { reason: HoldReason::Connecting, .. }) => {
                     claim.settle_on_drop(ClaimResult::Postponed);
                     postponed.push(claim);
-                    None
                 }
-                Err(hold) => {
-                    claim.settle(ClaimResult::Held(hold.retry_in));
-                    None
-                }
-            },
-            None => {
-                claim.settle(ClaimResult::Recalled);
-                None
+                Err(hold) => claim.settle(ClaimResult::Held(hold.retry_in)),
             }
-        };
-        let granted = claims.into_iter().filter_map(refresh).collect();
-        (granted, postponed)
+        }
+        RoutedClaims { granted, postponed }
     }
 
     /// Returns those of the `postponed` claims that are steps of their tenant's connect flows, with access (APP-11).
@@ -152,7 +156,7 @@ impl Engine {
         let steps = entries.iter().filter(|entry| entry.step.is_some());
         let runs: HashMap<_, _> = steps.filter_map(|entry| Some((entry.id, entry.work_item_id?))).collect();
         postponed.retain(|claim| runs.contains_key(&claim.message.id));
-        self.refresh_routes(postponed, |id| runs.get(&id).copied()).0
+        self.refresh_routes(postponed, |id| runs.get(&id).copied()).granted
     }
 
     /// Settles the claims that may have expired and returns the rest.
@@ -160,7 +164,9 @@ impl Engine {
         let now = latest.now(&*self.env.clock);
         let (unexpired, maybe_expired): (Vec<_>, Vec<_>) =
             claims.into_iter().partition(|claim| claim.message.expire_at.is_none_or(|expire_at| now < expire_at));
-        maybe_expired.into_iter().for_each(|claim| claim.settle(ClaimResult::MaybeExpired));
+        for claim in maybe_expired {
+            claim.settle(ClaimResult::MaybeExpired);
+        }
         unexpired
     }
 
@@ -171,13 +177,16 @@ impl Engine {
         }
         let request = |claim: &Claim| AdmissionRequest { id: claim.message.id, generation: claim.message.generation() };
         let requests: Vec<AdmissionRequest> = claims.iter().map(request).collect();
+        // From here on an admission may commit, so the shard has to resolve a dropped claim against the store.
         for claim in &mut claims {
             claim.settle_on_drop(ClaimResult::Unrecorded);
         }
         let admissions = match self.request_admission(lease, &requests, latest).await {
             Ok(admissions) => admissions,
             Err(result) => {
-                claims.into_iter().for_each(|claim| claim.settle(result));
+                for claim in claims {
+                    claim.settle(result);
+                }
                 return Vec::new();
             }
         };
@@ -224,6 +233,7 @@ impl Engine {
                 Err(error) => error,
             };
             unconfirmed |= matches!(error, StoreError::Unknown(_));
+            // Nothing was committed, so the messages can return to their lanes, and the shard backs off.
             if !unconfirmed {
                 tracing::debug!(messages = requests.len(), %error, "publish admission failed");
                 return Err(ClaimResult::NotAdmitted);
@@ -319,33 +329,22 @@ impl Engine {
         let failed_attempts = payload.as_ref().map_or(0, |payload| payload.failed_attempts);
         let call = payload.as_ref().and_then(|payload| payload.step.as_ref());
         let step = payload.as_ref().and_then(|payload| Some((payload.work_item_id?, call?.tag.number)));
-        let mut policy = claim.route.policy;
-        if payload.as_ref().is_some_and(Payload::reports_uncertain) {
-            policy.uncertain = UncertainPolicy::End;
-        }
+        let reports_uncertain = payload.as_ref().is_some_and(Payload::reports_uncertain);
         let attempts_max = call.and_then(|call| call.options.retries.attempts);
         let timeout = claim.route.adapter.timeout(payload.as_ref());
-        let ClaimedMessage { id, tenant, destination, .. } = &claim.message;
-        let sending = tracing::trace_span!("attempt", message_id = %id, attempt, %tenant, %destination);
-        let mut is_aborted = false;
-        let mut report = match send_deadline.remaining() {
-            Ok(_) if lacks_capability(&claim, call) => AttemptReport::waiting(CAPABILITY_LOST, failed_attempts),
-            Ok(_) => tokio::select! {
-                biased;
-                report = claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline) => report,
-                () = self.aborts.wait_for(*id), if step.is_some() => {
-                    tracing::trace!("an aborted request was dropped in flight");
-                    is_aborted = true;
-                    policy.uncertain = UncertainPolicy::End;
-                    let result = AttemptResult::no_response("the flow aborted the request");
-                    AttemptReport { is_unrelated: true, ..result.into() }
-                }
-            },
-            // The lease or the message expired during admission or payload loading. In the latter case a retry would be
-            // too late as well, so `after_attempt` expires the message.
-            Err(reason) => AttemptResult::Aborted(reason.to_string()).into(),
-        };
-        drop((sending, send_deadline));
+        let id = claim.message.id;
+
+        let report = self.call_adapter(&claim, attempt, payload, send_deadline).await;
+        let is_aborted = report.is_none();
+        let mut report = report.unwrap_or_else(|| AttemptReport {
+            is_unrelated: true,
+            ..AttemptResult::no_response("the flow aborted the request").into()
+        });
+        let mut policy = claim.route.policy;
+        // In both cases the flow has asked that a request which may have arrived is not sent again.
+        if reports_uncertain || is_aborted {
+            policy.uncertain = UncertainPolicy::End;
+        }
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         let kind = if step.is_some() { MessageKind::Request } else { MessageKind::Message };
         claim.route.metrics.record_attempt(kind, &report.result, elapsed);
@@ -354,14 +353,16 @@ impl Engine {
         if gone {
             self.pause(lease, &claim.message).await;
         }
-        let state = RetryState { id: *id, expire_at: claim.message.expire_at, attempt, failed_attempts, attempts_max };
+
+        // The lane learns of the result from `claim_result`, and the store from `record`.
+        let state = RetryState { id, expire_at: claim.message.expire_at, attempt, failed_attempts, attempts_max };
         let after = report.decide(state, &policy, finished_at);
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load, gone };
         let outcome = report.result.outcome();
         let record = OutcomeRecord {
-            id: *id,
+            id,
             generation: claim.message.generation(),
             attempt,
             after,
@@ -393,6 +394,37 @@ impl Engine {
         self.offer(finished, step, load).await
     }
 
+    /// Makes the request, if it may still be sent. Returns `None` if its flow has aborted it meanwhile.
+    async fn call_adapter(
+        &self,
+        claim: &Claim,
+        attempt: u32,
+        payload: Option<Payload>,
+        send_deadline: SendDeadline,
+    ) -> Option<AttemptReport> {
+        let ClaimedMessage { id, tenant, destination, .. } = &claim.message;
+        let _sending = tracing::trace_span!("attempt", message_id = %id, attempt, %tenant, %destination);
+        // The lease or the message can expire during admission or payload loading. In the latter case a retry would be
+        // too late as well, so `after_attempt` expires the message.
+        if let Err(reason) = send_deadline.remaining() {
+            return Some(AttemptResult::Aborted(reason.to_string()).into());
+        }
+        if let Some(payload) = &payload
+            && lacks_capability(claim, payload.step.as_ref())
+        {
+            return Some(AttemptReport::waiting(CAPABILITY_LOST, payload.failed_attempts));
+        }
+        let is_step = payload.as_ref().is_some_and(|payload| payload.work_item_id.is_some() && payload.step.is_some());
+        tokio::select! {
+            biased;
+            report = claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline) => Some(report),
+            () = self.aborts.wait_for(*id), if is_step => {
+                tracing::trace!("an aborted request was dropped in flight");
+                None
+            }
+        }
+    }
+
     /// Offers the response of a `step` to its run. Returns what is to be recorded, or `None` if the run has recorded it.
     async fn offer(
         &self,
@@ -400,7 +432,8 @@ impl Engine {
         step: Option<(WorkItemId, u32)>,
         load: Load,
     ) -> Option<FinishedAttempt> {
-        // A step that takes over the permits reports this attempt as healthy, which the last of its failures is not.
+        // A failure that has used up the retries is not offered, although it ends the step. The next step could take
+        // over its permits, which would report this attempt to the lane as healthy.
         if let Some(((run, number), runs)) = step.zip(self.runs.get())
             && finished.record.response().is_some()
             && answer::offer(runs, run, number, load, &mut finished).await

@@ -156,7 +156,11 @@ impl fmt::Debug for Blobs {
 }
 
 impl Blobs {
-    /// Opens the location. A bucket is not contacted yet. The error is a message for the operator.
+    /// Opens the location. A bucket is not contacted yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the operator if the store's identity cannot be read or the location cannot be opened.
     pub async fn open(options: BlobOptions, store: Store, env: Env) -> Result<Arc<Self>, String> {
         let identity = store.blobs().original_identity().await.map_err(|error| error.to_string())?;
         let location = options.location.join(&HEXLOWER.encode(&identity));
@@ -180,12 +184,21 @@ impl Blobs {
     }
 
     /// Returns a blob, or `None` unless it exists and belongs to this tenant and pack.
+    ///
+    /// # Errors
+    ///
+    /// [`Unavailable::Database`] if the blob's row cannot be read.
     pub async fn find(&self, tenant: &TenantName, pack: &PackName, id: BlobId) -> Result<Option<Blob>, Unavailable> {
         let rows = self.store.blobs().find(&[id]).await.map_err(|error| self.database_failed(&error))?;
         Ok(rows.first().and_then(|row| row.usable_by(tenant, pack)))
     }
 
     /// Reads a range that lies within `blob` and is not empty.
+    ///
+    /// # Errors
+    ///
+    /// [`Unavailable::Missing`] if the object is absent or yields too few bytes, and [`Unavailable::Objects`] if the
+    /// object store fails or times out.
     pub async fn read(&self, blob: Blob, range: Range<u64>) -> Result<Bytes, Unavailable> {
         let length = range.end - range.start;
         let bytes = self.attempt(blob.id, self.objects.get_range(&object_path(blob.id), range)).await?;

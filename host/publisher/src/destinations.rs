@@ -89,6 +89,10 @@ struct PollState {
 
 impl DestinationRegistry {
     /// Creates a registry and loads the stored destinations.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stored destinations cannot be read.
     pub async fn open(deps: DestinationDeps) -> Result<Self, StoreError> {
         let current = watch::Sender::new(Arc::new(deps.configured.clone()));
         let registry = Self {
@@ -184,15 +188,27 @@ impl DestinationRegistry {
     }
 
     /// Returns the destinations of `owner`, or the shared ones, in name order. Reads from the store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stored destinations cannot be read.
     pub async fn statuses(&self, owner: Option<&TenantName>) -> Result<Vec<DestinationStatus>, StoreError> {
         let DestinationDeps { configured, store, .. } = &self.shared.deps;
-        let configured = configured.values().filter(|_| owner.is_none());
-        let mut rows = BTreeMap::from_iter(configured.map(|destination| (destination.name.clone(), None)));
+        let mut rows = BTreeMap::new();
+        if owner.is_none() {
+            for destination in configured.values() {
+                rows.insert(destination.name.clone(), None);
+            }
+        }
         rows.extend(store.destinations().list(owner).await?.into_iter().map(|row| (row.name.clone(), Some(row))));
         Ok(rows.into_iter().map(|(name, row)| self.status(name, row.as_ref())).collect())
     }
 
     /// Runs [`check`] on the shared destinations, and looks for those that packs emit to, which `referenced` lists.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stored destinations cannot be read.
     pub async fn findings(&self, referenced: Vec<(PackName, DeclaredDestination)>) -> Result<Vec<Finding>, StoreError> {
         let DestinationDeps { configured, configured_tenants, in_flight_max, secrets, store, .. } = &self.shared.deps;
         let stored = store.destinations().list(None).await?;

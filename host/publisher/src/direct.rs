@@ -1,4 +1,7 @@
-//! Sends the steps whose Publish Admission their run commits (STP-10). The attempt itself is the ordinary one.
+//! Sends the steps whose Publish Admission their run commits (STP-10).
+//!
+//! `timeline::step_lanes` obtains a [`StepPermit`], and `executor::finish` uses it after the commit. The attempt itself
+//! is the same as for a queued message.
 
 use std::sync::Arc;
 
@@ -6,7 +9,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_platform::env;
 use forebay_store::{DirectAttempt, Payload, ShardLease};
 
-use super::batch::Engine;
+use super::batch::{Engine, RoutedClaims};
 use super::claim::{Claim, TimeUpperBound};
 use super::message::ClaimResult;
 
@@ -33,13 +36,17 @@ impl ClaimedSteps {
     /// Obtains the credential and the rate limit's capacity for each claim, and releases those that get none.
     pub fn into_permits(self, payload_of: impl Fn(MessageId) -> Payload) -> Vec<StepPermit> {
         let Self { engine, lease, latest, claims } = self;
-        // While a tenant is connecting, its steps become messages. Their admission tells them apart.
-        let (granted, _postponed) = engine.refresh_routes(claims, |_| None);
-        let permit = |mut claim: Claim| {
+        // While a tenant is connecting, its steps become messages. `Engine::connect_steps` then lets those of
+        // its connect flows through.
+        let RoutedClaims { granted, postponed: _postponed } = engine.refresh_routes(claims, |_| None);
+        let mut permits = Vec::with_capacity(granted.len());
+        for mut claim in granted {
+            // The run may commit the admission from here on, so a dropped permit makes the shard look for the attempt.
             claim.settle_on_drop(ClaimResult::Unrecorded);
-            StepPermit { engine: Arc::clone(&engine), lease, latest, payload: payload_of(claim.message.id), claim }
-        };
-        granted.into_iter().map(permit).collect()
+            let payload = payload_of(claim.message.id);
+            permits.push(StepPermit { engine: Arc::clone(&engine), lease, latest, claim, payload });
+        }
+        permits
     }
 }
 

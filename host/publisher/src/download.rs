@@ -47,8 +47,9 @@ async fn fill(attempt: &Attempt<'_>, body: &mut ReplyBody<'_>, bytes_max: u64) -
 
 async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>) -> Result<Blob, ReadError> {
     let Attempt { blobs, payload, timer, .. } = attempt;
-    let Some((blobs, run)) = blobs.zip(payload.work_item_id).filter(|_| call.blob_bytes_max > 0) else {
-        return Err(ReadError::TooLarge(call.describe_size_limit()));
+    let (blobs, run) = match (*blobs, payload.work_item_id) {
+        (Some(blobs), Some(run)) if call.blob_bytes_max > 0 => (blobs, run),
+        _ => return Err(ReadError::TooLarge(call.describe_size_limit())),
     };
     let _transfer = blobs.load.begin_transfer(attempt.identity.tenant, &attempt.destination.name);
     let new = NewBlob {

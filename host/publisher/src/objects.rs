@@ -51,7 +51,12 @@ pub struct S3Location {
 }
 
 impl S3Location {
-    /// Checks that objects can be listed, written and deleted. The error is a message for the operator.
+    /// Checks that objects can be listed, written and deleted.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the operator if the bucket cannot be opened, or a request fails or times out. The probe
+    /// object may be left behind.
     pub async fn check(self) -> Result<(), String> {
         let objects = self.open()?;
         let probe = "doctor".into();
@@ -64,6 +69,10 @@ impl S3Location {
     }
 
     /// Opens the bucket. The paths of objects are relative to its prefix.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret key, the CA file or another setting is invalid. The bucket is not contacted.
     pub fn open(&self) -> Result<PrefixStore<AmazonS3>, String> {
         let secret = std::str::from_utf8(self.secret_access_key.expose());
         let secret = secret.map_err(|_| "secret access key is not valid UTF-8".to_owned())?;
@@ -91,6 +100,10 @@ impl ObjectLocation {
     }
 
     /// Opens the location. The paths of objects are relative to it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be created or opened, or as [`S3Location::open`] does.
     pub fn open(&self) -> Result<Arc<dyn ObjectStore>, String> {
         match self {
             Self::Directory(path) => {
@@ -104,7 +117,11 @@ impl ObjectLocation {
     }
 }
 
-/// Runs the requests of a health check with a timeout. The error is a message for the operator.
+/// Runs the requests of a health check with a timeout.
+///
+/// # Errors
+///
+/// Returns a message for the operator if `operation` fails or times out. Its requests may have taken effect anyway.
 pub async fn limit<T, E: Display>(operation: impl Future<Output = Result<T, E>>) -> Result<T, String> {
     match timeout_at(env::deadline(CHECK_TIMEOUT), env::threaded(operation)).await {
         Ok(result) => result.map_err(|error| error.to_string()),

@@ -78,12 +78,15 @@ impl Queue {
 fn pop_batch(pending: &mut VecDeque<FinishedAttempt>) -> Option<Vec<FinishedAttempt>> {
     let epoch = pending.front()?.lease.epoch;
     let mut bytes = 0;
-    let fits = |next: &&FinishedAttempt| {
-        let has_room = bytes < BYTES_PER_CALL_MAX;
+    let mut count = 0;
+    for next in pending.iter().take(OUTCOMES_PER_CALL_MAX) {
+        // The size is checked before it is added, so that an outcome above the limit still gets a batch.
+        if bytes >= BYTES_PER_CALL_MAX || next.lease.epoch != epoch {
+            break;
+        }
         bytes += next.record.journal_bytes();
-        has_room && next.lease.epoch == epoch
-    };
-    let count = pending.iter().take(OUTCOMES_PER_CALL_MAX).take_while(fits).count();
+        count += 1;
+    }
     Some(pending.drain(..count).collect())
 }
 
@@ -111,11 +114,12 @@ impl OutcomeRecorder {
         if !queue.push(finished) {
             return;
         }
+        // The queue is taken only after the lock, so that outcomes gather while the previous flush is writing.
         let _guard = queue.flush_lock.lock().await;
         let mut pending = std::mem::take(&mut *queue.pending.lock());
         while let Some(batch) = pop_batch(&mut pending) {
             let (direct, queued) = batch.into_iter().partition(|finished| finished.claim.message.direct().is_some());
-            join(self.record_direct(direct), self.record_batch(queued)).await;
+            join(self.record_direct(direct), self.record_queued(queued)).await;
         }
     }
 
@@ -140,7 +144,7 @@ impl OutcomeRecorder {
         batch.into_iter().for_each(FinishedAttempt::settle);
     }
 
-    async fn record_batch(&self, batch: Vec<FinishedAttempt>) {
+    async fn record_queued(&self, batch: Vec<FinishedAttempt>) {
         match self.write(&batch).await {
             Ok(applied) => {
                 assert_eq!(applied.len(), batch.len(), "expected one result per outcome");
@@ -194,10 +198,13 @@ impl OutcomeRecorder {
         let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
         for (record, applied) in records.iter().zip(&mut applied) {
             let attempt = record.attempt - u32::from(record.refunded);
-            let matches_record = |entry: &MessageEntry| {
-                (entry.generation, entry.attempt) == (record.generation, attempt) && entry.state == record.after.state()
-            };
-            *applied = *applied || entries.get(&record.id).is_some_and(matches_record);
+            if let Some(entry) = entries.get(&record.id)
+                && entry.generation == record.generation
+                && entry.attempt == attempt
+                && entry.state == record.after.state()
+            {
+                *applied = true;
+            }
         }
         Ok(applied)
     }

@@ -212,7 +212,10 @@ impl CentralClaimScheduler {
         self.process_manual_claim(now).await;
         self.empty.expire(self.env.clock.monotonic());
         let shape = self.rotation.next_shape(|shape| self.usable_slots(shape) > 0);
-        let free_slots = shape.map_or_else(|| self.overdraft_slots(), |shape| self.usable_slots(shape));
+        let free_slots = match shape {
+            Some(shape) => self.usable_slots(shape),
+            None => self.overdraft_slots(),
+        };
         let pressure = self.pressure(free_slots).await;
         let admission = admit(&pressure);
         self.metrics.record_admission(shape, admission);
@@ -314,7 +317,8 @@ impl CentralClaimScheduler {
             return ManualClaimResult::Denied(Reason::NoSlot.into());
         };
         let mut request = self.build_request(self.executors.generations(), shape, 1, now);
-        (request.only, request.stale_only) = (Some(claim.id), stale_only);
+        request.only = Some(claim.id);
+        request.stale_only = stale_only;
         let Some((claimed, times)) = self.claim(request).await else { return ManualClaimResult::Failed };
         let result = if claimed.is_empty() { ManualClaimResult::NotClaimable } else { ManualClaimResult::Claimed };
         self.executors.dispatch(claimed, slots, times);
@@ -356,6 +360,7 @@ impl CentralClaimScheduler {
         let completed = self.env.clock.monotonic();
         self.metrics.claims.increment(1);
         self.metrics.duration.record(completed.saturating_sub(sent));
+        // The store may still commit a claim that has timed out here, so it counts as unconfirmed.
         let claimed = match result.unwrap_or_else(|_| Err(StoreError::Unknown("claim timed out".to_owned()))) {
             Ok(claimed) => claimed,
             Err(error) => {
@@ -401,9 +406,11 @@ impl CentralClaimScheduler {
 
     /// Returns the number of overdraft slots that a claim may use now.
     fn overdraft_slots(&self) -> u32 {
-        let free =
-            self.executors.slots().overdraft_free().filter(|_| self.overdraft.is_allowed(self.env.clock.monotonic()));
-        free.unwrap_or(0).min(OVERDRAFT_ROWS_MAX)
+        let Some(free) = self.executors.slots().overdraft_free() else { return 0 };
+        if !self.overdraft.is_allowed(self.env.clock.monotonic()) {
+            return 0;
+        }
+        free.min(OVERDRAFT_ROWS_MAX)
     }
 
     fn record_failure(&mut self, reason: &StoreError) {

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use forebay_platform::env::Env;
-use forebay_store::{ClaimRequest, Disposition, Finish, Store};
+use forebay_store::{ClaimRequest, Disposition, Finish, FinishAuthority, Store};
 
 /// Maximum number of tracked claims. On overflow the oldest is dropped and left to lease expiry.
 const UNCONFIRMED_CLAIMS_MAX: usize = 8;
@@ -45,11 +45,10 @@ impl UnconfirmedClaims {
             for &(work_item_id, epoch) in &rows {
                 let finish = Finish {
                     work_item_id,
-                    lease: claim.request.lease,
+                    authority: FinishAuthority::Lease(claim.request.lease),
                     epoch,
                     disposition: Disposition::Release,
                     followers: Vec::new(),
-                    continuation: None,
                     admissions: Vec::new(),
                     delay_max: Duration::ZERO,
                     successor: None,

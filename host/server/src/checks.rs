@@ -86,13 +86,18 @@ pub async fn doctor(config: Result<Config, ConfigError>, launch: &LaunchOptions)
         }
     }
     // The reason why there is no store to inspect has been reported above.
-    let options = options::store(&config, &directories).ok().filter(|_| check_lost_database(&config, launch).is_none());
+    let options = match options::store(&config, &directories) {
+        Ok(options) if check_lost_database(&config, launch).is_none() => Some(options),
+        _ => None,
+    };
     let inspection = match &options {
         Some(options) => forebay_store::inspect(options, &env).await,
         None => Inspection::default(),
     };
     findings.extend(inspection.findings);
-    if let Some(options) = options.filter(|_| inspection.has_store) {
+    if inspection.has_store
+        && let Some(options) = options
+    {
         findings.extend(check_stored_data(&config, &directories, &options, &env).await.unwrap_or_else(|error| {
             vec![Finding::failure("database", format_args!("failed to read the credentials and blobs: {error}"))]
         }));

@@ -103,6 +103,11 @@ impl App {
     /// Starts a host on the current tokio runtime, with a dedicated runtime for guests.
     ///
     /// Returns once intake accepts webhooks. Packs may still be compiling.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Configuration`] or [`StartError::Check`] if a check has a critical finding. The other variants
+    /// name the component that failed to start.
     pub async fn start(config: Config, launch: LaunchOptions) -> Result<RunningApp, StartError> {
         let env = Env { guard: ClockGuard::new(config.timeline.clock_step), ..Env::system() };
         let metrics = recorder::install().map_err(StartError::Component)?;

@@ -78,6 +78,10 @@ pub(super) fn erasure_grace(config: &Config, store: &Store) -> Duration {
 }
 
 /// Returns the URL of the shared database, or `None` for local SQLite.
+///
+/// # Errors
+///
+/// A critical finding if `database.url` is invalid.
 pub fn shared_database(config: &Config) -> Result<Option<DatabaseUrl>, Finding> {
     let parse = |url: &Secret| std::str::from_utf8(url.expose()).map_err(|error| error.to_string())?.parse();
     config.database_url.as_ref().map(parse).transpose().map_err(|reason: String| {

@@ -378,6 +378,10 @@ impl RunningApp {
     }
 
     /// Stops all components in order, giving up after `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `timeout` passes first. The error names the step that had not finished.
     pub async fn shutdown(mut self, timeout: Duration) -> Result<(), ShutdownError> {
         let credentials = self.started_credentials();
         credentials.iter().for_each(|credentials| credentials.stop_refreshing());

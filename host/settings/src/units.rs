@@ -19,11 +19,19 @@ macro_rules! unit {
 
         impl $name {
             /// Writes the value as a number of units.
+            ///
+            /// # Errors
+            ///
+            /// Fails if the serializer does.
             pub fn serialize<S: Serializer>(value: &$type, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.serialize_u64($to_count(value) as u64)
             }
 
             /// Reads a number of units.
+            ///
+            /// # Errors
+            ///
+            /// Fails if the value is not an integer in the range of the count.
             pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<$type, D::Error> {
                 Deserialize::deserialize(deserializer).map($from_count)
             }

@@ -91,7 +91,7 @@ pub struct StoredBlobs {
 ///
 /// # Errors
 ///
-/// Fails if `target` exists, or the store is missing or corrupt. No file is left behind.
+/// Fails if `target` exists, or the store is missing or corrupt. `target` appears only once it is complete.
 pub async fn backup(
     data: &Path,
     target: &Path,
@@ -221,6 +221,10 @@ async fn verified_copy(
 
 impl StoredBlobs {
     /// Lists the blobs of a SQLite store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a query does, or if the store's identity is missing or a row is malformed.
     pub async fn load(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
         let prefix = query!("SELECT lower(hex(coalesce(original_id, id))) FROM store_identity");
         let prefix = connection.query_one(prefix).await?;
@@ -230,6 +234,10 @@ impl StoredBlobs {
     }
 
     /// Copies the blobs that `target` lacks from `source`, and returns the number of those that neither has.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first I/O error. The copies made so far stay, and the last may be incomplete.
     pub fn copy(&self, source: &Path, target: &Path) -> io::Result<usize> {
         if self.blobs.is_empty() {
             return Ok(0);

@@ -124,11 +124,20 @@ impl Connection<'_> {
     }
 
     /// Sends the buffered writes and commits.
+    ///
+    /// # Errors
+    ///
+    /// [`CommitError::BeforeCommit`] if nothing was committed, and [`CommitError::DuringCommit`] if the outcome is
+    /// unknown.
     pub async fn commit(&mut self) -> Result<(), CommitError> {
         self.run(vec![Command::Commit]).await.map(drop)
     }
 
     /// Discards buffered writes and rolls back.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is lost or the database rejects the rollback. The buffer is discarded either way.
     pub async fn rollback(&mut self) -> Result<(), SqlError> {
         let unsent = std::mem::take(&mut self.buffered);
         self.time_query = None;
@@ -194,16 +203,28 @@ impl Connection<'_> {
     }
 
     /// Executes writes and returns the number of matched rows, whether or not they changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Connection::flush`] does, for the buffered statements followed by `queries`.
     pub fn modify(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, u64> {
         self.send(Command::from_queries(queries), |outputs| Ok(outputs.iter().map(|output| output.affected).sum()))
     }
 
     /// Returns the rows of `queries`, for the caller to decode.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Connection::flush`] does, for the buffered statements followed by `queries`.
     pub fn query(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, Rows> {
         self.send(Command::from_queries(queries), |outputs| Ok(Output::rows(outputs)))
     }
 
     /// Decodes all rows of `queries` as `T`.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Connection::query`] does, or if a row cannot be decoded.
     pub fn query_all<T: FromRow<M>, M: 'static>(
         &mut self,
         queries: impl IntoIterator<Item = Query>,
@@ -212,11 +233,19 @@ impl Connection<'_> {
     }
 
     /// Decodes the first row of `query` as `T`, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a buffered statement or `query` does, or if the row cannot be decoded.
     pub async fn query_optional<T: FromRow<M>, M: 'static>(&mut self, query: Query) -> Result<Option<T>, SqlError> {
         self.query(query).await?.optional(T::from_row)
     }
 
-    /// Decodes the first row of `query` as `T`. Fails if there is none.
+    /// Decodes the first row of `query` as `T`.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Connection::query_optional`] does, and with [`SqlError::no_row`] if there is no row.
     pub async fn query_one<T: FromRow<M>, M: 'static>(&mut self, query: Query) -> Result<T, SqlError> {
         self.query(query).await?.one(T::from_row)
     }
@@ -231,6 +260,11 @@ impl Connection<'_> {
     }
 
     /// Sends the buffered statements, if there are any.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection or a statement does, which includes matching an unexpected number of rows. Earlier
+    /// statements may have been executed.
     pub async fn flush(&mut self) -> Result<(), SqlError> {
         Ok(self.run(Vec::new()).await.map(drop)?)
     }
@@ -238,6 +272,10 @@ impl Connection<'_> {
     /// Executes a script, such as a migration, without translating it. Its errors are not redacted.
     ///
     /// On PostgreSQL, the next query would commit a transaction that the script has begun. Use [`Connection::begin`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if a buffered statement or the script does. Earlier statements may have been executed.
     pub async fn execute_raw(&mut self, sql: &'static str) -> Result<(), SqlError> {
         self.flush().await?;
         match &mut self.target {
@@ -300,9 +338,13 @@ impl Connection<'_> {
 
 /// Awaits the `response` of an SQLite connection's thread, and sets `is_busy` meanwhile.
 async fn request<T>(is_busy: &mut Option<&mut bool>, response: BoxFuture<'_, T>) -> T {
-    is_busy.iter_mut().for_each(|is_busy| **is_busy = true);
+    if let Some(is_busy) = is_busy {
+        **is_busy = true;
+    }
     let response = env::threaded(response).await;
-    is_busy.iter_mut().for_each(|is_busy| **is_busy = false);
+    if let Some(is_busy) = is_busy {
+        **is_busy = false;
+    }
     response
 }
 
@@ -348,6 +390,10 @@ pub enum LeaseClock {
 }
 
 /// Returns the database's time, or `None` if leases use the host's clock (always the case on SQLite).
+///
+/// # Errors
+///
+/// Fails if the query does, or a statement that was buffered before it.
 pub async fn database_now(
     connection: &mut Connection<'_>,
     lease_clock: LeaseClock,

@@ -14,6 +14,10 @@ impl FileIdentity {
     /// Returns the identity of the file currently at `path`.
     ///
     /// Must not open the file: closing any descriptor would release SQLite's POSIX locks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing or its metadata cannot be read.
     pub fn from_path(path: &Path) -> std::io::Result<Self> {
         let metadata = std::fs::metadata(path)?;
         Ok(Self { device: metadata.dev(), inode: metadata.ino() })

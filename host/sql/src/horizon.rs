@@ -114,9 +114,12 @@ impl Horizon {
         let now = self.env.clock.monotonic();
         let mut state = self.state.lock();
         let xid = holder.as_ref().map(|holder| &holder.xid);
-        let since = state.held.take().filter(|(held, _)| Some(held) == xid).map_or(now, |(_, since)| since);
+        let since = match &state.held {
+            Some((held, since)) if Some(held) == xid => *since,
+            _ => now,
+        };
         state.held = xid.map(|xid| (xid.clone(), since));
-        let finding = holder.filter(|_| now >= since + REPORT_AFTER).and_then(|holder| holder.finding());
+        let finding = if now >= since + REPORT_AFTER { holder.and_then(|holder| holder.finding()) } else { None };
         match (&state.finding, &finding) {
             (None, Some(finding)) => tracing::warn!(check = NAME, "{finding}"),
             (Some(_), None) => tracing::info!("the database horizon has advanced"),

@@ -22,6 +22,10 @@ pub struct InlineConnection(
 
 impl InlineConnection {
     /// Executes a script, and discards its rows.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first statement that fails. Those before it have been executed.
     pub fn execute_raw(&mut self, sql: &str) -> Result<(), SqlError> {
         Ok(self.0.get_mut().execute_batch(sql)?)
     }

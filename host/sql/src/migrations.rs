@@ -136,7 +136,12 @@ impl From<MigrationError> for SqlError {
     }
 }
 
-/// Compares the recorded history with `migrations`. Fails if there is no history table.
+/// Compares the recorded history with `migrations`.
+///
+/// # Errors
+///
+/// [`MigrationError::Incompatible`] if the schema needs a newer binary, [`MigrationError::Different`] if a checksum
+/// differs, and [`MigrationError::Database`] if the history table is missing or cannot be read.
 pub async fn compare(
     connection: &mut Connection<'_>,
     migrations: &[Migration],
@@ -196,6 +201,10 @@ fn report(migrations: &[Migration], from: i64) -> MigrationReport {
 }
 
 /// Returns the names of all tables in the database.
+///
+/// # Errors
+///
+/// Fails if the query does, or a statement that was buffered before it.
 pub async fn tables(connection: &mut Connection<'_>) -> Result<Vec<String>, SqlError> {
     let list = connection.engine().select(
         query!("SELECT name FROM sqlite_schema WHERE type = 'table'"),
@@ -206,6 +215,11 @@ pub async fn tables(connection: &mut Connection<'_>) -> Result<Vec<String>, SqlE
 }
 
 /// Reports what [`run`] would do.
+///
+/// # Errors
+///
+/// [`MigrationError::Foreign`] if the tables are another program's, and [`MigrationError::Unrecorded`] if the history
+/// does not account for them. Otherwise fails as [`compare`] does, except that an empty database is accepted.
 pub async fn pending(
     connection: &mut Connection<'_>,
     migrations: &[Migration],
@@ -234,7 +248,10 @@ async fn is_interrupted(connection: &mut Connection<'_>) -> Result<bool, SqlErro
 
 /// Applies the pending migrations. If there are none, this takes no lock and needs no DDL privilege.
 ///
-/// After an error the caller must drop the connection, which releases the lock.
+/// # Errors
+///
+/// Fails as [`pending`] does, or if the lock or a statement fails. On the MySQL family, a migration may then be partly
+/// applied. The caller must drop the connection, which releases the lock.
 pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> Result<MigrationReport, MigrationError> {
     let report = pending(connection, migrations).await?;
     if report.applied.is_empty() {

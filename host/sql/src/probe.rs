@@ -47,7 +47,7 @@ pub(crate) async fn probe<'c>(mut first: Connection<'c>, second: Connection<'c>)
 impl Probe<'_> {
     async fn run(&mut self) -> Result<Engine, SqlError> {
         require(self.counts_matched_rows().await?, "statements do not report the number of matched rows")?;
-        require(self.is_atomic().await?, "a failed transaction keeps its writes; use InnoDB tables")?;
+        require(self.probe_atomicity().await?, "a failed transaction keeps its writes; use InnoDB tables")?;
         require(self.blocks_writers(Lock::Update).await?, "row locks do not block other writers")?;
         require(self.locks_latest_version().await?, "locking reads return stale data")?;
         Ok(match self.first.engine() {
@@ -70,7 +70,8 @@ impl Probe<'_> {
         Ok(!conflicted(self.first.flush().await)?)
     }
 
-    async fn is_atomic(&mut self) -> Result<bool, SqlError> {
+    /// Makes a transaction fail after its first write, and returns `true` if it stops and that write is undone.
+    async fn probe_atomicity(&mut self) -> Result<bool, SqlError> {
         self.first.begin();
         set(&mut self.first, &self.row, 7);
         set(&mut self.first, "", 7);

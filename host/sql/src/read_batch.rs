@@ -31,6 +31,10 @@ impl ReadBatch {
     }
 
     /// Sends the connection's buffer and the batch. An empty batch sends nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection, a buffered statement or a query does. Earlier statements may have been executed.
     pub async fn fetch(self, connection: &mut Connection<'_>) -> Result<ReadResults, SqlError> {
         if self.commands.is_empty() {
             return Ok(ReadResults(Vec::new()));
@@ -39,6 +43,11 @@ impl ReadBatch {
     }
 
     /// Like [`ReadBatch::fetch`], but also commits.
+    ///
+    /// # Errors
+    ///
+    /// [`CommitError::BeforeCommit`] if nothing was committed, and [`CommitError::DuringCommit`] if the outcome is
+    /// unknown.
     pub async fn commit(mut self, connection: &mut Connection<'_>) -> Result<ReadResults, CommitError> {
         self.commands.push(Command::Commit);
         connection.run(self.commands).await.map(ReadResults)
@@ -47,11 +56,19 @@ impl ReadBatch {
 
 impl ReadResults {
     /// Decodes the rows of the queries behind `handle` as `T`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of [`FromRow::from_row`].
     pub fn read<T: FromRow<M>, M: 'static>(&self, handle: ReadHandle) -> Result<Vec<T>, SqlError> {
         self.read_with(handle, T::from_row)
     }
 
     /// Like [`ReadResults::read`], with a function that decodes each row.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of `decode`.
     pub fn read_with<T>(
         &self,
         handle: ReadHandle,

@@ -137,6 +137,10 @@ impl ReadConnection {
 
 impl ReadPool {
     /// Creates a pool for the SQLite database at `path`. A caller waits at most `timeout` for a connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing or its metadata cannot be read.
     pub fn for_file(path: PathBuf, connections: u32, timeout: Duration, env: Env) -> std::io::Result<Self> {
         let file = FileIdentity::from_path(&path)?;
         Ok(Self::new(Pool::File(RwLock::new(FilePool::new(path, file))), connections, timeout, env))
@@ -177,6 +181,11 @@ impl ReadPool {
     }
 
     /// Acquires a connection and records the wait time.
+    ///
+    /// # Errors
+    ///
+    /// [`Class::Busy`] if no connection becomes free in time, and [`Class::Unavailable`] if no server answers. Also
+    /// fails if the pool is closed or a new connection cannot be opened.
     pub async fn acquire(&self) -> Result<ReadConnection, SqlError> {
         let started_at = self.env.clock.monotonic();
         let pooled = self.acquire_within(&self.queries).await;
@@ -188,6 +197,10 @@ impl ReadPool {
     }
 
     /// Acquires one of the [`RESERVED_CONNECTIONS`].
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`ReadPool::acquire`] does.
     pub async fn acquire_reserved(&self) -> Result<ReadConnection, SqlError> {
         self.acquire_within(&self.reserved).await
     }

@@ -183,7 +183,9 @@ impl Binlog {
                 "OceanBase's replicas are not inspected, so what a failover can lose is unknown",
             );
         }
-        if let Some(nodes @ 2..) = self.number("wsrep_cluster_size").filter(|_| self.get("wsrep_on") == "on") {
+        if self.get("wsrep_on") == "on"
+            && let Some(nodes @ 2..) = self.number("wsrep_cluster_size")
+        {
             return ok(format_args!(
                 "Galera sends each commit to all {nodes} nodes: a failover among them loses nothing"
             ));

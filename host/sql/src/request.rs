@@ -166,7 +166,8 @@ impl Command<'_> {
         }
         let in_check = completed == usize::from(self.has_separate_check(engine));
         let provoked = in_check && error.code() == Some(engine.select("1", "1690", "22P02"));
-        match self.expected_rows().filter(|_| provoked) {
+        let unmet_rows = if provoked { self.expected_rows() } else { None };
+        match unmet_rows {
             Some(rows) if engine == Engine::Sqlite => self.row_count_error(rows),
             Some(rows) => SqlError::new(Class::Conflict, self.describe_mismatch(rows)),
             None if engine == Engine::Sqlite => error,

@@ -47,6 +47,10 @@ pub enum Row {
 
 impl Row {
     /// Decodes the column `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no such column, or if its value is not a valid `T`.
     pub fn get<T: Column>(&self, name: &str) -> Result<T, SqlError> {
         self.at(match self {
             Row::Sqlite(row) => column_index(row, name),
@@ -57,6 +61,10 @@ impl Row {
     }
 
     /// Decodes `T` from the columns that it names.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a column is missing or its value is malformed.
     pub fn read<T: FromRow<M>, M: 'static>(&self) -> Result<T, SqlError> {
         T::from_row(self)
     }
@@ -118,16 +126,28 @@ pub struct Rows(pub(crate) Vec<Row>);
 
 impl Rows {
     /// Decodes every row.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of `decode`.
     pub fn all<T>(self, decode: impl FnMut(&Row) -> Result<T, SqlError>) -> Result<Vec<T>, SqlError> {
         self.0.iter().map(decode).collect()
     }
 
     /// Decodes the first row, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `decode`.
     pub fn optional<T>(self, decode: impl FnOnce(&Row) -> Result<T, SqlError>) -> Result<Option<T>, SqlError> {
         self.0.first().map(decode).transpose()
     }
 
-    /// Decodes the first row. Fails if there is none.
+    /// Decodes the first row.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `decode`, or [`SqlError::no_row`] if there is no row.
     pub fn one<T>(self, decode: impl FnOnce(&Row) -> Result<T, SqlError>) -> Result<T, SqlError> {
         self.optional(decode)?.ok_or_else(SqlError::no_row)
     }
@@ -141,10 +161,18 @@ impl Rows {
 /// only allows if one of the trait's parameters is its own.
 pub trait FromRow<Marker>: Sized + 'static {
     /// Decodes `row`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a column is missing or its value is malformed.
     fn from_row(row: &Row) -> Result<Self, SqlError>;
 
     /// Decodes the field `name` of a struct. A [`Column`] is read from the column of that name, and any other type
     /// from the columns that it names itself.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a column is missing or its value is malformed.
     fn from_field(row: &Row, _name: &str) -> Result<Self, SqlError> {
         Self::from_row(row)
     }
@@ -233,9 +261,17 @@ pub trait Column: Sized {
     type Stored<'r>: Stored<'r>;
 
     /// Converts from the stored representation.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`corrupt`] error if `stored` is not a valid value of this type.
     fn from_stored(stored: Self::Stored<'_>) -> Result<Self, SqlError>;
 
-    /// Returns the value for NULL. Fails by default, because the SQLite driver would silently decode NULL as 0.
+    /// Returns the value for NULL.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`corrupt`] error by default, because the SQLite driver would silently decode NULL as 0.
     fn from_null() -> Result<Self, SqlError> {
         Err(corrupt("value", "NULL"))
     }
@@ -244,9 +280,17 @@ pub trait Column: Sized {
 /// A type that all drivers can decode. Any whole number or boolean decodes as an integer.
 pub trait Stored<'r>: Decode<'r, Sqlite> + Type<Sqlite> {
     /// Decodes a value of MySQL's text protocol.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`corrupt`] error if this type cannot represent the value.
     fn from_text(text: &'r [u8]) -> Result<Self, SqlError>;
 
     /// Decodes a value from PostgreSQL, using `buffer` if it has to be converted.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`corrupt`] error if this type cannot represent the value.
     fn from_postgres(datum: Datum<'r>, buffer: &'r mut Vec<u8>) -> Result<Self, SqlError> {
         match datum {
             Datum::Integer(number) => Self::from_integer(number, buffer),
@@ -256,6 +300,10 @@ pub trait Stored<'r>: Decode<'r, Sqlite> + Type<Sqlite> {
     }
 
     /// Decodes a number as if the server had sent its digits.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`corrupt`] error if this type cannot represent the value.
     fn from_integer(number: i64, buffer: &'r mut Vec<u8>) -> Result<Self, SqlError> {
         *buffer = number.to_string().into_bytes();
         Self::from_text(buffer)

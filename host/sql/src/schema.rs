@@ -53,7 +53,11 @@ const STATEMENTS_MAX: usize = 512;
 /// Rows that the driver thread may buffer: enough for a whole claim or feed page.
 const ROW_BUFFER: usize = 1_024;
 
-/// Fails if another process has locked the data directory `data`. Creates the directory if necessary.
+/// Checks that no other process has locked the data directory `data`. Creates the directory if necessary.
+///
+/// # Errors
+///
+/// Fails as [`DataDir::lock`] does.
 pub fn check_unlocked(data: &Path) -> Result<(), SqlError> {
     DataDir::lock(data).map(drop)
 }
@@ -67,6 +71,10 @@ pub fn is_missing(data: &Path) -> bool {
 }
 
 /// Records that the database in `data` is out of date, because its deployment has moved to a server.
+///
+/// # Errors
+///
+/// Fails if the marker file cannot be created.
 pub fn mark_moved(data: &Path) -> Result<(), SqlError> {
     let path = data.join(MOVED_FILE);
     File::create(&path).map(drop).map_err(|error| access_error(&path, &error))
@@ -122,6 +130,10 @@ pub struct FileConnection(SqliteConnection);
 
 impl FileConnection {
     /// Connects to any SQLite database at `path` with SQLite's default settings, creating it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite can neither open nor create the file.
     #[cfg(feature = "test-util")]
     pub async fn open_plain(path: &Path) -> Result<Self, SqlError> {
         Ok(Self(SqliteConnectOptions::new().filename(path).create_if_missing(true).connect().await?))
@@ -137,11 +149,19 @@ impl FileConnection {
     }
 
     /// Connects to the existing database at `path`, without checking its schema.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing or SQLite cannot open it.
     pub async fn open(path: &Path) -> Result<Self, SqlError> {
         Ok(Self(writer_options(path).create_if_missing(false).connect().await?))
     }
 
     /// Connects to the database in the directory `data` in order to read it, even while a host has it open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing or SQLite cannot open it.
     pub async fn open_unlocked(data: &Path) -> Result<Self, SqlError> {
         Ok(Self(options(&data.join(DATABASE_FILE)).pragma("query_only", "ON").connect().await?))
     }
@@ -152,6 +172,10 @@ impl FileConnection {
     ///
     /// A cache of 8 MiB holds the upper levels and the rightmost pages of every index. A larger one is slower, because in
     /// a database below 1 GiB, SQLite walks the whole cache after each commit that has reordered pages.
+    ///
+    /// # Errors
+    ///
+    /// Fails if SQLite rejects a setting or cannot open the WAL. Some settings may have been applied.
     pub async fn become_writer(&mut self) -> Result<(), SqlError> {
         env::threaded(self.stabilize_query_plans()).await?;
         // The last statement opens the WAL.
@@ -179,6 +203,10 @@ impl FileConnection {
     }
 
     /// Closes the connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection's thread has already exited.
     pub async fn close(self) -> Result<(), SqlError> {
         Ok(self.0.close().await?)
     }
@@ -192,7 +220,11 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Like [`DataDir::try_lock`], but fails if another process holds the lock.
+    /// Locks the directory, creating it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// [`Class::Unusable`] if another process holds the lock. Otherwise fails as [`DataDir::try_lock`] does.
     pub fn lock(path: &Path) -> Result<Self, SqlError> {
         Self::try_lock(path)?.ok_or_else(|| {
             SqlError::unusable(format!(
@@ -203,6 +235,10 @@ impl DataDir {
     }
 
     /// Locks the directory, creating it if necessary. Returns `None` if another process holds the lock.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory or its lock file cannot be created or opened, or the file system cannot lock it.
     pub fn try_lock(path: &Path) -> Result<Option<Self>, SqlError> {
         let created = DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path);
         created.map_err(|error| access_error(path, &error))?;
@@ -225,6 +261,10 @@ impl DataDir {
     }
 
     /// Connects to the database, creating it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database is not writable or SQLite cannot open it. An empty file may have been created.
     pub async fn connect_or_create(&self) -> Result<FileConnection, SqlError> {
         let path = self.database_path();
         self.check_writable()?;
@@ -251,6 +291,11 @@ impl DataDir {
 }
 
 /// Opens or creates the database for the writer, migrates it and releases the previous host's leases.
+///
+/// # Errors
+///
+/// Fails if the database cannot be opened or written, is corrupt, belongs to another program or needs a newer binary.
+/// Migrations may have been committed anyway.
 pub async fn open(dir: &DataDir) -> Result<FileConnection, SqlError> {
     let mut connection = dir.connect_or_create().await?;
     run_migrations(&mut connection, &dir.database_path()).await?;
@@ -262,7 +307,11 @@ pub async fn open(dir: &DataDir) -> Result<FileConnection, SqlError> {
     Ok(connection)
 }
 
-/// Reconnects the writer. Fails if the schema version or shard count has changed.
+/// Reconnects the writer.
+///
+/// # Errors
+///
+/// [`Class::Disconnected`] if the schema version or shard count has changed. Also fails if the file cannot be read.
 pub async fn reconnect(path: &Path, shards: u16) -> Result<FileConnection, SqlError> {
     let mut connection = FileConnection::open(path).await?;
     let is_current = match migrations::pending(&mut connection.connection(), MIGRATIONS).await {
@@ -324,6 +373,11 @@ async fn run_migrations(connection: &mut FileConnection, path: &Path) -> Result<
 
 /// Connects to the database, if it exists, and reports its pending migrations without applying them. Small databases
 /// also get an integrity check.
+///
+/// # Errors
+///
+/// Fails if the database is not writable, is corrupt, belongs to another program or does not match this binary's
+/// migrations.
 pub async fn inspect(dir: &DataDir) -> Result<Option<(FileConnection, MigrationReport)>, SqlError> {
     let path = dir.database_path();
     if !path.exists() {

@@ -90,6 +90,10 @@ impl Range {
 
 impl Sequences {
     /// Initializes the allocators for a new connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails only on SQLite, if the highest ordinals cannot be read.
     pub async fn load(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
         match connection.engine() {
             Engine::Sqlite => Self::from_max_ordinals(connection).await,
@@ -128,6 +132,10 @@ impl Sequences {
     /// Reserves enough ordinals for a transaction of `rows` rows. New blocks are fetched in a separate transaction.
     ///
     /// A host passes the connection's `witness`, so that it cannot use a block that the database has forgotten.
+    ///
+    /// # Errors
+    ///
+    /// Fails if new blocks are needed and their transaction fails. Nothing stays reserved.
     pub async fn reserve(
         &self,
         connection: &mut Connection<'_>,

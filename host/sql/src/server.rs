@@ -99,6 +99,10 @@ pub struct Server {
 
 impl Server {
     /// Connects, applies pending migrations and probes the server.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`migrate`] or [`Server::probe`] does. Migrations may have been applied anyway.
     pub async fn open(url: &DatabaseUrl, timeouts: TransactionTimeouts) -> Result<Self, SqlError> {
         if url.lacks_tls_mode() {
             tracing::warn!("the database server's identity is not verified: add sslmode=verify-full to the URL");
@@ -108,6 +112,10 @@ impl Server {
     }
 
     /// Creates a handle that uses no optional features, and so needs neither probes nor a schema.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server of the MySQL family cannot be reached or queried. PostgreSQL is not contacted.
     pub async fn for_repair(url: &DatabaseUrl) -> Result<Self, SqlError> {
         let mut variables = HashMap::new();
         if url.engine() != Engine::Postgres {
@@ -125,6 +133,10 @@ impl Server {
     }
 
     /// Verifies the server's transaction semantics and enables the optional features that work.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server cannot be reached or queried, or lacks a guarantee that the store's transactions rely on.
     pub async fn probe(mut self) -> Result<Self, SqlError> {
         if self.engine != Engine::Postgres && !self.is_tidb() {
             self.engine = Engine::MySql { shared_locks: true, skip_locked: true };
@@ -165,6 +177,10 @@ impl Server {
     }
 
     /// Opens a write connection with the given isolation level.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no primary accepts the connection, or if it rejects the session's settings.
     pub async fn connect(&self, isolation: Isolation) -> Result<Session, SqlError> {
         Session::connect(Arc::new(self.session_options(isolation))).await
     }
@@ -234,6 +250,10 @@ impl Server {
 }
 
 /// Applies pending migrations to the database at `url`.
+///
+/// # Errors
+///
+/// Fails if no primary accepts the connection, or as [`migrations::run`] does.
 pub async fn migrate(url: &DatabaseUrl) -> Result<MigrationReport, SqlError> {
     let mut session = session(url).await?;
     let report = migrations::run(&mut session.connection(), MIGRATIONS).await?;
@@ -254,6 +274,10 @@ pub async fn is_empty_database(url: &DatabaseUrl) -> Result<bool, SqlError> {
 }
 
 /// Opens a connection with the server's default session settings.
+///
+/// # Errors
+///
+/// [`Class::Unusable`] if the server is not a primary, and [`Class::Unavailable`] for any other failure to connect.
 pub async fn session(url: &DatabaseUrl) -> Result<Session, SqlError> {
     Session::connect(Arc::new(SessionOptions::new(Primary::new(url)))).await.map_err(|error| connect_error(&error))
 }

@@ -182,7 +182,11 @@ const RULES: &[Rule] = &[
 
 const CONNECTION_LIMITS: [&str; 2] = ["max_connections", "max_user_connections"];
 
-/// Fails if a setting of the server at `url` keeps hosts from working, and logs the others that should be changed.
+/// Checks the settings of the server at `url`, and logs those that work but should be changed.
+///
+/// # Errors
+///
+/// Fails if a setting keeps hosts from working, or if the settings cannot be read.
 pub async fn require_usable(url: &DatabaseUrl) -> Result<(), SqlError> {
     let mut session = server::session(url).await?;
     let settings = Settings::load(&mut session.connection(), url).await?;
@@ -202,6 +206,10 @@ fn is_off(value: &str) -> bool {
 
 impl Settings {
     /// Reads the settings of a server. This needs no privilege.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server's settings or its catalog of tables cannot be read.
     pub async fn load(connection: &mut Connection<'_>, url: &DatabaseUrl) -> Result<Self, SqlError> {
         let (query, name, value) = connection.engine().unless_mysql(
             (query!("SELECT name, setting FROM pg_settings"), "name", "setting"),

@@ -22,6 +22,10 @@ pub struct SideConnection(Link);
 
 impl SideConnection {
     /// Connects to the current primary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no primary accepts the connection.
     pub async fn open(primary: &Primary) -> Result<Self, SqlError> {
         primary.connect(&[]).await.map(Self)
     }
@@ -32,6 +36,11 @@ impl SideConnection {
     }
 
     /// Returns the rows of `queries`, each of which is a transaction of its own.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a query or the connection does, with [`Class::Unavailable`] on a timeout. Queries may have been
+    /// committed anyway.
     pub async fn query(&mut self, queries: impl IntoIterator<Item = Query>) -> Result<Rows, SqlError> {
         let commands = Command::from_queries(queries);
         let timed_out = |_| SqlError::new(Class::Unavailable, "the query timed out");
@@ -41,6 +50,10 @@ impl SideConnection {
     }
 
     /// Waits for a notification and returns its payload, or `None` if `interruption` completes first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection ends.
     pub async fn notification(&mut self, interruption: impl Future<Output = ()>) -> Result<Option<String>, SqlError> {
         self.0.notification(interruption).await
     }

@@ -24,7 +24,11 @@ impl SyncFailure {
         }
     }
 
-    /// Fails if there has been one.
+    /// Checks that no sync has failed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the recorded failure, on every call after it.
     pub fn check(&self) -> io::Result<()> {
         self.0.get().map_or(Ok(()), |error| Err(io::Error::other(error.clone())))
     }

@@ -71,7 +71,11 @@ struct Table {
 }
 
 impl Source {
-    /// Locks the directory `data`, and opens its store. Fails unless that has exactly the schema of this binary.
+    /// Locks the directory `data`, and opens its store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is missing, locked, moved or unreadable, or does not have exactly the schema of this binary.
     pub async fn open(data: &Path) -> Result<Self, SqlError> {
         if schema::is_missing(data) {
             return Err(SqlError::unusable(format!(
@@ -97,6 +101,11 @@ impl Source {
     /// Replaces the rows in `target` with those of this store, compares them, and returns their number.
     ///
     /// Every transaction includes `fence`, which must match one row.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either database or `fence` does, a row differs, or another program changes the source. `target` may
+    /// then be partly cleared or filled.
     pub async fn copy_to(
         &mut self,
         target: &mut Connection<'_>,
@@ -134,7 +143,11 @@ impl Source {
     }
 }
 
-/// Fails unless `version` is the schema version of this binary.
+/// Checks that `version` is the schema version of this binary.
+///
+/// # Errors
+///
+/// Fails if it is older or newer. The message calls the database `side`.
 pub fn require_version(version: i64, side: &str) -> Result<(), SqlError> {
     let own = MIGRATIONS.last().map_or(0, |migration| migration.version);
     if version == own {
@@ -146,7 +159,11 @@ pub fn require_version(version: i64, side: &str) -> Result<(), SqlError> {
     )))
 }
 
-/// Opens the store in `data`, whose lock the caller holds, without changing any file. Fails if it has been moved.
+/// Opens the store in `data`, whose lock the caller holds, without changing any file.
+///
+/// # Errors
+///
+/// Fails if the store has been moved or SQLite cannot open it.
 pub fn read_untouched(data: &Path) -> Result<InlineConnection, SqlError> {
     schema::check_not_moved(data)?;
     let path = data.join(schema::DATABASE_FILE);

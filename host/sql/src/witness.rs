@@ -106,6 +106,10 @@ pub struct StoredCommits(Vec<(u32, u64)>);
 
 impl StoredCommits {
     /// Decodes the rows of [`Witness::query`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if a column is missing or its value is malformed.
     pub fn decode(rows: Rows) -> Result<Self, SqlError> {
         rows.all(columns!(slot, latest)).map(Self)
     }
@@ -128,6 +132,10 @@ pub struct LiveWitness {
 
 impl LiveWitness {
     /// Creates the rows of a store with the ID `writer` and `slots` write connections. Only SQLite uses `now`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the transaction does. If its commit is unconfirmed, the rows may exist anyway.
     pub async fn create(
         connection: &mut Connection<'_>,
         writer: i64,
@@ -159,7 +167,11 @@ impl LiveWitness {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Fails if the database is known to have lost a commit.
+    /// Checks that the database is not known to have lost a commit.
+    ///
+    /// # Errors
+    ///
+    /// [`Class::Unavailable`] once a loss has been detected.
     pub fn check(&self) -> Result<(), SqlError> {
         if *self.is_rewound.borrow() { Err(missing_commits()) } else { Ok(()) }
     }
@@ -204,6 +216,11 @@ impl WitnessSlot {
     }
 
     /// Looks for the confirmed commits in a transaction of its own, and stops the store's writes if one is missing.
+    ///
+    /// # Errors
+    ///
+    /// [`Class::Unavailable`] if a commit is missing. Also fails if the transaction does, as it will on a former
+    /// primary.
     pub async fn verify(&self, connection: &mut Connection<'_>) -> Result<(), SqlError> {
         let expected = self.witness.get();
         connection.begin();
@@ -227,7 +244,12 @@ impl WitnessSlot {
 }
 
 impl WitnessCheck {
-    /// Adds the witness to the commit. If the database lacks a confirmed commit, rolls back and fails instead.
+    /// Adds the witness to the commit.
+    ///
+    /// # Errors
+    ///
+    /// [`Class::Unavailable`], after rolling back, if the database lacks a confirmed commit. Also fails if the witness
+    /// cannot be read or verified.
     pub async fn seal(self, connection: &mut Connection<'_>) -> Result<PendingCommit, SqlError> {
         let Self { slot, expected } = self;
         if let Some(expected) = expected

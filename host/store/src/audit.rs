@@ -57,12 +57,20 @@ const DELETE: &str = "DELETE FROM audit_entry WHERE id IN {batch}";
 
 impl Audit<'_> {
     /// Inserts an entry, or updates its path, details and status. `caller` is the tenant whose token made the request.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn save(self, entry: AuditEntry, caller: Option<TenantName>) -> Result<(), StoreError> {
         let payer = caller.filter(|caller| entry.tenant.as_ref() == Some(caller));
         self.store.write_rows("save_audit", 1, move |tx| Box::pin(save(tx, entry, payer))).await
     }
 
     /// Lists entries, newest first. A short or empty page is not necessarily the last.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn list(
         self,
         filter: &AuditFilter,
@@ -88,6 +96,11 @@ impl Audit<'_> {
     }
 
     /// Deletes up to `limit` entries that are older than `period`, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn purge(self, period: Duration, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let before = first_id_at(self.store.retention_time(now).await? - period);
         let ids: Vec<AuditId> = self.store.query_all(query!(EXPIRED, before, limit)).await?;

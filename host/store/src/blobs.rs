@@ -194,11 +194,19 @@ impl BlobRow {
 
 impl Blobs<'_> {
     /// Returns the ID that this store had before any `restore`. It prefixes the paths of its blobs.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn original_identity(self) -> Result<[u8; 16], StoreError> {
         self.store.query_one(query!(ORIGINAL_IDENTITY)).await
     }
 
     /// Returns the catalog, with up to `limit` blobs from each end.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn catalog(self, limit: u32) -> Result<BlobCatalog, StoreError> {
         Ok(BlobCatalog::load(&mut self.store.read_connection().await?.connection(), limit).await?)
     }
@@ -206,6 +214,10 @@ impl Blobs<'_> {
     /// Records a blob that is about to be written, and reserves room for it. Idempotent.
     ///
     /// The blobs of the step's earlier attempts are discarded first, so that they do not use up the quota.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn begin(self, id: BlobId, origin: BlobOrigin, room: BlobRoom) -> Result<BlobReservation, StoreError> {
         self.store
             .write_rows("reserve_blob", 1, move |tx| {
@@ -218,48 +230,83 @@ impl Blobs<'_> {
     }
 
     /// Changes the room that is reserved for a blob that is being written.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn reserve(self, id: BlobId, room: BlobRoom) -> Result<BlobReservation, StoreError> {
         self.store.write_rows("reserve_blob", 1, move |tx| Box::pin(reserve(tx, id, room))).await
     }
 
     /// Returns `true` if a blob is still to be written: it is not discarded, and its run is not cancelled by force.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn is_wanted(self, id: BlobId) -> Result<bool, StoreError> {
         Ok(self.store.query_optional::<BlobId, _>(query!(WANTED, id, cause = Ending::Forced)).await?.is_some())
     }
 
     /// Records the multipart upload of a blob, so that any host can abort it.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn set_upload(self, id: BlobId, upload_id: &str) -> Result<(), StoreError> {
         self.store.write_queries("set_blob_upload", vec![query!(SET_UPLOAD, id, upload_id)]).await
     }
 
     /// Records that a blob's object is durable. Returns `false` if the blob has been discarded. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn complete(self, blob: Blob) -> Result<bool, StoreError> {
         self.store
             .write_rows("complete_blob", 1, move |tx| {
                 Box::pin(async move {
                     let row = lock(tx, vec![blob.id]).await?.pop().filter(|row| row.state != BlobState::Discarded);
-                    Ok(row.map(|row| update(tx, row, BlobState::Stored, blob.size)).is_some())
+                    let Some(row) = row else { return Ok(false) };
+                    update(tx, row, BlobState::Stored, blob.size);
+                    Ok(true)
                 })
             })
             .await
     }
 
     /// Gives up a blob that no outcome names, and releases its quota.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn discard(self, id: BlobId) -> Result<(), StoreError> {
         self.store.write_rows("discard_blobs", 1, move |tx| Box::pin(discard(tx, vec![id]))).await
     }
 
     /// Returns those of the blobs that have a row.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn find(self, ids: &[BlobId]) -> Result<Vec<BlobRow>, StoreError> {
         self.store.query_all(ids.iter().map(|&id| query!(BY_ID, id))).await
     }
 
     /// Returns the pack of a run, unless the run does not exist.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn pack_of_run(self, id: WorkItemId) -> Result<Option<PackName>, StoreError> {
         self.store.query_optional(query!("SELECT pack FROM work_item WHERE id = :id", id)).await
     }
 
     /// Scans a page of blobs, and discards those that nothing can use. Returns the cursor of the next page, if any.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn discard_unused(self, after: Option<BlobId>, limit: u32) -> Result<Option<BlobId>, StoreError> {
         let rows = self.store.query(query!(SCAN, after = cursor(after), limit)).await?;
         let page: Vec<(BlobId, BlobState, bool)> = rows.all(columns!(id, state, is_unused))?;
@@ -275,6 +322,10 @@ impl Blobs<'_> {
     }
 
     /// Returns a page of the blobs whose objects must be deleted, each with its multipart upload, if it had one.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or [`StoreError::Unavailable`] if what was read cannot be made durable.
     pub async fn discarded(self, after: Option<BlobId>) -> Result<Vec<(BlobId, Option<String>)>, StoreError> {
         let rows = self.store.query(query!(DISCARDED, after = cursor(after), limit = PAGE_ROWS)).await?;
         let page: Vec<_> = rows.all(columns!(id, upload_id))?;
@@ -286,6 +337,10 @@ impl Blobs<'_> {
     }
 
     /// Deletes the rows of discarded blobs whose objects are gone.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn forget(self, ids: &[BlobId]) -> Result<(), StoreError> {
         let delete = |&id: &BlobId| query!("DELETE FROM stored_blob WHERE id IN {batch}", id);
         self.store.write_queries("forget_blobs", ids.iter().map(delete).collect()).await

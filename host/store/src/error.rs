@@ -3,6 +3,19 @@
 use forebay_sql::{Class, SqlError};
 
 /// Error returned by store operations.
+///
+/// Most methods fail in one of the following ways, and document only what they add to it.
+///
+/// # Reads
+///
+/// A read fails with [`Busy`](Self::Busy) if no connection becomes free in time, [`Unavailable`](Self::Unavailable) if
+/// the query fails or times out, and [`InvalidState`](Self::InvalidState) if a row cannot be decoded.
+///
+/// # Writes
+///
+/// A write fails with [`Unavailable`](Self::Unavailable) if its transaction fails or the writer is closed,
+/// [`Unstorable`](Self::Unstorable) if the database refuses its data, and [`InvalidState`](Self::InvalidState) if a row
+/// cannot be decoded. The transaction then has no effect. After [`Unknown`](Self::Unknown), it may have committed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// A queue is full. Nothing was written; retry later.

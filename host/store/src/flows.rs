@@ -55,6 +55,11 @@ pub struct LoadedFlows {
 
 impl Journals<'_> {
     /// Loads journals, state and timers in one round trip, or none if the query is empty.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) while copying a journal that a replay
+    /// inherits.
     pub async fn load_flows(self, query: FlowQuery, now: Timestamp) -> Result<LoadedFlows, StoreError> {
         if query == FlowQuery::default() {
             return Ok(LoadedFlows::default());

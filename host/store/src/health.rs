@@ -44,6 +44,10 @@ pub(crate) fn describe() {
 
 impl HealthChecks<'_> {
     /// Runs [`Store::probe`] with a timeout.
+    ///
+    /// # Errors
+    ///
+    /// A critical finding if the probe fails or times out.
     pub async fn check_reachable(self) -> Result<(), Finding> {
         let reason = match tokio::time::timeout(PROBE_TIMEOUT, self.store.probe()).await {
             Ok(Ok(())) => return Ok(()),
@@ -60,6 +64,10 @@ impl HealthChecks<'_> {
     }
 
     /// Describes what a failover of the database server can lose. Returns `None` on SQLite.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn check_replication(self) -> Result<Option<Finding>, StoreError> {
         Ok(replication::check(&mut self.store.read_connection().await?.connection()).await?)
     }

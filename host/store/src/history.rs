@@ -86,6 +86,10 @@ impl History<'_> {
     }
 
     /// Returns every interval of `range` by start time, including empty ones. The last one contains `now`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn read(
         self,
         range: HistoryRange,

@@ -49,6 +49,10 @@ const SET_LAST_REPORT: &str = "UPDATE mark SET value = :now WHERE name = 'incide
 impl Incidents<'_> {
     /// Records conditions that hold at `now`, except those that any host has raised within `repeat`, and those of
     /// deleted tenants.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn raise(self, keys: Vec<IncidentKey>, repeat: Duration, now: Timestamp) -> Result<(), StoreError> {
         if keys.is_empty() {
             return Ok(());
@@ -70,6 +74,10 @@ impl Incidents<'_> {
     }
 
     /// Returns the oldest unreported incidents.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn pending(self) -> Result<PendingIncidents, StoreError> {
         self.store
             .read_with_timeout("pending_incidents", async |connection| {
@@ -88,6 +96,10 @@ impl Incidents<'_> {
     ///
     /// Returns `false` and changes nothing if there was a report within `interval` or since `pending` was read, or if
     /// the messages are refused.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn report(
         self,
         pending: PendingIncidents,

@@ -153,7 +153,9 @@ pub use watchdog::runs::{LastTick, QueueEnd, QueueProgress, RunCount, WaitingCur
 pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
 pub use work::drain::{DRAIN_ROWS_MAX, DrainTarget, TimerForecast};
 pub use work::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, Webhook, WebhookKind};
-pub use work::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishOutcome, SuccessorLease};
+pub use work::finish::{
+    AttemptOutcome, Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, SuccessorLease,
+};
 pub use work::followers::Follower;
 pub use work::holds::HeldRuns;
 pub use work::moves::{MoveOutcome, RunMove};
@@ -361,6 +363,10 @@ impl Store {
     }
 
     /// Checks that the database is reachable through both the read pool and the writer.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes), depending on which of the two fails.
     pub async fn probe(&self) -> Result<(), StoreError> {
         self.query(query!("SELECT 1 FROM shard LIMIT 1")).await?;
         self.write_urgent("probe", |_| Box::pin(async { Ok(()) })).await

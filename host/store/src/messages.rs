@@ -134,7 +134,7 @@ impl Payload {
 impl OutcomeRecord {
     /// Returns the outcome for the flow, if the attempt has completed a step.
     pub fn response(&self) -> Option<&StepOutcome> {
-        self.step_outcome.as_ref().filter(|_| self.after == AfterAttempt::Published)
+        if self.after == AfterAttempt::Published { self.step_outcome.as_ref() } else { None }
     }
 
     /// Returns the time at which the attempt began.
@@ -208,6 +208,10 @@ pub enum RescheduleOutcome {
 
 impl Messages<'_> {
     /// Returns the current entries for `ids`. Missing messages are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or [`StoreError::Unavailable`] if what was read cannot be made durable.
     pub async fn entries(self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
         self.store
             .read_durable("message_entries", async |connection| {
@@ -219,6 +223,11 @@ impl Messages<'_> {
     /// Like [`Messages::entries`](crate::handles::Messages::entries), but witnessed, so that an index may be changed to match the result.
     ///
     /// Omits the messages that have moved out of `shard`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn witnessed_entries(self, shard: ShardId, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
         let queries = ids.iter().map(|&id| query!(ENTRIES, id)).collect();
         // With the shard in the statement, a planner could choose the index of the feed.
@@ -228,6 +237,10 @@ impl Messages<'_> {
 
     /// Returns a page of `publishing` entries, ordered by id. Used to recover attempts for which a previous owner
     /// recorded no outcome.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or [`StoreError::Unavailable`] if what was read cannot be made durable.
     pub async fn publishing_entries(
         self,
         shard: ShardId,
@@ -243,6 +256,10 @@ impl Messages<'_> {
     }
 
     /// Returns the payloads for `ids`. Missing messages are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn payloads(self, ids: &[MessageId]) -> Result<Vec<Payload>, StoreError> {
         self.store
             .read_with_timeout("payloads", async |connection| {
@@ -257,6 +274,10 @@ impl Messages<'_> {
     }
 
     /// Cancels a message, unless it has been admitted, may already have been delivered or is a step's timer.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn cancel(self, id: MessageId, now: Timestamp) -> Result<CancelOutcome, StoreError> {
         self.store
             .command("cancel", vec![id], move |messages| {
@@ -266,11 +287,19 @@ impl Messages<'_> {
     }
 
     /// Changes a message's due time, unless [`Messages::cancel`](crate::handles::Messages::cancel) would refuse it.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn reschedule(self, id: MessageId, due_at: Timestamp) -> Result<RescheduleOutcome, StoreError> {
         self.store.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at)).await
     }
 
     /// Like [`Messages::reschedule`](crate::handles::Messages::reschedule), but relative to the current time: the database's on a shared database, else `now`.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn delay(self, id: MessageId, delay: Duration, now: Timestamp) -> Result<RescheduleOutcome, StoreError> {
         self.store
             .command("reschedule", vec![id], move |messages| messages.reschedule(id, messages.time(now) + delay))
@@ -278,11 +307,19 @@ impl Messages<'_> {
     }
 
     /// Makes dead messages due again. Returns one result per id, in order.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn redrive(self, ids: Vec<MessageId>, now: Timestamp) -> Result<Vec<RedriveOutcome>, StoreError> {
         self.store.command("redrive", ids.clone(), move |messages| messages.redrive(&ids, now)).await
     }
 
     /// Records an operator's resolution of an uncertain message.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn resolve(
         self,
         id: MessageId,

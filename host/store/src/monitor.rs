@@ -124,7 +124,9 @@ impl Monitor {
                 peers.pending().await;
             };
             let interruption = async { _ = tokio::time::timeout_at(check_at, may_notify).await };
-            if let Some(payload) = connection.notification(interruption).await?.filter(|_| listens) {
+            if let Some(payload) = connection.notification(interruption).await?
+                && listens
+            {
                 peers.set_present(true);
                 wakeups::parse(&payload).for_each(|wakeup| self.notifiers.wake(wakeup));
             }

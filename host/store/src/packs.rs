@@ -135,6 +135,10 @@ impl GenerationStatus {
 
 impl Packs<'_> {
     /// Returns the generations that are active or have unfinished WorkItems or actions, ordered by pack and number.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn serving_generations(self) -> Result<Vec<ServingGeneration>, StoreError> {
         self.store.query_all(query!(SERVING)).await
     }
@@ -149,12 +153,21 @@ impl Packs<'_> {
     }
 
     /// Looks up a generation by number. The read is witnessed, because a number is reused after a rewind.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn generation(self, pack: &PackName, number: GenerationNumber) -> Result<Option<Generation>, StoreError> {
         Ok(self.store.query_witnessed("generation", vec![query!(GENERATION, pack, number)]).await?.pop())
     }
 
     /// Looks up a generation number by the digest of its pack file. A [startup file](Self::record_startup_file) is found
     /// even if its generation has been deleted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn generation_by_digest(
         self,
         pack: &PackName,
@@ -164,11 +177,19 @@ impl Packs<'_> {
     }
 
     /// Returns up to [`GENERATIONS_SHOWN_MAX`] generations of `pack`, newest first.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn generations(self, pack: &PackName) -> Result<Vec<Generation>, StoreError> {
         self.store.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await
     }
 
     /// Returns up to [`GENERATIONS_SHOWN_MAX`] generations with their outstanding work, by pack and then newest first.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn list_generations(self, pack: Option<&PackName>) -> Result<Vec<GenerationStatus>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();

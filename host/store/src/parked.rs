@@ -25,7 +25,7 @@ use crate::transaction::Transaction;
 use crate::transaction::authority::Authority;
 use crate::work::contention::OnBusy;
 use crate::work::enqueue::EncodedWebhook;
-use crate::work::materialize;
+use crate::work::materialize::{self, Materialized};
 use crate::{EnqueueOutcome, NewEvent, PAGE_ROWS_MAX, Page, PageRequest, StoreError, Webhook};
 
 /// Maximum number of events that are read, handed over or discarded at once.
@@ -237,26 +237,47 @@ impl ParkRequest {
 
 impl ParkedEvents<'_> {
     /// Parks events durably. The new events of one account are all stored, or none is.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn park(self, request: ParkRequest) -> Result<ParkOutcome, StoreError> {
         let rows = request.accounts.iter().map(|(_, account)| account.events.len()).sum();
         let bytes: usize = request.accounts.iter().map(|(_, account)| account.body_bytes()).sum();
         let encoded = body::offload(bytes, move || Arc::new((request.encode(), request))).await?;
         self.store
-            .write_rows("park", rows, move |tx| Box::pin(async move { park(tx, &encoded.1, &encoded.0).await }))
+            .write_rows("park", rows, move |tx| {
+                Box::pin(async move {
+                    let (contents, request) = &*encoded;
+                    park(tx, request, contents).await
+                })
+            })
             .await
     }
 
     /// Returns what each app has parked, if anything.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn apps(self) -> Result<BTreeMap<CredentialName, Amount>, StoreError> {
         Ok(BTreeMap::from_iter(self.store.query(query!(APPS)).await?.all(columns!(app, amount))?))
     }
 
     /// Returns what `accounts` have parked, on any route.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn accounts(self, app: &CredentialName, accounts: &[&str]) -> Result<Vec<ParkedAccount>, StoreError> {
         self.store.query_all(accounts.iter().map(|&account| query!(ACCOUNTS, app, account))).await
     }
 
     /// Lists the accounts that have at least `events_min` events parked on a route, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn list(self, events_min: u64, page: PageRequest<u64>) -> Result<Page<ParkedAccount, u64>, StoreError> {
         let after = page.after.unwrap_or(0);
         let limit = page.limit.clamp(1, PAGE_ROWS_MAX);
@@ -265,6 +286,10 @@ impl ParkedEvents<'_> {
     }
 
     /// Returns the events that an account has parked on `routes`, oldest first. A short page is not necessarily the last.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn events(
         self,
         app: &CredentialName,
@@ -289,7 +314,7 @@ impl ParkedEvents<'_> {
             ordinals.push(ordinal);
             bytes += size;
         }
-        let next = ordinals.last().copied().filter(|_| ordinals.len() < sizes.len());
+        let next = if ordinals.len() < sizes.len() { ordinals.last().copied() } else { None };
         let rows = connection.query(ordinals.into_iter().map(|ordinal| query!(CONTENTS, ordinal))).await?;
         let rows: Vec<(ParkedEvent, u64)> = rows.all(columns!(event, body_bytes))?;
         let mut items = Vec::with_capacity(rows.len());
@@ -304,6 +329,11 @@ impl ParkedEvents<'_> {
     /// Replaces parked events, given by their ordinals, with webhooks. Those that are no longer parked are skipped.
     ///
     /// Returns the outcome of each of the others. An event stays parked if its tenant is over its quota or is gone.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). The result of a single webhook is [`StoreError::Rejected`] if its tenant or
+    /// generation cannot take it.
     pub async fn hand_over(
         self,
         webhooks: Vec<(i64, Webhook)>,
@@ -319,6 +349,11 @@ impl ParkedEvents<'_> {
 
     /// Deletes up to [`PARKED_PAGE_MAX`] events of an account, or else of those that arrived while their account was
     /// unknown. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn discard(self, app: &CredentialName, account: Option<&str>) -> Result<usize, StoreError> {
         let page = match account {
             Some(account) => query!(OF_ACCOUNT, app, account, limit = PARKED_PAGE_MAX),
@@ -329,6 +364,11 @@ impl ParkedEvents<'_> {
 
     /// Deletes up to `limit` events that arrived for unknown accounts more than `period` ago, and returns
     /// their number.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn purge(self, period: Duration, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let before = self.store.retention_time(now).await? - period;
         self.delete_parked(self.store.query_all(query!(EXPIRED, before, limit)).await?).await
@@ -445,10 +485,16 @@ async fn hand_over(
     let mut outcomes = Vec::new();
     let mut taken = Vec::new();
     for (event, result) in events.into_iter().zip(results) {
-        if let Ok(Some(EnqueueOutcome::Stored { .. } | EnqueueOutcome::Duplicate { .. })) = result {
-            taken.push(event);
+        match result {
+            Ok(Materialized::Done(outcome)) => {
+                if matches!(outcome, EnqueueOutcome::Stored { .. } | EnqueueOutcome::Duplicate { .. }) {
+                    taken.push(event);
+                }
+                outcomes.push(Ok(outcome));
+            }
+            Ok(Materialized::LaneBusy) => {}
+            Err(error) => outcomes.push(Err(error)),
         }
-        outcomes.extend(result.transpose());
     }
     delete(tx, &taken);
     Ok(outcomes)

@@ -18,6 +18,10 @@ impl Tenants<'_> {
     }
 
     /// Returns what `tenants` store. The cost does not depend on how much that is.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn usage(self, tenants: &[TenantName]) -> Result<UsageByTenant, StoreError> {
         if tenants.is_empty() {
             return Ok(UsageByTenant::default());

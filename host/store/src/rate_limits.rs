@@ -59,6 +59,11 @@ const UNUSED_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 impl RateLimits<'_> {
     /// Deletes up to `limit` buckets that have not been used for a week, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn purge(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let ids: Vec<String> = self.store.query_all(query!(UNUSED, before = now - UNUSED_MAX, limit)).await?;
         let deletes = ids.iter().map(|id| query!(DELETE, id = id.as_str())).collect();

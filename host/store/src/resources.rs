@@ -186,6 +186,10 @@ const DELETE_TENANT: &str = "UPDATE tenant SET deleted_at = :now WHERE name = :t
 
 impl Resources<'_> {
     /// Changes a resource.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn change(self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
         self.store.write_rows("change_resource", 1, move |tx| Box::pin(apply(tx, change))).await
     }
@@ -193,6 +197,11 @@ impl Resources<'_> {
     /// Returns the changes after version `after`. With 0, returns all resources. Any change is read witnessed.
     ///
     /// If the hold has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn since(self, after: u64) -> Result<ResourceDelta, StoreError> {
         let delta = self.read_delta(after).await?;
         self.store.rewinds().follow_rewinds(&delta.changed)?;
@@ -296,7 +305,9 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
     if expected.is_some_and(|expected| expected != current) {
         return Ok(ResourceOutcome::Stale(current));
     }
-    if let Some(tenant) = key.tenant.as_ref().filter(|_| row.is_none() || kind == TENANT_KIND) {
+    if let Some(tenant) = &key.tenant
+        && (row.is_none() || kind == TENANT_KIND)
+    {
         let deleted_at: Option<Option<Timestamp>> = tx.connection.query_optional(query!(LOCK_TENANT, tenant)).await?;
         match (deleted_at, &op) {
             (None, ResourceOp::Set(_)) if kind == TENANT_KIND => {

@@ -159,6 +159,10 @@ impl RewindLog<'_> {
     /// stands for them too.
     ///
     /// Otherwise whatever was derived from them must be discarded. The rewind is recorded, unless it already is.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes), or [`StoreError::Unavailable`] if this host has already noticed a rewind.
     pub async fn contains(self, witness: &Witness) -> Result<bool, StoreError> {
         let own = &self.store.guard.witness;
         if witness.writer == own.get().writer {

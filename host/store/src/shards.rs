@@ -92,6 +92,10 @@ impl Shards<'_> {
     }
 
     /// Returns all shards, ordered by id.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn list(self) -> Result<Vec<ShardRow>, StoreError> {
         self.store.query_all(query!(LOAD)).await
     }

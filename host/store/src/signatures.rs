@@ -22,6 +22,11 @@ const DELETE: &str = "DELETE FROM used_signature WHERE digest IN {batch}";
 
 impl Signatures<'_> {
     /// Durably records that `account` uses the signed message with `digest`. Returns `false` if another one has used it.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn claim(self, digest: [u8; 32], account: [u8; 32], now: Timestamp) -> Result<bool, StoreError> {
         self.store.write_queries("claim_signature", vec![query!(INSERT, digest, account, now)]).await?;
         let first: Option<[u8; 32]> = self.store.query_optional(query!(ACCOUNT, digest)).await?;
@@ -29,6 +34,11 @@ impl Signatures<'_> {
     }
 
     /// Forgets up to `limit` old signatures, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn purge(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let before = self.store.retention_time(now).await? - REMEMBERED_FOR;
         let digests: Vec<[u8; 32]> = self.store.query_all(query!(EXPIRED, before, limit)).await?;

@@ -27,9 +27,9 @@ use tempfile::TempDir;
 
 pub use super::writer::faults::CommitFault;
 use super::{
-    ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, InstallOutcome, LeaseClock,
-    NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreOptions, TENANT_KIND,
-    TenantShares, TransactionTimeouts, Webhook,
+    ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishAuthority, FinishOutcome, InstallMode, InstallOutcome,
+    LeaseClock, NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreOptions,
+    TENANT_KIND, TenantShares, TransactionTimeouts, Webhook,
 };
 use super::{Heartbeat, Membership, ShardLease, StoreError};
 use forebay_sql::read_pool::ReadConnection;
@@ -325,11 +325,10 @@ impl Fixture {
     pub fn finish_request(&self, item: &ClaimedWorkItem, disposition: Disposition) -> Finish {
         Finish {
             work_item_id: item.id,
-            lease: item.lease,
+            authority: FinishAuthority::Lease(item.lease),
             epoch: item.epoch,
             disposition,
             followers: Vec::new(),
-            continuation: None,
             admissions: Vec::new(),
             delay_max: Duration::ZERO,
             successor: None,
@@ -383,7 +382,10 @@ impl Fixture {
 impl Store {
     /// Empties the outbox into the feeds, as the shards' owners would.
     pub async fn sequence_all(&self) {
-        for shard in (0..self.shard_count()).map(crate::ShardId).filter(|_| self.is_shared()) {
+        if !self.is_shared() {
+            return;
+        }
+        for shard in (0..self.shard_count()).map(crate::ShardId) {
             self.messages().sequence(shard, u32::MAX).await.unwrap();
         }
     }

@@ -73,6 +73,11 @@ impl PrimaryReads {
 
 impl Watchdog<'_> {
     /// Reads the [`Overview`] from the primary.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn overview(self, now: Timestamp) -> Result<Overview, StoreError> {
         let leases = vec![query!(LAST_HEARTBEAT), query!(LAST_SHARD_LEASE)];
         let mut reads = self.read_primary(vec![newest_rows(), leases, vec![query!(VERSIONS)]]).await?;
@@ -85,6 +90,10 @@ impl Watchdog<'_> {
     }
 
     /// Returns [`Overview::version`] as a read connection sees it.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn version_for_reads(self) -> Result<u64, StoreError> {
         Ok(self.store.query_all::<u64, _>(query!(VERSIONS)).await?.into_iter().sum())
     }
@@ -92,6 +101,10 @@ impl Watchdog<'_> {
     /// Renews the heartbeats and shard leases that were written while the clock was ahead, so that they expire after
     /// `lease`. Their holders may be alive, so they are not ended at once. Also ends the withdrawals that last longer
     /// than `withdrawal`.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn shorten_shard_leases(
         self,
         lease: Duration,
@@ -112,6 +125,10 @@ impl Watchdog<'_> {
 
     /// Ends all leases, unless the store is shared. A host calls this when it starts: it has locked the data directory,
     /// so their holder is gone (CLM-13).
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn end_leases_of_previous_host(self, now: Timestamp) -> Result<(), StoreError> {
         if self.store.is_shared() {
             return Ok(());

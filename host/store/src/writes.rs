@@ -130,6 +130,11 @@ impl Messages<'_> {
     /// Stores messages that no flow emitted: all of them, or none. Concurrent calls share a transaction.
     ///
     /// The caller validates the tenant and the messages, and bounds their number and size.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Rejected`] if the tenant does not exist. Otherwise a [write error](StoreError#writes). After
+    /// [`StoreError::Unknown`], the messages may be stored, so a retry can duplicate those that have no key.
     pub async fn send(self, request: SendRequest) -> Result<SendOutcome, StoreError> {
         self.store.writer.submit(Request::Send, request).await
     }
@@ -140,6 +145,10 @@ impl Messages<'_> {
     }
 
     /// Performs Publish Admission, fenced by the shard's epoch. Returns one result per request, in order.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the messages may be `publishing`.
     pub async fn admit(
         self,
         lease: ShardLease,
@@ -151,6 +160,10 @@ impl Messages<'_> {
 
     /// Records Publish Outcomes, fenced by the shard's epoch and the attempt number. Returns whether each one was
     /// applied, in order.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn record_outcomes(
         self,
         lease: ShardLease,
@@ -163,6 +176,10 @@ impl Messages<'_> {
     /// Records the outcomes of direct attempts, fenced by the shard's epoch. Idempotent.
     ///
     /// A step that has no response becomes a message. If its outcome is lost, that message is left `publishing`.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn record_direct_outcomes(
         self,
         lease: ShardLease,
@@ -173,6 +190,10 @@ impl Messages<'_> {
     }
 
     /// Marks messages as expired unless they are being published. Returns whether each one was expired, in order.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn expire(
         self,
         lease: ShardLease,
@@ -198,6 +219,10 @@ impl Leases<'_> {
     }
 
     /// Waits until the claims that have returned, and their Events, are durable. A claim on SQLite does not wait for that.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). The claims may then not be durable.
     pub async fn sync_claims(self) -> Result<(), StoreError> {
         if self.store.is_shared() {
             return Ok(());
@@ -207,11 +232,20 @@ impl Leases<'_> {
     }
 
     /// Extends leases and returns the items that the caller still owns. The caller must stop working on the others.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn renew(self, renewal: Renewal) -> Result<Vec<WorkItemId>, StoreError> {
         self.store.writer.submit(Request::Renew, renewal).await
     }
 
     /// Finalizes an execution. Concurrent calls share a transaction.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the result may be committed, and a repeat
+    /// then returns [`FinishOutcome::NotRecorded`].
     pub async fn finish(self, finish: Finish) -> Result<FinishOutcome, StoreError> {
         let wake_after = finish.changes().filter_map(|changes| changes.journal.as_ref()?.wake_after).min();
         let outcome = until_done(finish, |attempt| self.store.writer.submit(Request::Finish, attempt)).await;
@@ -246,6 +280,11 @@ pub(crate) fn large_finishes() -> Arc<FairSemaphore> {
 impl Shards<'_> {
     /// Acquires a shard with a new epoch, even if `host` already owns it. Returns `None` if another host has an
     /// unexpired lease.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Rejected`] if the shard does not exist. Otherwise a [write error](StoreError#writes). After
+    /// [`StoreError::Unknown`], the epoch may have advanced.
     pub async fn acquire(
         self,
         shard: ShardId,
@@ -258,12 +297,20 @@ impl Shards<'_> {
     }
 
     /// Releases a shard.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Rejected`] if the shard does not exist. Otherwise a [write error](StoreError#writes).
     pub async fn release(self, lease: ShardLease) -> Result<(), StoreError> {
         self.store.writer.submit(Request::Shard, ShardRequest::Release { lease }).await?;
         Ok(())
     }
 
     /// Extends shard leases, and marks the host as live. Returns the membership, including the host.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn heartbeat(self, heartbeat: Heartbeat) -> Result<Membership, StoreError> {
         let is_listed = heartbeat.host.is_some_and(|(_, duration)| !duration.is_zero());
         let own = heartbeat.host.map(|(id, _)| id);
@@ -300,6 +347,10 @@ impl Shards<'_> {
     /// Records a checkpoint and prunes all but the shard's newest `retained_max`.
     ///
     /// Returns the retained checkpoints, newest first, or `None` without making changes if the lease was lost.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn record_checkpoint(
         self,
         lease: ShardLease,
@@ -311,6 +362,10 @@ impl Shards<'_> {
     }
 
     /// Deletes all checkpoint records of a shard. Returns `false` without making changes if the lease was lost.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn clear_checkpoints(self, lease: ShardLease) -> Result<bool, StoreError> {
         let request = CheckpointRequest { lease, checkpoint: None, retained_max: 0 };
         let remaining = self.store.writer.submit(Request::Checkpoint, Box::new(request)).await?;
@@ -320,6 +375,10 @@ impl Shards<'_> {
 
 impl RateLimits<'_> {
     /// Reserves requests under rate limits, and returns how long each reservation must wait before it is used.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn reserve(self, reservations: Vec<RateReservation>) -> Result<Vec<Duration>, StoreError> {
         self.store.writer.submit(Request::ReserveRates, reservations).await
     }

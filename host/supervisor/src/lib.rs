@@ -259,6 +259,11 @@ struct State {
 impl Supervisor {
     /// Installs any new files in `packs`, opens the routes of all active generations, and starts loading and serving
     /// them in the background.
+    ///
+    /// # Errors
+    ///
+    /// Fails if two files contain the same pack, routes conflict, or the data directory or the store fails. Some of the
+    /// packs may have been installed by then.
     pub async fn start(
         options: SuperviseOptions,
         packs: Vec<PackFile>,

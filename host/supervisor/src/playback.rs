@@ -108,7 +108,7 @@ impl<'a> Playback<'a> {
                 if let (StepKind::Timer, Some(Reception { position, at, .. })) = (entry.kind, reception) {
                     timers.push((position, at, entry.number));
                 }
-                let end = entry.finished.filter(|_| reception.is_some() || !recording.was_forced);
+                let end = if recording.was_forced && reception.is_none() { None } else { entry.finished };
                 let finished = end.as_ref().and_then(|end| {
                     let result = end.outcome.as_ref().map(StepResult::from).or(end.status.map(StepResult::Status))?;
                     Some((result, reception.map_or(end.at, |reception| reception.at)))
@@ -116,7 +116,7 @@ impl<'a> Playback<'a> {
                 let sent_at = end.as_ref().and_then(|end| end.sent_at);
                 let outcome = end.and_then(|end| end.outcome);
                 held_bytes += outcome.as_ref().map_or(0, memory_bytes);
-                let outcome = outcome.filter(|_| held_bytes <= HELD_BYTES_MAX).map(Box::new);
+                let outcome = if held_bytes <= HELD_BYTES_MAX { outcome.map(Box::new) } else { None };
                 steps.push(RecordedStep { digest: entry.digest, endpoint, reception, sent_at, finished, outcome });
             }
         }

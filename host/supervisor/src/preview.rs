@@ -39,6 +39,11 @@ pub enum PreviewBaseline {
 
 impl DryRunner {
     /// Previews an installed generation on the `last` most recent events of its pack.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::NotFound`] for an unknown generation, [`RolloutError::Rejected`] if it or a baseline cannot be
+    /// run, and [`RolloutError::Store`] if a read fails.
     pub async fn preview_generation(
         &self,
         pack: &PackName,
@@ -53,6 +58,10 @@ impl DryRunner {
     }
 
     /// Previews a pack file on the `last` most recent events of its pack, without installing it.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::Rejected`] if the file is not a valid pack. Otherwise like [`Self::preview_generation`].
     pub async fn preview_file(
         &self,
         bytes: bytes::Bytes,

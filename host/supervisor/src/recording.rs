@@ -50,6 +50,10 @@ impl Recording {
     ///
     /// An item that has neither finished nor suspended has recorded nothing. It gets the current state and settings,
     /// as its next attempt would.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read, and with [`StoreError::Unavailable`] if the run's seed cannot be derived.
     pub async fn load(
         store: &Store,
         resources: Option<&ResourceCache>,
@@ -81,7 +85,10 @@ impl Recording {
             RecordedReads::Retained(head.readings.clone())
         };
         let due_at = timer.as_ref().map_or(event.received_at, |timer| timer.due_at);
-        let started_at = head.input.as_ref().filter(|_| item.step_count > 0).map_or(due_at, |input| input.started_at);
+        let started_at = match &head.input {
+            Some(input) if item.step_count > 0 => input.started_at,
+            _ => due_at,
+        };
         let redraws = if item.replay_of.is_some() { store.journals().redraws(item.id).await? } else { Vec::new() };
         let seed = derive_seed(resources, item.seed_key, event, timer.as_ref()).await;
         let seed = seed.map_err(|error| StoreError::Unavailable(error.to_string()))?;
@@ -142,6 +149,10 @@ impl Recording {
     }
 
     /// Returns a fixture that repeats the run, or `None` if its responses exceed [`Self::FIXTURE_BYTES_MAX`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read, and with [`StoreError::Rejected`] if the steps are deleted meanwhile.
     pub async fn to_fixture(&self, runner: &DryRunner) -> Result<Option<Scenario>, StoreError> {
         let store = &runner.store;
         let mut base_urls = BTreeMap::new();

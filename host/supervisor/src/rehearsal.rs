@@ -73,6 +73,11 @@ enum Rehearsal {
 
 impl DryRunner {
     /// Predicts the outcomes of replays without creating them. Those for which the time does not suffice are unknown.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::Store`] if a read fails, and [`RolloutError::Interrupted`] if a compilation is interrupted. A
+    /// generation that cannot be run only makes its forecasts unknown.
     pub async fn forecast_replays(&self, batch: Vec<Replay>) -> Result<Vec<ReplayForecast>, RolloutError> {
         let deadline = self.env.clock.monotonic() + TIMEOUT;
         let mut cache = GenerationCache::new(self);
@@ -248,6 +253,10 @@ impl Rehearsal {
 }
 
 /// Describes the write that a replay would repeat because it takes over no step from number `start` on.
+///
+/// # Errors
+///
+/// Fails if the step cannot be read from the store.
 pub async fn repeated_anew(store: &Store, run: WorkItemId, step: u32, start: u32) -> Result<StepConflict, StoreError> {
     let place = if start == 0 { String::new() } else { format!(" from step {start}") };
     conflict(store, run, step, &format!("may have taken effect, and the replay starts over{place}"), None).await

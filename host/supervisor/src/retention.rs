@@ -248,6 +248,10 @@ impl RetentionTask {
     }
 
     /// Returns the policy, the store's backlog and the task's progress.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the backlog cannot be read from the store.
     pub async fn status(&self) -> Result<Retention, StoreError> {
         let retained = self.store.retention().stats(self.policy(), self.env.now()).await?;
         let RetentionPeriods { events, journals, messages, failed } = *self.policy();

@@ -79,6 +79,11 @@ impl Rollouts {
     }
 
     /// Validates, compiles and test-loads a pack file, then installs it as a staged generation.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::Rejected`] if the file is not a valid pack, and [`RolloutError::Interrupted`] if its compilation
+    /// is interrupted. After [`RolloutError::Store`], the change may have been stored anyway.
     pub async fn install(&self, bytes: Bytes, _permit: &UploadPermit) -> Result<InstalledPack, RolloutError> {
         let file = parse_pack_file(bytes).await?;
         self.loader.load_file(&file).await?;
@@ -100,6 +105,12 @@ impl Rollouts {
     /// active.
     ///
     /// The activation runs in its own task, so it completes even if the returned future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::NotFound`] for an unknown generation, [`RolloutError::Rejected`] if it cannot be loaded or its
+    /// routes conflict, and [`RolloutError::Conflict`] if `expected` is not active. After [`RolloutError::Store`], the
+    /// change may have been stored anyway.
     pub async fn activate(
         &self,
         pack: &PackName,
@@ -134,6 +145,11 @@ impl Rollouts {
     }
 
     /// Activates the newest earlier generation that has ever been active.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::Conflict`] if no generation is active, or no earlier one ever was. Otherwise like
+    /// [`Self::activate`].
     pub async fn rollback(&self, pack: &PackName, runs: UnstartedRuns) -> Result<Activation, RolloutError> {
         let generations = self.store.packs().generations(pack).await?;
         if generations.is_empty() {
@@ -156,6 +172,11 @@ impl Rollouts {
     }
 
     /// Closes a pack's routes. Events that were already admitted are still processed.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::NotFound`] for an unknown pack. After [`RolloutError::Store`], the change may have been stored
+    /// anyway.
     pub async fn deactivate(&self, pack: &PackName) -> Result<Activation, RolloutError> {
         let now = self.env.now();
         let result = self.store.packs().activate(pack, None, None, UnstartedRuns::Keep, now).await?;
@@ -193,6 +214,12 @@ impl Rollouts {
     }
 
     /// Moves a generation's pending work to another generation of the pack or, if the request names none, dead-letters it.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::NotFound`] for an unknown generation, [`RolloutError::Conflict`] if the source is active or is
+    /// the target, and [`RolloutError::Rejected`] if the target cannot be run. After [`RolloutError::Store`], some work
+    /// may have been drained anyway.
     pub async fn drain_generation(&self, pack: &PackName, request: &Drain) -> Result<DrainReport, RolloutError> {
         let from = request.generation;
         let source = require_generation(&self.store, pack, from).await?;

@@ -135,7 +135,7 @@ async fn install_if_new(
         return Ok(None);
     }
     // The built-in flow cannot fail to load, so it needs no staging.
-    let replaces = serving.filter(|_| !is_configured);
+    let replaces = if is_configured { None } else { serving };
     let mode = if replaces.is_some() { InstallMode::Staged } else { InstallMode::Active };
     let digest = file.digest;
     let installation = rollouts.stage(file, mode).await?;

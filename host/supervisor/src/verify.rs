@@ -25,6 +25,10 @@ const REPORTED_RUNS_MAX: usize = 100;
 
 impl DryRunner {
     /// Verifies all runs of an event. Returns `None` if the event does not exist.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::Store`] if the event or the inputs of a run cannot be read. A run that differs is not an error.
     pub async fn verify_event(&self, id: EventId) -> Result<Option<Verification>, RolloutError> {
         let Some(detail) = self.store.queries().event(id).await? else { return Ok(None) };
         let mut verification = Verification::default();
@@ -35,6 +39,10 @@ impl DryRunner {
     }
 
     /// Verifies the runs of the `last` most recent events, optionally filtered by pack.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::verify_event`]. Running out of time is reported in the result instead.
     pub async fn verify_last(
         &self,
         pack: Option<PackName>,
@@ -62,9 +70,12 @@ impl DryRunner {
         detail: EventDetail,
         cache: &mut GenerationCache<'_>,
     ) -> Result<Vec<VerifiedRun>, StoreError> {
-        let mut runs = Vec::new();
         // A signal has no flow.
-        for item in detail.work_items.iter().filter(|_| detail.signal.is_none()) {
+        if detail.signal.is_some() {
+            return Ok(Vec::new());
+        }
+        let mut runs = Vec::new();
+        for item in &detail.work_items {
             let Some(recording) =
                 Recording::load(&self.store, self.resources.as_deref(), &detail.event, item, self.env.now()).await?
             else {

@@ -96,6 +96,11 @@ impl Tenants {
     /// Grants one request and counts it against the rate limits, or says when to ask again. Never waits for the network.
     ///
     /// `run` is the run whose step or read it is. That only matters while the tenant is connecting.
+    ///
+    /// # Errors
+    ///
+    /// A [`Hold`] if a rate limit, the credential, the binding, the state of the tenant or a hold on all delivery
+    /// prevents the request for now.
     pub fn try_access(
         &self,
         run: Option<WorkItemId>,
@@ -351,7 +356,9 @@ impl Access {
 
     /// Signs a hop if the credential is a key that does so, and may respell its URL. Nothing may change afterwards.
     ///
-    /// The error says why the request can never be sent.
+    /// # Errors
+    ///
+    /// A message that says why the request can never be signed. Do not retry.
     pub fn sign(&self, hop: &mut Hop, headers: &mut HeaderMap, body: SignedBody<'_>) -> Result<(), String> {
         self.signer_for(hop).map_or(Ok(()), |signer| signer.sign(hop, headers, body))
     }
@@ -367,7 +374,7 @@ impl Access {
     }
 
     fn signer_for(&self, hop: &Hop) -> Option<&AwsSigner> {
-        self.signer.as_deref().filter(|_| !hop.is_outside)
+        if hop.is_outside { None } else { self.signer.as_deref() }
     }
 
     fn headers(&self) -> &[(HeaderName, HeaderValue)] {
@@ -401,7 +408,7 @@ impl Access {
             observer.count_response(credential, verdict);
         }
         let renews = self.is_renewable && matches!(verdict, Verdict::Unauthorized(_));
-        if let Some(credential) = self.credential.as_ref().filter(|_| renews) {
+        if renews && let Some(credential) = &self.credential {
             credential.reject();
         }
         renews

@@ -37,6 +37,10 @@ struct Document {
 
 impl Binding {
     /// Parses and validates the fields of a binding.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Invalid`], which names the first malformed field.
     pub fn parse(url: Option<&str>, credential: Option<&str>, rate_limit: Option<&str>) -> Result<Self, TenantError> {
         fn field<T>(name: &str, value: Option<Result<T, impl Display>>) -> Result<Option<T>, TenantError> {
             value.transpose().map_err(|error| TenantError::Invalid(format!("`{name}`: {error}")))
@@ -60,6 +64,10 @@ fn key(tenant: &TenantName, destination: &DestinationName) -> ResourceKey {
 
 impl ResourceCache {
     /// Returns the binding of `tenant` for `destination`, if it has one.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the stored binding is damaged or from a newer host.
     pub fn binding(
         &self,
         tenant: &TenantName,
@@ -72,11 +80,16 @@ impl ResourceCache {
     pub fn bound_tenants(&self, destination: &DestinationName, listing: &Listing) -> Vec<TenantName> {
         self.page(BINDING_KIND, listing, |entry| {
             let ResourceKey { tenant, name, .. } = &entry.resource.key;
-            tenant.as_ref().filter(|_| name == destination.as_str()).cloned()
+            if name == destination.as_str() { tenant.clone() } else { None }
         })
     }
 
     /// Creates or replaces a binding.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] if the tenant does not exist, and [`TenantError::Conflict`] if it has too many
+    /// bindings. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn bind(
         &self,
         tenant: &TenantName,
@@ -133,6 +146,11 @@ impl ResourceCache {
     }
 
     /// Removes a binding.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] if there is no such binding. After [`TenantError::Store`], the change may have been
+    /// stored anyway.
     pub async fn unbind(&self, tenant: &TenantName, destination: &DestinationName) -> Result<(), TenantError> {
         self.purge(&key(tenant, destination)).await
     }

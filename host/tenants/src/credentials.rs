@@ -240,6 +240,11 @@ impl Credentials {
     }
 
     /// Describes a credential without its secrets.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] if there is no such credential. One that cannot be decrypted is described as
+    /// unreadable.
     pub fn status(&self, id: &CredentialId) -> Result<Credential, TenantError> {
         let entry = self.entry(id)?;
         let mut status = Credential {

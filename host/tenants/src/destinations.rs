@@ -27,7 +27,10 @@ fn key(name: &DestinationName) -> ResourceKey {
 
 /// Returns `None` for a shared, removed or damaged destination.
 fn load(entry: &Entry) -> Option<Arc<Owned>> {
-    let owner = entry.resource.key.tenant.as_ref().filter(|_| !entry.resource.removed)?;
+    if entry.resource.removed {
+        return None;
+    }
+    let owner = entry.resource.key.tenant.as_ref()?;
     let parse = |entry: &Entry| {
         let Document { subscribe } = entry.parse()?;
         Ok(Owned {

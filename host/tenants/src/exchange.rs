@@ -96,6 +96,11 @@ impl Exchange<'_> {
     /// `send` adds the body unless the hop [is a retrieval](Hop::is_retrieval). For a hop that [is
     /// outside](Hop::is_outside), it must add nothing else, and must use the address guard of tenants' URLs.
     /// Its last change to any hop is [`Access::sign`], and it builds the request with [`Access::request`].
+    ///
+    /// # Errors
+    ///
+    /// [`ExchangeError::Invalid`] if the target is not allowed or a required binding is gone. Nothing was sent then.
+    /// [`ExchangeError::Send`] if `send` fails, in which case that hop or an earlier one may have taken effect.
     pub async fn run<'a, F, E>(
         mut self,
         destination: &'a HttpTarget,
@@ -155,6 +160,10 @@ impl Reply<'_> {
     }
 
     /// Buffers as much of the body as a rule can see.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`ReplyBody::fill`].
     pub async fn read_prefix(&mut self) -> Result<(), BodyError> {
         self.body.fill(PREFIX_BYTES_MAX as u64).await.map(drop)
     }
@@ -222,8 +231,10 @@ impl ReplyBody<'_> {
     /// Reserves the memory for decoding the body, if it needs any. Returns `false` if reading would have to wait for it.
     pub fn try_reserve(&mut self) -> bool {
         let bytes = self.source.window_bytes();
-        let is_needed = bytes > 0 && self.window.is_none() && !self.is_complete;
-        let Some((windows, tenant)) = self.access.windows.as_ref().filter(|_| is_needed) else { return true };
+        if bytes == 0 || self.window.is_some() || self.is_complete {
+            return true;
+        }
+        let Some((windows, tenant)) = &self.access.windows else { return true };
         self.window = windows.try_acquire(Some(tenant), bytes);
         self.window.is_some()
     }
@@ -240,6 +251,10 @@ impl ReplyBody<'_> {
     /// Buffers the body until it ends or exceeds `bytes_max`, and returns `true` if all of it fits.
     ///
     /// What has been read stays in the buffer, also after an error or if the future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body cannot be received or decoded. Every later read returns the same error.
     pub async fn fill(&mut self, bytes_max: u64) -> Result<bool, BodyError> {
         self.error.clone().map_or(Ok(()), Err)?;
         self.reserve().await;
@@ -277,6 +292,10 @@ impl ReplyBody<'_> {
     }
 
     /// Returns the next part of the body, starting with the buffered one, or `None` at the end.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::fill`].
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         // A secret that begins in the last bytes may continue in the next chunk.
         let held_bytes = self.access.held_bytes();

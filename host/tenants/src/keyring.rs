@@ -121,7 +121,8 @@ impl Keyring {
         let now = self.env.clock.monotonic();
         let mut cache = self.cache.lock();
         cache.take_if(|(_, read_at)| now >= *read_at + RECHECK_AFTER);
-        cache.get_or_insert_with(|| (read(&self.secrets), now)).0.clone()
+        let (keys, _) = cache.get_or_insert_with(|| (read(&self.secrets), now));
+        keys.clone()
     }
 
     /// Like [`Keyring::current`], but fails if there are none.

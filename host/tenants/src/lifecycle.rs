@@ -72,7 +72,13 @@ impl ResourceCache {
         }
     }
 
-    /// Creates or changes a tenant. Fails with [`TenantError::Conflict`] while it is being deleted.
+    /// Creates or changes a tenant.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Invalid`] for a value out of range, [`TenantError::NotFound`] for an unknown tenant without
+    /// `create`, and [`TenantError::Conflict`] while it is being deleted. After [`TenantError::Store`], the change may
+    /// have been stored anyway.
     pub async fn update_tenant(&self, tenant: &TenantName, update: &TenantUpdate) -> Result<(), TenantError> {
         if update.state == Some(TenantState::Deleting) {
             return Err(TenantError::Invalid("`state` must be `active`, `suspended` or `disabled`".to_owned()));
@@ -109,6 +115,11 @@ impl ResourceCache {
     }
 
     /// Irrevocably closes a tenant, which [`ResourceCache::run_erasure`] then erases. Idempotent until that is complete.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the tenant is in the configuration, and [`TenantError::NotFound`] if it does not
+    /// exist. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn delete_tenant(&self, tenant: &TenantName) -> Result<(), TenantError> {
         if self.tenants().is_configured(tenant) {
             return Err(TenantError::Conflict(format!(
@@ -117,7 +128,8 @@ impl ResourceCache {
             )));
         }
         let remove = |entry: Option<&Entry>| {
-            Ok((!entry.ok_or_else(|| not_found(tenant))?.resource.removed).then_some(ResourceOp::Remove))
+            let entry = entry.ok_or_else(|| not_found(tenant))?;
+            if entry.resource.removed { Ok(None) } else { Ok(Some(ResourceOp::Remove)) }
         };
         self.update(&key(tenant), remove).await
     }

@@ -91,15 +91,21 @@ impl ApiPreset {
 
     /// Replaces the key `preset` of a destination with the preset's values for the keys that `document` lacks.
     ///
-    /// Returns the preset, if there is one. Fails like [`Self::find`].
+    /// Returns the preset, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::find`].
     pub fn expand_destination(document: &mut Document) -> Result<Option<&'static Self>, String> {
         Ok(Self::take(document)?.inspect(|preset| add_defaults(document, &preset.destination)))
     }
 
     /// Like [`Self::expand_destination`], for a credential.
     ///
-    /// Also fails if `document` has another type than the preset, moves only some of its endpoints, or lacks a key that
-    /// it requires.
+    /// # Errors
+    ///
+    /// Fails like [`Self::find`], and if `document` has another type than the preset, moves only some of its endpoints,
+    /// or lacks a key that it requires.
     pub fn expand_credential(document: &mut Document) -> Result<(), String> {
         let Some(preset @ Self { name, credential, .. }) = Self::take(document)? else { return Ok(()) };
         let kind = &credential["type"];
@@ -164,7 +170,8 @@ impl ApiPreset {
 }
 
 fn origin<'a>(document: &'a Document, key: &str) -> Option<&'a str> {
-    Some(url::split_origin(document.get(key)?.as_str()?).0)
+    let (origin, _) = url::split_origin(document.get(key)?.as_str()?);
+    Some(origin)
 }
 
 /// Returns `true` if `document` has a value at the dotted `key` that is not empty.

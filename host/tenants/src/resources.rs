@@ -136,12 +136,17 @@ impl ResourceCache {
     }
 
     /// Applies all changes that were committed before the call. Concurrent calls share a query.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read. The cache then keeps its previous contents.
     pub async fn sync(&self) -> Result<(), StoreError> {
         let call = self.calls.fetch_add(1, Ordering::SeqCst);
         let (version, satisfied) = &mut *self.synced.lock().await;
         if call < *satisfied {
             return Ok(());
         }
+        // Only the calls made before the query starts can share it. A later one may follow a commit that it misses.
         let calls = self.calls.load(Ordering::SeqCst);
         let delta = self.store.resources().since(*version).await.inspect_err(|_| self.record_failure())?;
         let seen_at = self.env.clock.monotonic();
@@ -149,7 +154,9 @@ impl ResourceCache {
         if delta.is_snapshot {
             let existing: HashSet<_> = delta.changed.iter().map(|resource| &resource.key).collect();
             let deleted: Vec<_> = state.entries.keys().filter(|key| !existing.contains(key)).cloned().collect();
-            deleted.into_iter().for_each(|key| self.set_entry(state, key, None));
+            for key in deleted {
+                self.set_entry(state, key, None);
+            }
         }
         for resource in delta.changed {
             if state.entries.get(&resource.key).is_none_or(|entry| entry.resource != resource) {
@@ -165,13 +172,16 @@ impl ResourceCache {
                 self.set_entry(state, key, None);
             }
         }
-        (*version, *satisfied) = (delta.version, calls);
+        *version = delta.version;
+        *satisfied = calls;
         Ok(())
     }
 
     /// Inserts, replaces or removes an entry.
     fn set_entry(&self, state: &mut State, key: ResourceKey, entry: Option<Entry>) {
-        if let Some(tenant) = key.tenant.as_ref().filter(|_| key.kind == TENANT_KIND) {
+        if key.kind == TENANT_KIND
+            && let Some(tenant) = &key.tenant
+        {
             self.tenants.set(tenant, entry.as_ref().map(|entry| self.decode_tenant(tenant, &entry.resource)));
         }
         if key.kind == DESTINATION_KIND

@@ -52,12 +52,22 @@ impl Tenants {
     }
 
     /// Describes one secret.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] if there is no such secret.
     pub fn secret(&self, tenant: &TenantName, name: &SecretName) -> Result<StoredSecret, TenantError> {
         let key = key(tenant, name);
         self.resources.get(&key).map(|entry| self.describe_secret(&entry)).ok_or_else(|| not_found(&key))
     }
 
     /// Creates or replaces a secret. It has several `values` during a rotation, newest first.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Invalid`] for invalid `values`, [`TenantError::NotFound`] for an unknown tenant, and
+    /// [`TenantError::Conflict`] if it has too many secrets or the host has no usable key. After
+    /// [`TenantError::Store`], the change may have been stored anyway.
     pub async fn set_secret(
         &self,
         tenant: &TenantName,
@@ -145,11 +155,21 @@ impl Tenants {
     }
 
     /// Deletes a secret.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] if there is no such secret. After [`TenantError::Store`], the change may have been
+    /// stored anyway.
     pub async fn remove_secret(&self, tenant: &TenantName, name: &SecretName) -> Result<(), TenantError> {
         self.resources.purge(&key(tenant, name)).await
     }
 
     /// Re-encrypts a batch of credentials and secrets with the current key. Skips those that this host cannot decrypt.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the host has no usable key, and [`TenantError::Store`] if the store fails. Part of
+    /// the batch may have the new key by then. Calling it again continues with the rest.
     pub async fn rekey(&self) -> Result<Rekeyed, TenantError> {
         let current = self.keyring.reload()?;
         let mut outdated = encrypted(&self.resources);

@@ -17,12 +17,21 @@ pub type Settings = BTreeMap<String, String>;
 
 impl ResourceCache {
     /// Returns the overrides of `tenant` for `pack`, or `None` if it has none.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the stored overrides are damaged or from a newer host.
     pub fn settings(&self, tenant: &TenantName, pack: &PackName) -> Result<Option<Arc<Settings>>, TenantError> {
         let entry = self.get(&ResourceKey::new(KIND, Some(tenant), pack.as_str()));
         entry.map(|entry| entry.derived(Entry::parse)).transpose()
     }
 
     /// Sets the given overrides, and removes those whose value is `None`.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Invalid`] if the overrides would be too large, and [`TenantError::NotFound`] for an unknown
+    /// tenant. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn patch_settings(
         &self,
         tenant: &TenantName,

@@ -68,6 +68,11 @@ impl ResourceCache {
     }
 
     /// Stores a new token, and returns the text that clients send.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] for an unknown tenant, and [`TenantError::Conflict`] if the name is taken or there are
+    /// too many tokens. After [`TenantError::Store`], the token may exist although its text is lost.
     pub async fn create_token(&self, token: &Token) -> Result<String, TenantError> {
         let Token { tenant, name, .. } = token;
         let qualifier = tenant.as_ref().map(|tenant| format!("{tenant}.")).unwrap_or_default();
@@ -98,6 +103,11 @@ impl ResourceCache {
     }
 
     /// Deletes a token and returns it.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] if there is no such token, or if it was damaged, in which case it is still deleted.
+    /// After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn revoke_token(&self, tenant: Option<&TenantName>, name: &TokenName) -> Result<Token, TenantError> {
         let key = ResourceKey::new(TOKEN_KIND, tenant, name.as_str());
         let mut revoked = None;
@@ -107,7 +117,8 @@ impl ResourceCache {
         };
         self.update(&key, purge).await?;
         let scope = tenant.map_or("all tenants".to_owned(), |tenant| format!("tenant `{tenant}`"));
-        Ok(revoked.ok_or_else(|| TenantError::NotFound(format!("token `{name}` for {scope}")))?.0)
+        let (token, _) = revoked.ok_or_else(|| TenantError::NotFound(format!("token `{name}` for {scope}")))?;
+        Ok(token)
     }
 }
 

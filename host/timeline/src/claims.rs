@@ -319,16 +319,9 @@ impl Claims {
         for &Settlement { id, kind, result, .. } in settlements {
             let settled = match kind {
                 ClaimKind::Queued { generation, seq } => {
-                    self.settle_queued(batch, schedule, ClaimKey { id, generation, seq }, (result, now), &mut summary)
+                    self.settle_queued(batch, schedule, ClaimKey { id, generation, seq }, result, now, &mut summary)
                 }
-                ClaimKind::Direct { .. } => self
-                    .direct
-                    .remove(&id)
-                    .inspect(|claim| {
-                        summary.has_orphan |= result == ClaimResult::Unrecorded;
-                        schedule.finish_claim(claim.lane);
-                    })
-                    .map(|claim| (claim.lane, claim.permit)),
+                ClaimKind::Direct { .. } => self.settle_direct(schedule, id, result, &mut summary),
             };
             let Some((lane, permit)) = settled else {
                 let span = forebay_platform::trace::message_span(id, None, None);
@@ -345,13 +338,29 @@ impl Claims {
         summary
     }
 
+    /// Ends a direct claim. Returns its lane and its permit, unless it does not exist.
+    fn settle_direct(
+        &mut self,
+        schedule: &mut Schedule,
+        id: MessageId,
+        result: ClaimResult,
+        summary: &mut SettlementSummary,
+    ) -> Option<(LaneNumber, Option<Permit>)> {
+        let claim = self.direct.remove(&id)?;
+        // A direct claim has no index entry that could stay unresolved, so its attempt has to be found in the store.
+        summary.has_orphan |= result == ClaimResult::Unrecorded;
+        schedule.finish_claim(claim.lane);
+        Some((claim.lane, claim.permit))
+    }
+
     /// Ends the claim of a message, or leaves it unresolved. Returns its lane and its permit, unless it does not exist.
     fn settle_queued(
         &mut self,
         batch: &mut IndexBatch<'_>,
         schedule: &mut Schedule,
         key: ClaimKey,
-        (result, now): (ClaimResult, Timestamp),
+        result: ClaimResult,
+        now: Timestamp,
         summary: &mut SettlementSummary,
     ) -> Option<(LaneNumber, Option<Permit>)> {
         let claim = self.claims.get_mut(&key)?;
@@ -359,6 +368,7 @@ impl Claims {
         let ClaimState::Active(permit) = std::mem::replace(&mut claim.state, ClaimState::Unresolved) else {
             return None;
         };
+        // Even a claim with a known outcome counts as unresolved for now, because `finish` subtracts it again.
         self.unresolved += 1;
         let disposition = match result {
             // A newer row has been applied, so there is nothing to resolve.

@@ -120,7 +120,11 @@ impl FeedReader {
         let row_count = rows_within(&rows, PAGE_BYTES_MAX);
         let is_full = rows.len() as u64 >= u64::from(PAGE_ROWS_MAX) || row_count < rows.len();
         rows.truncate(row_count);
-        let read_through = rows.last().filter(|_| is_full).map_or(end.max(self.cursor), |row| row.seq);
+        let read_through = match rows.last() {
+            // More rows may follow a full page, so the cursor must not skip to the end of the feed.
+            Some(last) if is_full => last.seq,
+            _ => end.max(self.cursor),
+        };
         let through = if rebuilding { read_through.min(self.rebuild_through) } else { read_through };
         rows.retain(|row| row.seq <= through);
         let unsequenced =
@@ -160,13 +164,14 @@ fn row_bytes(row: &MessageEntry) -> usize {
 
 /// Returns the number of leading rows that fit in `bytes_max`. The first row always fits.
 fn rows_within(rows: &[MessageEntry], bytes_max: usize) -> usize {
-    let mut remaining = bytes_max;
-    let fits = |row: &&MessageEntry| {
-        let rest = remaining.checked_sub(row_bytes(row));
-        remaining = rest.unwrap_or(0);
-        rest.is_some()
-    };
-    rows.iter().take_while(fits).count().max(rows.len().min(1))
+    let mut bytes = 0;
+    for (index, row) in rows.iter().enumerate() {
+        bytes += row_bytes(row);
+        if bytes > bytes_max {
+            return index.max(1);
+        }
+    }
+    rows.len()
 }
 
 #[cfg(test)]

@@ -475,16 +475,16 @@ fn collect_page<T, E>(
 ) -> Result<ScanPage<(Timestamp, T)>, E> {
     let mut page = ScanPage { items: Vec::new(), has_more: false, next_at: None };
     for item in items {
-        let item = item?;
-        if item.0 > until {
-            page.next_at = Some(item.0);
+        let (at, value) = item?;
+        if at > until {
+            page.next_at = Some(at);
             break;
         }
         if page.items.len() == items_max {
             page.has_more = true;
             break;
         }
-        page.items.push(item);
+        page.items.push((at, value));
     }
     Ok(page)
 }

@@ -10,6 +10,11 @@
 //!                         RocksDB
 //! ```
 //!
+//! The *feed* is a shard's stream of changed message rows. A queued step is a message like any other: `feed` reads it,
+//! `index` queues it in its lane, `schedule` picks the lane, and `session::claim` hands it to the publisher. A direct
+//! step only takes the permits (`step_lanes`). A *claim* here is of a message, not of a WorkItem, and a *settlement* is
+//! the publisher's report of what became of it.
+//!
 //! Invariants:
 //! - The index is derived from SQL, so deleting it loses nothing. A corrupt index is quarantined and rebuilt.
 //! - An index restored from disk or from a checkpoint catches up with SQL before anything is claimed from it.
@@ -18,7 +23,7 @@
 //! - No message is published before it is due, allowing for clock uncertainty.
 //! - Memory use depends on the number of lanes and claims, not on the number of queued messages.
 //!
-//! Message state transitions belong to `model::message`, and calls to destinations belong to `publish`.
+//! Message state transitions belong to `model::message`, and calls to destinations belong to `publisher`.
 
 mod actor;
 mod actor_resources;
@@ -250,7 +255,7 @@ impl Timeline {
 
     /// Returns `true` if a shard publishes nothing because the clock is not trusted.
     pub fn is_clock_untrusted(&self) -> bool {
-        self.shards.iter().any(|shard| shard.status.backpressure.lock().1 == Some(BlockReason::ClockUntrusted))
+        self.shards.iter().any(|shard| shard.status.backpressure.lock().blocked == Some(BlockReason::ClockUntrusted))
     }
 
     /// Returns the stall that the watchdog has found in `shard`, if any.
@@ -263,7 +268,7 @@ impl Timeline {
     /// Only a full disk makes the host unready. Load can exhaust the others, and must not take hosts out of service.
     pub fn backpressure(&self) -> Vec<Finding> {
         let mut levels = vec![*self.pressure.borrow()];
-        levels.extend(self.shards.iter().map(|shard| shard.status.backpressure.lock().0));
+        levels.extend(self.shards.iter().map(|shard| shard.status.backpressure.lock().pressure));
         let is_exhausted =
             |resource: &Resource| levels.iter().any(|at| at.level(*resource) == PressureLevel::Exhausted);
         let describe = |resource| {

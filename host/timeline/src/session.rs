@@ -38,7 +38,7 @@ pub(super) use checkpointer::Checkpointer;
 pub(super) use config::LiveConfig;
 pub(super) use end::SessionEnd;
 use forebay_api::{RestoredFrom, ShardPressure, ShardView, WorkWait};
-use forebay_core::lanes::{Amount, BlockReason, ResourcePressure, WorkClass, WorkScheduler};
+use forebay_core::lanes::{Amount, BlockReason, WorkClass, WorkScheduler};
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::step::TIMEOUT_MAX;
@@ -68,7 +68,7 @@ use super::index::Index;
 use super::metrics::ShardMetrics;
 use super::recovery;
 use super::request::{Audit, REQUESTS_MAX, STEPS_MAX, ShardRequest};
-use super::status::{Repair, ShardStatus};
+use super::status::{BackpressureStatus, Repair, ShardStatus};
 use forebay_publisher::{ClaimedMessage, Settlement};
 
 /// Attempt duration after which a destination counts as slow.
@@ -247,7 +247,7 @@ impl<'s> Session<'s> {
             | SessionEnd::TaskExited => end,
         };
         self.status.set_active(false);
-        *self.status.backpressure.lock() = (ResourcePressure::default(), None);
+        *self.status.backpressure.lock() = BackpressureStatus::default();
         self.drain(end).await
     }
 
@@ -267,7 +267,7 @@ impl<'s> Session<'s> {
         self.status.set_active(self.catch_up.is_done && time.is_ok() && is_lease_valid);
         // Claim only after loading the gates and the entire feed: a later feed row may hold a message that is ordered
         // before those already applied.
-        let now = time.ok().filter(|_| is_lease_valid && self.is_up_to_date());
+        let now = if is_lease_valid && self.is_up_to_date() { time.ok() } else { None };
         if let Some(now) = now {
             self.claimer.timer.wake_if_due(now.earliest);
             self.expirer.timer.wake_if_due(now.earliest);
@@ -548,7 +548,8 @@ impl<'s> Session<'s> {
         let metrics = self.metrics;
         metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
         metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims.unresolved(), oldest);
-        *self.status.backpressure.lock() = (self.backpressure.pressure, self.blocked);
+        *self.status.backpressure.lock() =
+            BackpressureStatus { pressure: self.backpressure.pressure, blocked: self.blocked };
         metrics.set_pressure(&self.backpressure.pressure, &self.backpressure.stats);
         let newest = self.checkpointer.newest.as_ref();
         metrics.set_newest_checkpoint(newest.map(|row| (self.ctx.env.now().since(row.created_at), row.bytes)));
@@ -640,7 +641,8 @@ impl<'s> Session<'s> {
                 for (_, lane) in &active {
                     self.queues.schedule.endpoints.close(&self.queues.index.lane(*lane).name.destination);
                 }
-                (active, slow_deadline) = (self.queues.claims.active(), env::deadline(SLOW_AFTER));
+                active = self.queues.claims.active();
+                slow_deadline = env::deadline(SLOW_AFTER);
             }
             match self.tick().await {
                 Ok(next) => self.wait(next, stop).await,

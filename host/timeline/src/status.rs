@@ -35,6 +35,14 @@ impl Repair {
     }
 }
 
+/// What the session last reported about its ability to claim.
+#[derive(Default)]
+pub(super) struct BackpressureStatus {
+    pub pressure: ResourcePressure,
+    /// The reason why the session claims nothing, if any.
+    pub blocked: Option<BlockReason>,
+}
+
 /// Shared status of one shard.
 #[derive(Default)]
 pub(super) struct ShardStatus {
@@ -49,8 +57,7 @@ pub(super) struct ShardStatus {
     pub step_sender: Mutex<Option<mpsc::Sender<StepRequest>>>,
     /// The actor's latest panic since startup.
     pub fault: Mutex<Option<ShardFault>>,
-    /// The session's pressure levels, and the reason why it claims nothing.
-    pub backpressure: Mutex<(ResourcePressure, Option<BlockReason>)>,
+    pub backpressure: Mutex<BackpressureStatus>,
     /// The stall that the watchdog found in its latest round.
     pub stall: Mutex<Option<Overdue>>,
     /// Set until the session has ended.

@@ -1,7 +1,9 @@
 //! Lets a run ask the lanes of this host's shards for permits, before it stores its new steps (STP-10).
 //!
-//! This is the caller's side. The sessions decide, in `claims::direct`. They answer at once, so no run waits for a
+//! This is the caller's side. The sessions decide, in `claims::direct`. They reply at once, so no run waits for a
 //! busy lane: a step that gets no permit becomes a message.
+//!
+//! `executor::finish` asks, and commits the admissions (see `store::flows::direct`). Only then may a permit be used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +22,7 @@ use super::request::{NewStep, STEPS_MAX, StepRequest};
 use super::status::ShardStatus;
 use forebay_publisher::{Answer, ClaimKind, ClaimedMessage, StepPermit};
 
-/// The longest wait for a session's answer. A session can be held up by a request to the store.
+/// The longest wait for a session's reply. A session can be held up by a request to the store.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The Destination Lanes of the shards that are active on this host. Clones share state.
@@ -38,7 +40,7 @@ impl StepLanes {
 
     /// Returns permits for those of a run's new `steps` that their lanes admit at once. The others become messages.
     ///
-    /// The steps may take over the permits of `answers`.
+    /// The steps may take over the permits of `answers`, the unrecorded responses to the run's previous steps.
     pub async fn acquire(
         &self,
         tenant: &TenantName,
@@ -47,14 +49,17 @@ impl StepLanes {
         steps: &[NewMessage],
         answers: &[Answer],
     ) -> Vec<StepPermit> {
-        let ask = |(shard, steps): (ShardId, Vec<NewStep>)| {
+        // All shards are asked before any reply is awaited, so that they work in parallel within one deadline.
+        let mut responses = Vec::new();
+        for (shard, steps) in self.candidates(tenant, run, steps) {
+            let Some(status) = self.shards.get(usize::from(shard.0)) else { continue };
+            let Some(session) = status.step_sender() else { continue };
             let reusable = answers.iter().filter_map(|answer| answer.permit.clone()).collect();
             let (reply, response) = oneshot::channel();
-            let session = self.shards.get(usize::from(shard.0))?.step_sender()?;
-            session.try_send(StepRequest { class, steps, reusable, reply }).ok()?;
-            Some(response)
-        };
-        let responses: Vec<_> = self.candidates(tenant, run, steps).into_iter().filter_map(ask).collect();
+            if session.try_send(StepRequest { class, steps, reusable, reply }).is_ok() {
+                responses.push(response);
+            }
+        }
         let payload_of = |id| {
             let message = steps.iter().find(|message| message.id == id).expect("only these steps were asked for");
             Payload::of_new(tenant, run, message)
@@ -63,7 +68,9 @@ impl StepLanes {
         let mut permits = Vec::new();
         for response in responses {
             match timeout_at(deadline, response).await {
-                Ok(claimed) => permits.extend(claimed.into_iter().flat_map(|claimed| claimed.into_permits(payload_of))),
+                Ok(Ok(claimed)) => permits.extend(claimed.into_permits(payload_of)),
+                // A session that claims none of the steps drops the channel instead of replying.
+                Ok(Err(_closed)) => {}
                 Err(_) => tracing::trace!("lane permit timed out; step queued"),
             }
         }

@@ -68,7 +68,8 @@ pub(super) fn belongs_in_queue(state: MessageState, is_ordered: bool) -> bool {
 impl Entry {
     /// Returns the entry that corresponds to a store row, or `None` if the message does not belong in a queue.
     pub(super) fn from_row(message: &MessageEntry, lane: LaneNumber, name: &LaneName) -> Option<Self> {
-        let overflow_key = message.ordering_key.as_deref().filter(|_| name.ordering == OrderingDomain::Overflow);
+        let overflow_key =
+            if name.ordering == OrderingDomain::Overflow { message.ordering_key.as_deref() } else { None };
         let is_untried = message.state == MessageState::Scheduled && message.generation == 1;
         let head_start = if is_untried && !name.ordering.is_ordered() { message.head_start } else { Duration::ZERO };
         let entry = Self {
@@ -94,9 +95,9 @@ impl Entry {
 
     /// Returns the queue position: by ordinal in a serial lane, otherwise by eligibility time less the head start.
     pub(super) fn position(&self) -> Position {
-        match self.order.filter(|_| self.is_serial()) {
-            Some(ordinal) => Position { at: Position::FIRST.at, order: ordinal, id: self.id },
-            None => {
+        match self.order {
+            Some(ordinal) if self.is_serial() => Position { at: Position::FIRST.at, order: ordinal, id: self.id },
+            _ => {
                 let at = self.eligible_at - Duration::from_millis(self.head_start_ms.into());
                 Position { at, order: self.seq, id: self.id }
             }

@@ -124,6 +124,10 @@ impl ShardWatchdog {
     }
 
     /// Runs one round.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a request to the store does. Repairs that the round has started still take place.
     pub async fn round(&mut self, time: StoreTime) -> Result<ShardRound, StoreError> {
         let scans = self.scans();
         let (shards, pages) = self.store.watchdog().shard_progress(&scans).await?;
@@ -172,6 +176,10 @@ impl ShardWatchdog {
     }
 
     /// Shortens the heartbeats and leases that were written while the clock was ahead. Returns whether there were any.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write does. If its commit is unconfirmed, the leases may have been shortened anyway.
     pub async fn shorten_leases(&self, overview: &Overview) -> Result<bool, StoreError> {
         let lease = self.timeline.lease;
         let is_ahead = overview.leased_until > Some(overview.time.lease + lease + CLOCK_TOLERANCE);
@@ -216,7 +224,9 @@ impl Check<'_> {
         let mut repair = self.check_feed(watch, audit.as_ref());
         if let Some(audit) = &audit {
             self.update_suspects(watch, audit, rows).await?;
-        } else if let Some(suspects) = watch.suspects.as_mut().filter(|_| self.status.is_repairing()) {
+        } else if let Some(suspects) = &mut watch.suspects
+            && self.status.is_repairing()
+        {
             // A repair waits for the attempts in flight, and the suspects stay overdue in the meantime.
             suspects.age += ROUND_INTERVAL;
         }
@@ -256,7 +266,9 @@ impl Check<'_> {
     fn check_direct_attempts(&mut self, watch: &mut Watch) {
         let age = watch.attempt.observe(self.progress.oldest_attempt);
         self.report(Stage::Attempts, age.saturating_sub(ATTEMPT_TIME_MAX));
-        if let Some(session) = self.status.request_sender().filter(|_| !age.is_zero()) {
+        if !age.is_zero()
+            && let Some(session) = self.status.request_sender()
+        {
             // If the session is busy, the next round asks again.
             _ = session.try_send(ShardRequest::FindOrphans);
         }
@@ -264,7 +276,10 @@ impl Check<'_> {
 
     /// Asks the session about `rows`. Returns `None` if there is none, or if it does not reply.
     async fn audit(&self, rows: &[WatchedMessage]) -> Option<Audit> {
-        let session = self.status.request_sender().filter(|_| !self.status.is_repairing())?;
+        let session = self.status.request_sender()?;
+        if self.status.is_repairing() {
+            return None;
+        }
         let (reply, response) = oneshot::channel();
         let request = ShardRequest::Audit(rows.iter().map(|row| row.entry.clone()).collect(), reply);
         // Wait for a place in the queue, so that a flood of other requests does not look like a session that hangs.
@@ -377,6 +392,6 @@ fn is_due(entry: &MessageEntry, now: Timestamp) -> bool {
 /// A due time that the sender chose never counts. It may be the present clock that is wrong, and such a message must
 /// not be sent early.
 fn waits_for_wrong_clock(row: &WatchedMessage, now: Timestamp) -> bool {
-    let computed_at = row.queued_at.filter(|_| row.entry.state.is_pending());
-    computed_at.is_some_and(|at| at.min(row.entry.eligible_at) > now + CLOCK_TOLERANCE)
+    row.entry.state.is_pending()
+        && row.queued_at.is_some_and(|at| at.min(row.entry.eligible_at) > now + CLOCK_TOLERANCE)
 }

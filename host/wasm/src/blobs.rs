@@ -19,6 +19,10 @@ use crate::output::bad_output;
 /// Where guests read blobs from. An error is a problem of the host, and says nothing about the blob's contents.
 pub trait BlobSource: Send + Sync {
     /// Returns a blob, or `None` unless it exists and belongs to this tenant and pack.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the lookup failed. It becomes part of the run's failure, which is retried.
     fn find<'a>(
         &'a self,
         tenant: &'a TenantName,
@@ -27,6 +31,10 @@ pub trait BlobSource: Send + Sync {
     ) -> BoxFuture<'a, Result<Option<Blob>, String>>;
 
     /// Reads a range that lies within `blob` and is not empty.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the contents are unavailable or incomplete. The run is retried, as after [`Self::find`].
     fn read(&self, blob: Blob, range: Range<u64>) -> BoxFuture<'_, Result<Bytes, String>>;
 }
 

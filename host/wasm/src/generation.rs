@@ -75,6 +75,10 @@ pub struct GuestUsage {
 
 impl GuestHost {
     /// Starts the engine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if Wasmtime cannot create an engine with these options, or the cache directory cannot be opened.
     pub fn start(options: GuestOptions, env: Env) -> Result<Self, LoadError> {
         let engine = engine::start(&options)?;
         let pool = InstancePool {
@@ -273,8 +277,13 @@ impl LoadedGeneration {
     }
 
     /// Calls `prepare` if the pack has readers. The first segment of `run` shares `deadline` with this call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the guest gets no capacity in time, returns an error, traps, exceeds a limit or asks for invalid reads.
     pub async fn prepare(&self, invocation: Invocation<'_>, deadline: Deadline) -> Result<Vec<RequestedRead>, Failure> {
-        self.metered_prepare(invocation, deadline).await.0
+        let (reads, _fuel) = self.metered_prepare(invocation, deadline).await;
+        reads
     }
 
     /// Like [`Self::prepare`], but also returns the fuel consumed.
@@ -313,6 +322,11 @@ impl LoadedGeneration {
     }
 
     /// Calls `encode-read` to build the request for `keys`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the guest gets no capacity in time, returns an error, traps, exceeds a limit or builds an invalid
+    /// request.
     pub async fn encode_read(
         &self,
         reader: &Reader,
@@ -334,12 +348,18 @@ impl LoadedGeneration {
         let encode = |mut call: Call| async move {
             let flow = call.connector.forebay_connector_flow();
             let result = flow.call_encode_read(&mut call.store, reader.name.as_str(), keys).await;
-            call.finish(result).0
+            let (result, _fuel) = call.finish(result);
+            result
         };
         validate_request(source.call(self.linked(), state, &deadline, encode).await??, reader, self.manifest())
     }
 
     /// Calls `decode-read` to extract the records for `keys` from `response`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the guest gets no capacity in time, returns an error, traps, exceeds a limit or returns invalid
+    /// records.
     pub async fn decode_read(
         &self,
         reader: &Reader,
@@ -365,7 +385,8 @@ impl LoadedGeneration {
         let decode = |mut call: Call| async move {
             let flow = call.connector.forebay_connector_flow();
             let result = flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response).await;
-            call.finish(result).0
+            let (result, _fuel) = call.finish(result);
+            result
         };
         validate_records(source.call(self.linked(), state, &deadline, decode).await??, keys, self.manifest())
     }

@@ -58,7 +58,7 @@ pub(super) struct CallState {
     pub(super) checked_at: Instant,
     pub(super) manifest: Arc<Manifest>,
     /// Whether an earlier execution has written the log lines of this segment.
-    is_replay: bool,
+    is_replaying_journal: bool,
     pub(super) log_buffer: LogBuffer,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
@@ -97,7 +97,7 @@ impl CallState {
         seed.redraws.retain(|_| entry == EntryPoint::Run);
         let random = Sequences::new(entry.into(), seed);
         Self {
-            is_replay: entry == EntryPoint::Run && invocation.is_replay,
+            is_replaying_journal: entry == EntryPoint::Run && invocation.is_replaying_journal,
             log_buffer: invocation.log.cloned().unwrap_or_default(),
             setting_overrides: invocation.settings.cloned(),
             log_share: Some(log_share),
@@ -152,7 +152,7 @@ impl CallState {
             blobs: None,
             deadline: None,
             checked_at: env::instant(),
-            is_replay: false,
+            is_replaying_journal: false,
             log_buffer: LogBuffer::default(),
             setting_overrides: None,
             origin,
@@ -166,9 +166,9 @@ impl CallState {
     }
 
     /// Prepares the segment that follows a completion, and that first ran at `at`.
-    pub(super) fn resume(&mut self, at: Timestamp, is_replay: bool) {
+    pub(super) fn resume(&mut self, at: Timestamp, is_replaying_journal: bool) {
         self.now = self.now.max(at);
-        self.is_replay = is_replay;
+        self.is_replaying_journal = is_replaying_journal;
         self.random.segment += 1;
     }
 
@@ -202,7 +202,7 @@ impl types::Host for CallState {}
 
 impl log::Host for CallState {
     fn print(&mut self, level: log::Level, bytes: Vec<u8>) {
-        if self.log_buffer.is_muted || self.is_replay {
+        if self.log_buffer.is_muted || self.is_replaying_journal {
             return;
         }
         let open = self.open_lines.iter().position(|(other, _)| *other == level);
@@ -225,7 +225,7 @@ impl log::Host for CallState {
 
     /// Writes a line to the host's log and to that of the run, truncated to the remaining budget.
     fn write(&mut self, level: log::Level, message: String) {
-        if self.log_buffer.is_muted || self.is_replay {
+        if self.log_buffer.is_muted || self.is_replaying_journal {
             return;
         }
         let Some(line) = self.log.admit(&message) else { return };

@@ -58,7 +58,7 @@ struct Guest {
     linear_memory_bytes: u64,
 }
 
-/// Calls `run` and executes its first segment. Must be polled only on a turn.
+/// Calls `run` and executes its first segment. Must be polled only during a turn on a core (see `cores`).
 pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation<'_>, readings: &[Reading]) -> Segment {
     let Call { mut store, connector, permits } = call;
     let manifest = Arc::clone(&store.data().manifest);
@@ -115,19 +115,19 @@ impl Guest {
     /// Polls the call until the guest awaits a step or ends.
     async fn execute(mut self: Box<Self>) -> Segment {
         let Self { call, mailbox, .. } = &mut *self;
-        let stopped = poll_fn(|context| match call.poll_unpin(context) {
-            Poll::Ready(last) => Poll::Ready(Err(last)),
+        let last_segment = poll_fn(|context| match call.poll_unpin(context) {
+            Poll::Ready(last) => Poll::Ready(Some(last)),
+            Poll::Pending if mailbox.lock().pause.is_some() => Poll::Ready(None),
             // Without a pause, the guest has been preempted, reads a blob or waits for memory, and will wake the task.
-            Poll::Pending => mailbox.lock().pause.take().map_or(Poll::Pending, |pause| Poll::Ready(Ok(pause))),
+            Poll::Pending => Poll::Pending,
         });
-        match stopped.await {
-            Ok(Pause { commands, fuel, linear_memory_bytes }) => {
-                self.is_paused = true;
-                self.linear_memory_bytes = linear_memory_bytes;
-                Segment { commands, end: SegmentEnd::Awaits(self), fuel, memory_bytes: linear_memory_bytes }
-            }
-            Err(last) => last,
+        if let Some(last) = last_segment.await {
+            return last;
         }
+        let Pause { commands, fuel, linear_memory_bytes } = self.mailbox.lock().pause.take().expect("the guest paused");
+        self.is_paused = true;
+        self.linear_memory_bytes = linear_memory_bytes;
+        Segment { commands, end: SegmentEnd::Awaits(self), fuel, memory_bytes: linear_memory_bytes }
     }
 }
 
@@ -135,7 +135,7 @@ impl Instance for Guest {
     fn resume(
         mut self: Box<Self>,
         completion: Completion,
-        is_replay: bool,
+        is_replaying_journal: bool,
         deadline: Deadline,
     ) -> BoxFuture<'static, Segment> {
         Box::pin(async move {
@@ -148,7 +148,8 @@ impl Instance for Guest {
                     return Err(failure).into();
                 }
             }
-            self.mailbox.lock().resumption = Some(Resumption { completion, is_replay, deadline: deadline.clone() });
+            self.mailbox.lock().resumption =
+                Some(Resumption { completion, is_replaying_journal, deadline: deadline.clone() });
             // From here on, dropping the guest must not poll it, which would continue it outside a turn.
             self.is_paused = false;
             let source = self.source.clone();
@@ -220,12 +221,12 @@ async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> 
     let steps = store.data_mut().steps.insert(steps);
     pause.await;
 
-    let Some(Resumption { completion, is_replay, deadline }) = steps.mailbox.lock().resumption.take() else {
+    let Some(Resumption { completion, is_replaying_journal, deadline }) = steps.mailbox.lock().resumption.take() else {
         let error = wasmtime::Error::new(Stop(Failure::new(FailureClass::Host, "the instance was dropped")));
         return Err(error.context(steps.empty_backtrace.take().expect("an instance is dropped once")));
     };
     steps.count += u32::from(completion.outcome.is_none());
-    store.data_mut().resume(completion.at, is_replay);
+    store.data_mut().resume(completion.at, is_replaying_journal);
     begin_segment(store, deadline)?;
     Ok((lower_completion(completion),))
 }

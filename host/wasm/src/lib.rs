@@ -136,7 +136,7 @@ pub struct Invocation<'a> {
     /// The tenant's overrides of the manifest's settings.
     pub settings: Option<&'a Arc<BTreeMap<String, String>>>,
     /// Whether an earlier execution has passed the first await, and so has written the log lines before it.
-    pub is_replay: bool,
+    pub is_replaying_journal: bool,
     /// Receives the guest's log lines, in addition to the host's log.
     pub log: Option<&'a LogBuffer>,
 }
@@ -153,7 +153,7 @@ impl<'a> Invocation<'a> {
             seed: None,
             state: None,
             settings: None,
-            is_replay: false,
+            is_replaying_journal: false,
             log: None,
         }
     }

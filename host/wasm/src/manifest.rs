@@ -269,12 +269,19 @@ pub fn parse_manifest(text: &str) -> Result<Manifest, LoadError> {
 }
 
 /// Parses a manifest, including its `[build]` section.
+///
+/// # Errors
+///
+/// Fails if `text` is too large or is not a valid manifest. The message lists the problems that were found.
 pub fn parse_with_build(text: &str) -> Result<ManifestWithBuild, LoadError> {
     if text.len() > MANIFEST_BYTES_MAX {
         return Err(LoadError(format!("pack.toml is too large: {} bytes (maximum {MANIFEST_BYTES_MAX})", text.len())));
     }
     let mut report = Report::default();
-    parse(text, &mut report).filter(|_| report.is_ok()).ok_or_else(|| LoadError(report.into_messages().join("\n")))
+    match parse(text, &mut report) {
+        Some(parsed) if report.is_ok() => Ok(parsed),
+        _ => Err(LoadError(report.into_messages().join("\n"))),
+    }
 }
 
 fn parse(text: &str, report: &mut Report) -> Option<ManifestWithBuild> {

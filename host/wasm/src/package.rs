@@ -33,6 +33,10 @@ const COMPRESSION_LEVEL: i32 = 3;
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// Reads a pack file, rejecting it up front if it exceeds [`PACK_BYTES_MAX`].
+///
+/// # Errors
+///
+/// Fails if the file cannot be read or is too large.
 pub fn read_pack_file(file: &Path) -> Result<Vec<u8>, LoadError> {
     let io_error = |error: std::io::Error| LoadError(error.to_string());
     let reader = std::fs::File::open(file).map_err(io_error)?;
@@ -48,6 +52,11 @@ pub fn read_pack_file(file: &Path) -> Result<Vec<u8>, LoadError> {
 
 impl PackFile {
     /// Parses an `.fpk` file and verifies its digests.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the archive is corrupt, an entry is missing, repeated, unexpected or too large, a digest does not
+    /// match, or the manifest is invalid. The component is not validated.
     pub fn parse(bytes: &[u8]) -> Result<Self, LoadError> {
         check_file_type(bytes)?;
         // Require exactly one zstd frame. Otherwise the same content could yield two generations, and a truncated file
@@ -102,13 +111,20 @@ impl PackFile {
     /// Builds a pack without a component from a `document` with the keys of `pack.toml`. Returns `None` after adding
     /// its problems to `report`.
     pub fn from_document(document: &Value, report: &mut Report) -> Option<Self> {
-        let manifest = manifest::from_document(document.clone(), report).filter(|_| report.is_ok())?.manifest;
+        let manifest = manifest::from_document(document.clone(), report)?.manifest;
+        if !report.is_ok() {
+            return None;
+        }
         let manifest_text = to_toml(document);
         let file = Self::encode(&manifest_text, &[]).map_err(|error| report.push(error.0)).ok()?;
         Some(Self { manifest, manifest_text, component: Bytes::new(), digest: Sha256::digest(file).into() })
     }
 
     /// Encodes a manifest and a component as an `.fpk` file.
+    ///
+    /// # Errors
+    ///
+    /// Fails only if archiving or compression does. Neither input is validated.
     pub fn encode(manifest_text: &str, component: &[u8]) -> Result<Vec<u8>, LoadError> {
         let manifest = manifest_text.as_bytes();
         let digests = digest_list(manifest, component);

@@ -98,7 +98,10 @@ fn validate_path(path: &str, reader: &Reader, manifest: &Manifest) -> Option<Str
         return None;
     }
     if !url::is_absolute(path) {
-        return path.parse::<PathAndQuery>().ok().filter(|_| path.starts_with('/')).map(|path| path.to_string());
+        if !path.starts_with('/') {
+            return None;
+        }
+        return path.parse::<PathAndQuery>().ok().map(|path| path.to_string());
     }
     let url = url::normalize(path).ok().filter(|url| url.len() <= PATH_BYTES_MAX)?;
     Some(url_mapping::map(&manifest.destinations, Some(&reader.destination), &url).map_or(url, |(_, path)| path))
@@ -126,7 +129,11 @@ pub(super) fn validate_records(
     Ok(decoded)
 }
 
-/// Resolves the reads of a dry run from those recorded by the original run. Fails if a key was not recorded.
+/// Resolves the reads of a dry run from those recorded by the original run.
+///
+/// # Errors
+///
+/// [`FailureClass::ReadRejected`] if a requested key was not recorded.
 pub fn replay_reads(requests: &[RequestedRead], reads: &RecordedReads) -> Result<Vec<Reading>, Failure> {
     let missing = |message: String| Failure::new(FailureClass::ReadRejected, message);
     if requests.is_empty() {

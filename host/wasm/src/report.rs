@@ -35,6 +35,11 @@ pub struct PackReport {
 }
 
 /// Runs the load-time checks of a host with default limits on a pack file. Oversized files are not read.
+///
+/// # Errors
+///
+/// [`GenerationError::Rejected`] if the file cannot be read or fails a check, and [`GenerationError::Interrupted`] if
+/// something other than the pack ends its compilation.
 pub async fn check_pack_file(file: &Path) -> Result<PackReport, GenerationError> {
     check_pack(&read_pack_file(file)?).await
 }
@@ -61,6 +66,10 @@ pub(super) async fn check_pack(bytes: &[u8]) -> Result<PackReport, GenerationErr
 }
 
 /// Checks the imports and exports of `component` against the WIT and `manifest`, and returns them.
+///
+/// # Errors
+///
+/// Fails if the component is invalid, does not match the WIT, or has an import that `manifest` does not allow.
 pub fn check_interfaces(manifest: &Manifest, component: &[u8]) -> Result<ComponentInterfaces, LoadError> {
     if manifest.forward.is_some() {
         Ok(ComponentInterfaces::default())
@@ -70,6 +79,10 @@ pub fn check_interfaces(manifest: &Manifest, component: &[u8]) -> Result<Compone
 }
 
 /// Checks that an author's own component can be compiled and instantiated. It is compiled in this process, without limits.
+///
+/// # Errors
+///
+/// Fails if the component cannot be compiled, linked, or instantiated within the limits of `manifest`.
 pub fn check_own_component(
     manifest: &Arc<Manifest>,
     component: &[u8],

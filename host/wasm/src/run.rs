@@ -3,6 +3,10 @@
 //! A guest executes in *segments*, each of which ends when it awaits a step or returns. A [`Run`] checks the steps that
 //! each segment starts against the journal, and resumes the guest for as long as the journal has completions for it. The
 //! comparison does not rely on the guest or its SDK.
+//!
+//! Starting a step sends nothing. New steps collect in the [`Cursor`], and the executor commits them once the run
+//! suspends (its crate documentation has the whole path). To *replay* here is to execute a segment of the same run
+//! again, with completions from the journal. An operator's replay is a new run.
 
 use std::time::Duration;
 
@@ -70,7 +74,7 @@ pub trait Instance: Send {
     fn resume(
         self: Box<Self>,
         completion: Completion,
-        is_replay: bool,
+        is_replaying_journal: bool,
         deadline: Deadline,
     ) -> BoxFuture<'static, Segment>;
 
@@ -87,12 +91,24 @@ pub trait Instance: Send {
 /// The stored steps of one run.
 pub trait JournalSource: Sync {
     /// Returns the page that begins at step `start`.
+    ///
+    /// # Errors
+    ///
+    /// [`FailureClass::NotRun`] if the store is unavailable, and [`FailureClass::Host`] if the journal is corrupt.
     fn page(&self, start: u32) -> BoxFuture<'_, Result<Vec<StepEntry>, Failure>>;
 
     /// Returns a step, unless it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::page`].
     fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>>;
 
     /// Returns what [`Cursor::set_sent_at`] needs to know about the outstanding requests `numbers`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::page`].
     fn sent_at(&self, numbers: Vec<u32>) -> BoxFuture<'_, Result<Timestamp, Failure>>;
 }
 
@@ -224,14 +240,19 @@ impl Run {
                     Command::SetTimer(delay) => self.timer = Some(delay),
                 }
             }
-            failure.map_or(Ok(()), Err)?;
+            if let Some(failure) = failure {
+                return Err(failure);
+            }
             self.read_ahead(journal).await?;
             if self.outcome().is_some() {
                 return self.check_end(journal).await;
             }
             match self.cursor.next(&self.limits, self.timer, now()) {
                 Next::Completion(completion) => self.resume(completion).await,
-                Next::Load(number) => self.cursor.load(number, finished_step(journal, number).await?.1),
+                Next::Load(number) => {
+                    let (_, outcome) = finished_step(journal, number).await?;
+                    self.cursor.load(number, outcome);
+                }
                 Next::CheckAttempts(numbers) => self.cursor.set_sent_at(journal.sent_at(numbers).await?),
                 Next::Suspend => return Ok(()),
                 Next::Diverged(number) => return Err(divergence(journal, number, "waits without it").await),
@@ -274,7 +295,8 @@ impl Run {
         self.fuel += segment.fuel;
         self.usage.fuel = self.usage.fuel.max(segment.fuel);
         self.usage.memory_bytes = self.usage.memory_bytes.max(segment.memory_bytes);
-        (self.commands, self.guest) = (segment.commands, Some(segment.end));
+        self.commands = segment.commands;
+        self.guest = Some(segment.end);
     }
 
     /// Checks that a guest that has returned started all of its recorded steps, and may retry the step that it names.
@@ -291,6 +313,11 @@ impl Run {
     }
 
     /// Prepares the cursor to send a step again, as [`RunOutcome::RetryStep`] asks. Its outcome must be stored.
+    ///
+    /// # Errors
+    ///
+    /// [`FailureClass::BadOutput`] unless the step is a request with a response, [`FailureClass::Host`] if its outcome
+    /// is not stored, or the failure of `journal`. The cursor is then unchanged.
     pub async fn retry_step(
         &mut self,
         journal: &dyn JournalSource,

@@ -20,7 +20,7 @@ use crate::run::Command;
 const COMMAND_OVERHEAD_BYTES: u64 = 64;
 const HEADER_OVERHEAD_BYTES: u64 = 32;
 
-/// The steps of a call of `run`, as the store knows them.
+/// The steps of a call of `run`, as its wasmtime store holds them.
 pub(super) struct StepState {
     pub(super) mailbox: Arc<Mutex<Mailbox>>,
     /// Number of steps that the guest has started, and of timers that have fired.
@@ -35,6 +35,7 @@ pub(super) struct StepState {
     pub(super) empty_backtrace: Option<WasmBacktrace>,
 }
 
+/// Shared by `steps.next` and the holder of the instance, who cannot reach the wasmtime store while the call owns it.
 #[derive(Default)]
 pub(super) struct Mailbox {
     pub(super) pause: Option<Pause>,
@@ -51,11 +52,12 @@ pub(super) struct Pause {
 /// The arguments of [`Instance::resume`](crate::Instance::resume).
 pub(super) struct Resumption {
     pub(super) completion: Completion,
-    pub(super) is_replay: bool,
+    pub(super) is_replaying_journal: bool,
     pub(super) deadline: Deadline,
 }
 
 impl StepState {
+    /// Adds a step to the segment's commands, without any I/O. The handle is the step's number.
     pub(super) fn start(&mut self, step: steps::Step, manifest: &Manifest) -> Result<steps::Handle, Failure> {
         let operation = validate_step(step, manifest, self.started_at)?;
         let content_type = operation.request().map_or(0, |request| request.content_type.len() as u64);

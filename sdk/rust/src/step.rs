@@ -283,7 +283,10 @@ impl<'a, D> StepFuture<'a, D> {
 
 impl<D> Drop for StepFuture<'_, D> {
     fn drop(&mut self) {
-        let Some(slot) = self.slot.as_ref().filter(|_| !self.is_detached) else { return };
+        if self.is_detached {
+            return;
+        }
+        let Some(slot) = &self.slot else { return };
         match slot.state.get() {
             State::Queued => slot.state.set(State::Discarded),
             State::Started(handle) if slot.class != Class::Immediate => {

@@ -23,7 +23,7 @@ use forebay_platform::env::{self, Env};
 use forebay_publisher::objects::ObjectLocation;
 use forebay_publisher::testing::StubDestination;
 use forebay_publisher::{ClaimedMessage, Publisher};
-use forebay_store::{CLAIM_ROWS_MAX, Disposition, Finish, FinishOutcome};
+use forebay_store::{CLAIM_ROWS_MAX, Disposition, Finish, FinishAuthority, FinishOutcome};
 use forebay_testkit::database::DatabaseServer;
 use forebay_timeline::{CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, Timeline, TimelineOptions};
 use futures_util::FutureExt;
@@ -191,7 +191,7 @@ impl TimelineHarness {
                     scheduled += messages.len();
                     Finish {
                         work_item_id: item.id,
-                        lease: item.lease,
+                        authority: FinishAuthority::Lease(item.lease),
                         epoch: item.epoch,
                         disposition: Disposition::Done {
                             note: None,
@@ -201,7 +201,6 @@ impl TimelineHarness {
                             changes: None,
                         },
                         followers: Vec::new(),
-                        continuation: None,
                         admissions: Vec::new(),
                         delay_max: Duration::ZERO,
                         successor: None,

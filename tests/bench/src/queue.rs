@@ -17,8 +17,8 @@ use forebay_core::model::reading::RunRecord;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::Env;
 use forebay_store::{
-    ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, LeaseClock, NewEvent, Store,
-    StoreOptions, TenantShares, TransactionTimeouts, Webhook,
+    ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishAuthority, FinishOutcome, InstallMode, LeaseClock,
+    NewEvent, Store, StoreOptions, TenantShares, TransactionTimeouts, Webhook,
 };
 use forebay_testkit::database::{DatabaseServer, Product, ServerOptions};
 use futures_util::future::try_join_all;
@@ -204,11 +204,10 @@ impl Queue {
         let finishes = items.iter().map(|item| {
             self.store.leases().finish(Finish {
                 work_item_id: item.id,
-                lease: item.lease,
+                authority: FinishAuthority::Lease(item.lease),
                 epoch: item.epoch,
                 disposition: disposition.clone(),
                 followers: Vec::new(),
-                continuation: None,
                 admissions: Vec::new(),
                 delay_max: Duration::ZERO,
                 successor: None,

@@ -3,6 +3,8 @@
 //! The host is treated as a black box and driven through its CLI and HTTP interfaces. Signatures are deliberately
 //! reimplemented here, so that a bug in the host cannot cancel itself out in a test.
 
+#![allow(clippy::missing_errors_doc, reason = "any error fails the test")]
+
 pub mod clock;
 pub mod database;
 pub mod deployment;

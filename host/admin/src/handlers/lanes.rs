@@ -71,9 +71,12 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
                 gate.destination.is_usable_by(tenant) && gate.tenant.as_ref().is_none_or(|own| own == tenant)
             })
     });
-    let redact =
-        |gate: GateStatus| GateStatus { reason: gate.reason.filter(|_| caller.manages(&gate.destination)), ..gate };
-    let gates = gates.map(redact).collect();
+    let mut gates: Vec<GateStatus> = gates.collect();
+    for gate in &mut gates {
+        if !caller.manages(&gate.destination) {
+            gate.reason = None;
+        }
+    }
     Ok(Json(api::Lanes { items: lanes, has_more, gates, remote_shards }))
 }
 

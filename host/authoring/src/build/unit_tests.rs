@@ -24,6 +24,10 @@ const SUFFIXES: [&str; 4] = [".test.ts", ".test.js", ".test.mts", ".test.mjs"];
 
 /// Builds the pack's `*.test.ts` and `*.test.js` files, if it has any. `sdk/runtime/testing/exports.js` describes the
 /// flow `test` of the result.
+///
+/// # Errors
+///
+/// Fails if the manifest is invalid, the pack's directory cannot be read or the tests do not compile.
 pub fn build_unit_tests(
     options: PackBuildOptions<'_>,
     progress: &mut dyn FnMut(&str),

@@ -42,6 +42,10 @@ pub struct Apis {
 
 impl Apis {
     /// Starts the server on a free port.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no port of the loopback interface can be bound.
     pub async fn start() -> io::Result<Self> {
         let calls = Arc::new(Mutex::new(Vec::new()));
         let recorded = Arc::clone(&calls);

@@ -21,6 +21,10 @@ pub struct LocalServer {
 
 impl LocalServer {
     /// Listens on an ephemeral port and passes every request to `handler`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no port of the loopback interface can be bound.
     pub async fn start<T: 'static>(handler: impl Handler<T, ()>) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;

@@ -16,6 +16,10 @@ use super::keypair;
 pub const TENANT: &str = "default";
 
 /// Creates the data directory if it is missing, and keeps a new one out of Git. Returns its canonical path.
+///
+/// # Errors
+///
+/// Fails if the directory or its `.gitignore` cannot be created, or the path cannot be resolved.
 pub fn create_data_dir(dir: &Path) -> io::Result<PathBuf> {
     if !dir.exists() {
         create_private_dir(dir)?;
@@ -25,11 +29,19 @@ pub fn create_data_dir(dir: &Path) -> io::Result<PathBuf> {
 }
 
 /// Creates a directory that only the user can access.
+///
+/// # Errors
+///
+/// Fails if the directory or a parent cannot be created. One that exists is left as it is.
 pub fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
 /// Generates any missing secrets for the pack's routes.
+///
+/// # Errors
+///
+/// Fails if a secret cannot be generated or written. The files created until then remain.
 pub fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<()> {
     let route_secrets = manifest.routes.iter().flat_map(|route| {
         let signing_secret = route.verification.secret().map(|name| (name.to_string(), Some(&route.verification)));

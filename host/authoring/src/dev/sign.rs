@@ -24,6 +24,10 @@ use crate::fixture::Fixture;
 const STANDARD_WEBHOOKS_PREFIX: &str = "whsec_";
 
 /// Makes the fixture's dedup key unique using the current time.
+///
+/// # Errors
+///
+/// Fails if the header or the body that holds the key cannot be rewritten.
 pub fn refresh_dedup_key(fixture: &mut Fixture<'_>, now: Timestamp) -> anyhow::Result<()> {
     fixture.route.dedup_key.as_ref().map_or(Ok(()), |rule| refresh(fixture, rule, now))
 }
@@ -82,6 +86,10 @@ fn events<'b>(body: &'b mut Value, route: &Route) -> Vec<&'b mut Value> {
 ///
 /// `uri` is the full public URL of the route and `secret` is the secret's value. The `secrets` directory is used to
 /// locate private keys.
+///
+/// # Errors
+///
+/// Fails if the secret or private key does not suit the scheme, or the fixture lacks a part that is signed.
 pub fn sign(fixture: &mut Fixture<'_>, uri: &str, secrets: &Path, secret: &str, now: Timestamp) -> anyhow::Result<()> {
     match &fixture.route.verification {
         Verification::Plain => Ok(()),
@@ -186,6 +194,10 @@ fn signature_header(scheme: &SignatureScheme, signature: &[u8], time: &str) -> S
 }
 
 /// Returns the first non-empty line of a secret file.
+///
+/// # Errors
+///
+/// Fails if all lines are blank.
 pub fn first_secret(text: &str) -> anyhow::Result<&str> {
     text.lines().map(str::trim).find(|line| !line.is_empty()).context("secret file is empty")
 }

@@ -54,6 +54,10 @@ pub struct Watcher {
 
 impl Watcher {
     /// Starts watching `dir`. Existing files are not reported as changes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a directory cannot be read, or there are too many files to watch.
     pub fn new(dir: &Path) -> io::Result<Self> {
         let extra_files = INSTALLATION_MARKERS.map(PathBuf::from).into();
         let empty = Snapshot::default();
@@ -91,6 +95,10 @@ impl Watcher {
     }
 
     /// Rescans the directory. Changes are only reported once two consecutive scans agree.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::new`]. A later call still reports the changes.
     pub fn poll(&mut self) -> io::Result<Changes> {
         let snapshot = self.scan()?;
         let settled = snapshot == self.last;
@@ -169,8 +177,10 @@ fn is_watched(name: &str) -> bool {
 }
 
 fn fixture_name(path: &Path) -> Option<&str> {
-    let in_fixtures_dir = path.parent()? == Path::new(DIR);
-    path.file_name()?.to_str()?.strip_suffix(REQUEST_SUFFIX).filter(|_| in_fixtures_dir)
+    if path.parent()? != Path::new(DIR) {
+        return None;
+    }
+    path.file_name()?.to_str()?.strip_suffix(REQUEST_SUFFIX)
 }
 
 #[cfg(test)]

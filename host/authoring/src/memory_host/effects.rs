@@ -146,7 +146,8 @@ impl MemoryHost {
             let kind = step.operation.kind();
             let due_at = messages.get(&step.message).map(|message| message.due_at);
             match (stubs.get(&step.number), due_at) {
-                (Some(stub), _) => self.schedule(key, stub.clone(), due_at.filter(|_| kind == StepKind::Request)),
+                (Some(stub), _) if kind == StepKind::Request => self.schedule(key, stub.clone(), due_at),
+                (Some(stub), _) => self.schedule(key, stub.clone(), None),
                 (None, Some(_)) if kind == StepKind::Request => self.submit_request(key, messages[&step.message]),
                 (None, Some(at)) => {
                     let outcome = timer_outcome(kind);
@@ -164,7 +165,7 @@ impl MemoryHost {
         // The timer stands still while a request is held, and that of a playback fires only as recorded.
         let hosted = &mut self.runs[run];
         let has_timer = hosted.held.is_empty() && hosted.rerun.input.began_at.is_none();
-        hosted.wake_at = update.wake_after.filter(|_| has_timer).map(|delay| self.now + delay);
+        hosted.wake_at = if has_timer { update.wake_after.map(|delay| self.now + delay) } else { None };
         self.agenda.extend(hosted.wake_at.map(|at| ((UNPLACED, at, (run, TIMER)), Scheduled::Wake)));
         // A signal that is given back precedes later ones, also for the waits of this commit (SIG-1).
         let withdrawn = update.effects.iter().filter_map(|effect| match effect {

@@ -36,8 +36,8 @@ pub async fn call(tests: &LoadedPack, pack: &LoadedPack, input: Bytes) -> anyhow
         let [Command::Start(request)] = &segment.commands[..] else { bail!("only a flow can start steps") };
         let outcome = Some(Ok(StepResponse::ok(hosts.answer(request.body()).await)));
         let completion = Completion { number, outcome, at: event.received_at, elapsed: Duration::ZERO };
-        let is_replay = false;
-        segment = guest.resume(completion, is_replay, Deadline::after(limit)).await;
+        let is_replaying_journal = false;
+        segment = guest.resume(completion, is_replaying_journal, Deadline::after(limit)).await;
     }
     bail!("the test has called its hosts more than {REQUESTS_MAX} times: does it have an endless loop?")
 }

@@ -154,7 +154,8 @@ impl Tour {
     async fn wait_for_run(&self, event: EventId, condition: fn(&Run) -> bool) -> anyhow::Result<Run> {
         loop {
             let EventDetail { mut runs, .. } = self.host.get(&format!("/api/v1/events/{event}")).await?;
-            let run = runs.pop().filter(|_| runs.is_empty()).context("an event does not have exactly one run")?;
+            ensure!(runs.len() == 1, "an event does not have exactly one run");
+            let run = runs.remove(0);
             if condition(&run) {
                 return Ok(run);
             }
@@ -207,8 +208,10 @@ fn format_journal(before: &Run, after: &Run) -> String {
     for step in &after.steps {
         let verb = step.method.as_deref().unwrap_or("wait for");
         let action = format!("{verb} {} {}", step.target, step.path.as_deref().unwrap_or_default());
-        let outcome = step.status.filter(|_| step.kind == StepKind::Request);
-        let outcome = outcome.map_or_else(|| step.state.to_string(), |status| format!("HTTP {status}"));
+        let outcome = match step.status {
+            Some(status) if step.kind == StepKind::Request => format!("HTTP {status}"),
+            _ => step.state.to_string(),
+        };
         let is_old = before.steps.iter().any(|old| old.number == step.number && old.state == StepState::Completed);
         table.row([&step.number, &action, &outcome, &if is_old { "before the kill" } else { "after the restart" }]);
     }

@@ -136,7 +136,10 @@ impl Builder {
                 Err(error) => Err(format_build_error(&lines, &format!("failed to check the types: {error}"))),
             }
         });
-        let Some(outcome) = task.await.ok().filter(|_| !is_outdated()) else { return };
+        let Ok(outcome) = task.await else { return };
+        if is_outdated() {
+            return;
+        }
         match &outcome {
             Ok(()) if *has_errors => print_line("the types are correct again"),
             Ok(()) => {}

@@ -163,7 +163,7 @@ impl Follower {
             is_new
         };
         if let Some(api::Signal { name, state, .. }) = &event.signal {
-            let key = event.source_key.as_ref().filter(|_| name.as_str() != CALLBACK_SIGNAL);
+            let key = if name.as_str() == CALLBACK_SIGNAL { None } else { event.source_key.as_ref() };
             print_if_new(
                 None,
                 format!("signal {name}{}: {state}", key.map(|key| format!(" {key}")).unwrap_or_default()),

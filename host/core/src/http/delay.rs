@@ -47,7 +47,10 @@ fn structured_reset(text: &str, now: Timestamp) -> Option<Duration> {
     let reset = |item: &str, [remaining, reset]: [&str; 2]| {
         let parameter = |name: &str| item.split([';', ',']).find_map(|parameter| parameter.trim().strip_prefix(name));
         let is_exhausted = parameter(remaining)? == "0" && parameter("limit=") != Some("1");
-        parse_delay(parameter(reset).filter(|_| is_exhausted)?, now)
+        if !is_exhausted {
+            return None;
+        }
+        parse_delay(parameter(reset)?, now)
     };
     text.split(',').filter_map(|item| reset(item, ["r=", "t="])).chain(reset(text, ["remaining=", "reset="])).max()
 }

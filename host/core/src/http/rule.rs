@@ -69,17 +69,15 @@ pub enum ResponseMeaning {
 }
 
 impl ResponseRule {
-    /// Checks the constraints between the keys. An error is phrased to follow the rule's name.
+    /// Checks the constraints between the keys.
+    ///
+    /// # Errors
+    ///
+    /// Describes the first constraint that is violated. The message is phrased to follow the rule's name.
     pub fn check(&self) -> Result<(), String> {
         let Self { methods, header, pointer, equals, contains, .. } = self;
-        if methods
-            .iter()
-            .chain(header)
-            .chain(pointer)
-            .chain(equals)
-            .chain(contains)
-            .any(|text| text.len() > TEXT_BYTES_MAX)
-        {
+        let mut values = methods.iter().chain(header).chain(pointer).chain(equals).chain(contains);
+        if values.any(|text| text.len() > TEXT_BYTES_MAX) {
             return Err(format!("has a value of more than {TEXT_BYTES_MAX} bytes"));
         }
         let is_method = |text: &String| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_uppercase());

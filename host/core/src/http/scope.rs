@@ -101,6 +101,11 @@ pub enum RedirectError {
 
 impl Scope<'_> {
     /// Returns the first hop of a request for `target`, which is an absolute URL or a path below the base URL.
+    ///
+    /// # Errors
+    ///
+    /// [`TargetError::Url`] or [`TargetError::Path`] if `target` is invalid, and [`TargetError::Undeclared`] if it is
+    /// neither below the base URL nor at a declared host.
     pub fn first(&self, method: Method, target: &str) -> Result<Hop, TargetError> {
         let (url, is_outside) = if url::is_absolute(target) {
             let url = url::parse(target)?;
@@ -116,6 +121,11 @@ impl Scope<'_> {
     }
 
     /// Returns the hop that the response to `hop` leads to, or `None` if that response is the final one.
+    ///
+    /// # Errors
+    ///
+    /// A [`RedirectError`] if the redirect would drop a body that must be repeated, is one too many, or leads to a URL
+    /// that is invalid, undeclared or no longer HTTPS.
     pub fn follow(&self, hop: &Hop, status: StatusCode, headers: &HeaderMap) -> Result<Option<Hop>, RedirectError> {
         if !matches!(status.as_u16(), 301..=303 | 307 | 308) || self.redirects == Redirects::Manual {
             return Ok(None);

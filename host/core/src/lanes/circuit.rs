@@ -124,6 +124,11 @@ impl Circuit {
     }
 
     /// Starts an attempt if one is allowed at `now`. Returns the new state and the kind of attempt.
+    ///
+    /// # Errors
+    ///
+    /// [`CircuitRejection::OpenUntil`] while the circuit is open, and [`CircuitRejection::Probing`] while it is
+    /// half-open with all of its probes in flight.
     pub fn begin(self, policy: &CircuitPolicy, now: Timestamp) -> Result<(Circuit, AttemptKind), CircuitRejection> {
         match self {
             Circuit::Closed { .. } | Circuit::Ramping { .. } => Ok((self, AttemptKind::Ordinary)),

@@ -139,7 +139,8 @@ impl Endpoint {
     /// Lets the ramp and the concurrency of a doubted backlog follow an adaptive limit.
     fn follow_limit(&mut self) {
         if self.shared.is_adaptive() {
-            self.policy.ramp_messages = self.shared.limit().0;
+            let (limit, _reason) = self.shared.limit();
+            self.policy.ramp_messages = limit;
         }
     }
 

@@ -22,9 +22,16 @@ pub struct FairShare {
     /// Keyed by index into `backlogs`.
     drr: Drr<usize>,
     keys: HashMap<TenantName, usize>,
-    backlogs: Slab<(TenantName, usize)>,
+    backlogs: Slab<Backlog>,
     /// Tracked tenants that no longer exist. No further change will name them, so each change rechecks them.
     deleted: HashSet<TenantName>,
+}
+
+/// The number of items that a tenant has waiting.
+#[derive(Debug)]
+struct Backlog {
+    tenant: TenantName,
+    items: usize,
 }
 
 impl FairShare {
@@ -44,7 +51,7 @@ impl FairShare {
     /// Sets the number of items that `tenant` has waiting.
     pub fn set_backlog(&mut self, tenant: &TenantName, items: usize) {
         let key = self.key(tenant);
-        self.backlogs[key].1 = items;
+        self.backlogs[key].items = items;
         match items {
             0 => self.drr.deactivate(key),
             _ => self.drr.activate(key),
@@ -56,9 +63,9 @@ impl FairShare {
         self.refresh();
         let key = self.drr.select(|_| 1)?;
         self.drr.debit(key, 1);
-        let (tenant, backlog) = &mut self.backlogs[key];
-        *backlog -= 1;
-        if *backlog == 0 {
+        let Backlog { tenant, items } = &mut self.backlogs[key];
+        *items -= 1;
+        if *items == 0 {
             self.drr.deactivate(key);
         }
         Some(tenant.clone())
@@ -86,7 +93,7 @@ impl FairShare {
             let Some(&key) = self.keys.get(&tenant) else { continue };
             if self.tenants.serves(&tenant) {
                 self.drr.set_weight(key, self.tenants.weight(&tenant));
-            } else if self.backlogs[key].1 > 0 {
+            } else if self.backlogs[key].items > 0 {
                 self.deleted.insert(tenant);
             } else {
                 self.drr.remove(key);
@@ -101,7 +108,7 @@ impl FairShare {
             if !self.tenants.serves(tenant) {
                 self.deleted.insert(tenant.clone());
             }
-            let key = self.backlogs.insert((tenant.clone(), 0));
+            let key = self.backlogs.insert(Backlog { tenant: tenant.clone(), items: 0 });
             self.drr.insert(&[(key, self.tenants.weight(tenant))]);
             key
         })

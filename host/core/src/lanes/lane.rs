@@ -130,7 +130,12 @@ impl DestinationLane {
         self.in_flight_bytes
     }
 
-    /// Acquires a permit for a message of size `bytes`, or returns the reason why it is blocked.
+    /// Acquires a permit for a message of size `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the lane or its endpoint is blocked. A message that does not fit the limit on bytes gets
+    /// [`BlockReason::LaneFull`], and leaves the lane waiting for bytes.
     pub fn claim(
         &mut self,
         endpoint: &mut Endpoint,

@@ -69,7 +69,11 @@ impl SharedLimits {
 
     /// Returns how many more messages may be in flight.
     pub fn available(&self) -> u32 {
-        if self.is_waiting_for_bytes { 0 } else { self.limit().0.saturating_sub(self.in_flight()) }
+        if self.is_waiting_for_bytes {
+            return 0;
+        }
+        let (limit, _reason) = self.limit();
+        limit.saturating_sub(self.in_flight())
     }
 
     /// Returns the lane that gets the next permit if both have a message.

@@ -103,6 +103,10 @@ pub struct WorkPlanError(String);
 
 impl WorkPlan {
     /// Validates `shares` for a shard whose queues may hold `capacity` in total.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a required setting is zero, a reserve exceeds its queue, or the reserves together exceed `capacity`.
     pub fn new(shares: [WorkShare; WORK_CLASS_COUNT], capacity: Amount) -> Result<Self, WorkPlanError> {
         for (class, share) in WorkClass::ALL.into_iter().zip(&shares) {
             share.check(class)?;

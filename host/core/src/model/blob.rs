@@ -43,7 +43,9 @@ pub struct Attachment {
 impl Attachment {
     /// Returns the blob and the range to send, given what the run finds under the blob's ID.
     ///
-    /// The error is a message for the pack's author.
+    /// # Errors
+    ///
+    /// A message for the pack's author, if no blob was found or the range extends beyond its end.
     pub fn resolve(&self, found: Option<Blob>) -> Result<(Blob, Range<u64>), String> {
         let Self { blob: id, offset, length, .. } = *self;
         let blob = found.ok_or_else(|| unknown_blob(id))?;

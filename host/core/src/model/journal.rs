@@ -315,7 +315,8 @@ impl Step {
 
     /// Returns the response, if there is one.
     pub fn response(&self) -> Option<&StepResponse> {
-        self.finished.as_ref()?.0.as_ref().ok()
+        let (outcome, _) = self.finished.as_ref()?;
+        outcome.as_ref().ok()
     }
 
     /// Returns the ID of the run that the step starts, if it is of such a kind.
@@ -381,6 +382,10 @@ impl Finished {
 }
 
 /// Returns the outcome of a step of this kind whose timer has fired.
+///
+/// # Errors
+///
+/// The error is the outcome of a step that has timed out, and not a failure of this function.
 pub fn timer_outcome(kind: StepKind) -> StepOutcome {
     let error = |kind, message: &str| Err(StepError { kind, message: message.to_owned() });
     match kind {

@@ -117,6 +117,10 @@ pub struct BlockerUnderflow(pub i64);
 /// Promotes successors to heads and returns their new blocker counts by item.
 ///
 /// `successors` has one entry per non-empty lane whose head left, so an item may appear twice.
+///
+/// # Errors
+///
+/// [`BlockerUnderflow`] if an item is promoted in more lanes than it has blockers.
 pub fn promote(successors: impl IntoIterator<Item = Successor>) -> Result<BTreeMap<i64, Blockers>, BlockerUnderflow> {
     let mut promoted = BTreeMap::new();
     for next in successors {

@@ -103,6 +103,10 @@ impl Lineage {
     ///
     /// `source_key` is that of the lane which this run heads, and `family_size` is the number of children that the whole
     /// family has started so far.
+    ///
+    /// # Errors
+    ///
+    /// [`StepErrorKind::Refused`] if the child would exceed `limits`, or has the source key of a run that waits for it.
     pub fn child(
         &self,
         source_key: Option<&str>,

@@ -210,12 +210,20 @@ impl DestinationName {
     }
 
     /// Parses the name of a destination of `owner`, or of a shared one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `name` is not a valid name for such a destination.
     pub fn within(owner: Option<&TenantName>, name: &str) -> Result<Self, ParseNameError> {
         owner.map_or_else(|| Self::parse_configured(name), |owner| format!("{owner}.{name}").parse())
     }
 
     fn split_owner(&self) -> Option<(&str, &str)> {
-        self.0.split_once('.').filter(|_| !self.0.starts_with(TYPE_PREFIX))
+        // A dot in a message type does not separate an owner.
+        if self.0.starts_with(TYPE_PREFIX) {
+            return None;
+        }
+        self.0.split_once('.')
     }
 
     /// Returns the tenant that owns the destination, if any.
@@ -244,6 +252,10 @@ impl DestinationName {
     }
 
     /// Parses the name of a shared destination. Rejects the other forms.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless `text` is a valid name without an owner or a prefix.
     pub fn parse_configured(text: &str) -> Result<Self, ParseNameError> {
         check_name(text).map_err(|hint| ParseNameError { text: quotable(text), kind: "destination", hint })?;
         Ok(Self(text.into()))

@@ -132,15 +132,23 @@ impl RecordCall {
     /// Chooses the records for the response to a read, and returns their number.
     ///
     /// `found` has the keys and sizes of those that match, in order. For a list, it may exceed the limit.
+    ///
+    /// # Errors
+    ///
+    /// [`StepErrorKind::TooLarge`] if the records exceed `bytes_max`. A range is cut short instead, unless not even its
+    /// first record fits.
     pub fn count_returned(&self, found: &[(String, u64)], bytes_max: u64) -> Result<usize, StepError> {
         let mut total = RECORD_OVERHEAD_BYTES;
-        let fits = |(key, bytes): &&(String, u64)| {
+        let mut fitting: usize = 0;
+        for (key, bytes) in found {
             let key_bytes = json!(key).to_string().len() as u64;
             total += key_bytes + bytes + RECORD_OVERHEAD_BYTES;
             // The last key is repeated as `next`.
-            total + key_bytes <= bytes_max
-        };
-        let fitting = found.iter().take_while(fits).count();
+            if total + key_bytes > bytes_max {
+                break;
+            }
+            fitting += 1;
+        }
         match self {
             Self::List(range) | Self::Delete { range, .. } if fitting > 0 => Ok(fitting.min(range.limit as usize)),
             _ if fitting == found.len() => Ok(fitting),

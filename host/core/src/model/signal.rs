@@ -64,8 +64,13 @@ impl CallbackToken {
     }
 
     /// Returns the token that `url` ends with.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless `url` ends with the callback path and a well-formed token.
     pub fn from_url(url: &str) -> Result<Self, ParseCallbackError> {
-        url.rsplit_once(CALLBACK_PATH).ok_or(ParseCallbackError)?.1.parse()
+        let (_base, token) = url.rsplit_once(CALLBACK_PATH).ok_or(ParseCallbackError)?;
+        token.parse()
     }
 
     /// Returns the URL on a host whose public URL is `base`.

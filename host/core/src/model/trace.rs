@@ -20,7 +20,11 @@ impl TraceContext {
         let mut hex = |digits: usize| {
             let field = fields.next().filter(|field| field.len() == digits)?;
             let is_lowercase_hex = field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            u128::from_str_radix(field, 16).ok().filter(|_| is_lowercase_hex)
+            // `from_str_radix` alone would also accept capitals and a leading `+`.
+            if !is_lowercase_hex {
+                return None;
+            }
+            u128::from_str_radix(field, 16).ok()
         };
         let version = hex(2)?;
         let trace_id = hex(32)?;

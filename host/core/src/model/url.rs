@@ -63,6 +63,10 @@ impl Host {
     ///
     /// Rejects non-canonical IP addresses such as `127.1` and `0x7f000001`. The system resolver accepts them, and they
     /// are a common way to evade address filters.
+    ///
+    /// # Errors
+    ///
+    /// [`UrlError::Host`] if the host is neither a canonical IP address nor a DNS name.
     pub fn from_url(url: &Uri) -> Result<Self, UrlError> {
         let text = url.host().unwrap_or_default();
         let error = || UrlError::Host(text.to_owned());
@@ -119,6 +123,10 @@ impl fmt::Display for HostPattern {
 text_form!(HostPattern, string_schema());
 
 /// Returns the explicit port of `url`, or the default port of its scheme.
+///
+/// # Errors
+///
+/// [`UrlError::NoHost`] without an authority, and [`UrlError::Port`] unless the port is a number from 1 to 65535.
 pub fn port_or_default(url: &Uri) -> Result<u16, UrlError> {
     let authority = url.authority().ok_or(UrlError::NoHost)?;
     // `http::Uri` reports a malformed port as absent, which would silently select the default port.
@@ -134,6 +142,10 @@ pub fn port_or_default(url: &Uri) -> Result<u16, UrlError> {
 }
 
 /// Parses and validates an outbound URL.
+///
+/// # Errors
+///
+/// Fails unless `text` is an HTTP or HTTPS URL with a valid host and port, and without user information or a fragment.
 pub fn parse(text: &str) -> Result<Uri, UrlError> {
     let url: Uri = text.parse().map_err(|_| UrlError::Malformed)?;
     if !matches!(url.scheme_str(), Some("http" | "https")) {
@@ -155,6 +167,10 @@ pub fn parse(text: &str) -> Result<Uri, UrlError> {
 }
 
 /// Like [`parse`], for a URL to which requests add a path or parameters.
+///
+/// # Errors
+///
+/// As for [`parse`], and [`UrlError::Parameters`] if the query has too many parameters.
 pub fn parse_base(text: &str) -> Result<Uri, UrlError> {
     let url = parse(text)?;
     let parameters = url.query().unwrap_or_default().split(['&', ';']).count();
@@ -165,6 +181,10 @@ pub fn parse_base(text: &str) -> Result<Uri, UrlError> {
 ///
 /// The result is printable ASCII, and has no fragment or dot segments. It still has to pass [`parse`]. A user and a
 /// password become `***`, so that the URL can be stored and is then refused.
+///
+/// # Errors
+///
+/// [`UrlError::Scheme`] if `text` is relative or is not HTTP or HTTPS, and another variant if the standard rejects it.
 pub fn normalize(text: &str) -> Result<String, UrlError> {
     let mut url = ::url::Url::parse(text).map_err(|error| match error {
         ::url::ParseError::RelativeUrlWithoutBase => UrlError::Scheme,
@@ -226,6 +246,11 @@ pub enum PathError {
 }
 
 /// Checks that a guest's path and query stay below any base URL. An empty path refers to the base URL itself.
+///
+/// # Errors
+///
+/// [`PathError::NotRelative`] unless the path starts with exactly one `/`, [`PathError::Malformed`] for a forbidden
+/// character, and [`PathError::Traversal`] for a dot segment, even an encoded one.
 pub fn check_path(path_and_query: &str) -> Result<(), PathError> {
     let (path, _) = split_query(path_and_query);
     if !(path.is_empty() || path.starts_with('/')) || path.starts_with("//") {
@@ -244,6 +269,10 @@ pub fn check_path(path_and_query: &str) -> Result<(), PathError> {
 }
 
 /// Appends a guest's path and query to `base`, keeping the base's own path and query.
+///
+/// # Errors
+///
+/// As for [`check_path`], and [`PathError::ReservedParameter`] if the query sets a parameter of `base`.
 pub fn join(base: &Uri, path_and_query: &str) -> Result<Uri, PathError> {
     if path_and_query.is_empty() {
         return Ok(base.clone());

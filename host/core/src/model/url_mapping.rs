@@ -10,10 +10,68 @@ use http::Uri;
 
 use super::names::DestinationName;
 use super::pack::DeclaredDestination;
-use super::url::{self, is_same_origin, relative_to};
+use super::url::{self, UrlError, is_same_origin, relative_to};
 
 /// The base URLs at which a tenant reaches those of a pack's destinations that exist.
 pub type BaseUrls = [(DestinationName, Uri)];
+
+/// The reason why an absolute URL has no destination.
+///
+/// The messages are for the pack's author. They quote only the origin, because the rest of the URL may be a secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ResolveError {
+    /// The URL is invalid.
+    #[error("the URL {0}")]
+    Url(#[from] UrlError),
+    /// Two base URLs are equally close above it.
+    #[error(
+        "`{first}` and `{second}` have the same base URL at {origin}: name the destination in the request, or give \
+         each a `url` of its own in pack.toml"
+    )]
+    Ambiguous {
+        /// The destination that is declared earlier.
+        first: DestinationName,
+        /// The destination that is declared later.
+        second: DestinationName,
+        /// The URL's origin.
+        origin: String,
+    },
+    /// A destination has its origin, but does not cover its path.
+    #[error(
+        "the URL is at {origin}, but its path is not below the base URL of `{name}`, or continues with `//` or an \
+         encoded `..`: correct the path, or declare another destination with a shorter `url` in pack.toml"
+    )]
+    OutsideBase {
+        /// That destination.
+        name: DestinationName,
+        /// The URL's origin.
+        origin: String,
+    },
+    /// The destination that the flow has named does not cover its origin.
+    #[error(
+        "destination `{name}` does not cover {origin}: to call that host without the credential, declare \
+         `{{ name = \"{name}\", hosts = [\"{host}\"] }}` in pack.toml"
+    )]
+    OutsideNamed {
+        /// That destination.
+        name: DestinationName,
+        /// The URL's origin.
+        origin: String,
+        /// The URL's host.
+        host: String,
+    },
+    /// No destination covers its origin.
+    #[error(
+        "no destination covers {origin}: add `{{ name = \"NAME\", url = \"{origin}\" }}` to `destinations` in \
+         pack.toml, or, if it needs no credential, add `hosts = [\"{host}\"]` to one of the entries"
+    )]
+    Undeclared {
+        /// The URL's origin.
+        origin: String,
+        /// The URL's host.
+        host: String,
+    },
+}
 
 /// Returns the destination whose `url` in the manifest is closest above `url`, and the path that leads from there.
 ///
@@ -33,14 +91,16 @@ pub fn map<'a>(
 ///
 /// That is the one whose base URL is closest above it, or else the first with the most specific match among its `hosts`.
 ///
-/// The error is a message for the pack's author. It quotes only the origin, because the rest may be a secret.
+/// # Errors
+///
+/// A [`ResolveError`] if `url` is invalid, no candidate covers it, or two base URLs are equally close above it.
 pub fn resolve<'a>(
     declared: &'a [DeclaredDestination],
     base_urls: &BaseUrls,
     named: Option<&DestinationName>,
     url: &str,
-) -> Result<&'a DestinationName, String> {
-    let url = url::parse(url).map_err(|error| format!("the URL {error}"))?;
+) -> Result<&'a DestinationName, ResolveError> {
+    let url = url::parse(url)?;
     let origin = url::origin(&url);
     let base_url = |name: &DestinationName| base_urls.iter().find(|(other, _)| other == name).map(|(_, base)| base);
     let above = candidates(declared, named).filter_map(|DeclaredDestination { name, .. }| {
@@ -52,10 +112,7 @@ pub fn resolve<'a>(
     match above[..] {
         [.., (depth, first), (same, second)] if depth == same => {
             // Guessing could send the request with the wrong credential.
-            return Err(format!(
-                "`{first}` and `{second}` have the same base URL at {origin}: name the destination in the request, or \
-                 give each a `url` of its own in pack.toml"
-            ));
+            return Err(ResolveError::Ambiguous { first: first.clone(), second: second.clone(), origin });
         }
         [.., (_, name)] => return Ok(name),
         [] => {}
@@ -71,21 +128,14 @@ pub fn resolve<'a>(
     let has_same_origin = |declared: &&DeclaredDestination| {
         declared.url.iter().chain(base_url(&declared.name)).any(|base| is_same_origin(base, &url))
     };
-    let host = url.host().unwrap_or_default();
-    Err(match (candidates(declared, named).find(has_same_origin), named) {
-        (Some(DeclaredDestination { name, .. }), _) => format!(
-            "the URL is at {origin}, but its path is not below the base URL of `{name}`, or continues with `//` or an \
-             encoded `..`: correct the path, or declare another destination with a shorter `url` in pack.toml"
-        ),
-        (None, Some(name)) => format!(
-            "destination `{name}` does not cover {origin}: to call that host without the credential, declare \
-             `{{ name = \"{name}\", hosts = [\"{host}\"] }}` in pack.toml"
-        ),
-        (None, None) => format!(
-            "no destination covers {origin}: add `{{ name = \"NAME\", url = \"{origin}\" }}` to `destinations` in \
-             pack.toml, or, if it needs no credential, add `hosts = [\"{host}\"]` to one of the entries"
-        ),
-    })
+    if let Some(DeclaredDestination { name, .. }) = candidates(declared, named).find(has_same_origin) {
+        return Err(ResolveError::OutsideBase { name: name.clone(), origin });
+    }
+    let host = url.host().unwrap_or_default().to_owned();
+    match named {
+        Some(name) => Err(ResolveError::OutsideNamed { name: name.clone(), origin, host }),
+        None => Err(ResolveError::Undeclared { origin, host }),
+    }
 }
 
 fn candidates<'a>(
@@ -133,6 +183,7 @@ mod tests {
         let url = url::normalize(url).unwrap();
         resolve(&declared(), &bases, named.map(name).as_ref(), &url)
             .map(|name| name.to_string())
+            .map_err(|error| error.to_string())
             .inspect_err(|error| assert!(!error.contains("secret"), "{error}"))
     }
 

@@ -73,7 +73,9 @@ impl DestinationTransport {
             ExchangeError::Send(error) => error,
         })?;
         let status = reply.status;
-        if let Some(error) = reply.unfollowed.filter(|_| !is_decoded(reader, status)) {
+        if let Some(error) = reply.unfollowed
+            && !is_decoded(reader, status)
+        {
             let reason = format!("provider returned HTTP {}, which was not followed because {error}", status.as_u16());
             return Err(ReadCallError::transient(CallOutcome::Redirected, reader, None, reason));
         }
@@ -86,7 +88,9 @@ impl DestinationTransport {
             return Err(classify(CallFailure::TimedOut, reader));
         }
         let Judgement { verdict, rule, .. } = reply.judge(self.env.now());
-        if let Some(rule) = rule.filter(|_| verdict.is_retried() || !is_decoded(reader, status)) {
+        if let Some(rule) = rule
+            && (verdict.is_retried() || !is_decoded(reader, status))
+        {
             let code = status.as_u16();
             let summary = format!("provider returned HTTP {code} with an error that matches {rule}");
             return Err(response_error(reader, code, verdict, summary));

@@ -21,6 +21,11 @@ use super::bisect::SuspectedCause;
 /// Sends reader requests over the network or serves them from a recording.
 pub trait ReadTransport: Send + Sync {
     /// Performs one call. Implementations must return by `deadline`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request cannot be sent or gets no usable response in time. The provider may have received it
+    /// anyway. A response with an error status can also be returned as `Ok`.
     fn call<'a>(
         &'a self,
         call: ReaderCall<'a>,

@@ -54,7 +54,10 @@ pub fn disk(directory: &Path) -> Option<Headroom> {
 
 /// Returns the free and maximum number of file descriptors, or `None` if unknown or unlimited.
 pub fn descriptors() -> Option<Headroom> {
-    let total = getrlimit(Resource::Nofile).current.filter(|_| simulator::installed().is_none())?;
+    if simulator::installed().is_some() {
+        return None;
+    }
+    let total = getrlimit(Resource::Nofile).current?;
     let open = fs::read_dir(OPEN_DESCRIPTORS).ok()?.count() as u64;
     Some(Headroom { free: total.saturating_sub(open), total })
 }

@@ -39,6 +39,10 @@ pub trait Simulator: Sync {
     fn block_on(&self, future: Pin<&mut dyn Future<Output = ()>>);
 
     /// Connects to a listener.
+    ///
+    /// # Errors
+    ///
+    /// Fails if nothing listens at `address`, or if the simulation refuses the connection.
     fn connect(&self, address: SocketAddr) -> io::Result<DuplexStream>;
 
     /// Returns the actual address of a new listener, and the connections that it receives.

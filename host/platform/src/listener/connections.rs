@@ -133,6 +133,10 @@ impl Connection {
 
     /// Records that the current request is authenticated, and moves the connection from the listener's limit to
     /// `quota`. A connection that has already moved keeps its first permit.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Quota::acquire`] does. The connection then still counts against the listener's limit.
     pub fn transfer(&self, quota: &Arc<Quota>, tenant: Option<&TenantName>) -> Result<(), QuotaError> {
         let mut state = self.state.lock();
         if let Account::Listener { .. } = state.account {

@@ -124,6 +124,11 @@ impl DecodedBody {
     }
 
     /// Returns the next chunk, or `None` at the end. Nothing is lost if the future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`BodyError::Interrupted`] if the connection fails, and [`BodyError::Corrupt`] or [`BodyError::Unsupported`] if
+    /// the body cannot be decoded.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         match &mut self.0 {
             Source::Plain(body) => {

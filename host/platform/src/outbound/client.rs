@@ -72,7 +72,11 @@ pub enum CallFailure {
 }
 
 impl Client {
-    /// Creates a client. Fails if an allowed network or the CA file is invalid.
+    /// Creates a client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an allowed network or the CA file is invalid.
     pub fn new(options: &ClientOptions) -> Result<Self, String> {
         let guard = Guard::new(&options.allow_networks, &options.deny_addresses)?;
         let tls = client_config("publish.ca_file", options.ca_file.as_deref())?;
@@ -80,11 +84,21 @@ impl Client {
     }
 
     /// Checks a URL against the address guard, without resolving DNS names.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host or port is invalid, or the host is a denied IP address. The message names the reason, so it is
+    /// only for an operator or for whoever wrote the URL.
     pub fn check(&self, url: &http::Uri) -> Result<(), String> {
         self.pool.dialer().check(url).map_err(|error| error.explain())
     }
 
     /// Sends a request and reads a response body of at most `body_bytes_max` bytes. A lookup counts against `tenant`.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Client::send`] does, also while reading the body, and with [`CallFailure::TooLong`] if the body
+    /// exceeds the limit.
     pub async fn call(
         &self,
         tenant: Option<&TenantName>,
@@ -99,6 +113,11 @@ impl Client {
 
     /// Like [`Client::call`], but leaves it to the caller to read the body, and to bound its size, its
     /// duration and the memory for decoding it.
+    ///
+    /// # Errors
+    ///
+    /// [`CallFailure::Denied`] or [`CallFailure::Unreachable`] if no connection was established. After
+    /// [`CallFailure::Interrupted`] or [`CallFailure::TimedOut`], the server may have processed the request.
     pub async fn send(
         &self,
         tenant: Option<&TenantName>,

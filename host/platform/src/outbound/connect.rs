@@ -197,6 +197,10 @@ impl Dialer {
     }
 
     /// Validates a URL's host and port, and checks an IP literal against the guard. Does not resolve names.
+    ///
+    /// # Errors
+    ///
+    /// [`ConnectError::Host`] if the host or port is invalid, and [`ConnectError::Denied`] if the guard denies it.
     pub fn check(&self, url: &Uri) -> Result<(), ConnectError> {
         let port = port_or_default(url)?;
         match Host::from_url(url)? {

@@ -102,6 +102,11 @@ impl Guard {
     }
 
     /// Checks whether `address` may be dialled. IPv4-mapped IPv6 addresses are treated as IPv4.
+    ///
+    /// # Errors
+    ///
+    /// `AddressDenied::Network` if it is in a denied network and in no allowed one, and
+    /// `AddressDenied::OwnListener` if it leads to one of this host's listeners.
     pub fn check(&self, address: SocketAddr) -> Result<(), AddressDenied> {
         let address = canonical(address);
         let ip = address.ip();

@@ -139,6 +139,11 @@ where
 
     /// Sends a request, whose lookup and connection count against `tenant`. If there is no response, the caller should
     /// [retire](Self::retire) the host's connections.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no connection can be established, or if no valid response head arrives on it. In the latter case the
+    /// server may have processed the request.
     pub fn request(
         &self,
         tenant: Option<&TenantName>,

@@ -102,7 +102,10 @@ impl Blobs {
 
     fn id_if_old<Id: std::str::FromStr>(&self, object: &ObjectMeta) -> Option<Id> {
         let age = self.env.now().since(Timestamp::from_millis(object.last_modified.timestamp_millis()));
-        object.location.filename()?.parse().ok().filter(|_| age >= ORPHAN_AGE_MIN)
+        if age < ORPHAN_AGE_MIN {
+            return None;
+        }
+        object.location.filename()?.parse().ok()
     }
 
     /// Deletes an object and the parts of its upload, if they exist.

@@ -16,7 +16,11 @@ use crate::objects::ObjectLocation;
 
 /// Copies the blobs that the object store at `location` lacks from the data directory `data`.
 ///
-/// Returns the number of those that neither has. The error is a message for the operator.
+/// Returns the number of those that neither has.
+///
+/// # Errors
+///
+/// Returns a message for the operator if the location cannot be opened or a copy fails. The copies made so far stay.
 pub async fn import(
     stored: &StoredBlobs,
     data: &Path,

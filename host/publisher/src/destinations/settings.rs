@@ -353,7 +353,10 @@ pub fn parse_destination(
             raw.check(name.as_str(), limits, &mut report)
         }
     });
-    destination.filter(|_| report.is_ok()).ok_or_else(|| report.into_messages())
+    match destination {
+        Some(destination) if report.is_ok() => Ok(destination),
+        _ => Err(report.into_messages()),
+    }
 }
 
 /// Replaces the `preset` of an unvalidated destination with its defaults, and checks that there is a `url`.

@@ -55,12 +55,17 @@ pub(super) struct Tls {
 impl Tls {
     pub(super) fn new(parameters: &Parameters, mode: TlsMode) -> Result<Self, String> {
         let is = |name: &str, value: &str| parameters.get(name).is_some_and(|found| found == value);
-        let authorities = file(parameters, "sslrootcert", ".postgresql/root.crt");
-        let authorities = authorities.filter(|_| mode >= TlsMode::Require && !is("sslrootcert", "system"));
+        let authorities = if mode >= TlsMode::Require && !is("sslrootcert", "system") {
+            file(parameters, "sslrootcert", ".postgresql/root.crt")
+        } else {
+            None
+        };
         if mode == TlsMode::VerifyCa && authorities.is_none() {
             return Err("sslmode=verify-ca needs an authority: set sslrootcert, or use sslmode=verify-full".to_owned());
         }
-        if let Some(list) = file(parameters, "sslcrl", ".postgresql/root.crl").filter(|_| authorities.is_some()) {
+        if let Some(list) = file(parameters, "sslcrl", ".postgresql/root.crl")
+            && authorities.is_some()
+        {
             return Err(format!("{} is not supported: revocation lists are not checked", list.display()));
         }
         let key = file(parameters, "sslkey", ".postgresql/postgresql.key");

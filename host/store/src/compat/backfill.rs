@@ -50,6 +50,10 @@ struct Mirror {
 impl Cutovers<'_> {
     /// Gives a finished WorkItem to a few thousand Events that legacy workers have completed, so that retention deletes
     /// them and the backfill stays short. Dead Events are left for the legacy worker's operator to retry.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). Earlier batches stay committed.
     pub async fn record_legacy_completions(self, pack: &PackName, env: &Env) -> Result<(), StoreError> {
         for _ in 0..BATCHES_MAX {
             let completed = query!(COMPLETED, pack, limit = BATCH_EVENTS);

@@ -122,6 +122,10 @@ async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(E
 
 impl Cutovers<'_> {
     /// Returns the status of a pack's cutover. Reads every retained Event that was offered to legacy workers.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn status(self, pack: &PackName, now: Timestamp) -> Result<Cutover, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
@@ -130,6 +134,10 @@ impl Cutovers<'_> {
     }
 
     /// Returns the packs in `legacy` mode, whose executor pools must not run.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn legacy_packs(self) -> Result<Vec<PackName>, StoreError> {
         let packs = query!("SELECT pack FROM cutover WHERE mode = 'legacy'");
         self.store.query_all(packs).await

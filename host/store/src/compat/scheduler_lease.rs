@@ -43,6 +43,10 @@ pub struct SchedulerLease {
 
 impl Cutovers<'_> {
     /// Acquires the pack's lease with a new fence. Returns `None` if another owner's lease is live.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn acquire_scheduler_lease(
         self,
         pack: &PackName,
@@ -55,6 +59,10 @@ impl Cutovers<'_> {
     }
 
     /// Makes the lease expire after `duration`, so zero releases it. Returns `false` if it has been lost.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn renew_scheduler_lease(
         self,
         lease: SchedulerLease,
@@ -65,6 +73,10 @@ impl Cutovers<'_> {
     }
 
     /// Like [`Leases::claim`](crate::handles::Leases::claim), but claims nothing unless `lease` is live. The lease stays locked until the claim commits.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn claim_unmarked(
         self,
         request: ClaimRequest,

@@ -85,7 +85,7 @@ fn correct(stats: &mut ExactStats, status: LegacyStatus, row: &Row) -> Result<()
 fn adjust(stats: &mut ExactStats, state: WorkState, conclusion: Conclusion, is_claimable: bool, delta: i64) {
     stats.rows.add_work_items(state, conclusion, delta);
     stats.counters.add_work_items(state, conclusion, delta);
-    if let Some(count) = stats.claimable.get_mut(state).filter(|_| is_claimable) {
+    if is_claimable && let Some(count) = stats.claimable.get_mut(state) {
         *count = count.saturating_add_signed(delta);
     }
 }

@@ -90,6 +90,10 @@ struct Claimer {
 
 impl Cutovers<'_> {
     /// Returns the oldest Events of `pack` that pass the guard.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn legacy_events(
         self,
         pack: &PackName,
@@ -114,6 +118,11 @@ impl Cutovers<'_> {
     }
 
     /// Claims the oldest claimable Event of `pack` for a legacy worker, or `only` that Event.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn legacy_claim(
         self,
         pack: &PackName,
@@ -140,6 +149,11 @@ impl Cutovers<'_> {
     /// Applies `update` to an Event, and returns the successor that a handoff has claimed, if any.
     ///
     /// Returns `None` without making changes if the worker does not hold the Event.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn legacy_update(
         self,
         id: EventId,

@@ -4,6 +4,10 @@
 //! Publish Admission, and its response clears that again. If the attempt ends in any other way, the step becomes a
 //! message that is `publishing`, to which the ordinary rules for outcomes and recovery apply.
 //!
+//! The run asks the lane through `timeline::step_lanes`, `work::finalize` commits the admission, and
+//! `publisher::direct` sends the request. The outcome comes back to `work::finalize` if the run records it with its
+//! next steps, and to [`end`] otherwise.
+//!
 //! The lock on the WorkItem protects the row, and the shard's lease fences it.
 
 use std::collections::{BTreeSet, HashMap};
@@ -16,7 +20,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, query, row_struct};
 
 use super::journal::FinishedStep;
-use super::resume::OpenSteps;
+use super::resume::LockedRuns;
 use crate::StoreError;
 use crate::handles::Journals;
 use crate::messages::transitions::OwnerRequest;
@@ -85,6 +89,10 @@ impl InFlight {
 
 impl Journals<'_> {
     /// Returns the direct attempts of a shard that have no outcome. The limits on in-flight messages bound their number.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn direct_attempts(self, shard: ShardId) -> Result<Vec<DirectAttempt>, StoreError> {
         self.store
             .read_with_timeout("direct_attempts", async |connection| {
@@ -93,7 +101,14 @@ impl Journals<'_> {
             .await
     }
 
-    /// Returns those of `attempts` that are durably admitted and have no outcome. The read is witnessed.
+    /// Returns those of `attempts` that are durably admitted and have no outcome.
+    ///
+    /// The caller sends requests because of the result, so what the read sees must be durable (see `read_witnessed`).
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn admitted_attempts(self, attempts: Vec<DirectAttempt>) -> Result<Vec<MessageId>, StoreError> {
         self.store
             .read_witnessed("admitted_attempts", move |connection| {
@@ -120,16 +135,19 @@ pub(crate) async fn end(
         return Ok(Vec::new());
     }
     let attempts = || requests.iter().flat_map(|request| &request.items).map(|(attempt, _)| *attempt);
-    let runs = OpenSteps::lock_with(tx, BTreeSet::from_iter(attempts().map(|attempt| attempt.run)), Vec::new()).await?;
+    let run_ids = BTreeSet::from_iter(attempts().map(|attempt| attempt.run));
+    let runs = LockedRuns::lock_with(tx, run_ids, Vec::new()).await?;
     let (results, handle) = shards.load_with(tx, |reads| InFlight::read(reads, attempts())).await?;
     let mut in_flight = InFlight::receive(&results, handle)?;
     let mut finished = Vec::new();
     let mut unfinished = Vec::new();
     let mut outcomes = Vec::new();
-    for OwnerRequest { lease, mut items, now } in requests {
-        items.retain(|(attempt, _)| shards.fence(&lease).is_some() && in_flight.take(attempt, &lease));
+    for OwnerRequest { lease, items, now } in requests {
         let mut records = Vec::new();
         for (attempt, record) in items {
+            if shards.fence(&lease).is_none() || !in_flight.take(&attempt, &lease) {
+                continue;
+            }
             match record.as_ref().and_then(|record| attempt.finished_by(record)) {
                 Some(step) => finished.push(step),
                 None => {

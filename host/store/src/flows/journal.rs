@@ -143,17 +143,30 @@ from_row!(|row| ReplayBasis {
 
 impl Journals<'_> {
     /// Returns what a WorkItem would pass on to a replay of its steps before `end`, or `None` if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn replay_basis(self, id: WorkItemId, end: u32) -> Result<Option<ReplayBasis>, StoreError> {
         self.store.query_optional(query!(REPLAY_BASIS, id, end)).await
     }
 
     /// Returns the head of a WorkItem's journal, which is empty if the item recorded nothing or does not exist.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) while copying a journal that a replay
+    /// inherits.
     pub async fn head(self, id: WorkItemId) -> Result<JournalHead, StoreError> {
         let query = FlowQuery { journals: vec![id], ..FlowQuery::default() };
         Ok(self.load_flows(query, Timestamp::default()).await?.journals.remove(&id).unwrap_or_default())
     }
 
     /// Returns the entries of the steps `numbers`, and the page that begins at step `start`. Takes one round trip.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn entries(
         self,
         id: WorkItemId,
@@ -195,6 +208,10 @@ impl Journals<'_> {
     /// An attempt that is older than this process has probably died with the previous one, and is not in flight.
     /// Just after the database has failed, any attempt may have ended without being recorded yet. Holding the timer is
     /// then safe, because the recorded times still decide whether it precedes the response.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn sent_at(self, id: WorkItemId, numbers: &[u32]) -> Result<Timestamp, StoreError> {
         let lookups = Vec::from_iter(numbers.iter().map(|&number| query!(ATTEMPTS, id, number)));
         let attempts: Vec<Option<Timestamp>> = self.store.query_all(lookups).await?;
@@ -206,11 +223,19 @@ impl Journals<'_> {
     }
 
     /// Returns `true` if a WorkItem is `waiting`, so that no outcome has been recorded since it last suspended.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn is_waiting(self, id: WorkItemId) -> Result<bool, StoreError> {
         Ok(self.store.query_optional::<WorkItemId, _>(query!(WAITING, id)).await?.is_some())
     }
 
     /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have several megabytes.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn steps(self, id: WorkItemId, numbers: Range<u32>) -> Result<Vec<Step>, StoreError> {
         self.store.query_all(query!(STEPS, id, start = numbers.start, end = numbers.end)).await
     }
@@ -272,15 +297,21 @@ pub(super) fn write(
         // Only a retry, or a step that takes the place of an inherited one, can have a row already.
         let replacing = update.steps.iter().filter(|step| step.retries > 0 || update.truncate.is_some());
         tx.connection.buffer(replacing.map(|step| query!(DELETE_STEP, id, number = step.number)));
-        steps.extend(update.steps.into_iter().map(|step| insert_step(id, admissions.remove(&step.message), step)));
+        for step in update.steps {
+            let admission = admissions.remove(&step.message);
+            steps.push(insert_step(id, admission, step));
+        }
         receptions.extend(update.receptions.into_iter().map(|(number, reception)| ((id, number), reception)));
     }
     assert!(admissions.is_empty(), "every admitted step is part of its journal's update");
     tx.connection.buffer(inputs.into_iter().map(|(id, input)| insert_input(id, input)));
-    tx.connection.buffer(finished.into_iter().map(|step| {
+    let mut outcomes = Vec::with_capacity(finished.len());
+    for step in finished {
+        // A run in memory receives an outcome before it is stored, so one statement writes both.
         let reception = receptions.remove(&(step.work_item, step.number)).flatten();
-        step.record(reception)
-    }));
+        outcomes.push(step.record(reception));
+    }
+    tx.connection.buffer(outcomes);
     tx.connection.buffer_exact(receptions.into_iter().map(|((id, number), reception)| {
         let ReceptionColumns { completion, received_at, elapsed_ms } = reception.into();
         query!(SET_POSITION, id, number, completion, received_at, elapsed_ms)

@@ -46,6 +46,10 @@ row_struct! {
 
 impl Journals<'_> {
     /// Returns the stored log of a WorkItem.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn logs(self, id: WorkItemId) -> Result<Logs, StoreError> {
         let segments: Vec<StoredSegment> = self.store.query_all(query!(SELECT, id)).await?;
         let excess = segments.len().saturating_sub(SEGMENTS_MAX);

@@ -93,12 +93,20 @@ struct Tracking {
 
 impl Records<'_> {
     /// Returns a record, unless it has expired at `now`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn get(self, id: &RecordId, now: Timestamp) -> Result<Option<Record>, StoreError> {
         let record: Option<Record> = self.store.query_optional(select(id)).await?;
         Ok(record.filter(|record| record.expire_at.is_none_or(|expire_at| now < expire_at)))
     }
 
     /// Lists the records whose keys start with that of `prefix`, ordered by key. Large and expired ones shorten a page.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn list(
         self,
         prefix: &RecordId,
@@ -126,6 +134,10 @@ impl Records<'_> {
     }
 
     /// Deletes a record. A flow that has already read it may still write it again.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn delete(self, id: RecordId, now: Timestamp) -> Result<(), StoreError> {
         self.store.write_rows("delete_record", 1, move |tx| Box::pin(delete(tx, vec![id], now, |_| true))).await
     }
@@ -147,6 +159,11 @@ impl Records<'_> {
     }
 
     /// Deletes up to `limit` expired states and tombstones, and returns how many it found.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn purge_states(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let now = self.store.retention_time(now).await?;
         let expired: Vec<RecordId> = self.store.query_all(query!(EXPIRED, now, limit)).await?;

@@ -40,6 +40,10 @@ row_struct! {
 
 impl Journals<'_> {
     /// Returns one entry for each replay that leads from the original run to the run `id`, in order.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn redraws(self, mut id: WorkItemId) -> Result<Vec<Redraw>, StoreError> {
         let mut redraws = Vec::new();
         while let Some(predecessor) = self.store.query_optional(query!(PREDECESSOR, id)).await? {
@@ -53,6 +57,10 @@ impl Journals<'_> {
 
     /// Returns what a replay of the run `id` draws anew, if it is created at `replayed_at` and takes over `handled`
     /// completions even if they are failures.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn redraw(self, id: WorkItemId, replayed_at: Timestamp, handled: u32) -> Result<Redraw, StoreError> {
         let refused: Vec<(u32, u16)> =
             self.store.query(query!(REFUSED, id, replayed_at, handled)).await?.all(columns!(number, status))?;

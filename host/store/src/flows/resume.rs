@@ -84,7 +84,7 @@ row_struct! {
 }
 
 /// Locked runs, and which of some of their steps are still outstanding.
-pub(crate) struct OpenSteps {
+pub(crate) struct LockedRuns {
     runs: HashMap<WorkItemId, LockedRun>,
     steps: HashMap<StepKey, OpenStep>,
 }
@@ -94,6 +94,11 @@ impl Journals<'_> {
     pub const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Wakes a page of the runs whose timers may have run out. Returns the time until that is due again, if any waits.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn wake_runs(self, now: Timestamp) -> Result<Option<Duration>, StoreError> {
         let Some(wake_at) = self.store.query_optional::<Timestamp, _>(query!(NEXT_WAKE)).await? else {
             return Ok(None);
@@ -117,7 +122,7 @@ async fn wake_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlErr
     let due = query!(LOCK_DUE, now = tx.time(now).now, limit = WAKE_PAGE_RUNS);
     let due: Vec<WorkItemId> = tx.connection.query_all(due).await?;
     tx.connection.buffer(due.iter().map(|&id| query!(CLEAR_WAKE, id)));
-    let runs = OpenSteps::lock_with(tx, due.iter().copied().collect(), Vec::new()).await?;
+    let runs = LockedRuns::lock_with(tx, due.iter().copied().collect(), Vec::new()).await?;
     runs.wake(tx, due.into_iter().map(|id| (id, 0)).collect());
     Ok(())
 }
@@ -130,7 +135,7 @@ pub(crate) async fn finish_messages(
 ) -> Result<(), SqlError> {
     let key = |timer: &EndedTimer| (timer.step.work_item, timer.step.number);
     let runs = finished.iter().map(|step| step.work_item).collect();
-    let open = OpenSteps::lock_with(tx, runs, timers.iter().map(key).collect()).await?;
+    let open = LockedRuns::lock_with(tx, runs, timers.iter().map(key).collect()).await?;
     let mut waits = Vec::new();
     for timer in timers {
         let Some(&OpenStep { kind, message_id }) = open.steps.get(&key(&timer)) else { continue };
@@ -156,10 +161,10 @@ pub(crate) async fn finish_steps(
     outcomes: Vec<(StepKey, StepOutcome)>,
     now: Timestamp,
 ) -> Result<(), SqlError> {
-    OpenSteps::lock(tx, outcomes.iter().map(|(step, _)| *step).collect()).await?.finish(tx, outcomes, now).await
+    LockedRuns::lock(tx, outcomes.iter().map(|(step, _)| *step).collect()).await?.finish(tx, outcomes, now).await
 }
 
-impl OpenSteps {
+impl LockedRuns {
     /// Locks the runs of `steps`.
     pub(crate) async fn lock(tx: &mut Transaction<'_>, steps: Vec<StepKey>) -> Result<Self, SqlError> {
         Self::lock_with(tx, BTreeSet::new(), steps).await

@@ -67,6 +67,10 @@ from_row!(ScheduleStatus { last, activated_at, has_blocked_tick });
 
 impl Schedules<'_> {
     /// Returns the status of each schedule that has a recorded tick.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn list(self, ids: Vec<ScheduleId>) -> Result<HashMap<ScheduleId, ScheduleStatus>, StoreError> {
         let rows =
             self.store.query(ids.iter().map(|ScheduleId { tenant, pack, name }| query!(SELECT, tenant, pack, name)));
@@ -74,6 +78,10 @@ impl Schedules<'_> {
     }
 
     /// Records the last tick of distinct schedules.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn record_ticks(self, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), StoreError> {
         ticks.sort_unstable();
         self.store.write("record_ticks", move |tx| Box::pin(record(tx, ticks))).await

@@ -110,6 +110,10 @@ row_struct! {
 
 impl Journals<'_> {
     /// Returns up to 100 steps of a WorkItem from step `start` on, without their bodies.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn step_summaries(self, id: WorkItemId, start: u32) -> Result<Vec<Step>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let steps = load(&mut pooled.connection(), vec![select(id, start, u32::MAX, Only::All)]).await?;
@@ -117,6 +121,10 @@ impl Journals<'_> {
     }
 
     /// Returns up to 100 children of a WorkItem from step `start` on, and the `start` of the next page if there may be one.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn children(self, id: WorkItemId, start: u32) -> Result<(Vec<Child>, Option<u32>), StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
@@ -127,6 +135,10 @@ impl Journals<'_> {
 
     /// Returns up to 100 complete steps of a WorkItem from step `start` on, and fewer if they exceed 4 MiB. The result
     /// is empty only if there is no such step.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn step_page(self, id: WorkItemId, start: u32) -> Result<Vec<journal::Step>, StoreError> {
         let sizes: Vec<u64> =
             self.store.query_all(query!(SIZES, id, start, end = start.saturating_add(PAGE_STEPS_MAX))).await?;

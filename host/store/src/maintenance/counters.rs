@@ -118,6 +118,10 @@ const LOCK_REPAIRS: &str =
 
 impl HealthChecks<'_> {
     /// Returns the counters that differ from the row counts in a single snapshot. Scans the full tables.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn counter_mismatches(self) -> Result<Vec<CounterMismatch>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         Ok(sample(&mut pooled.connection()).await?)

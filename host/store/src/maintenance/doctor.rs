@@ -206,6 +206,11 @@ pub struct RepairReport {
 /// Creates missing WorkItems and corrects the counters. The schema must be up to date.
 ///
 /// Repairs the database at `url`, which may be in use, or the SQLite database in `data` if `url` is `None`.
+///
+/// # Errors
+///
+/// Fails if the database cannot be opened or locked, or if a statement fails or keeps conflicting. Earlier repairs stay
+/// committed.
 pub async fn repair(
     data: &Path,
     url: Option<&DatabaseUrl>,

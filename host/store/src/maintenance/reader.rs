@@ -12,6 +12,10 @@ pub struct Reader(Mutex<Database>);
 
 impl Reader {
     /// Connects to the database, which must exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does not exist or cannot be reached.
     pub async fn open(options: &StoreOptions) -> Result<Self, StoreError> {
         Ok(Self(Mutex::new(match &options.database_url {
             Some(url) => Database::Server(Box::new(server::session(url).await?)),
@@ -20,11 +24,19 @@ impl Reader {
     }
 
     /// Returns all resources.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if a query fails, and [`StoreError::InvalidState`] if a row cannot be decoded.
     pub async fn resources(&self) -> Result<Vec<Resource>, StoreError> {
         Ok(resources::load_all(&mut self.0.lock().await.connection()).await?)
     }
 
     /// Like [`Blobs::catalog`](crate::handles::Blobs::catalog).
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if a query fails, and [`StoreError::InvalidState`] if a row cannot be decoded.
     pub async fn blob_catalog(&self, limit: u32) -> Result<BlobCatalog, StoreError> {
         Ok(BlobCatalog::load(&mut self.0.lock().await.connection(), limit).await?)
     }

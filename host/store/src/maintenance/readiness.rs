@@ -168,6 +168,10 @@ const SAVE_WATERMARK: &str = "UPDATE mark SET value = :watermark WHERE name = 'c
 
 impl HealthChecks<'_> {
     /// Checks the schema and the privileges that claims need. Returns `None` if there is no problem.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads). A missing table, column or privilege is a finding instead.
     pub async fn check_claims(self) -> Result<Option<Finding>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
@@ -186,6 +190,11 @@ impl HealthChecks<'_> {
     }
 
     /// Runs one bounded step of the coverage scan and rechecks known gaps. Returns the updated scan state.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn scan_coverage(self, scan: &CoverageScan) -> Result<CoverageScan, StoreError> {
         let (scan, watermark) = self.advance_coverage_scan(scan).await?;
         if let Some(watermark) = watermark {

@@ -68,6 +68,10 @@ from_row!(|row| DueAction { id, name, body: bodies::first_part(row)?, due_at });
 
 impl Messages<'_> {
     /// Loads the action that each WorkItem applies. Missing actions are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn load_actions(self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, DueAction>, StoreError> {
         if ids.is_empty() {
             return Ok(HashMap::new());
@@ -82,6 +86,10 @@ impl Messages<'_> {
     }
 
     /// Returns the size in bytes of each WorkItem's action without reading its body. Missing actions are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn action_sizes(self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, u64>, StoreError> {
         let rows = self.store.query(ids.iter().map(|&id| query!(SIZES, id))).await?;
         Ok(rows.all(columns!(id, bytes))?.into_iter().collect())

@@ -52,6 +52,11 @@ impl Messages<'_> {
     ///
     /// On a server, this first moves up to `rows_max` messages from the outbox to the end of the feed. If more remain,
     /// subscribers are notified. The read is witnessed.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Rejected`] if the shard does not exist. Otherwise a [read](StoreError#reads) or
+    /// [write error](StoreError#writes).
     pub async fn feed(
         self,
         shard: ShardId,
@@ -96,6 +101,10 @@ impl Messages<'_> {
     /// Tells the subscribers of every feed where it ends, with a single query. This reveals the commits of other hosts.
     ///
     /// Returns `true` if a shard that has a subscriber has messages in the outbox.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn poll_feeds(self) -> Result<bool, StoreError> {
         let rows = self
             .store
@@ -109,6 +118,10 @@ impl Messages<'_> {
     }
 
     /// Returns the number of changes, up to 10,000, that await their place in a shard's feed.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn outbox_len(self, shard: ShardId) -> Result<u64, StoreError> {
         self.store
             .read_with_timeout("outbox_len", async |connection| {
@@ -118,6 +131,11 @@ impl Messages<'_> {
     }
 
     /// Returns the last sequence number allocated in a shard.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Rejected`] if the shard does not exist. Otherwise a [read error](StoreError#reads), or
+    /// [`StoreError::Unavailable`] if what was read cannot be made durable.
     pub async fn feed_end(self, shard: ShardId) -> Result<u64, StoreError> {
         let end = self
             .store
@@ -127,6 +145,10 @@ impl Messages<'_> {
 
     /// Returns the highest sequence number deleted from a shard's feed, or 0 if there is none. An index that is behind
     /// it may still contain terminal messages.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn feed_trimmed(self, shard: ShardId) -> Result<u64, StoreError> {
         self.store
             .read_with_timeout("feed_trimmed", async |connection| {

@@ -179,7 +179,9 @@ impl SendState {
                 .iter()
                 .map(|message| SentMessage { id: message.id, destination: message.destination.clone() })
                 .collect();
-            if let Some(SendKey { id, fingerprint }) = key.filter(|_| !sent.is_empty()) {
+            if let Some(SendKey { id, fingerprint }) = key
+                && !sent.is_empty()
+            {
                 new_keys.insert(id, UsedKey { fingerprint, messages: sent.clone() });
             }
             results.push(SendResult { duplicate: false, messages: sent });

@@ -361,18 +361,19 @@ impl<'s> MessageSet<'s> {
     }
 
     /// Returns `true` if `lease` allows Publish Admission. The transaction then commits only if it is still current.
-    pub(crate) fn can_admit(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
+    pub(crate) fn fence_admission(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
         let shared_now = self.is_shared.then(|| self.database_time.map_or(now, |time| time.lease));
         self.shards.fence(lease).is_some_and(|shard| shard.can_admit(lease, shared_now))
     }
 
     /// Returns `true` if `lease` has not been lost. The transaction then commits only if that still holds.
-    pub(crate) fn is_owner(&mut self, lease: &ShardLease) -> bool {
+    pub(crate) fn fence(&mut self, lease: &ShardLease) -> bool {
         self.shards.fence(lease).is_some()
     }
 
-    /// Returns `true` if [`Self::record`] would apply `outcome` to a step of `work_item`.
-    pub(crate) fn awaits(&mut self, work_item: WorkItemId, lease: &ShardLease, outcome: &OutcomeRecord) -> bool {
+    /// Returns `true` if [`Self::record`] would apply `outcome` to a step of `work_item`. The transaction then
+    /// commits only if `lease` is still current.
+    pub(crate) fn fence_outcome(&mut self, work_item: WorkItemId, lease: &ShardLease, outcome: &OutcomeRecord) -> bool {
         self.get_owned(outcome.id, lease).is_some_and(|entry| {
             let Lifecycle { state, generation, attempt, .. } = entry.lifecycle;
             (state, generation, attempt) == (MessageState::Publishing, outcome.generation, outcome.attempt)
@@ -387,7 +388,7 @@ impl<'s> MessageSet<'s> {
 
     pub(crate) fn admit(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<Admission> {
         let OwnerRequest { lease, items, now } = request;
-        let can_admit = self.can_admit(&lease, now);
+        let can_admit = self.fence_admission(&lease, now);
         let refusal = if self.shards.fence(&lease).is_some() { Admission::LeaseExpired } else { Admission::Fenced };
         let database_now = self.database_time.map(|time| time.earliest);
         let partitions = self.partitions.clone();
@@ -425,43 +426,49 @@ impl<'s> MessageSet<'s> {
     pub(crate) fn record(&mut self, request: OwnerRequest<OutcomeRecord>) -> Vec<bool> {
         let OwnerRequest { lease, items, now } = request;
         let tenants = self.tenants.clone();
-        let record = |outcome: OutcomeRecord| {
-            let Some(entry) = self.get_owned(outcome.id, &lease) else { return false };
-            let sent_at = outcome.sent_at();
-            let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
-            if !entry
-                .lifecycle
-                .complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now)
-            {
-                return false;
+        items.into_iter().map(|outcome| self.record_one(outcome, &lease, &tenants, now)).collect()
+    }
+
+    /// Returns `false` if the lease is lost, or if the attempt is not the one that the message has in flight.
+    fn record_one(
+        &mut self,
+        outcome: OutcomeRecord,
+        lease: &ShardLease,
+        tenants: &TenantDirectory,
+        now: Timestamp,
+    ) -> bool {
+        let Some(entry) = self.get_owned(outcome.id, lease) else { return false };
+        let sent_at = outcome.sent_at();
+        let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
+        if !entry.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now)
+        {
+            return false;
+        }
+        entry.mark_updated();
+        entry.status = status;
+        entry.queued_at = Some(outcome.ended_at);
+        entry.error = error.clone();
+        if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
+            entry.success = trace;
+            entry.step_outcome = outcome.step_outcome.map(|step| (step, sent_at, outcome.ended_at));
+        } else {
+            entry.failed_attempts += 1;
+            let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
+            entry.failing_since.get_or_insert(started_at);
+            if uncertain || entry.lifecycle.state == MessageState::Uncertain {
+                entry.uncertain_since.get_or_insert(started_at);
             }
-            entry.mark_updated();
-            entry.status = status;
-            entry.queued_at = Some(outcome.ended_at);
-            entry.error = error.clone();
-            if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
-                entry.success = trace;
-                entry.step_outcome = outcome.step_outcome.map(|step| (step, sent_at, outcome.ended_at));
-            } else {
-                entry.failed_attempts += 1;
-                let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
-                entry.failing_since.get_or_insert(started_at);
-                if uncertain || entry.lifecycle.state == MessageState::Uncertain {
-                    entry.uncertain_since.get_or_insert(started_at);
-                }
-                // The log can be a hundred times as large as its message (QUO-4).
-                if entry.logged_attempts > 0 && tenants.level(&entry.tenant) >= QuotaLevel::Overrun {
-                    return true;
-                }
-                let ordinal = entry.ordinal;
-                let index = entry.logged_attempts;
-                let number = entry.failed_attempts;
-                entry.logged_attempts += 1;
-                self.failures.push(FailedAttempt { ordinal, index, number, started_at, status, error, trace });
+            // The log can be a hundred times as large as its message (QUO-4).
+            if entry.logged_attempts > 0 && tenants.level(&entry.tenant) >= QuotaLevel::Overrun {
+                return true;
             }
-            true
-        };
-        items.into_iter().map(record).collect()
+            let ordinal = entry.ordinal;
+            let index = entry.logged_attempts;
+            let number = entry.failed_attempts;
+            entry.logged_attempts += 1;
+            self.failures.push(FailedAttempt { ordinal, index, number, started_at, status, error, trace });
+        }
+        true
     }
 
     pub(crate) fn expire(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<bool> {

@@ -94,6 +94,10 @@ const SET_ACTIVATED_AT: &str = "UPDATE generation SET activated_at = :now WHERE 
 
 impl Packs<'_> {
     /// Creates the tenants that do not exist yet.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn ensure_tenants(self, names: &[TenantName], now: Timestamp) -> Result<(), StoreError> {
         let inserts = names.iter().map(|name| query!(INSERT_TENANT, name, created_at = now)).collect();
         self.store.write_queries("ensure_tenants", inserts).await
@@ -103,6 +107,10 @@ impl Packs<'_> {
     /// same digest returns the existing generation.
     ///
     /// A crash can leave orphaned chunks. A retry reuses them, or retention deletes them.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). The chunks that were already stored remain.
     pub async fn install(
         self,
         pack: &PackName,
@@ -123,6 +131,10 @@ impl Packs<'_> {
     /// Sets the generation that new events of `pack` use, or deactivates the pack if `number` is `None`.
     ///
     /// If `expected` is set, the change only applies while that generation is active.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn activate(
         self,
         pack: &PackName,

@@ -95,6 +95,10 @@ row_struct! {
 
 impl Queries<'_> {
     /// Looks up an event with its WorkItems and messages.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn event(self, id: EventId) -> Result<Option<EventDetail>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
@@ -130,6 +134,10 @@ impl Queries<'_> {
     }
 
     /// Looks up a WorkItem by id.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn work_item(self, id: WorkItemId) -> Result<Option<Run>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
@@ -139,6 +147,10 @@ impl Queries<'_> {
     }
 
     /// Looks up WorkItems without their results, in any order.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn work_items(self, ids: Vec<WorkItemId>) -> Result<Vec<Run>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
@@ -148,11 +160,19 @@ impl Queries<'_> {
     }
 
     /// Returns the reads that a WorkItem recorded when it finished.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn recorded_reads(self, id: WorkItemId) -> Result<RecordedReads, StoreError> {
         Ok(self.store.query_optional(query!(RECORDED_READS, id)).await?.unwrap_or(RecordedReads::NONE))
     }
 
     /// Looks up a message by id.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn message(self, id: MessageId) -> Result<Option<StoredMessage>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();

@@ -83,11 +83,19 @@ impl Queries<'_> {
     /// Computes exact statistics as of `now`, or as of the database's time if leases use its clock.
     ///
     /// `pack` restricts all counts except those of messages, which do not belong to a pack.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn exact_stats(self, pack: Option<&PackName>, now: Timestamp) -> Result<ExactStats, StoreError> {
         self.live_stats(pack, Precision::Exact, now).await
     }
 
     /// Like [`Queries::exact_stats`](crate::handles::Queries::exact_stats), but from the counters. The counts of due, stale and held WorkItems stop at 10,000.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn cheap_stats(self, pack: Option<&PackName>, now: Timestamp) -> Result<api::Stats, StoreError> {
         let ExactStats { counters, claimable, held, .. } = self.live_stats(pack, Precision::Cheap, now).await?;
         Ok(counters.report(held, claimable))

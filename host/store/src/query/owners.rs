@@ -44,11 +44,19 @@ from_row!(Delivery { destination, uncertain_attempts, step });
 
 impl Queries<'_> {
     /// Describes the delivery of a message, or returns `None` if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn delivery(self, id: MessageId) -> Result<Option<Delivery>, StoreError> {
         self.store.query_optional(query!(DELIVERY, id)).await
     }
 
     /// Returns the tenant of each row, or `None` if the row does not exist.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn owners(self, rows: &[RowId]) -> Result<Vec<Option<TenantName>>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
@@ -63,6 +71,10 @@ impl Queries<'_> {
     }
 
     /// Returns the pack of each row: that of an Event or a WorkItem, or the one that emitted a message, if any did.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn packs_of(self, rows: &[RowId]) -> Result<Vec<Option<PackName>>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut reads = ReadBatch::default();

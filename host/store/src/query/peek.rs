@@ -58,6 +58,10 @@ impl Queries<'_> {
     /// Class preference is ignored, and claimable items come before delayed and leased ones. Ready items are grouped by
     /// tenant, because each host decides for itself which tenant is next. On a shared database, times are on the
     /// database's clock.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn peek(self, request: &PeekRequest) -> Result<Queue, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();

@@ -140,6 +140,10 @@ impl Stats {
 
 impl Queries<'_> {
     /// Returns the current counter values.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn stats(self) -> Result<Stats, StoreError> {
         let mut stats = Stats::default();
         self.store.query(query!(COUNTERS)).await?.all(|row| match row.get("is_message")? {
@@ -150,11 +154,19 @@ impl Queries<'_> {
     }
 
     /// Returns the start of the oldest attempt with an unknown outcome whose message is still held or retried.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn oldest_uncertain(self) -> Result<Option<Timestamp>, StoreError> {
         self.store.query_one(query!(OLDEST_UNCERTAIN)).await
     }
 
     /// Returns the start of the oldest failed attempt whose message has not ended.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn oldest_failing(self) -> Result<Option<Timestamp>, StoreError> {
         self.store.query_one(query!(OLDEST_FAILING)).await
     }

@@ -123,6 +123,10 @@ row_struct! {
 
 impl Retention<'_> {
     /// Returns the progress of those `tenants` that are being erased.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn erasures(self, tenants: &[TenantName]) -> Result<BTreeMap<TenantName, Erasure>, StoreError> {
         Ok(load(&mut self.store.read_connection().await?.connection(), tenants, Lock::None).await?)
     }
@@ -131,12 +135,20 @@ impl Retention<'_> {
     /// another pass in a few seconds. Cancel safe.
     ///
     /// On a server, the caller must first let all transactions end that began before the deletion.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). Earlier batches stay committed.
     pub async fn erase(self, tenants: &[TenantName], env: &Env) -> Result<Vec<TenantName>, StoreError> {
         self.erase_within(tenants, &mut Allowance::new(usize::MAX), env).await
     }
 
     /// Like [`Self::erase`], but gives up on each tenant that turns out to be large, so that the others do not wait for
     /// it. Returns the tenants that are gone, and the large ones.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). Earlier batches stay committed.
     pub async fn erase_small(
         self,
         tenants: &[TenantName],

@@ -29,6 +29,10 @@ const EXPIRED_JOURNALS: &str = "
 
 impl Retention<'_> {
     /// Returns the retention status of every category.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn stats(self, policy: &RetentionPeriods, now: Timestamp) -> Result<RetentionCategories, StoreError> {
         let cutoffs = policy.cutoffs(self.store.retention_time(now).await?);
         Ok(RetentionCategories {
@@ -60,6 +64,10 @@ impl Retention<'_> {
     }
 
     /// Returns the finish time of the oldest row in `category`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn oldest_finished_at(self, category: RetentionCategory) -> Result<Option<Timestamp>, StoreError> {
         // Dead rows have negated keys, so their oldest has the largest negative key.
         let query = match category {

@@ -162,6 +162,10 @@ impl Record {
 
 impl RewindLog<'_> {
     /// Returns the latest rewinds, and whether work is held.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn list(self) -> Result<Rewinds, StoreError> {
         Ok(load(&mut self.store.read_connection().await?.connection()).await?)
     }
@@ -169,11 +173,20 @@ impl RewindLog<'_> {
     /// Acknowledges a rewind, or changes the hold. Returns `None` and changes nothing if the rewind is not listed.
     ///
     /// A host applies the hold when it next calls [`Resources::since`](crate::handles::Resources::since).
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn update(self, update: RewindsUpdate, now: Timestamp) -> Result<Option<Rewinds>, StoreError> {
         self.store.write_rows("update_rewinds", 1, move |tx| Box::pin(apply(tx, update, now))).await
     }
 
     /// Makes the intervals of later rewinds allow for requests that take up to `time` to be stored.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn allow_for_requests(self, time: Duration) -> Result<(), StoreError> {
         let millis = time.as_millis() as u64;
         let stored: u64 = self.store.query_one(query!(REQUEST_MS)).await?;

@@ -35,6 +35,10 @@ pub enum AfterRestore {
 }
 
 /// Replaces the store in `data` with the backup `source`, as [`backup::restore`] does, and records the rewind in it.
+///
+/// # Errors
+///
+/// Fails as [`backup::restore`] does, or with [`Class::Unusable`] if the rewind cannot be recorded.
 pub async fn restore(
     source: &Path,
     data: &Path,

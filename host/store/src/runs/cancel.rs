@@ -96,6 +96,10 @@ impl Runs<'_> {
     /// Cancels up to a few hundred runs, and begins to end their steps and to cancel their descendants.
     /// [`Runs::wind_down`](crate::handles::Runs::wind_down) does the rest. The results are in the order of `ids`. A run that has continued as another
     /// stands for that one.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn cancel(
         self,
         ids: Vec<WorkItemId>,

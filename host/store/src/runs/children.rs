@@ -234,8 +234,7 @@ impl Runs<'_> {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Busy`] if the read queue is full, [`StoreError::Unavailable`] if the query fails, and
-    /// [`StoreError::InvalidState`] if the database is unusable or the row cannot be decoded.
+    /// A [read error](StoreError#reads).
     pub async fn last_successor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
         match self.store.query(query!(LAST_OF_CHAIN, id = run)).await?.optional(columns!(is_continued, id))? {
             Some((true, last)) => Ok(last),

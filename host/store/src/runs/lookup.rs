@@ -53,22 +53,39 @@ row_struct! {
 
 impl Runs<'_> {
     /// Returns the run that was created together with an Event, as opposed to its replays and timers.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn original_run(self, event: EventId) -> Result<Option<WorkItemId>, StoreError> {
         self.store.query_optional(query!(ORIGINAL_RUN, event)).await
     }
 
     /// Returns the first of the runs that have continued as `run`, or `run` itself if it is no successor.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn first_predecessor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
         Ok(self.store.query_optional(query!(CHAIN, run)).await?.unwrap_or(run))
     }
 
     /// Returns `true` if the run exists, and its Event came from the API.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn is_from_api(self, run: WorkItemId) -> Result<bool, StoreError> {
         let key: Option<String> = self.store.query_optional(query!(DEDUP_KEY, run)).await?;
         Ok(key.is_some_and(|key| key.starts_with(API_KEY_PREFIX) && !key.starts_with(CONNECTION_KEY_PREFIX)))
     }
 
     /// Checks a token against the step that it names. Returns `None` if it is forged, or its run has been deleted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) while copying a journal that a replay
+    /// inherits.
     pub async fn callback(self, token: &CallbackToken) -> Result<Option<Callback>, StoreError> {
         let SignalAddress { name, key } = SignalAddress::for_callback(token);
         let query = query!(CALLBACK, run = token.run, number = token.step, route = name.as_str(), dedup_key = key);

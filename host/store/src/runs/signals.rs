@@ -19,7 +19,7 @@ use forebay_core::model::step::{StepError, StepErrorKind, StepResponse};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
 
-use crate::flows::resume::{self, OpenSteps, StepKey};
+use crate::flows::resume::{self, LockedRuns, StepKey};
 use crate::transaction::Transaction;
 use crate::transaction::effects::NewSignal;
 use crate::work::events;
@@ -112,6 +112,13 @@ row_struct! {
     }
 }
 
+/// The first signals and waits of one address.
+#[derive(Default)]
+struct Queues {
+    signals: Vec<QueuedSignal>,
+    waits: Vec<QueuedWait>,
+}
+
 /// The addresses to which a transaction has added signals or waits, with their number. No more pairs than that can form.
 #[derive(Default)]
 pub(super) struct Rendezvous(BTreeMap<Address, u32>);
@@ -122,21 +129,22 @@ impl Rendezvous {
     }
 
     pub(super) fn add_waits(&mut self, tx: &mut Transaction<'_>, waits: Vec<NewWait>, now: Timestamp) {
-        tx.connection.buffer(waits.into_iter().map(
-            |NewWait { step: (work_item_id, number), address, due_at, bytes_max }| {
-                self.add(address);
-                query!(INSERT_WAIT, work_item_id, number, address, started_at = now, due_at, bytes_max)
-            },
-        ));
+        let mut inserts = Vec::with_capacity(waits.len());
+        for NewWait { step: (work_item_id, number), address, due_at, bytes_max } in waits {
+            self.add(address);
+            inserts.push(query!(INSERT_WAIT, work_item_id, number, address, started_at = now, due_at, bytes_max));
+        }
+        tx.connection.buffer(inserts);
     }
 
     /// Queues the signals whose Events the transaction has inserted.
     pub(super) fn add_signals(&mut self, tx: &mut Transaction<'_>, now: Timestamp) {
         let signals = std::mem::take(&mut tx.effects.signals);
         let expire_at = now + SIGNAL_LIFETIME;
-        tx.connection.buffer(signals.into_iter().map(|NewSignal { event_id, ordinal, name, address, sent_by }| {
+        let mut inserts = Vec::with_capacity(signals.len());
+        for NewSignal { event_id, ordinal, name, address, sent_by } in signals {
             self.add(address);
-            query!(
+            inserts.push(query!(
                 INSERT_SIGNAL,
                 event_id,
                 ordinal,
@@ -145,8 +153,9 @@ impl Rendezvous {
                 expire_at,
                 is_consumed = false,
                 sent_by
-            )
-        }));
+            ));
+        }
+        tx.connection.buffer(inserts);
     }
 
     /// Ends steps of locked runs that will never receive them. The signals that they have consumed become available again,
@@ -161,9 +170,13 @@ impl Rendezvous {
         let mut outstanding = Vec::new();
         let mut released = Vec::new();
         for WithdrawnStep { work_item_id, number, finished_at, message_id, event_id, address } in rows {
-            outstanding.extend(finished_at.is_none().then_some(((work_item_id, number), message_id)));
+            if finished_at.is_none() {
+                outstanding.push(((work_item_id, number), message_id));
+            }
             released.extend(event_id.map(|event_id| query!(RELEASE, event_id)));
-            address.into_iter().for_each(|address| self.add(address));
+            if let Some(address) = address {
+                self.add(address);
+            }
         }
         let StepError { kind, message } = StepError::withdrawn();
         tx.connection.buffer(released);
@@ -181,12 +194,12 @@ impl Rendezvous {
         // A further round is needed only after one that has deleted dead waits.
         while !self.0.is_empty() {
             let queues = self.read_queues(tx, now).await?;
-            let keys = queues.values().flat_map(|(_, waits)| waits).map(QueuedWait::step);
-            let open = OpenSteps::lock(tx, keys.collect()).await?;
+            let keys = queues.values().flat_map(|queues| &queues.waits).map(QueuedWait::step);
+            let open = LockedRuns::lock(tx, keys.collect()).await?;
             let mut pairs = Vec::new();
             let mut dead = Vec::new();
             let mut unfinished = BTreeMap::new();
-            for (address, (signals, waits)) in queues {
+            for (address, Queues { signals, waits }) in queues {
                 let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_on_hold);
                 let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(is_live);
                 if !ended.is_empty() && live.len() < signals.len() {
@@ -207,19 +220,19 @@ impl Rendezvous {
         &self,
         tx: &mut Transaction<'_>,
         now: Timestamp,
-    ) -> Result<BTreeMap<Address, (Vec<QueuedSignal>, Vec<QueuedWait>)>, SqlError> {
+    ) -> Result<BTreeMap<Address, Queues>, SqlError> {
         let mut reads = ReadBatch::default();
         let signals = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_SIGNALS, address, now, limit)));
         let waits = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_WAITS, address, limit)));
         let results = reads.fetch(&mut tx.connection).await?;
-        let mut queues: BTreeMap<Address, (Vec<_>, Vec<_>)> = BTreeMap::new();
+        let mut queues: BTreeMap<Address, Queues> = BTreeMap::new();
         for (address, signal) in results.read_with(signals, columns!(address, signal))? {
-            queues.entry(address).or_default().0.push(signal);
+            queues.entry(address).or_default().signals.push(signal);
         }
         for (address, wait) in results.read_with(waits, columns!(address, wait))? {
-            queues.entry(address).or_default().1.push(wait);
+            queues.entry(address).or_default().waits.push(wait);
         }
-        queues.retain(|_, (signals, waits)| {
+        queues.retain(|_, Queues { signals, waits }| {
             signals.sort_unstable();
             waits.sort_unstable();
             !signals.is_empty() && !waits.is_empty()
@@ -244,7 +257,7 @@ pub(crate) fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Add
 
 async fn consume(
     tx: &mut Transaction<'_>,
-    open: OpenSteps,
+    open: LockedRuns,
     pairs: Vec<(QueuedSignal, QueuedWait)>,
     now: Timestamp,
 ) -> Result<(), SqlError> {
@@ -252,12 +265,18 @@ async fn consume(
     let ids = Vec::from_iter(pairs.iter().map(|(signal, _)| signal.event_id));
     let events = events::load(&mut tx.connection, &ids, u32::try_from(bytes_max).unwrap_or(u32::MAX)).await?;
     let mut events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
-    let each = || pairs.iter().map(|(signal, wait)| (signal.event_id, wait.work_item_id, wait.number));
-    tx.connection.buffer_exact(each().map(|(event_id, run, _)| query!(CONSUME, event_id, run)));
-    tx.connection.buffer(each().map(|(event_id, run, number)| query!(LINK, event_id, run, number)));
-    let outcome =
-        |(signal, wait): &(QueuedSignal, QueuedWait)| (wait.step(), outcome(events.remove(&signal.event_id), wait));
-    open.finish(tx, pairs.iter().map(outcome).collect(), now).await
+    let mut consumed = Vec::new();
+    let mut links = Vec::new();
+    let mut outcomes = Vec::new();
+    for (QueuedSignal { event_id, .. }, wait) in pairs {
+        let (run, number) = wait.step();
+        consumed.push(query!(CONSUME, event_id, run));
+        links.push(query!(LINK, event_id, run, number));
+        outcomes.push((wait.step(), outcome(events.remove(&event_id), &wait)));
+    }
+    tx.connection.buffer_exact(consumed);
+    tx.connection.buffer(links);
+    open.finish(tx, outcomes, now).await
 }
 
 /// `event` is `None` if its body was too large to be read.

@@ -120,6 +120,11 @@ impl Runs<'_> {
 
     /// Like [`Runs::wait_for_response`](crate::handles::Runs::wait_for_response), but waits until the run is done or dead, unless it does not exist. If it has
     /// continued as another run, this waits for that one.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Self::wait_for_response`] does, or with a [read error](StoreError#reads) while looking for a
+    /// successor.
     pub async fn wait_for_end(self, mut run: WorkItemId) -> Result<(), StoreError> {
         loop {
             self.wait_for(run, Milestone::Ended).await?;
@@ -131,6 +136,10 @@ impl Runs<'_> {
     }
 
     /// Waits until every commit that an earlier read may have seen is durable.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Unavailable`] if the WAL cannot be synced.
     pub async fn wait_durable(self) -> Result<(), StoreError> {
         self.store.writer.wait_durable().await
     }

@@ -29,7 +29,7 @@ use forebay_sql::{ReadBatch, SqlError, columns, from_row, query, row_struct};
 
 use super::signals::Rendezvous;
 use crate::StoreError;
-use crate::flows::resume::{OpenSteps, StepKey};
+use crate::flows::resume::{LockedRuns, StepKey};
 use crate::handles::Runs;
 use crate::transaction::Transaction;
 use crate::transaction::effects::{Ending, WindDown};
@@ -104,6 +104,11 @@ struct Plan {
 
 impl Runs<'_> {
     /// Ends a page of the steps that ended and cancelled runs have left behind. Returns `false` if none were due.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn wind_down(self, now: Timestamp) -> Result<bool, StoreError> {
         if self.store.query_optional::<WorkItemId, _>(query!(ANY)).await?.is_none() {
             return Ok(false);
@@ -114,6 +119,10 @@ impl Runs<'_> {
     }
 
     /// Returns the messages of the aborted requests that have not ended, which includes all that are in flight.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn aborted_requests(self) -> Result<Vec<MessageId>, StoreError> {
         self.store.query_all(query!(ABORTED, cause = Ending::Aborted)).await
     }
@@ -224,7 +233,7 @@ impl Plan {
     ) -> Result<BTreeSet<WorkItemId>, SqlError> {
         rendezvous.withdraw(tx, Vec::from_iter(self.withdrawn), now).await?;
         let errors = self.failed.iter().map(|step| (*step, Err(StepError::run_cancelled()))).collect();
-        OpenSteps::lock(tx, self.failed).await?.finish(tx, errors, now).await?;
+        LockedRuns::lock(tx, self.failed).await?.finish(tx, errors, now).await?;
         let locked = tx.connection.query(self.messages.iter().map(|&(_, id)| query!(TRY_LOCK_MESSAGE, id))).await?;
         let states = HashMap::<MessageId, MessageState>::from_iter(locked.all(columns!(id, state))?);
         let (idle, busy): (Vec<_>, Vec<_>) = self

@@ -46,6 +46,10 @@ pub(crate) struct CheckpointRequest {
 
 impl Store {
     /// Returns the unique id of this store.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn identity(&self) -> Result<[u8; 16], StoreError> {
         self.query_one(query!("SELECT id FROM store_identity")).await
     }
@@ -53,11 +57,19 @@ impl Store {
 
 impl Shards<'_> {
     /// Returns a shard's checkpoints, newest first.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn shard_checkpoints(self, shard: ShardId) -> Result<Vec<CheckpointRow>, StoreError> {
         self.store.query_all(query!(BY_SHARD, shard, limit = LISTED_MAX)).await
     }
 
     /// Returns all checkpoints, by shard and then newest first.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn checkpoints(self) -> Result<Vec<CheckpointRow>, StoreError> {
         self.store.query_all(query!(ALL, limit = LISTED_MAX)).await
     }

@@ -54,6 +54,10 @@ pub struct DestinationChange {
 
 impl Destinations<'_> {
     /// Changes a destination. Other hosts see the change within a second.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn change(self, change: DestinationChange) -> Result<ResourceOutcome, StoreError> {
         let DestinationChange { name, op, expected, now } = change;
         let key = ResourceKey::new(DESTINATION_KIND, name.owner().as_ref(), name.local_name());
@@ -62,18 +66,31 @@ impl Destinations<'_> {
     }
 
     /// Returns the destinations of `owner`, or the shared ones, including tombstones.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or [`StoreError::Unavailable`] if what was read cannot be made durable.
     pub async fn list(self, owner: Option<&TenantName>) -> Result<Vec<DestinationRow>, StoreError> {
         // These settings cause external side effects, so they must be durable before they are used.
         self.store.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
     }
 
     /// Like [`Destinations::list`](crate::handles::Destinations::list) for the shared ones, but witnessed.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn witnessed(self) -> Result<Vec<DestinationRow>, StoreError> {
         self.store.read_witnessed("destinations", |connection| Box::pin(load_all(connection, None))).await
     }
 
     /// Counts a destination's direct attempts and non-terminal messages. There is no index by destination, so this scans
     /// all non-terminal messages of the shards that it can use, up to a limit.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn count_pending(self, destination: &DestinationName) -> Result<PendingMessages, StoreError> {
         // An attempt that becomes a message in between is then counted twice, rather than not at all.
         let attempts = self.store.query_one(query!(DIRECT_ATTEMPTS, destination)).await?;

@@ -62,11 +62,19 @@ row_struct! {
 
 impl Destinations<'_> {
     /// Returns a number that changes whenever a gate or a backoff does.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn gates_version(self) -> Result<u64, StoreError> {
         self.store.read_with_timeout("gates", async |connection| Ok(connection.query_one(query!(VERSION)).await?)).await
     }
 
     /// Returns all paused and closed gates.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn gates(self) -> Result<Vec<GateStatus>, StoreError> {
         self.store
             .read_with_timeout("gates", async |connection| {
@@ -76,6 +84,11 @@ impl Destinations<'_> {
     }
 
     /// Like [`Destinations::gates`](crate::handles::Destinations::gates), but witnessed, and with a version that is not newer than the gates.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn witnessed_gates(self) -> Result<(u64, Vec<GateStatus>), StoreError> {
         self.store
             .read_witnessed("gates", |connection| {
@@ -88,16 +101,28 @@ impl Destinations<'_> {
     }
 
     /// Sets a gate. Other hosts see the change within a second.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn set_gate(self, change: GateChange) -> Result<(), StoreError> {
         self.store.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await
     }
 
     /// Returns the stored backoffs, some of which may have ended.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn backoffs(self) -> Result<Vec<Backoff>, StoreError> {
         self.store.query_all(query!(BACKOFFS, limit = GATES_MAX)).await
     }
 
     /// Stores or extends backoffs, of which each lane may have one, and deletes those that are over.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn back_off(self, backoffs: Vec<Backoff>) -> Result<(), StoreError> {
         self.store.write_urgent("back_off", move |tx| Box::pin(back_off(tx, backoffs))).await
     }

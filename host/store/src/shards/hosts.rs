@@ -100,6 +100,10 @@ const PRUNE_AFTER_PERIODS: u32 = 10;
 
 impl Shards<'_> {
     /// Returns the blocked lanes that a host has named in its latest heartbeat.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn blocked_lanes(self, id: HostId) -> Result<Vec<BlockedLane>, StoreError> {
         let json: Option<String> = self.store.query_optional(query!(BLOCKED_LANES, id)).await?;
         // A newer release may give reasons that this one does not know.

@@ -55,11 +55,19 @@ from_row!(ServiceWindow {
 
 impl Shards<'_> {
     /// Returns the windows that ended at or after `since`, longest wait first.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn service_windows(self, since: Timestamp, rows_max: u32) -> Result<Vec<ServiceWindow>, StoreError> {
         self.store.query_all(query!(WORST, since, limit = rows_max)).await
     }
 
     /// Returns the windows that began during `period`, and in which a wait exceeded its bound in `envelope`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn breaches(
         self,
         envelope: &Envelope,
@@ -72,6 +80,10 @@ impl Shards<'_> {
     }
 
     /// Stores service windows, and deletes those of the same shards that are a week older.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn record_service_windows(self, windows: Vec<ServiceWindow>) -> Result<(), StoreError> {
         self.store.write("record_service_windows", move |tx| Box::pin(record(tx, windows))).await
     }

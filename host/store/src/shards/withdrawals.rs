@@ -20,11 +20,19 @@ const WITHDRAWALS_MAX: u32 = 4_096;
 
 impl Shards<'_> {
     /// Returns all withdrawals, including expired ones that have not been deleted yet.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn withdrawals(self) -> Result<Vec<Withdrawal>, StoreError> {
         self.store.query_all(query!(SELECT_ALL, limit = WITHDRAWALS_MAX)).await
     }
 
     /// Excludes `host` from the placement of `shard` for `duration`.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn withdraw(
         self,
         shard: ShardId,

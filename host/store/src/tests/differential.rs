@@ -120,7 +120,7 @@ const OUTCOMES: [&str; 24] = [
     "Duplicate",
     "anomalies: [0, 1",
     "Applied",
-    "LeaseLost",
+    "NotRecorded",
     "Continued",
     "reclaimed: true",
     "replay: true",

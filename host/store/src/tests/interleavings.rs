@@ -181,7 +181,7 @@ async fn finish_races_reclaim() {
                 assert!(!ids(&claimed).contains(&head));
                 assert_ne!(first.state(next).await, WorkState::Blocked);
             }
-            FinishOutcome::LeaseLost => {
+            FinishOutcome::NotRecorded => {
                 assert_eq!(ids(&claimed), [head]);
                 assert_eq!(first.state(next).await, WorkState::Blocked);
             }

@@ -196,7 +196,7 @@ async fn work_of_peer_frozen_in_a_finish_is_taken_over() {
         proxy.thaw();
     };
     let (late, ()) = tokio::join!(finish, take_over);
-    assert!(matches!(late, Ok(FinishOutcome::LeaseLost) | Err(_)), "{late:?}");
+    assert!(matches!(late, Ok(FinishOutcome::NotRecorded) | Err(_)), "{late:?}");
     assert_eq!(RawConnection::open(&host).await.count("SELECT count(*) FROM message").await, 0);
     peer.emit(vec![]).await;
     host.assert_counters_match().await;

@@ -53,6 +53,10 @@ pub(crate) fn random(env: &Env) -> i64 {
 
 impl HealthChecks<'_> {
     /// Folds a page of the counters of inactive generations. Returns `true` if more may remain.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn fold_old_counters(self) -> Result<bool, StoreError> {
         self.store
             .write("fold_counters", |tx| Box::pin(fold_work_items(&mut tx.connection, Generations::Inactive)))

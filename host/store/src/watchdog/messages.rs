@@ -72,6 +72,11 @@ from_row!(|row| WatchedMessage { entry, cursor: row.get("seq")?, admitted_at, qu
 
 impl Watchdog<'_> {
     /// Reads all shards from the primary, and then one page of messages for each of `scans`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn shard_progress(
         self,
         scans: &[MessageScan],
@@ -92,6 +97,11 @@ impl Watchdog<'_> {
     }
 
     /// Reads messages in any state from the primary. Missing ones are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn watched_messages(self, ids: Vec<MessageId>) -> Result<Vec<WatchedMessage>, StoreError> {
         if ids.is_empty() {
             return Ok(Vec::new());
@@ -102,6 +112,10 @@ impl Watchdog<'_> {
 
     /// Makes pending messages due and appends them to their feeds again, unless they have changed since they were read.
     /// They keep their places in ordered lanes. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn requeue_messages(self, entries: Vec<MessageEntry>, now: Timestamp) -> Result<u64, StoreError> {
         if entries.is_empty() {
             return Ok(0);

@@ -241,6 +241,11 @@ fn last_rows(counts: &[RunCount], state: WorkState, after: Timestamp, limit: usi
 
 impl Watchdog<'_> {
     /// Reads the ends of all queues from the primary, and checks the next few waiting runs.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn queue_progress(self, cursor: &mut WaitingCursor) -> Result<QueueProgress, StoreError> {
         let counts: Vec<RunCount> = self.read_primary(vec![vec![query!(COUNTS)]]).await?.take()?;
         let chosen = cursor.next_round(&counts);
@@ -298,12 +303,20 @@ impl Watchdog<'_> {
     }
 
     /// Makes a waiting run ready if all its steps have finished. Returns whether it did.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn resume_run(self, id: WorkItemId) -> Result<bool, StoreError> {
         self.store.write("resume_run", move |tx| Box::pin(resume(tx, id))).await
     }
 
     /// Makes retries due that wait for longer than `retry_max`, and renews leases that last longer than `lease`. Both
     /// were written while the clock was ahead. Returns their number, which is limited per call.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn shorten_run_waits(
         self,
         retry_max: Duration,
@@ -336,6 +349,11 @@ impl Watchdog<'_> {
     }
 
     /// Reads a page of recorded ticks from the primary, for the tenants that sort after `after`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
     pub async fn last_ticks(self, after: Option<&TenantName>) -> Result<Vec<LastTick>, StoreError> {
         let page = query!(TICKS, after = after.map_or("", TenantName::as_str), limit = TICKS_MAX);
         Ok(self.read_primary(vec![vec![page]]).await?.take()?)

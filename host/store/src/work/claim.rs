@@ -86,6 +86,10 @@ pub(crate) const fn lease_expired(until: i64, now: i64) -> bool {
 impl Leases<'_> {
     /// Returns the id and epoch of the rows leased with the request's token. Used to recover from a claim with an
     /// unknown outcome.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn find_claimed(self, request: &ClaimRequest) -> Result<Vec<(WorkItemId, u32)>, StoreError> {
         let queries = scopes(request).into_iter().map(|Scope { pack, work_type, generation }| {
             query!(BY_LEASE_TOKEN, pack = &pack, work_type, generation, lease = request.lease)
@@ -95,6 +99,10 @@ impl Leases<'_> {
 
     /// Counts the processing rows of `pack` across all hosts, and those whose lease has expired at `now`. The cost is
     /// constant, plus one row read per expired lease.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn processing_rows(self, pack: &PackName, now: Timestamp) -> Result<ProcessingRows, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();

@@ -7,6 +7,9 @@
 //! The first round trip locks the candidates, skipping rows that other claims have locked, so that concurrent hosts take
 //! consecutive parts of the queue. The second leases them and commits. Expired leases, due retries and competing
 //! tenants add round trips only when there are some.
+//!
+//! `sort_key` is the lane ordinal of a ready row, the due time of a delayed one, and the lease expiry of a processing
+//! one. A run that waits for a step becomes claimable when `flows::resume` makes it ready.
 
 use std::time::Duration;
 
@@ -26,7 +29,7 @@ use super::{crashes, holds, rebind};
 use crate::compat::ownership;
 use crate::transaction::{Results, Scope, Transaction};
 
-/// Maximum number of due rows promoted per range and claim. Exceeds the claim size, so that promotion keeps up when
+/// Maximum number of due rows made ready per range and claim. Exceeds the claim size, so that this keeps up when
 /// many rows are due at once.
 const DUE_ROWS_MAX: usize = 2 * CLAIM_ROWS_MAX as usize;
 
@@ -93,7 +96,10 @@ async fn find_by_id(
     Ok((is_eligible && is_requested).then_some(candidate))
 }
 
-/// Locks and returns the next rows in claim order.
+/// Locks and returns the next rows in claim order: expired leases, then ready rows, including retries that are due.
+///
+/// Also tells `request.shares` whether the claim was *contended*: locks or its limit may have kept it from eligible
+/// rows, so a short result does not show that the queue is empty.
 async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<Vec<Candidate>, SqlError> {
     let mut ranges = Vec::new();
     for scope in scopes(request) {
@@ -111,20 +117,25 @@ async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<V
     let expired_by = time.lease.as_millis() - 1;
     let stale = found.stale.iter().map(|range| range.lock_expired(WorkState::Processing, expired_by, request.rows()));
     let mut candidates: Vec<Candidate> = tx.connection.query_all(stale).await?;
-    let mut is_contended = candidates.is_empty() && !found.stale.is_empty();
+    // Locking reads skip locked rows. If one finds none of those that were just seen, another transaction has them.
+    let missed_stale_rows = candidates.is_empty() && !found.stale.is_empty();
     candidates.sort_unstable_by_key(Candidate::order);
     candidates.truncate(request.rows());
     let spare = request.rows() - candidates.len();
+    let mut missed_due_rows = false;
     if spare.min(found.new_claims_max) > 0 && !found.due.is_empty() {
         let due =
             found.due.iter().map(|range| range.lock_expired(WorkState::Delayed, time.now.as_millis(), DUE_ROWS_MAX));
         let due = tx.connection.query(due).await?.all(columns!(ordinal, epoch, scope))?;
-        is_contended |= due.is_empty();
+        missed_due_rows = due.is_empty();
         make_ready(tx, due);
+        // The due rows may precede the ready ones that were read before.
         found = ClaimCandidates::read(tx, request, ranges).await?;
     }
     let ready = found.ready.select(tx, request, spare.min(found.new_claims_max)).await?;
-    request.shares.set_contended(is_contended || found.has_locked_rows || ready.len() == found.new_claims_max);
+    let missed_rows = missed_stale_rows || missed_due_rows || found.has_locked_rows;
+    let is_at_limit = ready.len() == found.new_claims_max;
+    request.shares.set_contended(missed_rows || is_at_limit);
     candidates.extend(ready);
     Ok(candidates)
 }
@@ -151,8 +162,12 @@ impl ClaimCandidates {
             Some(rows_max) if !request.stale_only => Some(BudgetRead::request(&mut reads, &request.pack, rows_max)),
             Some(_) | None => None,
         };
-        let read_range = |range: &Range| (reads.add(range.lock_ready(found.new_claims_max)), reads.add(range.bounds()));
-        let handles: Vec<_> = ranges.iter().map(read_range).collect();
+        let mut handles = Vec::with_capacity(ranges.len());
+        for range in &ranges {
+            let page = reads.add(range.lock_ready(found.new_claims_max));
+            let bounds = reads.add(range.bounds());
+            handles.push((page, bounds));
+        }
         let results = reads.fetch(&mut tx.connection).await?;
         if let Some(budget) = budget {
             found.new_claims_max = found.new_claims_max.min(budget.reserve(tx, &results)?);
@@ -161,10 +176,12 @@ impl ClaimCandidates {
             let time = tx.time(request.now);
             let (expiry, due_at, last_tenant): (Option<i64>, Option<i64>, Option<TenantName>) =
                 results.read_with(bounds, columns!(expires_at, due_at, last_tenant))?.pop().unwrap_or_default();
-            found.stale.extend(
-                expiry.is_some_and(|until| lease_expired(until, time.lease.as_millis())).then(|| range.clone()),
-            );
-            found.due.extend(due_at.is_some_and(|at| at <= time.now.as_millis()).then(|| range.clone()));
+            if expiry.is_some_and(|until| lease_expired(until, time.lease.as_millis())) {
+                found.stale.push(range.clone());
+            }
+            if due_at.is_some_and(|at| at <= time.now.as_millis()) {
+                found.due.push(range.clone());
+            }
             let rows = results.read(page)?;
             found.has_locked_rows |= rows.is_empty() && last_tenant.is_some();
             found.ready.push(range, rows, last_tenant);

@@ -28,6 +28,10 @@ row_struct! {
 
 impl Work<'_> {
     /// Unblocks the lanes of a dead head (failed-head policy `block`). Returns `false` if the item is not such a head.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn skip_dead(self, id: WorkItemId) -> Result<bool, StoreError> {
         self.store.write("skip_dead", move |tx| Box::pin(skip(tx, id))).await
     }

@@ -23,6 +23,10 @@ const SIZES: &str = "SELECT id, body_bytes FROM {batch} {join} event ON id = :id
 
 impl Work<'_> {
     /// Loads Events in the order of `ids`. Missing Events are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn load_events(self, ids: &[EventId]) -> Result<Vec<Event>, StoreError> {
         let events = self.load_small_events(ids, u32::MAX).await?;
         let mut events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
@@ -30,12 +34,20 @@ impl Work<'_> {
     }
 
     /// Loads the Events whose body is at most `body_bytes_max` bytes, in unspecified order. Larger bodies are not read.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn load_small_events(self, ids: &[EventId], body_bytes_max: u32) -> Result<Vec<Event>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         Ok(load(&mut pooled.connection(), ids, body_bytes_max).await?)
     }
 
     /// Returns each Event's body size in bytes without reading the body. Missing Events are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn event_sizes(self, ids: &[EventId]) -> Result<HashMap<EventId, u64>, StoreError> {
         let sizes = self.store.query(ids.iter().map(|&id| query!(SIZES, id))).await?;
         Ok(sizes.all(columns!(id, body_bytes))?.into_iter().collect())

@@ -1,5 +1,12 @@
 //! Finalization: records execution results, advances lanes and collects emitted messages in one transaction.
 //!
+//! A [`Finish`] ends an execution, but not always its run: a run that awaits a step finishes with
+//! [`Disposition::Wait`]. Each new request is then admitted directly (see `flows::direct`) or emitted as a message. The
+//! caller is `executor::finish`.
+//!
+//! The lanes here order WorkItems, and are not the timeline's Destination Lanes. A *follower* is an item that was
+//! executed right after the head of its lane, without a claim. A *group* is the finishes that share a transaction.
+//!
 //! Invariant: only the lease holder can change a row. State, token and epoch are checked in memory and again in the
 //! update's predicate. A follower has no lease of its own. It is only changed together with its leased head, once the
 //! items before it have left its lanes. A [`Continuation`] has none either. Its epoch shows that nobody has claimed the
@@ -30,7 +37,7 @@ use forebay_sql::{Lock, Query, ReadBatch, ReadHandle, SqlError, columns, query, 
 
 use super::claim::Renewal;
 use super::contention::{Attempt, Attempted, OnBusy};
-use super::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishOutcome};
+use super::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishAuthority, FinishOutcome};
 use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
@@ -126,7 +133,7 @@ row_struct! {
         has_timers: bool,
         /// Its parent, if that waits for it.
         awaited_by: Option<WorkItemId>,
-        /// Whether the item is in a projection lane, as a generation or a replay.
+        /// Whether the item is in a projection lane, as a generation or an operator's replay.
         is_projected: bool,
     }
 }
@@ -165,14 +172,47 @@ struct Plan<'s> {
     updates: Vec<ItemUpdate>,
     emitted: Vec<EmittedMessage>,
     handoffs: Vec<Handoff>,
-    /// The steps that runs continued with, by whether they have messages.
+    /// The messages of the queued steps that runs continued with. It also checks the leases of shards.
     messages: MessageSet<'s>,
+    /// The direct attempts that runs continued with.
     direct: InFlight,
     /// The outcomes of those steps, if the continuation applies.
     finished: Vec<FinishedStep>,
     admissions: Admissions,
     /// The database's time, if claims use its clock.
     database_now: Option<Timestamp>,
+}
+
+/// The queries of a group's first round trip.
+struct FinishReads {
+    messages: ReadHandle,
+    items: ReadHandle,
+    direct: ReadHandle,
+    logs: ReadHandle,
+    states: ReadHandle,
+}
+
+impl FinishReads {
+    fn add(reads: &mut ReadBatch, attempts: &[Attempt<Finish>]) -> Self {
+        let finishes = || attempts.iter().map(|attempt| &attempt.request);
+        let mut message_ids = Vec::new();
+        let mut direct_attempts = Vec::new();
+        for outcome in finishes().flat_map(Finish::outcomes) {
+            match outcome.direct {
+                Some(attempt) => direct_attempts.push(attempt),
+                None => message_ids.push(outcome.record.id),
+            }
+        }
+        // Messages are locked before WorkItems, as when outcomes are recorded on their own.
+        let messages = MessageSet::lock(reads, message_ids);
+        let items = lock_items(reads, finishes().flat_map(item_ids).collect());
+        // The lock on a WorkItem protects the rows of its steps, so they are read after it is taken.
+        let direct = InFlight::read(reads, direct_attempts.into_iter());
+        let logs = StoredLogs::read(reads, finishes().flat_map(Finish::logging_items).collect());
+        let changed_states = finishes().flat_map(Finish::changes).filter_map(|changes| changes.state.as_ref());
+        let states = LockedRecords::lock(reads, changed_states.map(|(id, _)| id));
+        Self { messages, items, direct, logs, states }
+    }
 }
 
 /// Applies finishes in order. Returns their results and the emitted messages, which the caller must store.
@@ -185,30 +225,20 @@ pub(crate) async fn finish(
         return Ok((Vec::new(), Vec::new()));
     }
     let finishes = || attempts.iter().map(|attempt| &attempt.request);
-    let lock_all = |reads: &mut ReadBatch| {
-        // Messages are locked before WorkItems, as when outcomes are recorded on their own.
-        let outcomes = || finishes().flat_map(Finish::outcomes);
-        let queued = outcomes().filter(|outcome| outcome.direct.is_none());
-        let messages = MessageSet::lock(reads, queued.map(|outcome| outcome.record.id).collect());
-        let rows = lock_items(reads, finishes().flat_map(item_ids).collect());
-        let direct = InFlight::read(reads, outcomes().filter_map(|outcome| outcome.direct));
-        let states = finishes().flat_map(Finish::changes).filter_map(|changes| changes.state.as_ref());
-        let state_ids = states.map(|(id, _)| id);
-        let logs = StoredLogs::read(reads, finishes().flat_map(Finish::logging_items).collect());
-        (messages, rows, direct, LockedRecords::lock(reads, state_ids), logs)
-    };
-    let needs_shards = |finish: &Finish| finish.continuation.is_some() || !finish.admissions.is_empty();
-    let (locked, (messages, rows, direct, states, logs)) = if finishes().any(needs_shards) {
-        shards.load_with(tx, lock_all).await?
+    let (locked, handles) = if finishes().any(Finish::needs_shards) {
+        shards.load_with(tx, |reads| FinishReads::add(reads, &attempts)).await?
     } else {
         let mut reads = ReadBatch::default();
-        let handles = lock_all(&mut reads);
+        let handles = FinishReads::add(&mut reads, &attempts);
         (reads.fetch(&mut tx.connection).await?, handles)
     };
-    let messages = MessageSet::receive(tx, shards, &locked, messages)?;
-    let states = LockedRecords::receive(&locked, states)?;
-    let logs = StoredLogs::receive(&locked, logs)?;
-    let rows: HashMap<_, _> = locked.read::<LockedItem, _>(rows)?.into_iter().map(|row| (row.id, row)).collect();
+    let messages = MessageSet::receive(tx, shards, &locked, handles.messages)?;
+    let states = LockedRecords::receive(&locked, handles.states)?;
+    let logs = StoredLogs::receive(&locked, handles.logs)?;
+    let items: Vec<LockedItem> = locked.read(handles.items)?;
+    let rows: HashMap<_, _> = items.into_iter().map(|row| (row.id, row)).collect();
+
+    // Which parents and lanes to lock is known only from those rows.
     let leaving = finishes().filter(|finish| may_leave_lanes(&finish.disposition));
     let departures: Vec<_> =
         leaving.flat_map(item_ids).filter_map(|id| rows.get(&id)).map(LockedItem::departure).collect();
@@ -218,6 +248,8 @@ pub(crate) async fn finish(
     let is_waking_busy_parent =
         Vec::from_iter(finishes().map(|finish| parents_to_wake(finish, &rows).any(|id| busy_parents.contains(&id))));
     let lanes = LockedLanes::lock(tx, &departures, on_busy).await?;
+
+    // Every finish is decided in memory first, so that the whole group shares its writes.
     let database_now = tx.database_time().map(|time| time.now);
     let mut plan = Plan {
         rows,
@@ -226,7 +258,7 @@ pub(crate) async fn finish(
         emitted: Vec::new(),
         handoffs: Vec::new(),
         messages,
-        direct: InFlight::receive(&locked, direct)?,
+        direct: InFlight::receive(&locked, handles.direct)?,
         finished: Vec::new(),
         admissions: Admissions::new(),
         database_now,
@@ -234,11 +266,13 @@ pub(crate) async fn finish(
     let mut results = Vec::with_capacity(attempts.len());
     for (index, attempt) in attempts.into_iter().enumerate() {
         if is_waking_busy_parent[index] || plan.has_busy_lane(&attempt.request) {
+            // Waiting for another transaction's lock would hold up the rest of the group.
             results.push(Ok(attempt.defer()));
         } else {
             results.push(Ok(Attempted::Done(plan.add(tx, index, attempt.request)?)));
         }
     }
+
     write_logs(tx, logs, &mut plan.updates);
     let Plan { updates, finished, admissions, lanes, handoffs, .. } = plan;
     for (index, item) in write(tx, updates, finished, admissions, lanes, states, handoffs).await? {
@@ -302,11 +336,11 @@ impl Plan<'_> {
 
     /// Adds the finish with the given index in the group.
     fn add(&mut self, tx: &mut Transaction<'_>, index: usize, mut finish: Finish) -> Result<FinishOutcome, SqlError> {
-        let head = match finish.continuation.take() {
-            Some(continuation) => self.take_resident(tx, &finish, continuation),
-            None => self.take_leased(&finish),
+        let head = match &finish.authority {
+            FinishAuthority::Lease(lease) => self.take_leased(&finish, *lease),
+            FinishAuthority::Continuation(continuation) => self.take_resident(tx, &finish, continuation),
         };
-        let Some(head) = head else { return Ok(FinishOutcome::LeaseLost) };
+        let Some(head) = head else { return Ok(FinishOutcome::NotRecorded) };
         if !finish.admissions.is_empty() {
             let admitted = self.admit(tx, &head.tenant, &mut finish);
             self.update(head, finish.disposition, finish.now);
@@ -347,8 +381,8 @@ impl Plan<'_> {
     }
 
     /// Only the owner's finish takes the row, so that a repeat of it in this group sees a lost lease.
-    fn take_leased(&mut self, finish: &Finish) -> Option<LockedItem> {
-        if !self.rows.get(&finish.work_item_id)?.is_held_by(finish) {
+    fn take_leased(&mut self, finish: &Finish, lease: LeaseToken) -> Option<LockedItem> {
+        if !self.rows.get(&finish.work_item_id)?.is_held_by(lease, finish.epoch) {
             return None;
         }
         self.rows.remove(&finish.work_item_id)
@@ -359,24 +393,29 @@ impl Plan<'_> {
         &mut self,
         tx: &mut Transaction<'_>,
         finish: &Finish,
-        Continuation { generation, outcomes }: Continuation,
+        Continuation { generation, outcomes }: &Continuation,
     ) -> Option<LockedItem> {
         let id = finish.work_item_id;
         let row = self.rows.get(&id)?;
         let is_current = matches!(row.state, WorkState::Waiting | WorkState::Ready)
-            && (row.epoch, row.scope.generation) == (finish.epoch, generation)
+            && (row.epoch, row.scope.generation) == (finish.epoch, *generation)
             && !tx.tenants.holds_runs(&row.tenant, &row.scope.pack, row.origin);
-        if !is_current || outcomes.is_empty() || !outcomes.iter().all(|outcome| self.awaits(id, outcome)) {
+        if !is_current || outcomes.is_empty() {
             return None;
+        }
+        // All outcomes are checked before any is recorded, because a refused continuation must change nothing.
+        for outcome in outcomes {
+            if !self.take_attempt(id, outcome) {
+                return None;
+            }
         }
         let mut row = self.rows.remove(&id)?;
         for AttemptOutcome { lease, direct, record } in outcomes {
             let step = match direct {
-                Some(attempt) => attempt.finished_by(&record),
+                Some(attempt) => attempt.finished_by(record),
                 None => {
-                    let message = record.id;
-                    self.messages.record(OwnerRequest { lease, items: vec![record], now: finish.now });
-                    self.messages.take_finished_step(message)
+                    self.messages.record(OwnerRequest { lease: *lease, items: vec![record.clone()], now: finish.now });
+                    self.messages.take_finished_step(record.id)
                 }
             };
             let step = step.expect("an awaited response ends its step");
@@ -385,20 +424,22 @@ impl Plan<'_> {
             row.journal_bytes += bytes;
             self.finished.push(step);
         }
+        // If the item is ready, something that the resident run may not have seen has woken it.
         row.is_woken = row.state == WorkState::Ready;
+        // Waking subtracted one from the attempt, for the next claim to add again. This stands in for that claim.
         row.attempt += u32::from(row.is_woken);
         Some(row)
     }
 
     /// Returns `true` if `outcome` is a response that ends an outstanding step of the run. A direct attempt is
     /// taken out of `self.direct` in the process.
-    fn awaits(&mut self, run: WorkItemId, AttemptOutcome { lease, direct, record }: &AttemptOutcome) -> bool {
+    fn take_attempt(&mut self, run: WorkItemId, AttemptOutcome { lease, direct, record }: &AttemptOutcome) -> bool {
         if record.response().is_none() {
             return false;
         }
         match direct {
-            Some(attempt) => attempt.run == run && self.messages.is_owner(lease) && self.direct.take(attempt, lease),
-            None => self.messages.awaits(run, lease, record),
+            Some(attempt) => attempt.run == run && self.messages.fence(lease) && self.direct.take(attempt, lease),
+            None => self.messages.fence_outcome(run, lease, record),
         }
     }
 
@@ -412,7 +453,7 @@ impl Plan<'_> {
                 && message.due_after == Some(Duration::ZERO)
                 && message.expire_at.is_none_or(|expire_at| tx.time(finish.now).now < expire_at)
                 && lease.shard == tx.partitions.shard_of(tenant, &message, tx.context.shard_count)
-                && self.messages.can_admit(lease, finish.now)
+                && self.messages.fence_admission(lease, finish.now)
             {
                 admitted.push(message.id);
                 self.admissions.insert(message.id, DirectAdmission { shard: lease.shard, at: finish.now, message });
@@ -527,8 +568,8 @@ impl LockedItem {
         }
     }
 
-    fn is_held_by(&self, finish: &Finish) -> bool {
-        self.state == WorkState::Processing && self.lease == Some(finish.lease) && self.epoch == finish.epoch
+    fn is_held_by(&self, lease: LeaseToken, epoch: u32) -> bool {
+        self.state == WorkState::Processing && self.lease == Some(lease) && self.epoch == epoch
     }
 
     /// Returns a handoff if the item succeeded, coalesces, and the caller asked for a successor.
@@ -594,6 +635,7 @@ impl ItemUpdate {
                 update.reads = reads;
                 update.changes = Some(RunChanges { work_item: update.row.id, changes, now });
                 if can_continue {
+                    // The run becomes ready. Its next claim increments the attempt, although it continues this one.
                     update.attempt = update.attempt.saturating_sub(1);
                 } else {
                     update.state = WorkState::Waiting;

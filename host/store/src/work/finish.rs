@@ -24,21 +24,19 @@ use crate::shards::ShardLease;
 pub struct Finish {
     /// The executed WorkItem.
     pub work_item_id: WorkItemId,
-    /// Lease token from the claim.
-    pub lease: LeaseToken,
+    /// What entitles the caller to finish it.
+    pub authority: FinishAuthority,
     /// Epoch from the claim.
     pub epoch: u32,
     /// Result of the execution.
     pub disposition: Disposition,
-    /// Results of the [followers](crate::Store::followers) that were executed after this item, in order.
+    /// Results of the [followers](crate::handles::Work::followers) that were executed after this item, in order.
     ///
     /// Each is applied as if it had been claimed, provided that all before it are done and it is next in its lanes.
     /// Otherwise it and the rest are discarded, and stay queued.
     pub followers: Vec<(WorkItemId, Disposition)>,
     /// Lease for claiming a coalescing item's successor in the same transaction.
     pub successor: Option<SuccessorLease>,
-    /// Set if the run was not claimed, but went on from memory.
-    pub continuation: Option<Continuation>,
     /// The new steps of a suspension that have permits. Each is attempted directly if its shard's lease still allows
     /// Publish Admission, and otherwise becomes a message.
     pub admissions: Vec<(MessageId, ShardLease)>,
@@ -46,6 +44,15 @@ pub struct Finish {
     pub delay_max: Duration,
     /// Current time.
     pub now: Timestamp,
+}
+
+/// What entitles a caller to finish a WorkItem. In both cases, [`Finish::epoch`] must still be the item's epoch.
+#[derive(Debug, Clone)]
+pub enum FinishAuthority {
+    /// The caller has claimed the item with this token.
+    Lease(LeaseToken),
+    /// The run was not claimed, but went on from memory.
+    Continuation(Continuation),
 }
 
 /// The responses with which a resident run went on, and which its [`Finish`] records (STP-10).
@@ -146,7 +153,7 @@ pub enum FinishOutcome {
     /// The result was committed, and these of [`Finish::admissions`] are admitted. The other steps are messages.
     Admitted(Vec<MessageId>),
     /// The caller no longer owns the item, or its [`Continuation`] does not apply. Nothing changed.
-    LeaseLost,
+    NotRecorded,
 }
 
 impl Disposition {
@@ -224,7 +231,16 @@ impl Finish {
 
     /// Returns the outcomes with which the run continued.
     pub(crate) fn outcomes(&self) -> impl Iterator<Item = &AttemptOutcome> {
-        self.continuation.iter().flat_map(|continuation| &continuation.outcomes)
+        let outcomes: &[AttemptOutcome] = match &self.authority {
+            FinishAuthority::Lease(_) => &[],
+            FinishAuthority::Continuation(continuation) => &continuation.outcomes,
+        };
+        outcomes.iter()
+    }
+
+    /// Returns `true` if this records or admits attempts, which the leases of their shards must fence.
+    pub(crate) fn needs_shards(&self) -> bool {
+        matches!(self.authority, FinishAuthority::Continuation(_)) || !self.admissions.is_empty()
     }
 
     /// Returns the number of items, messages and effects.

@@ -68,6 +68,10 @@ row_struct! {
 
 impl Work<'_> {
     /// Returns up to `limit` followers for each of `heads`, in lane order.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn followers(self, heads: &[&ClaimedWorkItem], limit: u32) -> Result<Vec<Vec<Follower>>, StoreError> {
         let mut route = Vec::new();
         let mut source = Vec::new();
@@ -91,10 +95,21 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
     let mut queue = queues.remove(&lanes.ids().next()?)?;
     queue.sort_unstable_by_key(|item| item.lane_ordinal);
     let mut held: HashSet<i64> = lanes.ids().collect();
-    let follow = |row: WaitingItem| {
-        let blockers_in_streak: u32 = row.lanes.ids().map(|id| u32::from(!held.insert(id))).sum();
+    let mut followers = Vec::new();
+    for row in queue {
+        // Each lane that it shares with an earlier item of the streak accounts for one of its blockers.
+        let mut blockers_in_streak = 0;
+        for id in row.lanes.ids() {
+            if !held.insert(id) {
+                blockers_in_streak += 1;
+            }
+        }
         let needs = (row.work_type, row.generation, row.queue_class);
         let is_next = row.blockers.0 == blockers_in_streak && needs == (head.work_type, head.generation, head.class);
+        if !is_next || !row.is_eligible {
+            break;
+        }
+        let Some(body_bytes) = row.body_bytes else { break };
         let item = ClaimedWorkItem {
             id: row.id,
             event_id: row.event_id,
@@ -107,7 +122,7 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
             cancellation: Cancellation::None,
             ..head.clone()
         };
-        (is_next && row.is_eligible).then_some(Follower { item, body_bytes: row.body_bytes? })
-    };
-    Some(queue.into_iter().map_while(follow).collect())
+        followers.push(Follower { item, body_bytes });
+    }
+    Some(followers)
 }

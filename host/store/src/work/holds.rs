@@ -64,11 +64,19 @@ row_struct! {
 
 impl Work<'_> {
     /// Returns the kinds of runs of which some may be held.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
     pub async fn holds(self) -> Result<Vec<HeldRuns>, StoreError> {
         self.store.query_all(query!("SELECT tenant, pack, origin FROM work_hold")).await
     }
 
     /// Makes a page of held WorkItems ready. Returns `true` if more may remain.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn release_held(self, runs: HeldRuns) -> Result<bool, StoreError> {
         self.store.write("release_held", move |tx| Box::pin(release(tx, runs))).await
     }

@@ -140,7 +140,9 @@ impl Lanes {
     pub(super) fn receive(&mut self, results: &ReadResults, reads: LaneReads) -> Result<(), SqlError> {
         for (key, row) in results.read_with::<(LaneKey, LaneRow)>(reads.by_key, columns!(key, row))? {
             self.ids.insert(key, Some(row.id));
-            self.locked.extend(reads.is_exclusive.then_some((row.id, row)));
+            if reads.is_exclusive {
+                self.locked.insert(row.id, row);
+            }
         }
         if let Some(locks) = reads.locks {
             self.locked.extend(results.read::<LaneRow, _>(locks)?.into_iter().map(|row| (row.id, row)));
@@ -148,8 +150,9 @@ impl Lanes {
         Ok(())
     }
 
-    /// Returns `true` if the lane exists, but this transaction has not locked it.
-    pub(super) fn is_unlocked(&self, key: &LaneKey) -> bool {
+    /// Returns `true` if the lane exists, but this transaction has not locked it. After a lookup with
+    /// [`OnBusy::Skip`], this means that the lane was busy.
+    pub(super) fn needs_lock(&self, key: &LaneKey) -> bool {
         self.id(key).is_some_and(|id| !self.locked.contains_key(&id))
     }
 
@@ -166,6 +169,8 @@ impl Lanes {
         let mut reads = ReadBatch::default();
         let locks = self.lock(tx, &mut reads, keys.clone());
         self.receive(&reads.fetch(&mut tx.connection).await?, locks)?;
+        // On MySQL, a lane that another transaction created first is newer than the snapshot, and still appears to be
+        // missing. A locking read by its key finds it.
         keys.retain(|key| self.id(key).is_none());
         let mut reads = ReadBatch::default();
         let by_key = reads.add(keys.iter().map(|key| key.select(Lock::Update)));
@@ -188,7 +193,8 @@ impl Lanes {
             let Some(row) = self.id(&key).and_then(|id| self.locked.get(&id)) else {
                 return Err(SqlError::new(Class::Conflict, "retention has deleted a lane since its lookup".to_owned()));
             };
-            (lanes, last) = (lanes.with(key.kind, row.id), last.max(row.lane.last));
+            lanes = lanes.with(key.kind, row.id);
+            last = last.max(row.lane.last);
         }
         let ordinal = tx.sequences.lane_ordinal(last, now);
         let mut blockers = Blockers::NONE;

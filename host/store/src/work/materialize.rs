@@ -53,12 +53,20 @@ struct Plan<'a> {
     signals: Vec<Query>,
 }
 
-/// A webhook that is authorized and within its quota, and whose lanes are not busy.
-struct Admitted {
-    /// Its position in the group.
-    position: usize,
-    /// The positions of its events among the arrivals of the group.
-    arrivals: Range<usize>,
+/// Whether a webhook may be stored.
+enum Admission {
+    Unauthorized(StoreError),
+    OverQuota,
+    LaneBusy,
+    /// Has the positions of the webhook's events among the arrivals of the group.
+    Admitted(Range<usize>),
+}
+
+/// What [`apply`] has done with an authorized webhook.
+pub(crate) enum Materialized {
+    Done(EnqueueOutcome),
+    /// Nothing was stored, because another transaction holds one of its lanes. Only occurs with [`OnBusy::Skip`].
+    LaneBusy,
 }
 
 /// Applies webhooks in order, deferring those whose lanes are busy.
@@ -70,19 +78,19 @@ pub(crate) async fn enqueue(
     let group: Vec<_> = attempts.iter().map(|attempt| &attempt.request).collect();
     let results = apply(tx, &group, on_busy).await?.into_iter().zip(attempts);
     let results = results.map(|(result, attempt)| match result {
-        Ok(Some(outcome)) => Ok(Attempted::Done(outcome)),
-        Ok(None) => Ok(attempt.defer()),
+        Ok(Materialized::Done(outcome)) => Ok(Attempted::Done(outcome)),
+        Ok(Materialized::LaneBusy) => Ok(attempt.defer()),
         Err(error) => Err(error),
     });
     Ok(results.collect())
 }
 
-/// Applies webhooks in order. The result is `None` for a webhook that was skipped because its lane is busy.
+/// Applies webhooks in order, and returns one result for each.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     group: &[&EncodedWebhook],
     on_busy: OnBusy,
-) -> Result<Results<Option<EnqueueOutcome>>, SqlError> {
+) -> Result<Results<Materialized>, SqlError> {
     if group.is_empty() {
         return Ok(Vec::new());
     }
@@ -93,31 +101,28 @@ pub(crate) async fn apply(
     let (mut owners, mut lanes, offers, usage) = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
     let refused = over_quota(tx, group, &owners, usage).await?;
 
-    let mut results = Vec::new();
-    let mut admitted = Vec::new();
+    let mut admissions = Vec::new();
     let mut arrivals = Vec::new();
     let mut needed_lanes = Vec::new();
     for (position, (encoded, keys)) in group.iter().copied().zip(lane_keys).enumerate() {
         let webhook = &encoded.webhook;
         if let Err(error) = authorize(tx, &owners, encoded) {
-            results.push(Err(error));
+            admissions.push(Admission::Unauthorized(error));
             continue;
         }
         if refused.contains(&position) {
-            results.push(Ok(Some(EnqueueOutcome::OverQuota)));
+            admissions.push(Admission::OverQuota);
             continue;
         }
-        // A webhook counts as skipped until the plan gives it an outcome, which needs the owners of its keys.
-        results.push(Ok(None));
-        let is_lane_busy = on_busy == OnBusy::Skip && keys.iter().any(|key| lanes.is_unlocked(key));
-        if is_lane_busy {
+        if on_busy == OnBusy::Skip && keys.iter().any(|key| lanes.needs_lock(key)) {
+            admissions.push(Admission::LaneBusy);
             continue;
         }
         let receipt = tx.sequences.receipt();
         let tenant_created_at = tx.authority.created_at(&webhook.tenant);
         let first_arrival = arrivals.len();
         arrivals.extend(webhook.events.iter().map(|event| Arrival::new(encoded, event, receipt, tenant_created_at)));
-        admitted.push(Admitted { position, arrivals: first_arrival..arrivals.len() });
+        admissions.push(Admission::Admitted(first_arrival..arrivals.len()));
         // A lane would store the source key of an erased Event again. `create_runs` adds any that is needed after all.
         if offers.mode(webhook).creates_work_items() && !owners.may_be_erased(webhook) {
             needed_lanes.extend(keys);
@@ -130,9 +135,14 @@ pub(crate) async fn apply(
     lanes.receive(&owners.resolve(tx, &mut arrivals, reads).await?, locks)?;
 
     let mut plan = Plan { offers, ..Plan::default() };
-    for Admitted { position, arrivals: range } in admitted {
-        let outcome = plan.add(tx, group[position], &arrivals[range], &mut owners);
-        results[position] = Ok(Some(outcome));
+    let mut results = Vec::with_capacity(group.len());
+    for (&encoded, admission) in group.iter().zip(admissions) {
+        results.push(match admission {
+            Admission::Unauthorized(error) => Err(error),
+            Admission::OverQuota => Ok(Materialized::Done(EnqueueOutcome::OverQuota)),
+            Admission::LaneBusy => Ok(Materialized::LaneBusy),
+            Admission::Admitted(range) => Ok(Materialized::Done(plan.add(tx, encoded, &arrivals[range], &mut owners))),
+        });
     }
     plan.store(tx, lanes).await?;
     Ok(results)

@@ -1,6 +1,9 @@
 //! Advances lanes whose heads leave. One round trip locks the lanes and reads the successors. The lanes then advance
 //! in memory, any number of times, and are written once.
 //!
+//! These lanes order WorkItems, and are not Destination Lanes. An item has a *blocker* for each of its lanes that it
+//! does not head, and is *promoted* to ready when it has none left. Waking a suspended run is in `flows::resume`.
+//!
 //! Every write is a compare-and-swap on what was read. That covers a successor that another transaction promotes in its
 //! other lane or drains, and a server that loses a lock.
 
@@ -54,7 +57,7 @@ impl Departure {
     }
 }
 
-/// A blocked item that may become a head.
+/// A blocked item that may become a head. It is not in [`WorkState::Waiting`], which is for suspended runs.
 pub(crate) struct Waiting {
     pub(crate) scope: Scope,
     pub(crate) stored: Blockers,
@@ -94,7 +97,9 @@ impl LockedLanes {
     /// Reads the successors of `departures` again, after blocked items were removed from their lanes.
     pub(crate) async fn refresh(&mut self, tx: &mut Transaction<'_>, departures: &[Departure]) -> Result<(), SqlError> {
         for departure in departures {
-            departure.lanes.ids().for_each(|id| _ = self.successors.remove(&(id, departure.after)));
+            for id in departure.lanes.ids() {
+                self.successors.remove(&(id, departure.after));
+            }
         }
         self.read_successors(tx, ReadBatch::default(), departures).await.map(drop)
     }
@@ -138,7 +143,11 @@ impl LockedLanes {
         let mut next = Vec::new();
         for id in departure.lanes.ids() {
             let head = self.successors.remove(&(id, departure.after));
-            next.extend(head.and_then(|item| Some(Successor { item, blockers: self.waiting.get(&item)?.blockers })));
+            if let Some(item) = head
+                && let Some(waiting) = self.waiting.get(&item)
+            {
+                next.push(Successor { item, blockers: waiting.blockers });
+            }
             self.lanes.entry(id).and_modify(|row| row.lane.head = head);
         }
         let promoted = lane::promote(next)
@@ -151,8 +160,12 @@ impl LockedLanes {
 
     /// Returns `true` if `item` has become the head of all its lanes. Its row is then left to the caller to update.
     pub(crate) fn take_promoted(&mut self, item: i64) -> bool {
-        let is_promoted = |waiting: &Waiting| waiting.blockers == Blockers::NONE && waiting.stored != Blockers::NONE;
-        self.waiting.get(&item).is_some_and(is_promoted) && self.waiting.remove(&item).is_some()
+        let Some(waiting) = self.waiting.get(&item) else { return false };
+        let is_promoted = waiting.blockers == Blockers::NONE && waiting.stored != Blockers::NONE;
+        if is_promoted {
+            self.waiting.remove(&item);
+        }
+        is_promoted
     }
 
     /// Writes the new heads and blocker counts. The departed items' rows must be written first.

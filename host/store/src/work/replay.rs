@@ -1,5 +1,8 @@
 //! Replay: runs a finished WorkItem again as exactly one child on the same Event.
 //!
+//! This is an operator's replay, which makes a new run. The executor also *replays* a run from its journal to restore
+//! its guest, which makes none (see `wasm::run`).
+//!
 //! Invariants:
 //! - The parent's `replayed_at` is set by compare-and-swap in the transaction that inserts the child, so a repeated
 //!   request returns the existing child.
@@ -194,11 +197,19 @@ impl Work<'_> {
     /// is also the order of the results. This takes one transaction. A large journal is copied when it is first read.
     ///
     /// If a parent is a dead head, it is removed from its lanes. Otherwise it would block the child forever.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn replay(self, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, StoreError> {
         self.store.write_rows("replay", batch.len(), move |tx| Box::pin(apply(tx, batch))).await
     }
 
     /// Returns what [`Self::replay`] would do with `batch`, without changing anything.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes), because the check runs on the writer.
     pub async fn check_replays(self, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, StoreError> {
         self.store.write_rows("check_replays", batch.len(), move |tx| Box::pin(check(tx, batch))).await
     }

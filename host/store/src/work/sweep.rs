@@ -39,6 +39,11 @@ pub struct SweepCursor([i64; KINDS.len()]);
 impl Work<'_> {
     /// Checks the next few lanes that have blocked items and repairs the stuck ones. The cursor wraps around at the
     /// end.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
     pub async fn sweep_lanes(self, from: SweepCursor) -> Result<Sweep, StoreError> {
         let (mut sweep, suspects) = self.find_suspect_lanes(from).await?;
         if !suspects.is_empty() {

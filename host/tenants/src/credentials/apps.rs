@@ -166,7 +166,11 @@ impl Credentials {
         self.resources.holder(&account_key(app.as_str(), account))?.tenant
     }
 
-    /// Fails if the webhooks of `app` are verified with its client secret, which also signs tokens and proofs.
+    /// Checks that the webhooks of `app` are not verified with its client secret, which also signs tokens and proofs.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the app is missing or unreadable, or has no `webhook_secrets`.
     pub fn require_webhook_secrets(&self, app: &CredentialName) -> Result<(), TenantError> {
         let active = self.active(&*self.app_entry(app.as_str())?)?;
         if app_client(app.as_str(), &active.document)?.webhook_secrets.is_empty() {
@@ -178,6 +182,10 @@ impl Credentials {
     }
 
     /// Returns the secrets that verify the webhooks of `app`, newest first. There is at least one.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the app is missing or unreadable, or has no secret.
     pub fn webhook_secrets(&self, app: &CredentialName) -> Result<Arc<[Secret]>, TenantError> {
         let active = self.active(&*self.app_entry(app.as_str())?)?;
         let client = app_client(app.as_str(), &active.document)?;
@@ -285,7 +293,7 @@ impl Credentials {
     ///
     /// Applying it fails with [`TenantError::Taken`] if another tenant has that account.
     pub(super) fn seal(&self, key: &ResourceKey, document: &Document) -> Result<ResourceOp, TenantError> {
-        let account = document.revealed.account.as_ref().filter(|_| document.is_connection());
+        let account = if document.is_connection() { document.revealed.account.as_ref() } else { None };
         self.keyring.seal_unique(key, document, account.map(|account| account_key(&key.name, account)))
     }
 }

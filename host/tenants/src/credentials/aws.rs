@@ -127,7 +127,7 @@ impl AwsSigner {
 
     /// Replaces any placeholders with a signature. The error says why the request can never be signed.
     pub(crate) fn sign(&self, hop: &mut Hop, headers: &mut HeaderMap, body: SignedBody<'_>) -> Result<(), String> {
-        let declared = headers.get(CONTENT_SHA256).filter(|_| !hop.is_retrieval).cloned();
+        let declared = if hop.is_retrieval { None } else { headers.get(CONTENT_SHA256).cloned() };
         let is_replaced = |name: &&HeaderName| Self::is_signature_header(name) || *name == header::HOST;
         for name in Vec::from_iter(headers.keys().filter(is_replaced).cloned()) {
             headers.remove(name);
@@ -162,7 +162,8 @@ impl AwsSigner {
             .and_then(|request| aws_sigv4::http_request::sign(request, &parameters))
             .map_err(|error| format!("the request cannot be signed: {error}"))?
             .into_parts();
-        for added in instructions.into_parts().0 {
+        let (added_headers, _) = instructions.into_parts();
+        for added in added_headers {
             let mut value = HeaderValue::from_str(added.value()).expect("the key is printable ASCII");
             value.set_sensitive(true);
             headers.insert(added.name(), value);

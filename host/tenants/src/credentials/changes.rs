@@ -60,6 +60,13 @@ impl Credentials {
     /// A credential's own grant survives if its client ID and token endpoint are unchanged. The connections and webhook
     /// secrets of an app survive if its client ID is. Nothing survives if an operator replaces what a tenant has set,
     /// or the reverse.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Invalid`] for invalid keys, [`TenantError::Forbidden`] if `author` may not set them,
+    /// [`TenantError::NotFound`] if the tenant or a patched credential is missing, [`TenantError::Conflict`] if the
+    /// stored credential or its connections prevent the change, and [`TenantError::Taken`] if another tenant has the
+    /// account. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn submit(&self, id: &CredentialId, change: Change<'_>, author: Author) -> Result<(), TenantError> {
         self.keyring.generate_if_missing(&self.resources);
         if let Change::Replace(CredentialSpec::Connection(grant)) = change
@@ -82,7 +89,9 @@ impl Credentials {
             // A tenant that rotates a secret has not chosen the rest.
             if is_tenant_defined || author != Author::Tenant {
                 check_may_set(author, &spec)?;
-                spec.oauth2().map_or(Ok(()), |client| self.check_addresses(&key, client))?;
+                if let Some(client) = spec.oauth2() {
+                    self.check_addresses(&key, client)?;
+                }
             }
             let document = match &spec {
                 CredentialSpec::Connection(grant) => {
@@ -93,7 +102,9 @@ impl Credentials {
                 }
                 _ => {
                     spec::validate(&spec)?;
-                    old.iter().try_for_each(|old| self.check_replaceable(id, old, &spec, author))?;
+                    if let Some(old) = &old {
+                        self.check_replaceable(id, old, &spec, author)?;
+                    }
                     // A tenant's keys could send an operator's grant anywhere, and a tenant's server may have revealed
                     // the URL that an operator's keys would make trusted.
                     let old = old.filter(|old| old.is_tenant_defined == is_tenant_defined);
@@ -111,7 +122,8 @@ impl Credentials {
     /// Reports an endpoint that the address guard would deny, so that the mistake shows before the first token request.
     fn check_addresses(&self, key: &ResourceKey, client: &OAuth2Spec) -> Result<(), TenantError> {
         for (name, text) in apps::endpoints(&mut client.clone()).filter(|(name, _)| *name != "authorize_url") {
-            if let Ok(url) = url::parse(url::split_origin(text).0) {
+            let (origin, _) = url::split_origin(text);
+            if let Ok(url) = url::parse(origin) {
                 let allowed = self.own_client(key).check(&url);
                 allowed.map_err(|reason| TenantError::Invalid(format!("`{name}`: {reason}")))?;
             }
@@ -208,7 +220,7 @@ impl Credentials {
         let mut session = Session {
             id: random_token(&self.env),
             refresh_token: grant.refresh_token.clone().filter(|token| !token.is_empty()),
-            installation: account.clone().filter(|_| client.installation_token_url.is_some()),
+            installation: if client.installation_token_url.is_some() { account.clone() } else { None },
             ..Session::default()
         };
         if let Some(access) = grant.access_token.clone() {
@@ -237,13 +249,13 @@ impl Credentials {
         old.check_idle()?;
         let client_id = old.is_connection().then(|| client.client_id.to_owned());
         // Another client may have other IDs for the same accounts.
-        let account = old.revealed.account.filter(|_| old.client_id == client_id);
+        let account = if old.client_id == client_id { old.revealed.account } else { None };
         // Some providers issue a refresh token only at the first consent. That of another account must never be kept.
         let expires = session.access_token.as_ref().is_some_and(|token| token.expires_at().is_some());
         if expires && account.is_some() && account == revealed.account && !old.session.is_revoked {
             session.refresh_token = session.refresh_token.or(old.session.refresh_token);
         }
-        let kept = Revealed { account: account.filter(|_| client_id.is_some()), api_url: None };
+        let kept = Revealed { account: if client_id.is_some() { account } else { None }, api_url: None };
         let authorized_at = Some(self.env.now().as_millis());
         let mut document = Document {
             session,

@@ -37,6 +37,10 @@ pub struct Denied {
 }
 
 /// Reads the response to a client's token request, for a destination whose base URL is `destination`.
+///
+/// # Errors
+///
+/// Fails if the response is a refusal or has no usable access token.
 pub fn read_token_response(
     client: &OAuth2Spec,
     destination: &Uri,
@@ -58,6 +62,10 @@ pub fn is_valid_client(client: &OAuth2Spec) -> bool {
 }
 
 /// Builds the request for a first token, or else for a refresh. The client need not be valid.
+///
+/// # Errors
+///
+/// Fails if the client's private key, templates or URL do not yield a request.
 pub fn build_token_request(
     client: &OAuth2Spec,
     refresh_token: Option<&str>,

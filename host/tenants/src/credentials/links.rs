@@ -217,6 +217,12 @@ pub fn redirect_uri(public_url: &str, name: &str) -> String {
 
 impl Credentials {
     /// Creates a link for a credential with an `authorize_url`, or for a tenant's connection to the app of that name.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Invalid`] for an invalid `request`, [`TenantError::NotFound`] for an unknown tenant,
+    /// [`TenantError::Conflict`] if the credential or the tenant cannot be connected, and [`TenantError::Store`] if the
+    /// store fails. With `create_tenant`, the tenant may have been created anyway.
     pub async fn create_link(
         &self,
         id: &CredentialId,
@@ -229,8 +235,12 @@ impl Credentials {
             AppSpec::Consent(client) => (apps::check_variables(client, &request.variables)?, 1),
             AppSpec::Form(form) => (forms::check_variables(form, &request.variables)?, form::ATTEMPTS_MAX),
         };
-        request.return_url.iter().try_for_each(|text| check_return_url(app.keys(), text))?;
-        request.origin.iter().try_for_each(|text| check_origin(text))?;
+        if let Some(text) = &request.return_url {
+            check_return_url(app.keys(), text)?;
+        }
+        if let Some(text) = &request.origin {
+            check_origin(text)?;
+        }
         let tenants = self.resources.tenants();
         if let Some(tenant) = id.tenant.as_ref().filter(|tenant| request.create_tenant && !tenants.serves(tenant)) {
             self.resources.update_tenant(tenant, &TenantUpdate { create: true, ..TenantUpdate::default() }).await?;
@@ -515,6 +525,9 @@ fn check_origin(text: &str) -> Result<(), TenantError> {
 
 /// Returns `true` if `referer` is a URL at `origin`.
 fn is_at(origin: &str, referer: &str) -> bool {
-    let urls = url::parse(origin).ok().zip(url::parse(url::split_origin(referer).0).ok());
-    urls.is_some_and(|(origin, referer)| url::is_same_origin(&origin, &referer))
+    let (referer, _) = url::split_origin(referer);
+    match (url::parse(origin), url::parse(referer)) {
+        (Ok(origin), Ok(referer)) => url::is_same_origin(&origin, &referer),
+        _ => false,
+    }
 }

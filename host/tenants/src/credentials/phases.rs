@@ -223,13 +223,18 @@ impl Credentials {
     }
 
     /// Returns the phase of a credential as of the last sync, unless its tenant is being erased.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the credential cannot be decrypted.
     pub fn pending_phase(&self, id: &CredentialId) -> Result<Option<PendingPhase>, TenantError> {
         let key = id.key();
         let tenants = self.resources.tenants();
         let state = id.tenant.as_ref().and_then(|name| tenants.get(name)).map(|tenant| tenant.state);
-        let Some(entry) = self.resources.get(&key).filter(|_| state != Some(TenantState::Deleting)) else {
+        if state == Some(TenantState::Deleting) {
             return Ok(None);
-        };
+        }
+        let Some(entry) = self.resources.get(&key) else { return Ok(None) };
         let mut document: Document = self.keyring.open(&entry)?;
         let Some(phase) = document.phase.take() else { return Ok(None) };
         let revoked = self.resolve(&key, &mut document).is_err()
@@ -275,6 +280,11 @@ impl Credentials {
     }
 
     /// Records the runs of a phase, unless another host has. Returns `false` if the phase is over.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the credential cannot be decrypted. After [`TenantError::Store`], the change may
+    /// have been stored anyway.
     pub async fn record_runs(&self, id: &CredentialId, phase: &str, runs: &[WorkItemId]) -> Result<bool, TenantError> {
         let mut is_current = false;
         let record = |document: &mut Document| {
@@ -289,6 +299,11 @@ impl Credentials {
     }
 
     /// Ends a phase whose runs have ended, given their results or the description of a failure. Safe to repeat.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the credential cannot be decrypted. After [`TenantError::Store`], the change may
+    /// have been stored anyway.
     pub async fn end_phase(
         &self,
         id: &CredentialId,
@@ -385,6 +400,12 @@ impl Credentials {
     }
 
     /// Removes a credential, and revokes its grant. A connection that has flows to run only starts to disconnect.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] if there is no such credential, and [`TenantError::Conflict`] for the orderly removal
+    /// of an app that has connections. After [`TenantError::Store`], the removal may have begun anyway. A provider's
+    /// failure to revoke the grant is not an error.
     pub async fn remove(&self, id: &CredentialId, removal: Removal) -> Result<(), TenantError> {
         self.resources.sync().await?;
         if self.keyring.open::<Document>(&*self.entry(id)?).is_err() {
@@ -421,6 +442,11 @@ impl Credentials {
     }
 
     /// Takes over from a host that has not finished revoking a grant in time.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the credential cannot be decrypted. After [`TenantError::Store`], the grant may
+    /// have been revoked anyway.
     pub async fn resume_revoking(&self, id: &CredentialId) -> Result<(), TenantError> {
         let is_abandoned = || self.entry(id).is_ok_and(|entry| self.resources.unchanged_for(&entry) >= REVOKE_LEASE);
         let resume = |document: &mut Document| match &document.phase {
@@ -443,7 +469,9 @@ impl Credentials {
         let mut exists = false;
         let mut marked = None;
         let apply = |entry: Option<&Entry>| {
-            (exists, marked) = (entry.is_some(), None);
+            // This runs again after a lost compare-and-swap, and only the last attempt counts.
+            exists = entry.is_some();
+            marked = None;
             let Some(entry) = entry else { return Ok(None) };
             let mut document: Document = self.keyring.open(entry)?;
             match decide(&mut document) {
@@ -451,7 +479,8 @@ impl Credentials {
                 Step::Save => {}
                 Step::Remove => {
                     let runs = document.phase.take().and_then(|phase| phase.runs);
-                    if runs.is_none() && document.route_secrets.is_empty() && !self.is_revocable(&key, &mut document) {
+                    let needs_cleanup = runs.is_some() || !document.route_secrets.is_empty();
+                    if !needs_cleanup && !self.prepare_revocation(&key, &mut document) {
                         return Ok(Some(ResourceOp::Purge));
                     }
                     document.phase = Some(Phase { runs, ..self.new_phase(Stage::Revoking) });
@@ -462,14 +491,16 @@ impl Credentials {
         };
         self.resources.update(&key, apply).await?;
         // After a hold, `resume_revoking` finds the mark.
-        if let Some(document) = marked.filter(|_| !self.resources.tenants().is_on_hold()) {
+        if let Some(document) = marked
+            && !self.resources.tenants().is_on_hold()
+        {
             self.revoke_and_purge(&key, document).await?;
         }
         Ok(exists)
     }
 
     /// Resolves the document, and returns `true` if it has tokens and a way to revoke them.
-    fn is_revocable(&self, key: &ResourceKey, document: &mut Document) -> bool {
+    fn prepare_revocation(&self, key: &ResourceKey, document: &mut Document) -> bool {
         (document.session.refresh_token.is_some() || document.session.access_token.is_some())
             && self.resolve(key, document).is_ok()
             && document.oauth2().is_some_and(|client| client.revoke_url.is_some())
@@ -486,7 +517,7 @@ impl Credentials {
         {
             document.session = session;
         }
-        if self.is_revocable(key, &mut document)
+        if self.prepare_revocation(key, &mut document)
             && let Some(client) = document.oauth2()
         {
             let access = document.session.access_token.as_ref().map(|token| token.value.as_str());

@@ -152,7 +152,7 @@ impl Session {
         let refusals = if error.cause == Cause::Unexplained { self.refusals.saturating_add(1) } else { 0 };
         let is_revoked = self.is_revoked || error.cause == Cause::Revoked || refusals >= REFUSALS_MAX;
         Self {
-            access_token: self.access_token.filter(|_| !is_revoked),
+            access_token: if is_revoked { None } else { self.access_token },
             phase: Phase::Idle,
             is_revoked,
             failures: if is_revoked == self.is_revoked { self.failures.saturating_add(1) } else { 1 },
@@ -281,7 +281,10 @@ impl ActiveCredential {
     }
 
     fn access_token(&self) -> Option<&AccessToken> {
-        self.document.session.access_token.as_ref().filter(|_| !self.is_rejected.load(Ordering::Relaxed))
+        if self.is_rejected.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.document.session.access_token.as_ref()
     }
 }
 
@@ -297,7 +300,9 @@ impl Credentials {
         if self.app_entry(&entry.resource.key.name)?.resource.version == version {
             return Ok(active);
         }
-        load(entry).inspect(|active| *cached.write() = Arc::clone(active))
+        let reloaded = load(entry)?;
+        *cached.write() = Arc::clone(&reloaded);
+        Ok(reloaded)
     }
 
     /// Returns the base URL that the credential's grant has revealed.
@@ -329,7 +334,9 @@ impl Credentials {
         }
         if active.access_token().is_some_and(|token| token.is_valid(now)) {
             // The destination's own URL may be that of another customer or region.
-            if let Some(refusal) = document.refusal.as_ref().filter(|_| active.api_url.is_none()) {
+            if let Some(refusal) = &document.refusal
+                && active.api_url.is_none()
+            {
                 return Err(Hold::unusable(format!("credential `{}` is unusable: {refusal}", id.name)));
             }
             return Ok(active);
@@ -397,7 +404,11 @@ impl Credentials {
         let is_allowed = has_grant && self.resources.unchanged_for(entry) >= session.backoff();
         let tenants = self.resources.tenants();
         let is_disabled = entry.resource.key.tenant.as_ref().is_some_and(|name| tenants.is_disabled(name));
-        if !is_allowed || is_disabled || tenants.is_on_hold() || active.is_refreshing.swap(true, Ordering::Relaxed) {
+        if !is_allowed || is_disabled || tenants.is_on_hold() {
+            return;
+        }
+        // The flag is set last, because only the task below clears it.
+        if active.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
         }
         let this = Arc::clone(self);
@@ -423,7 +434,8 @@ impl Credentials {
         let caller = self.caller(key, &active.document);
         let started_at = self.env.clock.monotonic();
         let mut marked = active.document.clone();
-        (marked.session.phase, marked.session.access_token) = (Phase::Refreshing, active.access_token().cloned());
+        marked.session.phase = Phase::Refreshing;
+        marked.session.access_token = active.access_token().cloned();
         let is_won = self.resources.compare_and_swap(key, entry.resource.version, self.seal(key, &marked)?).await?;
         // After a stall, another host could take over before the mark is renewed.
         if !is_won || self.env.clock.monotonic() > started_at + MARK_AGE_MAX {
@@ -450,8 +462,10 @@ impl Credentials {
         counter!("forebay_credential_refreshes_total", "outcome" => if response.is_some() { "ok" } else { failure })
             .increment(1);
         let save = |document: &mut Document| {
-            if document.replace_session(&session.id, &next) {
-                response.iter().for_each(|response| self.reveal_again(key, spec, document, response));
+            if document.replace_session(&session.id, &next)
+                && let Some(response) = &response
+            {
+                self.reveal_again(key, spec, document, response);
             }
             Ok(())
         };

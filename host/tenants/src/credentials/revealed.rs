@@ -136,7 +136,7 @@ impl Credentials {
         response: &Value,
     ) {
         let expand = |text: &Option<String>| template::expand(text.as_ref()?, &document.variables, response).ok();
-        let account = expand(&client.account).filter(|_| !document.is_connection());
+        let account = if document.is_connection() { None } else { expand(&client.account) };
         let api_url = expand(&client.api_url);
         let result = if client.api_url.is_some() && api_url.is_none() && document.revealed.api_url.is_none() {
             Err(Refusal::InvalidApiUrl("is missing from the token response".to_owned()))

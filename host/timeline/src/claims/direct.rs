@@ -32,6 +32,8 @@ impl ClaimTurn<'_, '_> {
     }
 
     /// Returns `true` if a queued message is ahead of a step with this head start, or waits for a probe of the circuit.
+    ///
+    /// A step ranks as if it had already been due for `head_start` (STP-16).
     fn is_behind_queue(&self, lane: LaneNumber, head_start: Duration) -> bool {
         self.batch.lane(lane).has_rank_up_to(self.now.latest - head_start) || self.schedule.is_circuit_contended(lane)
     }

@@ -70,10 +70,14 @@ impl IndexBatch<'_> {
         };
         let first = first_kept.into_iter().chain(changes.added.values().next().copied());
         let first = first.min_by_key(Entry::member_position);
-        let offer = first.filter(|_| !self.lanes.key_claims.contains(key));
+        let offer = if self.lanes.key_claims.contains(key) { None } else { first };
         if offer != offered {
-            offered.iter().try_for_each(|entry| self.remove_due(entry))?;
-            offer.iter().for_each(|entry| self.insert_due(entry));
+            if let Some(entry) = &offered {
+                self.remove_due(entry)?;
+            }
+            if let Some(entry) = &offer {
+                self.insert_due(entry);
+            }
         }
         match first {
             Some(first) => {

@@ -105,7 +105,9 @@ impl LaneQueue {
             self.cache.insert(index, *entry);
             self.cache.truncate(CACHED_MAX);
         }
-        if let Some(cursors) = self.cursors.as_mut().filter(|_| !entry.retried) {
+        if !entry.retried
+            && let Some(cursors) = &mut self.cursors
+        {
             cursors.include(entry.position());
         }
         self.backlog.add(entry);

@@ -41,7 +41,10 @@ impl IndexBatch<'_> {
                 .map_or(Search::Exhausted, Search::Found));
         }
         let queue = &self.lane(number).queue;
-        let Some(start) = queue.start.filter(|_| !queue.is_empty()) else { return Ok(Search::Exhausted) };
+        if queue.is_empty() {
+            return Ok(Search::Exhausted);
+        }
+        let Some(start) = queue.start else { return Ok(Search::Exhausted) };
         let mut cursors = queue
             .cursors
             .as_deref()

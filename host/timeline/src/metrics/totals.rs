@@ -16,8 +16,9 @@ use crate::schedule::{EndpointNumber, Schedule};
 /// Running totals over a shard's lanes.
 #[derive(Debug)]
 pub(crate) struct LaneTotals {
-    /// The next lane, and what has been counted of it.
-    cursor: (LaneNumber, DueCount),
+    next_lane: LaneNumber,
+    /// What has been counted of the next lane so far.
+    counted: DueCount,
     pub(super) endpoints: BTreeMap<EndpointNumber, EndpointReport>,
     /// The messages that are due and not admitted.
     pub(super) reasons: BTreeMap<BlockReason, u64>,
@@ -31,7 +32,8 @@ pub(crate) struct LaneTotals {
 impl Default for LaneTotals {
     fn default() -> Self {
         Self {
-            cursor: Default::default(),
+            next_lane: LaneNumber::default(),
+            counted: DueCount::default(),
             endpoints: BTreeMap::new(),
             reasons: BlockReason::ALL.into_iter().map(|reason| (reason, 0)).collect(),
             circuits: Circuit::LABELS.into_iter().map(|label| (label, 0)).collect(),
@@ -53,13 +55,13 @@ impl LaneTotals {
     ) -> Result<usize, IndexError> {
         let mut spent = 0;
         while spent < budget && !self.is_complete(index) {
-            let number = self.cursor.0;
-            let count = &mut self.cursor.1;
-            spent += index.count_due(number, count, now, budget - spent)?.max(1);
-            if !count.is_complete {
+            let number = self.next_lane;
+            spent += index.count_due(number, &mut self.counted, now, budget - spent)?.max(1);
+            if !self.counted.is_complete {
                 break;
             }
-            let (_, count) = std::mem::replace(&mut self.cursor, (LaneNumber(number.0 + 1), DueCount::default()));
+            self.next_lane = LaneNumber(number.0 + 1);
+            let count = std::mem::take(&mut self.counted);
             let lane = index.lane(number);
             if !lane.is_vacant {
                 let reason = schedule.reported_reason(number, lane, now.earliest).into_iter().chain(blocked).min();
@@ -73,7 +75,7 @@ impl LaneTotals {
 
     /// Returns `true` once every lane has been added.
     pub(crate) fn is_complete(&self, index: &Index) -> bool {
-        self.cursor.0.index() >= index.lanes().len()
+        self.next_lane.index() >= index.lanes().len()
     }
 
     /// Adds each due message of a lane under the reason that `message why` gives for it (OBS-4). Returns the reason of

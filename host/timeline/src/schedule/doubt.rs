@@ -123,12 +123,20 @@ impl Schedule {
         self.deferred.retain(|endpoint, lanes| {
             let room = |pick| self.endpoints.endpoint(*endpoint).room(pick, now) as usize;
             // One lane is enough for arrivals, which take the place of its head.
-            let count = room(Pick::Oldest).max(room(Pick::Newest)).max(room(Pick::Arrival).min(1));
-            let is_deferred = |number: &LaneNumber| self.lanes[*number].deferred_head.take().is_some();
-            resumed.extend(std::iter::from_fn(|| Some(lanes.pop_first()?.1)).filter(is_deferred).take(count));
+            let mut remaining = room(Pick::Oldest).max(room(Pick::Newest)).max(room(Pick::Arrival).min(1));
+            while remaining > 0
+                && let Some((_, number)) = lanes.pop_first()
+            {
+                if self.lanes[number].deferred_head.take().is_some() {
+                    resumed.push(number);
+                    remaining -= 1;
+                }
+            }
             !lanes.is_empty()
         });
-        resumed.into_iter().for_each(|number| self.activate(number, now));
+        for number in resumed {
+            self.activate(number, now);
+        }
     }
 }
 

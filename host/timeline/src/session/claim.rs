@@ -108,7 +108,7 @@ impl<'s> Claimer<'s> {
         Ok(claimed)
     }
 
-    /// Answers the runs that have `arrived` with new steps. Returns the number of claims.
+    /// Replies to the runs that have `arrived` with new steps. Returns the number of claims.
     pub(super) fn claim_steps(
         &mut self,
         queues: &mut Queues,

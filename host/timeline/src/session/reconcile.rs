@@ -190,7 +190,9 @@ fn diff_page(queues: &mut Queues, page: &QueuePage, rows: &mut HashMap<MessageId
         }
     }
     let progress = &mut queues.schedule.reconciliation;
-    if let Some(position) = page.last_member.filter(|_| !page.is_last) {
+    if !page.is_last
+        && let Some(position) = page.last_member
+    {
         return progress.resume_after(page.number, position);
     }
     match page.entries.last().map(Entry::position) {

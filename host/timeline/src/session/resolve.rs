@@ -57,7 +57,9 @@ impl<'s> Resolver<'s> {
             let adopted = adopted.inspect_err(|error| tracing::warn!(%error, "failed to recover direct attempts"));
             self.may_have_orphans = !adopted.as_ref().is_ok_and(|count| *count < recovery::ROWS_MAX as usize);
             // The messages that this has made are resolved without the usual delay.
-            if let Some(count) = adopted.ok().filter(|_| !self.may_have_orphans) {
+            if !self.may_have_orphans
+                && let Ok(count) = adopted
+            {
                 return Ok(count);
             }
         }

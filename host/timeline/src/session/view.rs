@@ -124,7 +124,7 @@ fn lane_view(
         in_flight_bytes: state.in_flight_bytes(),
         limit,
         limit_reason,
-        eligible_from: lane.eligible_from().filter(|_| !lane.is_head_unresolved()),
+        eligible_from: if lane.is_head_unresolved() { None } else { lane.eligible_from() },
         blocked_by: [schedule.reported_reason(number, lane, now), head_reason, blocked].into_iter().flatten().min(),
     }
 }

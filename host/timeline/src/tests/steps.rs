@@ -12,7 +12,7 @@ use forebay_core::model::step::{StepCall, StepRequest, StepTag};
 use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::testing::{GENERATION, done, tenant};
-use forebay_store::{Continuation, Disposition, Finish, FinishOutcome, ShardLease};
+use forebay_store::{Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, ShardLease};
 use tokio::sync::mpsc;
 
 use super::failpoint::WritePhase;
@@ -69,7 +69,8 @@ impl Harness {
         let journal = Some(JournalUpdate { steps: vec![step_of(step)], ..JournalUpdate::default() });
         let changes = Box::new(FlowChanges { journal, ..FlowChanges::default() });
         let wait = Disposition::Wait { messages: vec![step.clone()], reads: RecordedReads::NONE, changes };
-        let finish = Finish { continuation, admissions, ..self.fixture.finish_request(run, wait) };
+        let authority = continuation.map_or(FinishAuthority::Lease(run.lease), FinishAuthority::Continuation);
+        let finish = Finish { authority, admissions, ..self.fixture.finish_request(run, wait) };
         match self.store.leases().finish(finish).await.unwrap() {
             FinishOutcome::Admitted(admitted) => admitted,
             FinishOutcome::Applied => Vec::new(),

@@ -53,7 +53,9 @@ fn defaults(route: &Map<String, Value>) -> Option<Map<String, Value>> {
     let (_, text) = PRESETS.iter().find(|(preset, _)| *preset == name)?;
     let preset = Report::default().parse_toml(name, text)?;
     let mut keys = preset.get("route")?.as_object()?.clone();
-    if let Some(Value::Object(app)) = preset.get("app").filter(|_| route.contains_key("app")) {
+    if route.contains_key("app")
+        && let Some(Value::Object(app)) = preset.get("app")
+    {
         keys.extend(app.clone());
     }
     // A preset only vouches for what surrounds its own list.

@@ -30,7 +30,8 @@ impl<'a> TestFlow<'a> {
     /// Executes the flow in a new instance, as far as its journal allows.
     pub(super) async fn replay(&self) -> Run {
         let cursor = Cursor::new(self.origin, self.journal.page(0).await.unwrap(), self.event.received_at);
-        let invocation = Invocation { is_replay: cursor.replaying().is_some(), ..Invocation::new(&self.event, 1) };
+        let invocation =
+            Invocation { is_replaying_journal: cursor.replaying().is_some(), ..Invocation::new(&self.event, 1) };
         let first = self.generation.run(invocation, &[], Deadline::after(LONG_TIMEOUT)).await;
         let mut run = Run::new(cursor, first, self.generation.manifest().limits);
         run.advance(&self.journal, &|| self.now).await;

@@ -5,7 +5,11 @@
 //! whether it has stayed in memory.
 //!
 //! A step's *number* is its place in the order of starts, and its *position* is its place in the order of completions.
-//! The `commit` module turns what the cursor has collected into updates for the store.
+//! The `commit` module turns what the cursor has collected into updates for the store, `refresh` catches up with the
+//! store, and `retry` takes back a response. `forebay_wasm::Run` drives the cursor.
+//!
+//! A step is *unsent* until it is stored, then *open* until the guest receives it. An open step without an outcome is
+//! *outstanding*. A completion is *settled* once something may depend on it, so that its position has to be stored.
 //!
 //! Invariants:
 //! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step,
@@ -13,6 +17,8 @@
 //! - A completed step leaves nothing in memory but a count for each distinct request, from which keys derive.
 
 mod commit;
+mod refresh;
+mod retry;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -22,8 +28,8 @@ use super::timer::{HELD, Timer};
 use super::turn::Turn;
 use super::unsent::{Key, Pacing, Unsent};
 use super::{
-    Amendments, Completion, Effect, Finished, KeyChoice, PAGE_STEPS, Reception, Step, StepContext, StepEntry,
-    StepOutcome, operation_bytes, outcome_bytes,
+    Amendments, Completion, Effect, Finished, KeyChoice, PAGE_STEPS, Reception, StepContext, StepEntry, StepOutcome,
+    operation_bytes, outcome_bytes,
 };
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
@@ -692,7 +698,7 @@ impl Cursor {
 
     /// Returns the guest's timer, or else the requests whose attempts must be checked first.
     fn start_timer(&self, delay: Duration) -> Result<Timer, Vec<u32>> {
-        if self.unsent.iter().any(Unsent::is_sent) {
+        if self.unsent.iter().any(Unsent::will_be_sent) {
             // A request that is not stored yet is not in flight, so the timer stands still (SLP-2).
             return Ok(self.new_timer(delay, HELD));
         }
@@ -771,129 +777,6 @@ impl Cursor {
             self.insert(StepEntry { finished: Some(finished), ..entry });
             self.load(number, outcome);
         }
-    }
-
-    /// Catches up with a journal in which only [outstanding](Self::outstanding) steps can have changed.
-    pub fn add_finished(&mut self, entries: Vec<StepEntry>) {
-        for entry in entries {
-            if entry.finished.is_some() && self.awaits(entry.number, entry.message) {
-                self.insert(entry);
-            }
-        }
-    }
-
-    /// Returns what [`Self::refresh`] needs: the numbers of stored steps that can still change, and the first step of
-    /// the page that follows all stored steps.
-    pub fn unsettled(&self) -> (Vec<u32>, u32) {
-        let numbers = self.recent.iter().map(|received| received.number).chain(self.open.entries().keys().copied());
-        (numbers.collect(), self.unsent.front().map_or(self.started, |unsent| unsent.number))
-    }
-
-    /// Catches up with a journal that other hosts may have changed.
-    ///
-    /// Returns `false` if the guest has seen something that contradicts it. The cursor is then unusable.
-    pub fn refresh(&mut self, unsettled: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
-        unsettled.len() == self.recent.len() + self.open.entries().len() && self.refresh_changed(unsettled, page)
-    }
-
-    /// Like [`Self::refresh`], if only the given ones of the unsettled steps can have changed.
-    pub fn refresh_changed(&mut self, changed: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
-        // Another execution may have received a step that this one has withdrawn, or replaced an inherited one.
-        if !self.withdrawn.is_empty() || self.unsent.iter().any(|unsent| unsent.replaces_row) {
-            return false;
-        }
-        let mut entries: BTreeMap<u32, StepEntry> = changed.into_iter().map(|entry| (entry.number, entry)).collect();
-        for received in &mut self.recent {
-            let Some(entry) = entries.remove(&received.number) else { continue };
-            let is_same_outcome = arrival(&entry) == Some(received.arrival);
-            if !is_same_outcome || entry.reception.is_some_and(|stored| stored != received.reception) {
-                return false;
-            }
-            received.stored = entry.reception;
-        }
-        for (number, entry) in entries {
-            if self.open.remove(number).is_none() || entry.position().is_some_and(|position| position < self.received) {
-                return false;
-            }
-            self.insert(entry);
-        }
-        self.ahead.clear();
-        self.add_page(page);
-        // Another execution may have stored the steps that this one has started in the meantime.
-        let count = self.unsent.len().min(self.ahead.len());
-        let pairs: Vec<_> = self.unsent.drain(..count).zip(self.ahead.drain(..count)).collect();
-        for (unsent, entry) in pairs {
-            let is_same = !unsent.is_closed() && entry.digest == unsent.operation.digest();
-            if !is_same || entry.position().is_some_and(|position| position < self.received) {
-                return false;
-            }
-            self.forget_reversible(entry.number, entry.kind);
-            self.insert(entry);
-        }
-        self.unsent.is_empty() || !self.has_more
-    }
-
-    /// Returns `true` if the flow may have this step sent again, because only finished sleeps and steps that are not
-    /// stored depend on its outcome.
-    pub fn can_retry(&self, number: u32) -> bool {
-        let response = self.reversible.iter().find(|completion| completion.number == number);
-        response.is_some_and(|response| self.open.entries().range(response.started..).next().is_none())
-    }
-
-    /// Sends a step that it [can retry](Self::can_retry) again, because the flow found its response retryable. A `delay`
-    /// throttles the whole lane. If the retries are exhausted, the step fails instead. Whatever followed the response is
-    /// undone.
-    ///
-    /// The guest has ended, so the cursor can only [suspend](Self::suspension) afterwards.
-    ///
-    /// # Panics
-    ///
-    /// May panic if [`Self::can_retry`] is `false` for the step.
-    pub fn retry(&mut self, step: Step, delay: Option<Duration>, reason: &str) {
-        let retries = step.retries + 1;
-        let backoff = FLOW_RETRY.delay_after(retries, step.idempotency_key.as_bytes());
-        let throttle = delay.filter(|delay| !delay.is_zero());
-        let delay = throttle.or(backoff).unwrap_or_default().min(FLOW_RETRY_DELAY_MAX);
-        let error = if self.cancellation == Cancellation::Requested && !step.is_shielded {
-            Some(StepError::after_cancellation())
-        } else if backoff.is_none() {
-            let message = format!("the flow found {retries} responses retryable: {reason}");
-            Some(StepError { kind: StepErrorKind::Failed, message })
-        } else {
-            None
-        };
-        let bytes = operation_bytes(&step.operation);
-        let outcome = step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
-        self.size_change -= (bytes + outcome).cast_signed();
-        self.reverse(step.number);
-        self.unsent.push_front(Unsent {
-            number: step.number,
-            started_after: step.started_after,
-            operation: step.operation,
-            key: Key::Kept(step.idempotency_key),
-            retries,
-            pacing: Pacing::Delayed { delay, throttles_lane: throttle.is_some() },
-            is_shielded: step.is_shielded,
-            error,
-            reception: None,
-            read_bytes_max: 0,
-            replaces_row: false,
-            first_started_at: None,
-        });
-    }
-
-    /// Goes back to the point before the guest received the step `number`.
-    fn reverse(&mut self, number: u32) {
-        let mut undone = std::mem::take(&mut self.reversible).into_iter().skip_while(|later| later.number != number);
-        let Reversible { position, started, started_bytes, .. } = undone.next().expect("the step can be retried");
-        let unsent = self.unsent.split_off(self.unsent.partition_point(|unsent| unsent.number < started));
-        let unsent_bytes: u64 = unsent.iter().map(|unsent| operation_bytes(&unsent.operation)).sum();
-        self.size_change -= (self.started_bytes - started_bytes - unsent_bytes).cast_signed();
-        self.withdrawn.retain(|_, withdrawal| withdrawal.received <= position);
-        self.recent.retain(|received| received.reception.position < position);
-        let unreceived = undone.map(|later| later.number).filter(|later| *later < started).collect();
-        self.reversal = Some(Reversal { steps_kept: started, unreceived });
-        self.settled = self.settled.min(position);
     }
 
     /// Returns the steps that the guest has started and that are not stored, with their numbers.

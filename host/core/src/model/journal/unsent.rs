@@ -75,7 +75,7 @@ pub(super) enum Pacing {
 
 impl Unsent {
     /// Returns `true` if this is a request that will be sent.
-    pub(super) fn is_sent(&self) -> bool {
+    pub(super) fn will_be_sent(&self) -> bool {
         self.operation.kind() == StepKind::Request && self.error.is_none()
     }
 
@@ -91,7 +91,10 @@ impl Unsent {
         let refusal = context.resolve(&mut operation).err();
         let error = self.error.clone().or(refusal);
         let takes_effect = error.is_none();
-        let outcome = error.map(Err).or_else(|| context.immediate_outcome(self.number, &operation));
+        let outcome = match error {
+            Some(error) => Some(Err(error)),
+            None => context.immediate_outcome(self.number, &operation),
+        };
         update.bytes += (operation_bytes(&operation) + outcome.as_ref().map_or(0, outcome_bytes)).cast_signed();
         let step = Step {
             number: self.number,
@@ -147,7 +150,7 @@ impl StepContext<'_> {
             && url::is_absolute(path)
         {
             let resolved = url_mapping::resolve(self.destinations, self.base_urls, destination.as_ref(), path)
-                .map_err(|message| StepError { kind: StepErrorKind::Refused, message })?;
+                .map_err(|error| StepError { kind: StepErrorKind::Refused, message: error.to_string() })?;
             *destination = Some(resolved.clone());
         }
         Ok(())

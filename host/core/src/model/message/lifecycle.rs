@@ -89,6 +89,10 @@ pub enum RedriveRejection {
 }
 
 /// Checks that a message can still be cancelled or rescheduled.
+///
+/// # Errors
+///
+/// [`TooLate::NotPending`] unless it is pending, and [`TooLate::MayHaveArrived`] if it has an uncertain attempt.
 pub const fn check_cancellable(state: MessageState, uncertain_attempts: u32) -> Result<(), TooLate> {
     match (state.is_pending(), uncertain_attempts) {
         (true, 0) => Ok(()),
@@ -147,6 +151,10 @@ impl Lifecycle {
     }
 
     /// Cancels the message.
+    ///
+    /// # Errors
+    ///
+    /// [`TooLate`] if the message is not pending, or an attempt may have arrived. It is then unchanged.
     pub fn cancel(&mut self, now: Timestamp) -> Result<(), TooLate> {
         check_cancellable(self.state, self.uncertain_attempts)?;
         self.finish(MessageState::Cancelled, now);
@@ -154,6 +162,10 @@ impl Lifecycle {
     }
 
     /// Reschedules the message and returns its new generation.
+    ///
+    /// # Errors
+    ///
+    /// [`TooLate`] if the message is not pending, or an attempt may have arrived. It is then unchanged.
     pub fn reschedule(&mut self, due_at: Timestamp) -> Result<u32, TooLate> {
         check_cancellable(self.state, self.uncertain_attempts)?;
         Ok(self.start_generation(due_at))
@@ -161,6 +173,10 @@ impl Lifecycle {
 
     /// Makes a dead message due again and returns its new generation. One that was ended before it was due, as by a
     /// drain, keeps its due time (TL-3).
+    ///
+    /// # Errors
+    ///
+    /// [`RedriveRejection::NotDead`] in any other state, and [`RedriveRejection::Expired`] if it has expired by `now`.
     pub fn redrive(&mut self, now: Timestamp) -> Result<u32, RedriveRejection> {
         match (self.state, self.expire_at) {
             (MessageState::Dead, Some(expire_at)) if expire_at <= now => Err(RedriveRejection::Expired(expire_at)),

@@ -17,6 +17,10 @@ const HEADER_VALUE_BYTES_MAX: usize = 8 * 1_024;
 const KEY_BYTES_MAX: usize = 255;
 
 /// Checks that a content type is a non-empty header value.
+///
+/// # Errors
+///
+/// A message for the sender, if it is empty, too long or not a header value.
 pub fn check_content_type(content_type: String) -> Result<String, String> {
     if HeaderValue::from_str(&content_type).is_err() || content_type.is_empty() {
         return Err("message has an invalid content-type".to_owned());
@@ -29,6 +33,10 @@ pub fn check_content_type(content_type: String) -> Result<String, String> {
 }
 
 /// Checks that a header is well-formed and not reserved, and converts its name to lowercase.
+///
+/// # Errors
+///
+/// A message for the sender, if the name is reserved, or the name or the value is invalid or too long.
 pub fn check_header(name: &str, value: Bytes) -> Result<Header, String> {
     let name_bytes = name.len();
     let value_bytes = value.len();
@@ -49,11 +57,19 @@ pub fn check_header(name: &str, value: Bytes) -> Result<Header, String> {
 }
 
 /// Checks the length of an ordering key.
+///
+/// # Errors
+///
+/// A message for the sender, if the key is empty or too long.
 pub fn check_ordering_key(key: String) -> Result<String, String> {
     check_key("ordering", key)
 }
 
 /// Checks an idempotency key. It is sent as a header value, so it must be visible ASCII.
+///
+/// # Errors
+///
+/// A message for the sender, if the key is empty, too long or has any other character.
 pub fn check_idempotency_key(key: String) -> Result<String, String> {
     if !key.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err("idempotency key must contain only visible ASCII characters".to_owned());

@@ -33,7 +33,7 @@ async fn run_without_steps_ends_at_once_and_its_lanes_advance() {
         assert_eq!(cancel(&fixture, lane[1], mode).await, CancelRunOutcome::Cancelled);
         assert_eq!(fixture.state(lane[2]).await, WorkState::Blocked);
         cancel(&fixture, lane[0], mode).await;
-        assert_eq!(fixture.finish(&processing, done(vec![])).await, FinishOutcome::LeaseLost);
+        assert_eq!(fixture.finish(&processing, done(vec![])).await, FinishOutcome::NotRecorded);
         assert_eq!(fixture.finish_next(retry_tomorrow()).await.id, lane[2]);
         cancel(&fixture, lane[2], mode).await;
         let unknown = WorkItemId::new(START, fixture.entropy());
@@ -69,7 +69,10 @@ async fn run_with_steps_is_cancelled_in_any_state() {
             let outcome = cancel(&fixture, id, mode).await;
             assert_eq!(cancel(&fixture, id, mode).await, outcome);
             if let Some(stale) = stale {
-                assert_eq!(fixture.store.leases().finish(stale.suspension()).await.unwrap(), FinishOutcome::LeaseLost);
+                assert_eq!(
+                    fixture.store.leases().finish(stale.suspension()).await.unwrap(),
+                    FinishOutcome::NotRecorded
+                );
             }
             if mode == CancelMode::Force {
                 assert_eq!((outcome, &*outcomes(&fixture, id).await[1]), (CancelRunOutcome::Cancelled, "withdrawn"));

@@ -205,7 +205,7 @@ async fn reclaim_fences_previous_owner() {
         Disposition::Dead { failure: failure(), leaves_lane: true, changes: None },
         Disposition::Release,
     ] {
-        assert_eq!(fixture.finish(&loser, disposition).await, FinishOutcome::LeaseLost);
+        assert_eq!(fixture.finish(&loser, disposition).await, FinishOutcome::NotRecorded);
     }
     let row = fixture.store.queries().work_item(id).await.unwrap().unwrap();
     assert_eq!((row.state, row.attempt, row.lease_until), (WorkState::Processing, 2, Some(winner.lease_until)));

@@ -131,7 +131,7 @@ async fn processing_count_includes_stale_rows() {
     assert_eq!(count().await, (2, 2), "stale rows still count as processing");
     assert_eq!(fixture.claim(10).await.len(), 3);
     assert_eq!(count().await, (3, 0));
-    assert_eq!(fixture.finish(&claimed[0], done(vec![])).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&claimed[0], done(vec![])).await, FinishOutcome::NotRecorded);
     let other = fixture.store.leases().processing_rows(&"gitlab".parse().unwrap(), fixture.now()).await.unwrap();
     assert_eq!((other.rows, other.stale), (0, 0));
 }

@@ -50,7 +50,7 @@ async fn finish_claims_latest_and_supersedes_the_rest() {
     // The successor has an ordinary lease.
     let renewal = Renewal { rows: vec![(next.id, next.lease, next.epoch)], lease_duration: LEASE, now: fixture.now() };
     assert_eq!(fixture.store.leases().renew(renewal).await.unwrap(), [latest]);
-    assert_eq!(finish_with_successor(&fixture, &item).await, FinishOutcome::LeaseLost, "already finished");
+    assert_eq!(finish_with_successor(&fixture, &item).await, FinishOutcome::NotRecorded, "already finished");
     assert_eq!(finish_with_successor(&fixture, &next).await, FinishOutcome::Applied, "the lane is empty");
     assert_eq!(fixture.state(latest).await, WorkState::Done);
     fixture.assert_counters_match().await;
@@ -66,7 +66,7 @@ async fn lost_lease_cannot_claim_successor() {
     let (second, third) = (deliver(&fixture, "d-2").await, deliver(&fixture, "d-3").await);
     fixture.advance(LEASE * 2);
     let owner = fixture.claim(1).await.pop().unwrap();
-    assert_eq!(finish_with_successor(&fixture, &lost).await, FinishOutcome::LeaseLost);
+    assert_eq!(finish_with_successor(&fixture, &lost).await, FinishOutcome::NotRecorded);
     for waiting in [second, third] {
         assert_eq!(fixture.state(waiting).await, WorkState::Blocked);
     }

@@ -59,8 +59,12 @@ impl Resident {
             AttemptOutcome { lease: self.lease, direct: Some(attempt), record: answer(attempt.id) }
         };
         let outcomes = answered.iter().map(outcome).collect();
-        let continuation = (!answered.is_empty()).then_some(Continuation { generation: GENERATION, outcomes });
-        Finish { continuation, ..fixture.finish_request(&self.item, Disposition::Release) }
+        let authority = if answered.is_empty() {
+            FinishAuthority::Lease(self.item.lease)
+        } else {
+            FinishAuthority::Continuation(Continuation { generation: GENERATION, outcomes })
+        };
+        Finish { authority, ..fixture.finish_request(&self.item, Disposition::Release) }
     }
 
     fn attempt(&self, number: u32) -> DirectAttempt {
@@ -134,6 +138,11 @@ impl Resident {
 fn messages(finish: &mut Finish) -> &mut Vec<NewMessage> {
     let Disposition::Wait { messages, .. } = &mut finish.disposition else { panic!("the run does not wait") };
     messages
+}
+
+fn continuation_of(finish: &mut Finish) -> &mut Continuation {
+    let FinishAuthority::Continuation(continuation) = &mut finish.authority else { panic!("the finish has a lease") };
+    continuation
 }
 
 // STP-10
@@ -263,17 +272,17 @@ async fn continuation_applies_only_with_all_of_its_outcomes() {
     ];
     for (index, fault) in faults.into_iter().enumerate() {
         let mut finish = finish.clone();
-        let mut continuation = finish.continuation.take().unwrap();
+        let mut continuation = continuation_of(&mut finish).clone();
         fault(&mut finish, &mut continuation);
-        finish.continuation = Some(continuation);
-        assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "fault {index}");
+        finish.authority = FinishAuthority::Continuation(continuation);
+        assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::NotRecorded, "fault {index}");
         assert_eq!(errors(&fixture, run.item.id).await, []);
     }
     let admitted = FinishOutcome::Admitted(vec![run.steps[2]]);
     let twice = fixture.try_finish_group(vec![finish.clone(), finish.clone()]).await;
-    assert_eq!(twice, [admitted.clone(), FinishOutcome::LeaseLost]);
+    assert_eq!(twice, [admitted.clone(), FinishOutcome::NotRecorded]);
     assert_eq!(run.commit(&fixture, finish.clone()).await, admitted);
-    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
+    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::NotRecorded);
     assert_eq!(run.positions(&fixture).await, [Some(1), Some(0), None]);
     fixture.assert_counters_match().await;
 }
@@ -288,7 +297,7 @@ async fn overtaken_continuation_changes_nothing() {
     let mut next = 0;
     let mut assert_overtaken = async |run: &mut Resident, expected: WorkState| {
         let finish = run.suspension(&fixture, &[next], 1);
-        assert_eq!(store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "step {next}");
+        assert_eq!(store.leases().finish(finish).await.unwrap(), FinishOutcome::NotRecorded, "step {next}");
         assert!(run.in_flight(&fixture).await.contains(&next));
         run.respond(&fixture, next).await;
         next += 1;
@@ -356,7 +365,7 @@ async fn position_is_never_stored_without_its_outcome() {
     let fixture = start().await;
     let mut run = Resident::waiting(&fixture, 2).await;
     let mut finish = run.suspension(&fixture, &[0, 1], 1);
-    finish.continuation.as_mut().unwrap().outcomes.remove(0);
+    continuation_of(&mut finish).outcomes.remove(0);
     assert!(fixture.store.leases().finish(finish).await.is_err());
     assert_eq!(run.positions(&fixture).await, [None, None]);
 }
@@ -431,8 +440,8 @@ async fn continuation_records_the_responses_to_direct_and_queued_steps() {
     run.commit(&fixture, finish).await;
     admit(&fixture, run.lease, run.steps[1], 1).await;
     let mut finish = run.completion(&fixture, &[1, 0]);
-    assert_eq!(fixture.store.leases().finish(finish.clone()).await.unwrap(), FinishOutcome::LeaseLost);
-    finish.continuation.as_mut().unwrap().outcomes[0].direct = None;
+    assert_eq!(fixture.store.leases().finish(finish.clone()).await.unwrap(), FinishOutcome::NotRecorded);
+    continuation_of(&mut finish).outcomes[0].direct = None;
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Applied);
     assert_eq!(run.feed(&fixture).await, [(run.steps[1], MessageState::Published)]);
     assert_eq!(run.positions(&fixture).await, [Some(1), Some(0)]);
@@ -512,7 +521,7 @@ async fn erasure_ends_a_resident_run() {
     fixture.change_tenant(ResourceOp::Remove).await;
     assert_eq!(fixture.store.retention().erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
     let finish = run.suspension(&fixture, &[0], 1);
-    assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::LeaseLost);
+    assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::NotRecorded);
     run.record(&fixture, 1, None).await;
     let mut raw = RawConnection::open(&fixture).await;
     for table in ["step", "deleted_journal", "message"] {

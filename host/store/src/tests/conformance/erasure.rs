@@ -200,7 +200,7 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
     fixture.change_tenant(ResourceOp::Remove).await;
     assert!(!erase(&fixture).await, "live messages must first leave the index");
     assert_eq!(fixture.store.retention().erasures(&[tenant()]).await.unwrap()[&tenant()].events, 306);
-    assert_eq!(fixture.finish(&running, done(vec![fixture.message("api", START)])).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&running, done(vec![fixture.message("api", START)])).await, FinishOutcome::NotRecorded);
     assert_eq!(create(&fixture).await, ResourceOutcome::NoTenant);
     let fixture = fixture.into_reopened().await;
     fixture.advance(LEASE);

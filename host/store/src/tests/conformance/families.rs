@@ -22,7 +22,7 @@ async fn child_starts_once_with_its_step() {
         fixture.store.inject_fault(fault);
         fixture.store.leases().finish(finish.clone()).await.unwrap_err();
     }
-    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
+    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::NotRecorded);
     let [called, second, successor] = children(&fixture, id).await[..] else { panic!("expected three children") };
     assert_eq!(outcomes(&fixture, id).await, [OPEN.to_owned(), second.to_string(), successor.to_string()]);
     Execution::resume(&fixture, id).await.suspend().await;

@@ -13,11 +13,14 @@ async fn finish_applies_once_and_requires_lease() {
     let wrong_token = ClaimedWorkItem { lease: LeaseToken::new(START, [9; 10]), ..item.clone() };
     let old_epoch = ClaimedWorkItem { epoch: item.epoch - 1, ..item.clone() };
     for loser in [wrong_token, old_epoch] {
-        assert_eq!(fixture.finish(&loser, done(vec![fixture.message("sink", START)])).await, FinishOutcome::LeaseLost);
+        assert_eq!(
+            fixture.finish(&loser, done(vec![fixture.message("sink", START)])).await,
+            FinishOutcome::NotRecorded
+        );
     }
     assert_eq!(fixture.state(id).await, WorkState::Processing);
     assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::Applied);
-    assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::NotRecorded);
     assert_eq!(fixture.state(id).await, WorkState::Done);
     assert_eq!(fixture.store.queries().stats().await.unwrap().messages[&MessageState::Scheduled], 0);
 }
@@ -45,7 +48,7 @@ async fn stale_finish_does_not_affect_owner_in_same_group() {
     let owner = fixture.claim(1).await.pop().unwrap();
     let finishes = [&stale, &owner, &owner].map(|item| fixture.finish_request(item, done(vec![])));
     let outcomes = fixture.try_finish_group(finishes.into()).await;
-    assert_eq!(outcomes, [FinishOutcome::LeaseLost, FinishOutcome::Applied, FinishOutcome::LeaseLost]);
+    assert_eq!(outcomes, [FinishOutcome::NotRecorded, FinishOutcome::Applied, FinishOutcome::NotRecorded]);
 }
 
 // CLM-3

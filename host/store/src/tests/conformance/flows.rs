@@ -107,7 +107,7 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     let (steps, call) = (messages.iter().map(|message| message.id).collect::<Vec<_>>(), messages[0].step.clone());
     let wait = wait(Some(input()), update, messages);
     assert_eq!(fixture.finish(&item, wait.clone()).await, FinishOutcome::Applied);
-    assert_eq!(fixture.finish(&item, wait).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&item, wait).await, FinishOutcome::NotRecorded);
     assert_eq!(fixture.store.messages().payloads(&steps[..1]).await.unwrap()[0].step, call);
     let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination.unwrap()).0).await;
     WaitingFlow { item, successor, steps, lease }
@@ -261,7 +261,7 @@ async fn state_is_fenced_and_expires() {
     for value in ["one", "two"] {
         fixture.deliver(value, Some("s")).await;
         let item = fixture.finish_next(set(value)).await;
-        assert_eq!(fixture.finish(&item, set("stale")).await, FinishOutcome::LeaseLost);
+        assert_eq!(fixture.finish(&item, set("stale")).await, FinishOutcome::NotRecorded);
         assert_eq!(store.records().get(&source(), START).await.unwrap(), Some(state(value)));
     }
     let listed = store.records().list(&source(), PageRequest { after: None, limit: 1 }, START).await.unwrap();

@@ -130,7 +130,7 @@ async fn drain_moves_and_fences_expired_leases() {
     assert_eq!(fixture.drain_generation(FIRST, DrainTarget::Generation(SECOND)).await, (1, 0));
     let reclaimed = fixture.claim_on(SECOND).await.pop().unwrap();
     assert!(reclaimed.id == lost.id && reclaimed.epoch > lost.epoch && reclaimed.reclaimed);
-    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::NotRecorded);
     assert_eq!(fixture.finish(&reclaimed, done(vec![])).await, FinishOutcome::Applied);
     fixture.assert_counters_match().await;
 }
@@ -211,7 +211,7 @@ async fn drain_treats_lease_deadline_as_inclusive() {
     assert_eq!(fixture.drain_generation(FIRST, DrainTarget::DeadLetter).await.0, 0);
     fixture.advance(Duration::from_millis(1));
     assert_eq!(fixture.drain_generation(FIRST, DrainTarget::DeadLetter).await, (1, 0));
-    assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&item, done(vec![])).await, FinishOutcome::NotRecorded);
 }
 
 // GST-6, STA-1: serving, draining and recounting rely on the rows, not the counters.

@@ -129,7 +129,7 @@ async fn reclaimed_or_released_item_stays_head() {
     fixture.advance(LEASE + Duration::from_millis(1));
     let owner = fixture.claim(10).await;
     assert_eq!(ids(&owner), [head]);
-    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::NotRecorded);
     assert_eq!(fixture.state(next).await, WorkState::Blocked);
     fixture.finish(&owner[0], Disposition::Release).await;
     assert_eq!(fixture.drain().await, [head, next]);

@@ -219,7 +219,7 @@ async fn reclaimed_generation_activates_successor() {
     let fixture = fixture.into_reopened().await;
     let owner = fixture.claim(10).await.pop().unwrap();
     assert_eq!(owner.id, first);
-    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::NotRecorded);
     assert_eq!(projection_state(&fixture, queued).await, QUEUED);
     fixture.finish(&owner, done(vec![])).await;
     assert_eq!(fixture.drain().await, [queued]);

@@ -247,7 +247,7 @@ async fn runs_of_a_disabled_tenant_leave_the_queue_until_they_are_released() {
         claimed.extend(ids(&fixture.claim(1).await));
     }
     assert_eq!(claimed, other);
-    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::LeaseLost);
+    assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::NotRecorded);
     let queue = fixture.store.queries().peek(&PeekRequest { rows_max: 999, ..fixture.peek_request() }).await.unwrap();
     assert_eq!(queue.items.iter().filter(|item| item.status == RunStatus::Queued && !item.is_claimable).count(), 301);
     let hold = || crate::HeldRuns { tenant: tenant(), pack: crate::testing::pack(), origin: RunOrigin::Route };

@@ -154,7 +154,7 @@ async fn write_happens_once_with_its_step() {
         let written = perform(&fixture, get(&[key])).await["records"][0]["version"].clone();
         assert_eq!(outcomes(&fixture, run.item.id).await, [json!({"version": written}).to_string()]);
         fixture.store.records().delete(record_id(key), START).await.unwrap();
-        assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
+        assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::NotRecorded);
         assert_eq!(fixture.store.records().get(&record_id(key), START).await.unwrap(), None);
     }
 

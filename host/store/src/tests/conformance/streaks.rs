@@ -62,7 +62,7 @@ async fn followers_are_fenced_by_the_heads_lease_and_by_lane_order() {
     fixture.advance(LEASE * 2);
     let head = fixture.claim(1).await.remove(0);
     assert_eq!(head.backlog, None, "a reclaimed head runs alone");
-    assert_eq!(finish_streak(&fixture, &expired, all_done(&[second])).await, FinishOutcome::LeaseLost);
+    assert_eq!(finish_streak(&fixture, &expired, all_done(&[second])).await, FinishOutcome::NotRecorded);
     assert_eq!(fixture.state(second).await, WorkState::Blocked);
     finish_streak(&fixture, &head, all_done(&[second, fourth, third])).await;
     assert_eq!(fixture.drain().await, [third, fourth]);

@@ -144,7 +144,7 @@ async fn unstorable_finish_does_not_fail_its_group() {
         call_all(calls).await
     };
     let (first, (results, retries), ()) = tokio::join!(first, rest, unblock);
-    assert_eq!(first.unwrap(), FinishOutcome::LeaseLost);
+    assert_eq!(first.unwrap(), FinishOutcome::NotRecorded);
     for (n, result) in results.iter().enumerate() {
         match n {
             7 => assert!(matches!(result, Err(StoreError::Unstorable(_))), "{result:?}"),

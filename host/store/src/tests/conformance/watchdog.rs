@@ -137,7 +137,7 @@ async fn only_a_host_that_cannot_have_peers_ends_the_leases_it_finds() {
     let shard = fixture.store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, START).await.unwrap();
     let is_alone = !fixture.store.is_shared();
     assert_eq!((shard.is_some(), fixture.claim(1).await.len() == 1), (is_alone, is_alone));
-    assert_eq!(fixture.finish(&item, done(vec![])).await == FinishOutcome::LeaseLost, is_alone);
+    assert_eq!(fixture.finish(&item, done(vec![])).await == FinishOutcome::NotRecorded, is_alone);
 }
 
 // OBS-9

@@ -23,7 +23,11 @@ pub fn is_referred_by(origin: &str, referer: &str) -> bool {
     check_origin(origin).is_ok() && is_at(origin, referer)
 }
 
-/// Returns the code in the query of a callback, or what the operator is told instead.
+/// Returns the code in the query of a callback.
+///
+/// # Errors
+///
+/// Fails if the callback has no acceptable code. The error is what the operator is told, if anything.
 pub fn callback_code<'a>(client: &OAuth2Spec, query: &'a BTreeMap<String, String>) -> Result<&'a str, Option<String>> {
     authorization_code(client, query).map_err(|error| error.detail())
 }

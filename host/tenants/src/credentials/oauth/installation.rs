@@ -49,8 +49,10 @@ pub(super) fn is_valid_id(id: &str) -> bool {
 
 /// Gets a token for the installation `id`.
 pub(super) async fn issue(caller: Caller<'_>, provider: &Provider<'_>, id: &str) -> Result<Tokens, TokenError> {
-    let url = provider.spec.installation_token_url.as_ref().filter(|_| is_valid_id(id));
-    let url = url.ok_or_else(|| failed("the installation ID is malformed"))?.replace(PLACEHOLDER, id);
+    let url = match &provider.spec.installation_token_url {
+        Some(url) if is_valid_id(id) => url.replace(PLACEHOLDER, id),
+        _ => return Err(failed("the installation ID is malformed")),
+    };
     let placeholders = provider.placeholders().map_err(failed)?;
     let response = call(caller, provider, &placeholders, Method::POST, &url, placeholders.get("jwt")).await?;
     let body = match response::decode(&response) {
@@ -109,9 +111,10 @@ async fn list(
         parameters.set("page", &page.to_string());
         let response =
             call(caller, provider, &placeholders, Method::GET, &parameters.url_with_all(), user_token).await?;
-        let body = serde_json::from_slice(pointer::strip_bom(&response.body)).ok();
-        let Some(Page { installations, total_count }) = body.filter(|_| response.status.is_success()) else {
-            return Err(failed(format!("HTTP {}, no list of the user's installations", response.status.as_u16())));
+        let body: Option<Page> = serde_json::from_slice(pointer::strip_bom(&response.body)).ok();
+        let Page { installations, total_count } = match body {
+            Some(page) if response.status.is_success() => page,
+            _ => return Err(failed(format!("HTTP {}, no list of the user's installations", response.status.as_u16()))),
         };
         let listed = installations.iter().take(PAGE_ITEMS_MAX).filter_map(|installation| installation.id);
         ids.extend(listed.map(|id| id.get().trim_matches('"')).filter(|id| is_valid_id(id)).map(str::to_owned));

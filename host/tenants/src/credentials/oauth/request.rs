@@ -176,7 +176,10 @@ impl<'a> Provider<'a> {
 
     pub(super) fn token_url(&self) -> &str {
         let from_file = self.key.as_ref().and_then(|key| key.file.token_uri.as_deref());
-        from_file.filter(|_| self.spec.token_url.is_empty()).unwrap_or(&self.spec.token_url)
+        match from_file {
+            Some(url) if self.spec.token_url.is_empty() => url,
+            _ => &self.spec.token_url,
+        }
     }
 
     pub(super) fn has_key_file(&self) -> bool {

@@ -53,14 +53,20 @@ pub(in crate::credentials) fn tokens(
     // A provider may nest a user's token at first, and return it at the top when it is refreshed. In the first
     // response, a token at the top is someone else's.
     let may_be_at_top = pointer.is_none() || matches!(grant, Grant::RefreshToken(_));
-    let at_top = || ACCESS_TOKEN_NAMES.iter().find_map(|name| Some((&body, token(&body[name])?)));
-    let found = nested.or_else(|| at_top().filter(|_| may_be_at_top));
-    let Some((parent, access)) = found.filter(|_| response.status.is_success()) else {
-        return Err(refusal::error(response, &body, now));
+    let found = match nested {
+        None if may_be_at_top => ACCESS_TOKEN_NAMES.iter().find_map(|name| Some((&body, token(&body[name])?))),
+        nested => nested,
+    };
+    let (parent, access) = match found {
+        Some(found) if response.status.is_success() => found,
+        _ => return Err(refusal::error(response, &body, now)),
     };
     // Some providers include the scheme, which is added again when the token is sent.
     let adds_scheme = spec.header.is_none() && spec.prefix.is_none();
-    let access = access.strip_prefix("Bearer ").filter(|_| adds_scheme).unwrap_or(&access).to_owned();
+    let access = match access.strip_prefix("Bearer ") {
+        Some(bare) if adds_scheme => bare.to_owned(),
+        _ => access,
+    };
     // Returns the values at a configured pointer, and then those with the usual names next to the access token.
     let candidates = |pointer: &Option<String>, names: &'static [&'static str]| {
         let configured = pointer.as_deref().and_then(|pointer| body.pointer(pointer));
@@ -69,10 +75,14 @@ pub(in crate::credentials) fn tokens(
     let refresh = candidates(&spec.refresh_token_pointer, &REFRESH_TOKEN_NAMES)
         .find_map(|value| value.as_str().filter(|token| !token.is_empty()).map(str::to_owned));
     let now = server_time(&response.headers, now);
-    let stated = candidates(&spec.expiry_pointer, &EXPIRY_NAMES)
-        .find_map(|value| lifetime(value, spec.expiry_unit, now))
-        .or_else(|| Some(duration(jwt::expiry(&access)? - unix_seconds(now))))
-        .filter(|_| spec.expiry_pointer.as_deref() != Some(""));
+    // With an empty pointer, the operator says to ignore the expiry that the provider states.
+    let stated = if spec.expiry_pointer.as_deref() == Some("") {
+        None
+    } else {
+        candidates(&spec.expiry_pointer, &EXPIRY_NAMES)
+            .find_map(|value| lifetime(value, spec.expiry_unit, now))
+            .or_else(|| Some(duration(jwt::expiry(&access)? - unix_seconds(now))))
+    };
     // A new authorization cannot consist of nothing but a dead token, so here the provider means "never".
     let is_only_token = matches!(grant, Grant::Code { .. }) && refresh.is_none();
     let stated = stated.filter(|lifetime| !(is_only_token && lifetime.is_zero()));

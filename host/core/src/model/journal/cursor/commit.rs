@@ -53,7 +53,7 @@ impl Cursor {
     /// The end of the run withdraws the other steps that it has not received.
     pub fn completion(&self, context: StepContext<'_>) -> Option<(JournalUpdate, Vec<NewMessage>)> {
         let has_requests =
-            self.unsent.iter().any(Unsent::is_sent) || self.outstanding().any(|kind| kind == StepKind::Request);
+            self.unsent.iter().any(Unsent::will_be_sent) || self.outstanding().any(|kind| kind == StepKind::Request);
         let can_complete = !has_requests && self.commit_len() == self.unsent.len();
         can_complete.then(|| self.update(context, self.unsent.len(), self.received))
     }
