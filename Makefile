@@ -142,6 +142,8 @@ lint: ## Check formatting, lints, the console's types, scripts and licences
 	cd guest-examples && cargo fmt --all --check
 	cd sdk/engine && cargo fmt --check
 	cargo clippy --locked --workspace --all-targets -- --deny warnings
+	@# Every other build of CI has the features that tests turn on, unlike `cargo install` and a release.
+	cargo clippy --locked --package forebay -- --deny warnings
 	cd guest-examples && cargo clippy --locked --workspace --all-targets --target-dir $(FOREBAY_GUEST_TARGET_DIR) -- --deny warnings
 	@if $(call has,npm); then cd tests/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; fi
 	@if $(call has,actionlint); then actionlint .github/workflows/*.yml; fi

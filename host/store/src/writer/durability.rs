@@ -30,6 +30,7 @@ use forebay_sql::witness::PendingCommit;
 use metrics::{Histogram, Unit, describe_histogram, histogram};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
+#[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
 use super::requests::Group;
 use crate::activity::Activity;
@@ -39,7 +40,6 @@ use crate::runs::waiters::Waiters;
 use crate::sharding::ShardId;
 use crate::transaction::feeds::{FeedUpdate, FeedUpdates};
 use crate::transaction::milestone::Milestone;
-#[cfg(any(test, feature = "test-util"))]
 use crate::work::survey::{ChangedWork, WorkSignals};
 
 const SYNC_SECONDS: &str = "forebay_store_sync_seconds";
