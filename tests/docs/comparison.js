@@ -42,40 +42,55 @@ function summary(result, row, system) {
   return found.summary;
 }
 
-function introduction(result) {
-  const [peer, typescript, rust] = ["restate", "typescript", "rust"].map((system) => ({
-    load: summary(result, "five-steps", system),
-    idle: summary(result, "idle", system),
-  }));
-  const text = `Each webhook starts a flow that makes five durable HTTP calls. On ${result.machine.cores} cores, Forebay
-    completes ${number(typescript.load.median)} such flows per second in TypeScript and ${number(rust.load.median)} in
-    Rust, and Restate ${result.peers.restate} completes ${number(peer.load.median)} in JavaScript. A single flow takes
-    ${time(typescript.idle.median)}, ${time(rust.idle.median)} and ${time(peer.idle.median)}.`;
-  return `${wrap(text)}\n![Throughput, latency and memory of Forebay and Restate](${CHART})\n`;
+/** The rows that the README shows, in its order. */
+const WORKLOADS = {
+  api: "A burst of 2,000 flows with 5 calls of 200 ms",
+  steady: "One flow with 5 calls of 500 ms, among 40 a second",
+  pages: "200 flows that each read 20 pages of 500 objects",
+  fanout: "4 flows with 1,000 parallel calls of 100 ms",
+  clients: "1,500 flows that use Stripe's client and Octokit",
+  llm: "500 flows with 2 calls of 5 s",
+  "five-steps": "Throughput with 5 calls that are answered at once",
+  idle: "One such flow, on an idle system",
+};
+
+const formatOf = ({ metric }) => ({ flows_per_second: rate, seconds })[metric] ?? time;
+const tableLine = (cells) => `| ${cells.join(" | ")} |\n`;
+const tableHead = (cells) => `${tableLine(cells)}|${"---|".repeat(cells.length)}\n`;
+
+/** Describes the summaries of a row's peer, of TypeScript and of Rust. */
+function cells({ systems }, describe) {
+  return [["restate", "dbos"], ["typescript"], ["rust"]].map((column) => {
+    const report = systems.find(({ system }) => column.includes(system));
+    if (!report) return "";
+    return report.summary ? describe(report.summary) : "unfinished";
+  });
 }
 
-function table(result) {
-  const lines = result.rows.flatMap(({ name, metric, systems }) => {
-    const line = (label, describe) => {
-      const cells = [["restate", "dbos"], ["rust"], ["typescript"]].map((column) => {
-        const report = systems.find(({ system }) => column.includes(system));
-        return report ? (report.summary ? describe(report.summary) : "unfinished") : "";
-      });
-      return `| ${label} | ${cells.join(" | ")} |\n`;
-    };
-    const format = { flows_per_second: rate, seconds }[metric] ?? time;
-    const medians = line(
-      `\`${name}\``,
-      ({ median, ratio }) => format(median) + (ratio ? ` (${+ratio.toFixed(2)})` : ""),
-    );
-    if (name !== "five-steps") return [medians];
-    return [medians, line(`\`${name}\`, peak memory`, ({ peak_memory_mib }) => memory(peak_memory_mib))];
+function introduction(result) {
+  const { machine, peers, rounds, rows } = result;
+  const head = tableHead(["Workload", `Restate ${peers.restate}`, "Forebay"]);
+  const lines = Object.entries(WORKLOADS).map(([name, workload]) => {
+    const row = rows.find((row) => row.name === name);
+    const [peer, typescript] = cells(row, ({ median }) => formatOf(row)(median));
+    return tableLine([workload, peer, typescript]);
   });
-  const { rounds, machine, peers } = result;
+  const text = `Each webhook starts a TypeScript or JavaScript flow that makes durable HTTP calls. These are the
+    medians of ${rounds} rounds on ${machine.cores} cores, with default settings.`;
+  return `${wrap(text)}\n${head}${lines.join("")}\n![Time and memory of Forebay and Restate](${CHART})\n`;
+}
+
+function table({ machine, peers, rounds, rows }) {
+  const head = tableHead(["Row", "Peer", "TypeScript", "Rust", "Peak MiB, in that order"]);
+  const lines = rows.map((row) => {
+    const medians = cells(row, ({ median, ratio }) => formatOf(row)(median) + (ratio ? ` (${ratio.toFixed(2)})` : ""));
+    const peaks = cells(row, ({ peak_memory_mib }) => number(peak_memory_mib));
+    return tableLine([`\`${row.name}\``, ...medians, peaks.filter(Boolean).join(" / ")]);
+  });
   const text = `These are the medians of ${rounds} rounds on ${machine.cores} cores (${machine.processor}), with the
     ratio to the peer in parentheses. The peer is Restate ${peers.restate}, or DBOS ${peers.dbos} in the \`pg-\` rows.
     The figures come from [result.json](../../${RESULT}).`;
-  return `| Row | Peer | Rust | TypeScript |\n|---|---|---|---|\n${lines.join("")}\n${wrap(text)}`;
+  return `${head}${lines.join("")}\n${wrap(text)}`;
 }
 
 // The chart has a background of its own, because a site's theme need not be that of the browser.
@@ -87,20 +102,19 @@ const STYLE = `
     text { fill: #e6edf3 } .note { fill: #9198a1 }
     .card { fill: #151b23; stroke: #3d444d } .forebay { fill: #2ba3b8 } .peer { fill: #656c76 } line { stroke: #e6edf3 }
   }`;
-const LAYOUT = { width: 840, height: 204, margin: 20, labels: 150, panel: 228, bar: 128, top: 68, row: 32 };
+const LAYOUT = { width: 840, height: 172, margin: 20, labels: 150, panel: 228, bar: 128, top: 68, row: 32 };
 
 function chart(result) {
   const { width, height, margin, labels, panel, bar, top, row } = LAYOUT;
   const systems = [
-    { system: "rust", label: "Forebay, Rust", style: "forebay" },
     { system: "typescript", label: "Forebay, TypeScript", style: "forebay" },
     { system: "restate", label: `Restate ${result.peers.restate}`, style: "peer" },
   ];
-  const peak = (system) => ({ median: summary(result, "five-steps", system).peak_memory_mib });
+  const peak = (system) => ({ median: summary(result, "api", system).peak_memory_mib });
   const panels = [
-    ["Flows per second", "Higher is better", rate, (system) => summary(result, "five-steps", system)],
-    ["Latency of one flow", "Lower is better", time, (system) => summary(result, "idle", system)],
-    ["Peak memory under load", "Lower is better", memory, peak],
+    ["A burst of 2,000 flows", "Each call takes 200 ms", seconds, (system) => summary(result, "api", system)],
+    ["Peak memory in that burst", "Of all processes", memory, peak],
+    ["One flow among 20 a second", "Each call takes 20 ms", time, (system) => summary(result, "calm", system)],
   ];
   const text = (x, y, content, style) => `<text x="${x}" y="${y}"${style ? ` class="${style}"` : ""}>${content}</text>`;
   const line = (x1, y1, x2, y2) => `<line x1="${x1}" y1="${y1}" x2="${x2}" y2="${y2}"/>`;
@@ -124,10 +138,10 @@ function chart(result) {
     elements.push(line(left, top - 6, left, top + systems.length * row - 6));
   }
   const footer =
-    `Five HTTP calls per flow, embedded storage, ${result.machine.cores} cores. Bars start at zero. ` +
+    `Five HTTP calls per flow, embedded storage, ${result.machine.cores} cores. Lower is better. ` +
     `Medians of ${result.rounds} rounds${hasRanges ? ", with lines for their ranges" : ""}.`;
   return `<svg xmlns="http://www.w3.org/2000/svg" width="${width}" height="${height}" viewBox="0 0 ${width} ${height}">
-<title>Throughput, latency and memory of Forebay and Restate</title>
+<title>Time and memory of Forebay and Restate</title>
 <style>${STYLE}
 </style>
 <rect x="0.5" y="0.5" width="${width - 1}" height="${height - 1}" rx="6" class="card"/>

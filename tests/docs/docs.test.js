@@ -66,7 +66,7 @@ describe("the documentation", { concurrency: 2 }, () => {
     const result = JSON.parse(read(RESULT));
     const stale = () => [...generate(result)].filter(([path, text]) => read(path) !== text).map(([path]) => path);
     assert.deepEqual(stale(), [], `${stale().join(", ")}: run \`node tests/docs/comparison.js\``);
-    result.rows.find(({ name }) => name === "idle").systems[0].summary.median += 1;
+    result.rows.find(({ name }) => name === "api").systems[0].summary.median += 1;
     assert.equal(stale().length, 3);
   });
 });
