@@ -114,7 +114,7 @@ function chart(result) {
   const panels = [
     ["A burst of 2,000 flows", "Each call takes 200 ms", seconds, (system) => summary(result, "api", system)],
     ["Peak memory in that burst", "Of all processes", memory, peak],
-    ["One flow among 20 a second", "Each call takes 20 ms", time, (system) => summary(result, "calm", system)],
+    ["One flow at low load", "Each call takes 20 ms", time, (system) => summary(result, "calm", system)],
   ];
   const text = (x, y, content, style) => `<text x="${x}" y="${y}"${style ? ` class="${style}"` : ""}>${content}</text>`;
   const line = (x1, y1, x2, y2) => `<line x1="${x1}" y1="${y1}" x2="${x2}" y2="${y2}"/>`;
