@@ -65,12 +65,12 @@ test("a flow reads each cookie, and sends repeated headers", async () => {
 // DST-4
 test("a statement gets no number that may have been rounded", async () => {
   for (const id of [2 ** 53, [-(2 ** 60)]]) {
-    const host = new TestHost({ run: (ctx) => ctx.destination("db").execute("put", [{ id: 1 }, { id }]) });
+    const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", [{ id: 1 }, { id }]) });
     await assert.rejects(resultOf(host), /`:id` is beyond 2\^53/);
     assert.equal(host.requests.length, 0);
   }
   const id = 2n ** 53n + 1n;
-  const host = new TestHost({ run: (ctx) => ctx.destination("db").execute("put", { id }) });
-  await resultOf(host.respond("db", 200, { json: { rows: [], count: 1 } }));
+  const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", { id }) });
+  await resultOf(host.respond("api", 200, { json: { rows: [], count: 1 } }));
   assert.deepEqual(host.requests[0].json(), { id });
 });
