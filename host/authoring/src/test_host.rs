@@ -1,6 +1,6 @@
 //! The host behind the `TestHost` of each SDK (GST-15).
 //!
-//! A client sends a [`Request`] with commands, and receives a `report` of all that its flows have done. Both are JSON. The
+//! A client sends a `Request` with commands, and receives a `report` of all that its flows have done. Both are JSON. The
 //! commands play entries as a fixture does, so the built pack runs under the executor's and the publisher's own code.
 //! The Rust SDK talks to a child process in lines, and the TypeScript SDK uses steps from within its `sandbox`.
 

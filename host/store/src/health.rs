@@ -43,7 +43,7 @@ pub(crate) fn describe() {
 }
 
 impl HealthChecks<'_> {
-    /// Runs [`Store::probe`] with a timeout.
+    /// Runs [`crate::Store::probe`] with a timeout.
     ///
     /// # Errors
     ///
@@ -72,7 +72,7 @@ impl HealthChecks<'_> {
         Ok(replication::check(&mut self.store.read_connection().await?.connection()).await?)
     }
 
-    /// Reports each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).
+    /// Reports each kind of operation that keeps failing, which [`crate::Store::probe`] may not reveal (RDY-7).
     pub fn failing_operations(self) -> Vec<Finding> {
         self.store.writer.health.failing()
     }
