@@ -6,7 +6,7 @@
 //!   get a `503` for a stored webhook. Its retry is then deduplicated if the route has a dedup key.
 
 mod callback;
-mod distribute;
+pub(crate) mod distribute;
 mod router;
 
 use std::borrow::Borrow;

@@ -32,7 +32,7 @@ use crate::routes::RouteEntry;
 use crate::verify::SignedDigest;
 
 /// Number of accounts that are stored concurrently. Each needs a permit, so a large batch takes several rounds.
-const ACCOUNTS_PER_ROUND: usize = 16;
+pub(crate) const ACCOUNTS_PER_ROUND: usize = 16;
 
 /// Maximum number of requests that park events at once, and of those that claim a signature. They share the queue of the
 /// store's maintenance writes.
@@ -254,7 +254,12 @@ impl Intake {
         };
         let now = self.env.now();
         let receipt_id = ReceiptId::new(now, self.env.id_entropy());
-        let webhook = webhook_for(&request.entry, tenant.clone(), receipt_id, now, admitted.events.clone());
+        let mut webhook = webhook_for(&request.entry, tenant.clone(), receipt_id, now, admitted.events.clone());
+        // The IDs date from the request's arrival, and would list its events before any that were handed over since.
+        for event in &mut webhook.events {
+            event.id = event.id.with_time(now);
+            event.work_item_id = event.work_item_id.with_time(now);
+        }
         let span = self.start_span(request.parts, &webhook, request.started, request.received);
         match self.store_webhook(webhook, Arc::clone(&admitted.permit), span, request.deadline).await {
             Ok(accepted) => Ok(Placement::Stored(tenant, accepted)),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forebay_core::health::Severity;
 use forebay_core::model::event::Event;
@@ -19,6 +20,7 @@ use serde_json::{Value, json};
 
 use super::client::{Reply, request};
 use super::fixture::{Harness, NOW, SECRET, Setup, manifest, options, signature, tenants};
+use crate::admit::distribute::ACCOUNTS_PER_ROUND;
 use crate::validate::{Submission, resolve_aliases};
 use crate::{ActiveGeneration, IntakeOptions, RouteEntry, hand_over};
 
@@ -185,6 +187,44 @@ async fn event_is_parked_behind_a_backlog_that_it_cannot_hand_over_at_once() {
     hosts.pass().await;
     let expected = (0..backlog).map(|position| format!("a#{position}")).chain(["b#0".to_owned()]);
     assert_eq!(hosts.keys("acme").await, Vec::from_iter(expected));
+}
+
+// APP-19
+#[tokio::test]
+async fn event_is_listed_after_those_that_its_request_has_handed_over() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.send("a", &[1]).await;
+    hosts.connect("acme", "1").await;
+    // The tenant's account is stored in a second round, so the clock can advance while the first one commits.
+    let accounts = Vec::from_iter((100..).take(ACCOUNTS_PER_ROUND).chain([1]));
+    let fixture = &hosts.harness.fixture;
+    let paused = fixture.store.pause_sync().await;
+    let (attempts, _) = fixture.store.attempts_and_conflicts();
+    let advance_clock = async {
+        fixture.store.wait_for_attempt_after(attempts).await;
+        fixture.advance(Duration::from_secs(1));
+        drop(paused);
+    };
+    tokio::join!(hosts.send("b", &accounts), advance_clock);
+
+    assert_eq!(hosts.keys("acme").await, ["a#0", "b#0"]);
+    // A search by time reads the IDs.
+    for event in hosts.events("acme").await {
+        assert_eq!(event.id.time(), event.received_at);
+    }
+}
+
+// APP-18, APP-21
+#[tokio::test]
+async fn reused_signature_counts_against_the_budget_of_unknown_accounts() {
+    let hosts = Hosts::start(vec![route("hooks", "github", "account = { header = 'x-github-delivery' }")]).await;
+    hosts.connect("acme", "1").await;
+    hosts.connect("beta", "2").await;
+    assert_eq!(hosts.send("1", &[]).await, [1, 0, 0]);
+    let flood = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit_unknown(0).ok()));
+    assert_eq!(hosts.post("/in/hooks", "2", &batch(&[])).await.status, 503);
+    drop(flood);
+    assert_eq!(hosts.send("2", &[]).await, [0, 0, 1]);
 }
 
 // APP-15

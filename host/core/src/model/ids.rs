@@ -52,6 +52,13 @@ macro_rules! identifier {
                 Timestamp::from_millis(i64::from_be_bytes(millis))
             }
 
+            /// Replaces the timestamp. IDs that had the same one keep their order.
+            pub fn with_time(self, now: Timestamp) -> Self {
+                let mut entropy = [0; 10];
+                entropy.copy_from_slice(self.untimed());
+                Self::new(now, entropy)
+            }
+
             /// Creates an ID from its storage form.
             pub const fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(Uuid::from_bytes(bytes))
