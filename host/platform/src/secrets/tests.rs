@@ -1,5 +1,6 @@
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::process::Command;
 use std::sync::Arc;
 
 use forebay_core::model::time::Timestamp;
@@ -141,4 +142,35 @@ fn missing_directory_error_includes_path() {
 #[test]
 fn debug_output_is_redacted() {
     assert_eq!(format!("{:?}", Secret::new(*b"hunter2")), "Secret(..)");
+}
+
+#[test]
+fn key_that_cannot_be_written_leaves_no_file() {
+    const IS_LIMITED: &str = "IS_FILE_SIZE_LIMITED";
+    if std::env::var_os(IS_LIMITED).is_some() {
+        let fixture = Fixture::new();
+        let error = fixture.secrets.create_encryption_key("key").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
+        assert_eq!(fs::read_dir(fixture.directory.path()).unwrap().count(), 0);
+        return;
+    }
+    // The limit stands in for a full disk. It applies to a whole process, so this test runs again in one of its own.
+    let output = Command::new("sh")
+        .args(["-c", r#"trap '' XFSZ; ulimit -f 0; exec "$0" key_that_cannot_be_written_leaves_no_file"#])
+        .arg(std::env::current_exe().unwrap())
+        .env(IS_LIMITED, "1")
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("1 passed"), "{report}");
+}
+
+#[test]
+fn key_is_never_replaced() {
+    let fixture = Fixture::new();
+    fixture.secrets.create_encryption_key("first").unwrap();
+    let error = fixture.secrets.create_encryption_key("second").unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+    assert_eq!(fixture.secrets.encryption_keys().unwrap().unwrap()[0].expose(), b"first");
+    assert_eq!(fs::read_dir(fixture.directory.path()).unwrap().count(), 1);
 }
