@@ -40,7 +40,8 @@ impl StepLanes {
 
     /// Returns permits for those of a run's new `steps` that their lanes admit at once. The others become messages.
     ///
-    /// The steps may take over the permits of `answers`, the unrecorded responses to the run's previous steps.
+    /// The steps may take over the permits of `answers`, the unrecorded responses to the run's previous steps. This
+    /// returns by the time that the first of those expires.
     pub async fn acquire(
         &self,
         tenant: &TenantName,
@@ -64,7 +65,8 @@ impl StepLanes {
             let message = steps.iter().find(|message| message.id == id).expect("only these steps were asked for");
             Payload::of_new(tenant, run, message)
         };
-        let deadline = env::deadline(self.wait_max);
+        // The answers can no longer be withdrawn, so a longer wait could let a timer overtake their responses (SLP-2).
+        let deadline = answers.iter().map(Answer::expires_at).fold(env::deadline(self.wait_max), Ord::min);
         let mut permits = Vec::new();
         for response in responses {
             match timeout_at(deadline, response).await {

@@ -518,6 +518,22 @@ async fn steps_that_were_never_stored_do_not_hold_up_the_shard() {
     host.stop().await;
 }
 
+// SLP-2
+#[tokio::test(flavor = "multi_thread")]
+async fn session_that_does_not_reply_cannot_hold_a_response_past_a_timer() {
+    let (mut executor, run, answer) = Executor::with_busy_lane().await;
+    let (stalled, _requests) = mpsc::channel(1);
+    *executor.lanes.shards[0].step_sender.lock() = Some(stalled);
+    executor.lanes.wait_max = 2 * TIMEOUT;
+    assert!(answer.begin_commit());
+    answer.precede_timer(Duration::ZERO);
+    let step = executor.harness.step("narrow");
+    let permit = tokio::time::timeout_at(env::deadline(TIMEOUT), executor.permit(&run, &step, Some(&answer))).await;
+    assert!(permit.expect("the wait has outlasted the answer").is_none());
+    drop(answer);
+    executor.stop().await;
+}
+
 // STP-10, STP-1
 #[tokio::test(flavor = "multi_thread")]
 async fn outcome_of_an_unconfirmed_commit_settles_its_claim() {
