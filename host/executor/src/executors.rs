@@ -1,4 +1,4 @@
-//! A pack's executors, which take claimed rows through loading (`inputs`), running (`runner`) and recording (`finish`).
+//! A pack's executors, which take claimed rows through loading (`loader`), running (`runner`) and recording (`finish`).
 //!
 //! Most bodies are small and memory is usually available. On the fast path, each row reserves enough for a small body
 //! and one query loads all their Events. For rows that are larger or got no permit, the sizes are queried first and the
@@ -333,7 +333,8 @@ impl Shared {
 
     /// Starts an execution for each row, as memory for its body becomes free.
     async fn start(self: Arc<Self>, rows: Vec<ClaimedRow>) {
-        // A read is the only request that needs no commit first. A handoff has claimed its row in a durable one.
+        // On SQLite, a claim returns before it is durable. A batch read is the only request that is sent before another
+        // commit, so it has to wait here. A handoff's claim is durable already.
         let may_read = rows.iter().any(|row| row.handoffs == 0 && self.has_readers(&row.item));
         if may_read && self.deps.service.repository.leases().sync_claims().await.is_err() {
             return self.release_rows(rows).await;

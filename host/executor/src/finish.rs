@@ -58,13 +58,15 @@ pub(super) enum RecordResult {
     Applied { followers: usize },
     /// The outcome is durable and this successor was claimed with it.
     Continued(Box<ClaimedWorkItem>),
-    /// Nothing was written, because this execution no longer has its lease or its answers.
+    /// The outcome is not known to be recorded: the execution has lost its lease or its answers, or a commit without a
+    /// lease has failed or was skipped.
     NotRecorded,
     /// The outcome cannot be stored, and a failure is durable in its place.
     Replaced,
     /// The store can never hold this outcome, for the given reason.
     Unstorable(String),
-    /// The outcome could not be recorded. The row is reclaimed when its lease expires.
+    /// Recording was given up, although an unconfirmed commit may have applied. A row that is still leased is reclaimed
+    /// when its lease expires.
     Abandoned,
 }
 
@@ -265,7 +267,9 @@ impl Recorder {
     }
 }
 
-/// Returns whether this claim's finish has committed: the attempt is unchanged and the row is no longer processing.
+/// Returns `true` if this claim's finish has committed: the attempt is unchanged and the row is no longer processing.
+///
+/// This misses a finish that refunds its attempt, such as a release. That is safe: the caller then discards the guest.
 async fn already_applied(item: &ClaimedWorkItem, store: &Store) -> bool {
     match store.queries().work_item(item.id).await {
         Ok(Some(detail)) => detail.attempt == item.attempt && detail.state != WorkState::Processing,

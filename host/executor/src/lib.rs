@@ -18,9 +18,11 @@
 //! The path of an HTTP step:
 //! 1. The guest starts it and pauses (`wasm::instance`), and `wasm::run` finds that it is not in the journal.
 //! 2. `durable` turns it into a `Disposition::Wait`, and `finish` asks for a permit (`timeline::step_lanes`).
-//! 3. `store::work::finalize` commits it. With a permit it is *direct*, and is sent at once (`publisher::direct`).
-//!    Otherwise it is *queued* as a message, which the timeline later claims and hands to `publisher::batch`.
-//! 4. The response is offered to the run (`publisher::answer`), which records it with its next steps (`continuation`).
+//! 3. `store::work::finalize` commits it. With a permit that the commit accepts, it is *direct*, and is sent at once
+//!    (`publisher::direct`). Otherwise it is *queued* as a message, which the timeline later claims and hands to
+//!    `publisher::batch`.
+//! 4. Either way, the response is offered to the run (`publisher::answer`), which records it with its next steps
+//!    (`continuation`).
 //! 5. Failing that, `publisher::outcomes` records it, and `store::flows::resume` makes the run ready for a claim.
 //!
 //! Invariants:

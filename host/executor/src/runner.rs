@@ -293,11 +293,13 @@ impl FlowRunner {
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
         execution.advance(slot, &journal, &|| self.deps.env.now()).await;
         timing.times.run += self.monotonic().saturating_sub(run_start);
-        // A retry reads the stored outcome.
+        // `Run::retry_step` reads the response from the journal, where an answer is not stored yet. The publisher
+        // records the answer of a released run, which then retries once it is claimed.
         if !has_claim && matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
             return Ok((Ok(Disposition::Release), Some(execution)));
         }
-        // A refusal is final, and this host may not have seen a new binding yet.
+        // A step whose absolute URL matches no base URL is refused for good, so first look for a binding that this host
+        // has not seen yet.
         if let Some(resources) = &self.deps.resources
             && execution.has_unresolved_url(&input.event, self.host())
             && Box::pin(resources.sync()).await.is_err()

@@ -2,8 +2,8 @@
 //!
 //! *Publish Admission* is the commit that marks an attempt as begun, so that a crash cannot hide a request that was
 //! sent. `batch` makes it for a queued message, and the run makes it for a `direct` step. Both then go through
-//! `Engine::attempt`. A step's response is read in `step` and offered to its run in `answer`. `outcomes` records
-//! whatever no run has recorded.
+//! `Engine::attempt`, also in `batch`, to the destination's `adapter`, which is `http` or `sql`. A step's response is
+//! read in `step` and offered to its run in `answer`. `outcomes` records whatever no run has recorded.
 //!
 //! Invariants:
 //! - A destination is called only after the admission is durable, and only while the shard's lease is valid.
@@ -289,7 +289,9 @@ impl Publisher {
         }
     }
 
-    /// Like [`Publisher::publish`], for steps that are not stored yet, and whose run records their admission.
+    /// Wraps the claims of steps that are not stored yet.
+    ///
+    /// This sends nothing. Their run commits the admissions, and then calls [`StepPermit::send_if_in`].
     pub fn hold_steps(
         &self,
         lease: ShardLease,

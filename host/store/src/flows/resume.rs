@@ -7,8 +7,8 @@
 //!
 //! Only its attempt or its message can end a request. Several things can end any other step, and the first to lock its WorkItem wins.
 //!
-//! The WorkItem is locked after the message, against the usual order. This cannot deadlock, because a transaction that
-//! holds a WorkItem skips locked messages.
+//! The WorkItem is locked after the message, against the usual order, so a finish that cancels messages skips those
+//! that are locked. A group with both direct and queued outcomes locks WorkItems twice. It can deadlock, and is retried.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;

@@ -94,7 +94,7 @@ pub enum Disposition {
     Done {
         /// Human-readable note from the flow, at most [`forebay_core::model::failure::FAILURE_MESSAGE_BYTES_MAX`] bytes.
         note: Option<String>,
-        /// Whether `prepare` ignored the event.
+        /// Whether the flow ignored the event.
         ignored: bool,
         /// Messages to store in the outbox.
         messages: Vec<NewMessage>,
@@ -132,7 +132,7 @@ pub enum Disposition {
         /// Only the log, the usage, and the input that the flow saw, for reproducing the failure.
         changes: Option<Box<FlowChanges>>,
     },
-    /// The item was not executed. Reverts the claim, except for the epoch increment.
+    /// Reverts the claim, except for the epoch increment. If the item was executed, nothing of that is recorded.
     Release,
     /// Like [`Disposition::Release`], but the item waits before it is claimed again. It keeps its place in its lanes.
     Postpone {
