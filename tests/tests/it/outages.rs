@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use forebay_testkit::database::{self, Backend, DatabaseServer, Product};
+use forebay_testkit::deployment::Deployment;
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::{apply, http, local_servers};
 use forebay_tests::admin::count;
@@ -50,6 +51,11 @@ pub(crate) async fn run_on_database(name: &str, url: &str) -> anyhow::Result<(bo
     let directory = tempfile::tempdir()?;
     let mut command = tokio::process::Command::new(paths::binary());
     command.arg(name).current_dir(&directory).env("FOREBAY_DATABASE_URL", url).env("FOREBAY_STORE_SHARDS", "2");
+    let deployment = Deployment::new(paths::binary(), Vec::new(), "")?;
+    // Any host that has used the database has encrypted something with the key that all deployments share.
+    if name == "doctor" {
+        command.arg("--secrets").arg(&deployment.host.secrets);
+    }
     let output = command.output().await?;
     Ok((output.status.success(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
