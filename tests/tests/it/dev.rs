@@ -47,7 +47,7 @@ impl Session {
     /// Waits until the output contains `text` at least `times` times.
     async fn wait_for_output(&self, text: &str, times: usize) -> anyhow::Result<()> {
         let output = async || Ok(std::fs::read_to_string(&self.output)?);
-        wait::until(text, output, |output| output.matches(text).count() >= times).await?;
+        wait::until_built(text, output, |output| output.matches(text).count() >= times).await?;
         Ok(())
     }
 
