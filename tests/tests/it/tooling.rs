@@ -240,14 +240,18 @@ async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::current(), "").await?;
     let race = json!({"race": [{"sleep": 600_000}, {"path": "/"}]});
     let join = json!({"join": vec![json!({"to": "sink"}); 1_200]});
-    let event = run(&host, json!([race, join, call("/last?v={setting}"), {"emit": "sink"}]), 1).await?;
+    // Only the steps that have to wait for their lane get messages, and how many do would depend on the machine's speed.
+    cli(&host, "lane set sink paused").await?;
+    let ops = json!([race, join, call("/last?v={setting}"), {"emit": "sink"}]);
+    let waiting = start_waiting(&host, "k", ops, 1_202).await?;
+    cli(&host, "lane set sink open").await?;
+    let event = ended(&host, &waiting).await?;
     let (id, real) = (event["id"].as_str().context("no ID")?, &event["runs"][0]);
     let run_id = real["id"].as_str().context("no ID")?;
     assert_eq!(numbers(&real["steps"]), Vec::from_iter(1_103..1_203));
     assert_eq!((&real["step_count"], &real["step_destinations"]), (&json!(1_203), &json!(["api", "sink"])));
-    // Only the steps that had to wait for the lane have messages.
     let messages = event["message_count"].as_u64().context("no count")?;
-    assert!(messages > 1_000 && event["messages"].as_array().is_some_and(|all| all.len() == 1), "{messages}");
+    assert!(messages > 1_200 && event["messages"].as_array().is_some_and(|all| all.len() == 1), "{messages}");
     let text = cli(&host, &format!("event show {id}")).await?;
     let omitted = format!("{} of {messages} messages are not", messages - 1);
     assert!(text.contains("1103 of 1203 steps are not") && text.contains(&omitted), "{text}");
