@@ -37,7 +37,7 @@ const POSTGRES_DURABLE_COMMIT: &str =
     "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
 
 /// Session variables for the MySQL family. Each is set if the server has it.
-const MYSQL_SETTINGS: [(&str, &str); 11] = [
+const MYSQL_SETTINGS: [(&str, &str); 12] = [
     // With other values, a commit starts a transaction, duplicates pass, or `IS NULL` matches the last inserted row.
     ("completion_type", "0"),
     ("unique_checks", "1"),
@@ -53,6 +53,8 @@ const MYSQL_SETTINGS: [(&str, &str); 11] = [
     ("innodb_snapshot_isolation", "OFF"),
     ("tidb_txn_mode", "'pessimistic'"),
     ("tidb_opt_enable_hash_join", "OFF"),
+    // OceanBase would weigh rewrites of each part of a batch's `UNION ALL`, which can outlast the request's timeout.
+    ("_optimizer_cost_based_transformation", "0"),
 ];
 
 /// Flags of `optimizer_switch` that let the server scan a table instead of looking up each key of a batch.
