@@ -280,5 +280,33 @@ async fn console_shows_refusals_successors_and_records() -> anyhow::Result<()> {
     browser.click_button("Delete…").await?;
     browser.click_dialog_button("Delete").await?;
     browser.wait_for_text("The record is deleted").await?;
+
+    browser.run("location.hash = '#/records?tenant=demo&pack=scripted'").await?;
+    browser.click("//a[.='Feed of changes']").await?;
+    let last_row = "document.querySelector('tbody tr:last-child')?.innerText";
+    browser.wait_until("the deletion is last", &format!(r"return /^a\/1\s+deleted/.test({last_row})")).await?;
+    browser.screenshot("changes").await?;
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn console_lists_runs_with_their_tenants_whole_names() -> anyhow::Result<()> {
+    const LONG_NAME: &str = "international-freight-and-logistics-emea-staging";
+    let browser = Browser::start().await?;
+    let env = TestEnv::start("").await?;
+    env.forebay(&format!("tenant create {LONG_NAME}")).await?;
+    // The list names tenants only if it has several.
+    for tenant in ["demo", LONG_NAME] {
+        env.send_to(tenant, json!({"key": "k", "ops": []})).await?;
+    }
+    browser.open(&format!("http://{}/console/#/runs", env.harness.deployment.host.admin)).await?;
+    browser.wait_for_text(LONG_NAME).await?;
+    browser.screenshot("runs-of-tenants").await?;
+    let is_cut = format!(
+        "return [...document.querySelectorAll('td, td *')]
+            .some((box) => box.textContent.includes('{LONG_NAME}') && box.scrollWidth > box.clientWidth)"
+    );
+    assert_eq!(browser.run(&is_cut).await?, false);
     browser.close().await
 }
