@@ -30,6 +30,7 @@ mod script;
 mod search;
 mod trace;
 
+use std::cell::LazyCell;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -132,9 +133,11 @@ async fn command() -> anyhow::Result<()> {
     let runs = number("RUNS")?.unwrap_or(1).try_into()?;
     let first = number("FIRST_SEED")?.unwrap_or_else(|| now().cast_unsigned());
     println!("Simulating the seeds from {first} on, for {minutes} min");
-    let end = env::deadline(Duration::from_secs(60 * minutes));
-    let summary = search::search((first..).take_while(|_| !env::has_passed(end)), runs).await?;
+    // The time counts from the first seed, because building the packs before it can take minutes.
+    let end = LazyCell::new(|| env::deadline(Duration::from_secs(60 * minutes)));
+    let summary = search::search((first..).take_while(|_| !env::has_passed(*end)), runs).await?;
     println!("{summary}");
+    ensure!(summary.seeds > 0, "inconclusive, because no seed has run. Raise MINUTES");
     ensure!(summary.gaps().is_empty(), "inconclusive, because no seed has reached {:?}", summary.gaps());
     Ok(())
 }
