@@ -35,7 +35,8 @@ const ROUND_SIZE_MAX: usize = 7;
 const FAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time that a fault waits for the traffic which it needs.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
-/// Duration of some pauses and partitions. It exceeds the lease of a work item.
+/// Duration of some pauses, partitions and steps of a clock. It exceeds the lease of a work item, and the hosts'
+/// `timeline.clock_step_seconds`.
 const LONG_FAULT_MS: u64 = 7_500;
 /// The faults that accompany a failover start within this time, which is roughly what it takes.
 const FAILOVER_MS: u64 = 6_000;
@@ -116,7 +117,12 @@ impl Plan {
 
     pub(crate) fn fault(&mut self, kind: FaultKind) -> Fault {
         let rng = &mut self.rng;
-        let is_long = matches!(kind, FaultKind::Pause | FaultKind::Partition) && rng.random_ratio(1, 6);
+        let is_long = match kind {
+            FaultKind::Pause | FaultKind::Partition => rng.random_ratio(1, 6),
+            // A host ignores a short step, so only a long one shows which clock it follows.
+            FaultKind::ClockStep | FaultKind::DatabaseClockStep => rng.random_ratio(2, 3),
+            _ => false,
+        };
         let step_seconds: &[i64] = match kind {
             // Messages and leases take their times from this clock, so recovery can take as long as the step.
             _ if kind == self.engine.trusted_clock_step() => &[-8, -3, -1, 1, 3, 8],
