@@ -66,6 +66,9 @@ impl AgeingHost {
 
     /// Adds a share of today's rows, objects and memory to `sample`.
     async fn add_to(&self, sample: &mut Sample) -> anyhow::Result<()> {
+        // An erasure begins after seconds of real time, so more tenants wait for theirs when the days pass faster.
+        let deleted = async || self.host.count("tenant WHERE deleted_at IS NOT NULL").await;
+        wait::until("every deleted tenant is erased", deleted, |tenants| *tenants == 0).await?;
         let objects = files(&self.host.env.harness.deployment.host.data.join("blobs")).len();
         assert!(objects > 0);
         let mut today = vec![("memory (MiB)".to_owned(), self.memory_mib()?), ("objects".to_owned(), objects as f64)];
