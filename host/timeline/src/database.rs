@@ -22,6 +22,8 @@ use super::keys::{self, ColumnFamily};
 #[cfg(test)]
 use super::tests::failpoint;
 
+/// The file that names the manifest, by which RocksDB itself tells whether a directory holds a database.
+const CURRENT_FILE: &str = "CURRENT";
 /// Level 0 file counts per column family at which RocksDB slows and stops writes. These are its defaults.
 pub(super) const LEVEL0_SLOWDOWN: i32 = 20;
 pub(super) const LEVEL0_STOP: i32 = 36;
@@ -141,8 +143,20 @@ impl Database {
         Ok(Self { db: DB::open_cf_descriptors(&options, path, families)?, batches_written: AtomicU64::new(0) })
     }
 
-    /// Deletes the database at `path` if it exists.
+    /// Returns `true` if there is a database at `path`, and not just what an interrupted [`Self::destroy`] has left.
+    pub(super) fn exists(path: &Path) -> bool {
+        path.join(CURRENT_FILE).exists()
+    }
+
+    /// Deletes the database at `path`, or its remains. After a crash, it is either whole or does not
+    /// [exist](Self::exists).
     pub(super) fn destroy(path: &Path) -> std::io::Result<()> {
+        // Without one of its tables, a database would be reported as corrupt. Without its log, it would even open, with
+        // each column family as of its own last flush. Unlike renaming the directory, this works on a full disk.
+        if Self::exists(path) {
+            std::fs::remove_file(path.join(CURRENT_FILE))?;
+            std::fs::File::open(path)?.sync_all()?;
+        }
         match std::fs::remove_dir_all(path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),

@@ -140,7 +140,7 @@ impl Index {
         owner: Owner,
         feed: FeedBounds,
     ) -> Result<Self, RebuildReason> {
-        if !path.exists() {
+        if !Database::exists(path) {
             return Err(RebuildReason::Missing);
         }
         let database = Database::open(path, memory).map_err(rebuild_reason)?;

@@ -311,6 +311,52 @@ fn open_rejects_incompatible_index() {
     assert_eq!(Index::create(&path, &memory(), owner(6)).unwrap().applied(), 0);
 }
 
+/// Destroys the database at `path`, and returns the names of its files in the order of their deletion.
+#[cfg(target_os = "linux")]
+fn record_deletions(path: &Path) -> Vec<String> {
+    use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+
+    let watcher = inotify::init(CreateFlags::NONBLOCK).unwrap();
+    inotify::add_watch(&watcher, path, WatchFlags::DELETE).unwrap();
+    Database::destroy(path).unwrap();
+    let mut buffer = [std::mem::MaybeUninit::uninit(); 4_096];
+    let mut events = inotify::Reader::new(watcher, &mut buffer);
+    let mut names = Vec::new();
+    while let Ok(event) = events.next() {
+        names.extend(event.file_name().map(|name| name.to_string_lossy().into_owned()));
+    }
+    names
+}
+
+// TL-2
+#[cfg(target_os = "linux")]
+#[test]
+fn partly_deleted_index_counts_as_missing() {
+    let create_files = || {
+        let dir = TempDir::new().unwrap();
+        drop(create_index(&dir));
+        // Opening an index moves its log to a table file.
+        drop(reopen(&dir, 2, 0).unwrap());
+        dir
+    };
+    let names = record_deletions(&create_files().path().join("shard"));
+    assert!(names.iter().any(|name| name.ends_with(".sst")), "{names:?}");
+
+    let mut reasons = Vec::new();
+    for deleted in 1..=names.len() {
+        let dir = create_files();
+        for name in &names[..deleted] {
+            // The name of an old info log contains the time.
+            if !name.starts_with("LOG.old") {
+                std::fs::remove_file(dir.path().join("shard").join(name)).unwrap();
+            }
+        }
+        reasons.push(reopen(&dir, 2, 0).err());
+        assert_eq!(create_index(&dir).applied(), 0, "the remains are replaced");
+    }
+    assert_eq!(reasons, vec![Some(RebuildReason::Missing); names.len()], "{names:?}");
+}
+
 // TL-2
 #[test]
 fn clean_marker_is_valid_only_for_next_epoch() {
