@@ -15,14 +15,15 @@
 //! Invariants:
 //! - A checkpoint exists only once SQL records it, with its manifest digest, under the shard's lease. Objects written
 //!   by a fenced owner are never read. A crash leaves at most unreferenced objects, which a later owner deletes.
-//! - An owner deletes only objects of its own or earlier epochs, and none that a checkpoint referenced when SQL last
-//!   confirmed its lease. Successors reference only files of their own epochs and of checkpoints recorded when they
-//!   started, so a fenced owner cannot delete anything that they need.
+//! - In its shard, an owner deletes only objects of its own or earlier epochs, and none that a checkpoint referenced
+//!   when SQL last confirmed its lease. Successors reference only files of their own epochs and of checkpoints recorded
+//!   when they started, so a fenced owner cannot delete anything that they need.
 //! - Every file is verified against its digest before RocksDB opens it. On a mismatch, an error is logged and the next
 //!   older checkpoint is tried. If none is left, the index is rebuilt from SQL.
 //! - Checkpoints never block the shard's writer. A host buffers at most one upload part at a time.
 
 mod error;
+mod leftovers;
 mod limiter;
 mod manifest;
 #[cfg(test)]
@@ -50,6 +51,7 @@ use tokio_util::sync::CancellationToken;
 use self::limiter::{PermitPool, RequestLimiter};
 use self::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestFile};
 use super::database::{Database, IndexError};
+use super::directory::{self, DOWNLOAD_EXTENSION};
 use super::keys::{self, ColumnFamily};
 use super::values::ShardState;
 use forebay_publisher::objects::ObjectLocation;
@@ -78,6 +80,8 @@ pub struct CheckpointOptions {
 /// Checkpoint storage shared by a host's shards.
 pub(super) struct Checkpoints {
     objects: Arc<dyn ObjectStore>,
+    /// The location of `objects`, unless that is a bucket.
+    directory: Option<PathBuf>,
     /// Prefix of all object paths. Ends with the store identity.
     root: String,
     pub(super) interval: Option<Duration>,
@@ -135,11 +139,25 @@ impl Checkpoints {
         let root = HEXLOWER.encode(&identity);
         let permits = Semaphore::new(CONCURRENCY);
         let limiter = RequestLimiter::new();
-        Self { objects, root, interval: options.interval, retained: options.retained, permits, limiter, store, env }
+        let directory = match &options.location {
+            ObjectLocation::Directory(path) => Some(path.clone()),
+            ObjectLocation::S3(_) => None,
+        };
+        Self {
+            objects,
+            directory,
+            root,
+            interval: options.interval,
+            retained: options.retained,
+            permits,
+            limiter,
+            store,
+            env,
+        }
     }
 
     fn shard_prefix(&self, shard: ShardId) -> String {
-        format!("{}/shard-{:05}", self.root, shard.0)
+        format!("{}/{}", self.root, directory::shard_name(shard))
     }
 
     fn file_path(&self, shard: ShardId, epoch: u64, sha256: &str) -> ObjectPath {
@@ -211,6 +229,8 @@ impl Checkpoints {
     ) -> Result<CreatedCheckpoint, CheckpointError> {
         let IndexSnapshot { dir, state, mut files } = snapshot;
         let existing = env::threaded(self.list(lease.shard)).await?;
+        // This must precede SQL's confirmation of the lease, which shows that no later resize has added those shards.
+        let ownerless = env::threaded(self.list_removed_shards()).await?;
         let reusable = self.reusable_files(&lease, &existing).await?;
         let uploaded_bytes = env::threaded(self.upload_files(lease.shard, &dir, &mut files, &reusable)).await?;
         let manifest = Manifest {
@@ -243,6 +263,7 @@ impl Checkpoints {
             .await?
             .ok_or(CheckpointError::Fenced)?;
         env::threaded(self.clean_up(&lease, &retained, &existing)).await;
+        env::threaded(self.remove(ownerless.iter())).await;
         Ok(CreatedCheckpoint { row, uploaded_bytes })
     }
 
@@ -314,6 +335,9 @@ impl Checkpoints {
 
     /// Deletes objects that no retained checkpoint references.
     async fn clean_up(&self, lease: &ShardLease, retained: &[CheckpointRow], existing: &HashMap<ObjectPath, u64>) {
+        if let Err(error) = self.delete_interrupted_uploads(lease).await {
+            tracing::warn!(shard = lease.shard.0, %error, "failed to delete interrupted checkpoint uploads");
+        }
         let mut referenced = HashSet::new();
         // A missing manifest may reference any file up to its epoch, so those files must be kept.
         let mut protected_through = None;
@@ -343,7 +367,7 @@ impl Checkpoints {
 
     /// Downloads and verifies a checkpoint, then moves it to `path`. Never leaves a partial download there.
     pub(super) async fn fetch(&self, row: &CheckpointRow, path: &Path) -> Result<(), CheckpointRejection> {
-        let download_dir = path.with_extension("download");
+        let download_dir = path.with_extension(DOWNLOAD_EXTENSION);
         let download = env::threaded(self.fetch_into(row, &download_dir)).await;
         let result = download.and_then(|()| Ok(install(&download_dir, path)?));
         if result.is_err()

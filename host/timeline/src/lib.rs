@@ -34,6 +34,7 @@ mod claims;
 mod clock;
 mod context;
 mod database;
+mod directory;
 mod evidence;
 mod feed;
 mod frame;
@@ -162,6 +163,9 @@ impl Timeline {
         };
         let work = work_plan(&options, store.shard_count())?;
         std::fs::create_dir_all(&options.directory).map_err(|error| start_error(&error))?;
+        if let Err(error) = directory::delete_leftovers(&options.directory, store.shard_count()) {
+            tracing::warn!(path = %options.directory.display(), %error, "failed to delete leftover shard indexes");
+        }
         let memory = Arc::new(MemoryBudget::new(options.memory_bytes));
         let checkpoints = Checkpoints::open(options.checkpoints.clone(), store.clone(), env.clone());
         let checkpoints = Arc::new(checkpoints.await.map_err(TimelineError)?);

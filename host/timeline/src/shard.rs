@@ -15,6 +15,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_api::RestoredFrom;
@@ -29,6 +30,7 @@ use super::actor_resources::ActorResources;
 use super::checkpoint::CheckpointRejection;
 use super::context::{ShardContext, Subscriptions};
 use super::database::Database;
+use super::directory::{self, STAGING_EXTENSION};
 use super::feed::FeedReader;
 use super::index::{FeedBounds, Index, Owner, RebuildReason};
 use super::lease;
@@ -37,9 +39,6 @@ use super::quarantine;
 use super::renewals::{HeldLease, LeaseState};
 use super::session::{Checkpointer, Inbox, LiveConfig, RestoredIndex, Session, SessionDeps, SessionEnd, SessionLease};
 use super::status::{Repair, ShardStatus};
-
-/// Extension of the checkpoint staging directory, a sibling of the index directory.
-const STAGING_EXTENSION: &str = "copy";
 
 /// Maximum number of checkpoints to try, newest first, before rebuilding from SQL.
 const CHECKPOINT_ATTEMPTS_MAX: usize = 3;
@@ -63,6 +62,8 @@ pub(super) struct Shard {
     pub metrics: ShardMetrics,
     /// Resources to drain if the actor panics.
     pub resources: ActorResources,
+    /// Whether SQL still records checkpoints of an unusable index, because discarding them has failed.
+    has_suspect_checkpoints: AtomicBool,
 }
 
 /// State of the current run of failed sessions.
@@ -81,12 +82,13 @@ impl Shard {
     pub(super) fn new(id: ShardId, ctx: Arc<ShardContext>, subscriptions: Subscriptions) -> Self {
         Self {
             id,
-            path: ctx.options.directory.join(format!("shard-{:05}", id.0)),
+            path: ctx.options.directory.join(directory::shard_name(id)),
             status: Arc::new(ShardStatus::new(id, ctx.store.clone())),
             metrics: ShardMetrics::new(id, Arc::clone(&ctx.reports)),
             ctx,
             subscriptions,
             resources: ActorResources::default(),
+            has_suspect_checkpoints: AtomicBool::new(false),
         }
     }
 
@@ -218,8 +220,8 @@ impl Shard {
         self.status.set_request_sender(None);
         if self.status.take_repair() == Some(Repair::Rebuild) {
             // The index disagrees with SQL, and so do the checkpoints that were made from it.
-            self.delete_index();
             self.clear_checkpoints(held.lease).await;
+            self.delete_index();
         }
         let _ = renewal_task.await;
         end
@@ -301,6 +303,9 @@ impl Shard {
         if reason == RebuildReason::Corrupt {
             self.quarantine(lease).await;
         }
+        if self.has_suspect_checkpoints.load(Ordering::Relaxed) {
+            self.clear_checkpoints(lease).await;
+        }
         // An empty feed, as on first start, has nothing to restore.
         if feed.end > 0 {
             self.metrics.record_rebuild(reason);
@@ -375,6 +380,9 @@ impl Shard {
         destinations: &Destinations,
         feed: FeedBounds,
     ) -> Result<Option<Index>, SessionEnd> {
+        if self.has_suspect_checkpoints.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         let rows = self.ctx.store.shards().shard_checkpoints(self.id).await?;
         for row in rows.iter().take(CHECKPOINT_ATTEMPTS_MAX) {
             let result = if row.applied < feed.trimmed {
@@ -409,8 +417,13 @@ impl Shard {
         }
     }
 
+    /// Discards the checkpoints of an unusable index.
+    ///
+    /// Call this before removing that index. After a crash in between, a missing index would be restored from them.
     async fn clear_checkpoints(&self, lease: ShardLease) {
-        if let Err(error) = self.ctx.store.shards().clear_checkpoints(lease).await {
+        let result = self.ctx.store.shards().clear_checkpoints(lease).await;
+        self.has_suspect_checkpoints.store(!matches!(result, Ok(true)), Ordering::Relaxed);
+        if let Err(error) = result {
             tracing::warn!(shard = self.id.0, %error, "failed to invalidate checkpoints of unusable shard index");
         }
     }
@@ -419,8 +432,9 @@ impl Shard {
     ///
     /// The next index is therefore rebuilt from SQL.
     async fn quarantine(&self, lease: ShardLease) {
+        self.clear_checkpoints(lease).await;
         match quarantine::quarantine_index(self.id, &self.path, lease.epoch) {
-            Ok(None) => return,
+            Ok(None) => {}
             Ok(Some(path)) => {
                 self.metrics.record_quarantine();
                 let path = path.display();
@@ -428,6 +442,5 @@ impl Shard {
             }
             Err(error) => tracing::error!(shard = self.id.0, %error, "failed to quarantine corrupt shard index"),
         }
-        self.clear_checkpoints(lease).await;
     }
 }

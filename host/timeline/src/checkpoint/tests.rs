@@ -416,3 +416,36 @@ async fn s3_auth_failure_does_not_leak_secret() {
     assert!(!error.contains("wrong-secret"), "{error}");
     assert_eq!(harness.rows().await, []);
 }
+
+// TL-2
+#[tokio::test]
+async fn cleanup_deletes_interrupted_uploads_except_those_of_successors() {
+    let dir = TempDir::new().unwrap();
+    let location = ObjectLocation::Directory(dir.path().to_owned());
+    let harness = Harness::with_location(location.clone(), location.open().unwrap()).await;
+    let own = harness.lease.epoch;
+    let paths = [own - 1, own + 1].map(|epoch| harness.checkpoints.file_path(SHARD, epoch, "digest"));
+    let mut uploads = Vec::new();
+    for path in &paths {
+        // Dropping an upload would delete its file, which a crash does not.
+        uploads.push(harness.objects.put_multipart(path).await.unwrap());
+    }
+
+    let created = harness.create(1).await;
+    let has_directory = paths.map(|path| dir.path().join(path.as_ref()).parent().unwrap().exists());
+    assert_eq!(has_directory, [false, true]);
+    uploads[1].complete().await.unwrap();
+    harness.open(&created.row).await.unwrap();
+}
+
+// TL-2
+#[tokio::test]
+async fn cleanup_deletes_objects_of_removed_shards() {
+    let harness = Harness::new().await;
+    let removed = ShardId(harness.fixture.store.shard_count());
+    harness.put(&harness.checkpoints.file_path(removed, 99, "digest"), vec![1]).await;
+
+    let created = harness.create(1).await;
+    assert_eq!(harness.checkpoints.list(removed).await.unwrap().len(), 0);
+    harness.open(&created.row).await.unwrap();
+}

@@ -5,6 +5,7 @@ use std::path::Path;
 use forebay_api::{RestoredFrom, ShardView};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::message::AfterAttempt;
+use forebay_store::testing::RawConnection;
 use forebay_store::{Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, ShardLease};
 
 use super::*;
@@ -514,5 +515,44 @@ async fn paused_lanes_are_not_reconciled_until_opened() {
     paused.sort();
     assert_eq!(harness.receiver.next_sorted(700).await, paused, "all pages should be reconciled and sent");
     harness.barrier().await;
+    host.stop().await;
+}
+
+// TL-2
+#[tokio::test(flavor = "multi_thread")]
+async fn suspect_checkpoint_is_not_restored_if_it_cannot_be_discarded() {
+    let mut harness = Harness::new().await;
+    let host = harness.start().await;
+    let ids = emit_indexed(&mut harness, 10).await;
+    create_checkpoint(&host).await;
+    host.stop().await;
+    std::fs::write(index_path(&harness).join("CURRENT"), "corrupt").unwrap();
+    let mut connection = RawConnection::open(&harness.fixture).await;
+    let refuse = "CREATE TRIGGER refuse BEFORE DELETE ON shard_checkpoint BEGIN SELECT RAISE(ABORT, 'refused'); END";
+    connection.execute(refuse).await;
+
+    let host = harness.start().await;
+    assert_eq!(view(&host).await.restored_from, RestoredFrom::Store);
+    assert_all_delivered(&mut harness, &host, ids).await;
+    host.stop().await;
+}
+
+// TL-2
+#[tokio::test(flavor = "multi_thread")]
+async fn start_deletes_temporary_copies_and_indexes_of_removed_shards() {
+    let harness = Harness::new().await;
+    harness.start().await.stop().await;
+    let path = |name: &str| index_path(&harness).with_file_name(name);
+    let leftovers = ["shard-00000.copy", "shard-00000.copy.tmp", "shard-00000.download", "shard-00001"];
+    let others = ["shard-00000.corrupt-1-0", "lost+found"];
+    for name in leftovers.iter().chain(&others) {
+        std::fs::create_dir(path(name)).unwrap();
+        std::fs::write(path(name).join("000001.sst"), "table").unwrap();
+    }
+
+    let host = harness.start().await;
+    assert_eq!(view(&host).await.restored_from, RestoredFrom::Local);
+    assert_eq!(leftovers.map(|name| path(name).exists()), [false; 4]);
+    assert_eq!(others.map(|name| path(name).exists()), [true; 2]);
     host.stop().await;
 }
