@@ -119,7 +119,12 @@ async fn check_resource(settings: &str) -> anyhow::Result<()> {
     assert_eq!(column(&env.list("status=failed").await?, "id"), json!([failed["event_id"]]));
 
     let op = json!({"seq": [{"start": {"ops": []}}, log("line {index}")]});
-    let long = env.view("d", json!([repeat(250, &op)]), has_ended).await?;
+    let event = env.send("d", json!([repeat(250, &op)])).await?;
+    // With RESIDENCY=never, each step replays all earlier ones, which is too much for one wait on a busy machine.
+    for count in [100, 150, 200] {
+        env.item(&event, 0, |run| run["child_count"].as_u64() >= Some(count)).await?;
+    }
+    let long = env.resource(&env.item(&event, 0, has_ended).await?["id"], "").await?;
     let lines = long["logs"]["lines"].as_array().context("no lines")?;
     assert_eq!((lines.len(), &lines[0]["message"], &long["logs"]["truncated"]), (200, &json!("line 50"), &json!(true)));
     assert_eq!((&long["child_count"], &long["next_child"]), (&json!(250), &json!(100)));
