@@ -85,7 +85,7 @@ test-crates: build ## Use common crates and API clients in Rust packs
 	@.ci/setup packs
 	for pack in tests/packs/crates guest-examples/refund-bot-rust; do forebay pack test $$pack; done
 
-# For the level of optimization, see `forebay` in tests/src/programs.rs.
+# For the level of optimization, see `forebay` in tests/e2e/support/programs.rs.
 .PHONY: test-tutorial
 test-tutorial: build ## Follow the tutorial and the guides as a reader would, and compile all examples in the docs
 	@if $(call provides,packs node tutorial programs); then \
@@ -111,7 +111,7 @@ test-deploy: build ## Follow the deployment guide under systemd, Docker and Comp
 .PHONY: test-packages
 test-packages: dist ## Follow the tutorial with the packages of a release build, without Rust
 	@.ci/setup registry
-	tests/dist/run $(CARGO_TARGET_DIR)/dist
+	tests/deploy/packages/run $(CARGO_TARGET_DIR)/dist
 
 .PHONY: doctests
 doctests:
@@ -145,7 +145,7 @@ lint: ## Check formatting, lints, the console's types, scripts and licences
 	@# Every other build of CI has the features that tests turn on, unlike `cargo install` and a release.
 	cargo clippy --locked --package forebay -- --deny warnings
 	cd guest-examples && cargo clippy --locked --workspace --all-targets --target-dir $(FOREBAY_GUEST_TARGET_DIR) -- --deny warnings
-	@if $(call has,npm); then cd tests/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; fi
+	@if $(call has,npm); then cd tests/tidy/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; fi
 	@if $(call has,actionlint); then actionlint .github/workflows/*.yml; fi
 	@if $(call has,shellcheck); then shellcheck --severity warning .ci/* $$(git grep -lE '^#!.*bash' -- ':!*.*'); fi
 	@if $(call has,cargo-deny); then $(call DENY,Cargo.toml) licenses bans sources; \
@@ -210,9 +210,9 @@ advisories: ## Check the crates against RustSec's advisories and the npm package
 
 .PHONY: freeze
 freeze: export MYSQLDUMP ?= $(CARGO_TARGET_DIR)/mysql-client/bin/mysqldump
-freeze: ## Record this version's interfaces, packs and databases in tests/releases
+freeze: ## Record this version's interfaces, packs and databases in tests/data/releases
 	@.ci/setup debug packs node postgres mariadb mysql freeze
-	FREEZE=1 cargo test --locked --workspace --test it releases::record::
+	FREEZE=1 cargo test --locked --workspace --test e2e releases::record::
 
 .PHONY: packs
 packs: build ## Build example or test packs in target/packs (NAMES='hello ts-hello')

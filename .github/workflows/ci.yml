@@ -91,7 +91,7 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal --target wasm32-wasip1
           rustup default "$version"
-      - run: make dist && tests/dist/run target/dist
+      - run: make dist && tests/deploy/packages/run target/dist
       - uses: actions/upload-artifact@v7
         with:
           name: dist-${{ matrix.platform }}

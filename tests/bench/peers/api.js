@@ -13,7 +13,7 @@ const RESPONSE_BYTES = 1024;
 /** How long a flow whose ID starts with `slow` waits for each response. */
 const SLOW_MS = 10_000;
 
-const push = JSON.parse(readFileSync(new URL("../../cases/github/push.json", import.meta.url)));
+const push = JSON.parse(readFileSync(new URL("../../data/cases/github/push.json", import.meta.url)));
 const salt = randomBytes(8).toString("hex");
 const tokenFor = (id, step) => (step === 0 ? "" : `${salt}-${id}-${step}`);
 

@@ -19,6 +19,7 @@ pub mod process;
 pub mod providers;
 pub mod proxy;
 pub mod receiver;
+pub mod release;
 pub mod residency;
 pub mod sink;
 pub mod tenant;

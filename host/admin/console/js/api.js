@@ -1,7 +1,7 @@
 // Admin API client: JSON over fetch, with bearer authentication and timeouts.
 //
 // A request names a path of the OpenAPI description. Its `parameters` fill the placeholders of that path, and the
-// remaining ones form the query string. tests/console checks all requests against the description.
+// remaining ones form the query string. tests/tidy/console checks all requests against the description.
 
 import { parseResponse, syncClock } from "./format.js";
 import { clearToken, token } from "./session.js";

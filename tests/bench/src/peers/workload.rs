@@ -18,7 +18,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 
-const PUSH: &str = include_str!("../../../cases/github/push.json");
+const PUSH: &str = include_str!("../../../data/cases/github/push.json");
 const CONNECTIONS: u64 = 64;
 const PACED_CONNECTIONS: u64 = 16;
 const LOG_TAIL_LINES: usize = 20;

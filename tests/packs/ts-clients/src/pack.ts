@@ -1,4 +1,4 @@
-// Uses three vendors' clients without changes. `tests/tests/it/gitea/clients.rs` checks the results.
+// Uses three vendors' clients without changes. `tests/e2e/gitea/clients.rs` checks the results.
 
 import { Octokit } from "@octokit/rest";
 import { connector } from "forebay-sdk";
@@ -10,7 +10,7 @@ const stripe = new Stripe("placeholder");
 const openai = new OpenAI({ apiKey: "placeholder" });
 const repo = { owner: "tester", repo: "demo" };
 
-/** `tests/api-servers/openai.js` misbehaves if the prompt is `conflict` or `hang`. */
+/** `tests/services/api-servers/openai.js` misbehaves if the prompt is `conflict` or `hang`. */
 const prompt = (content: string) => ({ model: "gpt-4", messages: [{ role: "user" as const, content }] });
 
 /** Gitea calls the size of a page `limit`. Its `Link` headers have absolute URLs on its own host. */

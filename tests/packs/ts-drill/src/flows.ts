@@ -1,4 +1,4 @@
-// The flows of `tests/tests/it/flows/runs/drill.rs`. The body of each request ends in `=NAME.NUMBER`.
+// The flows of `tests/e2e/flows/runs/drill.rs`. The body of each request ends in `=NAME.NUMBER`.
 
 import { type Context, config, connector, days } from "forebay-sdk";
 

@@ -8,7 +8,7 @@ use super::*;
 
 const S3: &str = "https://files.s3.eu-west-1.amazonaws.com/";
 
-/// A line of `botocore.jsonl`, which `tests/api-servers/botocore_signatures.py` has written.
+/// A line of `botocore.jsonl`, which `tests/services/api-servers/botocore_signatures.py` has written.
 #[derive(Deserialize)]
 struct Case {
     method: String,

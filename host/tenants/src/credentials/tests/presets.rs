@@ -10,7 +10,7 @@ use crate::ApiPreset;
 use crate::credentials::oauth::Grant;
 use crate::credentials::*;
 
-const KEY: &str = include_str!("../../../../../tests/certificates/localhost.key");
+const KEY: &str = include_str!("../../../../../tests/data/certificates/localhost.key");
 const REFERENCE: &str = include_str!("../../../../../docs/reference/api-presets.md");
 
 fn expand(document: Value) -> Result<Map<String, Value>, String> {

@@ -1,0 +1,364 @@
+//! Tries every operation of the API with every kind of wrong token.
+//!
+//! The operations come from the OpenAPI document, which is generated from the router's table. A new operation is
+//! therefore tested at once, and must be limited to admins of all tenants until it is added to [`POLICY`]. A new
+//! parameter or body field must be added to `options.txt`.
+
+use std::collections::BTreeSet;
+
+use forebay_testkit::deployment::TENANT as VICTIM;
+use forebay_testkit::github::{Webhook, push_body};
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use super::{Client, start};
+use crate::support::harness::{Harness, signed};
+use crate::support::wait;
+
+/// Each role, and the requirements that it meets.
+const ROLES: [(&str, &str); 6] = [
+    ("monitor", "any monitor"),
+    ("read", "any monitor read"),
+    ("send", "any send"),
+    ("connect", "any connect"),
+    ("operate", "any monitor read send operate"),
+    ("admin", "any monitor read send connect operate admin"),
+];
+
+/// The required role, whether a tenant's token is admitted, and the operations.
+const POLICY: &[(&str, bool, &str)] = &[
+    ("public", true, "health readiness"),
+    ("any", true, "whoami openapi"),
+    (
+        "monitor",
+        false,
+        "metrics stats list_shards get_clock list_packs peek_queue list_bindings show_cutover list_tenants",
+    ),
+    ("monitor", true, "list_rejections list_events show_event show_run list_messages show_message list_lanes"),
+    ("monitor", true, "list_credentials show_credential list_routes"),
+    ("monitor", true, "list_destinations show_destination show_tenant list_secrets list_schedules"),
+    ("read", false, "list_legacy_events"),
+    ("read", true, "export_fixture list_records list_record_changes show_record show_settings"),
+    ("send", true, "send_messages cancel_message cancel_messages reschedule_message start_run send_signal"),
+    ("connect", true, "create_link"),
+    ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
+    ("operate", false, "claim_legacy_event update_legacy_event update_rewinds accept_clock"),
+    ("operate", true, "skip_run replay_runs delete_record delete_records set_gate patch_schedule"),
+    ("operate", true, "redrive_messages resolve_message cancel_run cancel_runs"),
+    ("admin", true, "set_credential remove_credential patch_credential patch_settings"),
+    ("admin", true, "list_tokens create_token revoke_token"),
+    ("admin", true, "put_destination patch_destination remove_destination set_secret remove_secret"),
+];
+
+/// The operations that the role `send` may also call, but only for runs that were started through the API.
+const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
+/// The operations that the role `send` may call only for messages that no run has emitted.
+const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
+/// The operations that the role `connect` may also call, but only for connections.
+const FOR_CONNECTORS: [&str; 3] = ["show_credential", "set_credential", "remove_credential"];
+/// The operations that it may call for the schedules of connections. `options.rs` tries the other schedules.
+const FOR_SCHEDULES: [&str; 2] = ["list_schedules", "patch_schedule"];
+
+/// A request for one operation that aims at the victim's data.
+struct Attack {
+    id: String,
+    spec: Value,
+    /// Method, path and query, without the `tenant` query parameter.
+    line: String,
+    /// That parameter, if the operation has it.
+    tenant: String,
+    body: Value,
+}
+
+impl Attack {
+    fn new(method: &str, template: &str, spec: &Value, message: &Value) -> Self {
+        let id = spec["operationId"].as_str().unwrap().to_owned();
+        let row = match template.split('/').nth(3) {
+            Some("events") => &message["event_id"],
+            Some("runs") => &message["run_id"],
+            _ => &message["id"],
+        };
+        let (mut line, mut tenant) = (format!("{} {template}?", method.to_uppercase()), String::new());
+        for parameter in spec["parameters"].as_array().into_iter().flatten() {
+            let name = parameter["name"].as_str().unwrap();
+            let value = match name {
+                "id" => row.as_str().unwrap(),
+                "tenant" => VICTIM,
+                "pack" => "github",
+                "shard" => "0",
+                "name" if template.ends_with("/destinations/{name}") => "demo.crm",
+                _ => "crm",
+            };
+            if parameter["in"] == "path" {
+                line = line.replace(&format!("{{{name}}}"), value);
+            } else if name == "tenant" {
+                tenant = format!("&tenant={VICTIM}");
+            } else if name == "why" {
+                line += &format!("&{name}=true");
+            } else if parameter["required"] == true {
+                line += &format!("&{name}={value}");
+            }
+        }
+        let body = match spec["requestBody"]["content"]["application/json"].get("schema") {
+            Some(schema) if schema["properties"]["ids"].is_object() => json!({"ids": [row]}),
+            Some(_) if id == "set_gate" => json!({"tenant": VICTIM, "destination": "sink", "gate": "closed"}),
+            // Its role depends on the type. The empty token is refused only after that.
+            Some(_) if id == "set_credential" => json!({"type": "bearer", "token": ""}),
+            Some(_) => json!({}),
+            None => Value::Null,
+        };
+        Self { id, spec: spec.clone(), line, tenant, body }
+    }
+
+    fn policy(&self) -> (&'static str, bool) {
+        let entry = POLICY.iter().find(|(_, _, ids)| ids.split(' ').any(|id| id == self.id));
+        entry.map_or(("admin", false), |&(role, admits_tenants, _)| (role, admits_tenants))
+    }
+
+    /// Returns the error code with which the request, or its only batch item, is refused.
+    async fn refusal(&self, client: &Client) -> String {
+        let (_, response) = client.call(&format!("{}{}", self.line, self.tenant), self.body.clone()).await;
+        let code = response["error"]["code"].as_str().or(response["skipped"][0]["error"]["code"].as_str());
+        code.unwrap_or_default().to_owned()
+    }
+
+    fn names_row(&self) -> bool {
+        ["evt_", "run_", "msg_"].iter().any(|prefix| self.line.contains(prefix)) || self.body["ids"].is_array()
+    }
+}
+
+/// Gives the victim something to lose, and returns its pending message.
+async fn populate(harness: &Harness, root: &Client) -> anyhow::Result<Value> {
+    let gate = json!({"tenant": VICTIM, "destination": "notifications", "gate": "paused"});
+    root.expect(200, "POST lanes/gate", gate).await;
+    root.expect(200, "PUT credentials/crm?tenant=demo", json!({"type": "bearer", "token": "secret"})).await;
+    root.expect(200, "PUT tenants/demo/secrets/crm", json!({"values": ["secret"]})).await;
+    root.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
+    root.expect(200, "POST lanes/gate", json!({"destination": "demo.crm", "gate": "paused"})).await;
+    root.create_token("crm --role read --tenant demo");
+    harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
+    harness.deliver(&signed("one", "push", push_body(1, 2_000))).await?;
+    let first = async || Ok(root.get("messages").await["items"][0].clone());
+    wait::until("a message is emitted", first, Value::is_object).await
+}
+
+async fn snapshot(root: &Client) -> Vec<Value> {
+    let mut tenants = root.get("tenants").await;
+    // The audit entry of a refused request counts against its caller's tenant.
+    for tenant in tenants["items"].as_array_mut().unwrap() {
+        tenant["storage"]["rows"].take();
+        tenant["storage"]["bytes"].take();
+    }
+    let mut snapshot = vec![root.get("lanes").await["gates"].take(), tenants, root.get("tenants/demo/secrets").await];
+    for list in ["events", "messages", "credentials", "tokens", "destinations"] {
+        snapshot.push(root.get(&format!("{list}?tenant={VICTIM}")).await);
+    }
+    snapshot
+}
+
+// ACC-1, ACC-2, APP-9
+#[tokio::test(flavor = "multi_thread")]
+async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
+    let (harness, root) = start(&["github"], "").await?;
+    root.expect(200, "PATCH tenants/intruder", json!({})).await;
+    let mut callers = Vec::new();
+    for (role, meets) in ROLES {
+        for tenant in [None, Some(VICTIM), Some("intruder")] {
+            let flag = tenant.map(|name| format!("--tenant {name}")).unwrap_or_default();
+            let client = root.create_token(&format!("{role} --role {role} {flag}"));
+            callers.push((client.get("whoami").await["operations"].take(), client, meets, tenant));
+        }
+    }
+    let revoked = root.create_token("revoked --role admin");
+    revoked.get("whoami").await;
+    assert_eq!(root.cli("token delete revoked").0, 0);
+    let invalid = [root.with_token(""), root.with_token("fbt.admin.guessed"), revoked];
+    let message = populate(&harness, &root).await?;
+    let (before, document) = (snapshot(&root).await, root.get("openapi.json").await);
+    let mut attacks = Vec::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        attacks.extend(
+            methods.as_object().unwrap().iter().map(|(method, spec)| Attack::new(method, path, spec, &message)),
+        );
+    }
+    attacks.retain(|attack| attack.policy().0 != "public");
+    assert!(attacks.len() > 60);
+
+    // Wrong tokens are answered slowly, so these requests overlap.
+    let requests = attacks.iter().flat_map(|attack| invalid.iter().map(move |client| (attack, client)));
+    for batch in Vec::from_iter(requests).chunks(24) {
+        for (code, (attack, _)) in
+            join_all(batch.iter().map(|(attack, client)| attack.refusal(client))).await.iter().zip(batch)
+        {
+            assert!(code == "unauthorized" || code == "too_many_failures", "{}: {code}", attack.id);
+        }
+    }
+
+    let mut permitted = Vec::new();
+    for attack in &attacks {
+        let (role, admits_tenants) = attack.policy();
+        assert_eq!(attack.spec["security"][0]["token"][0].as_str().unwrap_or("any"), role, "{}", attack.id);
+        for (advertised, client, meets, tenant) in &callers {
+            let context = format!("{} as {}", attack.id, client.token);
+            let has_role =
+                meets.contains(role) || meets.contains("connect") && FOR_SCHEDULES.contains(&attack.id.as_str());
+            let may_call = has_role && (admits_tenants || tenant.is_none());
+            let is_starter = meets.contains("send") && FOR_STARTERS.contains(&attack.id.as_str());
+            // The victim's credential is not a connection, so it is refused below.
+            let is_connector = meets.contains("connect") && FOR_CONNECTORS.contains(&attack.id.as_str());
+            let is_advertised = advertised.as_array().unwrap().contains(&json!(attack.id));
+            assert_eq!(is_advertised, may_call || is_starter || is_connector, "{context}");
+            if !may_call && is_starter {
+                // The victim's run is that of a webhook.
+                let expected = if *tenant == Some("intruder") { "not_found" } else { "forbidden" };
+                let (_, response) = client.call(&attack.line, Value::Null).await;
+                assert_eq!(response["error"]["code"], expected, "{context}");
+            } else if !may_call {
+                assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
+            } else if *tenant == Some("intruder") && role != "any" {
+                let expected = if attack.names_row() { "not_found" } else { "forbidden" };
+                assert_eq!(attack.refusal(client).await, expected, "{context}");
+                // Leaving the tenant out must not select all of them.
+                let (_, response) = client.call(&attack.line, attack.body.clone()).await;
+                assert!(!response.to_string().contains(VICTIM), "{context}: {response}");
+            } else if FOR_OWN_MESSAGES.contains(&attack.id.as_str()) && !meets.contains("operate") {
+                // The victim's message is part of a run.
+                assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
+            } else if attack.id == "replay_runs" && tenant.is_some() {
+                // The victim's run has succeeded.
+                assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
+            } else {
+                permitted.push((attack, client, context));
+            }
+        }
+    }
+    assert_eq!(snapshot(&root).await, before);
+
+    // The same requests get through with the right token, so the refusals were not due to malformed requests.
+    for (attack, client, context) in permitted {
+        let code = attack.refusal(client).await;
+        assert!(code != "forbidden" && code != "unauthorized", "{context}");
+        assert!(code != "not_found" || !attack.names_row(), "{context}");
+    }
+    Ok(())
+}
+
+/// Adds the names of the fields that a request body with this schema can have.
+fn add_fields(document: &Value, schema: &Value, names: &mut BTreeSet<String>) {
+    if let Some(reference) = schema["$ref"].as_str() {
+        add_fields(document, document.pointer(&reference[1..]).unwrap(), names);
+    }
+    names.extend(schema["properties"].as_object().into_iter().flat_map(|fields| fields.keys().cloned()));
+    for combinator in ["oneOf", "anyOf", "allOf"] {
+        for part in schema[combinator].as_array().into_iter().flatten() {
+            add_fields(document, part, names);
+        }
+    }
+}
+
+// ACC-16
+#[tokio::test(flavor = "multi_thread")]
+async fn every_option_has_a_stated_role() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let document = root.get("openapi.json").await;
+    let mut declared = BTreeSet::new();
+    for spec in document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap().values()) {
+        let mut names = BTreeSet::new();
+        add_fields(&document, &spec["requestBody"]["content"]["application/json"]["schema"], &mut names);
+        for parameter in spec["parameters"].as_array().into_iter().flatten() {
+            if parameter["in"] == "query" {
+                names.insert(parameter["name"].as_str().unwrap().to_owned());
+            }
+        }
+        for name in names {
+            let option = &spec["x-options"][&name];
+            let tenants = if option["scope"] == "host" { "/all" } else { "" };
+            let role = option["role"].as_str().unwrap_or("same");
+            declared.insert(format!("{} {role}{tenants} {name}", spec["operationId"].as_str().unwrap()));
+        }
+    }
+    let mut stated = BTreeSet::new();
+    for line in include_str!("options.txt").lines().filter(|line| !line.starts_with('#')) {
+        let (rule, names) = line.split_once(": ").unwrap();
+        stated.extend(names.split(' ').map(|name| format!("{} {name}", rule.replace(" handler", " same"))));
+    }
+    let differences = Vec::from_iter(declared.symmetric_difference(&stated));
+    assert!(differences.is_empty(), "decide who may use these, and state it in options.txt: {differences:?}");
+    Ok(())
+}
+
+// ACC-16
+#[tokio::test(flavor = "multi_thread")]
+async fn every_restricted_option_refuses_lesser_tokens() -> anyhow::Result<()> {
+    let (harness, root) = start(&["github"], "").await?;
+    let message = populate(&harness, &root).await?;
+    let mut attacks = Vec::new();
+    for (path, methods) in root.get("openapi.json").await["paths"].as_object().unwrap() {
+        for (method, spec) in methods.as_object().unwrap() {
+            for (name, rule) in spec["x-options"].as_object().into_iter().flatten() {
+                let mut attack = Attack::new(method, path, spec, &message);
+                if spec["parameters"].as_array().into_iter().flatten().any(|parameter| parameter["name"] == *name) {
+                    attack.line += &format!("&{name}=true");
+                } else {
+                    attack.body[name] = true.into();
+                }
+                attacks.push((attack, rule.clone()));
+            }
+        }
+    }
+    assert!(!attacks.is_empty());
+    for (role, meets) in ROLES {
+        for tenant in ["", "--tenant demo"] {
+            let client = root.create_token(&format!("{role} --role {role} {tenant}"));
+            for (attack, rule) in &attacks {
+                let is_allowed =
+                    meets.contains(rule["role"].as_str().unwrap()) && (rule["scope"] != "host" || tenant.is_empty());
+                assert_eq!(attack.refusal(&client).await != "forbidden", is_allowed, "{} {role} {tenant}", attack.line);
+            }
+        }
+    }
+    Ok(())
+}
+
+// APP-6, APP-9
+#[tokio::test]
+async fn connect_role_reaches_only_links_and_connections() -> anyhow::Result<()> {
+    let (harness, root) = start(&[], "").await?;
+    let app = json!({
+        "type": "oauth2", "client_id": "app", "client_secret": "secret", "account": "{/org}",
+        "authorize_url": "https://id.example/authorize", "token_url": "https://id.example/token",
+    });
+    root.expect(200, "PUT credentials/crm?shared=true", app.clone()).await;
+    root.expect(200, "PUT credentials/own?tenant=demo", app).await;
+    let intake = harness.deployment.host.intake;
+    let app = root.get("credentials/crm?shared=true").await;
+    assert_eq!(app["app"]["redirect_uri"], format!("http://{intake}/connect/crm/callback"));
+    assert_eq!(app["state"], "ready");
+    let shared = json!({"url": "https://crm.example", "credential": "crm", "allow_shared_credential": true});
+    root.expect(200, "PUT destinations/crm", shared).await;
+    assert_eq!(root.get("credentials/crm?shared=true").await["state"], "needs_authorization");
+    let connector = root.create_token("connector --role connect");
+    connector.expect(404, "POST credentials/crm/links?tenant=acme", json!({})).await;
+    let (_, link) = connector.call("POST credentials/crm/links?tenant=acme", json!({"create_tenant": true})).await;
+    let path = link["url"].as_str().unwrap().replace(&format!("http://{intake}"), "/proxy");
+    for status in [303, 404] {
+        assert_eq!(forebay_testkit::http::get(intake, &path).await?.status, status);
+    }
+
+    let import = json!({"type": "connection", "access_token": "token", "account": "7"});
+    let own = root.create_token("own --role admin --tenant acme");
+    own.expect(403, "PUT credentials/crm", import.clone()).await;
+    own.expect(403, "POST credentials/crm/links", json!({"create_tenant": true})).await;
+    root.expect(200, "PUT credentials/crm?tenant=acme", import.clone()).await;
+    root.expect(409, "PUT credentials/crm?tenant=demo", import).await;
+    assert_eq!(root.get("credentials?name=crm&account=7").await["items"][0]["tenant"], "acme");
+    assert_eq!(root.get("credentials?name=crm&account=7&tenant=demo").await["items"], json!([]));
+
+    connector.expect(403, "POST credentials/crm/links?shared=true", json!({})).await;
+    connector.expect(403, "POST credentials/own/links?tenant=demo", json!({})).await;
+    connector.expect(403, "GET credentials/crm?shared=true", Value::Null).await;
+    connector.expect(403, "DELETE credentials/crm?shared=true", Value::Null).await;
+    assert_eq!(connector.get("credentials/crm?tenant=acme").await["account"], "7");
+    connector.expect(200, "DELETE credentials/crm?tenant=acme", Value::Null).await;
+    Ok(())
+}

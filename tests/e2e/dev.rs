@@ -1,0 +1,393 @@
+//! `forebay dev`: rebuilding on save, sending fixtures and reporting results.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, destination};
+use forebay_testkit::http::{Connection, post};
+use forebay_testkit::needs;
+use forebay_testkit::process::free_address;
+use forebay_testkit::receiver::Reply;
+use forebay_testkit::sink::Sink;
+use forebay_wasm::PackFile;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tokio::process::{Child, Command};
+
+use crate::support::{paths, programs, wait};
+
+/// A `forebay dev` process with stdout and stderr captured in a file.
+struct Session {
+    child: Child,
+    output: PathBuf,
+    admin: SocketAddr,
+}
+
+impl Session {
+    fn start(dir: &Path, extra_args: &[&str]) -> anyhow::Result<Self> {
+        Self::start_with_pack(Path::new("orders"), dir, extra_args)
+    }
+
+    /// Starts a session for the pack at `pack`, with `dir` as the working directory.
+    fn start_with_pack(pack: &Path, dir: &Path, extra_args: &[&str]) -> anyhow::Result<Self> {
+        let output = dir.join("output");
+        let log_file = std::fs::File::create(&output)?;
+        let mut command = Command::from(programs::forebay(dir, &["dev", &pack.to_string_lossy()]));
+        command.args(extra_args);
+        // An example's directory is shared with other tests.
+        if pack.is_absolute() {
+            command.args(["--data", "dev-data"]);
+        }
+        let admin = free_address()?;
+        command.arg("--intake").arg(free_address()?.to_string()).arg("--admin").arg(admin.to_string());
+        command.stdin(Stdio::piped()).stdout(log_file.try_clone()?).stderr(log_file).kill_on_drop(true);
+        Ok(Self { child: command.spawn()?, output, admin })
+    }
+
+    /// Waits until the output contains `text` at least `times` times.
+    async fn wait_for_output(&self, text: &str, times: usize) -> anyhow::Result<()> {
+        let output = async || Ok(std::fs::read_to_string(&self.output)?);
+        wait::until_built(text, output, |output| output.matches(text).count() >= times).await?;
+        Ok(())
+    }
+
+    async fn send_line(&mut self, line: &str) -> anyhow::Result<()> {
+        use tokio::io::AsyncWriteExt;
+        let stdin = self.child.stdin.as_mut().expect("stdin should be piped");
+        Ok(stdin.write_all(format!("{line}\n").as_bytes()).await?)
+    }
+
+    /// Sends a request to the admin API, which must succeed.
+    async fn call(&self, method: &str, path: &str, body: Value) -> anyhow::Result<()> {
+        let request =
+            http::Request::builder().method(method).uri(format!("/api/v1/{path}")).header("host", "localhost");
+        let request = request.header("content-type", "application/json").body(body.to_string().into())?;
+        let response = Connection::open(self.admin).await?.send(request).await?;
+        anyhow::ensure!(response.status.is_success(), "{path}: {response:?}");
+        Ok(())
+    }
+
+    /// Returns the processes that the session has started, and theirs. It finds none without `/proc`.
+    fn descendants(&self) -> Vec<u32> {
+        fn children(pid: u32) -> Vec<u32> {
+            let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+            let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
+            let own = Vec::from_iter(lists.collect::<String>().split_whitespace().filter_map(|pid| pid.parse().ok()));
+            own.iter().flat_map(|child| children(*child)).chain(own.iter().copied()).collect()
+        }
+        self.child.id().map(children).unwrap_or_default()
+    }
+
+    async fn interrupt(mut self) -> anyhow::Result<String> {
+        let pid = self.child.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("process has already exited");
+        kill_process(pid, Signal::INT)?;
+        let status = self.child.wait().await?;
+        let output = std::fs::read_to_string(&self.output)?;
+        assert!(status.success(), "{status}: {output}");
+        Ok(output)
+    }
+}
+
+fn new_pack(dir: &Path) {
+    forebay(dir, &["pack", "new", "orders", "--lang", "rust"]);
+}
+
+fn forebay(dir: &Path, args: &[&str]) {
+    let output = programs::forebay(dir, args).output().expect("failed to run forebay");
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn replace_in_file(file: &Path, from: &str, to: &str) {
+    let text = std::fs::read_to_string(file).expect("failed to read file");
+    assert!(text.contains(from), "{}: no `{from}`", file.display());
+    std::fs::write(file, text.replace(from, to)).expect("failed to write file");
+}
+
+/// Creates the pack `orders` from the component of `scripted`, with further `tables`. Returns its directory.
+fn scripted_pack(dir: &Path, tables: &str) -> anyhow::Result<PathBuf> {
+    let (pack, sources) = (PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?, dir.join("orders"));
+    // A pack with state would be simulated.
+    let own = Vec::from_iter(pack.manifest_text.split("\n\n").filter(|table| !table.contains("[state]"))).join("\n\n");
+    std::fs::create_dir_all(sources.join("fixtures"))?;
+    std::fs::write(sources.join("pack.toml"), format!("{own}{tables}[build]\nkind = 'component'\n"))?;
+    std::fs::write(sources.join("component.wasm"), pack.component)?;
+    Ok(sources)
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    new_pack(dir.path());
+    let source = dir.path().join("orders/src/lib.rs");
+    let mut session = Session::start(dir.path(), &["--send", "greeting"])?;
+    session.wait_for_output("succeeded: hello, world", 1).await?;
+
+    // Saving a source file rebuilds the pack and resends the fixture.
+    replace_in_file(&source, "hello, {subject}", "good evening, {subject}");
+    session.wait_for_output("succeeded: good evening, world", 1).await?;
+
+    // A build error is reported, and the previous version keeps serving.
+    replace_in_file(&source, "ctx.timer()", "ctx.object");
+    session.wait_for_output("no field `object`", 1).await?;
+    session.wait_for_output("the previous version keeps serving", 1).await?;
+    session.send_line("").await?;
+    session.wait_for_output("succeeded: good evening, world", 2).await?;
+
+    replace_in_file(&source, "ctx.object", "ctx.timer()");
+    session.wait_for_output("succeeded: good evening, world", 3).await?;
+
+    // Saving a fixture resends it. Typing a name sends that fixture.
+    replace_in_file(&dir.path().join("orders/fixtures/greeting.request.json"), "world", "moon");
+    session.wait_for_output("succeeded: good evening, moon", 1).await?;
+    session.send_line("other").await?;
+    session.wait_for_output("ignored: `farewell` is not handled", 1).await?;
+
+    let output = session.interrupt().await?;
+    assert!(output.trim_end().ends_with("stopping"), "{output}");
+    Ok(())
+}
+
+/// Returns whether a process exists and is no zombie.
+fn is_running(pid: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
+async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> anyhow::Result<()> {
+    needs::declared("node");
+    let temporary = tempfile::tempdir()?;
+    let dir = temporary.path();
+    forebay(dir, &["pack", "new", "orders"]);
+    let (source, shared) = (dir.join("orders/src/pack.ts"), dir.join("shared.ts"));
+    std::fs::write(&shared, "export const word = 'hello';")?;
+    replace_in_file(
+        &source,
+        "interface Greeting",
+        &format!("import {{ word }} from {};\ninterface Greeting", json!(shared)),
+    );
+    replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
+    // Compiling the engine's functions is the slow part, so reuse those of another pack.
+    paths::pack("ts-hello");
+    std::fs::create_dir_all(dir.join("orders/.forebay/cache"))?;
+    for file in std::fs::read_dir(paths::shared_cache())?.flatten() {
+        if file.path().extension().is_some_and(|extension| extension == "functions") {
+            std::fs::copy(file.path(), dir.join("orders/.forebay/cache").join(file.file_name()))?;
+        }
+    }
+    let mut session = Session::start(dir, &[])?;
+    session.wait_for_output("succeeded: hello, world", 1).await?;
+    let bundles = |pid: &u32| {
+        std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command.contains("build.js"))
+    };
+    let bundlers = Vec::from_iter(session.descendants().into_iter().filter(bundles));
+    assert_eq!(bundlers.len(), usize::from(cfg!(target_os = "linux")));
+
+    // An imported file outside the pack gets a syntax error, and then a type error, which is saved by rename.
+    std::fs::write(&shared, "export const word = ;")?;
+    session.wait_for_output("shared.ts:1:20", 1).await?;
+    session.wait_for_output("the previous version keeps serving", 1).await?;
+    std::fs::write(dir.join("saved"), "export const word: number = 'bye';")?;
+    std::fs::rename(dir.join("saved"), &shared)?;
+    session.wait_for_output("succeeded: bye, world", 1).await?;
+    session.wait_for_output("error TS2322", 1).await?;
+
+    // The code and its columns are the same, and so is the file, also when another process builds it.
+    std::fs::write(&shared, "export const word: string = 'bye';")?;
+    session.wait_for_output("orders@2 is active", 2).await?;
+    session.wait_for_output("the types are correct again", 1).await?;
+    assert_eq!(Vec::from_iter(session.descendants().into_iter().filter(bundles)), bundlers);
+    forebay(dir, &["pack", "build", "orders", "--output", "built.fpk"]);
+    assert!(std::fs::read(dir.join("built.fpk"))? == std::fs::read(dir.join("orders/.forebay/dev-0.fpk"))?);
+
+    // An import does not exist yet, and then a tsconfig outside the pack decides what it refers to.
+    std::fs::write(&shared, "export { word } from './later';")?;
+    session.wait_for_output("the previous version keeps serving", 2).await?;
+    std::fs::write(dir.join("later.ts"), "export { word } from 'alias';")?;
+    session.wait_for_output("Could not resolve \"alias\"", 1).await?;
+    for word in ["first", "second"] {
+        std::fs::write(dir.join(format!("{word}.ts")), format!("export const word = '{word}';"))?;
+        let base = json!({"compilerOptions": {"paths": {"alias": [format!("./{word}.ts")]}}});
+        std::fs::write(dir.join("tsconfig.json"), base.to_string())?;
+        if word == "first" {
+            std::fs::write(dir.join("orders/tsconfig.json"), r#"{"extends": "../tsconfig.json"}"#)?;
+        }
+        session.wait_for_output(&format!("succeeded: {word}, world"), 1).await?;
+    }
+
+    let descendants = session.descendants();
+    session.child.kill().await?;
+    let survivors = async || Ok(Vec::from_iter(descendants.iter().copied().filter(|pid| is_running(*pid))));
+    wait::until("the tools have ended", survivors, Vec::is_empty).await?;
+    Ok(())
+}
+
+// SIG-1
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_runs_survive_a_kill_and_edits_unless_they_are_in_the_way() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sources = scripted_pack(dir.path(), "")?;
+    for (key, result) in [("a", 7), ("c", 8)] {
+        let ops = json!([{"wait": {"name": "go", "key": key}}, {"result": result}]);
+        let fixture = json!({"flow": "child", "body": {"ops": ops}});
+        std::fs::write(sources.join(format!("fixtures/{key}.request.json")), fixture.to_string())?;
+    }
+    let mut session = Session::start(dir.path(), &[])?;
+    session.wait_for_output("wait for go a: waiting", 1).await?;
+    session.child.kill().await?;
+
+    let mut session = Session::start(dir.path(), &["--no-send"])?;
+    session.wait_for_output("wait for go a: waiting", 1).await?;
+    session.wait_for_output("scripted@1 is active", 1).await?;
+    session.send_line("c").await?;
+    session.wait_for_output("wait for go c: waiting", 1).await?;
+
+    // The edit resends `c`, whose earlier run would take the signal.
+    replace_in_file(&sources.join("pack.toml"), "\"api\"", "\"api\", \"added\"");
+    session.wait_for_output("the new destination `added`", 1).await?;
+    session.wait_for_output("goes on with scripted@1", 1).await?;
+    session.wait_for_output("which is in the way of", 1).await?;
+    for (key, result) in [("a", "result: 7"), ("c", "result: 8")] {
+        session.call("POST", "signals?tenant=default", json!({"pack": "scripted", "name": "go", "key": key})).await?;
+        session.wait_for_output(result, 1).await?;
+    }
+
+    // The old name gives up its routes.
+    replace_in_file(&sources.join("pack.toml"), "name = \"scripted\"", "name = \"renamed\"");
+    session.wait_for_output("renamed@1 is active", 1).await?;
+    let output = session.interrupt().await?;
+    assert_eq!(output.matches("which is in the way of").count(), 1, "{output}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_fixture_error_lists_available_ones() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    new_pack(dir.path());
+    // A configuration file needs no `--secrets`.
+    std::fs::write(dir.path().join("forebay.toml"), "tenants = ['acme']")?;
+    let mut session = Session::start(dir.path(), &["--send", "greting", "--config", "forebay.toml"])?;
+    assert_eq!(session.child.wait().await?.code(), Some(2));
+    let output = std::fs::read_to_string(&session.output)?;
+    assert!(output.contains("unknown fixture `greting`; available: greeting, other"), "{output}");
+    Ok(())
+}
+
+// ADM-4
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    new_pack(dir.path());
+    let orders = dir.path().join("orders");
+    replace_in_file(&orders.join("pack.toml"), "destinations = []", "destinations = [\"warehouse\"]");
+    replace_in_file(&orders.join("pack.toml"), "verify = \"plain\"", "verify = \"stripe\"\nsecret = \"shop\"");
+    replace_in_file(
+        &orders.join("src/lib.rs"),
+        "match kind.as_str()",
+        "ctx.send(forebay_sdk::Message::json(\"warehouse\", &subject)?); match kind.as_str()",
+    );
+    let fixture = orders.join("fixtures/greeting.request.json");
+    replace_in_file(&fixture, "\"kind\"", "\"id\": \"evt_1\", \"kind\"");
+    let session = Session::start(dir.path(), &[])?;
+    session.wait_for_output("succeeded: hello, world", 1).await?;
+    session.wait_for_output("-> warehouse now: \"world\"", 1).await?;
+    session.wait_for_output("published to warehouse: \"world\"", 1).await?;
+    session.interrupt().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_serves_reads_from_fixtures() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let hubspot = paths::root().join("guest-examples/hubspot").canonicalize()?;
+    let mut session = Session::start_with_pack(&hubspot, dir.path(), &["--send", "contacts"])?;
+    session.wait_for_output("ada@example.com", 1).await?;
+    session.send_line("throttled").await?;
+    session.wait_for_output("read_failed: reader `contacts`: provider returned HTTP 429", 1).await?;
+    session.interrupt().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_repeats_a_scenario_from_fresh_state() -> anyhow::Result<()> {
+    let (dir, bot) = (tempfile::tempdir()?, paths::root().join("guest-examples/pr-bot"));
+    let expected = std::fs::read_to_string(bot.join("fixtures/opened_pushed_closed.expected.json"))?;
+    let mut session = Session::start_with_pack(&bot, dir.path(), &["--send", "opened_pushed_closed"])?;
+    session.wait_for_output(expected.trim_end(), 1).await?;
+    session.send_line("").await?;
+    session.wait_for_output(expected.trim_end(), 2).await?;
+    session.interrupt().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_with_a_configuration_sends_real_steps() -> anyhow::Result<()> {
+    let (sink, bot) = (Sink::start().await?, paths::root().join("guest-examples/pr-bot"));
+    let settings = format!("{LOOPBACK_ALLOWED}{}", destination("forge", sink.address(), ""));
+    let deployment = Deployment::new(paths::binary(), Vec::new(), &settings)?;
+    sink.set_reply(Reply::Status(http::StatusCode::NOT_FOUND));
+    let args = ["--config", "forebay.toml", "--secrets", "secrets", "--send", "opened_pushed_closed"];
+    let session = Session::start_with_pack(&bot, deployment.path(), &args)?;
+    // The first flow dies, which must not block the second one of the same source.
+    session.wait_for_output("step 0 to forge: GET /repos/octo/hello/", 2).await?;
+    session.interrupt().await?;
+    Ok(())
+}
+
+// SIG-1, SIG-4
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_shows_how_to_continue_a_waiting_run() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sources = scripted_pack(dir.path(), "")?;
+    let ops = json!([{"wait": {"name": "go", "key": "a b"}}, "callback", {"wait_callback": {}}, {"result": 7}]);
+    let fixture = json!({"flow": "child", "body": {"ops": ops}});
+    std::fs::write(sources.join("fixtures/a.request.json"), fixture.to_string())?;
+    std::fs::write(sources.join("fixtures/go.request.json"), json!({"signal": "go", "key": "a b"}).to_string())?;
+
+    let mut session = Session::start(dir.path(), &[])?;
+    session.wait_for_output("to send it: forebay run signal scripted go 'a b'", 1).await?;
+    session.send_line("go").await?;
+    session.wait_for_output("wait for the callback: waiting", 1).await?;
+    let output = std::fs::read_to_string(&session.output)?;
+    let url = output.lines().find_map(|line| line.split_once("curl --json '{}' ")).expect("a URL is printed").1;
+    let url: http::Uri = url.parse()?;
+    post(url.authority().expect("the URL is absolute").as_str().parse()?, url.path(), &json!({})).await?;
+    session.wait_for_output("result: 7", 1).await?;
+    session.interrupt().await?;
+    Ok(())
+}
+
+// APP-15
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_sends_steps_with_the_connection_and_the_preset_of_an_app() -> anyhow::Result<()> {
+    let (dir, sink) = (tempfile::tempdir()?, Sink::start().await?);
+    let tables = "[[routes]]\npath = 'all'\nverify = 'github'\napp = 'notion'\n\
+                  [[connections]]\napp = 'notion'\non_disconnect = 'unsubscribe'\n";
+    let sources = scripted_pack(dir.path(), tables)?;
+    replace_in_file(&sources.join("pack.toml"), "\"api\"", "\"notion\"");
+    let fixture = json!({"route": "all", "body": {"installation": {"id": 7}, "ops": [{"call": {"to": "notion"}}]}});
+    std::fs::write(sources.join("fixtures/a.request.json"), fixture.to_string())?;
+    std::fs::write(sources.join("fixtures/leave.request.json"), json!({"flow": "unsubscribe"}).to_string())?;
+
+    let mut session = Session::start(dir.path(), &["--destination", &format!("notion=http://{}", sink.address())])?;
+    session.wait_for_output("forebay credential set notion --shared preset=notion", 1).await?;
+    session.wait_for_output("> a: there is no app `notion`", 1).await?;
+    let app = json!({"preset": "notion", "client_id": "id", "client_secret": "the-secret-of-the-app"});
+    session.call("PUT", "credentials/notion?shared=true", app).await?;
+    session.call("PATCH", "destinations/notion", json!({"rate_limit": "100/s"})).await?;
+    session.send_line("a").await?;
+    session.wait_for_output("parked: see", 1).await?;
+
+    let grant = json!({"type": "connection", "access_token": "granted", "account": "7"});
+    session.call("PUT", "credentials/notion?tenant=default", grant).await?;
+    let received = async || Ok(sink.received().into_iter().next().map(|request| request.headers));
+    let headers = wait::until("the step is sent", received, Option::is_some).await?.unwrap_or_default();
+    assert!(headers["authorization"] == "Bearer granted" && headers.contains_key("notion-version"), "{headers:?}");
+    session.send_line("leave").await?;
+    session.wait_for_output("skipped `unsubscribe`", 1).await?;
+    session.interrupt().await?;
+    Ok(())
+}

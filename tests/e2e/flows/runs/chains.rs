@@ -1,0 +1,189 @@
+//! Cancellation, limits and retention see a whole family. `origins` has the rules that a successor shares with other runs.
+
+use forebay_testkit::apply;
+use forebay_testkit::http;
+use serde_json::{Value, json};
+
+use super::{Host, NEVER_MS, child, continue_with, id, post, sleep, start, wait};
+use crate::flows::{TestEnv, call, one_and_two_hosts, timer};
+use crate::support::wait::until;
+
+impl Host {
+    async fn await_unfinished(&self, condition: impl Fn(&u64) -> bool) -> anyhow::Result<u64> {
+        until("the number of unfinished runs", async || self.unfinished().await, condition).await
+    }
+}
+
+// CHD-2, CAN-3
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn family_that_multiplies_is_bounded_and_ends_by_force() -> anyhow::Result<()> {
+    let host = Host::start_hosts().await?;
+    let first = host.begin(json!([call("/round"), {"start": {}}, {"continue": {}}])).await?;
+    host.env.await_requests("/api/round", 60).await?;
+    assert_eq!(host.await_unfinished(|count| *count >= 13).await?, 13);
+    host.env.forebay(&format!("run cancel {first} --force")).await?;
+    host.await_unfinished(|count| *count == 0).await.map(drop)
+}
+
+// CHD-2
+#[tokio::test(flavor = "multi_thread")]
+async fn children_that_have_ended_do_not_count_against_their_chain() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.begin(json!([{"try": {"ops": [child(&json!([call("/child")]))]}}, {"continue": {}}])).await?;
+    host.env.await_requests("/api/child", 30).await
+}
+
+// CAN-3, RET-6
+#[tokio::test(flavor = "multi_thread")]
+async fn start_key_reaches_an_old_chain_and_the_children_of_its_pruned_runs() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    let mail = start(&json!([{"try": {"ops": [wait("never"), post("/mail")]}}]));
+    let mut ops = json!([mail, {"compensate": [start(&json!([wait("spared")]))]}, wait("never")]);
+    for _ in 0..4 {
+        ops = json!([start(&json!([mail])), continue_with(&ops)]);
+    }
+    let request = json!({"pack": "scripted", "flow": "child", "input": {"ops": ops}, "idempotency_key": "sync"});
+    let first = id(&host.api("runs?tenant=demo", request.clone()).await?.json()?["id"])?;
+    let waiting = async || Ok(host.env.harness.admin().stats().await?["runs"]["waiting"].take());
+    until("all runs wait", waiting, |count| *count == 7).await?;
+    let second = host.successor(&first).await?;
+    host.age().await?;
+    assert!(!host.exists(&second).await?);
+    assert_eq!(host.api("runs?tenant=demo", request).await?.json()?["chain_id"], first);
+    host.env.forebay(&format!("run cancel {first}")).await?;
+    host.await_unfinished(|count| *count == 1).await?;
+    host.env.forebay(&format!("run cancel {first} --force")).await?;
+    assert_eq!((host.unfinished().await?, host.paths().len()), (0, 0));
+    // One pass deletes the chain's last run, and the next one its first.
+    host.age().await?;
+    host.age().await?;
+    assert!(!host.exists(&first).await?);
+    Ok(())
+}
+
+// CAN-3, CHD-4
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_of_a_failed_successor_stays_in_its_chain() -> anyhow::Result<()> {
+    let host = Host::start_hosts().await?;
+    let forever = json!([wait("never")]);
+    let first = host
+        .begin(json!([start(&forever), continue_with(&json!([{"reject_unless": "2"}, continue_with(&forever)]))]))
+        .await?;
+    let event = id(&host.ended(&host.successor(&first).await?, "failed").await?["event_id"])?;
+    host.deploy_value("2").await?;
+    host.env.forebay(&format!("event replay {event}")).await?;
+    let last = host.successor(&id(&host.env.finished(&event, 1).await?["id"])?).await?;
+    assert_eq!(host.show(&first).await?["last_successor"], last);
+    host.env.forebay(&format!("run cancel {first} --force")).await?;
+    host.await_unfinished(|count| *count == 0).await.map(drop)
+}
+
+// RET-6, CHD-1
+#[tokio::test(flavor = "multi_thread")]
+async fn old_failed_parent_does_not_start_its_child_again() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    let payout = child(&json!([post("/payout"), {"reject_unless": "2"}]));
+    let parent = host.begin(json!([{"try": {"ops": [payout]}}])).await?;
+    let parent = host.ended(&parent, "failed").await?;
+    let child = id(&host.show(&id(&parent["children"][0]["id"])?).await?["event_id"])?;
+    host.deploy_value("2").await?;
+    host.env.forebay(&format!("event replay {child}")).await?;
+    host.env.finished(&child, 1).await?;
+    // The newest replay is never deleted.
+    host.env.finished(&host.env.send("k", json!([timer("t", 0, &json!([]))])).await?, 1).await?;
+    host.age().await?;
+    let event = id(&parent["event_id"])?;
+    host.env.forebay(&format!("event replay {event}")).await?;
+    assert_eq!(host.env.finished(&event, 1).await?["status"], "succeeded");
+    assert_eq!(host.paths(), ["/payout"]);
+    Ok(())
+}
+
+// RET-6, SIG-4
+#[tokio::test(flavor = "multi_thread")]
+async fn callback_of_an_old_run_stays_used() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    let ask = json!({"call": {"method": "POST", "path": "/ask", "body": "{callback}"}});
+    let run = host.begin(json!(["callback", ask, {"wait_callback": {}}, sleep(NEVER_MS)])).await?;
+    host.waiting(&run, "wait").await?;
+    let url: ::http::Uri = String::from_utf8(host.env.requests.lock()[0].body.to_vec())?.parse()?;
+    let intake = host.env.harness.deployment.host.intake;
+    assert!(http::post(intake, url.path(), &json!(1)).await?.status.is_success());
+    host.waiting(&run, "sleep").await?;
+    host.age().await?;
+    assert!(http::post(intake, url.path(), &json!(2)).await?.status.is_client_error());
+    Ok(())
+}
+
+// BLB-5
+#[tokio::test(flavor = "multi_thread")]
+async fn chain_keeps_only_the_blobs_that_it_passes_on() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    let mut ops = json!([wait("k"), {"read_blob": {"length": 2}}]);
+    for _ in 0..3 {
+        ops = json!([call("/huge"), continue_with(&ops)]);
+    }
+    let mut last = host.begin(json!([continue_with(&ops)])).await?;
+    for _ in 0..4 {
+        last = host.successor(&last).await?;
+    }
+    host.waiting(&last, "wait").await?;
+    host.age().await?;
+    let stored = async || Ok(host.env.harness.admin().get("/api/v1/tenants/demo").await?);
+    until("one blob is left", stored, |tenant: &Value| tenant["storage"]["blob_bytes"] == 65_537).await?;
+    host.signal("k", 1).await?;
+    assert_eq!(host.results(&last).await?[1], "read xx");
+    Ok(())
+}
+
+// CAN-4
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_flow_that_catches_every_error_ends() -> anyhow::Result<()> {
+    let host = Host::launch(TestEnv::prepare("", "").await?, "scripted").await?;
+    host.deploy("", |manifest| manifest.replace("steps = 20", "steps = 300")).await?;
+    let run =
+        host.begin(json!([{"repeat": {"times": 1_000, "op": {"seq": [call("/poll"), sleep(NEVER_MS)]}}}])).await?;
+    host.waiting(&run, "sleep").await?;
+    host.env.forebay(&format!("run cancel {run}")).await?;
+    let run = host.ended(&run, "cancelled").await?;
+    assert!(run["step_count"] == 102 && run["note"].to_string().contains("after its cancellation"), "{run}");
+    Ok(())
+}
+
+// CAN-3
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<()> {
+    let host = Host::start_hosts().await?;
+    let asleep = json!([sleep(NEVER_MS)]);
+    let bystander = host.begin(asleep.clone()).await?;
+    for (key, op) in [("chain", continue_with(&asleep)), ("parent", start(&asleep))] {
+        let request = json!({"pack": "scripted", "flow": "child", "idempotency_key": key, "input": {"ops": [op]}});
+        let run = id(&host.api("runs?tenant=demo", request).await?.json()?["id"])?;
+        host.until(&run, "the run has ended", |run| run["finished_at"].is_string()).await?;
+        host.env.forebay(&format!("run cancel --key {key} --force --dry-run")).await?;
+        assert_eq!(host.unfinished().await?, 2);
+        host.env.forebay(&format!("run cancel --key {key} --force")).await?;
+        assert_eq!(host.unfinished().await?, 1);
+    }
+    host.waiting(&bystander, "sleep").await.map(drop)
+}
+
+// RPL-1, RPL-6
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn run_is_not_replayed_while_its_write_is_in_flight() -> anyhow::Result<()> {
+    let host = Host::start_hosts().await?;
+    let latch = host.env.hold("/api/charge");
+    let run = host.begin(json!([post("/charge")])).await?;
+    host.env.await_requests("/api/charge", 1).await?;
+    host.env.forebay(&format!("run cancel {run} --force")).await?;
+    let replay = async || host.api("runs/replay", json!({"ids": [run]})).await?.json();
+    assert_eq!(replay().await?["skipped"][0]["error"]["code"], "not_finished");
+    latch.open();
+    host.until(&run, "the write has ended", |run| run["steps"][0]["finished_at"].is_string()).await?;
+    assert_eq!(replay().await?["skipped"][0]["error"]["code"], "would_repeat");
+    Ok(())
+}

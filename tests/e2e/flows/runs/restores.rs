@@ -1,0 +1,173 @@
+//! The drill: restore a backup, hold the work, resend the reported interval, release and acknowledge.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use anyhow::{Context, ensure};
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::Env;
+use forebay_testkit::deployment::TENANT;
+use forebay_testkit::http;
+use serde_json::{Value, json};
+
+use super::{Host, call, id, time, wait};
+use crate::support::browser::Browser;
+use crate::support::wait::until;
+
+const ORDERS: u32 = 9;
+
+/// The webhooks that a provider has sent, with their times and routes.
+#[derive(Default)]
+struct Provider(Vec<(Timestamp, &'static str, Value)>);
+
+impl Provider {
+    async fn send(&mut self, host: &Host, route: &'static str, body: Value) -> anyhow::Result<()> {
+        let sent_at = Env::system().now();
+        let intake = host.env.harness.deployment.host.intake;
+        let response = http::post(intake, &format!("/in/{TENANT}/{route}"), &body).await?;
+        ensure!(response.status.is_success(), "{response:?}");
+        self.0.push((sent_at, route, body));
+        Ok(())
+    }
+
+    /// Starts runs that charge, wait for a signal and then ship.
+    async fn order(&mut self, host: &Host, orders: Range<u32>) -> anyhow::Result<()> {
+        for order in orders.clone() {
+            let key = order.to_string();
+            let ops = json!([call(&format!("/charge/{order}/ok")), wait(&key), call(&format!("/ship/{order}/ok"))]);
+            self.send(host, "constant", json!({"key": key, "ops": ops})).await?;
+        }
+        host.env.await_requests("/api/charge", orders.end as usize).await
+    }
+
+    async fn approve(&mut self, host: &Host, orders: Range<u32>) -> anyhow::Result<()> {
+        for order in orders {
+            self.send(host, "go", json!({"key": order.to_string()})).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Host {
+    async fn await_runs(&self, status: &str, count: u32) -> anyhow::Result<()> {
+        let filter = format!("&status={status}");
+        let list = async || self.env.harness.admin().list_all("/api/v1/events", &filter).await;
+        until(&filter, list, |events| events.len() == count as usize).await.map(drop)
+    }
+
+    async fn message(&self, expire_at: Option<Timestamp>) -> anyhow::Result<String> {
+        let message = json!({"destination": "sink", "body": 1, "expire_at": expire_at});
+        id(&self.api(&format!("messages?tenant={TENANT}"), message).await?.json()?["items"][0]["messages"][0]["id"])
+    }
+
+    async fn findings(&self) -> anyhow::Result<Vec<Value>> {
+        let readiness = self.env.harness.admin().get("/readyz").await?;
+        let findings = readiness["findings"].as_array().context("no findings")?.iter();
+        Ok(findings.map(|finding| finding["name"].clone()).filter(|name| name == "rewind" || name == "hold").collect())
+    }
+}
+
+// REW-6, REW-7, REW-8, STP-14
+#[tokio::test(flavor = "multi_thread")]
+async fn resending_the_reported_interval_applies_every_effect_once() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    let mut provider = Provider::default();
+    let data = host.env.harness.deployment.host.data.clone();
+    let backup = host.env.harness.deployment.path().join("backup");
+    let files = format!("--data {} {}", data.display(), backup.display());
+
+    // The backup has three runs that have ended, three that wait for signals, and a message that is due.
+    provider.order(&host, 0..6).await?;
+    host.await_runs("waiting", 6).await?;
+    provider.approve(&host, 0..3).await?;
+    host.await_runs("succeeded", 3).await?;
+    host.env.forebay("lane set sink paused").await?;
+    let pending = host.message(None).await?;
+    host.env.forebay(&format!("backup {files}")).await?;
+    provider.order(&host, 6..ORDERS).await?;
+    provider.approve(&host, 3..ORDERS).await?;
+    host.await_runs("succeeded", ORDERS).await?;
+    host.env.harness.kill().await?;
+    let requests = host.env.count("/").0;
+
+    // As on a new machine.
+    std::fs::remove_file(data.join("witness"))?;
+    let restored: Value = serde_json::from_str(&host.env.forebay(&format!("restore --hold --json {files}")).await?)?;
+    let rewind = &restored["rewinds"]["items"][0];
+    let lost = time(&rewind["since"])?..time(&rewind["until"])?;
+    let interval = format!("from {} to {}", lost.start, lost.end);
+    let diagnosis = host.env.try_forebay(&format!("doctor --data {}", data.display())).await?;
+    assert!(String::from_utf8_lossy(&diagnosis.stdout).contains(&interval), "{diagnosis:?}");
+    host.env.harness.restart().await?;
+    let admin = host.env.harness.admin();
+    assert!(host.env.forebay("status").await?.contains(&interval));
+    let filter = format!("&active_since={}&until={}", lost.start, time(&rewind["noticed_at"])?);
+    assert_eq!((admin.list_all("/api/v1/events", &filter).await?.len(), &rewind["runs"]), (6, &json!(6)));
+    let filter = format!("&active_since={}", time(&rewind["noticed_at"])?);
+    assert_eq!(admin.list_all("/api/v1/events", &filter).await?.len(), 3);
+
+    // The hold accepts everything, starts nothing and lets nothing expire, also after a crash.
+    host.env.forebay("lane set sink open").await?;
+    let expired = host.message(Some(Timestamp::from_millis(1))).await?;
+    for (_, route, body) in std::mem::take(&mut provider.0).into_iter().filter(|(at, ..)| lost.contains(at)) {
+        provider.send(&host, route, body).await?;
+    }
+    let unwanted = host.begin(json!([call("/unwanted")])).await?;
+    host.env.crash().await?;
+    until("the runs are held", async || admin.stats().await, |stats| stats["held"] == 7).await?;
+    let is_paused = |lanes: &Value| lanes["items"][0]["gate"] == "paused";
+    until("the lanes are paused", async || admin.get("/api/v1/lanes").await, is_paused).await?;
+    assert_eq!(host.findings().await?, ["rewind", "hold"]);
+    assert_eq!(admin.metric("forebay_held").await?, Some(1.0));
+    assert_eq!(admin.get(&format!("/api/v1/messages/{expired}")).await?["state"], "scheduled");
+    assert_eq!((host.env.count("/").0, host.env.harness.sink.received().len()), (requests, 0));
+    host.cancel(&unwanted, "").await?;
+
+    host.env.forebay("rewind --release").await?;
+    host.await_runs("succeeded", ORDERS).await?;
+    host.env.harness.settle().await?;
+    assert_eq!(Vec::from_iter(host.env.harness.sink.received().into_iter().map(|request| request.id)), [pending]);
+    // A receiver applies one effect for each idempotency key.
+    let mut keys = BTreeMap::<_, BTreeSet<_>>::new();
+    for request in host.env.requests.lock().iter() {
+        keys.entry(request.path.clone()).or_default().insert(request.headers["x-key"].clone());
+    }
+    assert_eq!(Vec::from_iter(keys.values().map(BTreeSet::len)), [1; 2 * ORDERS as usize], "{keys:?}");
+    assert_eq!(host.env.count("/").0, requests + 9, "the lost steps should have been repeated");
+
+    assert_eq!(host.findings().await?, ["rewind"]);
+    assert_eq!(host.env.try_forebay("rewind --acknowledge 2").await?.status.code(), Some(3));
+    host.env.forebay("rewind --acknowledge 1").await?;
+    assert!(host.findings().await?.is_empty());
+    assert_eq!(admin.metric("forebay_rewind_until_timestamp_seconds").await?, Some(0.0));
+    assert!(host.env.forebay("audit --json").await?.contains("acknowledge"));
+    Ok(())
+}
+
+// REW-7, REW-8
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn console_shows_a_restored_disk_until_it_is_acknowledged() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let mut host = Host::start().await?;
+    Provider::default().order(&host, 0..2).await?;
+    host.env.harness.kill().await?;
+    host.env.forebay(&format!("restore --hold --data {}", host.env.harness.deployment.host.data.display())).await?;
+    host.env.harness.restart().await?;
+    let since = id(&host.env.harness.admin().stats().await?["rewinds"]["items"][0]["since"])?;
+
+    let console = format!("http://{}/console/", host.env.harness.deployment.host.admin);
+    browser.open(&console).await?;
+    browser.wait_for_text(&since).await?;
+    browser.screenshot("rewind").await?;
+    browser.click("//a[text()='2 runs that were active']").await?;
+    browser.wait_for_text("constant").await?;
+    browser.open(&console).await?;
+    for (label, findings) in [("Release", 1), ("Acknowledge", 0)] {
+        browser.click_button(&format!("{label}…")).await?;
+        browser.click_dialog_button(label).await?;
+        until(label, async || host.findings().await, |found| found.len() == findings).await?;
+        browser.reload().await?;
+    }
+    browser.close().await
+}

@@ -1,0 +1,181 @@
+//! Servers that need more than HTTP/1.1 and a public certificate: nginx, tinyproxy, and certificates from OpenSSL.
+
+use std::path::Path;
+
+use forebay_testkit::needs;
+use forebay_testkit::process::free_address;
+use tokio::net::TcpStream;
+
+use super::*;
+use crate::support::nginx::Nginx;
+
+/// Writes `NAME.crt` and `NAME.key`, and returns the text of both.
+async fn self_signed(dir: &Path, name: &str) -> anyhow::Result<String> {
+    let arguments = format!(
+        "req -x509 -nodes -newkey rsa:2048 -subj /CN={name} -addext subjectAltName=IP:127.0.0.1 -out {name}.crt -keyout {name}.key"
+    );
+    let output = Command::new(needs::program("programs", "openssl")?)
+        .args(arguments.split(' '))
+        .current_dir(dir)
+        .output()
+        .await?;
+    ensure!(output.status.success(), "{output:?}");
+    let read = |extension: &str| std::fs::read_to_string(dir.join(name).with_extension(extension));
+    Ok(read("crt")? + &read("key")?)
+}
+
+fn call_server(path: &str) -> Value {
+    json!({"call": {"to": "server", "path": path}})
+}
+
+/// Prepares a host whose destination `server` may also call any other host.
+async fn prepare(url: &str, settings: &str) -> anyhow::Result<TestEnv> {
+    let mut env =
+        TestEnv::prepare("", &format!("[destinations.server]\nurl = '{url}'\nretry_initial_ms = 20\n{settings}"))
+            .await?;
+    env.edit_manifest("\"sink\"", "{ name = 'server', hosts = ['*'] }")?;
+    env.edit_manifest("steps = 20", "steps = 1000")?;
+    env.harness.allow_loopback_for_tenants();
+    Ok(env)
+}
+
+// CRD-22, HTP-9
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser programs"]
+async fn nginx_gets_http2_and_each_tenants_own_certificate() -> anyhow::Result<()> {
+    let (dir, address) = (tempfile::tempdir()?, free_address()?);
+    let mut pems = Vec::new();
+    for name in ["server", "ada", "bob", "new"] {
+        pems.push(self_signed(dir.path(), name).await?);
+    }
+    std::fs::write(dir.path().join("clients"), pems[1..].concat())?;
+    let mut env = prepare(
+        &format!("https://{address}/v1"),
+        "credential = 'client'\nin_flight_messages = 200\ndeadline_ms = 200000",
+    )
+    .await?;
+    let server = format!(
+        "listen {address} ssl http2; ssl_certificate {0}/server.crt; ssl_certificate_key {0}/server.key; \
+         ssl_client_certificate {0}/clients; ssl_verify_client optional; keepalive_requests 150; \
+         if ($server_protocol != HTTP/2.0) {{ return 505; }} \
+         location / {{ return 200 $ssl_client_s_dn; }} location /v1/slow {{ proxy_pass http://{1}/slow; }}",
+        dir.path().display(),
+        env.api.address
+    );
+    let nginx = Nginx::serve(address, &server, format!("https://{address}/")).await?;
+    env.harness.restart().await?;
+    for (tenant, pem) in [(TENANT, &pems[1]), ("other", &pems[2])] {
+        env.api("PUT", &format!("credentials/client?tenant={tenant}"), json!({"type": "template", "certificate": pem}))
+            .await?;
+    }
+    let untrusted = env.send("k", json!([call_server("/"), call_server(&nginx.url)])).await?;
+    env.waits_because(&untrusted, "self-signed (add that very certificate").await?;
+    env.set_env(&[("FOREBAY_PUBLISH_CA_FILE", dir.path().join("server.crt").to_str().unwrap())]);
+    env.crash().await?;
+    assert_eq!(env.results(&untrusted).await?, ["200 CN=ada", "200 "]);
+    assert_eq!(
+        env.results(&env.send_to("other", json!({"key": "k", "ops": [call_server("/")]})).await?).await?,
+        ["200 CN=bob"]
+    );
+
+    let path = format!("credentials/client?tenant={TENANT}");
+    let read = |name: &str| std::fs::read_to_string(dir.path().join(name));
+    assert_eq!(
+        env.try_api("PATCH", &path, json!({"certificate": read("bob.crt")? + &read("ada.key")?})).await?.status,
+        422
+    );
+    env.api("PATCH", &path, json!({"certificate": pems[3]})).await?;
+    assert_eq!(env.run("k", json!([call_server("/")])).await?, ["200 CN=new"]);
+
+    // nginx allows 128 streams on a connection, and here ends it after 150.
+    let latch = env.hold("/slow");
+    let write = json!({"to": "server", "method": "POST", "path": "/slow/{index}"});
+    let many = env.send("k", json!([{"repeat": {"times": 600, "width": 300, "op": write}}])).await?;
+    env.await_requests("/slow", 200).await?;
+    assert_eq!(env.requests.lock().len(), 200, "each stream needs a permit");
+    latch.open();
+    assert_eq!(env.results(&many).await?, ["600"]);
+    assert_eq!(env.requests.lock().len(), 600);
+    Ok(())
+}
+
+// HTP-9
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs programs"]
+async fn proxy_that_allows_names_gets_them() -> anyhow::Result<()> {
+    let (dir, address) = (tempfile::tempdir()?, free_address()?);
+    std::fs::write(dir.path().join("allowed"), "^localhost$\n")?;
+    let config = format!(
+        "Listen {}\nPort {}\nFilter \"allowed\"\nFilterDefaultDeny Yes\nLogLevel Critical\n",
+        address.ip(),
+        address.port()
+    );
+    std::fs::write(dir.path().join("config"), config)?;
+    let mut command = Command::new(needs::program("programs", "tinyproxy")?);
+    let _proxy = command.args(["-d", "-c", "config"]).current_dir(&dir).kill_on_drop(true).spawn()?;
+    wait::until("the proxy listens", async || Ok(TcpStream::connect(address).await?), |_| true).await?;
+    let server = Receiver::start(|request| reply(&request.path, &[])).await?;
+    let mut env =
+        prepare(&format!("http://localhost:{}", server.address.port()), &format!("[proxy]\nurl = 'http://{address}'"))
+            .await?;
+    env.set_env(&[("FOREBAY_PUBLISH_ALLOW_NETWORKS", "127.0.0.0/8,::1/128")]);
+    env.harness.restart().await?;
+    let event = env.send("k", json!([call_server("/ok"), call_server("http://169.254.169.254/")])).await?;
+    env.waits_because(&event, "proxy.resolves_names").await?;
+    env.set_env(&[("FOREBAY_PROXY_RESOLVES_NAMES", "true")]);
+    env.crash().await?;
+    assert_eq!(env.results(&event).await?, ["200 ok", "error failed"]);
+    Ok(())
+}
+
+// HTP-9
+#[tokio::test(flavor = "multi_thread")]
+async fn redirect_keeps_the_credential_only_if_the_operator_allows_it() -> anyhow::Result<()> {
+    let mut env = TestEnv::prepare("", "").await?;
+    env.edit_manifest("\"sink\"", "{ name = 'server', hosts = ['*'] }")?;
+    env.harness.allow_loopback_for_tenants();
+    env.harness.restart().await?;
+    let target = format!("http://{}/region", env.api.address);
+    let headers = HeaderMap::from_iter([(http::header::LOCATION, target.parse()?)]);
+    let server = Receiver::start(move |_| Reply::Custom {
+        status: StatusCode::FOUND,
+        headers: headers.clone(),
+        body: "".into(),
+    })
+    .await?;
+    env.api("PUT", &format!("credentials/key?tenant={TENANT}"), json!({"type": "bearer", "token": "t"})).await?;
+    for hosts in ["", "127.0.0.1"] {
+        env.forebay(&format!(
+            "destination set server url=http://{} credential=key redirect_hosts={hosts}",
+            server.address
+        ))
+        .await?;
+        env.run("k", json!([call_server("/"), call_server(&target)])).await?;
+    }
+    let has_token =
+        Vec::from_iter(env.requests.lock().iter().map(|request| request.headers.contains_key("authorization")));
+    assert_eq!(has_token, [false, false, true, false]);
+    assert!(!env.try_forebay("destination set server redirect_hosts=*").await?.status.success());
+    Ok(())
+}
+
+// HTP-10
+#[tokio::test(flavor = "multi_thread")]
+async fn origin_that_hangs_leaves_half_of_the_lane() -> anyhow::Result<()> {
+    let server = Receiver::start(|request| reply(&request.path, &[])).await?;
+    let mut env = prepare(&format!("http://{}", server.address), "deadline_ms = 300000").await?;
+    env.harness.restart().await?;
+    let latch = env.hold("/callback");
+    let post =
+        json!([{"call": {"to": "server", "method": "POST", "path": format!("http://{}/callback", env.api.address)}}]);
+    for key in 0..130 {
+        env.send(&key.to_string(), post.clone()).await?;
+    }
+    env.await_requests("/callback", 32).await?;
+    assert_eq!(env.run("k", json!(vec![call_server("/ok"); 5])).await?, ["200 ok"; 5]);
+    assert_eq!(env.requests.lock().len(), 32);
+    latch.open();
+    env.harness.settle_all().await?;
+    assert_eq!(env.requests.lock().len(), 130);
+    Ok(())
+}

@@ -1,0 +1,135 @@
+//! Records the current version in `tests/data/releases`.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use forebay_testkit::database::Product;
+use forebay_testkit::release::{self, Files, INTERFACE_ARCHIVE, INTERFACES, MIGRATION_CHECKSUMS};
+use forebay_wasm::PackFile;
+use tokio::process::Command;
+use url::Url;
+
+use super::site::{CONFIGURATION, DUMP, RECORDING, Site};
+use super::{PACKS, archive_prefix, commands, database_archive, pack_file, scenario};
+use crate::support::paths;
+use crate::support::programs::run;
+
+const ENCRYPTION_KEY: &str = "T25seSBmb3IgdGhlIHRlc3RzIG9mIGEgcmVsZWFzZS4=\n";
+
+const ENGINES: [Option<Product>; 4] = [None, Some(Product::Postgres), Some(Product::MariaDb), Some(Product::MySql)];
+
+/// With `FREEZE=1`, which `make freeze` sets, this records the current version first.
+#[tokio::test(flavor = "multi_thread")]
+async fn releases_are_complete() -> anyhow::Result<()> {
+    if std::env::var_os("FREEZE").is_some_and(|value| value == "1") {
+        record_release().await?;
+    }
+    for release in release::directories() {
+        let named = [MIGRATION_CHECKSUMS, INTERFACE_ARCHIVE, commands::FILE].map(|name| release.join(name));
+        let packs = PACKS.map(|name| pack_file(&release, name));
+        for file in named.into_iter().chain(packs).chain(ENGINES.map(|product| database_archive(&release, product))) {
+            ensure!(file.is_file(), "{} is missing: restore it from the release's commit", file.display());
+        }
+    }
+    Ok(())
+}
+
+async fn record_release() -> anyhow::Result<()> {
+    let (root, version) = (paths::root(), env!("CARGO_PKG_VERSION"));
+    let target = root.join("tests/data/releases").join(version);
+    ensure!(!target.exists(), "{version} is frozen already: raise the version, or delete it if it was never published");
+    // A recording that fails must leave nothing that looks like a release.
+    let staging = tempfile::tempdir()?;
+    let directory = staging.path();
+
+    let checksum = |(path, script): (String, String)| release::checksum_line(&path, &script) + "\n";
+    fs::write(
+        directory.join(MIGRATION_CHECKSUMS),
+        String::from_iter(release::migrations()?.into_iter().map(checksum)),
+    )?;
+    let mut interfaces = Files::new();
+    for path in INTERFACES {
+        interfaces.extend(release::read_directory(&root, path)?);
+    }
+    release::write_archive(&directory.join(INTERFACE_ARCHIVE), &interfaces, &[])?;
+    fs::write(directory.join(commands::FILE), commands::list().await?)?;
+    write_packs(directory)?;
+    for product in ENGINES {
+        let files = record_database(directory, product).await.with_context(|| format!("recording {product:?}"))?;
+        release::write_archive(&database_archive(directory, product), &files, &archive_prefix(directory)?)?;
+    }
+
+    fs::create_dir_all(&target)?;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        fs::copy(entry.path(), target.join(entry.file_name()))?;
+    }
+    Ok(())
+}
+
+/// Writes the current test packs to `directory`, with the manifests of the scenario.
+pub(super) fn write_packs(directory: &Path) -> anyhow::Result<()> {
+    for (name, kind) in PACKS.into_iter().zip(["rust", "typescript"]) {
+        let component = PackFile::parse(&fs::read(paths::pack(name))?)?.component;
+        fs::write(pack_file(directory, name), PackFile::encode(&scenario::manifest(name, kind), &component)?)?;
+    }
+    Ok(())
+}
+
+/// Populates a database, kills its host, and returns what another host needs to continue.
+pub(super) async fn record_database(release: &Path, product: Option<Product>) -> anyhow::Result<Files> {
+    let mut files = Files::from([
+        (CONFIGURATION.to_owned(), scenario::configuration().into_bytes()),
+        ("secrets/credentials.key".to_owned(), ENCRYPTION_KEY.into()),
+    ]);
+    let packs = PACKS.map(|name| pack_file(release, name)).into();
+    let site = Site::create(product, &files, packs, scenario::reply_before).await?;
+    let recording = scenario::populate(&site).await.with_context(|| site.deployment.host.log_tail())?;
+    site.take_process()?.kill().await?;
+
+    files.insert(RECORDING.to_owned(), serde_json::to_vec_pretty(&recording)?);
+    if let Some((product, (_, url))) = product.zip(site.database.as_ref()) {
+        files.insert(DUMP.to_owned(), dump(product, url).await?.into_bytes());
+    }
+    files.extend(release::read_directory(site.deployment.path(), if product.is_some() { "objects" } else { "data" })?);
+    // RocksDB's log describes the machine.
+    files.retain(|name, _| !name.contains("/LOG"));
+
+    let home = std::env::home_dir().context("there is no home directory")?;
+    let mut local =
+        vec![home.join(".cargo"), home.join(".cache"), paths::root().join("sdk"), paths::target_directory()];
+    local.push(site.deployment.path().to_owned());
+    local.extend(std::env::var_os("FOREBAY_GUEST_TARGET_DIR").map(Into::into));
+    for (name, contents) in &files {
+        let contents = String::from_utf8_lossy(contents);
+        for path in local.iter().map(|path| path.display().to_string()) {
+            ensure!(!contents.contains(&path), "{name} names a directory of this machine: {path}");
+        }
+    }
+    Ok(files)
+}
+
+/// Runs the server's own dump program. MySQL needs its own, because it refuses the values of generated columns that
+/// `mariadb-dump` writes.
+async fn dump(product: Product, url: &str) -> anyhow::Result<String> {
+    let (program, options) = match product {
+        Product::Postgres => {
+            // Unlike `COPY`, inserts can be loaded without `psql`.
+            return run(Command::new("pg_dump").args(["--no-owner", "--rows-per-insert=100", url])).await;
+        }
+        Product::OceanBase => anyhow::bail!("releases record no database from OceanBase"),
+        Product::MariaDb => ("mariadb-dump".into(), ""),
+        Product::MySql => (
+            std::env::var_os("MYSQLDUMP").context("MYSQLDUMP is not set: run `make freeze`")?,
+            "--get-server-public-key --set-gtid-purged=OFF",
+        ),
+    };
+    let url = Url::parse(url)?;
+    let (user, password, port) = (url.username(), url.password().unwrap_or_default(), url.port().unwrap_or(3306));
+    let arguments = format!(
+        "--no-defaults --hex-blob --no-tablespaces --skip-comments {options} -h127.0.0.1 -P{port} -u{user} -p{password} {}",
+        &url.path()[1..]
+    );
+    run(Command::new(program).args(arguments.split_whitespace())).await
+}

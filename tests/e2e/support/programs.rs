@@ -1,0 +1,36 @@
+//! Finds and runs external programs.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use forebay_testkit::needs;
+use tokio::process::Command;
+
+use crate::support::paths;
+
+/// Finds a program of the group `deployment`, which `.ci/setup` may have installed in the target directory.
+pub(crate) fn deployment_tool(name: &str) -> anyhow::Result<PathBuf> {
+    needs::program("deployment", name).or_else(|_| needs::file("deployment", Path::new("deploy-tools/bin").join(name)))
+}
+
+/// Returns a command that runs `forebay` in `dir`, to work on the example packs or on a new one.
+///
+/// All builds share a target directory. New Rust packs get their own optimization level, which builds faster and keeps
+/// their dependencies apart from those of the examples. Cargo would otherwise rebuild these each time that a test of
+/// one kind follows a test of the other, because only their `--remap-path-prefix` flags differ.
+pub(crate) fn forebay(dir: &Path, args: &[&str]) -> std::process::Command {
+    let mut command = std::process::Command::new(paths::binary());
+    command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
+    if !args.iter().any(|argument| Path::new(argument).starts_with(paths::root().join("guest-examples"))) {
+        command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1");
+    }
+    command
+}
+
+/// Runs `command` and returns its standard output. If it fails, the error contains both output streams.
+pub(crate) async fn run(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.kill_on_drop(true).output().await.with_context(|| format!("{:?}", command.as_std()))?;
+    let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "{:?}: {}\n{stdout}{stderr}", command.as_std(), output.status);
+    Ok(stdout)
+}

@@ -1,0 +1,81 @@
+//! Checks that the working tree keeps what each release in `tests/data/releases` has promised.
+//!
+//! Every comparison has a second test, which plants breaks in a release's own files and expects them to be found.
+
+mod migrations;
+mod schema;
+mod wit;
+
+use std::fs;
+
+use forebay_testkit::release::{self, API, CONFIGURATION, INTERFACE_ARCHIVE, MANIFEST, METRICS, WIT};
+
+use super::metrics;
+use super::source::{assert_no_findings, root};
+
+/// Describes how the second version of a file breaks the users of the first.
+type Comparison = fn(&str, &str) -> Vec<String>;
+
+/// Returns each release's directory name, and its copy of the file at `path`.
+fn released(path: &str) -> Vec<(String, String)> {
+    let read = |directory: std::path::PathBuf| {
+        let mut files = release::read_archive(&directory.join(INTERFACE_ARCHIVE), &[]).unwrap();
+        let text = String::from_utf8(files.remove(path).expect("the release lacks this file")).unwrap();
+        (directory.file_name().unwrap().display().to_string(), text)
+    };
+    release::directories().into_iter().map(read).collect()
+}
+
+fn assert_compatible(path: &str, compare: Comparison) {
+    let current = fs::read_to_string(root().join(path)).expect("failed to read the interface");
+    for (version, old) in released(path) {
+        let remedy = format!(
+            "{path} breaks users of {version}. Keep the old form and add the new one beside it, as \
+             docs/reference/compatibility.md describes:"
+        );
+        assert_no_findings(compare(&old, &current), &remedy);
+    }
+}
+
+/// Asserts that one of the `findings` contains `expected`, or that there are none if it is empty.
+#[track_caller]
+fn assert_found(findings: &[String], expected: &str) {
+    let is_found = findings.iter().any(|finding| finding.contains(expected));
+    assert!(if expected.is_empty() { findings.is_empty() } else { is_found }, "expected `{expected}`: {findings:#?}");
+}
+
+fn compare_metrics(old: &str, new: &str) -> Vec<String> {
+    metrics::documented(old).difference(&metrics::documented(new)).map(|name| format!("{name} was removed")).collect()
+}
+
+// COM-3
+#[test]
+fn guest_interface_only_grows() {
+    assert_compatible(WIT, wit::compare);
+}
+
+// COM-4
+#[test]
+fn api_only_grows() {
+    assert_compatible(API, schema::compare_apis);
+}
+
+// COM-4
+#[test]
+fn configuration_and_manifests_only_grow() {
+    assert_compatible(CONFIGURATION, schema::compare_inputs);
+    assert_compatible(MANIFEST, schema::compare_inputs);
+}
+
+// COM-4
+#[test]
+fn metrics_only_grow() {
+    assert_compatible(METRICS, compare_metrics);
+}
+
+#[test]
+fn renamed_metric_is_found() {
+    let (_, old) = released(METRICS).remove(0);
+    let new = old.replace("forebay_intake_connections`", "forebay_intake_sockets`");
+    assert_found(&compare_metrics(&old, &new), "forebay_intake_connections was removed");
+}
