@@ -384,7 +384,7 @@ impl ListedHost {
         drop(query);
         // The statements contain data, so they must not be logged.
         let mut options = MySqlConnectOptions::from_url(&url).map_err(|_| malformed())?.disable_statement_logging();
-        // By itself, the driver trusts nobody (see host/no-roots).
+        // By itself, the driver trusts nobody (see host/shims/no-roots).
         if authorities.is_none() && mode == TlsMode::VerifyFull {
             options = options.ssl_ca_from_pem(default_authorities_pem());
         }
