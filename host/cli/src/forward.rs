@@ -13,7 +13,7 @@ use forebay_core::model::hash::fnv1a;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::url;
 use forebay_server::{LaunchOptions, Sources};
-use forebay_settings::to_toml;
+use forebay_toml_schema::to_toml;
 use http::Uri;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;

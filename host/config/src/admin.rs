@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use forebay_settings::schema::SOCKET_ADDRESS;
-use forebay_settings::{Report, section};
+use forebay_toml_schema::schema::SOCKET_ADDRESS;
+use forebay_toml_schema::{Report, section};
 
 /// Minimum length of the admin bearer token, long enough to resist online guessing.
 pub const TOKEN_BYTES_MIN: usize = 16;

@@ -13,7 +13,7 @@ use forebay_core::model::url;
 use forebay_platform::outbound::{IpNet, Proxy};
 use forebay_platform::secrets::Secret;
 use forebay_publisher::destinations::{InFlightMax, RawDestination};
-use forebay_settings::{Report, schema, section};
+use forebay_toml_schema::{Report, schema, section};
 use forebay_wasm::{CompileLimits, PackFile};
 use schemars::JsonSchema;
 use serde::Deserialize;

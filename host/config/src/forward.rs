@@ -4,7 +4,7 @@ use forebay_core::model::destination::Destinations;
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::names::{DestinationName, SecretName};
 use forebay_core::model::pack::CONFIGURED_VERSION;
-use forebay_settings::{Problem, Report, section};
+use forebay_toml_schema::{Problem, Report, section};
 use forebay_wasm::{FORWARD_BYTES_MAX, PackFile, verify_names};
 use serde_json::{Value, json};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use forebay_core::model::url;
 use forebay_platform::secrets::Secret;
 use forebay_publisher::objects::{ObjectLocation, S3Location};
-use forebay_settings::units::{Mib, Seconds};
-use forebay_settings::{Report, section};
+use forebay_toml_schema::units::{Mib, Seconds};
+use forebay_toml_schema::{Report, section};
 
 /// Validated `[objects]` settings.
 #[derive(Debug, Clone)]

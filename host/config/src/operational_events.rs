@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::operational_events::OperationalEventOptions;
-use forebay_settings::units::Seconds;
-use forebay_settings::{Report, section};
+use forebay_toml_schema::units::Seconds;
+use forebay_toml_schema::{Report, section};
 
 section! {
     /// Messages about failed work, open circuits and credentials that need reconnecting.

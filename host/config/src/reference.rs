@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use forebay_settings::schema::{SOCKET_ADDRESS, choices, properties};
+use forebay_toml_schema::schema::{SOCKET_ADDRESS, choices, properties};
 use serde_json::Value;
 
 use super::document::SCHEMA;

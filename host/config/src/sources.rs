@@ -4,8 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use forebay_publisher::destinations::expand_preset;
-use forebay_settings::schema::{coerce, properties};
-use forebay_settings::{Report, closest, validate};
+use forebay_toml_schema::schema::{coerce, properties};
+use forebay_toml_schema::{Report, closest, validate};
 use serde_json::{Value, json};
 
 /// Prefix of all Forebay environment variables.

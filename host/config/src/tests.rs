@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use expect_test::{Expect, expect, expect_file};
 use forebay_publisher::destinations::{InFlightMax, parse_destination};
-use forebay_settings::schema::properties;
-use forebay_settings::{Report, validate};
+use forebay_toml_schema::schema::properties;
+use forebay_toml_schema::{Report, validate};
 use forebay_wasm::PackFile;
 use serde_json::json;
 

@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 use forebay_core::model::names::CredentialName;
 use forebay_core::model::pack::DeclaredDestination;
 use forebay_core::model::url;
-use forebay_settings::{Report, closest};
+use forebay_toml_schema::{Report, closest};
 use serde_json::{Map, Value};
 
 macro_rules! presets {

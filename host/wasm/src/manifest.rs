@@ -29,8 +29,8 @@ use forebay_core::model::names::{PackName, RouteName, SignalName};
 use forebay_core::model::pack::{
     ApiAccess, GuestLimits, HeadPolicy, ImportName, Manifest, Ordering, Route, StatePolicy,
 };
-use forebay_settings::units::{Kib, Mib, Millis, Seconds};
-use forebay_settings::{Report, schema, section, validate};
+use forebay_toml_schema::units::{Kib, Mib, Millis, Seconds};
+use forebay_toml_schema::{Report, schema, section, validate};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use forebay_settings::{Report, to_toml};
+use forebay_toml_schema::{Report, to_toml};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 

@@ -27,7 +27,7 @@ use crate::scope::{Role, Scope};
 
 type Document = Map<String, Value>;
 
-static SCHEMA: LazyLock<Value> = LazyLock::new(forebay_settings::schema::generate::<RawDestination>);
+static SCHEMA: LazyLock<Value> = LazyLock::new(forebay_toml_schema::schema::generate::<RawDestination>);
 
 const AUDITED_KEYS: &[&str] = &[
     "preset",
@@ -89,7 +89,7 @@ struct Changes(Document);
 impl JsonContent for Changes {
     fn content() -> Content {
         let nullable = |(key, schema): (&str, &Value)| (key.to_owned(), json!({"anyOf": [schema, {"type": "null"}]}));
-        let properties: Document = forebay_settings::schema::properties(&SCHEMA).map(nullable).collect();
+        let properties: Document = forebay_toml_schema::schema::properties(&SCHEMA).map(nullable).collect();
         Content::inline(json!({"type": "object", "properties": properties, "additionalProperties": false}))
     }
 }

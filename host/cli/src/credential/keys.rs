@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use forebay_api::CredentialSpec;
 use forebay_core::model::redact::quotable;
-use forebay_settings::closest;
+use forebay_toml_schema::closest;
 use serde_json::{Map, Value, json};
 use utoipa::{PartialSchema, ToSchema};
 

@@ -4,7 +4,7 @@
 //! manifest can express anything that a preset can. Its `[app]` table adds the defaults of a route that has an `app`.
 //! The rest of the file holds sources and test cases.
 
-use forebay_settings::Report;
+use forebay_toml_schema::Report;
 use serde_json::{Map, Value, json};
 
 macro_rules! presets {

@@ -11,7 +11,7 @@ use forebay_core::model::pack::{
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::verification::Verification;
-use forebay_settings::section;
+use forebay_toml_schema::section;
 use http::HeaderName;
 use schemars::JsonSchema;
 use serde::Deserialize;
