@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use forebay_testkit::release;
 use tokio::process::Command;
 
 use crate::support::paths;
