@@ -205,7 +205,7 @@ advisories: ## Check the crates against RustSec's advisories and the npm package
 	$(call DENY,Cargo.toml) advisories
 	$(call DENY,guest-examples/Cargo.toml) --allow advisory-not-detected advisories
 	$(call DENY,sdk/engine/Cargo.toml) --allow advisory-not-detected advisories
-	for directory in sdk/runtime sdk/typescript host/authoring/src/build/typescript; do \
+	for directory in sdk/runtime sdk/typescript host/builder/src/typescript; do \
 	  npm audit --prefix $$directory --package-lock-only --include dev; done
 
 .PHONY: freeze

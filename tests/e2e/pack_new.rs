@@ -176,7 +176,7 @@ fn examples_with(source_file: &str) -> anyhow::Result<Vec<String>> {
 fn test_example(name: &str) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let example = paths::root().join("guest-examples").join(name);
-    forebay_authoring::testing::install_packages(&example);
+    forebay_builder::testing::install_packages(&example);
     let output = forebay(dir.path(), &["pack", "test", &example.to_string_lossy(), "--output", "tested.fpk"]);
     assert!(output.status.success(), "{name}: {output:?}");
     Ok(())

@@ -56,7 +56,7 @@ forebay_testkit::on_backends! {
 /// Returns the files of a release's database, and compiles the packs that it holds.
 fn read_database(release: &Path, product: Option<Product>) -> anyhow::Result<release::Files> {
     for name in PACKS {
-        forebay_authoring::testing::compile(&pack_file(release, name));
+        forebay_builder::testing::compile(&pack_file(release, name));
     }
     release::read_archive(&database_archive(release, product), &archive_prefix(release)?)
 }

@@ -1,15 +1,12 @@
-//! What the authors of connectors use: building packs, running their fixtures, and the parts of `forebay dev` and
+//! What the authors of connectors use: running a pack's fixtures and unit tests, and the parts of `forebay dev` and
 //! `forebay demo`.
 //!
 //! Only the CLI depends on this crate, so nothing that serves traffic can reach it. The CLI keeps the commands
 //! themselves, which parse arguments, start a host and print.
 
-pub mod build;
 pub mod demo;
 pub mod dev;
 pub mod duration;
 pub mod fixture;
 mod memory_host;
 pub mod test_host;
-#[cfg(any(test, feature = "test-util"))]
-pub mod testing;

@@ -29,7 +29,7 @@ fn options() -> SuperviseOptions {
 
 fn deps(harness: &Harness) -> SupervisorDeps {
     let guests = GuestOptions {
-        cache_dir: forebay_authoring::testing::shared_cache(),
+        cache_dir: forebay_builder::testing::shared_cache(),
         instances_max: 4,
         parked_max: 0,
         turns_max: 2,

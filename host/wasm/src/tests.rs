@@ -31,11 +31,11 @@ use super::*;
 /// A timeout that no healthy call reaches, even on a slow machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns an example or test pack. `forebay-authoring` links another copy of this crate, so only bytes can pass.
+/// Returns an example or test pack. `forebay-builder` links another copy of this crate, so only bytes can pass.
 fn example(name: &str) -> PackFile {
-    let pack = PackFile::parse(&std::fs::read(forebay_authoring::testing::pack(name)).unwrap()).unwrap();
+    let pack = PackFile::parse(&std::fs::read(forebay_builder::testing::pack(name)).unwrap()).unwrap();
     std::fs::create_dir_all(cache()).unwrap();
-    for entry in forebay_authoring::testing::machine_code(&pack.component) {
+    for entry in forebay_builder::testing::machine_code(&pack.component) {
         // This fails if another test has made the link.
         let _ = std::fs::hard_link(entry.path(), cache().join(entry.file_name()));
     }

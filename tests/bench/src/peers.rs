@@ -234,7 +234,7 @@ mod tests {
     #[ignore = "needs node"]
     async fn measures_and_verifies_forebay_without_the_peers() -> anyhow::Result<()> {
         needs::declared("node");
-        let pack = forebay_authoring::testing::pack("steps");
+        let pack = forebay_builder::testing::pack("steps");
         let args = Arguments {
             packs: pack.with_file_name(""),
             binary: Some(forebay_testkit::paths::profile_directory().join("forebay")),

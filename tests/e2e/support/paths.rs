@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-pub(crate) use forebay_authoring::testing::{pack, shared_cache, tools_directory};
+pub(crate) use forebay_builder::testing::{pack, shared_cache, tools_directory};
 pub(crate) use forebay_testkit::paths::{root, target_directory};
 
 /// Returns the `forebay` binary. The end-to-end suite is a test of its package, so Cargo has just built it.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_api as api;
-use forebay_authoring::build::{BuildChecks, BuiltPack, Bundler, PackBuildOptions, check_types, rebuild_pack};
+use forebay_builder::{BuildChecks, BuiltPack, Bundler, PackBuildOptions, check_types, rebuild_pack};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_platform::env::{self, Env};

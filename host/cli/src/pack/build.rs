@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use forebay_api::DeclaredDestination;
-use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack};
+use forebay_builder::{BuildChecks, PackBuildOptions, build_pack};
 use forebay_wasm::{PackReport, check_pack_file};
 use serde::Serialize;
 

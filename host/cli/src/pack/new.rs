@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use forebay_authoring::build::TYPESCRIPT_SDK;
+use forebay_builder::TYPESCRIPT_SDK;
 use forebay_core::model::names::PackName;
 use serde::Serialize;
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
-use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack, build_unit_tests};
 use forebay_authoring::test_host::TestHosts;
+use forebay_builder::{BuildChecks, PackBuildOptions, build_pack, build_unit_tests};
 use forebay_wasm::PackFile;
 use serde::Serialize;
 

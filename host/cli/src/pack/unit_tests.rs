@@ -38,7 +38,7 @@ struct Output {
     log: Vec<String>,
 }
 
-/// Runs the tests in the result of [`forebay_authoring::build::build_unit_tests`] against `pack`.
+/// Runs the tests in the result of [`forebay_builder::build_unit_tests`] against `pack`.
 pub(super) async fn run(tests: PackFile, pack: &LoadedPack, cache_dir: &Path) -> anyhow::Result<Vec<TestResult>> {
     let tests = scenario::load(tests, cache_dir).await?;
     let declarations: Vec<Declaration> = call(&tests, pack, None).await.context("failed to load the unit tests")?;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use forebay_admission::RouteTable;
 use forebay_api::Activation;
-use forebay_authoring::testing::example;
+use forebay_builder::testing::example;
 use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::names::PackName;
 use forebay_executor::service::WorkItemService;
@@ -42,7 +42,7 @@ impl TestHost {
     async fn start_with(fixture: Fixture, packs: Vec<PackFile>) -> Self {
         fixture.store.packs().activate(&pack(), None, None, UnstartedRuns::Move, fixture.now()).await.unwrap();
         let guests = GuestOptions {
-            cache_dir: forebay_authoring::testing::shared_cache(),
+            cache_dir: forebay_builder::testing::shared_cache(),
             instances_max: 4,
             parked_max: 0,
             turns_max: 2,

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack};
-use forebay_authoring::testing::install_packages;
+use forebay_builder::testing::install_packages;
+use forebay_builder::{BuildChecks, PackBuildOptions, build_pack};
 use forebay_testkit::needs;
 
 use super::steps::TestFlow;
@@ -29,7 +29,7 @@ fn run_in_node(dir: &Path) -> BTreeMap<String, Results> {
 
 /// Returns the pack and the output of its build.
 fn build(dir: &Path) -> (Result<PackFile, LoadError>, String) {
-    let (output, tools) = (tempfile::NamedTempFile::new().unwrap(), forebay_authoring::testing::tools_directory());
+    let (output, tools) = (tempfile::NamedTempFile::new().unwrap(), forebay_builder::testing::tools_directory());
     let options = PackBuildOptions {
         dir,
         output: Some(output.path()),

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack};
+use forebay_builder::{BuildChecks, PackBuildOptions, build_pack};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::step::{StepError, StepErrorKind};
 
@@ -25,7 +25,7 @@ const MANIFEST: &str = r#"
 
 fn build() -> PackFile {
     let directory = tempfile::tempdir().unwrap();
-    let (dir, tools) = (directory.path(), forebay_authoring::testing::tools_directory());
+    let (dir, tools) = (directory.path(), forebay_builder::testing::tools_directory());
     fs::create_dir_all(dir.join("node_modules/shout")).unwrap();
     fs::write(dir.join("node_modules/shout/index.js"), "module.exports = (text) => text.toUpperCase();").unwrap();
     fs::write(dir.join("node_modules/shout/index.d.ts"), "export default function (text: string): string;").unwrap();

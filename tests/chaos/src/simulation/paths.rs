@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use forebay_authoring::testing;
+use forebay_builder::testing;
 use forebay_testkit::paths::target_directory;
 
 const PACKS: [&str; 3] = ["ledger", "lookup", "chains"];

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_authoring::fixture::{self, FixtureFile};
-use forebay_authoring::testing::{example, shared_cache};
+use forebay_builder::testing::{example, shared_cache};
 use forebay_testkit::receiver::{Receiver, Reply};
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;

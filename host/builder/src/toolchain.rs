@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use forebay_wasm::LoadError;
 
 /// Compilation target for guests. `wasi` adapts its imports.
-pub(super) const TARGET: &str = "wasm32-wasip1";
+pub(crate) const TARGET: &str = "wasm32-wasip1";
 
 /// Debian's `rustc-web`, `rust-web-src` and `wasi-libc`.
 const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
@@ -16,7 +16,7 @@ const DEBIAN_LIBRARY: &str = "/usr/lib/rustlib/src/rust/library";
 const DEBIAN_LIBC: &str = "/usr/lib/wasm32-wasi";
 
 /// A toolchain that can compile for [`TARGET`].
-pub(super) enum Toolchain {
+pub(crate) enum Toolchain {
     /// The default compiler has the target installed.
     WithTarget,
     /// The standard library is built from source with Debian's compiler and this linker.
@@ -25,7 +25,7 @@ pub(super) enum Toolchain {
 
 impl Toolchain {
     /// Finds a toolchain, installing the target if necessary.
-    pub(super) fn find(progress: &mut dyn FnMut(&str)) -> Result<Self, LoadError> {
+    pub(crate) fn find(progress: &mut dyn FnMut(&str)) -> Result<Self, LoadError> {
         let sysroot = PathBuf::from(rustc(&["--print", "sysroot"])?);
         if has_target(&sysroot) {
             return Ok(Self::WithTarget);
@@ -46,7 +46,7 @@ impl Toolchain {
     }
 
     /// Returns Debian's toolchain, if it is installed.
-    pub(super) fn from_source() -> Result<Option<Self>, LoadError> {
+    pub(crate) fn from_source() -> Result<Option<Self>, LoadError> {
         if ![DEBIAN_RUSTC, DEBIAN_LIBRARY, DEBIAN_LIBC].iter().all(|path| Path::new(path).exists()) {
             return Ok(None);
         }
@@ -58,7 +58,7 @@ impl Toolchain {
     }
 
     /// Returns the compiler flags that this toolchain needs for every crate.
-    pub(super) fn flags(&self) -> Vec<String> {
+    pub(crate) fn flags(&self) -> Vec<String> {
         match self {
             Self::WithTarget => Vec::new(),
             // The `cfg` makes the SDK define the functions for threads, which this C library lacks.
@@ -71,7 +71,7 @@ impl Toolchain {
     }
 
     /// Returns a `cargo` command configured for this toolchain.
-    pub(super) fn cargo(&self) -> Command {
+    pub(crate) fn cargo(&self) -> Command {
         let mut command = Command::new("cargo");
         if let Self::FromSource { linker } = self {
             command

@@ -23,7 +23,7 @@ const NO_SOCKETS: &str = "a pack has no sockets: use `ctx.destination` or `ctx.c
 /// Wraps a core module in a component, and warns of what it could try in vain.
 ///
 /// These are not errors, because libraries often link such code without using it, or fall back on something else.
-pub(super) fn componentize(module: &[u8], progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
+pub(crate) fn componentize(module: &[u8], progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
     let mut imports = imported_functions(module).map_err(|error| LoadError(format!("invalid module: {error}")))?;
     let Some(functions) = imports.remove(MODULE) else { return forebay_wasm::componentize(module, Vec::new()) };
     for (prefix, advice) in [("poll_oneoff", NO_SLEEP), ("path_", NO_FILES), ("sock_", NO_SOCKETS)] {
@@ -62,7 +62,7 @@ fn trap_with(message: &str) -> String {
 }
 
 /// Returns the signatures of the functions that a module imports, by their module and name.
-pub(super) fn imported_functions(module: &[u8]) -> wasmparser::Result<BTreeMap<&str, BTreeMap<&str, FuncType>>> {
+pub(crate) fn imported_functions(module: &[u8]) -> wasmparser::Result<BTreeMap<&str, BTreeMap<&str, FuncType>>> {
     let mut types = Vec::new();
     let mut functions = BTreeMap::<_, BTreeMap<_, _>>::new();
     for payload in Parser::new(0).parse_all(module) {

@@ -3,19 +3,22 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::SystemTime;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
+use forebay_core::model::pack::GenerationNumber;
+use forebay_platform::env::Env;
 use forebay_testkit::needs;
 use forebay_testkit::paths::{root, target_directory};
-use forebay_wasm::PackFile;
+use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, PackFile};
 use sha2::{Digest, Sha256};
 
-use crate::build::{BuildChecks, CACHE_DIRECTORY_NAME, PackBuildOptions, build_pack};
-use crate::fixture::scenario;
+use crate::toolchain::Toolchain;
+use crate::{BuildChecks, CACHE_DIRECTORY_NAME, PackBuildOptions, build_pack};
 
 /// What every pack is built from besides its own directory, relative to the repository root.
-const SOURCES: [&str; 3] = ["wit", "host/authoring/src/build", "host/authoring/src/build.rs"];
+const SOURCES: [&str; 2] = ["wit", "host/builder"];
 const RUST_SOURCES: [&str; 3] = ["sdk/rust", "guest-examples/Cargo.toml", "guest-examples/Cargo.lock"];
 const TYPESCRIPT_SOURCES: [&str; 2] = ["sdk/typescript/src", "sdk/runtime"];
 
@@ -67,9 +70,24 @@ pub fn compile(file: &Path) {
     // The calling test may already be on a runtime.
     let compiler = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async { scenario::load(pack, &shared_cache()).await.map(drop) })
+        runtime.block_on(load(pack))
     });
     compiler.join().expect("the compiler panicked").expect("failed to compile the pack");
+}
+
+async fn load(pack: PackFile) -> anyhow::Result<()> {
+    let options = GuestOptions {
+        cache_dir: shared_cache(),
+        instances_max: 1,
+        parked_max: 1,
+        turns_max: 2,
+        memory_bytes_max: pack.manifest.limits.memory_bytes,
+        budget_bytes: u64::MAX / 2,
+        compile_limits: CompileLimits { memory_bytes: 4 << 30, cpu_time: Duration::from_secs(600), threads: 4 },
+    };
+    let guests = GuestHost::start(options, Env::system())?;
+    guests.load(GenerationNumber(1), Arc::new(pack.manifest), pack.component).await?;
+    Ok(())
 }
 
 /// Returns the files that the [`shared_cache`] has for a component, one for each version of the compiler.
@@ -96,6 +114,17 @@ pub fn pack_path(name: &str) -> PathBuf {
 /// Like [`pack`], but returns the contents.
 pub fn example(name: &str) -> PackFile {
     read(&pack(name))
+}
+
+/// Like [`example`], but compiles a Rust pack with Debian's toolchain even if rustup has the target.
+pub fn example_from_debians_toolchain(name: &str) -> PackFile {
+    needs::declared("debian_rust");
+    let toolchain = Toolchain::from_source().expect("failed to run rustc").expect("Debian's toolchain is missing");
+    let target = tools_directory().join("debian");
+    let progress = &mut |line: &str| eprintln!("{line}");
+    let module = crate::compile(&toolchain, &source_directory(name), &target, progress).expect("failed to compile");
+    let component = crate::componentize(&module, progress).expect("the module is invalid").into();
+    PackFile { component, ..example(name) }
 }
 
 fn read(file: &Path) -> PackFile {

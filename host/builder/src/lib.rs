@@ -7,6 +7,8 @@ mod javascript;
 mod npm;
 mod source_paths;
 mod stack;
+#[cfg(feature = "test-util")]
+pub mod testing;
 mod toolchain;
 mod typescript;
 mod unit_tests;
@@ -41,7 +43,7 @@ const STDOUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 const TARGET_DIRECTORY_NAME: &str = "target-guests";
 
 /// Compilation cache of JavaScript packs, relative to the directory of their tools.
-pub(crate) const CACHE_DIRECTORY_NAME: &str = "compiled";
+const CACHE_DIRECTORY_NAME: &str = "compiled";
 
 /// Options for [`build_pack`].
 #[derive(Debug, Clone, Copy)]
@@ -376,25 +378,6 @@ mod tests {
                 assert!(!text.contains(path.to_str().unwrap()), "{name} contains {}", path.display());
             }
         }
-    }
-
-    // GST-14
-    #[tokio::test]
-    #[ignore = "needs debian_rust"]
-    async fn debians_toolchain_builds_a_pack_that_behaves_alike() {
-        use crate::fixture::{self, scenario};
-
-        forebay_testkit::needs::declared("debian_rust");
-        let toolchain = Toolchain::from_source().unwrap().unwrap();
-        let dir = forebay_testkit::paths::root().join("tests/packs/ordinary");
-        let target = crate::testing::tools_directory().join("debian");
-        let mut log = String::new();
-        let module = compile(&toolchain, &dir, &target, &mut |line| log.extend([line, "\n"])).expect(&log);
-        let component = componentize(&module, &mut |_| {}).unwrap().into();
-        let pack = PackFile { component, ..crate::testing::example("ordinary") };
-        let pack = scenario::load(pack, &crate::testing::shared_cache()).await.unwrap();
-        let transcript = scenario::play(&pack, &fixture::read(&dir.join("fixtures"), "values").unwrap()).await.unwrap();
-        assert_eq!(transcript.text, fixture::read_text(&dir.join("fixtures/values.expected.json")).unwrap());
     }
 
     #[test]

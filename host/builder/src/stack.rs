@@ -24,7 +24,7 @@ const PROLOGUE_LENGTH: usize = 8;
 ///
 /// That is known only after a first build. `hint` is a file that remembers it, which saves the second build next time
 /// and has no effect on the result.
-pub(super) fn link_with_enough(
+pub(crate) fn link_with_enough(
     hint: &Path,
     mut link: impl FnMut(u32) -> Result<Vec<u8>, LoadError>,
 ) -> Result<Vec<u8>, LoadError> {

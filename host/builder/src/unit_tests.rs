@@ -3,9 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::javascript::{Bundler, Job};
-use super::npm::access_error;
-use super::{PackBuildOptions, TARGET_DIRECTORY_NAME};
+use crate::javascript::{Bundler, Job};
+use crate::npm::access_error;
+use crate::{PackBuildOptions, TARGET_DIRECTORY_NAME};
 use forebay_wasm::{BuildRule, ManifestWithBuild, parse_with_build};
 use forebay_wasm::{LoadError, PackFile};
 

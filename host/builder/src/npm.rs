@@ -10,7 +10,7 @@ use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use super::run_command;
+use crate::run_command;
 use forebay_wasm::LoadError;
 
 /// Marker file containing the digest of the installed lock file.
@@ -25,20 +25,20 @@ const ABANDONED_AFTER: Duration = Duration::from_hours(24);
 const NODE_VERSION_MIN: u32 = 20;
 
 /// A set of npm packages.
-pub(super) struct Tools {
+pub(crate) struct Tools {
     /// Where they are installed, relative to the target directory.
-    pub(super) directory: &'static str,
+    pub(crate) directory: &'static str,
     /// Their names and size, for the user.
-    pub(super) description: &'static str,
+    pub(crate) description: &'static str,
     /// Contents of `package.json`.
-    pub(super) package: &'static str,
+    pub(crate) package: &'static str,
     /// Contents of `package-lock.json`.
-    pub(super) lock: &'static str,
+    pub(crate) lock: &'static str,
 }
 
 impl Tools {
     /// Installs the tools if necessary, and returns a new directory next to their `node_modules`.
-    pub(super) fn work_dir(
+    pub(crate) fn work_dir(
         &self,
         target_directory: &Path,
         progress: &mut dyn FnMut(&str),
@@ -113,7 +113,7 @@ fn unsuitable_node(problem: &str) -> LoadError {
 }
 
 /// Writes files, given by their paths relative to `directory`.
-pub(super) fn write_files(directory: &Path, files: &[(&str, impl AsRef<[u8]>)]) -> io::Result<()> {
+pub(crate) fn write_files(directory: &Path, files: &[(&str, impl AsRef<[u8]>)]) -> io::Result<()> {
     files.iter().try_for_each(|(name, text)| {
         let file = directory.join(name);
         std::fs::create_dir_all(file.parent().unwrap_or(directory))?;
@@ -122,7 +122,7 @@ pub(super) fn write_files(directory: &Path, files: &[(&str, impl AsRef<[u8]>)]) 
 }
 
 /// Returns a function that describes a failure to access `directory`.
-pub(super) fn access_error(directory: &Path) -> impl Fn(io::Error) -> LoadError + Copy {
+pub(crate) fn access_error(directory: &Path) -> impl Fn(io::Error) -> LoadError + Copy {
     move |error| LoadError(format!("failed to access {}: {error}", directory.display()))
 }
 

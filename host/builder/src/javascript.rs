@@ -14,17 +14,17 @@ use wasm_encoder::{CodeSection, ExportKind, ExportSection, Function, FunctionSec
 use wasmparser::FuncType;
 use wit_component::ComponentEncoder;
 
-use super::canonicalize;
-use super::npm::{Tools, access_error, write_files};
-use super::wasi::imported_functions;
+use crate::canonicalize;
+use crate::npm::{Tools, access_error, write_files};
+use crate::wasi::imported_functions;
 use forebay_wasm::Module;
 use forebay_wasm::{LoadError, short_name};
 
 const TOOLS: Tools = Tools {
     directory: "javascript",
     description: "esbuild and the runtime's libraries",
-    package: include_str!("../../../../sdk/runtime/package.json"),
-    lock: include_str!("../../../../sdk/runtime/package-lock.json"),
+    package: include_str!("../../../sdk/runtime/package.json"),
+    lock: include_str!("../../../sdk/runtime/package-lock.json"),
 };
 
 /// The build script, the engine and the runtime that it bundles.
@@ -35,11 +35,11 @@ pub const TYPESCRIPT_SDK: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/
 
 /// Everything that a build depends on, besides the author's source files.
 #[derive(Debug, PartialEq)]
-pub(super) struct Job {
+pub(crate) struct Job {
     /// Absolute path of the pack's directory.
-    pub(super) pack_dir: PathBuf,
+    pub(crate) pack_dir: PathBuf,
     /// Absolute path of the pack's module.
-    pub(super) entry: PathBuf,
+    pub(crate) entry: PathBuf,
     imports: BTreeSet<&'static str>,
     settings: serde_json::Value,
     has_tests: bool,
@@ -47,7 +47,7 @@ pub(super) struct Job {
 
 impl Job {
     /// Describes the build of a module. If there are `tests`, the component runs those files instead.
-    pub(super) fn new(
+    pub(crate) fn new(
         manifest: &Manifest,
         pack_dir: &Path,
         module: &Module,
@@ -73,7 +73,7 @@ pub struct Bundler {
 }
 
 impl Bundler {
-    pub(super) fn compile(
+    pub(crate) fn compile(
         &mut self,
         job: Job,
         tools_directory: &Path,

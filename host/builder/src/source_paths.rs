@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::run_command;
-use super::toolchain::{TARGET, Toolchain};
+use crate::run_command;
+use crate::toolchain::{TARGET, Toolchain};
 use forebay_wasm::LoadError;
 
 /// The part of `cargo metadata` that locates the sources.
@@ -37,7 +37,7 @@ struct Dependency {
 /// Returns the compiler flags that shorten the paths of a crate's dependencies.
 ///
 /// They do not depend on the crate itself, so that the packs of a workspace still share compiled dependencies.
-pub(super) fn dependency_flags(
+pub(crate) fn dependency_flags(
     toolchain: &Toolchain,
     crate_manifest: &Path,
     target_directory: &Path,
@@ -69,6 +69,6 @@ pub(super) fn dependency_flags(
 }
 
 /// Returns the flag that replaces `directory` with `name`.
-pub(super) fn flag(directory: &Path, name: &str) -> String {
+pub(crate) fn flag(directory: &Path, name: &str) -> String {
     format!("--remap-path-prefix={}={name}", directory.display())
 }

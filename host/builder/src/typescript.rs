@@ -11,8 +11,8 @@ use rustix::process::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::TYPESCRIPT_SDK;
-use super::npm::{Tools, access_error, write_files};
+use crate::TYPESCRIPT_SDK;
+use crate::npm::{Tools, access_error, write_files};
 use forebay_wasm::LoadError;
 
 const TOOLS: Tools = Tools {
@@ -28,14 +28,14 @@ const OUTPUT_FILE: &str = "diagnostics.txt";
 const NICENESS: i32 = 15;
 
 /// A running check. Dropping it waits for the compiler.
-pub(super) struct TypeCheck {
+pub(crate) struct TypeCheck {
     compiler: Child,
     work_dir: TempDir,
 }
 
 impl TypeCheck {
     /// Starts to check the module `entry`. Both paths are absolute.
-    pub(super) fn start(
+    pub(crate) fn start(
         pack_dir: &Path,
         entry: &Path,
         target_directory: &Path,
@@ -69,12 +69,12 @@ impl TypeCheck {
     }
 
     /// Lets other work go first. The launcher has not started the compiler yet, so that inherits the priority.
-    pub(super) fn lower_priority(&self) {
+    pub(crate) fn lower_priority(&self) {
         let _ = rustix::process::setpriority_process(Some(Pid::from_child(&self.compiler)), NICENESS);
     }
 
     /// Waits for the check, passes its diagnostics to `progress`, and returns whether the types are correct.
-    pub(super) fn wait(mut self, progress: &mut dyn FnMut(&str)) -> Result<bool, LoadError> {
+    pub(crate) fn wait(mut self, progress: &mut dyn FnMut(&str)) -> Result<bool, LoadError> {
         let io_error = access_error(self.work_dir.path());
         let status = self.compiler.wait().map_err(io_error)?;
         if status.success() {
@@ -91,7 +91,7 @@ impl TypeCheck {
     }
 
     /// Like [`Self::wait`], but fails if the types are not correct.
-    pub(super) fn finish(self, progress: &mut dyn FnMut(&str)) -> Result<(), LoadError> {
+    pub(crate) fn finish(self, progress: &mut dyn FnMut(&str)) -> Result<(), LoadError> {
         if self.wait(progress)? {
             return Ok(());
         }
