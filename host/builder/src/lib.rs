@@ -162,7 +162,8 @@ pub fn rebuild_pack(
         BuildRule::BuiltIn => Vec::new(),
         BuildRule::Rust { path } => {
             let toolchain = Toolchain::find(progress)?;
-            componentize(&compile(&toolchain, &options.dir.join(path), &options.target(), progress)?, progress)?
+            let module = compile(&toolchain, &options.dir.join(path), &options.target(), &[], progress)?;
+            componentize(&module, progress)?
         }
         BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path), progress)?,
         BuildRule::JavaScript(module) => {
@@ -238,6 +239,7 @@ fn compile(
     toolchain: &Toolchain,
     crate_dir: &Path,
     target_directory: &Path,
+    cargo_options: &[&str],
     progress: &mut dyn FnMut(&str),
 ) -> Result<Vec<u8>, LoadError> {
     let crate_manifest = canonicalize(&crate_dir.join("Cargo.toml"), "crate")?;
@@ -247,7 +249,7 @@ fn compile(
     let path_cfg = format!("--cfg=forebay_path=\"{path_hash:016x}\"");
     stack::link_with_enough(&target_directory.join(format!("stack-{path_hash:016x}")), |stack_bytes| {
         let own_flags = [&format!("-Clink-arg=-zstack-size={stack_bytes}"), &path_cfg];
-        run_cargo(toolchain, &crate_manifest, target_directory, own_flags.map(String::as_str), progress)
+        run_cargo(toolchain, &crate_manifest, target_directory, cargo_options, own_flags.map(String::as_str), progress)
     })
 }
 
@@ -256,6 +258,7 @@ fn run_cargo(
     toolchain: &Toolchain,
     crate_manifest: &Path,
     target_directory: &Path,
+    cargo_options: &[&str],
     own_flags: [&str; 2],
     progress: &mut dyn FnMut(&str),
 ) -> Result<Vec<u8>, LoadError> {
@@ -266,6 +269,7 @@ fn run_cargo(
         .args(["rustc", "--release", "--lib", "--target", TARGET, "--message-format", "json-render-diagnostics"])
         // A JSON array of strings is also valid TOML.
         .args(["--config", &format!("target.{TARGET}.rustflags = {}", serde_json::Value::from(flags))])
+        .args(cargo_options)
         .arg("--manifest-path")
         .arg(crate_manifest)
         .arg("--")
@@ -396,8 +400,8 @@ mod tests {
         // Create both crates before building either, so that mtimes alone do not trigger a rebuild.
         let dirs = [create_crate("one", 1_000_001), create_crate("other", 2_000_002)];
         let toolchain = Toolchain::find(&mut |_| {}).unwrap();
-        let compiled = dirs.each_ref().map(|dir| compile(&toolchain, dir, &target, &mut |_| {}).unwrap());
+        let compiled = dirs.each_ref().map(|dir| compile(&toolchain, dir, &target, &[], &mut |_| {}).unwrap());
         assert_ne!(compiled[0], compiled[1]);
-        assert_eq!(compile(&toolchain, &dirs[0], &target, &mut |_| {}).unwrap(), compiled[0]);
+        assert_eq!(compile(&toolchain, &dirs[0], &target, &[], &mut |_| {}).unwrap(), compiled[0]);
     }
 }

@@ -3,8 +3,8 @@
 //! `librocksdb-sys` skips its own build when `ROCKSDB_LIB_DIR` is set, so `.cargo/config.toml` defaults that variable
 //! to a placeholder, and this script supplies the library in one of three ways:
 //!
-//! - A debug build uses the shared library in `rocksdb/lib` of the target directory, if that has the same version as
-//!   the sources. `.ci/setup` installs it there.
+//! - A debug build uses the shared library that `.ci/setup` installs in the user's cache, if that has the same version
+//!   as the sources.
 //! - Otherwise the sources are compiled as a few large translation units, because most of the time for their 350 files
 //!   goes into the same headers and templates. A release build is therefore always self-contained.
 //! - Both of those need Linux. Elsewhere this script runs the build of `librocksdb-sys` after all, because Cargo cannot
@@ -58,7 +58,7 @@ fn main() -> Result<()> {
     if env::var("CARGO_CFG_TARGET_OS")? != "linux" {
         return run_stock_build(&sys_dir);
     }
-    match find_prebuilt(&sys_dir, &out_dir)? {
+    match find_prebuilt(&sys_dir)? {
         Some(library) => link_prebuilt(&library, &sys_dir, &out_dir),
         None => compile(&sys_dir, &out_dir),
     }
@@ -101,8 +101,10 @@ fn find_stock_script(sys_dir: &Path) -> Result<PathBuf> {
 }
 
 /// Returns the shared library to use instead of the sources, if there is one.
-fn find_prebuilt(sys_dir: &Path, out_dir: &Path) -> Result<Option<PathBuf>> {
-    if env::var("PROFILE")? != "debug" || env::var("HOST")? != env::var("TARGET")? {
+fn find_prebuilt(sys_dir: &Path) -> Result<Option<PathBuf>> {
+    println!("cargo::rerun-if-env-changed=PREBUILT_ROCKSDB");
+    let is_declined = env::var("PREBUILT_ROCKSDB").as_deref() == Ok("0");
+    if is_declined || env::var("PROFILE")? != "debug" || env::var("HOST")? != env::var("TARGET")? {
         return Ok(None);
     }
     let header = fs::read_to_string(sys_dir.join("rocksdb/include/rocksdb/version.h"))?;
@@ -111,8 +113,11 @@ fn find_prebuilt(sys_dir: &Path, out_dir: &Path) -> Result<Option<PathBuf>> {
         header.lines().find_map(|line| line.strip_prefix(&prefix)).ok_or(format!("version.h has no ROCKSDB_{part}"))
     };
     let name = format!("librocksdb.so.{}.{}.{}", number("MAJOR")?, number("MINOR")?, number("PATCH")?);
-    // `out_dir` is TARGET_DIR/debug/build/PACKAGE/out.
-    let library = out_dir.ancestors().nth(4).map(|target_dir| target_dir.join("rocksdb/lib").join(name));
+    let caches = match env::var_os("XDG_CACHE_HOME") {
+        Some(configured) if !configured.is_empty() => Some(PathBuf::from(configured)),
+        _ => env::home_dir().map(|home| home.join(".cache")),
+    };
+    let library = caches.map(|caches| caches.join("forebay-dev/programs/rocksdb/lib").join(name));
     Ok(library.filter(|library| library.is_file()))
 }
 

@@ -45,7 +45,7 @@ struct Servers {
 impl Servers {
     async fn start() -> anyhow::Result<Self> {
         let (scripts, tools) =
-            (paths::root().join("tests/services/api-servers"), paths::target_directory().join("api-servers"));
+            (paths::root().join("tests/services/api-servers"), paths::programs_directory().join("api-servers"));
         let (python, description) = (tools.join("localstripe/bin/python"), tools.join("openai.com.json"));
         let files = [tools.join("localstripe/bin/localstripe"), description.clone(), scripts.join("node_modules")];
         for file in files {

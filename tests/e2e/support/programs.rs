@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use crate::support::paths;
 
-/// Finds a program of the group `deployment`, which `.ci/setup` may have installed in the target directory.
+/// Finds a program of the group `deployment`, which `.ci/setup` may have installed outside the `PATH`.
 pub(crate) fn deployment_tool(name: &str) -> anyhow::Result<PathBuf> {
     needs::program("deployment", name).or_else(|_| needs::file("deployment", Path::new("deploy-tools/bin").join(name)))
 }
@@ -21,6 +21,7 @@ pub(crate) fn deployment_tool(name: &str) -> anyhow::Result<PathBuf> {
 pub(crate) fn forebay(dir: &Path, args: &[&str]) -> std::process::Command {
     let mut command = std::process::Command::new(paths::binary());
     command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
+    command.env("CARGO_PROFILE_RELEASE_LTO", "off");
     if !args.iter().any(|argument| Path::new(argument).starts_with(paths::root().join("guest-examples"))) {
         command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1");
     }

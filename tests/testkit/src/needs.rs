@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-use crate::paths::target_directory;
+use crate::paths::programs_directory;
 
 /// Checks that the running test is marked as ignored, because it is about to use a program of `group`.
 ///
@@ -29,16 +29,16 @@ pub fn program(group: &str, name: &str) -> anyhow::Result<PathBuf> {
     candidates.find(|file| file.is_file()).with_context(|| format!("{name} is not installed: run `.ci/setup {group}`"))
 }
 
-/// Finds a file of `group` that `.ci/setup` installs at `path`, which is relative to the target directory or absolute.
+/// Finds a file of `group` that `.ci/setup` installs at `path`, which is absolute or in the [`programs_directory`].
 pub fn file(group: &str, path: impl AsRef<std::path::Path>) -> anyhow::Result<PathBuf> {
     declared(group);
-    let file = target_directory().join(path);
+    let file = programs_directory().join(path);
     anyhow::ensure!(file.exists(), "{} is missing: run `.ci/setup {group}`", file.display());
     Ok(file)
 }
 
 /// Finds a program of `group`: the one that the environment `variable` names, or else the one that `.ci/setup` installs
-/// at `path` in the target directory.
+/// at `path` in the [`programs_directory`].
 pub fn configurable_program(group: &str, variable: &str, path: &str) -> anyhow::Result<PathBuf> {
     file(group, std::env::var_os(variable).unwrap_or_else(|| path.into()))
 }

@@ -7,6 +7,20 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tests/testkit").to_owned()
 }
 
+/// Returns the cache that all checkouts and CI share. `.ci/cache` describes it.
+pub fn cache_directory() -> PathBuf {
+    let caches = match std::env::var_os("XDG_CACHE_HOME") {
+        Some(configured) if !configured.is_empty() => PathBuf::from(configured),
+        _ => std::env::home_dir().expect("there is no home directory").join(".cache"),
+    };
+    caches.join("forebay-dev")
+}
+
+/// Returns where `.ci/setup` installs the programs that do not come from the system's packages.
+pub fn programs_directory() -> PathBuf {
+    cache_directory().join("programs")
+}
+
 /// Returns Cargo's target directory.
 pub fn target_directory() -> PathBuf {
     profile_directory().parent().expect("the profile's directory has no parent").to_owned()
