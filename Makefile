@@ -8,8 +8,11 @@ MAKEFLAGS += --no-print-directory
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 override CARGO_TARGET_DIR := $(abspath $(CARGO_TARGET_DIR))
 
+CACHE := $(shell .ci/cache path)
+PROGRAMS := $(CACHE)/programs
+
 # All packs share one target directory, so their dependencies are compiled once.
-export FOREBAY_GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
+export FOREBAY_GUEST_TARGET_DIR ?= $(CACHE)/guests
 
 # With TESTS=all, a missing program is an error, instead of a reason to skip its tests.
 export TESTS ?=
@@ -20,6 +23,7 @@ export MINUTES ?= 10
 NAME :=
 NAMES :=
 ONLY :=
+PART :=
 export JOBS :=
 
 FOREBAY := $(CARGO_TARGET_DIR)/debug/forebay
@@ -45,32 +49,49 @@ help:
 demo: build ## Send webhooks through a host, kill it and watch it recover (STAY=1 keeps it running)
 	@$(FOREBAY) demo $(if $(STAY),--stay)
 
-# There are no examples. Asking for them selects the dependencies' features as `cargo test` does, so that it reuses
+# This package has no examples. Asking for them turns on the test features as `cargo test` does, so that it reuses
 # everything that is compiled here.
 .PHONY: build
 build: ## Build a debug binary
 	@.ci/setup debug
-	cargo build --locked --workspace --bin forebay --examples
+	cargo build --locked --package forebay --bin forebay --examples
+	@.ci/cache save
 
 # The tiers are the profiles of .config/nextest.toml. With ONLY, they run nothing but the matching tests.
-FILTER = $(if $(ONLY),'test(~$(ONLY))')
-
 .PHONY: test
 test: ## Run the tests that need no database server or browser (ONLY=TEXT selects tests by name)
-	@.ci/test default $(FILTER)
-	@$(if $(ONLY),,$(MAKE) test-sdk)
+	@$(if $(ONLY),.ci/test --only '$(ONLY)' default,.ci/test default && $(MAKE) test-sdk)
 
 .PHONY: check
 check: ## Run what CI runs: also the lints, PostgreSQL, MariaDB, the console, the tutorial and the built files
-	@.ci/test check $(FILTER)
-	@$(if $(ONLY),,$(MAKE) $(CHECKS))
+	@$(if $(ONLY),.ci/test --only '$(ONLY)' check,.ci/steps $(PART_1))
+
+# The parts of `make test-all`. Keep each within 30 minutes on two cores, apart from the last one's release build.
+PARTS := 1 2 3 4 5 6 7 8 9 10 11 12
+PART_1 := test test-ci test-tutorial check-binaries lint docs doctests
+PART_2 := test-extended-1
+PART_3 := test-extended-2
+PART_4 := test-extended-3
+PART_5 := test-extended-4
+PART_6 := test-extended-5
+PART_7 := test-residency
+PART_8 := test-faults-sqlite test-faults-mariadb test-faults-oceanbase
+PART_9 := test-faults-patroni test-faults-mariadb-replication test-faults-galera
+PART_10 := test-crates rustdoc
+PART_11 := test-deploy
+PART_12 := test-packages
+STEPS = $(foreach part,$(or $(PART),$(PARTS)),$(or $(PART_$(part)),$(error PART must be one of $(PARTS))))
 
 .PHONY: test-all
-test-all: ## Run every test
-	@.ci/test all $(FILTER)
-	@$(if $(ONLY),,$(MAKE) $(CHECKS) test-crates test-residency test-faults test-deploy test-packages rustdoc)
+test-all: ## Run every test (PART=1 to 12 runs one part)
+	@$(if $(ONLY),.ci/test --only '$(ONLY)' all,.ci/steps $(STEPS))
 
-CHECKS := test-sdk test-tutorial check-binaries lint docs doctests
+# The Rust tests that the second tier adds to the first, and a fifth of those that the third adds to the second.
+.PHONY: test-ci
+test-ci:
+	@.ci/test --after default check
+test-extended-%:
+	@.ci/test --after check all 'all()' --partition hash:$*/5
 
 # A `TestHost` in Rust runs the `forebay` on the PATH.
 test-sdk test-crates: export PATH := $(CARGO_TARGET_DIR)/debug:$(PATH)
@@ -89,12 +110,13 @@ test-crates: build ## Use common crates and API clients in Rust packs
 .PHONY: test-tutorial
 test-tutorial: build ## Follow the tutorial and the guides as a reader would, and compile all examples in the docs
 	@if $(call provides,packs node tutorial programs); then \
-	  CARGO_PROFILE_RELEASE_OPT_LEVEL=1 node --test --test-reporter spec tests/docs/docs.test.js; fi
+	  CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_LTO=off \
+	  node --test --test-reporter spec tests/docs/docs.test.js; fi
 
 .PHONY: test-residency
-test-residency: ## Repeat the flow suites with runs that are replayed after every wait, and after half of them
-	@RESIDENCY=never .ci/test residency
-	@RESIDENCY=random .ci/test residency
+test-residency: test-residency-never test-residency-random ## Repeat the flow suites with runs that are replayed after every wait, and after half of them
+test-residency-%:
+	@RESIDENCY=$* .ci/test residency
 
 # One engine at a time, because two cores cannot keep up with more unoptimized hosts.
 .PHONY: test-faults
@@ -103,6 +125,8 @@ test-faults: ## Inject each kind of fault of the chaos campaign at least once (E
 	@.ci/setup debug packs node postgres mariadb galera patroni $(filter oceanbase,$(ENGINES))
 	@tests/chaos/run build
 	@for engine in $(ENGINES); do ENGINES=$$engine tests/chaos/run short; done
+test-faults-%:
+	@$(MAKE) test-faults ENGINES=$*
 
 .PHONY: test-deploy
 test-deploy: build ## Follow the deployment guide under systemd, Docker and Compose, in namespaces (needs root)
@@ -124,7 +148,7 @@ rustdoc:
 .PHONY: tidy
 tidy: ## Check the documents, the contract's tests and the recorded releases
 	@.ci/setup debug
-	cargo test --locked --workspace --test tidy -- --quiet --nocapture
+	cargo test --locked --package forebay-tidy -- --quiet --nocapture
 
 .PHONY: fmt
 fmt: ## Format the code
@@ -132,7 +156,7 @@ fmt: ## Format the code
 	cd guest-examples && cargo fmt --all
 	cd sdk/engine && cargo fmt
 
-lint advisories: export PATH := $(CARGO_TARGET_DIR)/workflow-tools/bin:$(CARGO_TARGET_DIR)/deny/bin:$(PATH)
+lint advisories: export PATH := $(PROGRAMS)/workflow-tools/bin:$(PROGRAMS)/deny/bin:$(PATH)
 DENY = cargo-deny --locked --manifest-path $(1) check --config deny.toml
 
 .PHONY: lint
@@ -144,6 +168,7 @@ lint: ## Check formatting, lints, the console's types, scripts and licences
 	cargo clippy --locked --workspace --all-targets -- --deny warnings
 	@# Every other build of CI has the features that tests turn on, unlike `cargo install` and a release.
 	cargo clippy --locked --package forebay -- --deny warnings
+	@.ci/cache save
 	cd guest-examples && cargo clippy --locked --workspace --all-targets --target-dir $(FOREBAY_GUEST_TARGET_DIR) -- --deny warnings
 	@if $(call has,npm); then cd tests/tidy/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; fi
 	@if $(call has,actionlint); then actionlint .github/workflows/*.yml; fi
@@ -153,7 +178,7 @@ lint: ## Check formatting, lints, the console's types, scripts and licences
 	    --allow license-exception-not-encountered licenses bans sources; done; fi
 
 .PHONY: docs
-docs: export PATH := $(CARGO_TARGET_DIR)/docs-tools/bin:$(PATH)
+docs: export PATH := $(PROGRAMS)/docs-tools/bin:$(PATH)
 docs: ## Build the documentation site in target/site, and check its links
 	@.ci/setup docs
 	@if $(call has,mdbook); then mdbook build docs/site --dest-dir $(SITE); \
@@ -187,11 +212,11 @@ test-database: ## Run the database suites against your own server (URL=..)
 
 ### Releases and built files
 
-# Every release build selects the whole workspace, so that the benchmarks measure the binary that is distributed.
+# With the whole workspace, the benchmarks would turn on test features.
 .PHONY: release
 release: ## Build a release binary
 	@.ci/setup release
-	cargo build --locked --release --workspace --bin forebay
+	cargo build --locked --release --package forebay
 
 .PHONY: dist
 dist: ## Package a release binary in target/dist, as an archive and for npm
@@ -209,7 +234,7 @@ advisories: ## Check the crates against RustSec's advisories and the npm package
 	  npm audit --prefix $$directory --package-lock-only --include dev; done
 
 .PHONY: freeze
-freeze: export MYSQLDUMP ?= $(CARGO_TARGET_DIR)/mysql-client/bin/mysqldump
+freeze: export MYSQLDUMP ?= $(PROGRAMS)/mysql-client/bin/mysqldump
 freeze: ## Record this version's interfaces, packs and databases in tests/data/releases
 	@.ci/setup debug packs node postgres mariadb mysql freeze
 	FREEZE=1 cargo test --locked --workspace --test e2e releases::record::

@@ -29,7 +29,7 @@ jobs:
       # `test-all` creates namespaces and cgroups.
       options: --init --shm-size 4g ${{ (github.ref_type == 'tag' || github.event_name == 'schedule') && '--privileged' || '' }}
     env:
-      FOREBAY_CI_CACHE: /var/cache/forebay
+      XDG_CACHE_HOME: /var/cache
     steps:
       - uses: actions/checkout@v7
         with:
@@ -43,7 +43,7 @@ jobs:
           init-shell: none
       - uses: actions/cache@v6
         with:
-          path: ${{ env.FOREBAY_CI_CACHE }}
+          path: /var/cache/forebay-dev
           key: check-${{ matrix.runner }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/setup', '.ci/binaries') }}
       # Releases and the weekly run leave nothing out.
       - run: .ci/run ${{ (github.ref_type == 'tag' || github.event_name == 'schedule') && 'test-all' || 'check' }}
