@@ -5,6 +5,7 @@
 mod contract;
 mod dependencies;
 mod documents;
+mod features;
 mod lifetimes;
 mod metrics;
 mod patches;
