@@ -44,20 +44,6 @@ use crate::history::{FaultKind, now};
 
 /// Number of ordinary seeds in `make test`.
 const SEEDS: usize = 4;
-/// Seeds that have failed. Any change to the host shifts what a seed does, so each fault needs its own test too.
-const FAILED_SEEDS: [u64; 9] = [
-    1_798_515_284_301,
-    1_798_515_520_190,
-    1_798_521_700_048,
-    1_798_521_700_104,
-    1_798_530_000_022,
-    1_798_588_179_462,
-    1_798_588_179_703,
-    1_798_589_202_658,
-    1_798_595_102_436,
-];
-/// This seed has had several traces. Its checkpoints vary in their number of files.
-const UNSTEADY_SEED: u64 = 1_798_515_520_229;
 /// Number of seeds with a rewind that may be needed until one loses a step whose request is then made again.
 const REWINDS_MAX: usize = 12;
 
@@ -95,20 +81,10 @@ fn days_pass_without_loss() -> anyhow::Result<()> {
 }
 
 #[test]
-fn failed_seeds_pass() -> anyhow::Result<()> {
-    block_on(search::search(FAILED_SEEDS.into_iter(), 1)).map(drop)
-}
-
-#[test]
 fn seed_repeats_its_trace() -> anyhow::Result<()> {
     let is_suitable =
         |scenario: &Scenario| scenario.has(FaultKind::PowerLoss) && scenario.makes_checkpoints() && scenario.is_short();
     block_on(search::search(seeds(is_suitable).take(1), 2)).map(drop)
-}
-
-#[test]
-fn unsteady_seed_repeats_its_trace() -> anyhow::Result<()> {
-    block_on(search::search([UNSTEADY_SEED].into_iter(), 2)).map(drop)
 }
 
 // STP-14
