@@ -13,7 +13,6 @@ use sqlx::{AssertSqlSafe, Executor as _};
 pub use super::request::CommitError;
 use crate::dialect::Engine;
 use crate::error::SqlError;
-use crate::inline::InlineConnection;
 use crate::query;
 use crate::query::Query;
 use crate::request::{Command, Output, Response};
@@ -47,7 +46,6 @@ pub struct Connection<'c> {
 enum Target<'c> {
     /// The flag of a pooled connection stays set if a request is cancelled, which its thread goes on with.
     Sqlite(&'c mut SqliteConnection, Option<&'c mut bool>),
-    Inline(&'c mut InlineConnection),
     Server(&'c mut Session),
 }
 
@@ -60,11 +58,6 @@ impl<'c> Connection<'c> {
     /// Wraps an SQLite connection of the read pool.
     pub(crate) fn pooled(connection: &'c mut SqliteConnection, is_busy: &'c mut bool) -> Self {
         Self::new(Target::Sqlite(connection, Some(is_busy)))
-    }
-
-    /// Wraps the connection to a stopped SQLite store.
-    pub fn inline(connection: &'c mut InlineConnection) -> Self {
-        Self::new(Target::Inline(connection))
     }
 
     fn new(target: Target<'c>) -> Self {
@@ -93,7 +86,7 @@ impl Connection<'_> {
     /// Returns the engine behind this connection.
     pub fn engine(&self) -> Engine {
         match &self.target {
-            Target::Sqlite(..) | Target::Inline(_) => Engine::Sqlite,
+            Target::Sqlite(..) => Engine::Sqlite,
             Target::Server(session) => session.engine(),
         }
     }
@@ -107,7 +100,6 @@ impl Connection<'_> {
         assert!(self.buffered.is_empty(), "cannot reborrow a connection with buffered writes");
         match &mut self.target {
             Target::Sqlite(connection, is_busy) => Connection::new(Target::Sqlite(connection, is_busy.as_deref_mut())),
-            Target::Inline(connection) => Connection::inline(connection),
             Target::Server(session) => session.connection(),
         }
     }
@@ -115,7 +107,7 @@ impl Connection<'_> {
     /// Begins a transaction with the next request.
     pub fn begin(&mut self) {
         match &mut self.target {
-            Target::Sqlite(..) | Target::Inline(_) => {
+            Target::Sqlite(..) => {
                 self.buffered.insert(0, Command::Begin);
                 self.time_query = self.time_query.map(|position| position + 1);
             }
@@ -143,8 +135,8 @@ impl Connection<'_> {
         self.time_query = None;
         self.appended = None;
         match &mut self.target {
-            Target::Sqlite(..) | Target::Inline(_) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
-            Target::Sqlite(..) | Target::Inline(_) => self.execute_raw("ROLLBACK").await,
+            Target::Sqlite(..) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
+            Target::Sqlite(..) => self.execute_raw("ROLLBACK").await,
             Target::Server(session) => session.rollback().await,
         }
     }
@@ -282,7 +274,6 @@ impl Connection<'_> {
             Target::Sqlite(connection, is_busy) => {
                 Ok(request(is_busy, connection.execute(sqlx::raw_sql(sql))).await.map(drop)?)
             }
-            Target::Inline(connection) => connection.execute_raw(sql),
             Target::Server(session) => session.execute_raw(sql.to_owned()).await,
         }
     }
@@ -290,7 +281,7 @@ impl Connection<'_> {
     /// On a cluster, renews the lease of the writer node, for callers that manage transactions by themselves.
     pub(crate) async fn claim_writer_node(&mut self) -> Result<(), SqlError> {
         match &mut self.target {
-            Target::Sqlite(..) | Target::Inline(_) => Ok(()),
+            Target::Sqlite(..) => Ok(()),
             Target::Server(session) => session.claim_writer_node().await,
         }
     }
@@ -298,7 +289,7 @@ impl Connection<'_> {
     /// Opens another session on the same server, or returns `None` on SQLite.
     pub(crate) async fn open_another(&mut self) -> Result<Option<Session>, SqlError> {
         match &mut self.target {
-            Target::Sqlite(..) | Target::Inline(_) => Ok(None),
+            Target::Sqlite(..) => Ok(None),
             Target::Server(session) => session.open_another().await.map(Some),
         }
     }
@@ -321,7 +312,6 @@ impl Connection<'_> {
             }
             let mut outputs = match &mut self.target {
                 Target::Sqlite(connection, is_busy) => request(is_busy, Box::pin(run_sqlite(connection, all))).await?,
-                Target::Inline(connection) => connection.run(&all)?,
                 Target::Server(session) => session.run(all).await?,
             };
             if let Some(row) = clock.and_then(|index| outputs[index].rows.first()) {

@@ -185,7 +185,7 @@ impl From<sqlx::Error> for SqlError {
                 Some(error) => Self::reported(mysql_class(error.number()), error.number(), error.message()),
                 None => {
                     let code = error.code().and_then(|code| code.parse().ok());
-                    Self::from_sqlite(code.unwrap_or(rusqlite::ffi::SQLITE_ERROR), error.message())
+                    Self::from_sqlite(code.unwrap_or(libsqlite3_sys::SQLITE_ERROR), error.message())
                 }
             },
             sqlx::Error::Io(error) => error.into(),
@@ -221,15 +221,6 @@ impl From<tokio_postgres::Error> for SqlError {
         let state = reported.code().code();
         let class = if is_fatal || is_outdated { (Class::Disconnected, "") } else { postgres_class(state) };
         Self::reported(class, state, reported.message())
-    }
-}
-
-impl From<rusqlite::Error> for SqlError {
-    fn from(error: rusqlite::Error) -> Self {
-        match &error {
-            rusqlite::Error::SqliteFailure(failure, _) => Self::from_sqlite(failure.extended_code, &error.to_string()),
-            _ => Self::new(Class::Disconnected, error.to_string()),
-        }
     }
 }
 

@@ -85,7 +85,6 @@ pub mod witness;
 pub mod backup;
 pub mod file_identity;
 mod file_pool;
-pub mod inline;
 pub mod schema;
 pub mod sync_failure;
 pub mod wal_checkpoint;

@@ -248,12 +248,6 @@ impl Query {
         });
     }
 
-    /// Returns the statement for SQLite, and the value of each of its parameters. `None` pads the batch.
-    pub(crate) fn for_sqlite(&self) -> (&str, impl Iterator<Item = Option<&Value>>) {
-        let prepared = self.sql.prepared(self.rows);
-        (&prepared.sql, prepared.slots.iter().map(|(index, _)| self.values.get(*index)))
-    }
-
     /// Appends the statement for SQLite, and moves the values to `arguments`. Padding rows are all NULL.
     pub(crate) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
         let prepared = self.sql.prepared(self.rows);

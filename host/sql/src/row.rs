@@ -3,7 +3,6 @@
 //! A malformed value produces an error, never a panic or a default.
 
 use std::str::FromStr;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyStatus};
@@ -31,14 +30,11 @@ use sqlx::{Column as _, ColumnIndex, Decode, Row as _, Sqlite, Type};
 use crate::error::{SqlError, corrupt};
 use crate::headers;
 use crate::postgres::types::{Datum, PostgresRow, unescape};
-use crate::values::Value;
 
 /// A result row from any engine.
 pub enum Row {
     /// An SQLite row.
     Sqlite(SqliteRow),
-    /// A row of SQLite's writer.
-    Inline(InlineRow),
     /// A MySQL row.
     MySql(MySqlRow),
     /// A PostgreSQL row.
@@ -54,7 +50,6 @@ impl Row {
     pub fn get<T: Column>(&self, name: &str) -> Result<T, SqlError> {
         self.at(match self {
             Row::Sqlite(row) => column_index(row, name),
-            Row::Inline(row) => row.column_index(name),
             Row::MySql(row) => column_index(row, name),
             Row::Postgres(row) => row.column_index(name),
         }?)
@@ -76,7 +71,6 @@ impl Row {
     fn len(&self) -> usize {
         match self {
             Row::Sqlite(row) => row.len(),
-            Row::Inline(row) => row.values.len(),
             Row::MySql(row) => row.len(),
             Row::Postgres(row) => row.len(),
         }
@@ -85,28 +79,9 @@ impl Row {
     fn try_get<'r, T: Stored<'r>>(&'r self, index: usize, buffer: &'r mut Vec<u8>) -> Result<Option<T>, SqlError> {
         match self {
             Row::Sqlite(row) => Ok(row.try_get(index)?),
-            Row::Inline(row) => match &row.values[index] {
-                Value::Null(_) => Ok(None),
-                Value::Integer(number) => T::from_integer(*number, buffer).map(Some),
-                Value::Text(text) => T::from_text(text.as_bytes()).map(Some),
-                Value::Blob(bytes) => T::from_text(bytes).map(Some),
-            },
             Row::MySql(row) => row.try_get_unchecked::<Option<&[u8]>, _>(index)?.map(T::from_text).transpose(),
             Row::Postgres(row) => row.get(index)?.map(|datum| T::from_postgres(datum, buffer)).transpose(),
         }
-    }
-}
-
-/// A result row of a stopped SQLite store (see `inline`).
-pub struct InlineRow {
-    pub(crate) names: Arc<[String]>,
-    pub(crate) values: Vec<Value>,
-}
-
-impl InlineRow {
-    fn column_index(&self, name: &str) -> Result<usize, SqlError> {
-        let index = self.names.iter().position(|column| column == name);
-        index.ok_or_else(|| SqlError::no_column(name))
     }
 }
 

@@ -1,5 +1,6 @@
 //! SQLite setup: the data directory lock, connection options and migrations.
 
+use std::ffi::c_int;
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use std::ptr::null_mut;
 use std::time::Duration;
 
 use forebay_platform::env;
-use rusqlite::ffi;
+use libsqlite3_sys as ffi;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqliteSynchronous};
 use sqlx::{ConnectOptions, Connection as _};
 
@@ -124,9 +125,17 @@ pub(crate) async fn migrate(data: &Path) -> Result<MigrationReport, SqlError> {
     Ok(report)
 }
 
+/// An option of a connection that only `sqlite3_db_config` can set.
+#[derive(Debug, Clone, Copy)]
+#[repr(i32)]
+pub(crate) enum Switch {
+    StableQueryPlans = ffi::SQLITE_DBCONFIG_ENABLE_QPSG,
+    NoCheckpointOnClose = ffi::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
+}
+
 /// A connection to the SQLite database for setting it up, inspecting or repairing it. Its commits are synced, unless it
 /// [becomes the writer's](Self::become_writer).
-pub struct FileConnection(SqliteConnection);
+pub struct FileConnection(pub(crate) SqliteConnection);
 
 impl FileConnection {
     /// Connects to any SQLite database at `path` with SQLite's default settings, creating it if necessary.
@@ -177,22 +186,23 @@ impl FileConnection {
     ///
     /// Fails if SQLite rejects a setting or cannot open the WAL. Some settings may have been applied.
     pub async fn become_writer(&mut self) -> Result<(), SqlError> {
-        env::threaded(self.stabilize_query_plans()).await?;
+        // Otherwise SQLite plans a statement again whenever a bound value might select a partial index.
+        env::threaded(self.enable(Switch::StableQueryPlans)).await?;
         // The last statement opens the WAL.
         let settings = "PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0;
             PRAGMA cache_size = -8192; PRAGMA schema_version";
         self.connection().execute_raw(settings).await
     }
 
-    /// Keeps SQLite from planning a statement again whenever a bound value might select a partial index.
-    async fn stabilize_query_plans(&mut self) -> Result<(), SqlError> {
+    /// Turns `switch` on for this connection.
+    pub(crate) async fn enable(&mut self, switch: Switch) -> Result<(), SqlError> {
         let mut handle = self.0.lock_handle().await?;
         let database = handle.as_raw_handle().as_ptr();
-        // SAFETY: the handle is open and locked, and this option takes an integer and a pointer that may be null.
-        #[expect(unsafe_code, reason = "neither sqlx nor a pragma sets this option")]
-        let code = unsafe { ffi::sqlite3_db_config(database, ffi::SQLITE_DBCONFIG_ENABLE_QPSG, 1, null_mut::<i32>()) };
+        // SAFETY: the handle is open and locked, and every switch takes an integer and a pointer that may be null.
+        #[expect(unsafe_code, reason = "neither sqlx nor a pragma sets these options")]
+        let code = unsafe { ffi::sqlite3_db_config(database, switch as c_int, 1, null_mut::<i32>()) };
         if code != ffi::SQLITE_OK {
-            return Err(SqlError::from_sqlite(code, "failed to enable stable query plans"));
+            return Err(SqlError::from_sqlite(code, &format!("failed to enable the option {switch:?}")));
         }
         Ok(())
     }

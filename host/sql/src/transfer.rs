@@ -4,28 +4,29 @@
 //! in any other statement, which encodes them for each engine. One batch of rows is in memory at a time.
 
 use std::collections::HashMap;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use rusqlite::OpenFlags;
-use rusqlite::config::DbConfig;
+use futures_util::stream::FusedStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use sqlx::sqlite::{SqliteConnection, SqliteLockingMode, SqliteRow};
+use sqlx::{AssertSqlSafe, ConnectOptions as _};
 
 use crate::connection::Connection;
 use crate::error::{Class, SqlError};
-use crate::inline::InlineConnection;
 use crate::migrations::{self, MIGRATIONS};
 use crate::query::{Query, Sql};
 use crate::row::Row;
-use crate::schema::{self, DataDir};
+use crate::schema::{self, DataDir, FileConnection, Switch};
 use crate::values::{Kind, Value};
 
 /// Bounds of one transaction. As literals, its values still fit the smallest `max_allowed_packet`.
 const BATCH_ROWS: usize = 4_096;
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
+
+/// Rows that the driver's thread reads beyond the current batch. They are few, because each may have megabytes.
+const READ_AHEAD_ROWS: usize = 8;
 
 /// The tables that the caller fills. Hosts that try to start meanwhile read the first, and write probes to the second.
 const RESERVED_TABLES: [&str; 2] = ["shard_layout", "sequence"];
@@ -54,7 +55,7 @@ pub type MoveProgress<'a> = &'a dyn Fn(MoveStage, u64, Option<u64>);
 
 /// A stopped SQLite store that is read without changing a byte of its files.
 pub struct Source {
-    sqlite: InlineConnection,
+    sqlite: FileConnection,
     tables: Vec<Table>,
     /// The tables that another program has created in the file. They are not copied.
     pub foreign_tables: Vec<String>,
@@ -86,16 +87,16 @@ impl Source {
         let dir = DataDir::lock(data)?;
         let path = dir.database_path();
         let opened_with = file_states(&path);
-        let mut sqlite = read_untouched(data)?;
-        let version = migrations::pending(&mut Connection::inline(&mut sqlite), MIGRATIONS).await;
+        let mut sqlite = read_untouched(data).await?;
+        let version = migrations::pending(&mut sqlite.connection(), MIGRATIONS).await;
         require_version(version.map_err(|error| schema::migration_error(&path, &error))?.from, "the source")?;
-        let (tables, foreign_tables) = list_tables(sqlite.0.get_mut())?;
+        let (tables, foreign_tables) = list_tables(&mut sqlite.0).await?;
         Ok(Self { sqlite, tables, foreign_tables, opened_with, dir })
     }
 
     /// Borrows the connection, which can only read.
     pub fn connection(&mut self) -> Connection<'_> {
-        Connection::inline(&mut self.sqlite)
+        self.sqlite.connection()
     }
 
     /// Replaces the rows in `target` with those of this store, compares them, and returns their number.
@@ -131,7 +132,7 @@ impl Source {
                     done += rows;
                     progress(stage, done, Some(total));
                 };
-                let result = table.pass(stage, self.sqlite.0.get_mut(), target, fence, advance).await;
+                let result = table.pass(stage, &mut self.sqlite.0, target, fence, advance).await;
                 // The directory's lock does not keep out a legacy worker or SQLite's shell.
                 if file_states(&self.dir.database_path()) != self.opened_with {
                     return Err(SqlError::unusable("another program has changed the source during the move"));
@@ -164,24 +165,26 @@ pub fn require_version(version: i64, side: &str) -> Result<(), SqlError> {
 /// # Errors
 ///
 /// Fails if the store has been moved or SQLite cannot open it.
-pub fn read_untouched(data: &Path) -> Result<InlineConnection, SqlError> {
+pub async fn read_untouched(data: &Path) -> Result<FileConnection, SqlError> {
     schema::check_not_moved(data)?;
     let path = data.join(schema::DATABASE_FILE);
-    open_untouched(&path).map_err(|error| schema::open_error(&path, &error.into()))
+    open_untouched(&path).await.map_err(|error| schema::open_error(&path, &error))
 }
 
 /// Opens a database without writing to it, or to any file beside it.
 ///
 /// Even a read-only connection would create a WAL, and rebuild its index in the `-shm` file. In exclusive mode, SQLite
 /// keeps that index in memory, but a read-only file cannot be locked for it. Hence the VFS without locks.
-fn open_untouched(path: &Path) -> rusqlite::Result<InlineConnection> {
-    let mode = if schema::wal_path(path).exists() { "vfs=unix-none" } else { "immutable=1" };
-    let uri = format!("file:{}?{mode}", percent_encode(path.as_os_str().as_bytes(), NON_ALPHANUMERIC));
-    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    let connection = rusqlite::Connection::open_with_flags(uri, flags)?;
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-    connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE")?;
-    Ok(InlineConnection(Mutex::new(connection)))
+async fn open_untouched(path: &Path) -> Result<FileConnection, SqlError> {
+    let options = schema::options(path)
+        .read_only(true)
+        .locking_mode(SqliteLockingMode::Exclusive)
+        .row_buffer_size(READ_AHEAD_ROWS);
+    let options = if schema::wal_path(path).exists() { options.vfs("unix-none") } else { options.immutable(true) };
+    let mut connection = FileConnection(options.connect().await?);
+    // Closing would otherwise delete an empty WAL. This is early enough, because none of the options opens the WAL.
+    connection.enable(Switch::NoCheckpointOnClose).await?;
+    Ok(connection)
 }
 
 /// Returns the size and the time of the last change of a database and its WAL.
@@ -193,29 +196,29 @@ fn file_states(database: &Path) -> [Option<(u64, SystemTime)>; 2] {
 }
 
 /// Returns the tables to copy, and the names of the tables in `source` that no migration has created.
-fn list_tables(source: &rusqlite::Connection) -> rusqlite::Result<(Vec<Table>, Vec<String>)> {
-    let model = rusqlite::Connection::open_in_memory()?;
-    MIGRATIONS.iter().try_for_each(|migration| model.execute_batch(migration.sqlite))?;
-    let names = |database: &rusqlite::Connection| -> rusqlite::Result<Vec<String>> {
-        database.prepare(TABLES)?.query_map([], |row| row.get(0))?.collect()
-    };
-    let own = names(&model)?;
-    let mut foreign = names(source)?;
+async fn list_tables(source: &mut SqliteConnection) -> Result<(Vec<Table>, Vec<String>), SqlError> {
+    let mut model = schema::options(Path::new(":memory:")).connect().await?;
+    for migration in MIGRATIONS {
+        sqlx::raw_sql(migration.sqlite).execute(&mut model).await?;
+    }
+    let mut own: Vec<String> = sqlx::query_scalar(TABLES).fetch_all(&mut model).await?;
+    let mut foreign: Vec<String> = sqlx::query_scalar(TABLES).fetch_all(&mut *source).await?;
     foreign.retain(|name| !own.contains(name) && name != "schema_migration");
+    own.retain(|name| !RESERVED_TABLES.contains(&name.as_str()));
     let mut tables = Vec::new();
-    for name in own.into_iter().filter(|name| !RESERVED_TABLES.contains(&name.as_str())) {
-        let rows: i64 = source.query_row(&format!("SELECT count(*) FROM `{name}`"), [], |row| row.get(0))?;
-        let mut table = Table { name, columns: Vec::new(), key_columns: 0, rows: rows.unsigned_abs() };
-        let mut statement = model.prepare(COLUMNS)?;
-        let mut columns = statement.query([&table.name])?;
-        while let Some(column) = columns.next()? {
-            let kind = match column.get::<_, String>(1)?.as_str() {
+    for name in own {
+        let count = AssertSqlSafe(format!("SELECT count(*) FROM `{name}`"));
+        let rows: u64 = sqlx::query_scalar(count).fetch_one(&mut *source).await?;
+        let columns: Vec<(String, String, bool)> = sqlx::query_as(COLUMNS).bind(&name).fetch_all(&mut model).await?;
+        let mut table = Table { name, columns: Vec::new(), key_columns: 0, rows };
+        for (column, declared_type, is_key) in columns {
+            let kind = match declared_type.as_str() {
                 "INTEGER" => Kind::Integer,
                 "TEXT" => Kind::Text,
                 _ => Kind::Blob,
             };
-            table.columns.push((column.get(0)?, kind));
-            table.key_columns += usize::from(column.get::<_, bool>(2)?);
+            table.columns.push((column, kind));
+            table.key_columns += usize::from(is_key);
         }
         tables.push(table);
     }
@@ -240,7 +243,7 @@ impl Table {
     async fn pass(
         &self,
         stage: MoveStage,
-        source: &mut rusqlite::Connection,
+        source: &mut SqliteConnection,
         target: &mut Connection<'_>,
         fence: &Query,
         mut advance: impl FnMut(u64),
@@ -253,9 +256,8 @@ impl Table {
         let insert = Sql::leak(format!("INSERT INTO `{name}` ({list}) VALUES {{batch}}"), &names);
         // Looking rows up by their keys works whatever order an engine sorts them in.
         let select = Sql::leak(format!("SELECT {list} FROM {{batch}} {{join}} `{name}` ON {matches}"), key);
-        let mut scan = source.prepare(&format!("SELECT {list} FROM `{name}`"))?;
-        let mut rows = scan.raw_query();
-        while let batch = self.read_batch(&mut rows)?
+        let mut rows = sqlx::query(AssertSqlSafe(format!("SELECT {list} FROM `{name}`"))).fetch(source).fuse();
+        while let batch = self.read_batch(&mut rows).await?
             && let count @ 1.. = batch.len() as u64
         {
             if stage == MoveStage::Copy {
@@ -278,19 +280,18 @@ impl Table {
         Ok(())
     }
 
-    fn read_batch(&self, rows: &mut rusqlite::Rows<'_>) -> rusqlite::Result<Vec<Vec<Value>>> {
+    /// Returns the next batch of `rows`, which is empty once they have ended.
+    async fn read_batch(
+        &self,
+        rows: &mut (impl FusedStream<Item = sqlx::Result<SqliteRow>> + Unpin),
+    ) -> Result<Vec<Vec<Value>>, SqlError> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while batch.len() < BATCH_ROWS
             && bytes < BATCH_BYTES
-            && let Some(row) = rows.next()?
+            && let Some(row) = rows.try_next().await?
         {
-            let read = |(index, (_, kind)): (usize, &(String, Kind))| match kind {
-                Kind::Integer => row.get::<_, Option<i64>>(index).map(Value::from),
-                Kind::Text => row.get::<_, Option<String>>(index).map(Value::from),
-                Kind::Blob => row.get::<_, Option<Vec<u8>>>(index).map(Value::from),
-            };
-            let values = self.columns.iter().enumerate().map(read).collect::<Result<Vec<_>, _>>()?;
+            let values = self.decode(&Row::Sqlite(row))?;
             bytes += values.iter().map(Value::encoded_size).sum::<usize>();
             batch.push(values);
         }
@@ -331,4 +332,64 @@ fn differs(detail: impl std::fmt::Display) -> SqlError {
     SqlError::unusable(format!(
         "the copy differs from the source ({detail}): find what changes the target, such as a trigger"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::fs::{self, File};
+    use std::path::PathBuf;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// Writes one row to a database and another to its WAL, and executes `last`. Returns a copy of the files with these
+    /// `suffixes`, as a kill would leave them.
+    async fn stopped_store(last: &'static str, suffixes: &[&str]) -> TempDir {
+        let live = TempDir::new().unwrap();
+        let mut writer = DataDir::lock(live.path()).unwrap().connect_or_create().await.unwrap();
+        let rows = "CREATE TABLE t AS SELECT 1; PRAGMA wal_checkpoint(TRUNCATE); INSERT INTO t VALUES (2)";
+        writer.connection().execute_raw(rows).await.unwrap();
+        writer.connection().execute_raw(last).await.unwrap();
+        // SQLite receives the path as a URI, in which these characters have a meaning.
+        let copy = TempDir::with_prefix("a?b#c%20").unwrap();
+        for suffix in suffixes {
+            let name = format!("{}{suffix}", schema::DATABASE_FILE);
+            fs::copy(live.path().join(&name), copy.path().join(&name)).unwrap();
+        }
+        writer.close().await.unwrap();
+        copy
+    }
+
+    fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+        let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+    }
+
+    // MOV-2
+    #[tokio::test]
+    async fn reading_a_stopped_store_changes_no_file() {
+        let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
+        for (case, last, suffixes) in [
+            ("no WAL", checkpoint, &[""][..]),
+            ("an empty WAL", checkpoint, &["", "-wal", "-shm"]),
+            ("a row in the WAL", "SELECT 1", &["", "-wal", "-shm"]),
+            ("a WAL without its index", "SELECT 1", &["", "-wal"]),
+        ] {
+            let data = stopped_store(last, suffixes).await;
+            let before = contents(data.path());
+            // A read-only directory would not stop root. This time shows even a file that is created and deleted again.
+            let directory = File::open(data.path()).unwrap();
+            directory.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+
+            let mut reader = read_untouched(data.path()).await.unwrap();
+            let rows: i64 = sqlx::query_scalar("SELECT count(*) FROM t").fetch_one(&mut reader.0).await.unwrap();
+            reader.close().await.unwrap();
+
+            assert_eq!(rows, 2, "{case}");
+            assert!(contents(data.path()) == before, "{case}: a file has changed");
+            assert_eq!(directory.metadata().unwrap().modified().unwrap(), SystemTime::UNIX_EPOCH, "{case}");
+        }
+    }
 }

@@ -176,8 +176,8 @@ pub(super) async fn check_source(server: &mut Connection<'_>, data: &Path) -> Re
 
 /// Returns the origin and the writers of the SQLite store in `data`.
 async fn identify(data: &Path) -> Result<([u8; 16], Vec<i64>), SqlError> {
-    let mut sqlite = read_untouched(data)?;
-    let mut connection = Connection::inline(&mut sqlite);
+    let mut sqlite = read_untouched(data).await?;
+    let mut connection = sqlite.connection();
     Ok((connection.query_one(query!(ORIGINAL_IDENTITY)).await?, connection.query_all(query!(WRITERS)).await?))
 }
 

@@ -1,25 +1,35 @@
 //! Reads the host's database. This is the only part of the simulation that knows the schema.
+//!
+//! Every read blocks the simulation's thread until sqlx's has answered. No task runs and no simulated time passes
+//! meanwhile, so reading does not change what a seed does.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Result};
+use futures_executor::block_on;
+use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection};
+use sqlx::{ConnectOptions as _, Connection as _, Result, query_as, query_scalar};
 
 use super::disk::DATABASE;
 use crate::driver::Row;
 
-const NEW_EVENTS: &str = "SELECT 'evt_' || lower(hex(id)), ordinal FROM event WHERE ordinal > ?";
-const NEW_MESSAGES: &str = "SELECT 'msg_' || lower(hex(id)), ordinal FROM message WHERE ordinal > ?";
-/// The state 3 of a work item is `processing`. The other condition selects an index.
-const CLAIMS: &str =
-    "SELECT 'evt_' || lower(hex(event_id)), epoch FROM work_item WHERE state IN (1, 2, 3) AND state = 3";
+/// What [`Durable`] records. It is read after every sync, so it is one statement, which changes threads only once.
+///
+/// The state 3 of a work item is `processing`, and the other condition selects an index. The state 1 of a message is
+/// `publishing`.
+const DURABLE: &str = "
+    SELECT 'event', 'evt_' || lower(hex(id)), ordinal FROM event WHERE ordinal > ?
+    UNION ALL
+    SELECT 'message', 'msg_' || lower(hex(id)), ordinal FROM message WHERE ordinal > ?
+    UNION ALL
+    SELECT 'claim', 'evt_' || lower(hex(event_id)), epoch FROM work_item WHERE state IN (1, 2, 3) AND state = 3
+    UNION ALL
+    SELECT 'attempt', 'msg_' || lower(hex(id)), attempt FROM message WHERE state = 1
+    UNION ALL
+    SELECT 'attempt', 'msg_' || lower(hex(message_id)), 1 FROM step WHERE shard >= 0";
 const MOST_PROCESSING: &str =
     "SELECT pack, count(*) FROM work_item WHERE state IN (1, 2, 3) AND state = 3 GROUP BY pack ORDER BY 2 DESC";
-/// The states 1, 4 and 5 of a message are `publishing`, `published` and `cancelled`.
-const ATTEMPTS: &str = "
-    SELECT 'msg_' || lower(hex(id)), attempt FROM message WHERE state = 1
-    UNION ALL
-    SELECT 'msg_' || lower(hex(message_id)), 1 FROM step WHERE shard >= 0";
+/// The states 4 and 5 of a message are `published` and `cancelled`.
 const PUBLISHED_BEFORE: &str = "SELECT count(*) FROM message WHERE state = 4 AND finished_at < ?";
 /// The kind 0 of a step is `request`.
 const ROWS: &str = "
@@ -54,7 +64,7 @@ pub(super) struct FamilyRuns {
 #[derive(Default)]
 pub(super) struct Database {
     path: PathBuf,
-    connection: Option<Connection>,
+    connection: Option<SqliteConnection>,
 }
 
 /// What has been in the database at some sync.
@@ -66,8 +76,10 @@ pub(super) struct Durable {
     pub(super) claimed_events: HashSet<String>,
     /// The ID of the message and the number of each admitted attempt.
     pub(super) attempts: HashSet<(String, i64)>,
-    /// The highest ordinal of an event, and of a message, in `rows`.
-    ordinals: [i64; 2],
+    /// The highest ordinal of an event in `rows`.
+    last_event: i64,
+    /// The highest ordinal of a message in `rows`.
+    last_message: i64,
 }
 
 impl Database {
@@ -77,56 +89,67 @@ impl Database {
 
     /// Adds what the database contains now, which must all be synced.
     pub(super) fn add_to(&mut self, durable: &mut Durable) -> Result<()> {
-        for (sql, highest) in [NEW_EVENTS, NEW_MESSAGES].into_iter().zip(&mut durable.ordinals) {
-            for (id, ordinal) in self.pairs(sql, [*highest])? {
-                durable.rows.insert(id);
-                *highest = ordinal.max(*highest);
+        let query = query_as(DURABLE).bind(durable.last_event).bind(durable.last_message);
+        let found: Vec<(String, String, i64)> = block_on(query.fetch_all(self.connection()?))?;
+        for (kind, id, number) in found {
+            match kind.as_str() {
+                "event" => {
+                    durable.rows.insert(id);
+                    durable.last_event = durable.last_event.max(number);
+                }
+                "message" => {
+                    durable.rows.insert(id);
+                    durable.last_message = durable.last_message.max(number);
+                }
+                "claim" => _ = durable.claimed_events.insert(id),
+                "attempt" => _ = durable.attempts.insert((id, number)),
+                _ => unreachable!("the statement selects no {kind}"),
             }
         }
-        durable.claimed_events.extend(self.pairs(CLAIMS, [])?.into_iter().map(|(event, _)| event));
-        durable.attempts.extend(self.pairs(ATTEMPTS, [])?);
         Ok(())
     }
 
     /// Returns the pack that has the most rows in `processing`, and their number.
     pub(super) fn most_processing_rows(&mut self) -> Result<Option<(String, usize)>> {
-        let mut statement = self.connection()?.prepare_cached(MOST_PROCESSING)?;
-        statement.query_row([], |row| Ok((row.get(0)?, row.get::<_, u32>(1)? as usize))).optional()
+        let most: Option<(String, u32)> = block_on(query_as(MOST_PROCESSING).fetch_optional(self.connection()?))?;
+        Ok(most.map(|(pack, rows)| (pack, rows as usize)))
     }
 
     /// Returns the number of messages that were published before `time`.
     pub(super) fn published_before(&mut self, time: i64) -> Result<u32> {
-        self.connection()?.query_row(PUBLISHED_BEFORE, [time], |row| row.get(0))
+        block_on(query_scalar(PUBLISHED_BEFORE).bind(time).fetch_one(self.connection()?))
     }
 
     pub(super) fn family(&mut self, first_run: &str) -> Result<FamilyRuns> {
-        self.connection()?.prepare_cached(FAMILY)?.query_row([first_run], |row| {
-            Ok(FamilyRuns {
-                rounds: row.get(0)?,
-                unfinished: row.get(1)?,
-                descendants: row.get(2)?,
-                failure: row.get(3)?,
-            })
-        })
+        let query = query_as(FAMILY).bind(first_run);
+        let (rounds, unfinished, descendants, failure) = block_on(query.fetch_one(self.connection()?))?;
+        Ok(FamilyRuns { rounds, unfinished, descendants, failure })
     }
 
     /// Returns all events, messages and requests, by the IDs and keys that clients and receivers know.
     pub(super) fn rows(&mut self) -> Result<HashMap<String, Row>> {
-        let mut statement = self.connection()?.prepare(ROWS)?;
-        let rows =
-            statement.query_map([], |row| Ok((row.get(0)?, Row { is_cancelled: row.get(1)?, due: row.get(2)? })));
-        rows?.collect()
+        let rows: Vec<(String, bool, i64)> = block_on(query_as(ROWS).fetch_all(self.connection()?))?;
+        Ok(rows.into_iter().map(|(id, is_cancelled, due)| (id, Row { is_cancelled, due })).collect())
     }
 
-    fn pairs(&mut self, sql: &str, parameters: impl Params) -> Result<Vec<(String, i64)>> {
-        self.connection()?.prepare_cached(sql)?.query_map(parameters, |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
-    }
-
-    fn connection(&mut self) -> Result<&Connection> {
+    fn connection(&mut self) -> Result<&mut SqliteConnection> {
         let connection = match self.connection.take() {
             Some(connection) => connection,
-            None => Connection::open_with_flags(&self.path, OpenFlags::SQLITE_OPEN_READ_ONLY)?,
+            None => {
+                let options =
+                    SqliteConnectOptions::new().filename(&self.path).read_only(true).disable_statement_logging();
+                block_on(options.connect())?
+            }
         };
         Ok(self.connection.insert(connection))
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        // Left to itself, sqlx's thread would release the files at any time, perhaps while the next host opens them.
+        if let Some(connection) = self.connection.take() {
+            let _ = block_on(connection.close());
+        }
     }
 }

@@ -111,7 +111,7 @@ impl Monitor {
         !self.driver.has_failed()
     }
 
-    fn check_database(&self, task: &str, state: &mut State) -> rusqlite::Result<()> {
+    fn check_database(&self, task: &str, state: &mut State) -> sqlx::Result<()> {
         let mut disk = DISK.lock();
         // If the same poll has committed more after its sync, nothing relies on that sync, and another will follow.
         let is_newly_synced = std::mem::take(&mut disk.has_synced) && disk.is_synced();
