@@ -1,8 +1,10 @@
 //! Stored credentials, and the operator's commands on them.
 
+mod app_spec;
 mod apps;
 mod aws;
 mod changes;
+mod fields;
 mod forms;
 pub mod fuzzing;
 mod links;
@@ -10,9 +12,11 @@ mod oauth;
 mod phases;
 mod refresh;
 mod rejections;
+mod render;
 mod revealed;
 mod spec;
 mod template;
+mod variables;
 
 use std::sync::Arc;
 
@@ -30,8 +34,8 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::apps::PreviousSecret;
 pub use self::apps::uses_links;
-use self::apps::{PreviousSecret, Resolved};
 pub(crate) use self::aws::AwsSigner;
 pub use self::aws::SignedBody;
 pub use self::changes::{Author, Change};
@@ -98,7 +102,7 @@ struct Document {
     is_tenant_defined: bool,
     /// When a link or an import last gave a grant, as Unix time in milliseconds.
     authorized_at: Option<i64>,
-    /// For a connection, the app's [client ID](apps::AppKeys::client_id) when the grant was given.
+    /// For a connection, the app's [client ID](app_spec::AppKeys::client_id) when the grant was given.
     client_id: Option<String>,
     /// The variables of the link that gave the grant.
     variables: Variables,
@@ -176,6 +180,18 @@ impl Document {
             CredentialState::Ready
         }
     }
+}
+
+/// The client of a credential, with the variables filled in. It is derived, and never stored.
+#[derive(Clone)]
+struct Resolved {
+    spec: CredentialSpec,
+    /// For a connection, the version of the app that it came from.
+    app_version: Option<u64>,
+    /// For a connection to a form, the values of its secret fields.
+    secrets: Vec<String>,
+    /// For a connection to a form, the secrets that the operator has put into its template.
+    app_secrets: Vec<String>,
 }
 
 /// A grant that a provider has accepted, and that is not stored yet.
@@ -319,6 +335,10 @@ impl Credentials {
         };
         self.resources.update(key, reseal).await
     }
+}
+
+fn invalid(message: impl Into<String>) -> TenantError {
+    TenantError::Invalid(message.into())
 }
 
 #[cfg(test)]

@@ -6,23 +6,23 @@
 //!
 //! Invariant: a connection's account is its resource's unique key, so an account has at most one tenant per app.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use forebay_api::{App, CredentialSpec, FormSpec, OAuth2Spec, WebhookSecretSource};
+use forebay_api::{App, CredentialSpec, WebhookSecretSource};
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::url::{self, HostPattern};
-use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, Secrets};
+use forebay_platform::secrets::{Secret, Secrets};
 use forebay_store::{Resource, ResourceKey, ResourceOp};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::template::{self, CALLBACK_PREFIX, Variables};
-use super::{CredentialId, Credentials, Document, forms};
+use super::app_spec::{AppKeys, AppSpec};
+use super::variables::{callback_names, variable_names, with_variables};
+use super::{CredentialId, Credentials, Document, Resolved, fields};
 use crate::resources::{CREDENTIAL_KIND, Entry, Listing};
 use crate::{TenantError, keyring};
 
@@ -64,99 +64,6 @@ impl PreviousSecret {
             return old.previous_secret.clone();
         }
         Some(Self { value: before.client_secret.clone()?, replaced_at: now.as_millis() })
-    }
-}
-
-/// The client of a credential, with the variables filled in. It is derived, and never stored.
-#[derive(Clone)]
-pub(super) struct Resolved {
-    pub(super) spec: CredentialSpec,
-    /// For a connection, the version of the app that it came from.
-    pub(super) app_version: Option<u64>,
-    /// For a connection to a form, the values of its secret fields.
-    pub(super) secrets: Vec<String>,
-    /// For a connection to a form, the secrets that the operator has put into its template.
-    pub(super) app_secrets: Vec<String>,
-}
-
-/// What a link can lead to.
-#[derive(Clone)]
-pub(super) enum AppSpec {
-    Consent(Box<OAuth2Spec>),
-    Form(Box<FormSpec>),
-}
-
-impl AppSpec {
-    pub(super) fn of(spec: &CredentialSpec) -> Option<Self> {
-        match spec {
-            CredentialSpec::Oauth2(client) if client.authorize_url.is_some() => {
-                Some(Self::Consent(client.clone().into()))
-            }
-            CredentialSpec::Form(form) => Some(Self::Form(form.clone().into())),
-            _ => None,
-        }
-    }
-
-    pub(super) fn keys(&self) -> AppKeys<'_> {
-        match self {
-            Self::Consent(client) => AppKeys::from(&**client),
-            Self::Form(form) => AppKeys::from(&**form),
-        }
-    }
-}
-
-/// The keys that an OAuth2 client and a form have in common.
-#[derive(Clone, Copy)]
-pub(super) struct AppKeys<'a> {
-    /// A grant works only as long as this stays the same. It is empty for a form.
-    pub(super) client_id: &'a str,
-    pub(super) client_secret: Option<&'a String>,
-    /// The URL that accepts a new grant, and thereby vouches for the variables in it. It may be empty for a form.
-    pub(super) proof_url: &'a str,
-    pub(super) account: Option<&'a str>,
-    pub(super) api_url: Option<&'a str>,
-    pub(super) api_hosts: &'a [HostPattern],
-    pub(super) return_urls: &'a [String],
-    pub(super) webhook_secrets: &'a [String],
-}
-
-impl<'a> AppKeys<'a> {
-    /// Returns the keys of `spec` if it is an app.
-    pub(super) fn of(spec: &'a CredentialSpec) -> Option<Self> {
-        match spec {
-            CredentialSpec::Oauth2(client) if client.authorize_url.is_some() => Some(client.into()),
-            _ => spec.form().map(Self::from),
-        }
-    }
-}
-
-impl<'a> From<&'a OAuth2Spec> for AppKeys<'a> {
-    fn from(client: &'a OAuth2Spec) -> Self {
-        Self {
-            client_id: &client.client_id,
-            client_secret: client.client_secret.as_ref(),
-            proof_url: &client.token_url,
-            account: client.account.as_deref(),
-            api_url: client.api_url.as_deref(),
-            api_hosts: &client.api_hosts,
-            return_urls: &client.return_urls,
-            webhook_secrets: &client.webhook_secrets,
-        }
-    }
-}
-
-impl<'a> From<&'a FormSpec> for AppKeys<'a> {
-    fn from(form: &'a FormSpec) -> Self {
-        Self {
-            client_id: "",
-            client_secret: None,
-            proof_url: forms::proof_url(form).unwrap_or_default(),
-            account: form.account.as_deref(),
-            api_url: form.api_url.as_deref(),
-            api_hosts: &form.api_hosts,
-            return_urls: &form.return_urls,
-            webhook_secrets: &form.webhook_secrets,
-        }
     }
 }
 
@@ -262,7 +169,7 @@ impl Credentials {
                 match app {
                     AppSpec::Consent(client) => (*client, Some(version)),
                     AppSpec::Form(form) => {
-                        let resolved = forms::resolve(&form, &document.fields).map_err(|error| {
+                        let resolved = fields::resolve(&form, &document.fields).map_err(|error| {
                             TenantError::Conflict(format!("app `{name}` has changed, and now {error}: connect again"))
                         })?;
                         document.resolved = Some(Resolved { app_version: Some(version), ..resolved });
@@ -322,67 +229,6 @@ fn account_key(app: &str, account: &str) -> String {
     HEXLOWER.encode(digest(&SHA256, format!("account/{app}/{account}").as_bytes()).as_ref())
 }
 
-/// Returns the provider's endpoints, which may contain variables, with their keys.
-pub(super) fn endpoints(client: &mut OAuth2Spec) -> impl Iterator<Item = (&'static str, &mut String)> {
-    let urls = [
-        ("token_url", Some(&mut client.token_url)),
-        ("authorize_url", client.authorize_url.as_mut()),
-        ("refresh_url", client.refresh_url.as_mut()),
-        ("revoke_url", client.revoke_url.as_mut()),
-    ];
-    urls.into_iter().filter_map(|(key, url)| Some((key, url?)))
-}
-
-/// Returns the variables that a link must supply.
-pub(super) fn variable_names(client: &OAuth2Spec) -> BTreeSet<String> {
-    let mut copy = client.clone();
-    let templates = endpoints(&mut copy).map(|(_, url)| &*url).chain(&client.api_url).chain(&client.issuer);
-    let names = templates.flat_map(|text| template::variables(text));
-    names.filter(|name| !name.starts_with(CALLBACK_PREFIX)).map(str::to_owned).collect()
-}
-
-/// Returns the variables that the provider's redirect must supply, with their prefix.
-fn callback_names(client: &OAuth2Spec) -> BTreeSet<String> {
-    let names = client.api_headers.values().chain(&client.api_url).flat_map(|text| template::variables(text));
-    names.filter(|name| name.starts_with(CALLBACK_PREFIX)).map(str::to_owned).collect()
-}
-
-/// Returns the variables that the client takes from the `query` of a redirect, or the first that is missing or invalid.
-///
-/// The browser can change them, so they can choose among a customer's own accounts, but prove nothing.
-pub(super) fn callback_variables(client: &OAuth2Spec, query: &BTreeMap<String, String>) -> Result<Variables, String> {
-    let mut variables = Variables::new();
-    for name in callback_names(client) {
-        match query.get(&name[CALLBACK_PREFIX.len()..]) {
-            Some(value) if template::is_identifier(value) => variables.insert(name, value.clone()),
-            _ => return Err(name),
-        };
-    }
-    Ok(variables)
-}
-
-/// Returns a value for each variable, with which the client's templates can be tried.
-pub(super) fn example_variables(client: &OAuth2Spec) -> Variables {
-    variable_names(client).into_iter().chain(callback_names(client)).map(|name| (name, "a".to_owned())).collect()
-}
-
-/// Returns the variables of a link or an import, normalized, if they are exactly those that the client needs.
-pub(super) fn check_variables(client: &OAuth2Spec, given: &BTreeMap<String, String>) -> Result<Variables, TenantError> {
-    let names = variable_names(client);
-    if !given.keys().eq(&names) {
-        let expected =
-            if names.is_empty() { "be empty".to_owned() } else { format!("have exactly the keys {names:?}") };
-        return Err(TenantError::Invalid(format!("`variables` must {expected}")));
-    }
-    let normalize = |(name, value): (&String, &String)| match template::normalize_value(value) {
-        Some(value) => Ok((name.clone(), value)),
-        None => Err(TenantError::Invalid(format!(
-            "variable `{name}` must be one label of a host name, such as `my-shop`: letters, digits and hyphens"
-        ))),
-    };
-    given.iter().map(normalize).collect()
-}
-
 /// Returns the keys of a credential that its status shows.
 pub(super) fn public_keys(spec: &CredentialSpec) -> BTreeMap<String, Value> {
     if !matches!(spec, CredentialSpec::Oauth2(_) | CredentialSpec::Form(_)) {
@@ -428,93 +274,4 @@ pub(super) fn keep_webhook_secrets(old: &CredentialSpec, new: &mut CredentialSpe
     if new.is_empty() {
         new.clone_from(old);
     }
-}
-
-/// Fills in the variables of the provider's endpoints, or returns the name of one that is missing.
-pub(super) fn with_variables(mut client: OAuth2Spec, variables: &Variables) -> Result<OAuth2Spec, String> {
-    let expand = |text: &str| template::expand(text, variables, &Value::Null).map_err(str::to_owned);
-    for (_, url) in endpoints(&mut client) {
-        *url = expand(url)?;
-    }
-    client.issuer = client.issuer.as_deref().map(expand).transpose()?;
-    Ok(client)
-}
-
-/// Validates the keys that concern links and what a grant reveals. Returns the client with examples for its variables.
-pub(super) fn validate(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
-    for (key, url) in endpoints(&mut client.clone()).chain(client.issuer.clone().as_mut().map(|url| ("issuer", url))) {
-        check_fixed(key, url)?;
-        if template::variables(url).any(|name| name.starts_with(CALLBACK_PREFIX)) {
-            return Err(invalid(key, "cannot use the callback's parameters: only `api_url` and `api_headers` can"));
-        }
-    }
-    let examples = example_variables(client);
-    if client.authorize_url.is_none() && !(examples.is_empty() && client.return_urls.is_empty()) {
-        return Err(invalid("authorize_url", "is needed for variables and `return_urls`, which belong to links"));
-    }
-    validate_keys(client.into(), &examples)?;
-    with_variables(client.clone(), &examples).map_err(|_| invalid("token_url", "has an invalid placeholder"))
-}
-
-fn invalid(key: &str, problem: &str) -> TenantError {
-    TenantError::Invalid(format!("`{key}` {problem}"))
-}
-
-fn check(key: &str, text: &str) -> Result<(), TenantError> {
-    template::check(text).map_err(|problem| invalid(key, &problem))
-}
-
-/// Checks the template of a URL whose server no customer may choose.
-pub(super) fn check_fixed(key: &str, url: &str) -> Result<(), TenantError> {
-    check(key, url)?;
-    if template::reads_response(url) {
-        return Err(invalid(key, "cannot depend on the token response"));
-    }
-    if template::variables(url).next().is_some() && !template::has_fixed_domain(url) {
-        return Err(invalid(key, "may have variables only in its path or before a domain, as in `{shop}.a.com`"));
-    }
-    Ok(())
-}
-
-/// Validates the keys that all apps have, given `examples` for their variables.
-pub(super) fn validate_keys(client: AppKeys<'_>, examples: &Variables) -> Result<(), TenantError> {
-    match client.api_url {
-        Some(text) if template::reads_response(text) => {
-            check("api_url", text)?;
-            if client.api_hosts.is_empty() {
-                return Err(invalid("api_hosts", "must list the hosts that the token response may name in `api_url`"));
-            }
-        }
-        Some(text) => {
-            check_fixed("api_url", text)?;
-            let example = template::expand(text, examples, &Value::Null).unwrap_or_default();
-            url::parse(&example).map_err(|error| invalid("api_url", &error.to_string()))?;
-        }
-        None => {}
-    }
-    let is_wide = |pattern: String| pattern.strip_prefix('*').is_some_and(|domain| domain.matches('.').count() < 2);
-    if client.api_hosts.iter().map(ToString::to_string).any(is_wide) {
-        return Err(invalid("api_hosts", "must name the provider's domains, such as `*.my.example.com`"));
-    }
-    if let Some(account) = client.account {
-        check("account", account)?;
-        // The provider vouches for a variable only by accepting the grant at the URL that contains it.
-        let proven: Vec<_> = template::variables(client.proof_url).collect();
-        if template::variables(account).any(|name| !proven.contains(&name)) {
-            return Err(invalid("account", "may only use the variables of `token_url`, or of a form's `check`"));
-        }
-        if !account.contains('{') {
-            return Err(invalid("account", "must have a placeholder, such as `{/team/id}`"));
-        }
-    }
-    if client.webhook_secrets.len() > SECRETS_PER_FILE_MAX || client.webhook_secrets.iter().any(String::is_empty) {
-        return Err(invalid("webhook_secrets", &format!("may have up to {SECRETS_PER_FILE_MAX} non-empty values")));
-    }
-    for text in client.return_urls {
-        let parsed = url::parse(text).map_err(|error| invalid("return_urls", &error.to_string()))?;
-        if parsed.query().is_some() || text.contains('*') || url::check_path(parsed.path()).is_err() {
-            return Err(invalid("return_urls", "must be exact URLs, without a query, wildcards or dot segments"));
-        }
-    }
-    Ok(())
 }

@@ -8,12 +8,15 @@ use forebay_core::model::url;
 use forebay_store::ResourceKey;
 use serde_json::{Map, Value};
 
-use super::apps::{self, AppKeys, AppSpec, PreviousSecret};
+use super::app_spec::{AppKeys, AppSpec};
+use super::apps::{self, PreviousSecret};
 use super::oauth::Tokens;
 use super::refresh::Session;
+use super::render::render;
 use super::revealed::{Refusal, Revealed};
 use super::template::{self, CALLBACK_PREFIX, Variables};
-use super::{CredentialId, Credentials, Document, NewGrant, spec};
+use super::variables::{callback_variables, check_variables, endpoints};
+use super::{CredentialId, Credentials, Document, NewGrant, invalid, spec};
 use crate::resources::{Entry, not_found};
 use crate::{TenantError, random_token};
 
@@ -98,7 +101,7 @@ impl Credentials {
                     self.imported(&key, old.unwrap_or_else(Document::connection), grant)?
                 }
                 CredentialSpec::Form(_) if id.tenant.is_some() => {
-                    return Err(spec::invalid("a form is an app for all tenants: make it shared"));
+                    return Err(invalid("a form is an app for all tenants: make it shared"));
                 }
                 _ => {
                     spec::validate(&spec)?;
@@ -121,7 +124,7 @@ impl Credentials {
 
     /// Reports an endpoint that the address guard would deny, so that the mistake shows before the first token request.
     fn check_addresses(&self, key: &ResourceKey, client: &OAuth2Spec) -> Result<(), TenantError> {
-        for (name, text) in apps::endpoints(&mut client.clone()).filter(|(name, _)| *name != "authorize_url") {
+        for (name, text) in endpoints(&mut client.clone()).filter(|(name, _)| *name != "authorize_url") {
             let (origin, _) = url::split_origin(text);
             if let Ok(url) = url::parse(origin) {
                 let allowed = self.own_client(key).check(&url);
@@ -194,7 +197,6 @@ impl Credentials {
 
     /// Returns the connection for a grant that an operator has obtained elsewhere.
     fn imported(&self, key: &ResourceKey, old: Document, grant: &ImportedGrant) -> Result<Document, TenantError> {
-        let invalid = |message: &str| TenantError::Invalid(message.to_owned());
         if key.tenant.is_none() {
             return Err(invalid("a connection belongs to a tenant, and cannot be shared"));
         }
@@ -224,7 +226,7 @@ impl Credentials {
             ..Session::default()
         };
         if let Some(access) = grant.access_token.clone() {
-            spec::render(&CredentialSpec::Oauth2(*client.clone()), Some(&access), &variables)?;
+            render(&CredentialSpec::Oauth2(*client.clone()), Some(&access), &variables)?;
             let tokens = Tokens { access, refresh: None, lifetime: None, response: Value::Null, account: None };
             session = self.next_session(session, Ok(tokens), self.env.now());
         } else if !session.can_refresh(&client) {
@@ -283,9 +285,9 @@ fn imported_variables(client: &OAuth2Spec, given: &Variables) -> Result<Variable
             None => of_link.insert(name, value),
         };
     }
-    let mut variables = apps::callback_variables(client, &query)
-        .map_err(|name| spec::invalid(format!("`variables` needs `{name}`, of letters, digits, `-` and `_`")))?;
-    variables.extend(apps::check_variables(client, &of_link)?);
+    let mut variables = callback_variables(client, &query)
+        .map_err(|name| invalid(format!("`variables` needs `{name}`, of letters, digits, `-` and `_`")))?;
+    variables.extend(check_variables(client, &of_link)?);
     Ok(variables)
 }
 

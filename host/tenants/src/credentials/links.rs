@@ -32,14 +32,14 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 pub use self::pages::LinkPage;
-use super::apps::{AppKeys, AppSpec};
-use super::forms::{self, FormError};
+use super::app_spec::{AppKeys, AppSpec};
+use super::forms::FormError;
 use super::oauth::{self, Grant, PendingAuthorization};
 use super::phases::{Progress, SavedGrant};
 use super::refresh::Session;
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
-use super::{CredentialId, Credentials, Document, NewGrant, apps};
+use super::{CredentialId, Credentials, Document, NewGrant, fields, variables};
 use crate::resources::{Entry, LINK_KIND};
 use crate::{TenantError, TenantUpdate, random_token};
 
@@ -182,7 +182,7 @@ impl Link {
     /// Returns the OAuth2 client of its `target`, with the variables filled in.
     fn client(&self, target: &Target) -> Result<OAuth2Spec, LinkError> {
         let AppSpec::Consent(client) = target.app.clone() else { return Err(LinkError::CredentialChanged) };
-        apps::with_variables(*client, &self.variables).map_err(|_| LinkError::CredentialChanged)
+        variables::with_variables(*client, &self.variables).map_err(|_| LinkError::CredentialChanged)
     }
 }
 
@@ -232,8 +232,8 @@ impl Credentials {
         self.resources.sync().await?;
         let Target { app, mut provider, .. } = self.target(id, self.resources.get(&id.key()).as_deref())?;
         let (variables, attempts_left) = match &app {
-            AppSpec::Consent(client) => (apps::check_variables(client, &request.variables)?, 1),
-            AppSpec::Form(form) => (forms::check_variables(form, &request.variables)?, form::ATTEMPTS_MAX),
+            AppSpec::Consent(client) => (variables::check_variables(client, &request.variables)?, 1),
+            AppSpec::Form(form) => (fields::check_variables(form, &request.variables)?, form::ATTEMPTS_MAX),
         };
         if let Some(text) = &request.return_url {
             check_return_url(app.keys(), text)?;
@@ -331,7 +331,7 @@ impl Credentials {
         let target = self.current_target(id, &link.provider, self.resources.get(&key).as_deref())?;
         let client = &link.client(&target)?;
         let code = authorization_code(client, query)?;
-        let mut variables = apps::callback_variables(client, query)
+        let mut variables = variables::callback_variables(client, query)
             .map_err(|name| LinkError::ProviderError(format!("the redirect has no valid value for `{{{name}}}`")))?;
         variables.extend(link.variables.clone());
         target.document.check_idle().map_err(LinkError::Refused)?;

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::aws::AwsKey;
 use super::oauth::{self, Cause, Grant, TokenError, Tokens};
 use super::rejections::Rejections;
-use super::spec::Rendered;
+use super::render::{Rendered, render};
 use super::{CredentialId, Credentials, Document};
 use crate::resources::{CREDENTIAL_KIND, Entry, STORE_RETRY_INTERVAL};
 use crate::{Access, Hold, HoldReason, TenantError, random_token};
@@ -223,7 +223,7 @@ pub(crate) struct ActiveCredential {
 impl ActiveCredential {
     pub(super) fn new(key: &ResourceKey, document: Document) -> Result<Self, TenantError> {
         let token = document.session.access_token.as_ref().map(|token| token.value.as_str());
-        let mut rendered = super::spec::render(document.effective_spec(), token, &document.variables)?;
+        let mut rendered = render(document.effective_spec(), token, &document.variables)?;
         if let Some(resolved) = &document.resolved {
             // The operator's are masked first, for the reason that `Access::secrets` gives.
             rendered.secrets.sort_by_key(|secret| !resolved.app_secrets.contains(secret));

@@ -10,7 +10,7 @@ use http::uri::Scheme;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::apps::AppKeys;
+use super::app_spec::AppKeys;
 use super::oauth::Tokens;
 use super::template::{self, Variables};
 use super::{Credentials, Document};

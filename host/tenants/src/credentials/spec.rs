@@ -1,45 +1,33 @@
-//! Validates a submitted credential, and works out what it adds to a request.
+//! Validates a submitted credential of any type, without calling its provider.
+//!
+//! Templates are tried with examples for their variables.
+//!
+//! Invariant: in an app that passes, no variable or field can choose the domain that a secret is sent to.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
-
-use data_encoding::BASE64;
-use forebay_api::{CredentialSpec, OAuth2Spec, TemplateSpec};
-use forebay_core::model::message::is_privileged_header;
+use forebay_api::{CredentialSpec, FieldKind, FormSpec, OAuth2Spec};
 use forebay_core::model::redact::quotable;
 use forebay_core::model::url;
-use forebay_platform::outbound::ClientIdentity;
-use http::header::AUTHORIZATION;
-use http::{HeaderName, HeaderValue};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use forebay_platform::secrets::SECRETS_PER_FILE_MAX;
 use serde_json::{Value, json};
 
+use super::app_spec::{AppKeys, proof_url};
 use super::aws::AwsKey;
-use super::template::{self, Variables};
+use super::fields::{self, check_target, subdomains};
+use super::render::render;
+use super::template::{self, CALLBACK_PREFIX, Variables};
+use super::variables::{endpoints, example_variables, with_variables};
+use super::{invalid, oauth};
 use crate::TenantError;
-
-/// What a credential adds to each request below the base URL.
-#[derive(Default)]
-pub(crate) struct Rendered {
-    pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
-    /// A path and a query to append to the base URL. Usually empty.
-    pub(crate) url_suffix: String,
-    pub(crate) identity: Option<ClientIdentity>,
-    /// Strings to mask in responses.
-    pub(crate) secrets: Vec<String>,
-}
-
-/// What a value keeps in a path. Telegram's tokens have a colon, which it does not accept encoded.
-const PATH_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
-/// Maximum number of a template's headers, parameters and values together. Every response is searched for each secret.
-const TEMPLATE_ENTRIES_MAX: usize = 32;
-/// Maximum size of each of them once it is filled in.
-const EXPANDED_BYTES_MAX: usize = 32 * 1_024;
 
 /// Maximum size of a credential's keys as JSON. Patches add up, and every host keeps every credential in memory.
 const SPEC_BYTES_MAX: usize = 32 * 1_024;
 /// Maximum nesting of the keys. The stored document adds levels, and could not be read back beyond 128.
 const DEPTH_MAX: usize = 16;
+/// Maximum number of fields in a form.
+const FIELDS_MAX: usize = 12;
+/// The keys of an OAuth2 client that belong to consent, or that the form has itself.
+const CONSENT_KEYS: [&str; 6] =
+    ["authorize_url", "refresh_token", "account", "api_url", "return_urls", "webhook_secrets"];
 
 fn depth(value: &Value) -> usize {
     match value {
@@ -59,182 +47,161 @@ pub(super) fn validate(spec: &CredentialSpec) -> Result<(), TenantError> {
     }
     match spec {
         CredentialSpec::Oauth2(client) => {
-            super::oauth::validate(&super::apps::validate(client)?).map_err(invalid)?;
-            render(spec, Some("token"), &super::apps::example_variables(client)).map(drop)
+            oauth::validate(&validate_client(client)?).map_err(invalid)?;
+            render(spec, Some("token"), &example_variables(client)).map(drop)
         }
         CredentialSpec::AwsSigv4(key) => AwsKey::new(key).map(drop),
         CredentialSpec::Basic { username, .. } if username.contains(':') => {
             Err(invalid("`username` must not contain `:`"))
         }
-        CredentialSpec::Form(form) => super::forms::validate(form),
+        CredentialSpec::Form(form) => validate_form(form),
         _ => render(spec, None, &Variables::new()).map(drop),
     }
 }
 
-/// Works out what a credential adds. That is nothing for an OAuth2 client without an access token.
-pub(super) fn render(
-    spec: &CredentialSpec,
-    access_token: Option<&str>,
-    variables: &Variables,
-) -> Result<Rendered, TenantError> {
-    let mut rendered = Rendered::default();
-    match (spec, access_token) {
-        (CredentialSpec::Bearer { token }, _) => rendered.add_token(AUTHORIZATION, "Bearer ", token)?,
-        (CredentialSpec::Basic { username, password }, _) => {
-            rendered.add_token(AUTHORIZATION, "Basic ", &BASE64.encode(format!("{username}:{password}").as_bytes()))?;
-            // Many APIs take their key as the user name, with an empty or dummy password.
-            rendered.secrets.push(if password.len() > 1 { password } else { username }.clone());
-        }
-        (CredentialSpec::ApiKey { header, prefix, key }, _) => rendered.add_token(header_name(header)?, prefix, key)?,
-        (CredentialSpec::Template(template), _) => {
-            check_entries(template)?;
-            rendered.add_template(template)?;
-        }
-        (CredentialSpec::Oauth2(client), Some(token)) => rendered.add_oauth2(client, token, variables)?,
-        (CredentialSpec::Oauth2(_), None)
-        | (CredentialSpec::AwsSigv4(_) | CredentialSpec::Form(_) | CredentialSpec::Connection(_), _) => {}
+/// Validates a form, and the credential that it makes of examples for its fields.
+fn validate_form(form: &FormSpec) -> Result<(), TenantError> {
+    let examples: Variables = form.fields.iter().map(|field| (field.name.clone(), "a".to_owned())).collect();
+    let has_names = examples.len() == form.fields.len() && examples.keys().all(|name| template::is_name(name));
+    if !has_names || examples.len() > FIELDS_MAX || !form.fields.iter().any(|field| field.kind.is_secret()) {
+        return Err(invalid(format!(
+            "`fields` must have up to {FIELDS_MAX} distinct names of lowercase letters and `_`, and at least one secret"
+        )));
     }
-    Ok(rendered)
+    let subdomains = subdomains(form, &examples);
+    validate_form_urls(form, &subdomains)?;
+    validate_keys(form.into(), &subdomains)?;
+    let templates = json!([form.credential, form.check, form.api_url]).to_string();
+    if let Some(unused) = examples.keys().find(|name| !templates.contains(&format!("{{{name}}}"))) {
+        return Err(invalid(format!("the field `{unused}` is not used: put `{{{unused}}}` into `credential`")));
+    }
+    if let Some(key) = CONSENT_KEYS.iter().find(|key| form.credential.contains_key(**key)) {
+        return Err(invalid(format!("`credential.{key}` cannot be set inside a form: remove it")));
+    }
+    let example = fields::resolve(form, &examples)?.spec;
+    match &example {
+        CredentialSpec::Form(_) | CredentialSpec::Connection(_) => {
+            Err(invalid("`credential.type` must be bearer, basic, api_key, template, aws_sigv4 or oauth2"))
+        }
+        // A customer's key file would name the endpoint otherwise.
+        CredentialSpec::Oauth2(client) if client.token_url.is_empty() => {
+            Err(invalid("`credential` needs a `token_url`"))
+        }
+        // There is no example of a key in PEM. It is validated with each customer's own.
+        _ if form.fields.iter().any(|field| field.kind == FieldKind::Pem) => Ok(()),
+        _ => validate(&example).map_err(|error| invalid(format!("in `credential`, {error}"))),
+    }
 }
 
-/// Returns the names that a template's headers, query and path refer to.
-pub(super) fn used_names(spec: &TemplateSpec) -> BTreeSet<String> {
-    let texts = spec.headers.values().chain(spec.query.values()).chain(&spec.path);
-    texts.flat_map(|text| template::variables(text)).map(str::to_owned).collect()
-}
-
-fn check_entries(spec: &TemplateSpec) -> Result<(), TenantError> {
-    let used = used_names(spec);
-    for (name, value) in &spec.secrets {
-        // A tenant may rotate secrets, and must not replace an operator's variable in that way.
-        if value.is_empty() || !used.contains(name) || spec.variables.contains_key(name) {
+/// Checks that the URLs which the host calls, or shows, depend on no other fields than `subdomains`.
+fn validate_form_urls(form: &FormSpec, subdomains: &Variables) -> Result<(), TenantError> {
+    let mut templates = vec![("check", form.check.as_deref()), ("api_url", form.api_url.as_deref())];
+    for (key, value) in form.credential.iter().filter(|(key, _)| key.ends_with("_url")) {
+        check_fixed(key, value.as_str().unwrap_or_default())?;
+        templates.push((key, value.as_str()));
+    }
+    for (key, text) in templates {
+        if let Some(name) = template::variables(text.unwrap_or_default()).find(|name| !subdomains.contains_key(*name)) {
             let name = quotable(name);
-            return Err(invalid(format!(
-                "`secrets.{name}` must have a value, be used as `{{{name}}}` in `headers`, `query` or `path`, and not be a variable"
-            )));
+            return Err(invalid(format!("`{key}` uses `{{{name}}}`, which must be a field of the kind `subdomain`")));
         }
     }
-    if spec.secrets.is_empty() && spec.certificate.is_none() {
-        return Err(invalid("a template needs `secrets` or a `certificate`: other text is not masked in responses"));
+    if let Some(check) = &form.check {
+        check_fixed("check", proof_url(form).unwrap_or_default())?;
+        let Some((_, path)) = check_target(form, subdomains) else {
+            return Err(invalid("`check` must be a URL, or a path that starts with `/` if there is an `api_url`"));
+        };
+        if form.credential.contains_key("path") && !check.starts_with('/') && path.matches('/').count() > 1 {
+            return Err(invalid(
+                "it is unclear where `credential.path` goes in `check`: set `api_url`, and make `check` a path below it",
+            ));
+        }
+    } else if proof_url(form).is_none()
+        && form.account.iter().chain(&form.api_url).any(|text| template::reads_response(text))
+    {
+        return Err(invalid("a pointer in `account` or `api_url` needs a `check`, whose response it refers to"));
     }
     Ok(())
 }
 
-impl Rendered {
-    fn add_oauth2(&mut self, client: &OAuth2Spec, token: &str, variables: &Variables) -> Result<(), TenantError> {
-        let mut spec = TemplateSpec {
-            headers: client.api_headers.clone(),
-            variables: variables.clone(),
-            ..TemplateSpec::default()
-        };
-        if let Some(name) = &client.query_param {
-            spec.query.insert(name.clone(), "{access_token}".to_owned());
-        } else {
-            let name = client.header.as_deref().map_or(Ok(AUTHORIZATION), header_name)?;
-            let prefix = client.prefix.as_deref().unwrap_or(if name == AUTHORIZATION { "Bearer " } else { "" });
-            self.add_token(name, prefix, token)?;
+/// Validates the keys that concern links and what a grant reveals. Returns the client with examples for its variables.
+fn validate_client(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
+    for (key, url) in endpoints(&mut client.clone()).chain(client.issuer.clone().as_mut().map(|url| ("issuer", url))) {
+        check_fixed(key, url)?;
+        if template::variables(url).any(|name| name.starts_with(CALLBACK_PREFIX)) {
+            return Err(invalid_key(key, "cannot use the callback's parameters: only `api_url` and `api_headers` can"));
         }
-        spec.variables.insert("client_id".to_owned(), client.client_id.clone());
-        spec.secrets.clone_from(&client.secret_params);
-        spec.secrets.insert("access_token".to_owned(), token.to_owned());
-        spec.secrets.extend(client.client_secret.clone().map(|secret| ("client_secret".to_owned(), secret)));
-        let used = used_names(&spec);
-        spec.secrets.retain(|name, _| used.contains(name));
-        spec.variables.retain(|name, _| used.contains(name));
-        self.add_template(&spec)
     }
+    let examples = example_variables(client);
+    if client.authorize_url.is_none() && !(examples.is_empty() && client.return_urls.is_empty()) {
+        return Err(invalid_key("authorize_url", "is needed for variables and `return_urls`, which belong to links"));
+    }
+    validate_keys(client.into(), &examples)?;
+    with_variables(client.clone(), &examples).map_err(|_| invalid_key("token_url", "has an invalid placeholder"))
+}
 
-    fn add_template(&mut self, spec: &TemplateSpec) -> Result<(), TenantError> {
-        if spec.headers.len() + spec.query.len() + spec.secrets.len() + spec.variables.len() > TEMPLATE_ENTRIES_MAX {
-            return Err(invalid(format!(
-                "a credential may have {TEMPLATE_ENTRIES_MAX} headers, parameters and values in all"
-            )));
-        }
-        let mut values = spec.variables.clone();
-        values.extend(spec.secrets.clone());
-        for (name, text) in &spec.headers {
-            self.add_header(header_name(name)?, &expand(text, &values, &format!("the header `{name}`"))?)?;
-        }
-        if let Some(path) = &spec.path {
-            let encoded = values.iter().map(|(name, value)| (name.clone(), encode_segment(value))).collect();
-            self.url_suffix = expand(path, &encoded, "`path`")?;
-            if self.url_suffix.contains('?') || url::check_path(&self.url_suffix).is_err() {
-                return Err(invalid(
-                    "`path` must start with `/`, be percent-encoded, and have no query or dot segment",
+fn invalid_key(key: &str, problem: &str) -> TenantError {
+    TenantError::Invalid(format!("`{key}` {problem}"))
+}
+
+fn check_template(key: &str, text: &str) -> Result<(), TenantError> {
+    template::check(text).map_err(|problem| invalid_key(key, &problem))
+}
+
+/// Checks the template of a URL whose server no customer may choose.
+fn check_fixed(key: &str, url: &str) -> Result<(), TenantError> {
+    check_template(key, url)?;
+    if template::reads_response(url) {
+        return Err(invalid_key(key, "cannot depend on the token response"));
+    }
+    if template::variables(url).next().is_some() && !template::has_fixed_domain(url) {
+        return Err(invalid_key(key, "may have variables only in its path or before a domain, as in `{shop}.a.com`"));
+    }
+    Ok(())
+}
+
+/// Validates the keys that all apps have, given `examples` for their variables.
+fn validate_keys(client: AppKeys<'_>, examples: &Variables) -> Result<(), TenantError> {
+    match client.api_url {
+        Some(text) if template::reads_response(text) => {
+            check_template("api_url", text)?;
+            if client.api_hosts.is_empty() {
+                return Err(invalid_key(
+                    "api_hosts",
+                    "must list the hosts that the token response may name in `api_url`",
                 ));
             }
         }
-        for (index, (name, text)) in spec.query.iter().enumerate() {
-            let value = expand(text, &values, &format!("`query.{}`", quotable(name)))?;
-            self.url_suffix.push(if index == 0 { '?' } else { '&' });
-            self.url_suffix.push_str(&format!("{}={}", encode_parameter(name), encode_parameter(&value)));
-            // Links to further pages repeat the parameter. If its name is masked too, they can be followed (CRD-9).
-            self.secrets.push(format!("{name}={value}"));
+        Some(text) => {
+            check_fixed("api_url", text)?;
+            let example = template::expand(text, examples, &Value::Null).unwrap_or_default();
+            url::parse(&example).map_err(|error| invalid_key("api_url", &error.to_string()))?;
         }
-        for secret in spec.secrets.values() {
-            self.secrets.extend(spellings(secret));
-        }
-        // One secret may contain another, and would no longer be found once that is masked.
-        self.secrets.sort_by_key(|secret| Reverse(secret.len()));
-        let identity = spec.certificate.as_deref().map(ClientIdentity::from_pem).transpose();
-        self.identity = identity.map_err(|error| invalid(format!("`certificate` {error}")))?;
-        Ok(())
+        None => {}
     }
-
-    fn add_token(&mut self, name: HeaderName, prefix: &str, secret: &str) -> Result<(), TenantError> {
-        if secret.is_empty() {
-            return Err(not_a_line());
-        }
-        self.secrets.push(secret.to_owned());
-        self.add_header(name, &format!("{prefix}{secret}"))
+    let is_wide = |pattern: String| pattern.strip_prefix('*').is_some_and(|domain| domain.matches('.').count() < 2);
+    if client.api_hosts.iter().map(ToString::to_string).any(is_wide) {
+        return Err(invalid_key("api_hosts", "must name the provider's domains, such as `*.my.example.com`"));
     }
-
-    fn add_header(&mut self, name: HeaderName, text: &str) -> Result<(), TenantError> {
-        if self.headers.iter().any(|(earlier, _)| *earlier == name) {
-            return Err(invalid(format!("the header `{name}` is set twice: remove one")));
+    if let Some(account) = client.account {
+        check_template("account", account)?;
+        // The provider vouches for a variable only by accepting the grant at the URL that contains it.
+        let proven: Vec<_> = template::variables(client.proof_url).collect();
+        if template::variables(account).any(|name| !proven.contains(&name)) {
+            return Err(invalid_key("account", "may only use the variables of `token_url`, or of a form's `check`"));
         }
-        let mut value = HeaderValue::try_from(text).map_err(|_| not_a_line())?;
-        value.set_sensitive(true);
-        self.headers.push((name, value));
-        Ok(())
-    }
-}
-
-/// Fills in a template, which errors call `subject`.
-fn expand(text: &str, values: &Variables, subject: &str) -> Result<String, TenantError> {
-    template::check(text).map_err(|problem| invalid(format!("{subject} {problem}")))?;
-    match template::expand(text, values, &Value::Null) {
-        Ok(expanded) if expanded.len() <= EXPANDED_BYTES_MAX => Ok(expanded),
-        Ok(_) => Err(invalid(format!("{subject} would exceed {EXPANDED_BYTES_MAX} bytes"))),
-        Err(name) => {
-            Err(invalid(format!("{subject} uses `{{{}}}`, which is not a secret, variable or field", quotable(name))))
+        if !account.contains('{') {
+            return Err(invalid_key("account", "must have a placeholder, such as `{/team/id}`"));
         }
     }
-}
-
-/// Returns the forms in which a server may repeat a secret of a template.
-pub(super) fn spellings(secret: &str) -> BTreeSet<String> {
-    let in_json = secret.replace('\\', r"\\").replace('"', r#"\""#);
-    BTreeSet::from([secret.to_owned(), in_json, encode_parameter(secret), encode_segment(secret)])
-}
-
-fn encode_parameter(text: &str) -> String {
-    form_urlencoded::byte_serialize(text.as_bytes()).collect()
-}
-
-fn encode_segment(text: &str) -> String {
-    utf8_percent_encode(text, PATH_SEGMENT).to_string()
-}
-
-fn header_name(text: &str) -> Result<HeaderName, TenantError> {
-    let name = text.parse().ok().filter(|name: &HeaderName| !is_privileged_header(name.as_str()));
-    name.ok_or_else(|| invalid("a `header` is not a valid name, or is reserved"))
-}
-
-fn not_a_line() -> TenantError {
-    invalid("the token or key must be one non-empty line of printable text")
-}
-
-pub(super) fn invalid(message: impl Into<String>) -> TenantError {
-    TenantError::Invalid(message.into())
+    if client.webhook_secrets.len() > SECRETS_PER_FILE_MAX || client.webhook_secrets.iter().any(String::is_empty) {
+        return Err(invalid_key("webhook_secrets", &format!("may have up to {SECRETS_PER_FILE_MAX} non-empty values")));
+    }
+    for text in client.return_urls {
+        let parsed = url::parse(text).map_err(|error| invalid_key("return_urls", &error.to_string()))?;
+        if parsed.query().is_some() || text.contains('*') || url::check_path(parsed.path()).is_err() {
+            return Err(invalid_key("return_urls", "must be exact URLs, without a query, wildcards or dot segments"));
+        }
+    }
+    Ok(())
 }

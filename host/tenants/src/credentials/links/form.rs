@@ -10,7 +10,7 @@ use http::{Method, Response, StatusCode};
 use super::pages::{self, escape};
 use super::{Link, LinkError, Provider, Visit};
 use crate::TenantError;
-use crate::credentials::apps::AppSpec;
+use crate::credentials::app_spec::AppSpec;
 use crate::credentials::forms::FormError;
 use crate::credentials::phases::Progress;
 use crate::credentials::{CredentialId, Credentials};

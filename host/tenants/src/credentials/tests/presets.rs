@@ -61,7 +61,7 @@ async fn every_preset_gives_a_credential_that_reads_its_sample() {
         spec::validate(&credential).unwrap_or_else(|error| panic!("{name}: {error}"));
         let Some(client) = credential.oauth2() else { continue };
         let variables: Variables = serde_json::from_value(token["variables"].clone()).unwrap_or_default();
-        let client = apps::with_variables(client.clone(), &variables).unwrap();
+        let client = variables::with_variables(client.clone(), &variables).unwrap();
         let tokens = exchange(&client, token["response"].as_str().unwrap()).await;
         let revealed = Revealed::from_tokens(&client, &variables, &tokens).unwrap();
         assert_eq!(

@@ -1,0 +1,94 @@
+//! The two kinds of apps, an OAuth2 client that asks for consent and a form, and the keys that they have in common.
+
+use forebay_api::{CredentialSpec, FormSpec, OAuth2Spec};
+use forebay_core::model::url::HostPattern;
+
+/// What a link can lead to.
+#[derive(Clone)]
+pub(super) enum AppSpec {
+    Consent(Box<OAuth2Spec>),
+    Form(Box<FormSpec>),
+}
+
+impl AppSpec {
+    pub(super) fn of(spec: &CredentialSpec) -> Option<Self> {
+        match spec {
+            CredentialSpec::Oauth2(client) if client.authorize_url.is_some() => {
+                Some(Self::Consent(client.clone().into()))
+            }
+            CredentialSpec::Form(form) => Some(Self::Form(form.clone().into())),
+            _ => None,
+        }
+    }
+
+    pub(super) fn keys(&self) -> AppKeys<'_> {
+        match self {
+            Self::Consent(client) => AppKeys::from(&**client),
+            Self::Form(form) => AppKeys::from(&**form),
+        }
+    }
+}
+
+/// The keys that an OAuth2 client and a form have in common.
+#[derive(Clone, Copy)]
+pub(super) struct AppKeys<'a> {
+    /// A grant works only as long as this stays the same. It is empty for a form.
+    pub(super) client_id: &'a str,
+    pub(super) client_secret: Option<&'a String>,
+    /// The URL that accepts a new grant, and thereby vouches for the variables in it. It may be empty for a form.
+    pub(super) proof_url: &'a str,
+    pub(super) account: Option<&'a str>,
+    pub(super) api_url: Option<&'a str>,
+    pub(super) api_hosts: &'a [HostPattern],
+    pub(super) return_urls: &'a [String],
+    pub(super) webhook_secrets: &'a [String],
+}
+
+impl<'a> AppKeys<'a> {
+    /// Returns the keys of `spec` if it is an app.
+    pub(super) fn of(spec: &'a CredentialSpec) -> Option<Self> {
+        match spec {
+            CredentialSpec::Oauth2(client) if client.authorize_url.is_some() => Some(client.into()),
+            _ => spec.form().map(Self::from),
+        }
+    }
+}
+
+impl<'a> From<&'a OAuth2Spec> for AppKeys<'a> {
+    fn from(client: &'a OAuth2Spec) -> Self {
+        Self {
+            client_id: &client.client_id,
+            client_secret: client.client_secret.as_ref(),
+            proof_url: &client.token_url,
+            account: client.account.as_deref(),
+            api_url: client.api_url.as_deref(),
+            api_hosts: &client.api_hosts,
+            return_urls: &client.return_urls,
+            webhook_secrets: &client.webhook_secrets,
+        }
+    }
+}
+
+impl<'a> From<&'a FormSpec> for AppKeys<'a> {
+    fn from(form: &'a FormSpec) -> Self {
+        Self {
+            client_id: "",
+            client_secret: None,
+            proof_url: proof_url(form).unwrap_or_default(),
+            account: form.account.as_deref(),
+            api_url: form.api_url.as_deref(),
+            api_hosts: &form.api_hosts,
+            return_urls: &form.return_urls,
+            webhook_secrets: &form.webhook_secrets,
+        }
+    }
+}
+
+/// Returns the template of the URL that checks a key, or of its base.
+pub(super) fn proof_url(form: &FormSpec) -> Option<&str> {
+    match &form.check {
+        Some(path) if path.starts_with('/') => form.api_url.as_deref(),
+        Some(url) => Some(url),
+        None => form.credential.get("token_url")?.as_str(),
+    }
+}

@@ -1,0 +1,132 @@
+//! The fields of a form: checks what a customer has entered, and fills it into the form's credential and URLs.
+//!
+//! Invariant: no error quotes the value of a field.
+
+use std::collections::BTreeMap;
+
+use forebay_api::{CredentialSpec, FieldKind, FormField, FormSpec};
+use forebay_core::model::destination::HttpTarget;
+use forebay_core::model::redact::quotable;
+use forebay_core::model::url;
+use serde_json::{Value, json};
+
+use super::template::{self, Variables};
+use super::{Resolved, invalid, render};
+use crate::TenantError;
+
+/// Maximum size of all values of a form. Every host keeps them in memory.
+const VALUES_BYTES_MAX: usize = 16 * 1_024;
+/// The keys of a `template` that it fills in itself, with the encoding that each needs.
+const TEMPLATE_KEYS: [&str; 3] = ["headers", "query", "path"];
+
+/// Returns the base URL of the check, and the path below that.
+pub(super) fn check_target(form: &FormSpec, subdomains: &Variables) -> Option<(HttpTarget, String)> {
+    let check = template::expand(form.check.as_ref()?, subdomains, &Value::Null).ok()?;
+    let (base, path) = if check.starts_with('/') {
+        (url::parse(&template::expand(form.api_url.as_ref()?, subdomains, &Value::Null).ok()?).ok()?, check)
+    } else {
+        let url = url::parse(&check).ok()?;
+        (url::parse(&url::origin(&url)).ok()?, url.path_and_query()?.to_string())
+    };
+    url::check_path(&path).ok()?;
+    Some((HttpTarget::new(base), path))
+}
+
+/// Returns those of `values` that may be part of a URL.
+pub(super) fn subdomains(form: &FormSpec, values: &Variables) -> Variables {
+    let fields = form.fields.iter().filter(|field| field.kind == FieldKind::Subdomain);
+    fields.filter_map(|field| Some((field.name.clone(), values.get(&field.name)?.clone()))).collect()
+}
+
+/// Returns a field's value as it is stored. The error never quotes it.
+fn normalize(field: &FormField, value: Option<&String>) -> Result<String, TenantError> {
+    // Whitespace around a key comes from copying it, and a browser sends line breaks as CRLF.
+    let value = value.map_or("", |value| value.trim()).replace("\r\n", "\n");
+    let problem = match field.kind {
+        _ if value.is_empty() => "is missing",
+        FieldKind::Subdomain => match template::normalize_value(&value) {
+            Some(label) => return Ok(label),
+            None => "must be one label of a host name, such as my-shop: letters, digits and hyphens",
+        },
+        FieldKind::Secret | FieldKind::Text if value.contains(char::is_control) => "must be one line of text",
+        FieldKind::Secret | FieldKind::Text | FieldKind::Pem => return Ok(value),
+    };
+    Err(invalid(format!("the field `{}` {problem}", field.name)))
+}
+
+/// Returns those of the form's fields that are `given`, normalized.
+pub(super) fn check_fields(form: &FormSpec, given: &BTreeMap<String, String>) -> Result<Variables, TenantError> {
+    if given.values().map(String::len).sum::<usize>() > VALUES_BYTES_MAX {
+        return Err(invalid(format!("the fields exceed {VALUES_BYTES_MAX} bytes")));
+    }
+    let mut values = Variables::new();
+    for (name, value) in given {
+        let Some(field) = form.fields.iter().find(|field| field.name == *name) else {
+            let names = Vec::from_iter(form.fields.iter().map(|field| field.name.as_str()));
+            return Err(invalid(format!("the form has only the fields {}", names.join(", "))));
+        };
+        values.insert(name.clone(), normalize(field, Some(value))?);
+    }
+    Ok(values)
+}
+
+/// Returns the fields that a link fixes, normalized. The form shows them, so none may be a secret.
+pub(super) fn check_variables(form: &FormSpec, given: &BTreeMap<String, String>) -> Result<Variables, TenantError> {
+    match form.fields.iter().find(|field| field.kind.is_secret() && given.contains_key(&field.name)) {
+        Some(field) => Err(invalid(format!("`variables` cannot have `{}`, which is a secret", field.name))),
+        None => check_fields(form, given),
+    }
+}
+
+/// Returns the credential that `stored` fields make. They are checked again, because the form may have changed.
+pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, TenantError> {
+    let mut values = Variables::new();
+    for field in &form.fields {
+        values.insert(field.name.clone(), normalize(field, stored.get(&field.name))?);
+    }
+    let mut keys = form.credential.clone();
+    let mut unknown = Vec::new();
+    for (_, value) in keys.iter_mut().filter(|(key, _)| !TEMPLATE_KEYS.contains(&key.as_str())) {
+        substitute(value, &values, &mut unknown);
+    }
+    // Serde's message could quote a value, so it comes from the keys as the operator has written them.
+    let parse = |keys| serde_json::from_value::<CredentialSpec>(json!(keys));
+    parse(&form.credential).map_err(|error| invalid(format!("`credential` is invalid: {error}")))?;
+    let mut spec = parse(&keys).map_err(|_| invalid("the fields do not fit `credential`"))?;
+    // An OAuth2 client has placeholders of its own.
+    if let (Some(name), None) = (unknown.first(), spec.oauth2()) {
+        return Err(invalid(format!("`credential` uses `{{{}}}`, which is not among the `fields`", quotable(name))));
+    }
+    let mut app_secrets = Vec::new();
+    if let CredentialSpec::Template(template) = &mut spec {
+        app_secrets.extend(template.secrets.values().flat_map(|secret| render::spellings(secret)));
+        let used = render::used_names(template);
+        for field in form.fields.iter().filter(|field| used.contains(&field.name)) {
+            let entries = if field.kind.is_secret() { &mut template.secrets } else { &mut template.variables };
+            entries.insert(field.name.clone(), values[&field.name].clone());
+        }
+    }
+    let secrets = form.fields.iter().filter(|field| field.kind == FieldKind::Secret);
+    let secrets = secrets.map(|field| values[&field.name].clone()).collect();
+    Ok(Resolved { spec, app_version: None, secrets, app_secrets })
+}
+
+/// Fills in the fields in all strings of `value`. Other placeholders stay, and are added to `unknown`.
+fn substitute(value: &mut Value, fields: &Variables, unknown: &mut Vec<String>) {
+    match value {
+        Value::String(text) => {
+            let mut values = fields.clone();
+            for name in template::variables(text).filter(|name| !fields.contains_key(*name)) {
+                values.insert(name.to_owned(), format!("{{{name}}}"));
+                unknown.push(name.to_owned());
+            }
+            match template::expand(text, &values, &Value::Null) {
+                Ok(expanded) => *text = expanded,
+                Err(placeholder) => unknown.push(placeholder.to_owned()),
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| substitute(item, fields, unknown)),
+        Value::Object(members) => members.values_mut().for_each(|member| substitute(member, fields, unknown)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
