@@ -11,7 +11,8 @@ use http::Uri;
 use serde::{Deserialize, Serialize};
 
 use crate::TenantError;
-use crate::resources::{Entry, Listing, ResourceCache};
+use crate::entry::Entry;
+use crate::resources::{Listing, ResourceCache};
 
 /// Resource kind of bindings. Each has the name of its destination.
 pub const BINDING_KIND: &str = "binding";

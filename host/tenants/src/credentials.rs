@@ -51,8 +51,9 @@ pub(crate) use self::revealed::rebase;
 use self::revealed::{Refusal, Revealed};
 use self::template::Variables;
 use crate::TenantError;
+use crate::entry::Entry;
 use crate::keyring::{Keyring, key_id};
-use crate::resources::{CREDENTIAL_KIND, Entry, Listing, ResourceCache, not_found};
+use crate::resources::{CREDENTIAL_KIND, Listing, ResourceCache, not_found};
 
 /// Concurrent token refreshes per host, which tenants share.
 const REFRESHES_MAX: usize = 64;

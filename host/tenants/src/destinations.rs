@@ -7,7 +7,8 @@ use forebay_core::model::names::{DestinationName, MessageType, TenantName, TypeP
 use forebay_store::{DESTINATION_KIND, ResourceKey};
 use serde::Deserialize;
 
-use crate::resources::{Entry, Listing, ResourceCache};
+use crate::entry::Entry;
+use crate::resources::{Listing, ResourceCache};
 
 struct Owned {
     name: DestinationName,

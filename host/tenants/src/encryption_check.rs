@@ -51,7 +51,7 @@ impl EncryptionCheck {
             }
             let resources = Arc::clone(&tenants.resources);
             let pass = env::spawn_blocking(move || {
-                let entries = keyring::encrypted(&resources);
+                let entries = resources.encrypted();
                 let findings = check(&keys, entries.iter().map(|entry| &entry.resource), &mut results);
                 (findings, results)
             });

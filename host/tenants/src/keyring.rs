@@ -17,7 +17,7 @@ use ring::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::resources::{ENCRYPTED_KINDS, Entry, ResourceCache};
+use crate::entry::Entry;
 use crate::{TenantError, random_token};
 
 const KEY_BYTES_MIN: usize = 32;
@@ -60,10 +60,10 @@ impl Keyring {
     }
 
     /// Generates the key file if it is missing, no other host can need it, and nothing is encrypted with a lost one.
-    pub(crate) fn generate_if_missing(&self, resources: &ResourceCache) {
+    pub(crate) fn generate_if_missing(&self, is_nothing_encrypted: impl FnOnce() -> bool) {
         let mut cache = self.cache.lock();
         *cache = None;
-        if self.may_generate && self.secrets.encryption_keys() == Ok(None) && encrypted(resources).is_empty() {
+        if self.may_generate && self.secrets.encryption_keys() == Ok(None) && is_nothing_encrypted() {
             match self.secrets.create_encryption_key(&random_token(&self.env)) {
                 Ok(()) => tracing::info!(file = ENCRYPTION_KEY_FILE, "generated an encryption key; back it up"),
                 Err(error) => tracing::debug!(%error, "failed to generate an encryption key"),
@@ -155,11 +155,6 @@ pub(crate) fn open<T: DeserializeOwned>(keys: &[Key], resource: &Resource) -> Re
         serde_json::from_slice(plain.ok()?).ok()
     };
     decrypt().ok_or(Unreadable::Damaged)
-}
-
-/// Returns all encrypted resources.
-pub(crate) fn encrypted(resources: &ResourceCache) -> Vec<Arc<Entry>> {
-    ENCRYPTED_KINDS.map(|kind| resources.list(kind)).concat()
 }
 
 /// Returns the ID of the key that encrypts a resource.

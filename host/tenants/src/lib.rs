@@ -11,6 +11,7 @@ mod bindings;
 mod credentials;
 mod destinations;
 mod encryption_check;
+mod entry;
 mod erasure;
 mod exchange;
 mod keyring;

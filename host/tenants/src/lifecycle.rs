@@ -12,7 +12,8 @@ use forebay_store::{Resource, ResourceKey, ResourceOp, TENANT_KIND};
 use serde::{Deserialize, Serialize};
 
 use crate::TenantError;
-use crate::resources::{Entry, ResourceCache};
+use crate::entry::Entry;
+use crate::resources::ResourceCache;
 
 /// A change to a tenant. `None` keeps a setting, and `Some(None)` restores its default.
 #[derive(Debug, Clone, Default)]

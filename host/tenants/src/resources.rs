@@ -1,12 +1,9 @@
 //! An in-memory copy of the store's resources, updated incrementally.
-//!
-//! Whatever is derived from a document is cached on its entry, and is released when the resource changes or is deleted.
 
-use std::any::Any;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use forebay_core::model::change_log::ChangeLog;
@@ -14,14 +11,13 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_store::{
-    DESTINATION_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError,
-    TENANT_KIND,
+    DESTINATION_KIND, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError, TENANT_KIND,
 };
 use parking_lot::RwLock;
-use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Notify};
 
 use crate::TenantError;
+use crate::entry::Entry;
 use crate::keyring::Keyring;
 
 pub(crate) const CREDENTIAL_KIND: &str = "credential";
@@ -84,41 +80,6 @@ impl Listing {
     pub const ALL: Self = Self { tenant: None, after: None, limit: usize::MAX };
 }
 
-/// One version of a resource.
-pub(crate) struct Entry {
-    pub(crate) resource: Resource,
-    /// Monotonic time at which this host first saw the version.
-    seen_at: Duration,
-    derived: OnceLock<Arc<dyn Any + Send + Sync>>,
-}
-
-impl Entry {
-    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, TenantError> {
-        serde_json::from_str(&self.resource.document).map_err(|_| self.unsupported())
-    }
-
-    /// Returns the error for a document that this host cannot parse. Serde's own message could quote a secret.
-    pub(crate) fn unsupported(&self) -> TenantError {
-        let ResourceKey { kind, name, .. } = &self.resource.key;
-        TenantError::Conflict(format!("{kind} `{name}` is damaged or from a newer host: remove it and set it again"))
-    }
-
-    /// Returns the cached result of `derive`. Errors are not cached. Each kind must always use the same `T`.
-    pub(crate) fn derived<T: Any + Send + Sync>(
-        &self,
-        derive: impl FnOnce(&Self) -> Result<T, TenantError>,
-    ) -> Result<Arc<T>, TenantError> {
-        let derived = match self.derived.get() {
-            Some(derived) => derived,
-            None => {
-                let value: Arc<dyn Any + Send + Sync> = Arc::new(derive(self)?);
-                self.derived.get_or_init(|| value)
-            }
-        };
-        Ok(Arc::clone(derived).downcast().expect("a kind has one derived type"))
-    }
-}
-
 impl ResourceCache {
     /// Creates an empty resource cache that keeps `tenants` up to date, and makes the store follow them.
     pub(crate) fn new(store: Store, tenants: TenantDirectory, keyring: Arc<Keyring>, env: Env) -> Self {
@@ -160,11 +121,7 @@ impl ResourceCache {
         }
         for resource in delta.changed {
             if state.entries.get(&resource.key).is_none_or(|entry| entry.resource != resource) {
-                self.set_entry(
-                    state,
-                    resource.key.clone(),
-                    Some(Entry { resource, seen_at, derived: OnceLock::new() }),
-                );
+                self.set_entry(state, resource.key.clone(), Some(Entry::new(resource, seen_at)));
             }
         }
         for id in delta.purged {
@@ -245,6 +202,16 @@ impl ResourceCache {
     /// Like [`Self::changed_destinations`], for the tenants whose schedules or connections may have changed.
     pub fn changed_schedules(&self, revision: &mut u64) -> Option<Vec<TenantName>> {
         self.state.read().schedule_changes.catch_up(revision)
+    }
+
+    /// Returns all encrypted resources.
+    pub(crate) fn encrypted(&self) -> Vec<Arc<Entry>> {
+        ENCRYPTED_KINDS.map(|kind| self.list(kind)).concat()
+    }
+
+    /// Prepares for encrypting a resource. See [`Keyring::generate_if_missing`].
+    pub(crate) fn generate_key_if_missing(&self) {
+        self.keyring.generate_if_missing(|| self.encrypted().is_empty());
     }
 
     /// Returns a number that changes whenever an encrypted resource does.

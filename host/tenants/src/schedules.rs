@@ -10,7 +10,8 @@ use forebay_store::{ResourceKey, ResourceOp, ScheduleId};
 use serde::{Deserialize, Serialize};
 
 use crate::TenantError;
-use crate::resources::{Entry, ResourceCache, SCHEDULES_KIND};
+use crate::entry::Entry;
+use crate::resources::{ResourceCache, SCHEDULES_KIND};
 
 /// How a schedule differs from its manifest in one tenant.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]

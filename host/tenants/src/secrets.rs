@@ -11,8 +11,9 @@ use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secre
 use forebay_store::ResourceKey;
 use serde_json::Value;
 
-use crate::keyring::{encrypted, key_id};
-use crate::resources::{Entry, Listing, SECRET_KIND, not_found};
+use crate::entry::Entry;
+use crate::keyring::key_id;
+use crate::resources::{Listing, SECRET_KIND, not_found};
 use crate::{TenantError, Tenants};
 
 /// Maximum resources re-encrypted per call.
@@ -79,7 +80,7 @@ impl Tenants {
                 "a secret needs 1 to {SECRETS_PER_FILE_MAX} values, each one non-empty line"
             )));
         }
-        self.keyring.generate_if_missing(&self.resources);
+        self.resources.generate_key_if_missing();
         let key = key(tenant, name);
         self.resources.update(&key, |_| self.keyring.seal(&key, &values).map(Some)).await
     }
@@ -90,7 +91,7 @@ impl Tenants {
     ///
     /// Fails if the secret cannot be stored or decrypted.
     pub async fn ensure_secret(&self, tenant: &TenantName, name: &SecretName) -> Result<String, TenantError> {
-        self.keyring.generate_if_missing(&self.resources);
+        self.resources.generate_key_if_missing();
         let key = key(tenant, name);
         // 48 hexadecimal digits need no escaping anywhere, and are also the base64 that Standard Webhooks expects.
         let mut bytes = [0; 24];
@@ -113,7 +114,7 @@ impl Tenants {
         if !is_line(value) || value.len() > REGISTERED_BYTES_MAX {
             return Err(TenantError::Invalid(format!("it is not one line of at most {REGISTERED_BYTES_MAX} bytes")));
         }
-        self.keyring.generate_if_missing(&self.resources);
+        self.resources.generate_key_if_missing();
         let key = key(tenant, name);
         let add = |entry: Option<&Entry>| {
             let mut values: Vec<String> = entry.map(|entry| self.keyring.open(entry)).transpose()?.unwrap_or_default();
@@ -172,7 +173,7 @@ impl Tenants {
     /// the batch may have the new key by then. Calling it again continues with the rest.
     pub async fn rekey(&self) -> Result<Rekeyed, TenantError> {
         let current = self.keyring.reload()?;
-        let mut outdated = encrypted(&self.resources);
+        let mut outdated = self.resources.encrypted();
         outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
         let readable = outdated.iter().filter(|entry| self.keyring.open::<Value>(entry).is_ok());
         let batch: Vec<_> = readable.take(REKEY_BATCH_MAX).collect();

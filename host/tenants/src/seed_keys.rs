@@ -10,7 +10,8 @@ use forebay_platform::secrets::ENCRYPTION_KEY_FILE;
 use forebay_store::ResourceKey;
 
 use crate::TenantError;
-use crate::resources::{Entry, ResourceCache, SEED_KEY_KIND, not_found};
+use crate::entry::Entry;
+use crate::resources::{ResourceCache, SEED_KEY_KIND, not_found};
 
 fn key(number: u32) -> ResourceKey {
     ResourceKey::new(SEED_KEY_KIND, None, &number.to_string())
@@ -49,7 +50,7 @@ impl ResourceCache {
     pub(crate) async fn prepare_seed_keys(&self) -> Option<Finding> {
         let mut result = Ok(());
         if self.get(&key(1)).is_none() {
-            self.keyring.generate_if_missing(self);
+            self.generate_key_if_missing();
             result = self.create_seed_key(1, |_| true).await;
         }
         if let Ok(first) = self.cached_seed_key(1) {

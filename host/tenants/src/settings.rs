@@ -7,7 +7,8 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_store::{ResourceKey, ResourceOp};
 
 use crate::TenantError;
-use crate::resources::{Entry, ResourceCache};
+use crate::entry::Entry;
+use crate::resources::ResourceCache;
 
 const KIND: &str = "settings";
 const DOCUMENT_BYTES_MAX: usize = 64 * 1_024;

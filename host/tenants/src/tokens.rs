@@ -12,7 +12,8 @@ use forebay_store::{REWINDS_KIND, ResourceChange, ResourceKey, ResourceOp, Resou
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::resources::{Entry, Listing, ResourceCache};
+use crate::entry::Entry;
+use crate::resources::{Listing, ResourceCache};
 use crate::{TenantError, random_token};
 
 const PREFIX: &str = "fbt.";

@@ -23,7 +23,8 @@ use serde_json::Value;
 use super::app_spec::{AppKeys, AppSpec};
 use super::variables::{callback_names, variable_names, with_variables};
 use super::{CredentialId, Credentials, Document, Resolved, fields};
-use crate::resources::{CREDENTIAL_KIND, Entry, Listing};
+use crate::entry::Entry;
+use crate::resources::{CREDENTIAL_KIND, Listing};
 use crate::{TenantError, keyring};
 
 /// Time for which a replaced client secret still verifies webhooks. Providers sign with it for a while, and retry.

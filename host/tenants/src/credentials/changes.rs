@@ -17,7 +17,8 @@ use super::revealed::{Refusal, Revealed};
 use super::template::{self, CALLBACK_PREFIX, Variables};
 use super::variables::{callback_variables, check_variables, endpoints};
 use super::{CredentialId, Credentials, Document, NewGrant, invalid, spec};
-use crate::resources::{Entry, not_found};
+use crate::entry::Entry;
+use crate::resources::not_found;
 use crate::{TenantError, random_token};
 
 /// The keys that a tenant may patch in a credential that an operator has set. Others could send its secrets elsewhere.
@@ -71,7 +72,7 @@ impl Credentials {
     /// stored credential or its connections prevent the change, and [`TenantError::Taken`] if another tenant has the
     /// account. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn submit(&self, id: &CredentialId, change: Change<'_>, author: Author) -> Result<(), TenantError> {
-        self.keyring.generate_if_missing(&self.resources);
+        self.resources.generate_key_if_missing();
         if let Change::Replace(CredentialSpec::Connection(grant)) = change
             && !grant.fields.is_empty()
         {

@@ -40,7 +40,8 @@ use super::refresh::Session;
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
 use super::{CredentialId, Credentials, Document, NewGrant, fields, variables};
-use crate::resources::{Entry, LINK_KIND};
+use crate::entry::Entry;
+use crate::resources::LINK_KIND;
 use crate::{TenantError, TenantUpdate, random_token};
 
 /// Time for which a link can be opened.

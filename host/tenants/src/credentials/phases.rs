@@ -32,7 +32,8 @@ use super::refresh::{self, Session};
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
 use super::{CredentialId, Credentials, Document, oauth};
-use crate::resources::{CREDENTIAL_KIND, Entry, SECRET_KIND};
+use crate::entry::Entry;
+use crate::resources::{CREDENTIAL_KIND, SECRET_KIND};
 use crate::{Hold, HoldReason, TenantError, random_token};
 
 /// Time for which the provider's redirect waits for the flows, and the interval at which it looks at the cache.

@@ -33,7 +33,8 @@ use super::oauth::{self, Cause, Grant, TokenError, Tokens};
 use super::rejections::Rejections;
 use super::render::{Rendered, render};
 use super::{CredentialId, Credentials, Document};
-use crate::resources::{CREDENTIAL_KIND, Entry, STORE_RETRY_INTERVAL};
+use crate::entry::Entry;
+use crate::resources::{CREDENTIAL_KIND, STORE_RETRY_INTERVAL};
 use crate::{Access, Hold, HoldReason, TenantError, random_token};
 
 /// Time allowed for a token request. It is generous, because giving up loses the grant if the provider still rotates it.

@@ -12,7 +12,8 @@ use forebay_platform::env;
 use forebay_store::ResourceKey;
 
 use super::{ActiveCredential, Credentials, Document};
-use crate::resources::{Entry, STORE_RETRY_INTERVAL};
+use crate::entry::Entry;
+use crate::resources::STORE_RETRY_INTERVAL;
 
 /// Number of rejections without a success between them, after which a token is marked.
 const REJECTIONS_MAX: u32 = 3;

@@ -1,0 +1,51 @@
+//! One version of a resource, as a host keeps it in memory.
+//!
+//! Whatever is derived from a document is cached on its entry, and is released when the resource changes or is deleted.
+
+use std::any::Any;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use forebay_store::{Resource, ResourceKey};
+use serde::de::DeserializeOwned;
+
+use crate::TenantError;
+
+/// One version of a resource.
+pub(crate) struct Entry {
+    pub(crate) resource: Resource,
+    /// Monotonic time at which this host first saw the version.
+    pub(crate) seen_at: Duration,
+    derived: OnceLock<Arc<dyn Any + Send + Sync>>,
+}
+
+impl Entry {
+    pub(crate) fn new(resource: Resource, seen_at: Duration) -> Self {
+        Self { resource, seen_at, derived: OnceLock::new() }
+    }
+
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, TenantError> {
+        serde_json::from_str(&self.resource.document).map_err(|_| self.unsupported())
+    }
+
+    /// Returns the error for a document that this host cannot parse. Serde's own message could quote a secret.
+    pub(crate) fn unsupported(&self) -> TenantError {
+        let ResourceKey { kind, name, .. } = &self.resource.key;
+        TenantError::Conflict(format!("{kind} `{name}` is damaged or from a newer host: remove it and set it again"))
+    }
+
+    /// Returns the cached result of `derive`. Errors are not cached. Each kind must always use the same `T`.
+    pub(crate) fn derived<T: Any + Send + Sync>(
+        &self,
+        derive: impl FnOnce(&Self) -> Result<T, TenantError>,
+    ) -> Result<Arc<T>, TenantError> {
+        let derived = match self.derived.get() {
+            Some(derived) => derived,
+            None => {
+                let value: Arc<dyn Any + Send + Sync> = Arc::new(derive(self)?);
+                self.derived.get_or_init(|| value)
+            }
+        };
+        Ok(Arc::clone(derived).downcast().expect("a kind has one derived type"))
+    }
+}
