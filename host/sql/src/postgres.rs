@@ -28,7 +28,6 @@ use self::types::{Parameters, PostgresRow};
 use crate::error::{Class, SqlError};
 use crate::request::{Command, Output, Response};
 use crate::row::Row;
-use crate::url::{DatabaseUrl, Options};
 
 /// Number of prepared statements at which a connection closes them all. Only searches, whose text depends on their
 /// filters, can get there.
@@ -54,22 +53,6 @@ pub enum Route {
     TrackingPooler,
     /// Any other pooler. Values are still bound, but each statement is parsed and planned every time.
     BasicPooler,
-}
-
-/// Logs in to the first address of `url`, whether or not it is a primary, for tools that run their own SQL.
-///
-/// # Errors
-///
-/// Fails if `url` is not PostgreSQL's, or if the server cannot be reached or refuses the login.
-pub async fn connect(url: &DatabaseUrl) -> Result<(tokio_postgres::Client, Connection), SqlError> {
-    let addresses = url.resolve(url.hosts()[0]).await?;
-    // A name such as `localhost` may have an IPv6 address on which the server does not listen.
-    let address = addresses.iter().min().ok_or_else(|| SqlError::unusable("the database host has no address"))?;
-    let Options::Postgres(login) = url.options(*address) else {
-        return Err(SqlError::unusable("expected a postgres:// URL"));
-    };
-    let logged_in = login.connect().await?;
-    Ok((logged_in.client, logged_in.connection))
 }
 
 pub(crate) struct Client {

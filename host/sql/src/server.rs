@@ -10,13 +10,14 @@ use std::time::Duration;
 use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
 use crate::migrations::{self, MIGRATIONS, MigrationReport};
+use crate::postgres;
 use crate::primary::{MYSQL_IDLE_MAX, Primary};
 use crate::probe;
 use crate::query;
 use crate::row::Row;
 use crate::session::{Session, SessionOptions};
 use crate::timeouts::TransactionTimeouts;
-use crate::url::DatabaseUrl;
+use crate::url::{DatabaseUrl, Options};
 
 /// Settings for every PostgreSQL transaction. Queue tables change size faster than their statistics, and every
 /// statement is written for index lookups in a fixed join order, so the planner is given no alternatives. Its plans
@@ -282,6 +283,22 @@ pub async fn is_empty_database(url: &DatabaseUrl) -> Result<bool, SqlError> {
 /// [`Class::Unusable`] if the server is not a primary, and [`Class::Unavailable`] for any other failure to connect.
 pub async fn session(url: &DatabaseUrl) -> Result<Session, SqlError> {
     Session::connect(Arc::new(SessionOptions::new(Primary::new(url)))).await.map_err(|error| connect_error(&error))
+}
+
+/// Logs in to the first address of `url`, whether or not it is a primary, for tools that run their own SQL.
+///
+/// # Errors
+///
+/// Fails if `url` is not PostgreSQL's, or if the server cannot be reached or refuses the login.
+pub async fn postgres_client(url: &DatabaseUrl) -> Result<(tokio_postgres::Client, postgres::Connection), SqlError> {
+    let addresses = url.resolve(url.hosts()[0]).await?;
+    // A name such as `localhost` may have an IPv6 address on which the server does not listen.
+    let address = addresses.iter().min().ok_or_else(|| SqlError::unusable("the database host has no address"))?;
+    let Options::Postgres(login) = url.options(*address) else {
+        return Err(SqlError::unusable("expected a postgres:// URL"));
+    };
+    let logged_in = login.connect().await?;
+    Ok((logged_in.client, logged_in.connection))
 }
 
 /// Converts the error of a failed connection attempt, which already says what to do.

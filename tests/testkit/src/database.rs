@@ -13,7 +13,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context;
-use forebay_sql::{SqlError, postgres};
+use forebay_sql::SqlError;
+use forebay_sql::server::postgres_client;
 use sqlx::mysql::MySqlRow;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{AssertSqlSafe, ColumnIndex, Connection, MySqlConnection, Row, SqliteConnection};
@@ -54,7 +55,7 @@ pub async fn with_postgres_session<T>(
     sql: &str,
     task: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<(Vec<SimpleQueryMessage>, T)> {
-    let (client, connection) = postgres::connect(&url.parse().map_err(anyhow::Error::msg)?).await?;
+    let (client, connection) = postgres_client(&url.parse().map_err(anyhow::Error::msg)?).await?;
     // The connection ends when this drops the client.
     let session = async move {
         let messages = client.simple_query(sql).await.map_err(SqlError::from)?;
