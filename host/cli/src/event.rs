@@ -5,7 +5,6 @@ mod parked;
 mod verify;
 
 use std::fmt::Write;
-use std::str::FromStr;
 
 use clap::Subcommand;
 use forebay_api as api;
@@ -14,6 +13,7 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use super::bulk::{Bulk, ReplayOptions, apply_one, check_skipped};
 use super::client::{Client, HostArguments};
 use super::conflict::format_conflict;
+use super::event_or_run::EventOrRun;
 use super::exit::CliError;
 use super::message::message_table;
 use super::output::{
@@ -123,21 +123,6 @@ Examples:
   forebay event prioritize evt_019a…
 
 Exit code 4: the run cannot be claimed now; the error explains why.";
-
-#[derive(Debug, Clone, Copy)]
-pub(super) enum EventOrRun {
-    Event(EventId),
-    Run(WorkItemId),
-}
-
-impl FromStr for EventOrRun {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let target = text.parse().map(Self::Event).or_else(|_| text.parse().map(Self::Run));
-        target.map_err(|_| "expected an event ID or a run ID")
-    }
-}
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {

@@ -20,6 +20,7 @@ mod destination;
 mod dev;
 mod doctor;
 mod event;
+mod event_or_run;
 mod exit;
 mod forward;
 mod help;

@@ -3,8 +3,8 @@
 use clap::Args;
 use forebay_api::fixture::Scenario;
 
-use super::EventOrRun;
 use crate::client::{Client, HostArguments, Query};
+use crate::event_or_run::EventOrRun;
 use crate::exit::CliError;
 use crate::output::print;
 

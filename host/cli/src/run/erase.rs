@@ -7,7 +7,7 @@ use forebay_core::model::names::TenantName;
 
 use crate::bulk::note;
 use crate::client::{Client, HostArguments};
-use crate::event::EventOrRun;
+use crate::event_or_run::EventOrRun;
 use crate::exit::CliError;
 use crate::output::{Table, plural, print_as};
 

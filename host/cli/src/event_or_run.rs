@@ -1,0 +1,20 @@
+//! Parses an argument that is the ID of an event or of a run. Each command decides which run an event stands for.
+
+use std::str::FromStr;
+
+use forebay_core::model::ids::{EventId, WorkItemId};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum EventOrRun {
+    Event(EventId),
+    Run(WorkItemId),
+}
+
+impl FromStr for EventOrRun {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let target = text.parse().map(Self::Event).or_else(|_| text.parse().map(Self::Run));
+        target.map_err(|_| "expected an event ID or a run ID")
+    }
+}
