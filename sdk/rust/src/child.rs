@@ -8,9 +8,9 @@ use futures_util::future::FusedFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::bindings::forebay::connector::steps::Child;
 use crate::decode::{read_json, read_text};
 use crate::encode::write_json;
-use crate::export::bindings::forebay::connector::steps::Child;
 use crate::step::{Step, StepFuture};
 use crate::{Context, Failure, Successor, Trigger};
 

@@ -1,29 +1,16 @@
 //! Conversions between the generated bindings and the SDK's types. An implementation detail of [`crate::export!`].
 
 use std::marker::PhantomData;
-use std::time::Duration;
 
-use self::bindings::exports::forebay::connector::flow::Guest;
-use self::bindings::forebay::connector::{steps, types as wire};
+use crate::bindings::exports::forebay::connector::flow::Guest;
+use crate::bindings::forebay::connector::{steps, types as wire};
 use crate::runtime::enter;
 use crate::step::drive;
+use crate::time::millis;
 use crate::{
     Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Message, Output, Read, Reading,
     StateChange, StepErrorKind, Successor, Timestamp, Trigger,
 };
-
-#[allow(missing_docs, reason = "generated from wit/, which is documented")]
-pub mod bindings {
-    wit_bindgen::generate!({
-        path: "wit",
-        world: "connector",
-        pub_export_macro: true,
-        export_macro_name: "export_component",
-        default_bindings_module: "forebay_sdk::export::bindings",
-    });
-}
-
-pub use self::bindings::export_component;
 
 /// Type-checks the argument of [`crate::export!`], even on native targets.
 pub fn assert_connector<C: Connector>() {}
@@ -204,14 +191,10 @@ impl From<Failure> for wire::Failure {
     }
 }
 
-/// Rounds up, so that a sleep never ends early.
-pub(crate) fn millis(duration: Duration) -> u64 {
-    let millis = u64::from(duration.subsec_nanos().div_ceil(1_000_000));
-    duration.as_secs().saturating_mul(1_000).saturating_add(millis)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     // SLP-1

@@ -75,6 +75,8 @@
 //! and keeps any other number as the nearest `f64`. To pass on a longer decimal unchanged, use a `Box<RawValue>` field.
 //! Writing NaN or an infinity fails, unless `serde_json::json!` has already turned it into `null`.
 
+#[doc(hidden)]
+pub mod bindings;
 mod blob;
 mod body;
 mod child;
@@ -173,7 +175,7 @@ macro_rules! export {
         #[cfg(target_arch = "wasm32")]
         const _: () = {
             type Exported = $crate::export::Exported<$connector>;
-            $crate::export::export_component!(Exported with_types_in $crate::export::bindings);
+            $crate::bindings::export_component!(Exported with_types_in $crate::bindings);
         };
     };
 }

@@ -8,8 +8,8 @@ use std::task::{self, Poll, ready};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::bindings::forebay::connector::steps::{RecordRange, RecordWrite};
 use crate::decode::read_json;
-use crate::export::bindings::forebay::connector::steps::{RecordRange, RecordWrite};
 use crate::step::{Step, StepFuture, StepQueue};
 use crate::{Context, Failure, Response, StepErrorKind};
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures_util::future::FusedFuture;
 use serde::Serialize;
 
-use crate::export::bindings::forebay::connector::{steps, types as wire};
-use crate::export::millis;
+use crate::bindings::forebay::connector::{steps, types as wire};
 use crate::step::{Step, StepFuture, StepQueue};
+use crate::time::millis;
 use crate::{Body, Context, Failure, Header, HttpRequest, Multipart, Response, StepErrorKind, form};
 
 /// The text that the host replaces with a route's secret in a request that [registers](Request::registers) it.

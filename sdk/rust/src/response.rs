@@ -7,9 +7,9 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use serde::de::DeserializeOwned;
 
+use crate::bindings::forebay::connector::steps;
 use crate::decode::{charset, read_json_body, read_text};
 use crate::event::find_header;
-use crate::export::bindings::forebay::connector::steps;
 use crate::{Blob, Body, Failure, Header};
 
 /// The recorded response to a [`Request`](crate::Request). It converts into an [`http::Response`].

@@ -3,7 +3,7 @@
 
 use std::io::Write;
 
-use crate::export::bindings::forebay::connector::diagnostics;
+use crate::bindings::forebay::connector::diagnostics;
 
 const NO_FILES: &str = "a pack has no files: use `include_bytes!`, a setting or `ctx.records()`";
 const HAS_LOGGER: &str = "`log` and `tracing` already write to the run's log: do not install a logger";

@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Wake, Waker};
 use std::time::Duration;
 
+pub(crate) use crate::bindings::forebay::connector::steps::Step;
+use crate::bindings::forebay::connector::steps::{self, ErrorKind, Outcome, Response};
+use crate::bindings::forebay::connector::types::Due;
 use crate::encode::write_json;
-pub(crate) use crate::export::bindings::forebay::connector::steps::Step;
-use crate::export::bindings::forebay::connector::steps::{self, ErrorKind, Outcome, Response};
-use crate::export::bindings::forebay::connector::types::Due;
-use crate::export::millis;
+use crate::time::millis;
 use crate::{Connector, Context, Failure, Output};
 
 /// The reason why a step did not succeed.

@@ -33,8 +33,8 @@ use serde_json::{Value, json};
 pub use self::native::blob;
 pub use self::report::{RunFailure, SentRequest, SentSignal, StartedChild};
 use self::report::{bytes, list, optional_text, text};
-use crate::export::millis;
 use crate::log::Level;
+use crate::time::millis;
 use crate::{Event, Header, HttpResponse, Output, Signal, StepErrorKind, Successor, Timestamp, Trigger};
 
 /// The time at which a host's clock begins.

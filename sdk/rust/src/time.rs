@@ -36,3 +36,9 @@ impl From<SystemTime> for Timestamp {
         }
     }
 }
+
+/// Converts a delay for the host. It is rounded up, so that a sleep never ends early.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    let millis = u64::from(duration.subsec_nanos().div_ceil(1_000_000));
+    duration.as_secs().saturating_mul(1_000).saturating_add(millis)
+}

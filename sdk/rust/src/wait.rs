@@ -11,9 +11,9 @@ use futures_util::future::FusedFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::bindings::forebay::connector::steps::{Address, Response};
 use crate::decode::{charset, read_json_body, read_text};
 use crate::event::{find_header, read_query};
-use crate::export::bindings::forebay::connector::steps::{Address, Response};
 use crate::step::{Step, StepFuture, UnreadWait};
 use crate::{Context, Due, Failure, Form, Header, StepErrorKind, Timestamp};
 

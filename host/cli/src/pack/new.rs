@@ -93,9 +93,10 @@ const RUST_TEMPLATE: [(&str, &str); 9] = embed_files! {
 };
 
 /// Files copied verbatim: the SDK, the WIT contract and the examples' lockfile.
-const VENDORED_FILES: [(&str, &str); 34] = embed_files! {
+const VENDORED_FILES: [(&str, &str); 35] = embed_files! {
     "Cargo.lock" <- "guest-examples/Cargo.lock"
     "forebay/sdk/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
+    "forebay/sdk/src/bindings.rs" <- "sdk/rust/src/bindings.rs"
     "forebay/sdk/src/blob.rs" <- "sdk/rust/src/blob.rs"
     "forebay/sdk/src/body.rs" <- "sdk/rust/src/body.rs"
     "forebay/sdk/src/child.rs" <- "sdk/rust/src/child.rs"

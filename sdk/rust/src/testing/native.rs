@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use crate::Blob;
-use crate::export::bindings::forebay::connector::codecs::DecodedText;
+use crate::bindings::forebay::connector::codecs::DecodedText;
 
 thread_local! {
     static BLOBS: RefCell<HashMap<String, Vec<u8>>> = RefCell::default();
