@@ -88,18 +88,14 @@ pub fn options(directory: &TempDir) -> StoreOptions {
     }
 }
 
-/// Creates a migrated database on the current test's server, or on MariaDB if the test does not choose one.
+/// Creates a migrated database on the current test's server.
 pub fn create_database() -> crate::DatabaseUrl {
     create_database_url().parse().unwrap()
 }
 
 /// Like [`create_database`], but returns the unparsed URL.
 pub fn create_database_url() -> String {
-    let backend = match Backend::current() {
-        Backend::Sqlite => Backend::MariaDb,
-        server => server,
-    };
-    backend.create_migrated(async |url| {
+    Backend::current().create_migrated(async |url| {
         forebay_sql::server::migrate(&url.parse().unwrap()).await?;
         Ok(())
     })

@@ -42,7 +42,10 @@ use forebay_platform::env::ManualClock;
 use forebay_sql::{Query, query};
 use forebay_testkit::database::{self, Backend};
 use forebay_testkit::proxy::Proxy;
-use forebay_testkit::{all_engines, apply, local_servers, server_dialects, server_engines};
+use forebay_testkit::{
+    all_but_oceanbase, all_engines, apply, local_servers, only_mariadb, only_postgres, postgres_and_pgbouncer,
+    server_dialects, server_engines, servers_but_oceanbase,
+};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 

@@ -1,5 +1,7 @@
 //! Tests of the drain budget shared by hosts on one database.
 
+use forebay_testkit::{apply, only_mariadb};
+
 use super::*;
 
 /// Exceeds `BUDGET`, so that slots are never the limit.
@@ -48,8 +50,8 @@ impl Host {
 const SHARED_BUDGET_DENIAL: Tick = Tick::Denied(Reason::BudgetShared);
 
 // PRS-2
+#[apply(only_mariadb)]
 #[tokio::test]
-#[ignore = "needs mariadb"]
 async fn two_hosts_share_and_fill_one_budget() {
     let [mut first, mut second] = Host::pair().await;
     first.harness.enqueue(["event"; 3]).await;
@@ -66,8 +68,8 @@ async fn two_hosts_share_and_fill_one_budget() {
 }
 
 // PRS-2
+#[apply(only_mariadb)]
 #[tokio::test]
-#[ignore = "needs mariadb"]
 async fn concurrent_claims_never_exceed_the_budget() {
     let [mut first, mut second] = Host::pair().await;
     first.harness.enqueue(["event"; 100]).await;
@@ -83,8 +85,8 @@ async fn concurrent_claims_never_exceed_the_budget() {
 }
 
 // PRS-2, CLM-5
+#[apply(only_mariadb)]
 #[tokio::test]
-#[ignore = "needs mariadb"]
 async fn dead_host_rows_are_reclaimed_despite_full_budget() {
     let [mut dead, mut survivor] = Host::pair().await;
     dead.harness.enqueue(["event"; 20]).await;

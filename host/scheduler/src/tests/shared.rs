@@ -1,10 +1,12 @@
 //! Tests of hosts that share a database and are not notified of each other's enqueues.
 
+use forebay_testkit::{apply, only_mariadb};
+
 use super::*;
 
 // SCH-3
+#[apply(only_mariadb)]
 #[tokio::test]
-#[ignore = "needs mariadb"]
 async fn remote_enqueue_is_detected_before_poll_interval() {
     let harness = Harness::on_server().await;
     let peer = harness.peer().await;

@@ -1,6 +1,6 @@
 //! Conformance suite for all storage engines.
 //!
-//! Every test here has the attribute `#[apply(all_engines)]` and gets its store from `start` or `start_with`.
+//! A test here names its engines, usually with `#[apply(all_engines)]`, and gets its store from `start` or `start_with`.
 
 use super::*;
 

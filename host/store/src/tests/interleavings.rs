@@ -331,8 +331,8 @@ async fn timed_out_projection_enqueue_retries_after_finish() {
 }
 
 // MAT-7: webhooks read from one snapshot, although other transactions use READ COMMITTED.
+#[apply(only_mariadb)]
 #[tokio::test]
-#[ignore = "needs mariadb"]
 async fn webhooks_use_repeatable_read() {
     let (first, second) = two_hosts().await;
     let (_, head) = first.deliver("d-1", Some("repo")).await;

@@ -1,6 +1,6 @@
 //! Measures operation costs with engine counters: VM steps on SQLite and row reads on servers.
 //!
-//! Every measured transaction is rolled back.
+//! Every measured transaction is rolled back. OceanBase has no such counters, so the tests of costs leave it out.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -370,8 +370,8 @@ async fn admission_checks_due_time_against_database_clock() {
     assert_eq!(admissions, [Admission::NotDue, Admission::Admitted { attempt: 1 }]);
 }
 
-// TL-3
-#[apply(server_engines)]
+// TL-3: OceanBase's `NOW()` is not exact to the millisecond.
+#[apply(servers_but_oceanbase)]
 #[tokio::test]
 async fn relative_due_times_use_database_clock() {
     const HOUR: Duration = Duration::from_secs(3_600);

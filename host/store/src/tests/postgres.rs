@@ -9,14 +9,6 @@ use forebay_testkit::database::{DatabaseServer, Product, ServerOptions};
 
 use super::*;
 
-macro_rules! direct {
-    ($($test:tt)*) => { forebay_testkit::on_backends! { [on_postgres Postgres] $($test)* } };
-}
-
-macro_rules! direct_and_pooled {
-    ($($test:tt)*) => { forebay_testkit::on_backends! { [on_postgres Postgres, on_pgbouncer PgBouncer] $($test)* } };
-}
-
 const INSERT: &str = "INSERT INTO tenant (name, created_at) VALUES {batch}";
 const SWAP: &str = "UPDATE tenant SET created_at = :seen + 1 FROM {batch} WHERE name = :name AND created_at = :seen";
 const PREPARED: &str = "SELECT count(*) FROM pg_prepared_statements";
@@ -33,7 +25,7 @@ async fn side_connection(fixture: &Fixture) -> SideConnection {
 }
 
 // SQL-2: a cancellation cannot be aimed at `BEGIN`, but a syntax error leaves the session in the same state.
-#[apply(direct_and_pooled)]
+#[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn no_write_follows_a_failed_begin() {
     let url = create_database_url();
@@ -62,7 +54,7 @@ async fn no_write_follows_a_failed_begin() {
 }
 
 // SQL-2
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn statement_that_cannot_be_sent_stops_the_commit() {
     let fixture = start().await;
@@ -75,7 +67,7 @@ async fn statement_that_cannot_be_sent_stops_the_commit() {
 }
 
 // SQL-11
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn server_sees_no_values_in_statements_or_its_log() {
     let (fixture, url, server) = start_alone(ServerOptions::default()).await;
@@ -109,7 +101,7 @@ async fn server_sees_no_values_in_statements_or_its_log() {
 }
 
 // SQL-12
-#[apply(direct_and_pooled)]
+#[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn statement_is_planned_once_for_all_batch_sizes() {
     const USES: &str = "
@@ -132,7 +124,7 @@ async fn statement_is_planned_once_for_all_batch_sizes() {
 }
 
 // SQL-12
-#[apply(direct_and_pooled)]
+#[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn statements_survive_errors_and_are_bounded() {
     let fixture = start().await;
@@ -151,7 +143,7 @@ async fn statements_survive_errors_and_are_bounded() {
     }
 }
 
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn read_continues_after_its_statement_has_become_invalid() {
     let url = create_database_url();
@@ -165,7 +157,7 @@ async fn read_continues_after_its_statement_has_become_invalid() {
 }
 
 // SQL-12
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn outbox_of_one_shard_is_read_without_that_of_another() {
     let fixture = start().await;
@@ -182,7 +174,7 @@ async fn outbox_of_one_shard_is_read_without_that_of_another() {
 }
 
 // SQL-1
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn numerics_decode_exactly_or_not_at_all() {
     let fixture = start().await;
@@ -196,7 +188,7 @@ async fn numerics_decode_exactly_or_not_at_all() {
     }
 }
 
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn large_results_do_not_block_a_large_request() {
     let (_fixture, url, _server) = start_alone(ServerOptions { tls: true, ..ServerOptions::default() }).await;
@@ -212,7 +204,7 @@ async fn large_results_do_not_block_a_large_request() {
 }
 
 // RDY-5
-#[apply(direct_and_pooled)]
+#[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn peer_cut_off_within_a_request_loses_its_locks() {
     let (url, long) = (create_database_url(), Duration::from_secs(25));
@@ -242,7 +234,7 @@ async fn peer_cut_off_within_a_request_loses_its_locks() {
 }
 
 // SQL-13
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn commits_wake_other_hosts() {
     let (proxy, url) = Proxy::for_url(&create_database_url()).unwrap();
@@ -271,7 +263,7 @@ async fn commits_wake_other_hosts() {
 }
 
 // SQL-13
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn lone_host_sends_no_notifications() {
     let fixture = start().await;
@@ -287,7 +279,7 @@ async fn lone_host_sends_no_notifications() {
 }
 
 // SQL-14
-#[apply(direct)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn holder_of_an_old_horizon_is_named() {
     let arguments = vec!["--max_prepared_transactions=1".to_owned()];

@@ -178,8 +178,8 @@ async fn read_is_repeated_if_its_connection_was_closed() {
 }
 
 // SQL-2: error numbers from TiDB's reference, raised by a stand-in.
+#[apply(only_mariadb)]
 #[tokio::test]
-#[ignore = "needs mariadb"]
 async fn tidb_errors_are_classified() {
     let fixture = Fixture::on_server().await;
     let mut raw = RawConnection::open(&fixture).await;
@@ -245,8 +245,8 @@ async fn locking_read_after_a_plain_read_is_current() {
 }
 
 // SQL-2
+#[apply(only_mariadb)]
 #[tokio::test]
-#[ignore = "needs mariadb"]
 async fn probe_rejects_tables_without_transactions() {
     let url = Backend::MariaDb.create_database();
     let parsed: DatabaseUrl = url.parse().unwrap();
@@ -258,8 +258,8 @@ async fn probe_rejects_tables_without_transactions() {
 }
 
 // ADM-4: an oversized packet would close the connection and fail the whole group.
+#[apply(only_mariadb)]
 #[tokio::test]
-#[ignore = "needs mariadb"]
 async fn oversized_packet_is_rejected_before_sending() {
     let fixture = Fixture::on_server().await;
     let mut raw = RawConnection::open(&fixture).await;

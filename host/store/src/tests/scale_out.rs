@@ -65,8 +65,8 @@ async fn round_trips_do_not_depend_on_batch_size_or_new_lanes() {
     assert_eq!(fixture.store.queries().stats().await.unwrap().work_items[&WorkState::Done], 102);
 }
 
-// CLM-12
-#[apply(server_engines)]
+// CLM-12: on OceanBase, a claim may not find the rows behind those of an uncommitted claim.
+#[apply(servers_but_oceanbase)]
 #[tokio::test]
 async fn concurrent_claims_take_consecutive_rows() {
     let fixture = start_host(LeaseClock::Host).await;

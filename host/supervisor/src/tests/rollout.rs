@@ -9,6 +9,7 @@ use forebay_core::model::names::PackName;
 use forebay_executor::service::WorkItemService;
 use forebay_store::testing::Fixture;
 use forebay_store::{EnqueueOutcome, NewEvent, Webhook};
+use forebay_testkit::{apply, only_mariadb};
 
 use super::*;
 use crate::{InstalledPack, RolloutError};
@@ -289,8 +290,8 @@ async fn drain_requires_target_with_same_routes() {
 }
 
 // GST-6, MAT-2
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn activation_propagates_to_all_hosts() {
     let fixture = Fixture::on_server().await;
     let second_fixture = fixture.peer(0).await;

@@ -3,6 +3,7 @@
 use forebay_api::RestoredFrom;
 use forebay_core::lanes::BlockReason;
 use forebay_store::{DestinationChange, ResourceOp, ResourceOutcome};
+use forebay_testkit::{apply, only_mariadb};
 use serde_json::{Value, json};
 
 use super::*;
@@ -266,8 +267,8 @@ async fn unrelated_ordering_change_does_not_force_a_rebuild() {
 }
 
 // LAN-6, TL-7
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn destination_changes_reach_every_host() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;

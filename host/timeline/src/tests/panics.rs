@@ -2,6 +2,7 @@
 
 use forebay_api::{FaultRecovery, ShardFault};
 use forebay_store::testing::tenant;
+use forebay_testkit::{apply, only_mariadb};
 
 use super::*;
 use crate::tests::failpoint::{self, WritePhase};
@@ -113,8 +114,8 @@ async fn repeated_panics_disable_the_shard() {
 }
 
 // TL-7
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn repeated_panics_move_shard_to_another_host() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;

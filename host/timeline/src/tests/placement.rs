@@ -2,6 +2,7 @@
 
 use forebay_core::model::message::MessageState;
 use forebay_store::testing::{RawConnection, tenant};
+use forebay_testkit::{apply, only_mariadb};
 
 use super::*;
 
@@ -40,8 +41,8 @@ pub(super) async fn wait_for_placement(harness: &Harness, hosts: [&TestHost; 2],
 }
 
 // TL-7
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn shards_are_balanced_and_move_on_shutdown() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
@@ -72,8 +73,8 @@ async fn shards_are_balanced_and_move_on_shutdown() {
 }
 
 // TL-7
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn dead_hosts_shards_move_after_lease_expiry() {
     let harness = Harness::with_fixture(Fixture::on_server().await).await;
     let peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
@@ -89,8 +90,8 @@ async fn dead_hosts_shards_move_after_lease_expiry() {
 }
 
 // TL-7
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn host_withdraws_from_shard_it_cannot_open() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
@@ -132,8 +133,8 @@ async fn host_withdraws_from_shard_it_cannot_open() {
 }
 
 // TL-11
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn host_that_cannot_deliver_hands_over_its_shards() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let peer = Harness::with_fixture(harness.fixture.peer(0).await).await;

@@ -3,6 +3,7 @@
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::watchdog::{ROUND_INTERVAL, Stage};
 use forebay_store::testing::RawConnection;
+use forebay_testkit::{apply, only_mariadb};
 
 use super::*;
 
@@ -118,8 +119,8 @@ async fn head_that_exists_only_in_the_index_is_dropped() {
 }
 
 // OBS-9
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn message_that_lost_its_outbox_row_is_sequenced() {
     let mut watched = Watched::start(Harness::with_fixture(Fixture::on_server().await).await).await;
     let id = watched.harness.emit_one("ok", START + HOUR).await;
@@ -150,8 +151,8 @@ async fn shard_without_an_owner_is_a_stall() {
 }
 
 // OBS-9
+#[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
 async fn outbox_that_cannot_be_drained_is_a_stall() {
     let mut watched = Watched::start(Harness::with_fixture(Fixture::on_server().await).await).await;
     watched.harness.emit_one("ok", START + HOUR).await;

@@ -2,6 +2,9 @@
 //!
 //! `#[apply(all_engines)]` above `#[tokio::test]` turns the test `name` into `name::on_sqlite`, `name::on_postgres`
 //! and so on. The body is compiled once and finds its engine with [`Backend::current`].
+//!
+//! The suffix decides the test's tier. A test that does not apply to an engine takes a smaller set of engines, so that it
+//! does not exist there. A set that only one module needs is defined in that module, with `on_backends!`.
 
 use std::cell::{Cell, RefCell};
 use std::sync::LazyLock;
@@ -126,6 +129,28 @@ macro_rules! all_engines {
     };
 }
 
+/// Like [`all_engines`], without OceanBase.
+#[macro_export]
+macro_rules! all_but_oceanbase {
+    ($($test:tt)*) => {
+        $crate::on_backends! {
+            [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres,
+             on_pgbouncer PgBouncer, on_external External] $($test)*
+        }
+    };
+}
+
+/// Runs a test on every [`Backend`] except SQLite.
+#[macro_export]
+macro_rules! server_dialects {
+    ($($test:tt)*) => {
+        $crate::on_backends! {
+            [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres, on_pgbouncer PgBouncer,
+             on_oceanbase OceanBase, on_external External] $($test)*
+        }
+    };
+}
+
 /// Runs a test on each [`Product`], through PgBouncer and on the external server.
 #[macro_export]
 macro_rules! server_engines {
@@ -137,12 +162,47 @@ macro_rules! server_engines {
     };
 }
 
+/// Like [`server_engines`], without OceanBase.
+#[macro_export]
+macro_rules! servers_but_oceanbase {
+    ($($test:tt)*) => {
+        $crate::on_backends! {
+            [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres, on_pgbouncer PgBouncer,
+             on_external External] $($test)*
+        }
+    };
+}
+
 /// Runs a test on each [`Product`] but OceanBase. For tests that need a server of their own, or one without TLS or a
 /// pooler.
 #[macro_export]
 macro_rules! local_servers {
     ($($test:tt)*) => {
         $crate::on_backends! { [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres] $($test)* }
+    };
+}
+
+/// Runs a test on MariaDB.
+#[macro_export]
+macro_rules! only_mariadb {
+    ($($test:tt)*) => {
+        $crate::on_backends! { [on_mariadb MariaDb] $($test)* }
+    };
+}
+
+/// Runs a test on PostgreSQL.
+#[macro_export]
+macro_rules! only_postgres {
+    ($($test:tt)*) => {
+        $crate::on_backends! { [on_postgres Postgres] $($test)* }
+    };
+}
+
+/// Runs a test on PostgreSQL, directly and through PgBouncer.
+#[macro_export]
+macro_rules! postgres_and_pgbouncer {
+    ($($test:tt)*) => {
+        $crate::on_backends! { [on_postgres Postgres, on_pgbouncer PgBouncer] $($test)* }
     };
 }
 
@@ -197,17 +257,6 @@ macro_rules! backend_test {
         $(#[ignore = $reason])?
         fn $test() {
             $crate::database::Backend::$backend.run(super::$name);
-        }
-    };
-}
-
-/// Runs a test on every [`Backend`] except SQLite.
-#[macro_export]
-macro_rules! server_dialects {
-    ($($test:tt)*) => {
-        $crate::on_backends! {
-            [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres, on_pgbouncer PgBouncer,
-             on_oceanbase OceanBase, on_external External] $($test)*
         }
     };
 }

@@ -58,7 +58,7 @@ fn large_backlog() -> u32 {
 }
 
 // CLM-9
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn operation_cost_is_independent_of_backlog_size() {
     for shape in BacklogShape::ALL {
@@ -83,7 +83,7 @@ async fn fill_class(fixture: &Fixture, queue_class: QueueClass, rows: usize) {
 }
 
 // CLM-9: a burst arrives after the planner has seen an empty queue.
-#[apply(server_engines)]
+#[apply(servers_but_oceanbase)]
 #[tokio::test]
 async fn operation_cost_does_not_depend_on_statistics() {
     let expected = costs_with_backlog(start_measured().await, BacklogShape::ManyLanes, SMALL_BACKLOG).await;
@@ -102,7 +102,7 @@ async fn operation_cost_does_not_depend_on_statistics() {
 }
 
 // CLM-9, QCL-1
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn claim_cost_ignores_backlog_of_other_classes() {
     const BACKLOG: usize = 10_000;
@@ -155,7 +155,7 @@ async fn retention_costs_with_backlog(rows: u32) -> [[u64; 2]; 2] {
 }
 
 // RET-5: applies to both selecting and deleting candidates.
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn retention_cost_is_independent_of_store_size() {
     let (small, large) = (
@@ -168,7 +168,7 @@ async fn retention_cost_is_independent_of_store_size() {
 }
 
 // STA-1
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cheap_stats_do_not_read_the_backlog() {
     let fixture = start_measured().await;
@@ -191,7 +191,7 @@ async fn cheap_stats_do_not_read_the_backlog() {
     assert!(busy < idle + 500, "{busy} with a backlog, {idle} without");
 }
 
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn child_is_found_without_reading_other_events() {
     let fixture = start_measured().await;

@@ -131,7 +131,7 @@ async fn with_tenants(tenants: u32, rows: u32) -> Fixture {
 }
 
 // CLM-9, CLM-10
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn claim_cost_is_independent_of_tenants_and_their_backlogs() {
     // Ten claims search about 650 tenants. With fewer, the search ends early and costs less than its bound.

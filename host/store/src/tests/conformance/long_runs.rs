@@ -62,7 +62,7 @@ async fn journal_is_read_in_pages_without_large_outcomes() {
 }
 
 // STP-13
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cost_of_a_step_does_not_depend_on_the_journal() {
     let mut costs = Vec::new();

@@ -115,7 +115,7 @@ async fn costs(rows: u32) -> Vec<(String, u64)> {
 }
 
 // FND-1, RPL-5: `make campaign NAME=recovery` compares 30,000 runs with a million.
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn search_costs_the_same_at_any_age() {
     let rows: u32 = std::env::var("FOREBAY_SEARCH_ROWS").map_or(33_334, |rows| rows.parse().unwrap());

@@ -365,7 +365,7 @@ async fn hosts_race_signals_against_waits_and_timeouts() {
 }
 
 // SIG-2
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn cost_of_a_signal_does_not_depend_on_the_waiting_runs() {
     let mut costs = Vec::new();
@@ -384,7 +384,7 @@ async fn cost_of_a_signal_does_not_depend_on_the_waiting_runs() {
             tx.sequences = sequences.clone();
             let attempt = Attempt::first(EncodedWebhook::new(signal(&fixture, "shared", "1")));
             materialize::enqueue(tx, vec![attempt]).await.unwrap();
-            crate::runs::apply(tx).await.unwrap();
+            crate::runs::apply(all_but_oceanbase).await.unwrap();
             assert!(tx.work_changed);
         });
         costs.push((statements, reads.await));
