@@ -230,29 +230,33 @@ mod tests {
     use super::workload::Capacity;
     use super::*;
 
-    #[tokio::test]
-    #[ignore = "needs node"]
-    async fn measures_and_verifies_forebay_without_the_peers() -> anyhow::Result<()> {
-        needs::declared("node");
-        let pack = forebay_builder::testing::pack("steps");
-        let args = Arguments {
-            packs: pack.with_file_name(""),
-            binary: Some(forebay_testkit::paths::profile_directory().join("forebay")),
-            baseline: None,
-            rows: ["five-steps", "idle", "paced", "queued"].map(String::from).into(),
-            systems: vec![System::Rust],
-            rounds: 1,
-            seconds: Duration::ZERO,
-            grace: Duration::from_secs(120),
-            json: false,
-        };
-        let few = |flows| Traffic { warm_up_flows: 1, ..Traffic::burst(flows, 100) };
-        let paced = Row::fixed("paced", 2, Traffic { flows_per_second: Some(50), ..few(5) });
-        let mut queued = Row::fixed("queued", 3, few(1).with_capacity(Capacity::QueuesBeyond(1)));
-        queued.flow = Flow::Parallel;
-        let report = compare(&args, &[&ROWS[..], &[paced, queued]].concat(), &Env::system()).await?;
-        let samples = Vec::from_iter(report.rows.iter().flat_map(|row| &row.systems[0].samples));
-        assert_eq!(Vec::from_iter(samples.iter().map(|sample| sample.flows)), [64, 1, 5, 1]);
-        Ok(())
+    mod slow {
+        use super::*;
+
+        #[tokio::test]
+        #[ignore = "needs node"]
+        async fn measures_and_verifies_forebay_without_the_peers() -> anyhow::Result<()> {
+            needs::declared("node");
+            let pack = forebay_builder::testing::pack("steps");
+            let args = Arguments {
+                packs: pack.with_file_name(""),
+                binary: Some(forebay_testkit::paths::profile_directory().join("forebay")),
+                baseline: None,
+                rows: ["five-steps", "idle", "paced", "queued"].map(String::from).into(),
+                systems: vec![System::Rust],
+                rounds: 1,
+                seconds: Duration::ZERO,
+                grace: Duration::from_secs(120),
+                json: false,
+            };
+            let few = |flows| Traffic { warm_up_flows: 1, ..Traffic::burst(flows, 100) };
+            let paced = Row::fixed("paced", 2, Traffic { flows_per_second: Some(50), ..few(5) });
+            let mut queued = Row::fixed("queued", 3, few(1).with_capacity(Capacity::QueuesBeyond(1)));
+            queued.flow = Flow::Parallel;
+            let report = compare(&args, &[&ROWS[..], &[paced, queued]].concat(), &Env::system()).await?;
+            let samples = Vec::from_iter(report.rows.iter().flat_map(|row| &row.systems[0].samples));
+            assert_eq!(Vec::from_iter(samples.iter().map(|sample| sample.flows)), [64, 1, 5, 1]);
+            Ok(())
+        }
     }
 }

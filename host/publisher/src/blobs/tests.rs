@@ -116,14 +116,6 @@ async fn life_cycle_in_a_bucket() {
     check_life_cycle(Some(format!("http://{}", fake_s3::start().await))).await;
 }
 
-// BLB-1, BLB-2
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs s3"]
-async fn life_cycle_in_moto() {
-    let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
-    check_life_cycle(Some(moto.endpoint())).await;
-}
-
 // MOV-1
 #[tokio::test(flavor = "multi_thread")]
 async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
@@ -297,4 +289,16 @@ async fn isolated_host_stores_only_what_cannot_be_fetched_again() {
     harness.fixture.store.blobs().discard(blob.id).await.unwrap();
     blobs.delete_discarded().await;
     assert_eq!(harness.fixture.store.blobs().discarded(None).await.unwrap().len(), 1, "another host must delete it");
+}
+
+mod extended {
+    use super::*;
+
+    // BLB-1, BLB-2
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs s3"]
+    async fn life_cycle_in_moto() {
+        let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
+        check_life_cycle(Some(moto.endpoint())).await;
+    }
 }

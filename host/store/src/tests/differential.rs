@@ -145,23 +145,27 @@ const OUTCOMES: [&str; 24] = [
 const STEPS_MAX: usize = 20_000;
 const OUTCOME_CHECK_INTERVAL: usize = 1_000;
 
-#[tokio::test]
-async fn histories_cover_every_outcome() {
-    let mut rng = StdRng::seed_from_u64(1);
-    let mut runner = Runner::new(Fixture::new().await).await;
-    let mut outcomes = String::new();
-    let mut missing = OUTCOMES.to_vec();
-    for index in 1..=STEPS_MAX {
-        let step = Step::random(&mut rng);
-        outcomes += &runner.apply(&step).await;
-        runner.fixture.advance(TICK);
-        if index % OUTCOME_CHECK_INTERVAL == 0 {
-            missing.retain(|outcome| !outcomes.contains(outcome));
-            outcomes.clear();
-            if missing.is_empty() {
-                return;
+mod extended {
+    use super::*;
+
+    #[tokio::test]
+    async fn histories_cover_every_outcome() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut runner = Runner::new(Fixture::new().await).await;
+        let mut outcomes = String::new();
+        let mut missing = OUTCOMES.to_vec();
+        for index in 1..=STEPS_MAX {
+            let step = Step::random(&mut rng);
+            outcomes += &runner.apply(&step).await;
+            runner.fixture.advance(TICK);
+            if index % OUTCOME_CHECK_INTERVAL == 0 {
+                missing.retain(|outcome| !outcomes.contains(outcome));
+                outcomes.clear();
+                if missing.is_empty() {
+                    return;
+                }
             }
         }
+        panic!("no step produced {missing:?}: {:?}", runner.fixture.store.queries().stats().await.unwrap());
     }
-    panic!("no step produced {missing:?}: {:?}", runner.fixture.store.queries().stats().await.unwrap());
 }

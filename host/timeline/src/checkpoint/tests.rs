@@ -359,14 +359,6 @@ async fn s3_multipart_upload_and_cleanup() {
     check_upload_and_cleanup(endpoint().await).await;
 }
 
-// TL-2
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs s3"]
-async fn moto_multipart_upload_and_cleanup() {
-    let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
-    check_upload_and_cleanup(moto.endpoint()).await;
-}
-
 async fn check_upload_and_cleanup(endpoint: String) {
     let location = fake_s3::location(endpoint);
     let bucket = S3Location { prefix: String::new(), ..location.clone() }.open().unwrap();
@@ -448,4 +440,16 @@ async fn cleanup_deletes_objects_of_removed_shards() {
     let created = harness.create(1).await;
     assert_eq!(harness.checkpoints.list(removed).await.unwrap().len(), 0);
     harness.open(&created.row).await.unwrap();
+}
+
+mod extended {
+    use super::*;
+
+    // TL-2
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs s3"]
+    async fn moto_multipart_upload_and_cleanup() {
+        let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
+        check_upload_and_cleanup(moto.endpoint()).await;
+    }
 }

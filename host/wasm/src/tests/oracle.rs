@@ -49,31 +49,6 @@ async fn run_in_pack(generation: &LoadedGeneration, subject: &str) -> Results {
 }
 
 // GST-9
-#[tokio::test]
-#[ignore = "needs node"]
-async fn packs_compute_what_node_computes() {
-    needs::declared("node");
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/packs/ts-oracle");
-    install_packages(&dir);
-    let (pack, log) = build(&dir);
-    let PackFile { manifest, component, .. } = pack.unwrap_or_else(|error| panic!("{error}\n{log}"));
-    assert!(!log.contains("top-level code"), "the corpus should be part of the snapshot:\n{log}");
-    let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
-
-    let mut differences = Vec::new();
-    for (subject, in_node) in run_in_node(&dir) {
-        let in_pack = run_in_pack(&generation, &subject).await;
-        assert!(!in_node.is_empty() && in_pack.keys().eq(in_node.keys()), "{subject} has different cases");
-        for ((name, expected), actual) in in_node.iter().zip(in_pack.values()) {
-            if actual != expected || expected.starts_with("uncaught") {
-                differences.push(format!("{subject}: {name}\n  Node.js: {expected}\n  pack:    {actual}"));
-            }
-        }
-    }
-    assert!(differences.is_empty(), "{}", differences.join("\n"));
-}
-
-// GST-9
 #[test]
 #[ignore = "needs node"]
 fn unavailable_node_module_fails_the_build() {
@@ -86,4 +61,34 @@ fn unavailable_node_module_fails_the_build() {
     let (pack, log) = build(directory.path());
     assert!(pack.is_err());
     assert!(log.contains("node:net is not available in a pack: use `fetch`") && log.contains("pack.js:1"), "{log}");
+}
+
+mod extended {
+    use super::*;
+
+    // GST-9
+    #[tokio::test]
+    #[ignore = "needs node"]
+    async fn packs_compute_what_node_computes() {
+        needs::declared("node");
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/packs/ts-oracle");
+        install_packages(&dir);
+        let (pack, log) = build(&dir);
+        let PackFile { manifest, component, .. } = pack.unwrap_or_else(|error| panic!("{error}\n{log}"));
+        assert!(!log.contains("top-level code"), "the corpus should be part of the snapshot:\n{log}");
+        let generation =
+            TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
+
+        let mut differences = Vec::new();
+        for (subject, in_node) in run_in_node(&dir) {
+            let in_pack = run_in_pack(&generation, &subject).await;
+            assert!(!in_node.is_empty() && in_pack.keys().eq(in_node.keys()), "{subject} has different cases");
+            for ((name, expected), actual) in in_node.iter().zip(in_pack.values()) {
+                if actual != expected || expected.starts_with("uncaught") {
+                    differences.push(format!("{subject}: {name}\n  Node.js: {expected}\n  pack:    {actual}"));
+                }
+            }
+        }
+        assert!(differences.is_empty(), "{}", differences.join("\n"));
+    }
 }

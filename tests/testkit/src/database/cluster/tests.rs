@@ -32,30 +32,34 @@ fn moves_primary(topology: Topology) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
-#[ignore = "needs postgres"]
-fn postgres_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
-    moves_primary(Topology::Postgres(Replication::Asynchronous))
-}
+mod extended {
+    use super::*;
 
-#[test]
-#[ignore = "needs mariadb"]
-fn mariadb_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
-    moves_primary(Topology::MariaDb(Replication::Asynchronous))
-}
-
-#[test]
-#[ignore = "needs mariadb postgres"]
-fn restore_returns_to_the_snapshot() -> anyhow::Result<()> {
-    for product in [Product::Postgres, Product::MariaDb] {
-        let mut server = DatabaseServer::start(product)?;
-        let url = server.create_database()?;
-        execute(&url, "CREATE TABLE t (id INT PRIMARY KEY)")?;
-        insert(&url, 1)?;
-        let snapshot = server.snapshot()?;
-        insert(&url, 2)?;
-        server.restore(&snapshot)?;
-        assert_eq!(ids(&url)?, "1");
+    #[test]
+    #[ignore = "needs postgres"]
+    fn postgres_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
+        moves_primary(Topology::Postgres(Replication::Asynchronous))
     }
-    Ok(())
+
+    #[test]
+    #[ignore = "needs mariadb"]
+    fn mariadb_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
+        moves_primary(Topology::MariaDb(Replication::Asynchronous))
+    }
+
+    #[test]
+    #[ignore = "needs mariadb postgres"]
+    fn restore_returns_to_the_snapshot() -> anyhow::Result<()> {
+        for product in [Product::Postgres, Product::MariaDb] {
+            let mut server = DatabaseServer::start(product)?;
+            let url = server.create_database()?;
+            execute(&url, "CREATE TABLE t (id INT PRIMARY KEY)")?;
+            insert(&url, 1)?;
+            let snapshot = server.snapshot()?;
+            insert(&url, 2)?;
+            server.restore(&snapshot)?;
+            assert_eq!(ids(&url)?, "1");
+        }
+        Ok(())
+    }
 }

@@ -65,32 +65,6 @@ const COMMANDS: [&[Command]; 5] = [
 
 // TL-4, TL-5, TL-6, TL-7
 #[test]
-fn invariants_hold_in_all_interleavings() {
-    let mut final_states = HashSet::new();
-    for uncertain in POLICIES {
-        for commands in COMMANDS {
-            // Combining expiry with commands adds states but no new cases.
-            for expires in [false, true].into_iter().take(if commands.is_empty() { 2 } else { 1 }) {
-                let scenario = Scenario { uncertain, commands, expires, bug: None };
-                let stats =
-                    explore(scenario).unwrap_or_else(|violation| panic!("{uncertain:?}, {commands:?}: {violation}"));
-                assert_eq!(stats.stuck, 0, "{uncertain:?}, {commands:?}");
-                assert!(stats.states > 1_000, "{uncertain:?}, {commands:?}: only {} states", stats.states);
-                final_states.extend(stats.final_states);
-            }
-        }
-    }
-    let all = MessageState::ALL.into_iter();
-    let reachable = all.filter(|state| state.is_terminal() && *state != MessageState::HandedOff);
-    assert_eq!(
-        final_states,
-        reachable.chain([MessageState::Uncertain]).collect(),
-        "every final state should be reached"
-    );
-}
-
-// TL-4, TL-5, TL-6, TL-7
-#[test]
 fn model_check_detects_injected_bugs() {
     let bugs = [
         Bug::SentBeforeAdmission,
@@ -123,5 +97,35 @@ fn cancel_requires_pending_and_no_uncertain_attempt() {
         assert_eq!(check_cancellable(state, 1), Err(uncertain));
         assert_eq!(is_resolvable(state, 0), state == MessageState::Uncertain);
         assert_eq!(is_resolvable(state, 1), is_pending || state == MessageState::Uncertain);
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // TL-4, TL-5, TL-6, TL-7
+    #[test]
+    fn invariants_hold_in_all_interleavings() {
+        let mut final_states = HashSet::new();
+        for uncertain in POLICIES {
+            for commands in COMMANDS {
+                // Combining expiry with commands adds states but no new cases.
+                for expires in [false, true].into_iter().take(if commands.is_empty() { 2 } else { 1 }) {
+                    let scenario = Scenario { uncertain, commands, expires, bug: None };
+                    let stats = explore(scenario)
+                        .unwrap_or_else(|violation| panic!("{uncertain:?}, {commands:?}: {violation}"));
+                    assert_eq!(stats.stuck, 0, "{uncertain:?}, {commands:?}");
+                    assert!(stats.states > 1_000, "{uncertain:?}, {commands:?}: only {} states", stats.states);
+                    final_states.extend(stats.final_states);
+                }
+            }
+        }
+        let all = MessageState::ALL.into_iter();
+        let reachable = all.filter(|state| state.is_terminal() && *state != MessageState::HandedOff);
+        assert_eq!(
+            final_states,
+            reachable.chain([MessageState::Uncertain]).collect(),
+            "every final state should be reached"
+        );
     }
 }
