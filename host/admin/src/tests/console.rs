@@ -45,6 +45,7 @@ fn all_assets_are_embedded() {
 #[test]
 fn all_imports_resolve() {
     let files = list_files(&console_dir());
+    let mut count = 0;
     for name in files.iter().filter(|name| name.ends_with(".js")) {
         let text = fs::read_to_string(console_dir().join(name)).unwrap();
         for import in between(&text, "from \"", '"') {
@@ -58,8 +59,10 @@ fn all_imports_resolve() {
                 }
             }
             assert!(files.contains(&path.join("/")), "{name} imports {import}");
+            count += 1;
         }
     }
+    assert!(count > 10, "only {count} imports were found");
 }
 
 /// A misspelled or renamed operation would silently hide a page or a button.
@@ -70,14 +73,17 @@ fn permission_checks_name_existing_operations() {
         operations.insert(operation.id.to_owned());
         operations.extend(operation.options.iter().map(|option| format!("{}.{}", operation.id, option.name)));
     }
+    let mut count = 0;
     for name in asset_names() {
         let text = fs::read_to_string(console_dir().join(name)).unwrap();
         let sections =
             between(&text, "section(\"/", ')').into_iter().filter_map(|arguments| arguments.split('"').nth(4));
         for id in sections.chain(between(&text, "operation: \"", '"')).chain(between(&text, "can(\"", '"')) {
             assert!(operations.contains(id), "{name}: {id}");
+            count += 1;
         }
     }
+    assert!(count > 10, "only {count} checks were found");
 }
 
 #[test]

@@ -19,6 +19,7 @@ fn checked_in_document_is_up_to_date() {
 fn documented_operations() -> Vec<(String, String, Value)> {
     let document = openapi();
     let paths = document["paths"].as_object().unwrap();
+    assert!(!paths.is_empty());
     let operations = paths.iter().flat_map(|(path, methods)| {
         let methods = methods.as_object().unwrap().iter();
         methods.map(move |(method, operation)| (method.to_uppercase(), path.clone(), operation.clone()))

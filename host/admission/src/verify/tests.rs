@@ -30,6 +30,7 @@ static SCHEMES: LazyLock<BTreeMap<&str, SignatureScheme>> = LazyLock::new(|| {
 });
 
 fn signed_presets() -> Vec<&'static str> {
+    assert!(!SCHEMES.is_empty());
     SCHEMES.keys().copied().collect()
 }
 
@@ -438,8 +439,9 @@ proptest! {
                 value[position] ^= 1 << bit;
                 // Hex signatures are case-insensitive.
                 prop_assume!(!is_hex || !value.eq_ignore_ascii_case(&before));
-                let Ok(mutated) = HeaderValue::from_bytes(&value) else { return Ok(()) };
-                case.headers.insert(header, mutated);
+                let mutated = HeaderValue::from_bytes(&value);
+                prop_assume!(mutated.is_ok());
+                case.headers.insert(header, mutated.unwrap());
             }
         }
         prop_assert!(case.verify().is_err());

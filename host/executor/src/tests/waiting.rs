@@ -302,7 +302,9 @@ async fn parent_of_many_children_is_never_replayed() {
 #[tokio::test]
 async fn callback_urls_are_fresh_and_public() {
     let env = TestEnv::sequence(vec![Operation::Callback, Operation::Callback], output()).await;
-    for step in env.harness.store.journals().steps(env.id, 0..2).await.unwrap() {
+    let steps = env.harness.store.journals().steps(env.id, 0..2).await.unwrap();
+    assert_eq!(steps.len(), 2);
+    for step in steps {
         let url = str::from_utf8(&step.response().unwrap().body).unwrap();
         let token = CallbackToken::from_url(url).unwrap();
         assert!(url.starts_with("https://hooks.example/callbacks/"), "{url}");

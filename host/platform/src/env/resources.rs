@@ -174,8 +174,7 @@ mod tests {
         let headroom = disk(dir.path()).unwrap();
         assert!(headroom.free > 0 && headroom.free <= headroom.total, "{headroom:?}");
         assert_eq!(disk(Path::new("/no/such/directory")), None);
-        if let Some(headroom) = descriptors() {
-            assert!(headroom.free > 0 && headroom.free < headroom.total, "{headroom:?}");
-        }
+        let headroom = descriptors().unwrap();
+        assert!(headroom.free > 0 && headroom.free < headroom.total, "{headroom:?}");
     }
 }

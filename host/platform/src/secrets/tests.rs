@@ -152,17 +152,17 @@ fn key_that_cannot_be_written_leaves_no_file() {
         let error = fixture.secrets.create_encryption_key("key").unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
         assert_eq!(fs::read_dir(fixture.directory.path()).unwrap().count(), 0);
-        return;
+    } else {
+        // The limit stands in for a full disk. It applies to a whole process, so the test runs again in a new one.
+        let output = Command::new("sh")
+            .args(["-c", r#"trap '' XFSZ; ulimit -f 0; exec "$0" key_that_cannot_be_written_leaves_no_file"#])
+            .arg(std::env::current_exe().unwrap())
+            .env(IS_LIMITED, "1")
+            .output()
+            .unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains("1 passed"), "{report}");
     }
-    // The limit stands in for a full disk. It applies to a whole process, so this test runs again in one of its own.
-    let output = Command::new("sh")
-        .args(["-c", r#"trap '' XFSZ; ulimit -f 0; exec "$0" key_that_cannot_be_written_leaves_no_file"#])
-        .arg(std::env::current_exe().unwrap())
-        .env(IS_LIMITED, "1")
-        .output()
-        .unwrap();
-    let report = String::from_utf8_lossy(&output.stdout);
-    assert!(report.contains("1 passed"), "{report}");
 }
 
 #[test]

@@ -175,13 +175,10 @@ async fn altered_table_stops_the_start() {
 }
 
 // SQL-7
-#[apply(server_engines)]
+#[apply(postgres_and_pgbouncer)]
 #[tokio::test]
 async fn transactions_override_an_asynchronous_commit() {
     let url = create_database_url();
-    if !url.starts_with("postgres") {
-        return;
-    }
     database::execute(&url, &format!("ALTER DATABASE {} SET synchronous_commit = off", database::name(&url))).unwrap();
     let fixture = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
     let mut raw = RawConnection::open(&fixture).await;

@@ -162,10 +162,14 @@ mod extended {
                 missing.retain(|outcome| !outcomes.contains(outcome));
                 outcomes.clear();
                 if missing.is_empty() {
-                    return;
+                    break;
                 }
             }
         }
-        panic!("no step produced {missing:?}: {:?}", runner.fixture.store.queries().stats().await.unwrap());
+        assert!(
+            missing.is_empty(),
+            "no step produced {missing:?}: {:?}",
+            runner.fixture.store.queries().stats().await.unwrap()
+        );
     }
 }

@@ -35,6 +35,8 @@ pub(super) async fn start_measured() -> Fixture {
         raw.connection().execute_raw(DISABLE_AUTOVACUUM).await.unwrap();
     }
     raw.close().await;
+    let cost = fixture.read_cost(query!("SELECT name FROM tenant")).await;
+    assert!(cost > 0, "this server does not count the rows that it reads, so any cost would pass");
     fixture
 }
 

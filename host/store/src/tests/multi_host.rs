@@ -244,14 +244,20 @@ async fn live_server_can_be_inspected() {
     }
 }
 
+/// PgBouncer admits only the users in its own file.
+macro_rules! servers_but_pgbouncer {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! {
+            [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres, on_oceanbase OceanBase,
+             on_external External] $($test)*
+        }
+    };
+}
+
 // RDY-1
-#[apply(server_engines)]
+#[apply(servers_but_pgbouncer)]
 #[tokio::test]
 async fn revoked_privilege_is_a_capability_gap() {
-    if Backend::current() == Backend::PgBouncer {
-        // The pooler admits only the users in its own file.
-        return;
-    }
     let url = create_database_url();
     let owner = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
     let user = database::name(&url);

@@ -195,17 +195,23 @@ async fn tidb_errors_are_classified() {
     assert!(raise(8121).await.is_forbidden());
 }
 
-#[apply(all_engines)]
+/// Only these differ in the locks that they offer.
+macro_rules! mysql_family {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! {
+            [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_oceanbase OceanBase] $($test)*
+        }
+    };
+}
+
+#[apply(mysql_family)]
 #[tokio::test]
 async fn probe_enables_optional_locks() {
-    let engine = start().await.store.read_pool.engine();
-    match Backend::current() {
-        Backend::MariaDb | Backend::MySql | Backend::OceanBase => {
-            assert_eq!(engine, Engine::MySql { shared_locks: true, skip_locked: true })
-        }
-        Backend::Tidb => assert_eq!(engine, Engine::MYSQL_BASIC),
-        _ => {}
-    }
+    let expected = match Backend::current() {
+        Backend::Tidb => Engine::MYSQL_BASIC,
+        _ => Engine::MySql { shared_locks: true, skip_locked: true },
+    };
+    assert_eq!(start().await.store.read_pool.engine(), expected);
 }
 
 // SQL-2

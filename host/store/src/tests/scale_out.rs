@@ -73,9 +73,7 @@ async fn concurrent_claims_take_consecutive_rows() {
     let queue = fixture.enqueue_for("acme", QueueClass::Default, 200).await;
     let mut peer = RawConnection::open_read_committed(&fixture).await;
     let mut tx = begin(&mut peer).await;
-    if !tx.connection.engine().skips_locked() {
-        return;
-    }
+    assert!(tx.connection.engine().skips_locked(), "this test needs SKIP LOCKED");
     let held = claiming::apply(&mut tx, vec![fixture.claim_request(100)]).await.unwrap().remove(0).unwrap();
     assert_eq!(ids(&held), queue[..100]);
     assert_eq!(ids(&fixture.claim(100).await), queue[100..]);
@@ -99,9 +97,7 @@ async fn busy_lane_defers_only_its_own_requests() {
     let heads = fixture.claim(2).await;
     let (mut peer, mut raw) = (RawConnection::open(&fixture).await, RawConnection::open(&fixture).await);
     let mut holder = begin(&mut peer).await;
-    if !holder.connection.engine().skips_locked() {
-        return;
-    }
+    assert!(holder.connection.engine().skips_locked(), "this test needs SKIP LOCKED");
     materialize::enqueue(&mut holder, vec![webhook("d-3", "busy"), webhook("d-4", "new-1")]).await.unwrap();
 
     let mut tx = begin(&mut raw).await;

@@ -189,7 +189,9 @@ async fn corrupt_or_missing_object_is_rejected() {
     let harness = Harness::new().await;
     let row = harness.create(1).await.row;
     let target = harness.dir.path().join("fetched");
-    for path in harness.paths().await {
+    let paths = harness.paths().await;
+    assert!(paths.len() > 1, "expected a manifest and its files: {paths:?}");
+    for path in paths {
         let original = harness.bytes(&path).await;
         // An empty WAL file cannot be flipped or truncated.
         if let Some((_, truncated)) = original.split_last() {

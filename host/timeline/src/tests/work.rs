@@ -139,6 +139,7 @@ async fn inspection_and_gates_span_multiple_turns() {
     })
     .await;
     let (view, _) = host.timeline.inspect().await.pop().unwrap();
+    assert!(!view.waits.is_empty());
     for wait in view.waits {
         assert!(wait.longest <= wait.bound, "{wait:?}");
     }

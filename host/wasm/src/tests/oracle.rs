@@ -80,7 +80,9 @@ mod extended {
             TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
 
         let mut differences = Vec::new();
-        for (subject, in_node) in run_in_node(&dir) {
+        let subjects = run_in_node(&dir);
+        assert!(!subjects.is_empty());
+        for (subject, in_node) in subjects {
             let in_pack = run_in_pack(&generation, &subject).await;
             assert!(!in_node.is_empty() && in_pack.keys().eq(in_node.keys()), "{subject} has different cases");
             for ((name, expected), actual) in in_node.iter().zip(in_pack.values()) {

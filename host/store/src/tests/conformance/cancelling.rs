@@ -261,9 +261,7 @@ async fn locked_child_is_cancelled_later() {
     let locked = children(&fixture, id).await[0];
     let mut holder = RawConnection::open_read_committed(&fixture).await;
     let mut connection = holder.connection();
-    if !connection.engine().skips_locked() {
-        return;
-    }
+    assert!(connection.engine().skips_locked(), "this test needs SKIP LOCKED");
     connection.begin();
     connection.query(query!(finalize::LOAD, id = locked)).await.unwrap();
     cancel(&fixture, id, CancelMode::Compensate).await;

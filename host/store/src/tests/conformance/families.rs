@@ -160,9 +160,7 @@ async fn busy_parent_defers_only_its_own_children() {
     }
     let mut holder = RawConnection::open_read_committed(&fixture).await;
     let mut connection = holder.connection();
-    if !connection.engine().skips_locked() {
-        return;
-    }
+    assert!(connection.engine().skips_locked(), "this test needs SKIP LOCKED");
     connection.begin();
     connection.query(query!(finalize::LOAD, id = parents[0])).await.unwrap();
     let finish = fixture.min_cost(async |tx| {

@@ -396,13 +396,9 @@ async fn stale_shard_lease_cannot_admit_or_record() {
 }
 
 // TL-7, TL-3: with a single host there is no other owner, so a wall clock jump must not fence the lease.
-#[apply(all_engines)]
 #[tokio::test]
 async fn single_host_lease_survives_clock_jump() {
     let fixture = start().await;
-    if fixture.store.is_shared() {
-        return;
-    }
     let (id, lease) = schedule_message(&fixture).await;
     fixture.advance(100 * LEASE);
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });

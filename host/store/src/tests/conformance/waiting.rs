@@ -311,9 +311,7 @@ async fn timer_that_was_locked_when_its_wait_ended_does_not_outlast_the_run() {
     let fixture = start().await;
     let id = run_with(&fixture, [wait_for("a")]).await;
     let mut holder = RawConnection::open_read_committed(&fixture).await;
-    if !holder.connection().engine().skips_locked() {
-        return;
-    }
+    assert!(holder.connection().engine().skips_locked(), "this test needs SKIP LOCKED");
     holder.connection().begin();
     holder.count("SELECT ordinal FROM message FOR UPDATE").await;
     send_signal(&fixture, "a", "yes").await;
@@ -404,6 +402,7 @@ async fn flow_that_only_sends_requests_executes_no_statement_for_other_steps() {
     respond(&fixture, lease, steps(&fixture, run.item.id).await[0].message).await;
     let item = fixture.claim(1).await.remove(0);
     statements.extend(commit_group(&fixture, vec![fixture.finish_request(&item, done(vec![]))], vec![]).await);
+    assert!(!statements.is_empty(), "no statement was recorded");
     for statement in statements {
         let is_foreign = ["signal_", "wind_down", "lineage", "FROM step", ":result", "SKIP LOCKED"];
         assert!(is_foreign.iter().all(|text| !statement.contains(text)), "{statement}");
