@@ -147,3 +147,15 @@ fn content_hash<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> String {
 pub(crate) fn asset_names() -> Vec<&'static str> {
     FILES.iter().map(|file| file.name).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn content_hash_depends_on_each_file() {
+        assert_parts_matter(|files: [&str; 2]| content_hash(files.map(str::as_bytes)));
+    }
+}

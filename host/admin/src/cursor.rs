@@ -46,3 +46,22 @@ impl CursorCipher {
         block
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_distinct;
+
+    use super::*;
+
+    // ACC-2
+    #[test]
+    fn each_half_of_a_cursor_depends_on_the_key_and_the_whole_id() {
+        let cursors = [(0, 0), (1, 0), (0, 1), (0, 1 << 127)].map(|(key, id)| {
+            let cipher = CursorCipher { key: Some([key; 32]) };
+            let cursor = cipher.encrypt(&u128::to_be_bytes(id));
+            assert_eq!(u128::from_be_bytes(cipher.decrypt(&cursor)), id);
+            cursor
+        });
+        assert_distinct(&Vec::from_iter(cursors.as_flattened().chunks(8)));
+    }
+}

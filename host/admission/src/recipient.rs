@@ -190,3 +190,22 @@ fn callback_headers(headers: &HeaderMap, token: &CallbackToken) -> Vec<Header> {
     let retained = retained.take(HEADERS_MAX);
     retained.map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec().into() }).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn idempotency_key_is_scoped_to_its_kind_and_pack() {
+        assert_parts_matter(|[kind, pack, key]| {
+            let recipient = Recipient {
+                tenant: "acme".parse().unwrap(),
+                pack: pack.parse().unwrap(),
+                generation: GenerationNumber(1),
+            };
+            recipient.dedup_key(kind, Some(key), &Env::system())
+        });
+    }
+}

@@ -330,3 +330,16 @@ fn retained_headers(
         .chain(query)
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_distinct;
+
+    use super::*;
+
+    #[test]
+    fn each_id_of_each_event_has_its_own_entropy() {
+        let entropy = [(0, 0), (1, 0), (0, 1)].map(|(seed, position)| derive_entropy(&[[seed; 10]; 3], position));
+        assert_distinct(entropy.as_flattened());
+    }
+}

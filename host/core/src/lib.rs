@@ -9,5 +9,7 @@ pub mod lanes;
 pub mod model;
 pub mod pointer;
 pub mod share;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
 mod text;
 pub mod watchdog;

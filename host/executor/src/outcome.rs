@@ -217,31 +217,14 @@ mod tests {
     use forebay_core::model::ids::EventId;
     use forebay_core::model::pack::GenerationNumber;
     use forebay_core::model::time::Due;
+    use forebay_core::testing::{self, assert_distinct};
 
     use super::*;
 
     const RECEIVED: Timestamp = Timestamp::from_millis(1_700_000_000_000);
 
     fn event(id: u8) -> Event {
-        Event {
-            id: EventId::from_bytes([id; 16]),
-            receipt_id: forebay_core::model::ids::ReceiptId::from_bytes([9; 16]),
-            tenant: "acme".parse().unwrap(),
-            pack: "github".parse().unwrap(),
-            generation: GenerationNumber(3),
-            route: "github".parse().unwrap(),
-            source_key: None,
-            dedup_key: "d".to_owned(),
-            event_type: None,
-            payload_digest: [0; 32],
-            identity: [0; 32],
-            chain_route: None,
-            content_type: String::new(),
-            headers: Vec::new(),
-            body: Bytes::new(),
-            received_at: RECEIVED,
-            trace: None,
-        }
+        Event { id: EventId::from_bytes([id; 16]), received_at: RECEIVED, ..testing::event() }
     }
 
     fn emitted_message(due: Due) -> EmittedMessage {
@@ -322,5 +305,18 @@ mod tests {
             now,
         );
         assert_eq!(messages.iter().map(|message| message.due_at).collect::<Vec<_>>(), [now, now + hour, at]);
+    }
+
+    #[test]
+    fn id_of_a_copy_depends_only_on_its_message_and_its_subscriber() {
+        let paid = DestinationName::parse_subscribers("type:paid").unwrap().unwrap();
+        let ids = |id, subscribers: &[&str]| {
+            let id = MessageId::new(RECEIVED, [0, 0, 0, 0, 0, 0, 0, 0, 0, id]);
+            let mut messages = vec![NewMessage::new(id, paid.clone(), "", Bytes::new(), RECEIVED)];
+            fan_out(&mut messages, |_| subscribers.iter().map(|name| name.parse().unwrap()).collect());
+            Vec::from_iter(messages.iter().map(|message| message.id))
+        };
+        assert_distinct(&[ids(1, &["a", "b"]), ids(2, &["a", "b"])].concat());
+        assert_eq!(ids(1, &["a", "b"])[1], ids(1, &["b"])[0]);
     }
 }

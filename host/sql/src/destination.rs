@@ -427,7 +427,7 @@ async fn transact(driver: &mut impl Driver, call: &Call<'_>) -> Result<Executed,
     // The receipt comes before any check of the values, because the statement may have changed since it was applied.
     let mut call_id = None;
     if let Mode::ExactlyOnce { key, expire_at } = call.mode {
-        let id = *call_id.insert(values::digest(["call", call.tenant.as_str(), key]));
+        let id = *call_id.insert(values::call_key(call.tenant, key));
         if let Some(result) = driver.lock_receipts(&[id], expire_at).await?.into_values().next() {
             return Ok(Executed::Done(result));
         }

@@ -543,3 +543,25 @@ fn delete(tx: &mut Transaction<'_>, events: &[Parked]) {
     let apps = BTreeSet::from_iter(events.iter().map(|event| &event.app));
     connection.buffer(apps.into_iter().map(|app| query!(DELETE_EMPTY_APP, app)));
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+    use crate::testing::Fixture;
+
+    #[tokio::test]
+    async fn fingerprint_covers_all_that_tells_events_apart() {
+        let fixture = Fixture::new().await;
+        assert_parts_matter(|[app, route, account, key, source, body]| {
+            let request = ParkRequest {
+                app: app.parse().unwrap(),
+                route: route.parse().unwrap(),
+                accounts: Vec::new(),
+                now: fixture.now(),
+            };
+            request.fingerprint(account, &fixture.event(key, Some(source), body))
+        });
+    }
+}

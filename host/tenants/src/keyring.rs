@@ -175,3 +175,22 @@ fn derive_key(line: &Secret) -> Result<Key, String> {
 fn identity(ResourceKey { kind, tenant, name }: &ResourceKey) -> Aad<String> {
     Aad::from(format!("{kind}/{}/{name}", tenant.as_ref().map_or("", TenantName::as_str)))
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn ciphertext_is_bound_to_its_kind_tenant_and_name() {
+        assert_parts_matter(|[kind, tenant, name]| {
+            let key = ResourceKey {
+                kind: kind.to_owned().into(),
+                tenant: Some(tenant.parse().unwrap()),
+                name: name.to_owned(),
+            };
+            identity(&key).as_ref().to_vec()
+        });
+    }
+}

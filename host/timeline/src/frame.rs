@@ -83,3 +83,22 @@ impl<'a> FieldReader<'a> {
         self.0.is_empty().then_some(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn frame_is_valid_only_unchanged_and_under_its_key() {
+        let framed = encode(b"key", b"payload");
+        assert_eq!(decode(b"key", &framed), Some(b"payload".as_slice()));
+        assert_eq!(decode(b"other", &framed), None);
+        for index in 0..framed.len() {
+            let mut flipped = framed.clone();
+            flipped[index] ^= 1;
+            assert_eq!(decode(b"key", &flipped), None, "byte {index}");
+            assert_eq!(decode(b"key", &framed[..index]), None, "{index} bytes");
+        }
+    }
+}

@@ -136,3 +136,75 @@ impl OutputDigest {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use forebay_core::model::header::Header;
+    use forebay_core::model::time::Timestamp;
+    use forebay_core::testing::{assert_changes_matter, assert_parts_matter};
+
+    use super::*;
+
+    fn output(message: EmittedMessage) -> FlowOutput {
+        FlowOutput {
+            note: None,
+            result: None,
+            messages: vec![message],
+            timers: Vec::new(),
+            state: StateChange::Keep,
+            steps: 0,
+        }
+    }
+
+    fn message([destination, body, content_type, name, value, ordering, idempotency]: [&str; 7]) -> EmittedMessage {
+        EmittedMessage {
+            destination: destination.parse().unwrap(),
+            body: body.to_owned().into(),
+            content_type: content_type.to_owned(),
+            headers: vec![Header { name: name.to_owned(), value: value.to_owned().into() }],
+            ordering_key: Some(ordering.to_owned()),
+            idempotency_key: Some(idempotency.to_owned()),
+            due: Due::Now,
+            expire_at: None,
+        }
+    }
+
+    fn timer(name: &str, body: &'static str, due: Due) -> TimerChange {
+        TimerChange::Set { name: name.to_owned(), body: body.into(), due }
+    }
+
+    #[test]
+    fn digest_covers_the_whole_output() {
+        assert_ne!(ignored_digest("a"), ignored_digest("b"));
+        assert_parts_matter(|parts| output(message(parts)).digest());
+        assert_changes_matter(
+            &output(message(["a"; 7])),
+            FlowOutput::digest,
+            &[
+                |output| output.note = Some("a".into()),
+                |output| output.note = Some("b".into()),
+                |output| output.result = Some("a".into()),
+                |output| output.result = Some("b".into()),
+                |output| output.state = StateChange::Set("a".into()),
+                |output| output.state = StateChange::Set("b".into()),
+                |output| output.state = StateChange::Delete,
+                |output| output.steps = 1,
+                |output| output.messages.clear(),
+                |output| output.messages[0].due = Due::After(Duration::from_millis(1)),
+                |output| output.messages[0].due = Due::After(Duration::from_millis(2)),
+                |output| output.messages[0].due = Due::At(Timestamp::from_millis(1)),
+                |output| output.messages[0].due = Due::At(Timestamp::from_millis(2)),
+                |output| output.messages[0].expire_at = Some(Timestamp::from_millis(1)),
+                |output| output.messages[0].expire_at = Some(Timestamp::from_millis(2)),
+                |output| output.timers.push(timer("a", "", Due::Now)),
+                |output| output.timers.push(timer("b", "", Due::Now)),
+                |output| output.timers.push(timer("a", "a", Due::Now)),
+                |output| output.timers.push(timer("a", "", Due::After(Duration::from_millis(1)))),
+                |output| output.timers.push(TimerChange::Cancel { name: "a".into() }),
+                |output| output.timers.push(TimerChange::Cancel { name: "b".into() }),
+            ],
+        );
+    }
+}

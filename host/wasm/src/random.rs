@@ -147,6 +147,9 @@ pub(super) fn add_random_to_linker<State: 'static>(
 #[cfg(test)]
 mod tests {
     use data_encoding::HEXLOWER;
+    use forebay_core::model::ids::{EventId, MessageId};
+    use forebay_core::model::time::Timestamp;
+    use forebay_core::testing::{self, assert_changes_matter, assert_distinct};
 
     use super::*;
 
@@ -172,5 +175,54 @@ mod tests {
         assert_ne!(later.secure_bytes(16), first);
         assert_ne!(sequences("prepare").secure_bytes(16), first);
         assert_eq!(Sequences::without_secret("encode-read", [1; 32]).secure_bytes(16), None);
+    }
+
+    // RND-1, STP-14
+    #[test]
+    fn seed_depends_on_the_key_the_identity_and_the_timer_but_on_no_time() {
+        let seeds = |millis| {
+            let time = Timestamp::from_millis(millis);
+            [(0, 0, None), (1, 0, None), (0, 1, None), (0, 0, Some(0)), (0, 0, Some(1))].map(
+                |(key, identity, timer)| {
+                    let event = Event {
+                        id: EventId::new(time, [0; 10]),
+                        identity: [identity; 32],
+                        received_at: time,
+                        ..testing::event()
+                    };
+                    let timer = timer.map(|id| DueAction {
+                        id: MessageId::new(time, [id; 10]),
+                        name: "remind".to_owned(),
+                        body: "".into(),
+                        due_at: time,
+                    });
+                    RandomSeed::derive(&[key; 32], &event, timer.as_ref())
+                },
+            )
+        };
+        assert_distinct(&seeds(1));
+        assert_eq!(seeds(1), seeds(2));
+    }
+
+    // STP-14
+    #[test]
+    fn each_run_and_each_replay_has_its_own_keys() {
+        assert_changes_matter(
+            &RandomSeed::new([7; 32]),
+            RandomSeed::keys,
+            &[
+                |seed| seed.secret = [8; 32],
+                |seed| seed.redraws = vec![Redraw::default()],
+                |seed| seed.redraws = vec![Redraw::default(); 2],
+            ],
+        );
+    }
+
+    // RND-1
+    #[test]
+    fn numbers_depend_on_the_seed_the_export_and_the_position() {
+        let mut run = sequences("run");
+        let mut other = Sequences::new("run", RandomSeed::new([8; 32]));
+        assert_distinct(&[run.next(), run.next(), other.next(), sequences("prepare").next()]);
     }
 }

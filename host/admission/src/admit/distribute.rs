@@ -326,3 +326,21 @@ fn disown(admitted: Vec<Admitted>) -> Option<AccountEvents> {
     }
     Some(merged)
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn digest_depends_on_each_account() {
+        let events = |account: &str| AccountEvents {
+            account: account.to_owned(),
+            content_type: String::new(),
+            headers: Vec::new(),
+            events: Vec::new(),
+        };
+        assert_parts_matter(|accounts: [&str; 2]| accounts_digest(&accounts.map(events)));
+    }
+}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use forebay_core::model::verification::{KeyFormat, SignatureEncoding, SignatureHash, TimestampRule};
+use forebay_core::testing::assert_parts_matter;
 use http::HeaderValue;
 use proptest::prelude::*;
 use ring::rand::SystemRandom;
@@ -485,4 +486,14 @@ fn hubspot_signature_covers_url_and_method() {
     assert_eq!(verify(&case.verification, other_url, &case.secrets, case.now), Err(Rejection::SignatureMismatch));
     let put = SignedRequest { method: "PUT", ..case.request() };
     assert_eq!(verify(&case.verification, put, &case.secrets, case.now), Err(Rejection::SignatureMismatch));
+}
+
+#[test]
+fn signed_digest_depends_on_the_app_and_the_body() {
+    for verification in [preset_verification("github"), token_verification("x-token")] {
+        assert_parts_matter(|[app, body]| {
+            let case = Case::new(verification.clone(), &[], body, "secret");
+            signed_digest(&app.parse().unwrap(), &verification, case.request(), case.now).unwrap()
+        });
+    }
 }

@@ -31,3 +31,18 @@ impl fmt::Debug for ErasureKey {
         f.write_str("ErasureKey(..)")
     }
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::testing::{assert_distinct, assert_parts_matter};
+
+    // ERA-3
+    #[test]
+    fn hash_depends_on_the_secret_and_each_part() {
+        let keys = [ErasureKey::derive([1; 32]), ErasureKey::derive([2; 32]), ErasureKey([1; 32])];
+        assert_distinct(&keys.map(|key| key.hash([b"a".as_slice()])));
+        assert_parts_matter(|parts: [&str; 2]| keys[0].hash(parts.map(str::as_bytes)));
+    }
+}

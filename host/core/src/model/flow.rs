@@ -126,3 +126,35 @@ impl TimerKey {
 pub fn tick_body(schedule: &RouteName, tick: Timestamp) -> Bytes {
     format!(r#"{{"schedule":"{schedule}","tick":{}}}"#, tick.as_millis()).into()
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::model::ids::EventId;
+    use crate::testing::{self, assert_distinct, assert_parts_matter};
+
+    #[test]
+    fn timer_key_is_scoped_to_its_tenant_pack_and_source() {
+        assert_parts_matter(|[tenant, pack, source, name]| {
+            let event = Event {
+                tenant: tenant.parse().unwrap(),
+                pack: pack.parse().unwrap(),
+                source_key: Some(source.to_owned()),
+                ..testing::event()
+            };
+            TimerKey::new(&event, name)
+        });
+    }
+
+    #[test]
+    fn events_share_timers_only_through_a_source_key() {
+        let key = |id, source: Option<&str>| {
+            let event =
+                Event { id: EventId::from_bytes([id; 16]), source_key: source.map(str::to_owned), ..testing::event() };
+            TimerKey::new(&event, "remind")
+        };
+        assert_eq!(key(1, Some("s")), key(2, Some("s")));
+        assert_distinct(&[key(1, None), key(2, None), key(1, Some(""))]);
+    }
+}

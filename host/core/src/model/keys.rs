@@ -89,3 +89,36 @@ pub fn digest_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
     let add = |digest: Sha256, part: &[u8]| digest.chain_update((part.len() as u64).to_be_bytes()).chain_update(part);
     parts.into_iter().fold(Sha256::new(), add).finalize().into()
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::testing::{assert_distinct, assert_parts_matter};
+
+    #[test]
+    fn digest_depends_on_each_part_and_never_changes() {
+        assert_parts_matter(|parts: [&str; 3]| digest_parts(parts.map(str::as_bytes)));
+        assert_eq!(digest_parts(["a", "", "bc"].map(str::as_bytes))[..4], [0xfb, 0x9a, 0xbc, 0xb0]);
+    }
+
+    // STP-14
+    #[test]
+    fn key_depends_on_the_run_the_content_and_the_count() {
+        let cases = [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)]
+            .map(|(run, digest, earlier)| (RunKeys([run; 32]), Occurrence { digest: [digest; 32], earlier }));
+        assert_distinct(&cases.map(|(keys, occurrence)| keys.key(occurrence)));
+        let untimed_ids = |millis| {
+            cases.map(|(keys, occurrence)| keys.id(occurrence, Timestamp::from_millis(millis)).untimed().to_vec())
+        };
+        assert_distinct(&untimed_ids(1));
+        assert_eq!(untimed_ids(1), untimed_ids(2));
+    }
+
+    // STP-14
+    #[test]
+    fn only_the_same_content_counts_as_earlier() {
+        let mut sent = Occurrences::default();
+        assert_eq!([1, 2, 1, 1, 2].map(|digest| sent.add([digest; 32]).earlier), [0, 0, 1, 2, 1]);
+    }
+}

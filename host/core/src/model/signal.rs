@@ -115,6 +115,7 @@ impl FromStr for CallbackToken {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{assert_changes_matter, assert_parts_matter};
 
     const RUN: WorkItemId = WorkItemId::from_bytes([1; 16]);
 
@@ -133,5 +134,25 @@ mod tests {
         for text in ["", &token[1..], &format!("+{}", &token[1..]), &"é".repeat(36), &token.to_uppercase()] {
             assert!(text.parse::<CallbackToken>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn address_is_scoped_to_its_tenant_and_pack() {
+        assert_parts_matter(|[tenant, pack, name, key]| {
+            SignalAddress { name: name.parse().unwrap(), key: key.to_owned() }
+                .digest(&tenant.parse().unwrap(), &pack.parse().unwrap())
+        });
+    }
+
+    // SIG-4
+    #[test]
+    fn steps_that_share_entropy_have_their_own_secrets_and_addresses() {
+        let token = CallbackToken::new(RUN, 7, b"entropy");
+        assert_ne!(token.secret, CallbackToken::new(RUN, 8, b"entropy").secret);
+        assert_changes_matter(
+            &token,
+            SignalAddress::for_callback,
+            &[|token| token.run = WorkItemId::from_bytes([2; 16]), |token| token.step += 1, |token| token.secret ^= 1],
+        );
     }
 }

@@ -485,3 +485,118 @@ pub enum StepErrorKind {
     /// The flow stopped waiting for the step, or aborted its request. It never receives this error.
     Withdrawn,
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::model::ids::BlobId;
+    use crate::model::time::Timestamp;
+    use crate::testing::{assert_changes_matter, assert_distinct, assert_parts_matter};
+
+    fn request() -> StepRequest {
+        StepRequest {
+            destination: Some("api".parse().unwrap()),
+            method: Method::POST,
+            path: "/a".to_owned(),
+            content_type: String::new(),
+            headers: Vec::new(),
+            body: Bytes::new(),
+            report_uncertain: false,
+            options: RequestOptions {
+                attachments: vec![Attachment { position: 0, blob: BlobId::from_bytes([0; 16]), offset: 0, length: 0 }],
+                ..RequestOptions::default()
+            },
+        }
+    }
+
+    fn digest(request: &StepRequest) -> [u8; 32] {
+        Operation::Request(request.clone()).digest()
+    }
+
+    fn registration(secret: &str, pointer: Option<&str>) -> Box<Registration> {
+        Box::new(Registration { secret: secret.parse().unwrap(), pointer: pointer.map(str::to_owned) })
+    }
+
+    #[test]
+    fn digest_covers_all_that_a_request_sends() {
+        assert_parts_matter(|[destination, path, body, content_type, name, value]| {
+            digest(&StepRequest {
+                destination: Some(destination.parse().unwrap()),
+                path: path.to_owned(),
+                body: body.to_owned().into(),
+                content_type: content_type.to_owned(),
+                headers: vec![Header { name: name.to_owned(), value: value.to_owned().into() }],
+                ..request()
+            })
+        });
+        assert_changes_matter(
+            &request(),
+            digest,
+            &[
+                |request| request.method = Method::PUT,
+                |request| request.report_uncertain = true,
+                |request| request.options.manual_redirect = true,
+                |request| request.options.store = true,
+                |request| request.options.registers = Some(registration("a", None)),
+                |request| request.options.registers = Some(registration("b", None)),
+                |request| request.options.registers = Some(registration("a", Some("/secret"))),
+                |request| request.options.attachments[0].blob = BlobId::from_bytes([1; 16]),
+                |request| request.options.attachments[0].position = 1,
+                |request| request.options.attachments[0].offset = 1,
+                |request| request.options.attachments[0].length = 1,
+            ],
+        );
+    }
+
+    #[test]
+    fn digest_leaves_out_what_a_replay_may_change() {
+        let original = StepRequest { path: "https://api.example/a".to_owned(), ..request() };
+        let mut replayed = StepRequest { destination: None, ..original.clone() };
+        replayed.options.timeout = Some(Duration::from_secs(1));
+        replayed.options.retries.attempts = Some(1);
+        assert_eq!(digest(&replayed), digest(&original));
+    }
+
+    #[test]
+    fn digest_tells_the_other_operations_apart() {
+        let address = |name: &str, key: &str| SignalAddress { name: name.parse().unwrap(), key: key.to_owned() };
+        let child = |[flow, source, input]: [&str; 3], relation| {
+            Operation::Child(ChildRun {
+                flow: flow.parse().unwrap(),
+                input: input.to_owned().into(),
+                source_key: Some(source.to_owned()),
+                relation,
+            })
+        };
+        assert_parts_matter(|[name, key, body]| {
+            Operation::Signal { address: address(name, key), body: body.to_owned().into() }.digest()
+        });
+        assert_parts_matter(|[name, key]| Operation::Wait { address: address(name, key), timeout: None }.digest());
+        assert_parts_matter(|parts| child(parts, Relation::Awaited).digest());
+
+        let second = Duration::from_secs(1);
+        let response =
+            StepResponse { status: 200, headers: Vec::new(), body: Bytes::new(), blob: None, redirected_to: None };
+        let operations = [
+            Operation::Callback,
+            Operation::Timer(second),
+            Operation::Timer(2 * second),
+            Operation::Sleep(Due::After(second)),
+            Operation::Sleep(Due::At(Timestamp::from_millis(1_000))),
+            Operation::Sleep(Due::At(Timestamp::from_millis(2_000))),
+            Operation::Wait { address: address("a", "a"), timeout: None },
+            Operation::Wait { address: address("a", "a"), timeout: Some(Due::After(second)) },
+            child(["a"; 3], Relation::Detached),
+            child(["a"; 3], Relation::Awaited),
+            child(["a"; 3], Relation::Successor),
+            Operation::Records { verb: RecordVerb::Get, body: "a".into() },
+            Operation::Records { verb: RecordVerb::Get, body: "b".into() },
+            Operation::Records { verb: RecordVerb::List, body: "a".into() },
+            Operation::Respond(StepResponse { status: 201, ..response.clone() }),
+            Operation::Respond(StepResponse { body: "a".into(), ..response.clone() }),
+            Operation::Respond(response),
+        ];
+        assert_distinct(&operations.map(|operation| operation.digest()));
+    }
+}

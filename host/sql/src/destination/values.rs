@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use data_encoding::BASE64;
 use forebay_core::model::keys::digest_parts;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::sql::ValueType;
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -110,7 +111,12 @@ fn shortest_decimal(text: &str) -> String {
     }
 }
 
-pub(super) fn digest<'a>(parts: impl IntoIterator<Item = &'a str>) -> ReceiptId {
+/// Returns the ID of the receipt of a whole call, given its step's idempotency key.
+pub(super) fn call_key(tenant: &TenantName, key: &str) -> ReceiptId {
+    digest(["call", tenant.as_str(), key])
+}
+
+fn digest<'a>(parts: impl IntoIterator<Item = &'a str>) -> ReceiptId {
     digest_parts(parts.into_iter().map(str::as_bytes))
 }
 
@@ -191,4 +197,55 @@ pub(super) fn decimal_digits(text: &str) -> Option<(usize, usize)> {
     let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
     let is_plain = !whole.is_empty() && whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
     is_plain.then_some((whole.len(), fraction.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use forebay_core::testing::assert_parts_matter;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::destination::{Mode, Statement};
+
+    /// Returns the key of a row of a statement that has the parameters `a`, `b` and `other`, and the first two as its key.
+    fn business_key(tenant: &str, name: &str, row: &Value, kind: ValueType) -> ReceiptId {
+        let statement = Statement {
+            name: name.to_owned(),
+            sql: String::new(),
+            parameters: ["a", "b", "other"].map(str::to_owned).into(),
+            key: ["a", "b"].map(str::to_owned).into(),
+            types: BTreeMap::new(),
+        };
+        let body = row.to_string();
+        let call = Call {
+            statement: &statement,
+            tenant: &tenant.parse().unwrap(),
+            body: body.as_bytes(),
+            mode: Mode::AtLeastOnce,
+            bytes_max: 0,
+            timeout: Duration::ZERO,
+        };
+        parse_rows(&call).unwrap()[0].business_key(&call, &[kind; 2]).unwrap()
+    }
+
+    #[test]
+    fn receipts_are_scoped_to_their_tenant_and_key() {
+        assert_parts_matter(|[tenant, key]| call_key(&tenant.parse().unwrap(), key));
+        assert_parts_matter(|[tenant, statement, a, b]| {
+            business_key(tenant, statement, &json!({ "a": a, "b": b, "other": 0 }), ValueType::Text)
+        });
+    }
+
+    #[test]
+    fn equal_values_have_one_business_key_that_never_changes() {
+        for (row, kind) in [
+            (json!({ "a": "10", "b": "0", "other": 1 }), ValueType::Text),
+            (json!({ "a": 10, "b": 0, "other": 2 }), ValueType::Integer),
+            (json!({ "a": "10.00", "b": "-0.0", "other": 3 }), ValueType::Decimal),
+        ] {
+            assert_eq!(business_key("acme", "insert", &row, kind)[..4], [0x32, 0x9b, 0xdf, 0xf3], "{row}");
+        }
+    }
 }

@@ -207,3 +207,15 @@ fn insert_payload(connection: &mut Connection<'_>, emitted: EmittedMessage, ordi
         traceparent = message.trace,
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn idempotency_key_is_scoped_to_its_tenant() {
+        assert_parts_matter(|[tenant, key]| scoped_key(&tenant.parse().unwrap(), key));
+    }
+}

@@ -49,3 +49,15 @@ impl SendKey {
         Self { id: Sha256::digest(format!("{tenant}:{key}")).into(), fingerprint }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn send_key_is_scoped_to_its_tenant() {
+        assert_parts_matter(|[tenant, key]| SendKey::new(&tenant.parse().unwrap(), key, [0; 32]).id);
+    }
+}

@@ -174,3 +174,25 @@ from_row!(|row| EventVariant {
     event_type,
     body: Body { bytes: row.get("body_bytes")?, ..Body::from_bytes(&row.read::<Part, _>()?.decode()?) }
 });
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+    use crate::testing::Fixture;
+
+    // ADM-5
+    #[tokio::test]
+    async fn keys_of_reused_events_depend_on_their_content_and_not_their_id() {
+        let fixture = Fixture::new().await;
+        // The derived key has no room for the end of this one.
+        let long = "k".repeat(KEY_BYTES_MAX - 3);
+        assert_parts_matter(|[key, source, body]| {
+            derived_key(&fixture.event(&format!("{long}{key}"), Some(source), body))
+        });
+        assert_parts_matter(|[event_type, body]| {
+            variant_key(1, &NewEvent { event_type: Some(event_type.to_owned()), ..fixture.event("k", None, body) })
+        });
+    }
+}

@@ -157,3 +157,21 @@ pub(crate) async fn forget_tenants(
     tx.connection.buffer(rows.iter().map(|&(_, key_hash)| query!(DELETE, key_hash)));
     Ok(rows.into_iter().map(|(tenant, _)| tenant).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_distinct;
+
+    use super::*;
+
+    // ERA-3
+    #[test]
+    fn hash_depends_on_the_secret_the_key_and_the_value() {
+        let cases = [(0, 0, Some("a")), (1, 0, Some("a")), (0, 1, Some("a")), (0, 0, Some("")), (0, 0, None)];
+        assert_distinct(
+            &cases.map(|(secret, key, value)| {
+                hash(&ErasureKey::derive([secret; 32]), &[key; 32], value.map(str::as_bytes))
+            }),
+        );
+    }
+}

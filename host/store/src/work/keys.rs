@@ -449,3 +449,57 @@ impl Owners {
         Ok(results)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+    use crate::testing::Fixture;
+
+    fn identity(webhook: &Webhook, tenant_created_ms: i64) -> [u8; 32] {
+        let event = &webhook.events[0];
+        let arrival = Arrival {
+            webhook,
+            event,
+            receipt: 0,
+            key: EventKey::new(webhook, event),
+            tenant_created_at: Timestamp::from_millis(tenant_created_ms),
+            chain_route: None,
+            anomalies: event.anomalies,
+            inserted: None,
+        };
+        arrival.identity()
+    }
+
+    // STP-14
+    #[tokio::test]
+    async fn identity_covers_exactly_what_makes_a_duplicate() {
+        let fixture = Fixture::new().await;
+        assert_parts_matter(|[tenant, pack, route, source, key, body]| {
+            let webhook = Webhook {
+                tenant: tenant.parse().unwrap(),
+                pack: pack.parse().unwrap(),
+                route: route.parse().unwrap(),
+                ..fixture.webhook(vec![fixture.event(key, Some(source), body)])
+            };
+            identity(&webhook, 0)
+        });
+        let [first, second] = ["a", "b"].map(|body| Webhook {
+            reused_key: ReusedKey::Variant,
+            ..fixture.webhook(vec![fixture.event("k", None, body)])
+        });
+        assert_eq!(identity(&first, 0), identity(&second, 0));
+        assert_ne!(identity(&first, 0), identity(&first, 1));
+    }
+
+    // ERA-3
+    #[test]
+    fn erased_key_is_scoped_to_its_tenant_and_route() {
+        assert_parts_matter(|[tenant, route, key]| {
+            let key =
+                EventKey { tenant: tenant.parse().unwrap(), route: route.parse().unwrap(), dedup_key: key.to_owned() };
+            key.hash(&ErasureKey::derive([0; 32]))
+        });
+    }
+}

@@ -77,3 +77,17 @@ pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Tim
     supersede::apply(tx, superseded.collect());
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn each_route_and_source_has_its_own_lane() {
+        assert_parts_matter(|[tenant, pack, route, source]| {
+            lane_key(&tenant.parse().unwrap(), &pack.parse().unwrap(), &route.parse().unwrap(), source)
+        });
+    }
+}

@@ -276,3 +276,15 @@ pub(super) fn keep_webhook_secrets(old: &CredentialSpec, new: &mut CredentialSpe
         new.clone_from(old);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn account_key_is_scoped_to_its_app() {
+        assert_parts_matter(|[app, account]| account_key(app, account));
+    }
+}

@@ -50,3 +50,15 @@ pub(super) fn decode(engine: &Engine, key: &str, bytes: &[u8]) -> Result<Compone
 fn digest(key: &str, code: &[u8]) -> [u8; DIGEST_BYTES] {
     Sha256::new().chain_update(key).chain_update([0]).chain_update(code).finalize().into()
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn digest_binds_the_code_to_its_key() {
+        assert_parts_matter(|[key, code]| digest(key, code.as_bytes()));
+    }
+}

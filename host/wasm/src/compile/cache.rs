@@ -111,3 +111,18 @@ impl ArtifactCache {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_distinct;
+
+    use super::*;
+
+    #[test]
+    fn key_depends_on_the_component_and_the_engine() {
+        assert_distinct(&[(0, 0), (1, 0), (0, 1)].map(|(digest, compatibility_hash)| {
+            let directory = Dir::open_ambient_dir(".", ambient_authority()).unwrap();
+            ArtifactCache { directory, compatibility_hash, env: Env::system() }.key(&[digest; 32])
+        }));
+    }
+}
