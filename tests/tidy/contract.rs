@@ -1,20 +1,43 @@
-//! Checks that every clause of `docs/contract.md` has a test, and that tests cite only clauses that exist.
+//! Checks that every clause of `docs/contract.md` has a test, which CI runs unless the clause is marked, and that tests
+//! cite only clauses that exist.
 //!
 //! A test cites clauses in a tag comment above it, such as `// CLM-5` or `// ADM-4, ADM-5`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs;
 
 use super::source::{assert_no_findings, files, root};
+use super::test_functions::{EngineSets, test_functions};
+
+/// Follows the ID of a clause whose tests all run outside CI.
+const NOT_IN_CI: &str = "** ‡";
 
 #[test]
 fn clauses_and_tags_match() {
-    let contract = fs::read_to_string(root().join("docs/contract.md")).expect("failed to read the contract");
-    let clauses: BTreeSet<&str> = contract.lines().filter_map(line_id).collect();
     let sources = files("rs");
-    let cited: BTreeSet<&str> = sources.iter().flat_map(|file| cited_ids(&file.text)).collect();
-    assert_no_findings(cited.difference(&clauses).map(ToString::to_string).collect(), "unknown contract IDs:");
-    assert_no_findings(clauses.difference(&cited).map(ToString::to_string).collect(), "clauses without a tagged test:");
+    let sets = EngineSets::find(&sources);
+    // Whether CI runs any of the tests that cite an ID.
+    let mut cited: BTreeMap<&str, bool> = BTreeMap::new();
+    for test in sources.iter().flat_map(test_functions) {
+        for id in test.header.iter().copied().flat_map(parse_tags) {
+            *cited.entry(id).or_default() |= test.runs_in_ci(&sets);
+        }
+    }
+
+    let contract = fs::read_to_string(root().join("docs/contract.md")).expect("failed to read the contract");
+    let mut findings = Vec::new();
+    for line in contract.lines() {
+        let Some(id) = line_id(line) else { continue };
+        let is_marked = line.contains(NOT_IN_CI);
+        match cited.remove(id) {
+            None => findings.push(format!("{id} has no tagged test")),
+            Some(false) if !is_marked => findings.push(format!("{id} has no test in CI: add one, or mark it with ‡")),
+            Some(true) if is_marked => findings.push(format!("{id} has a test in CI: remove its ‡")),
+            Some(_) => {}
+        }
+    }
+    findings.extend(cited.keys().map(|id| format!("{id} is not in the contract")));
+    assert_no_findings(findings, "the contract and the tags of the tests disagree:");
 }
 
 /// Returns the ID of the contract entry that starts on `line`, if any.
@@ -28,27 +51,6 @@ fn is_id(text: &str) -> bool {
     (2..=3).contains(&letters.len())
         && letters.bytes().all(|byte| byte.is_ascii_uppercase())
         && number.parse::<u8>().is_ok()
-}
-
-/// Returns the contract IDs of the tags that precede a function.
-fn cited_ids(text: &str) -> Vec<&str> {
-    let mut cited = Vec::new();
-    let mut pending = Vec::new();
-    for line in text.lines() {
-        if is_attribute_or_comment(line) {
-            pending.extend(parse_tags(line));
-        } else if line.contains("fn ") {
-            cited.append(&mut pending);
-        } else {
-            pending.clear();
-        }
-    }
-    cited
-}
-
-fn is_attribute_or_comment(line: &str) -> bool {
-    let line = line.trim_start();
-    line.starts_with("#[") || line.starts_with("//") || line.starts_with(')') || line.is_empty()
 }
 
 /// Parses a tag comment: comma-separated IDs, optionally followed by a colon and a remark.

@@ -14,4 +14,5 @@ mod providers;
 mod releases;
 mod source;
 mod statements;
+mod test_functions;
 mod vocabulary;
