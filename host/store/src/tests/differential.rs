@@ -95,9 +95,13 @@ fn env_u64(name: &str, default: u64) -> u64 {
 }
 
 // ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
-#[apply(server_dialects)]
+#[apply(only_postgres)]
 #[tokio::test]
 async fn engines_agree_after_every_step() {
+    compare_histories().await;
+}
+
+async fn compare_histories() {
     // A history is slow, so only one server gets a second one by default.
     let is_reference = matches!(Backend::current(), Backend::MariaDb);
     let histories = env_u64("FOREBAY_DIFFERENTIAL_HISTORIES", if is_reference { 2 } else { 1 });
@@ -147,6 +151,21 @@ const OUTCOME_CHECK_INTERVAL: usize = 1_000;
 
 mod extended {
     use super::*;
+
+    macro_rules! dialects_but_postgres {
+        ($($test:tt)*) => {
+            forebay_testkit::on_backends! {
+                [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_pgbouncer PgBouncer, on_oceanbase OceanBase,
+                 on_external External] $($test)*
+            }
+        };
+    }
+
+    #[apply(dialects_but_postgres)]
+    #[tokio::test]
+    async fn engines_agree_after_every_step() {
+        compare_histories().await;
+    }
 
     #[tokio::test]
     async fn histories_cover_every_outcome() {

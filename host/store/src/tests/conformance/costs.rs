@@ -51,19 +51,19 @@ async fn costs_with_backlog(fixture: Fixture, shape: BacklogShape, rows: u32) ->
 }
 
 const SMALL_BACKLOG: u32 = 1_000;
-
-/// Seeding is slow, so only one server gets the full size.
-fn large_backlog() -> u32 {
-    if matches!(Backend::current(), Backend::Sqlite | Backend::MariaDb) { 200_000 } else { 10_000 }
-}
+const LARGE_BACKLOG: u32 = 10_000;
 
 // CLM-9
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn operation_cost_is_independent_of_backlog_size() {
+    compare_operation_costs(LARGE_BACKLOG).await;
+}
+
+async fn compare_operation_costs(rows: u32) {
     for shape in BacklogShape::ALL {
         let small = costs_with_backlog(start_measured().await, shape, SMALL_BACKLOG).await;
-        let large = costs_with_backlog(start_measured().await, shape, large_backlog()).await;
+        let large = costs_with_backlog(start_measured().await, shape, rows).await;
         for ((operation, small), (_, large)) in small.named().into_iter().zip(large.named()) {
             assert!(
                 large * 20 <= small * 21,
@@ -158,10 +158,12 @@ async fn retention_costs_with_backlog(rows: u32) -> [[u64; 2]; 2] {
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn retention_cost_is_independent_of_store_size() {
-    let (small, large) = (
-        retention_costs_with_backlog(SMALL_BACKLOG).await,
-        retention_costs_with_backlog(large_backlog().min(50_000)).await,
-    );
+    compare_retention_costs(LARGE_BACKLOG).await;
+}
+
+async fn compare_retention_costs(rows: u32) {
+    let small = retention_costs_with_backlog(SMALL_BACKLOG).await;
+    let large = retention_costs_with_backlog(rows).await;
     for (small, large) in small.into_iter().flatten().zip(large.into_iter().flatten()) {
         assert!(large * 20 <= small * 23, "cost is {large:?} in a large store but {small:?} in a small one");
     }
@@ -202,4 +204,21 @@ async fn child_is_found_without_reading_other_events() {
     let id: EventId = raw.connection().query_one(query!("SELECT id FROM event WHERE ordinal = 1")).await.unwrap();
     let cost = fixture.read_cost(query!(summary::CHILD, id)).await;
     assert!(cost < 500, "{cost}");
+}
+
+mod extended {
+    use super::*;
+
+    /// Seeding is slow, so only one server gets the full size.
+    macro_rules! sqlite_and_mariadb {
+        ($($test:tt)*) => { forebay_testkit::on_backends! { [on_sqlite Sqlite, on_mariadb MariaDb] $($test)* } };
+    }
+
+    // CLM-9, RET-5
+    #[apply(sqlite_and_mariadb)]
+    #[tokio::test]
+    async fn costs_are_the_same_with_a_huge_backlog() {
+        compare_operation_costs(200_000).await;
+        compare_retention_costs(50_000).await;
+    }
 }
