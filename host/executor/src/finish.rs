@@ -1,6 +1,6 @@
 //! Records the outcome of an execution, and sends the steps that its commit has admitted.
 //!
-//! A suspension is an outcome too. The transaction is in `store::work::finalize`.
+//! A suspension is an outcome too. The transaction is in `store::queue::finalize`.
 //!
 //! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `NotRecorded` is ambiguous:
 //! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.

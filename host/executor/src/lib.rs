@@ -13,12 +13,12 @@
 //! A run that awaits a step gives up its slot and its lease. Its guest may stay in memory (`residents`), and goes on
 //! when the response arrives (`continuation`) or when the run is claimed again. Otherwise it is *replayed*: a new guest
 //! executes it from the start, and gets the stored outcomes of its steps from the journal. An operator's replay, in
-//! contrast, creates a new run (`store::work::replay`).
+//! contrast, creates a new run (`store::queue::replay`).
 //!
 //! The path of an HTTP step:
 //! 1. The guest starts it and pauses (`wasm::instance`), and `wasm::run` finds that it is not in the journal.
 //! 2. `durable` turns it into a `Disposition::Wait`, and `finish` asks for a permit (`timeline::step_lanes`).
-//! 3. `store::work::finalize` commits it. With a permit that the commit accepts, it is *direct*, and is sent at once
+//! 3. `store::queue::finalize` commits it. With a permit that the commit accepts, it is *direct*, and is sent at once
 //!    (`publisher::direct`). Otherwise it is *queued* as a message, which the timeline later claims and hands to
 //!    `publisher::batch`.
 //! 4. Either way, the response is offered to the run (`publisher::answer`), which records it with its next steps

@@ -234,7 +234,7 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             WHEN work_item.state = {delayed} AND work_item.sort_key < {held_from} THEN 'retrying' \
             ELSE 'queued' END)",
     ),
-    // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `work::ordinal`.
+    // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `queue::ordinal`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),
 ];

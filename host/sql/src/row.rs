@@ -414,7 +414,8 @@ fn failure_class(name: &str) -> Option<FailureClass> {
 ///
 /// A snapshot can include a transaction but miss the one that it waited for (see `Messages::feed`). It then sees
 /// a decrement without the earlier increment, and the sum is briefly negative. A persistently negative sum means that
-/// the counter is wrong (see the store's `maintenance::counters`), so every occurrence is recorded in a metric.
+/// the counter is wrong (see the store's `operations::maintenance::counters`), so every occurrence is recorded in a
+/// metric.
 pub struct Sum(pub u64);
 
 impl Sum {

@@ -2,6 +2,8 @@
 //!
 //! A run's [`FlowChanges`] are written by the transaction that finishes or suspends its WorkItem, so the lease fences
 //! them too. A run without changes causes no statement here.
+//!
+//! `runs` carries out what runs do to each other, such as signals, children and cancellation.
 
 pub(crate) mod direct;
 pub(crate) mod disposal;
@@ -11,6 +13,7 @@ pub(crate) mod logs;
 pub(crate) mod records;
 mod redraws;
 pub(crate) mod resume;
+pub(crate) mod runs;
 mod schedules;
 pub(crate) mod summary;
 pub(crate) mod timers;
@@ -28,8 +31,8 @@ use self::journal::{Admissions, FinishedStep, HeadReads};
 use self::records::LockedRecords;
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
 use crate::StoreError;
+use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
-use crate::transaction::Transaction;
 
 /// Selects what [`Journals::load_flows`](crate::handles::Journals::load_flows) reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -2,6 +2,15 @@
 //!
 //! The reads and writes of each subject are on one of the [`handles`], as in `store.leases().claim(..)`.
 //!
+//! | Module | Contents |
+//! |---|---|
+//! | `commit` | The writer and its transactions |
+//! | `queue` | Events and WorkItems, from intake to their finish |
+//! | `flows` | Journals, records and timers, and what runs do to each other |
+//! | `delivery` | Messages and Delay Shards |
+//! | `catalog` | Tenants, packs, resources and blobs |
+//! | `operations` | Queries, checks, repairs and retention |
+//!
 //! All writes go through the writer, which performs group commit without a timer. It collects the requests that arrived
 //! during the previous transaction, applies them in one transaction and replies once the commit is durable. Standalone
 //! reads use a separate connection pool.
@@ -13,41 +22,17 @@
 //!   lease changes nothing, and the result reports the loss.
 //! - The current time is always passed in as `now`.
 
-mod activity;
+mod catalog;
+mod commit;
+mod delivery;
+mod flows;
+mod operations;
+mod queue;
+
 mod body;
 mod error;
 pub mod handles;
-mod health;
-mod monitor;
-
-mod audit;
-mod blobs;
-mod compat;
-mod flows;
-mod history;
-mod incidents;
-mod messages;
-mod packs;
-mod parked;
-mod quotas;
-mod rate_limits;
-mod request_shares;
-mod resources;
-mod retention;
-mod rewind;
-mod runs;
-mod sharding;
-mod shards;
-mod signatures;
 mod time;
-mod transaction;
-mod watchdog;
-mod work;
-mod writer;
-mod writes;
-
-mod maintenance;
-mod query;
 
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
@@ -59,13 +44,45 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use audit::AuditFilter;
-pub use blobs::{BlobCatalog, BlobOrigin, BlobReservation, BlobRoom, BlobRow};
-pub use compat::{LegacyScan, SchedulerLease};
+pub use catalog::blobs::{BlobCatalog, BlobOrigin, BlobReservation, BlobRoom, BlobRow};
+pub use catalog::packs::{
+    ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
+    ServingGeneration, StoredManifest,
+};
+pub use catalog::resources::{
+    REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND,
+    TOKEN_KIND,
+};
+pub use commit::request_shares::RequestShares;
+pub use commit::rewind::restore::{AfterRestore, record_restore, restore};
+pub use commit::transaction::emitted::SendKey;
+pub use commit::transaction::feeds::{FeedSegment, FeedUpdate};
+pub use commit::transaction::incidents::{IncidentKey, IncidentKind, Occurrences};
+pub use commit::transaction::usage::UsageByTenant;
+pub use commit::writer::commit::describe_metrics;
+pub use delivery::messages::feed::FeedPage;
+pub use delivery::messages::send::{SendItem, SendOutcome, SendRequest};
+pub use delivery::messages::sequencer::UNSEQUENCED;
+pub use delivery::messages::{
+    Admission, AdmissionRequest, AttemptTrace, CancelOutcome, OutcomeRecord, Payload, RedriveOutcome,
+    RescheduleOutcome, Resolution, ResolveOutcome,
+};
+pub use delivery::rate_limits::RateReservation;
+pub use delivery::sharding::ShardId;
+pub use delivery::shards::checkpoints::CheckpointRow;
+pub use delivery::shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX};
+pub use delivery::shards::gates::{Backoff, GateChange, GateOrigin};
+pub use delivery::shards::hosts::{BlockedLane, HOSTS_MAX, Heartbeat, Membership};
+pub use delivery::shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
+pub use delivery::shards::{ShardLease, ShardRow};
 pub use error::StoreError;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
 pub use flows::journal::ReplayBasis;
 pub use flows::records::feed::{FeedCursor, InvalidFeedCursor};
+pub use flows::runs::cancel::{CancelMode, CancelRunOutcome};
+pub use flows::runs::lookup::Callback;
+pub use flows::runs::truncation::JournalTail;
+pub use flows::runs::waiters::RunResponse;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
@@ -88,89 +105,59 @@ pub use forebay_sql::witness::Witness;
 use forebay_sql::{Connection, Engine, FromRow, Query, query};
 pub use forebay_sql::{LeaseClock, SqlError, migrate};
 use futures_util::future::BoxFuture;
-pub use history::{HistoryRange, SeriesCounts};
-pub use incidents::PendingIncidents;
-pub use maintenance::counters::CounterMismatch;
-pub use maintenance::coverage::{CoverageRepair, RouteRules, RouteRulesParser};
-pub use maintenance::doctor::{DATABASE_LOCK_CHECK, Inspection, RepairReport, inspect, repair};
-pub use maintenance::reader::Reader;
-pub use maintenance::readiness::CoverageScan;
-pub use maintenance::resize::resize_shards;
-pub use maintenance::transfer::{Moved, move_store};
-pub use messages::feed::FeedPage;
-pub use messages::send::{SendItem, SendOutcome, SendRequest};
-pub use messages::sequencer::UNSEQUENCED;
-pub use messages::{
-    Admission, AdmissionRequest, AttemptTrace, CancelOutcome, OutcomeRecord, Payload, RedriveOutcome,
-    RescheduleOutcome, Resolution, ResolveOutcome,
-};
-pub use packs::{
-    ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
-    ServingGeneration, StoredManifest,
-};
-pub use parked::{AccountEvents, PARKED_PAGE_MAX, ParkOutcome, ParkRequest, ParkedAccount, ParkedEvent};
-pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
-pub use query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageRequest, StoredMessage};
-pub use query::messages::is_message_cursor;
-pub use query::owners::{Delivery, RowId};
-pub use query::peek::{PEEK_ROWS_MAX, PeekRequest};
-pub use query::scan::SCAN_ROWS_MAX;
-pub use query::stats::{ExactStats, Stats};
-pub use rate_limits::RateReservation;
-pub use request_shares::RequestShares;
-pub use resources::{
-    REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND,
-    TOKEN_KIND,
-};
-pub use retention::generations::ClosedGenerations;
-pub use retention::{
+pub use operations::audit::AuditFilter;
+pub use operations::history::{HistoryRange, SeriesCounts};
+pub use operations::incidents::PendingIncidents;
+pub use operations::maintenance::counters::CounterMismatch;
+pub use operations::maintenance::coverage::{CoverageRepair, RouteRules, RouteRulesParser};
+pub use operations::maintenance::doctor::{DATABASE_LOCK_CHECK, Inspection, RepairReport, inspect, repair};
+pub use operations::maintenance::reader::Reader;
+pub use operations::maintenance::readiness::CoverageScan;
+pub use operations::maintenance::resize::resize_shards;
+pub use operations::maintenance::transfer::{Moved, move_store};
+pub use operations::query::filter::{AttemptFailure, EventFilter, MessageFilter};
+pub use operations::query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageRequest, StoredMessage};
+pub use operations::query::messages::is_message_cursor;
+pub use operations::query::owners::{Delivery, RowId};
+pub use operations::query::peek::{PEEK_ROWS_MAX, PeekRequest};
+pub use operations::query::scan::SCAN_ROWS_MAX;
+pub use operations::query::stats::{ExactStats, Stats};
+pub use operations::retention::generations::ClosedGenerations;
+pub use operations::retention::{
     EXPIRED_COUNT_MAX, ErasureRound, ErasureSelector, HostShare, PURGE_PAGE_MIN, PurgePage, PurgeScan,
     RetentionCategory, RetentionCursor,
 };
-pub use rewind::restore::{AfterRestore, record_restore, restore};
-pub use runs::cancel::{CancelMode, CancelRunOutcome};
-pub use runs::lookup::Callback;
-pub use runs::truncation::JournalTail;
-pub use runs::waiters::RunResponse;
-pub use sharding::ShardId;
-pub use shards::checkpoints::CheckpointRow;
-pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX};
-pub use shards::gates::{Backoff, GateChange, GateOrigin};
-pub use shards::hosts::{BlockedLane, HOSTS_MAX, Heartbeat, Membership};
-pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
-pub use shards::{ShardLease, ShardRow};
+pub use operations::watchdog::Overview;
+pub use operations::watchdog::messages::{MessageScan, ShardProgress, WatchedMessage};
+pub use operations::watchdog::runs::{LastTick, QueueEnd, QueueProgress, RunCount, StuckRuns, WaitingCursor};
+pub use queue::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
+pub use queue::compat::{LegacyScan, SchedulerLease};
+pub use queue::drain::{DRAIN_ROWS_MAX, DrainTarget, TimerForecast};
+pub use queue::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, Webhook, WebhookKind};
+pub use queue::finish::{
+    AttemptOutcome, Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, SuccessorLease,
+};
+pub use queue::followers::Follower;
+pub use queue::holds::HeldRuns;
+pub use queue::moves::{MoveOutcome, RunMove};
+pub use queue::parked::{AccountEvents, PARKED_PAGE_MAX, ParkOutcome, ParkRequest, ParkedAccount, ParkedEvent};
+pub use queue::replay::{Replay, ReplayCheck, ReplayOutcome};
+pub use queue::shares::TenantShares;
+pub use queue::survey::{QueueState, Survey};
+pub use queue::sweep::{Sweep, SweepCursor};
+pub use queue::unfinished::UnfinishedRun;
 pub use time::{DatabaseTime, StoreTime};
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::timeout_at;
-pub use transaction::emitted::SendKey;
-pub use transaction::feeds::{FeedSegment, FeedUpdate};
-pub use transaction::incidents::{IncidentKey, IncidentKind, Occurrences};
-pub use transaction::usage::UsageByTenant;
-pub use watchdog::Overview;
-pub use watchdog::messages::{MessageScan, ShardProgress, WatchedMessage};
-pub use watchdog::runs::StuckRuns;
-pub use watchdog::runs::{LastTick, QueueEnd, QueueProgress, RunCount, WaitingCursor};
-pub use work::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
-pub use work::drain::{DRAIN_ROWS_MAX, DrainTarget, TimerForecast};
-pub use work::enqueue::{EnqueueCounts, EnqueueOutcome, NewEvent, Webhook, WebhookKind};
-pub use work::finish::{
-    AttemptOutcome, Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, SuccessorLease,
-};
-pub use work::followers::Follower;
-pub use work::holds::HeldRuns;
-pub use work::moves::{MoveOutcome, RunMove};
-pub use work::replay::{Replay, ReplayCheck, ReplayOutcome};
-pub use work::shares::TenantShares;
-pub use work::survey::{QueueState, Survey};
-pub use work::sweep::{Sweep, SweepCursor};
-pub use work::unfinished::UnfinishedRun;
-pub use writer::commit::describe_metrics;
 
-use self::monitor::Monitor;
-use self::rewind::RewindGuard;
-use self::writer::connection::WriterConnection;
-use self::writer::durability::Notifiers;
-use self::writer::{Writer, WriterDeps};
+use self::commit::monitor::Monitor;
+use self::commit::rewind::RewindGuard;
+use self::commit::writer::connection::WriterConnection;
+use self::commit::writer::durability::Notifiers;
+use self::commit::writer::{self, Writer, WriterDeps};
+use self::commit::{request_shares, transaction, writes};
+use self::delivery::shards;
+use self::operations::{health, maintenance};
 
 /// Location and resource limits of a [`Store`].
 #[derive(Debug, Clone)]

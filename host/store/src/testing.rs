@@ -25,7 +25,7 @@ use forebay_testkit::database::Backend;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-pub use super::writer::faults::CommitFault;
+pub use super::commit::writer::faults::CommitFault;
 use super::{
     ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishAuthority, FinishOutcome, InstallMode, InstallOutcome,
     LeaseClock, NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreOptions,

@@ -49,8 +49,8 @@ use forebay_testkit::{
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use super::maintenance::{counters, coverage};
-use super::shards::ShardSet;
+use super::delivery::shards::ShardSet;
+use super::operations::maintenance::{counters, coverage};
 use super::testing::{
     CommitFault, Fixture, LEASE, START, create_database, create_database_url, done, env, options, pack, tenant,
 };

@@ -1,4 +1,4 @@
-//! Carries out what steps do: timers, signals, children and cancellation. It follows `forebay_store::runs`.
+//! Carries out what steps do: timers, signals, children and cancellation. It follows `forebay_store::flows::runs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -4,8 +4,8 @@
 //! Publish Admission, and its response clears that again. If the attempt ends in any other way, the step becomes a
 //! message that is `publishing`, to which the ordinary rules for outcomes and recovery apply.
 //!
-//! The run asks the lane through `timeline::step_lanes`, `work::finalize` commits the admission, and
-//! `publisher::direct` sends the request. The outcome comes back to `work::finalize` if the run records it with its
+//! The run asks the lane through `timeline::step_lanes`, `queue::finalize` commits the admission, and
+//! `publisher::direct` sends the request. The outcome comes back to `queue::finalize` if the run records it with its
 //! next steps, and to [`end`] otherwise.
 //!
 //! The lock on the WorkItem protects the row, and the shard's lease fences it.
@@ -22,13 +22,13 @@ use forebay_sql::{ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, co
 use super::journal::FinishedStep;
 use super::resume::LockedRuns;
 use crate::StoreError;
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::emitted::EmittedMessage;
+use crate::delivery::messages::transitions::OwnerRequest;
+use crate::delivery::messages::{OutcomeRecord, outbox};
+use crate::delivery::sharding::ShardId;
+use crate::delivery::shards::{ShardLease, ShardSet};
 use crate::handles::Journals;
-use crate::messages::transitions::OwnerRequest;
-use crate::messages::{OutcomeRecord, outbox};
-use crate::sharding::ShardId;
-use crate::shards::{ShardLease, ShardSet};
-use crate::transaction::Transaction;
-use crate::transaction::emitted::EmittedMessage;
 
 const SELECT: &str = "
     SELECT work_item_id AS run, number, message_id AS id, shard

@@ -10,8 +10,8 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_sql::{ReadBatch, SqlError, columns, query};
 
 use crate::StoreError;
+use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
-use crate::transaction::Transaction;
 
 /// Number of steps that one transaction deletes of each long journal.
 const PAGE_ROWS: usize = 1_024;

@@ -10,8 +10,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{Lock, SqlError, columns, query, row_struct};
 
 use crate::StoreError;
+use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
-use crate::transaction::Transaction;
 
 /// Number of steps that one transaction copies.
 const PAGE_STEPS: u32 = 1_024;

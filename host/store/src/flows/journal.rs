@@ -26,9 +26,9 @@ use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, colu
 
 use super::FlowQuery;
 use crate::StoreError;
+use crate::commit::transaction::Transaction;
+use crate::delivery::sharding::ShardId;
 use crate::handles::Journals;
-use crate::sharding::ShardId;
-use crate::transaction::Transaction;
 
 pub(crate) const STEPS: &str = "
     SELECT number, retries, inherited, started_after, completion, received_at, elapsed_ms, message_id, idempotency_key,

@@ -12,8 +12,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, query, row_struct};
 
 use crate::StoreError;
+use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
-use crate::transaction::Transaction;
 
 const SELECT: &str = "SELECT segment, logged_at, entries FROM run_log WHERE work_item_id = :id ORDER BY segment";
 

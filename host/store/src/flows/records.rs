@@ -22,9 +22,9 @@ use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, 
 use sha2::{Digest, Sha256};
 
 use self::feed::{Feed, TOMBSTONE_LIFETIME};
+use crate::commit::transaction::Transaction;
+use crate::flows::runs::signals;
 use crate::handles::Records;
-use crate::runs::signals;
-use crate::transaction::Transaction;
 use crate::{Page, PageRequest, StoreError};
 
 /// Size of the values at which a page for the API ends.

@@ -25,9 +25,9 @@ use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
 
 use super::journal::FinishedStep;
 use crate::StoreError;
-use crate::blobs::references;
+use crate::catalog::blobs::references;
+use crate::commit::transaction::{Scope, Transaction};
 use crate::handles::Journals;
-use crate::transaction::{Scope, Transaction};
 
 /// A run and the number of one of its steps.
 pub(crate) type StepKey = (WorkItemId, u32);

@@ -10,9 +10,9 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, from_row, query};
 
 use crate::StoreError;
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::authority::retain_existing;
 use crate::handles::Schedules;
-use crate::transaction::Transaction;
-use crate::transaction::authority::retain_existing;
 
 /// Identifies a pack's schedule in one tenant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -13,8 +13,8 @@ use forebay_core::model::url::elide_query;
 use forebay_sql::{Connection, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
 
 use super::journal::{decode_blob, decode_error};
+use crate::delivery::messages::outbox;
 use crate::handles::Journals;
-use crate::messages::outbox;
 use crate::{SCAN_ROWS_MAX, StoreError};
 
 /// Maximum number of steps in a page.

@@ -10,7 +10,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query};
 
-use crate::transaction::Transaction;
+use crate::commit::transaction::Transaction;
 
 pub(super) const CURRENT: &str = "SELECT message_id FROM {batch} {join} timer ON message_id = :message_id";
 

@@ -3,7 +3,7 @@
 use strum::VariantArray;
 
 use super::*;
-use crate::work::ordinal::WORK_TYPES_PER_EVENT;
+use crate::queue::ordinal::WORK_TYPES_PER_EVENT;
 
 /// First ordinal of seeded rows, far above any that the store assigns during a test.
 const FIRST_ORDINAL: u32 = 10_000_000;

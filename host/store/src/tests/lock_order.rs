@@ -5,9 +5,9 @@ use forebay_sql::sequences::Sequences;
 
 use super::multi_host::start_host;
 use super::*;
-use crate::transaction::{Transaction, TxClock, TxContext};
-use crate::work::contention::Attempt;
-use crate::work::finalize;
+use crate::commit::transaction::{Transaction, TxClock, TxContext};
+use crate::queue::contention::Attempt;
+use crate::queue::finalize;
 
 const ROUTE_LANE_ID: &str = "SELECT id FROM lane WHERE kind = {route_lane}";
 const SOURCE_LANE_ID: &str = "SELECT id FROM lane WHERE kind = {source_lane}";

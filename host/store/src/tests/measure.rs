@@ -9,11 +9,11 @@ use forebay_sql::migrations;
 use forebay_sql::sequences::Sequences;
 
 use super::*;
-use crate::query::live;
-use crate::retention;
-use crate::transaction::{Transaction, TxClock, TxContext};
-use crate::work::contention::{Attempt, Attempted};
-use crate::work::{claiming, finalize};
+use crate::commit::transaction::{Transaction, TxClock, TxContext};
+use crate::operations::query::live;
+use crate::operations::retention;
+use crate::queue::contention::{Attempt, Attempted};
+use crate::queue::{claiming, finalize};
 
 /// Samples per operation. The minimum is used, because warm-up and background work only ever add cost.
 const SAMPLES: usize = 4;
@@ -208,20 +208,26 @@ impl Fixture {
 
     /// Runs a search for events to its end. Returns the number of matches and the cost of each page.
     pub(super) async fn event_search_costs(&self, filter: &EventFilter) -> (usize, Vec<u64>) {
-        self.search_costs(async |tx, page| crate::query::events::list(&mut tx.connection, filter, page).await.unwrap())
-            .await
+        self.search_costs(async |tx, page| {
+            crate::operations::query::events::list(&mut tx.connection, filter, page).await.unwrap()
+        })
+        .await
     }
 
     /// Returns the length of the first page of a search for events, whether it is the last, and its cost.
     pub(super) async fn first_events(&self, filter: &EventFilter) -> (usize, bool, u64) {
-        self.first_page(async |tx, page| crate::query::events::list(&mut tx.connection, filter, page).await.unwrap())
-            .await
+        self.first_page(async |tx, page| {
+            crate::operations::query::events::list(&mut tx.connection, filter, page).await.unwrap()
+        })
+        .await
     }
 
     /// Like [`Self::first_events`], for messages.
     pub(super) async fn first_messages(&self, filter: &MessageFilter) -> (usize, bool, u64) {
-        self.first_page(async |tx, page| crate::query::messages::list(&mut tx.connection, filter, page).await.unwrap())
-            .await
+        self.first_page(async |tx, page| {
+            crate::operations::query::messages::list(&mut tx.connection, filter, page).await.unwrap()
+        })
+        .await
     }
 
     async fn first_page<T, Id>(
@@ -241,7 +247,7 @@ impl Fixture {
 
     pub(super) async fn cheap_stats_cost(&self) -> u64 {
         self.measure(async |tx, meter| {
-            live::read(&mut tx.connection, None, crate::query::stats::Precision::Cheap, self.now().into())
+            live::read(&mut tx.connection, None, crate::operations::query::stats::Precision::Cheap, self.now().into())
                 .await
                 .unwrap();
             meter.lap(tx).await

@@ -4,11 +4,11 @@ use expect_test::{Expect, expect};
 use forebay_sql::explainable;
 
 use super::*;
+use crate::catalog::packs;
+use crate::flows::runs::{signals, wind_down};
 use crate::flows::{journal, resume};
-use crate::packs;
-use crate::runs::{signals, wind_down};
-use crate::watchdog::{messages, runs};
-use crate::work::{candidate, claiming, drain, finalize, handoff, lane, projection, promotion, supersede};
+use crate::operations::watchdog::{messages, runs};
+use crate::queue::{candidate, claiming, drain, finalize, handoff, lane, projection, promotion, supersede};
 
 /// Returns the plan steps that access tables, omitting value lists and sorts.
 async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
@@ -109,7 +109,11 @@ async fn handoff_projection_and_drain_use_indexes() {
             expect!["SEARCH work_item USING INDEX work_item_waiting_source (waiting_source=?)"],
         ),
         ("supersede", supersede::SUPERSEDE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
-        ("drain: load", crate::work::unfinished::LOAD, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        (
+            "drain: load",
+            crate::queue::unfinished::LOAD,
+            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
+        ),
         ("drain: move", drain::MOVE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
         ("drain: dead-letter", drain::MARK_DEAD, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
         (

@@ -168,7 +168,7 @@ async fn outbox_of_one_shard_is_read_without_that_of_another() {
     let entries =
         "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'message_outbox%'";
     let before = raw.count(entries).await;
-    let oldest = query!(crate::messages::sequencer::OLDEST, shard = ShardId(1), limit = 10_u32);
+    let oldest = query!(crate::delivery::messages::sequencer::OLDEST, shard = ShardId(1), limit = 10_u32);
     assert_eq!(raw.connection().modify(oldest).await.unwrap(), 0);
     assert!(raw.count(entries).await - before < 10);
 }

@@ -5,7 +5,7 @@ use forebay_core::model::origin::RunOrigin;
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::rewind::WRITERS_MAX;
+use crate::commit::rewind::WRITERS_MAX;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 /// What an interval allows for requests in flight and for clocks.
@@ -149,9 +149,9 @@ async fn restore_is_in_progress_until_the_last_table_is_replaced() {
     let (url, witness) = (fixture.options.database_url.as_ref().unwrap(), witness(&fixture));
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("DELETE FROM commit_witness").await;
-    assert!(!crate::rewind::is_restored(url, &witness).await.unwrap());
+    assert!(!crate::commit::rewind::is_restored(url, &witness).await.unwrap());
     raw.execute("DELETE FROM writer").await;
-    assert!(crate::rewind::is_restored(url, &witness).await.unwrap());
+    assert!(crate::commit::rewind::is_restored(url, &witness).await.unwrap());
     assert_eq!(raw.count("SELECT count(*) FROM writer").await, 0);
 }
 

@@ -4,11 +4,11 @@ use forebay_sql::sequences::Sequences;
 
 use super::multi_host::start_host;
 use super::*;
-use crate::transaction::{Transaction, TxClock, TxContext};
-use crate::work::contention::{Attempt, Attempted, OnBusy};
-use crate::work::enqueue::EncodedWebhook;
-use crate::work::promotion::{Departure, LockedLanes};
-use crate::work::{claiming, finalize, materialize};
+use crate::commit::transaction::{Transaction, TxClock, TxContext};
+use crate::queue::contention::{Attempt, Attempted, OnBusy};
+use crate::queue::enqueue::EncodedWebhook;
+use crate::queue::promotion::{Departure, LockedLanes};
+use crate::queue::{claiming, finalize, materialize};
 
 /// Begins a transaction that stands for another host's writer.
 async fn begin(raw: &mut RawConnection) -> Transaction<'_> {

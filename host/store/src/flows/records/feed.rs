@@ -22,9 +22,9 @@ use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, query, row_str
 
 use super::{LockedRecords, count_fitting};
 use crate::StoreError;
+use crate::commit::rewind::record as rewinds;
+use crate::commit::transaction::Transaction;
 use crate::handles::Records;
-use crate::rewind::record as rewinds;
-use crate::transaction::Transaction;
 
 /// Time for which a deletion stays in the feed. A reader that pauses for longer may have to start again.
 pub(super) const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);

@@ -11,7 +11,7 @@ use super::flows::{answer, request, respond};
 use super::publishing::{admit, record};
 use super::records::set;
 use super::*;
-use crate::work::finalize;
+use crate::queue::finalize;
 
 const MODES: [CancelMode; 2] = [CancelMode::Compensate, CancelMode::Force];
 

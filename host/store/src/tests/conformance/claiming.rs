@@ -3,9 +3,9 @@
 use forebay_sql::sequences::Sequences;
 
 use super::*;
-use crate::transaction::{Transaction, TxClock, TxContext};
-use crate::work::candidate::{BOUNDS, BY_ID, EXPIRED, READY, READY_OF_TENANT, TENANTS_AFTER};
-use crate::work::claiming;
+use crate::commit::transaction::{Transaction, TxClock, TxContext};
+use crate::queue::candidate::{BOUNDS, BY_ID, EXPIRED, READY, READY_OF_TENANT, TENANTS_AFTER};
+use crate::queue::claiming;
 
 // CLM-1
 #[apply(all_engines)]

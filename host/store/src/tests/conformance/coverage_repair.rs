@@ -3,7 +3,7 @@
 use forebay_core::model::pack::Coalescing;
 
 use super::*;
-use crate::maintenance::coverage::{CoverageGap, GAP_EVENTS_SHOWN_MAX};
+use crate::operations::maintenance::coverage::{CoverageGap, GAP_EVENTS_SHOWN_MAX};
 
 async fn gap(fixture: &Fixture) -> CoverageGap {
     coverage::gap(&mut RawConnection::open(fixture).await.connection()).await.unwrap()

@@ -13,9 +13,9 @@ use forebay_core::model::time::Due;
 use super::flows::{self, LIMITS, context, done_with, input};
 use super::publishing::{acquire, admit, record};
 use super::*;
-use crate::work::contention::Attempt;
-use crate::work::enqueue::EncodedWebhook;
-use crate::writer::requests::{Group, Reply, Request, RetryMode};
+use crate::commit::writer::requests::{Group, Reply, Request, RetryMode};
+use crate::queue::contention::Attempt;
+use crate::queue::enqueue::EncodedWebhook;
 
 /// Stands for the outcome of a step that has none.
 pub(super) const OPEN: &str = "outstanding";

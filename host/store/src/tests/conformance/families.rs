@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 use super::execution::*;
 use super::flows::{request, respond};
 use super::*;
+use crate::queue::contention::{Attempt, Attempted};
+use crate::queue::finalize;
 use crate::testing::GENERATION;
-use crate::work::contention::{Attempt, Attempted};
-use crate::work::finalize;
 
 // CHD-1
 #[apply(all_engines)]

@@ -9,7 +9,7 @@ use super::execution::*;
 use super::flows::{answer, request, respond};
 use super::publishing::{admit, record};
 use super::*;
-use crate::health::RECOVERY;
+use crate::operations::health::RECOVERY;
 use crate::testing::CommitFault;
 
 const SECOND: Duration = Duration::from_secs(1);

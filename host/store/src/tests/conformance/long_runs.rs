@@ -9,8 +9,8 @@ use super::flows::{errors, purge_everything, request, response, wait};
 use super::measure::start_measured;
 use super::*;
 use crate::flows::journal;
+use crate::operations::watchdog::runs;
 use crate::testing::GENERATION;
-use crate::watchdog::runs;
 
 /// Returns a step of a sequence, which has received a response with this body.
 fn finished_step(fixture: &Fixture, number: u32, body_bytes: u64) -> Step {

@@ -20,7 +20,7 @@ pub(super) async fn schedule_message(fixture: &Fixture) -> (MessageId, ShardLeas
 
 /// Returns the shard of destination `sink`.
 pub(super) fn shard(fixture: &Fixture) -> u16 {
-    crate::sharding::shard_of(&tenant(), &"sink".parse().unwrap(), fixture.store.shard_count()).0
+    crate::delivery::sharding::shard_of(&tenant(), &"sink".parse().unwrap(), fixture.store.shard_count()).0
 }
 
 pub(super) async fn admit(fixture: &Fixture, lease: ShardLease, id: MessageId, generation: u32) -> Admission {
@@ -63,7 +63,7 @@ pub(super) fn outcome(id: MessageId, generation: u32, attempt: u32, after: After
 #[test]
 fn shard_assignment_is_stable() {
     let shard = |tenant: &str, destination: &str, shards| {
-        crate::sharding::shard_of(&tenant.parse().unwrap(), &destination.parse().unwrap(), shards).0
+        crate::delivery::sharding::shard_of(&tenant.parse().unwrap(), &destination.parse().unwrap(), shards).0
     };
     assert_eq!(shard("acme", "sink", 1), 0);
     assert_eq!([shard("acme", "sink", 64), shard("acme", "audit", 64), shard("umbrella", "sink", 64)], [26, 32, 16]);

@@ -71,7 +71,7 @@ async fn backlog_follows_sent_messages_and_ignores_flows() {
     assert!(is_accepted(1).await);
     store.messages().redrive(vec![id], now).await.unwrap();
 
-    let repaired = crate::maintenance::counters::recount(&mut raw.connection()).await.unwrap();
+    let repaired = crate::operations::maintenance::counters::recount(&mut raw.connection()).await.unwrap();
     assert_eq!(repaired.iter().map(|counter| counter.rows).collect::<Vec<_>>(), [4]);
     fixture.assert_counters_match().await;
 }

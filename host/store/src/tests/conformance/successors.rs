@@ -9,8 +9,8 @@ use futures_util::poll;
 use super::execution::*;
 use super::flows::{LIMITS, context, done_with, purge_everything};
 use super::*;
-use crate::work::contention::Attempt;
-use crate::work::finalize;
+use crate::queue::contention::Attempt;
+use crate::queue::finalize;
 
 /// Returns the disposition with which the run `id` continues, and the ID of its successor.
 fn continuing(fixture: &Fixture, id: WorkItemId, source: Option<&str>) -> (Disposition, WorkItemId) {
@@ -174,7 +174,7 @@ async fn cancellation_reaches_a_successor_of_its_own_transaction() {
     let outcomes = fixture.store.write("group", move |tx| {
         Box::pin(async move {
             finalize::finish(tx, &mut ShardSet::default(), vec![Attempt::last(finish)]).await?;
-            crate::runs::cancel::apply_to_last(tx, vec![first], CancelMode::Compensate, now).await
+            crate::flows::runs::cancel::apply_to_last(tx, vec![first], CancelMode::Compensate, now).await
         })
     });
     assert_eq!(outcomes.await.unwrap(), [CancelRunOutcome::Cancelled]);

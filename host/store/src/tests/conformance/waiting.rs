@@ -12,9 +12,9 @@ use super::flows::{purge_everything, request, respond};
 use super::measure::start_measured;
 use super::publishing::{acquire, admit, record};
 use super::*;
-use crate::work::contention::Attempt;
-use crate::work::enqueue::EncodedWebhook;
-use crate::work::materialize;
+use crate::queue::contention::Attempt;
+use crate::queue::enqueue::EncodedWebhook;
+use crate::queue::materialize;
 
 // SLP-1
 #[apply(all_engines)]
@@ -382,7 +382,7 @@ async fn cost_of_a_signal_does_not_depend_on_the_waiting_runs() {
             tx.sequences = sequences.clone();
             let attempt = Attempt::first(EncodedWebhook::new(signal(&fixture, "shared", "1")));
             materialize::enqueue(tx, vec![attempt]).await.unwrap();
-            crate::runs::apply(all_but_oceanbase).await.unwrap();
+            crate::flows::runs::apply(tx).await.unwrap();
             assert!(tx.work_changed);
         });
         costs.push((statements, reads.await));

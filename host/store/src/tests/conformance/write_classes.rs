@@ -10,10 +10,10 @@ use tokio::sync::Barrier;
 
 use super::publishing::{admit, record, schedule_message};
 use super::*;
-use crate::shards::hosts::Heartbeat;
-use crate::shards::{ShardRequest, ShardSet};
-use crate::transaction::{Transaction, TxClock, TxContext};
-use crate::writer::requests::{Group, Reply, Request, RetryMode};
+use crate::commit::transaction::{Transaction, TxClock, TxContext};
+use crate::commit::writer::requests::{Group, Reply, Request, RetryMode};
+use crate::delivery::shards::hosts::Heartbeat;
+use crate::delivery::shards::{ShardRequest, ShardSet};
 
 /// Runs `during` while a maintenance transaction, such as a slow retention page, is open.
 async fn with_maintenance_stuck<T>(store: &Store, during: impl Future<Output = T>) -> T {

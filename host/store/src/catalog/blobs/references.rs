@@ -1,0 +1,34 @@
+//! Keeps the blobs that one run passes to another, for as long as the receiver is retained (BLB-5).
+//!
+//! A successor or a timer begins a new group of blobs, so that an endless chain does not keep all of them. Only the pack
+//! knows what its JSON means, so a blob counts as passed on if its ID appears there.
+
+use forebay_core::model::blob::mentioned_blobs;
+use forebay_core::model::ids::BlobId;
+use forebay_core::model::names::TenantName;
+use forebay_sql::{SqlError, query};
+
+use crate::commit::transaction::Transaction;
+
+const INSERT: &str = "
+    INSERT INTO blob_reference (holder_id, blob_id) VALUES {batch} ON CONFLICT (holder_id, blob_id) DO NOTHING";
+
+const OWNED: &str = "
+    SELECT stored_blob.id FROM {batch} {join} stored_blob ON stored_blob.id = :id AND stored_blob.tenant = :tenant
+    {join} tenant ON tenant.name = stored_blob.tenant AND tenant.deleted_at IS NULL";
+
+/// Deletes the references of an Event or a timer's action.
+pub(crate) const DELETE: &str = "DELETE FROM blob_reference WHERE holder_id IN {batch}";
+
+/// Makes the Event or action with the ID `holder` keep those of the tenant's blobs that `body` names.
+pub(crate) async fn add(
+    tx: &mut Transaction<'_>,
+    holder: &[u8; 16],
+    tenant: &TenantName,
+    body: &[u8],
+) -> Result<(), SqlError> {
+    let lookups = Vec::from_iter(mentioned_blobs(body).into_iter().map(|id| query!(OWNED, id, tenant)));
+    let blobs: Vec<BlobId> = tx.connection.query_all(lookups).await?;
+    tx.connection.buffer(blobs.into_iter().map(|blob_id| query!(INSERT, holder_id = &holder[..], blob_id)));
+    Ok(())
+}

@@ -1,0 +1,31 @@
+//! The store's view of the tenants' quotas, and their usage. `commit::transaction::usage` keeps the counters.
+
+use forebay_core::model::names::TenantName;
+use forebay_core::model::tenant::TenantDirectory;
+
+use crate::handles::Tenants;
+use crate::{StoreError, UsageByTenant};
+
+impl Tenants<'_> {
+    /// Makes all later writes follow the states and quotas in `tenants`. Until then, no tenant is held or has a quota.
+    pub fn set_directory(self, tenants: TenantDirectory) {
+        self.store.writer.tenants.send_replace(tenants);
+    }
+
+    /// Returns the tenants that writes follow.
+    pub fn directory(self) -> TenantDirectory {
+        self.store.writer.tenants.borrow().clone()
+    }
+
+    /// Returns what `tenants` store. The cost does not depend on how much that is.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn usage(self, tenants: &[TenantName]) -> Result<UsageByTenant, StoreError> {
+        if tenants.is_empty() {
+            return Ok(UsageByTenant::default());
+        }
+        Ok(UsageByTenant::load(&mut self.store.read_connection().await?.connection(), tenants.iter()).await?)
+    }
+}

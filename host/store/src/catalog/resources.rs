@@ -1,0 +1,386 @@
+//! Resources: opaque, versioned documents that hold the configuration managed at run time.
+//!
+//! Hosts follow them with [`Resources::since`](crate::handles::Resources::since), which reads one row if nothing has changed.
+//!
+//! Invariants:
+//! - Versions increase across all resources, in commit order, and are never reused.
+//! - A change with an expected version applies to exactly that version or not at all.
+//! - No two resources have the same unique key. It is written with the document, and is released with the row.
+//! - A resource can only be created in a tenant that exists. Setting a [`TENANT_KIND`] resource creates its tenant,
+//!   and removing it marks the tenant as deleted.
+
+use std::borrow::Cow;
+
+use forebay_core::model::names::TenantName;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::row::Column;
+use forebay_sql::{Connection, SqlError, columns, from_row, query, row_struct};
+
+use crate::StoreError;
+use crate::commit::transaction::Transaction;
+use crate::handles::Resources;
+
+/// Resource kind of tenants. Each tenant has at most one.
+pub const TENANT_KIND: &str = "tenant";
+/// Resource kind of API tokens.
+pub const TOKEN_KIND: &str = "token";
+/// Kind and name of the resource that records rewinds.
+pub const REWINDS_KIND: &str = "rewinds";
+
+const PAGE_ROWS: u32 = 1_000;
+/// Number of versions for which purges stay in their log. A host that is further behind reads all resources again.
+const PURGE_LOG_VERSIONS: u64 = 1 << 16;
+
+/// Identity of a resource.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ResourceKey {
+    /// Type of the document. Hosts ignore kinds that they do not know.
+    pub kind: Cow<'static, str>,
+    /// Owning tenant, if any.
+    pub tenant: Option<TenantName>,
+    /// Name of at most 63 bytes.
+    pub name: String,
+}
+
+impl ResourceKey {
+    /// Creates a key.
+    pub fn new(kind: &'static str, tenant: Option<&TenantName>, name: &str) -> Self {
+        Self { kind: kind.into(), tenant: tenant.cloned(), name: name.to_owned() }
+    }
+
+    /// Returns the stored tenant, which is empty for a shared resource.
+    fn tenant(&self) -> &str {
+        self.tenant.as_ref().map_or("", TenantName::as_str)
+    }
+}
+
+/// A stored resource.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Resource {
+    /// Identity.
+    pub key: ResourceKey,
+    /// The version that created the resource. It differs for a later resource with the same key.
+    pub id: u64,
+    /// Contents, as JSON.
+    pub document: String,
+    /// The key of [`ResourceOp::SetUnique`], if that was the last change.
+    pub unique_key: Option<String>,
+    /// Version assigned by the last change.
+    pub version: u64,
+    /// Whether this is a tombstone left by [`ResourceOp::Remove`].
+    pub removed: bool,
+    /// Time of the last change.
+    pub changed_at: Timestamp,
+}
+
+/// An operation on a resource.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ResourceOp {
+    /// Creates or replaces the resource with this document.
+    Set(String),
+    /// Like `Set`, unless another resource of any kind has the same unique key.
+    SetUnique {
+        /// Contents, as JSON.
+        document: String,
+        /// A key of at most 64 bytes.
+        unique_key: String,
+    },
+    /// Leaves a tombstone that retains the document.
+    Remove,
+    /// Deletes the row entirely.
+    Purge,
+    /// Like `Purge`, and also deletes every tenant's resource that has this kind and the same name.
+    PurgeWith(&'static str),
+}
+
+/// A request to change a resource.
+#[derive(Debug, Clone)]
+pub struct ResourceChange {
+    /// Resource to change.
+    pub key: ResourceKey,
+    /// Operation to apply.
+    pub op: ResourceOp,
+    /// Required current version (0 if the resource must not exist), or `None` to apply unconditionally.
+    pub expected: Option<u64>,
+    /// Maximum number of resources of this kind in the tenant.
+    pub count_max: Option<usize>,
+    /// Current time.
+    pub now: Timestamp,
+}
+
+/// Result of [`Resources::change`](crate::handles::Resources::change).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ResourceOutcome {
+    /// The change was committed with this version.
+    Applied(u64),
+    /// The expected version did not match. Contains the current version, or 0 if the resource does not exist.
+    Stale(u64),
+    /// The resource does not exist.
+    NotFound,
+    /// [`ResourceChange::count_max`] has been reached.
+    TooMany,
+    /// The tenant does not exist, or is being deleted.
+    NoTenant,
+    /// Another resource has the unique key.
+    Taken,
+}
+
+/// The changes to all resources since some version.
+#[derive(Debug, Default)]
+pub struct ResourceDelta {
+    /// Version up to which the delta is complete.
+    pub version: u64,
+    /// Created and changed resources, oldest first. Those newer than `version` appear in the next delta too.
+    pub changed: Vec<Resource>,
+    /// IDs of deleted resources, which may include some of `changed`.
+    pub purged: Vec<u64>,
+    /// Whether `changed` lists all resources, so that any others no longer exist.
+    pub is_snapshot: bool,
+}
+
+const HEAD: &str = "
+    SELECT value AS version, coalesce((SELECT {max}(version) FROM resource_purge), 0) AS last_purge
+    FROM mark WHERE name = 'resources'";
+
+/// Every change takes this lock first, which serializes the changes.
+const LOCK_HEAD: &str = "SELECT value FROM mark WHERE name = 'resources' FOR UPDATE";
+
+const SET_HEAD: &str = "UPDATE mark SET value = :version WHERE name = 'resources' AND value = :head";
+
+const CHANGED: &str = "
+    SELECT kind, tenant, name, id, document, unique_key, version, removed, changed_at FROM resource
+    WHERE version > :after ORDER BY version LIMIT :limit";
+
+const LOCK: &str = "
+    SELECT id, version, removed FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name FOR UPDATE";
+
+const COUNT_OTHERS: &str = "SELECT count(*) FROM resource WHERE kind = :kind AND tenant = :tenant AND name <> :name";
+
+const LOCK_HOLDER: &str = "SELECT id FROM resource WHERE unique_key = :unique_key FOR UPDATE";
+
+const INSERT: &str = "
+    INSERT INTO resource (kind, tenant, name, document, unique_key, id, version, removed, created_at, changed_at)
+    VALUES (:kind, :tenant, :name, :document, :unique_key, :version, :version, 0, :now, :now)";
+
+const UPDATE: &str = "
+    UPDATE resource SET document = :document, unique_key = :unique_key, version = :version, removed = 0, changed_at = :now
+    WHERE kind = :kind AND tenant = :tenant AND name = :name";
+
+const REMOVE: &str = "
+    UPDATE resource SET version = :version, removed = 1, changed_at = :now
+    WHERE kind = :kind AND tenant = :tenant AND name = :name";
+
+const PURGE: &str = "DELETE FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name";
+const LOCK_NAMED: &str = "SELECT id FROM resource WHERE kind = :kind AND name = :name FOR UPDATE";
+const PURGE_NAMED: &str = "DELETE FROM resource WHERE kind = :kind AND name = :name";
+const LOCK_OWNED: &str = "SELECT id FROM {batch} {join} resource ON tenant = :tenant FOR UPDATE OF resource";
+const PURGE_OWNED: &str = "DELETE FROM resource WHERE tenant IN {batch}";
+
+const PURGES: &str = "SELECT version, resource_id FROM resource_purge WHERE version > :after";
+const LOG_PURGES: &str = "INSERT INTO resource_purge (version, resource_id) VALUES {batch}";
+const TRIM_PURGES: &str = "DELETE FROM resource_purge WHERE version <= :version";
+
+const LOCK_TENANT: &str = "SELECT deleted_at FROM tenant WHERE name = :tenant FOR UPDATE";
+const CREATE_TENANT: &str = "INSERT INTO tenant (name, created_at) VALUES (:tenant, :now)";
+const DELETE_TENANT: &str = "UPDATE tenant SET deleted_at = :now WHERE name = :tenant";
+
+impl Resources<'_> {
+    /// Changes a resource.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn change(self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
+        self.store.write_rows("change_resource", 1, move |tx| Box::pin(apply(tx, change))).await
+    }
+
+    /// Returns the changes after version `after`. With 0, returns all resources. Any change is read witnessed.
+    ///
+    /// If the hold has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
+    pub async fn since(self, after: u64) -> Result<ResourceDelta, StoreError> {
+        let delta = self.read_delta(after).await?;
+        self.store.rewinds().follow_rewinds(&delta.changed)?;
+        Ok(delta)
+    }
+
+    async fn read_delta(self, after: u64) -> Result<ResourceDelta, StoreError> {
+        let head = self
+            .store
+            .read_with_timeout("resources_since", async |connection| Ok(connection.query(query!(HEAD)).await?))
+            .await?;
+        if after == head.one(|row| row.get::<u64>("version"))? {
+            return Ok(ResourceDelta { version: after, ..ResourceDelta::default() });
+        }
+        // The head is read first, so that the later snapshots contain every change up to it.
+        let head = self.store.read_witnessed("resources_since", |connection| connection.query(query!(HEAD))).await?;
+        let (version, last_purge): (u64, u64) = head.one(columns!(version, last_purge))?;
+        if (1..=version).contains(&after) {
+            let changed = self.changed_resources(after).await?;
+            let mut purges: Vec<(u64, u64)> = Vec::new();
+            if last_purge > after {
+                let rows = self
+                    .store
+                    .read_witnessed("resources_since", move |connection| connection.query(query!(PURGES, after)));
+                purges = rows.await?.all(columns!(version, resource_id))?;
+            }
+            // If the log was trimmed beyond `after`, it contains the purge that did so, or a later one.
+            if purges.iter().all(|(version, _)| *version <= after + PURGE_LOG_VERSIONS) {
+                let purged = purges.into_iter().map(|(_, id)| id).collect();
+                return Ok(ResourceDelta { version, changed, purged, is_snapshot: false });
+            }
+        }
+        Ok(ResourceDelta { version, changed: self.changed_resources(0).await?, purged: Vec::new(), is_snapshot: true })
+    }
+
+    async fn changed_resources(self, after: u64) -> Result<Vec<Resource>, StoreError> {
+        let mut changed = Vec::new();
+        let mut cursor = Some(after);
+        while let Some(after) = cursor {
+            let page: Vec<Resource> =
+                self.store.query_witnessed("resources_since", vec![query!(CHANGED, after, limit = PAGE_ROWS)]).await?;
+            cursor = page.get(PAGE_ROWS as usize - 1).map(|last| last.version);
+            changed.extend(page);
+        }
+        Ok(changed)
+    }
+}
+
+/// Reads all resources. One that changes meanwhile may be returned twice.
+pub(crate) async fn load_all(connection: &mut Connection<'_>) -> Result<Vec<Resource>, SqlError> {
+    let mut all: Vec<Resource> = Vec::new();
+    loop {
+        let after = all.last().map_or(0, |last| last.version);
+        let page: Vec<Resource> = connection.query_all(query!(CHANGED, after, limit = PAGE_ROWS)).await?;
+        if page.is_empty() {
+            return Ok(all);
+        }
+        all.extend(page);
+    }
+}
+
+/// A `tenant` column in which the empty string stands for no tenant.
+pub(crate) struct OptionalTenant(pub(crate) Option<TenantName>);
+
+impl Column for OptionalTenant {
+    type Stored<'r> = &'r str;
+
+    fn from_stored(stored: &str) -> Result<Self, SqlError> {
+        Ok(Self(if stored.is_empty() { None } else { Some(TenantName::from_stored(stored)?) }))
+    }
+}
+
+from_row!(|row| ResourceKey {
+    kind: row.get::<String>("kind")?.into(),
+    tenant: row.get::<OptionalTenant>("tenant")?.0,
+    name
+});
+from_row!(Resource { key, id, document, unique_key, version, removed, changed_at });
+
+row_struct! {
+    struct LockedResource {
+        id: u64,
+        version: u64,
+        removed: bool,
+    }
+}
+
+/// Keeps other transactions from changing any resource, and returns the latest version.
+pub(crate) async fn lock_all(tx: &mut Transaction<'_>) -> Result<u64, SqlError> {
+    tx.connection.query_one(query!(LOCK_HEAD)).await
+}
+
+pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, SqlError> {
+    let ResourceChange { key, op, expected, count_max, now } = change;
+    let kind = &*key.kind;
+    let tenant = key.tenant();
+    let name = key.name.as_str();
+    let head = lock_all(tx).await?;
+    let row: Option<LockedResource> = tx.connection.query_optional(query!(LOCK, kind, tenant, name)).await?;
+    let current = row.as_ref().filter(|row| !row.removed).map_or(0, |row| row.version);
+    if expected.is_some_and(|expected| expected != current) {
+        return Ok(ResourceOutcome::Stale(current));
+    }
+    if let Some(tenant) = &key.tenant
+        && (row.is_none() || kind == TENANT_KIND)
+    {
+        let deleted_at: Option<Option<Timestamp>> = tx.connection.query_optional(query!(LOCK_TENANT, tenant)).await?;
+        match (deleted_at, &op) {
+            (None, ResourceOp::Set(_)) if kind == TENANT_KIND => {
+                tx.connection.buffer(query!(CREATE_TENANT, tenant, now))
+            }
+            (Some(None), ResourceOp::Remove) if row.is_some() => {
+                tx.connection.buffer(query!(DELETE_TENANT, tenant, now));
+                tx.authority.forget(tenant);
+            }
+            (Some(None), _) => {}
+            (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoTenant),
+        }
+    }
+    let unique_key = if let ResourceOp::SetUnique { unique_key, .. } = &op { Some(unique_key.clone()) } else { None };
+    let unique_key = unique_key.as_deref();
+    if unique_key.is_some() {
+        let holder: Option<u64> = tx.connection.query_optional(query!(LOCK_HOLDER, unique_key)).await?;
+        if holder.is_some() && holder != row.as_ref().map(|row| row.id) {
+            return Ok(ResourceOutcome::Taken);
+        }
+    }
+    let version = head + 1;
+    let write = match (op, row) {
+        (ResourceOp::Set(document) | ResourceOp::SetUnique { document, .. }, None) => {
+            let others: u64 = tx.connection.query_one(query!(COUNT_OTHERS, kind, tenant, name)).await?;
+            if count_max.is_some_and(|max| others >= max as u64) {
+                return Ok(ResourceOutcome::TooMany);
+            }
+            query!(INSERT, kind, tenant, name, document, unique_key, version, now)
+        }
+        (_, None) => return Ok(ResourceOutcome::NotFound),
+        (ResourceOp::Set(document) | ResourceOp::SetUnique { document, .. }, Some(_)) => {
+            query!(UPDATE, kind, tenant, name, document, unique_key, version, now)
+        }
+        (ResourceOp::Remove, Some(_)) => query!(REMOVE, kind, tenant, name, version, now),
+        (op @ (ResourceOp::Purge | ResourceOp::PurgeWith(_)), Some(row)) => {
+            let mut ids = Vec::new();
+            if let ResourceOp::PurgeWith(kind) = op {
+                ids = tx.connection.query_all(query!(LOCK_NAMED, kind, name)).await?;
+                tx.connection.buffer(query!(PURGE_NAMED, kind, name));
+            }
+            ids.push(row.id);
+            tx.connection.buffer(query!(PURGE, kind, tenant, name));
+            return Ok(ResourceOutcome::Applied(log_purges(tx, head, ids)));
+        }
+    };
+    tx.connection.buffer(write);
+    advance_head(tx, head, version);
+    Ok(ResourceOutcome::Applied(version))
+}
+
+/// Deletes all resources of `tenants`.
+pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), SqlError> {
+    let head = lock_all(tx).await?;
+    let ids = tx.connection.query_all(tenants.iter().map(|tenant| query!(LOCK_OWNED, tenant))).await?;
+    tx.connection.buffer(tenants.iter().map(|tenant| query!(PURGE_OWNED, tenant)));
+    log_purges(tx, head, ids);
+    Ok(())
+}
+
+/// Gives each deletion a version after `head`, which must be locked. Returns the last one.
+fn log_purges(tx: &mut Transaction<'_>, head: u64, ids: Vec<u64>) -> u64 {
+    let last = head + ids.len() as u64;
+    tx.connection.buffer((head + 1..).zip(ids).map(|(version, resource_id)| query!(LOG_PURGES, version, resource_id)));
+    // Only a logged purge may trim the log. It tells hosts that older entries are missing.
+    if last > head {
+        tx.connection.buffer(query!(TRIM_PURGES, version = last.saturating_sub(PURGE_LOG_VERSIONS)));
+    }
+    advance_head(tx, head, last);
+    last
+}
+
+fn advance_head(tx: &mut Transaction<'_>, head: u64, version: u64) {
+    tx.connection.buffer_exact(query!(SET_HEAD, head, version));
+    tx.resources_changed = true;
+}

@@ -1,0 +1,16 @@
+//! How a write becomes durable, and how hosts learn of it.
+//!
+//! A handle submits a request (`writes`), within its tenant's share of the queues (`request_shares`). The `writer`
+//! applies a group of requests to one `transaction`, and replies once that is durable. The statements themselves are
+//! with their subjects, which know the transaction but not the writer.
+//!
+//! After a commit, `monitor` wakes the other hosts on PostgreSQL, and `activity` tells services that a poll is
+//! worthwhile. `rewind` deals with a database that has lost commits.
+
+pub(crate) mod activity;
+pub(crate) mod monitor;
+pub(crate) mod request_shares;
+pub(crate) mod rewind;
+pub(crate) mod transaction;
+pub(crate) mod writer;
+pub(crate) mod writes;

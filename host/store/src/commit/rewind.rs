@@ -1,0 +1,361 @@
+//! Rewinds: what a store does about a database that has gone back in time (REW-1 to REW-4).
+//!
+//! `forebay_sql::witness` notices a rewind and stops the writes. The store is then of no more use, and neither is anything
+//! that was derived from it. Its owner drops all of that and opens a new store.
+//!
+//! Invariants:
+//! - Whatever a host keeps of the database was committed by it or read with [`Store::read_witnessed`]. It is therefore
+//!   valid for as long as the database contains the host's [`Witness`].
+//! - A host acts only on its own witnesses. One that finds its old state invalid does not disturb the others.
+//! - The first host to notice a rewind records it, together with the incident for its operational event.
+
+pub(crate) mod record;
+pub(crate) mod restore;
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use forebay_api::Rewinds;
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::{self, Env};
+use forebay_platform::rate_limited_log::RateLimitedLog;
+use forebay_sql::witness::{CREATE_WRITER, LiveWitness, REWINDS, StoredCommits, Witness};
+use forebay_sql::{Connection, FromRow, Query, SqlError, columns, query, server};
+use futures_util::future::BoxFuture;
+use metrics::{counter, describe_counter};
+use tokio::sync::watch;
+
+use self::record::{Record, Tail};
+use crate::commit::activity::ChangeCounts;
+use crate::commit::transaction::Transaction;
+use crate::handles::RewindLog;
+use crate::{DatabaseUrl, Store, StoreError, StoreOptions};
+
+const NOTICED: &str = "forebay_store_rewinds_total";
+
+/// The file in the data directory that holds a recent witness, so that a stopped host notices a rewind too.
+const WITNESS_FILE: &str = "witness";
+
+/// Interval at which a store saves its witness.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of such intervals after which a store on a server commits a beat, unless a heartbeat has included one.
+const BEAT_AFTER_SAVES: u32 = 3;
+
+/// Interval at which a store asks whether a restore has ended, and the timeout for the answer.
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RESTORE_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Number of the most recently seen writers whose rows are kept. Each start of a host adds one.
+pub(crate) const WRITERS_MAX: u32 = 4_096;
+
+/// Maximum number of writers that one start deletes.
+const PRUNED_MAX: u32 = 16;
+
+/// Size of a witnessed read, in the rows that fill a group. Sequencing then shares a commit with few of them.
+const READ_ROWS: usize = 256;
+
+const BEAT: &str = "UPDATE writer SET beat = :beat, seen_at = :seen_at WHERE id = :writer";
+const LAST_BEAT: &str = "SELECT beat FROM writer WHERE id = :writer";
+const WRITERS: &str = "SELECT count(*) AS writers, min(seen_at) AS oldest FROM writer";
+const SURPLUS: &str = "SELECT id FROM writer ORDER BY seen_at DESC, id LIMIT :limit OFFSET :kept";
+const DELETE_SLOTS: &str = "DELETE FROM commit_witness WHERE writer IN {batch}";
+const DELETE_WRITERS: &str = "DELETE FROM writer WHERE id IN {batch}";
+
+pub(crate) fn describe() {
+    describe_counter!(NOTICED, "Times the database went back in time and this host was the first to notice");
+    counter!(NOTICED).increment(0);
+}
+
+/// What a store needs to notice a rewind.
+pub(crate) struct RewindGuard {
+    pub(crate) witness: Arc<LiveWitness>,
+    file: PathBuf,
+    /// The end of a SQLite database before the store wrote to it.
+    tail: Option<Tail>,
+    url: Option<DatabaseUrl>,
+    env: Env,
+    saves_since_beat: AtomicU32,
+}
+
+/// What a beat has read.
+pub(crate) struct Beat {
+    /// The number of recorded rewinds.
+    rewinds: u64,
+    /// The database's time.
+    seen_at: Timestamp,
+    changes: ChangeCounts,
+}
+
+/// What became of the commits of a witness.
+#[derive(Debug, Clone, PartialEq)]
+enum Verdict {
+    Present,
+    /// The writer's rows are too old to have been kept.
+    Forgotten,
+    /// They were lost in a rewind that is already recorded.
+    Lost,
+    /// They were lost, and this transaction has added the last of these rewinds.
+    NewlyLost(Rewinds),
+}
+
+/// The code of [`Store::read_witnessed`]. Each attempt of the transaction runs a clone of it.
+pub(crate) trait Read<T>:
+    for<'c> FnOnce(&'c mut Connection<'_>) -> BoxFuture<'c, Result<T, SqlError>> + Clone + Send + Sync + 'static
+{
+}
+
+impl<T, F> Read<T> for F where
+    F: for<'c> FnOnce(&'c mut Connection<'_>) -> BoxFuture<'c, Result<T, SqlError>> + Clone + Send + Sync + 'static
+{
+}
+
+impl RewindGuard {
+    /// Creates the witness of a store that is being opened, with `slots` write connections.
+    pub(crate) async fn create(
+        connection: &mut Connection<'_>,
+        slots: u32,
+        options: &StoreOptions,
+        env: &Env,
+    ) -> Result<Arc<Self>, StoreError> {
+        let [writer @ .., _, _] = env.id_entropy();
+        let now = env.now();
+        let tail = if connection.engine().is_server() { None } else { Some(Tail::read(connection, now).await?) };
+        // Without its sign, the ID can be written as a literal on every engine.
+        let witness = LiveWitness::create(connection, i64::from_be_bytes(writer) & i64::MAX, slots, now).await?;
+        let file = options.data.join(WITNESS_FILE);
+        let url = options.database_url.clone();
+        let saves_since_beat = AtomicU32::new(BEAT_AFTER_SAVES);
+        Ok(Arc::new(Self { witness: Arc::new(witness), file, tail, url, env: env.clone(), saves_since_beat }))
+    }
+
+    /// Writes the witness to the data directory. It is not synced, because only the operational event depends on it.
+    pub(crate) fn save(&self) {
+        if let Err(error) = overwrite(&self.file, &self.witness.get().encode()) {
+            tracing::debug!(%error, "failed to save the witness");
+        }
+    }
+}
+
+/// Replaces a small file in place, which needs no free space and never leaves it empty.
+fn overwrite(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(contents)?;
+    file.set_len(contents.len() as u64)
+}
+
+impl RewindLog<'_> {
+    /// Subscribes to the witness of this store. It covers every result that the store has returned from a write, or
+    /// from a read that is documented as witnessed.
+    pub fn subscribe_witness(self) -> watch::Receiver<Witness> {
+        self.store.guard.witness.current.subscribe()
+    }
+
+    /// Returns `true` if the database contains the commits of `witness`. From then on, this store's own witness
+    /// stands for them too.
+    ///
+    /// Otherwise whatever was derived from them must be discarded. The rewind is recorded, unless it already is.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes), or [`StoreError::Unavailable`] if this host has already noticed a rewind.
+    pub async fn contains(self, witness: &Witness) -> Result<bool, StoreError> {
+        let own = &self.store.guard.witness;
+        if witness.writer == own.get().writer {
+            return Ok(own.check().map(|()| true)?);
+        }
+        let witness = witness.clone();
+        let guard = Arc::clone(&self.store.guard);
+        let verdict = self.store.write_feed("verify_witness", 1, move |tx| Box::pin(judge(tx, witness, guard))).await?;
+        if let Verdict::NewlyLost(rewinds) = &verdict
+            && let Some(rewind) = rewinds.items.last()
+        {
+            self.remember(rewinds);
+            counter!(NOTICED).increment(1);
+            tracing::error!(
+                since = %rewind.since,
+                until = %rewind.until,
+                "the database has gone back in time: what was accepted in this interval may be lost, and messages may \
+                 be sent again; see `forebay rewind`"
+            );
+        }
+        Ok(verdict == Verdict::Present)
+    }
+
+    /// Checks the witness that the previous store left in the data directory.
+    pub(crate) async fn check_saved_witness(self) -> Result<(), StoreError> {
+        if let Some(saved) = record::saved_witness(&self.store.guard.file)
+            && !self.contains(&saved).await?
+        {
+            tracing::warn!("the database lacks commits that this host has seen; rebuilding what was derived from them");
+        }
+        Ok(())
+    }
+
+    /// Waits until this store has noticed a rewind. From then on, all of its writes fail.
+    pub async fn rewound(self) {
+        let mut is_rewound = self.store.guard.witness.is_rewound.subscribe();
+        is_rewound.wait_for(|is_rewound| *is_rewound).await.expect("the store holds the sender");
+    }
+
+    /// Keeps the witness fresh, and returns when the store must be replaced: the database has gone back in time, and no
+    /// restore is still in progress. Cancel safe.
+    pub async fn watch(self) {
+        tokio::select! {
+            () = self.rewound() => {}
+            () = self.beat() => {}
+        }
+        self.save_witness().await;
+        let Some(url) = &self.store.guard.url else { return };
+        let log = RateLimitedLog::default();
+        loop {
+            let witness = self.store.guard.witness.get();
+            let reason = match tokio::time::timeout(RESTORE_POLL_TIMEOUT, is_restored(url, &witness)).await {
+                Ok(Ok(true)) => return,
+                Ok(Ok(false)) => {
+                    "its tables are from different times; if no restore is running, restart this host".into()
+                }
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "it does not respond".to_owned(),
+            };
+            if log.should_log(self.store.guard.env.clock.monotonic()) {
+                tracing::warn!(reason, "waiting for the restore of the database to finish");
+            }
+            env::sleep(RESTORE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs forever. Failed writes are tracked by `health`, and the next beat makes up for them.
+    async fn beat(self) {
+        let _ = self.prune_writers().await;
+        let own = &self.store.guard.witness;
+        let mut changes = self.subscribe_witness();
+        changes.mark_changed();
+        loop {
+            if changes.borrow_and_update().has_changed() {
+                self.save_witness().await;
+            }
+            env::sleep(SAVE_INTERVAL).await;
+            let witness = Arc::clone(own);
+            if self.store.is_shared()
+                && self.store.guard.saves_since_beat.fetch_add(1, Ordering::Relaxed) >= BEAT_AFTER_SAVES
+                && let Ok(beat) = self.store.write_urgent("beat", move |tx| Box::pin(beat(tx, witness))).await
+            {
+                self.record_beat(beat);
+                // A whole interval has yet to pass, whereas a heartbeat ends in the middle of one.
+                self.store.guard.saves_since_beat.store(1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Applies what a committed beat has read.
+    pub(crate) fn record_beat(self, Beat { rewinds, seen_at, changes }: Beat) {
+        self.store.guard.saves_since_beat.store(0, Ordering::Relaxed);
+        self.store.guard.witness.current.send_modify(|current| {
+            (current.rewinds, current.seen_at) = (current.rewinds.max(rewinds), seen_at);
+        });
+        self.store.writer.notifiers.activity.compare(changes);
+    }
+
+    /// Deletes the rows of the oldest writers beyond [`WRITERS_MAX`].
+    pub(crate) async fn prune_writers(self) -> Result<(), StoreError> {
+        self.store.write("prune_writers", |tx| Box::pin(prune(tx))).await
+    }
+
+    async fn save_witness(self) {
+        let guard = Arc::clone(&self.store.guard);
+        // This fails only while the runtime shuts down.
+        let _ = env::spawn_blocking(move || guard.save()).await;
+    }
+}
+
+impl Store {
+    /// Runs a read whose result the caller keeps, so that the witness must cover it.
+    ///
+    /// On a server, it may see another host's commit, or an unconfirmed one. It therefore runs in a write transaction,
+    /// whose commit cannot survive without them. On SQLite, it is enough to wait until what it has seen is durable.
+    pub(crate) async fn read_witnessed<T: Send + 'static>(
+        &self,
+        operation: &'static str,
+        read: impl Read<T>,
+    ) -> Result<T, StoreError> {
+        if self.is_shared() {
+            self.write_feed(operation, READ_ROWS, move |tx| read(&mut tx.connection)).await
+        } else {
+            self.read_durable(operation, async |connection| Ok(read(connection).await?)).await
+        }
+    }
+
+    /// Like [`Store::read_witnessed`], but decodes all rows of `queries` as `T`.
+    pub(crate) async fn query_witnessed<T: FromRow<M> + Send + 'static, M: 'static>(
+        &self,
+        operation: &'static str,
+        queries: Vec<Query>,
+    ) -> Result<Vec<T>, StoreError> {
+        if queries.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.read_witnessed(operation, move |connection| connection.query_all(queries)).await
+    }
+}
+
+async fn judge(tx: &mut Transaction<'_>, witness: Witness, guard: Arc<RewindGuard>) -> Result<Verdict, SqlError> {
+    let stored = StoredCommits::decode(tx.connection.query(witness.query()).await?)?;
+    if witness.is_in(&stored) {
+        return Ok(Verdict::Present);
+    }
+    let (writers, oldest): (u32, Timestamp) =
+        tx.connection.query(query!(WRITERS)).await?.one(columns!(writers, oldest))?;
+    if stored.latest().is_none() && writers >= WRITERS_MAX && oldest >= witness.seen_at {
+        return Ok(Verdict::Forgotten);
+    }
+    let mut record = Record::lock(tx, guard.env.now()).await?;
+    if record.covers(tx, &witness) {
+        return Ok(Verdict::Lost);
+    }
+    // A host that was seen later than the witness has run since the rewind.
+    let complete_at = match guard.tail.filter(|tail| tail.host_seen_at <= witness.seen_at) {
+        Some(tail) => tail.complete_at,
+        None => record::complete_at(&mut tx.connection, &witness, guard.witness.get().writer).await?,
+    };
+    record.add(tx, complete_at, Some(&witness)).await?;
+    Ok(Verdict::NewlyLost(record.rewinds))
+}
+
+/// Records that the store is alive.
+pub(crate) async fn beat(tx: &mut Transaction<'_>, witness: Arc<LiveWitness>) -> Result<Beat, SqlError> {
+    let writer = witness.get().writer;
+    let (rewinds, seen_at) = tx.connection.query(query!(REWINDS)).await?.one(columns!(rewinds, seen_at))?;
+    let changes = ChangeCounts::decode(tx.connection.query(ChangeCounts::query(writer)).await?)?;
+    tx.connection.buffer(query!(BEAT, beat = witness.next_number(), seen_at, writer).upkeep());
+    Ok(Beat { rewinds, seen_at, changes })
+}
+
+async fn prune(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+    let surplus: Vec<i64> = tx.connection.query_all(query!(SURPLUS, limit = PRUNED_MAX, kept = WRITERS_MAX)).await?;
+    tx.connection.buffer(surplus.iter().map(|&writer| query!(DELETE_SLOTS, writer)));
+    tx.connection.buffer(surplus.iter().map(|&id| query!(DELETE_WRITERS, id)));
+    Ok(())
+}
+
+/// Returns `false`, or fails, while a dump is being loaded. Changes nothing.
+///
+/// Dumps list tables by name, so `commit_witness` is loaded before those that matter, and `writer` last. `mysqldump`
+/// replaces one table at a time: until the end, `writer` has a beat whose commit `commit_witness` lacks. `pg_dump` adds
+/// the keys after all data, and the insert fails without the last of them.
+pub(crate) async fn is_restored(url: &DatabaseUrl, witness: &Witness) -> Result<bool, StoreError> {
+    let mut session = server::session(url).await?;
+    let mut connection = session.connection();
+    let writer = witness.writer;
+    connection.begin();
+    connection.buffer(query!(CREATE_WRITER, writer, beat = 0_u64, seen_at = witness.seen_at));
+    let beat: u64 = connection.query_one(query!(LAST_BEAT, writer)).await?;
+    let stored = StoredCommits::decode(connection.query(witness.query()).await?)?;
+    connection.rollback().await?;
+    session.close().await;
+    Ok(beat <= stored.latest().unwrap_or(0))
+}

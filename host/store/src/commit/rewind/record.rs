@@ -1,0 +1,279 @@
+//! The record of rewinds and of the hold, and the interval that a rewind may have lost (REW-6 to REW-8).
+//!
+//! The record is one resource, so every host follows it without a poll of its own.
+//!
+//! Invariants:
+//! - An interval starts before a commit that is known to have survived. A row that was written after the rewind proves
+//!   nothing, and hosts that saw none of the lost commits may have written for days.
+//! - A witness carries what the record said, so a rewind that loses the record takes over its start and its hold.
+
+use std::path::Path;
+use std::time::Duration;
+
+use forebay_api::{Rewind, Rewinds, RewindsUpdate};
+use forebay_core::model::time::Timestamp;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_sql::backup::BACKUP_WRITER;
+use forebay_sql::witness::{REWINDS, Witness};
+use forebay_sql::{Connection, SqlError, columns, corrupt, query};
+
+use crate::StoreError;
+use crate::catalog::resources::{self, REWINDS_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, TOKEN_KIND};
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::incidents::{IncidentKey, IncidentKind};
+use crate::handles::RewindLog;
+use crate::operations::watchdog;
+
+/// Number of rewinds that the record lists.
+const LISTED_MAX: usize = 16;
+
+const DOCUMENT: &str = "SELECT document FROM resource WHERE kind = :kind AND tenant = '' AND name = :name";
+const ANY_OF_KIND: &str = "SELECT id FROM resource WHERE kind = :kind LIMIT 1";
+const SET_COUNT: &str = "UPDATE mark SET value = :number WHERE name = 'rewinds'";
+const IDENTITY: &str = "SELECT id FROM store_identity";
+const REQUEST_MS: &str = "SELECT value FROM mark WHERE name = 'request_ms'";
+const RAISE_REQUEST_MS: &str = "UPDATE mark SET value = greatest(value, :millis) WHERE name = 'request_ms'";
+
+const OTHER_WRITERS: &str = "SELECT id, seen_at FROM writer WHERE id <> :writer";
+const LAST_WRITER: &str = "SELECT id, seen_at FROM writer WHERE seen_at <= :latest ORDER BY seen_at DESC LIMIT 1";
+
+const UNFINISHED_RUNS: &str = "
+    SELECT count FROM work_item_counter WHERE work_type = {connector_event} AND state NOT IN ({done}, {dead})";
+
+const FINISHED_RUNS: &str = "
+    SELECT count(*) FROM (
+        SELECT ordinal FROM work_item {index:work_item_retention}
+        WHERE retention_key > :low AND retention_key < :high AND replayed_at IS NULL
+            AND (SELECT is_consumed FROM signal_event WHERE signal_event.event_id = work_item.event_id) IS NULL
+        LIMIT :limit
+    ) AS finished";
+
+/// The end of a database to which nothing has been written since it went back in time.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tail {
+    /// A time up to which it has all commits.
+    pub(super) complete_at: Timestamp,
+    /// When it last saw a host.
+    pub(super) host_seen_at: Timestamp,
+}
+
+impl Tail {
+    /// Ignores times after `now`, which a wrong clock has written.
+    pub(super) async fn read(connection: &mut Connection<'_>, now: Timestamp) -> Result<Self, SqlError> {
+        let latest = now + CLOCK_TOLERANCE;
+        let last = connection.query(query!(LAST_WRITER, latest)).await?.optional(columns!(id, seen_at))?;
+        let (writer, seen_at): (i64, Timestamp) = last.unwrap_or_default();
+        if writer == BACKUP_WRITER {
+            return Ok(Self { complete_at: seen_at, ..Self::default() });
+        }
+        let mut stored_at: Vec<Timestamp> = Vec::new();
+        // SQLite has no beats, but all of its rows are dated by one clock.
+        if !connection.engine().is_server() {
+            stored_at = connection.query_all(watchdog::newest_rows()).await?;
+        }
+        let complete_at = stored_at.into_iter().filter(|at| *at <= latest).fold(seen_at, Ord::max);
+        Ok(Self { complete_at, host_seen_at: seen_at })
+    }
+}
+
+/// The record, locked by a transaction.
+pub(super) struct Record {
+    pub(super) rewinds: Rewinds,
+    /// The number of the latest rewind.
+    count: u64,
+    host_now: Timestamp,
+    /// The time on the clock that dates the rows of `writer`.
+    pub(super) database_now: Timestamp,
+}
+
+impl Record {
+    pub(super) async fn lock(tx: &mut Transaction<'_>, host_now: Timestamp) -> Result<Self, SqlError> {
+        resources::lock_all(tx).await?;
+        let rewinds = load(&mut tx.connection).await?;
+        let (count, server_now) = tx.connection.query(query!(REWINDS)).await?.one(columns!(rewinds, seen_at))?;
+        let database_now = if tx.connection.engine().is_server() { server_now } else { host_now };
+        Ok(Self { rewinds, count, host_now, database_now })
+    }
+
+    /// Returns `true` if the rewind that lost the commits of `witness` has been recorded.
+    pub(super) fn covers(&self, tx: &Transaction<'_>, witness: &Witness) -> bool {
+        // With several hosts, the next number may have gone to a rewind that lost other commits.
+        let is_within = |rewind: &Rewind| {
+            !tx.connection.engine().is_server()
+                || (rewind.since..=rewind.noticed_at + CLOCK_TOLERANCE / 2).contains(&witness.seen_at)
+        };
+        self.rewinds.items.iter().any(|rewind| rewind.number > witness.rewinds && is_within(rewind))
+    }
+
+    /// Records a rewind that has kept all commits up to `complete_at`. `witness` is from before the rewind.
+    pub(super) async fn add(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        complete_at: Timestamp,
+        witness: Option<&Witness>,
+    ) -> Result<(), SqlError> {
+        let request_ms: u64 = tx.connection.query_one(query!(REQUEST_MS)).await?;
+        // Either clock may be the one that agrees with the senders'.
+        let margin = Duration::from_millis(request_ms) + CLOCK_TOLERANCE + self.database_now.since(self.host_now);
+        let mut since = (complete_at.min(self.database_now) - margin).max(Timestamp::default());
+        let mut noticed_at = self.host_now.max(self.database_now);
+        if let Some(witness) = witness {
+            let is_known = |rewind: &Rewind| rewind.since == witness.lost_since;
+            let has_lost_record = witness.rewinds > self.count || !self.rewinds.items.iter().any(is_known);
+            since = if has_lost_record { since.min(witness.lost_since) } else { since };
+            noticed_at = noticed_at.max(witness.seen_at);
+            self.count = self.count.max(witness.rewinds);
+            if witness.is_held && !self.rewinds.held {
+                // The record that was lost may have been that of a restore.
+                self.suspend_tokens(tx).await?;
+            }
+            self.rewinds.held |= witness.is_held;
+        }
+        if self.rewinds.items.len() >= LISTED_MAX {
+            let oldest = self.rewinds.items.remove(0);
+            since = if oldest.acknowledged { since } else { since.min(oldest.since) };
+        }
+        self.count += 1;
+        let number = self.count;
+        let until = noticed_at + CLOCK_TOLERANCE;
+        let runs = count_runs(&mut tx.connection, since).await?;
+        self.rewinds.items.push(Rewind { number, since, until, noticed_at, runs, acknowledged: false });
+
+        let identity: [u8; 16] = tx.connection.query_one(query!(IDENTITY)).await?;
+        let key = IncidentKey::new(IncidentKind::Rewind, "", data_encoding::HEXLOWER.encode(&identity));
+        tx.incidents.count_without_example(key, tx.time(self.host_now).now);
+        tx.connection.buffer(query!(SET_COUNT, number));
+        self.save(tx).await
+    }
+
+    /// Refuses the API tokens, if there are any, until an operator has reviewed them (REW-9).
+    pub(super) async fn suspend_tokens(&mut self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+        let token: Option<u64> = tx.connection.query_optional(query!(ANY_OF_KIND, kind = TOKEN_KIND)).await?;
+        self.rewinds.tokens_suspended = token.is_some();
+        Ok(())
+    }
+
+    async fn save(&self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+        let key = ResourceKey::new(REWINDS_KIND, None, REWINDS_KIND);
+        let op = ResourceOp::Set(serde_json::json!(self.rewinds).to_string());
+        resources::apply(tx, ResourceChange { key, op, expected: None, count_max: None, now: self.host_now }).await?;
+        Ok(())
+    }
+}
+
+impl RewindLog<'_> {
+    /// Returns the latest rewinds, and whether work is held.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn list(self) -> Result<Rewinds, StoreError> {
+        Ok(load(&mut self.store.read_connection().await?.connection()).await?)
+    }
+
+    /// Acknowledges a rewind, or changes the hold. Returns `None` and changes nothing if the rewind is not listed.
+    ///
+    /// A host applies the hold when it next calls [`Resources::since`](crate::handles::Resources::since).
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn update(self, update: RewindsUpdate, now: Timestamp) -> Result<Option<Rewinds>, StoreError> {
+        self.store.write_rows("update_rewinds", 1, move |tx| Box::pin(apply(tx, update, now))).await
+    }
+
+    /// Makes the intervals of later rewinds allow for requests that take up to `time` to be stored.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
+    pub async fn allow_for_requests(self, time: Duration) -> Result<(), StoreError> {
+        let millis = time.as_millis() as u64;
+        let stored: u64 = self.store.query_one(query!(REQUEST_MS)).await?;
+        let raise = (stored < millis).then(|| query!(RAISE_REQUEST_MS, millis));
+        self.store.write_queries("allow_for_requests", Vec::from_iter(raise)).await
+    }
+
+    /// Applies the record to the witness and the tenants, if it is among the resources that have `changed`.
+    pub(crate) fn follow_rewinds(self, changed: &[Resource]) -> Result<(), StoreError> {
+        if let Some(resource) = changed.iter().rfind(|resource| resource.key.kind == REWINDS_KIND) {
+            let rewinds = parse(&resource.document)?;
+            self.remember(&rewinds);
+            self.store.tenants().directory().set_hold(rewinds.held);
+        }
+        Ok(())
+    }
+
+    /// Copies to the witness what must outlast the loss of the record.
+    pub(super) fn remember(self, rewinds: &Rewinds) {
+        // The latest one counts even if it is acknowledged, because what was resent for it can be lost again.
+        let span = Rewind::span(rewinds.open().chain(rewinds.items.last()));
+        self.store.guard.witness.current.send_modify(|witness| {
+            witness.rewinds = witness.rewinds.max(rewinds.items.last().map_or(0, |rewind| rewind.number));
+            witness.lost_since = span.map_or(Timestamp::MAX, |(since, _)| since);
+            witness.is_held = rewinds.held;
+        });
+    }
+}
+
+pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Rewinds, SqlError> {
+    let document: Option<String> =
+        connection.query_optional(query!(DOCUMENT, kind = REWINDS_KIND, name = REWINDS_KIND)).await?;
+    document.as_deref().map_or_else(|| Ok(Rewinds::default()), parse)
+}
+
+fn parse(document: &str) -> Result<Rewinds, SqlError> {
+    serde_json::from_str(document).map_err(|error| corrupt("record of rewinds", error))
+}
+
+async fn apply(tx: &mut Transaction<'_>, update: RewindsUpdate, now: Timestamp) -> Result<Option<Rewinds>, SqlError> {
+    let mut record = Record::lock(tx, now).await?;
+    if let Some(number) = update.acknowledge {
+        let Some(rewind) = record.rewinds.items.iter_mut().find(|rewind| rewind.number == number) else {
+            return Ok(None);
+        };
+        rewind.acknowledged = true;
+    }
+    record.rewinds.held = update.held.unwrap_or(record.rewinds.held);
+    if update.resume_tokens {
+        record.rewinds.tokens_suspended = false;
+    }
+    record.save(tx).await?;
+    Ok(Some(record.rewinds))
+}
+
+/// Returns a time up to which the database has all commits, although it lacks some of `lost`. `own` is the writer that
+/// asks.
+pub(super) async fn complete_at(
+    connection: &mut Connection<'_>,
+    lost: &Witness,
+    own: i64,
+) -> Result<Timestamp, SqlError> {
+    let writers: Vec<(i64, Timestamp)> =
+        connection.query(query!(OTHER_WRITERS, writer = own)).await?.all(columns!(id, seen_at))?;
+    // A writer that has lost a commit makes no further one.
+    if let Some((_, seen_at)) = writers.iter().find(|(id, _)| *id == lost.writer) {
+        return Ok(*seen_at);
+    }
+    // It started after the last commit that survived. A row from just before its time could be from after the rewind,
+    // on a server with another clock, unless there is no older one.
+    let earlier = || writers.iter().map(|(_, seen_at)| *seen_at).filter(|seen_at| *seen_at <= lost.seen_at);
+    let certain = earlier().filter(|seen_at| *seen_at < lost.seen_at - CLOCK_TOLERANCE).max();
+    Ok(certain.or_else(|| earlier().min()).unwrap_or_default())
+}
+
+/// Counts the runs that had not ended by `since`.
+async fn count_runs(connection: &mut Connection<'_>, since: Timestamp) -> Result<u64, SqlError> {
+    let since = since.as_millis();
+    let mut counts: Vec<i64> = connection.query_all(query!(UNFINISHED_RUNS)).await?;
+    for (low, high) in [(since - 1, i64::MAX), (-i64::MAX, (1 - since).min(0))] {
+        counts.push(connection.query_one(query!(FINISHED_RUNS, low, high, limit = Rewind::RUNS_MAX)).await?);
+    }
+    Ok(u64::try_from(counts.into_iter().sum::<i64>()).unwrap_or(0).min(Rewind::RUNS_MAX))
+}
+
+/// Returns the witness that a store has left in `file`.
+pub(super) fn saved_witness(file: &Path) -> Option<Witness> {
+    std::fs::read(file).ok().and_then(|bytes| Witness::decode(&bytes))
+}

@@ -1,0 +1,121 @@
+//! Records the rewind of a restore before any host opens the database, so that none has to notice it (REW-7).
+
+use std::path::Path;
+use std::time::Duration;
+
+use forebay_api::Rewinds;
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::{self, Env};
+use forebay_sql::backup::{self, CopyProgress, Restored};
+use forebay_sql::migrations::{self, MIGRATIONS};
+use forebay_sql::schema;
+use forebay_sql::sequences::Sequences;
+use forebay_sql::{Class, Connection, SqlError, query};
+
+use super::WITNESS_FILE;
+use super::record::{self, Record, Tail};
+use crate::delivery::shards::layout;
+use crate::operations::maintenance::database::Database;
+use crate::operations::maintenance::transaction::in_transaction;
+use crate::{DatabaseUrl, StoreError};
+
+const LAST_HEARTBEAT: &str = "SELECT live_until FROM host WHERE live_until > {now} ORDER BY live_until DESC LIMIT 1";
+
+/// Interval and number of the checks for whether a heartbeat is being renewed.
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const HEARTBEAT_POLLS_MAX: u32 = 240;
+
+/// What hosts do with the work in a restored database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AfterRestore {
+    /// They continue it, unless it was held already.
+    Continue,
+    /// They hold it until an operator releases it.
+    Hold,
+}
+
+/// Replaces the store in `data` with the backup `source`, as [`backup::restore`] does, and records the rewind in it.
+///
+/// # Errors
+///
+/// Fails as [`backup::restore`] does, or with [`Class::Unusable`] if the rewind cannot be recorded.
+pub async fn restore(
+    source: &Path,
+    data: &Path,
+    derived: &[&str],
+    after: AfterRestore,
+    env: &Env,
+    progress: fn(CopyProgress),
+) -> Result<(Restored, Rewinds), SqlError> {
+    let prepare = async |connection: &mut Connection<'_>| {
+        let result = add_rewind(connection, data, after, env).await;
+        result.map_err(|error| SqlError::new(Class::Unusable, format!("{}: {error}", source.display())))
+    };
+    backup::restore(source, data, derived, prepare, progress).await
+}
+
+/// Records the rewind of a database that other tools have restored: the one at `url`, or else the one in `data`.
+///
+/// # Errors
+///
+/// Fails if a host is running, because its commits hide where the backup ended.
+pub async fn record_restore(
+    data: &Path,
+    url: Option<&DatabaseUrl>,
+    after: AfterRestore,
+    env: &Env,
+) -> Result<Rewinds, StoreError> {
+    let empty = || StoreError::Rejected("the database is empty: restore it first".to_owned());
+    if url.is_none() && schema::is_missing(data) {
+        return Err(empty());
+    }
+    let mut database = Database::for_repair(data, url).await?;
+    if url.is_some() {
+        let mut connection = database.connection();
+        if migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?.from == 0 {
+            return Err(empty());
+        }
+        layout::load(&mut connection).await?;
+        require_no_host(&mut connection).await?;
+    }
+    let rewinds = add_rewind(&mut database.connection(), data, after, env).await?;
+    database.close().await?;
+    Ok(rewinds)
+}
+
+/// A recent backup contains heartbeats that have yet to expire, so only a renewal shows that a host is running.
+async fn require_no_host(connection: &mut Connection<'_>) -> Result<(), StoreError> {
+    let first: Option<Timestamp> = connection.query_optional(query!(LAST_HEARTBEAT)).await?;
+    for _ in 0..HEARTBEAT_POLLS_MAX {
+        let last: Option<Timestamp> = connection.query_optional(query!(LAST_HEARTBEAT)).await?;
+        if last.is_none() {
+            break;
+        }
+        if last != first {
+            let reason = "a host is running on this database, so the end of the backup is no longer known: hold its \
+                          work with `forebay rewind --hold`, or stop all hosts and restore the database again";
+            return Err(StoreError::Rejected(reason.to_owned()));
+        }
+        env::sleep(HEARTBEAT_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn add_rewind(
+    connection: &mut Connection<'_>,
+    data: &Path,
+    after: AfterRestore,
+    env: &Env,
+) -> Result<Rewinds, StoreError> {
+    let witness = record::saved_witness(&data.join(WITNESS_FILE));
+    in_transaction(connection, &mut Sequences::default(), async |tx| {
+        let mut record = Record::lock(tx, env.now()).await?;
+        let tail = Tail::read(&mut tx.connection, record.database_now).await?;
+        record.rewinds.held |= after == AfterRestore::Hold;
+        record.suspend_tokens(tx).await?;
+        record.add(tx, tail.complete_at, witness.as_ref()).await?;
+        tx.write_counters();
+        Ok(record.rewinds)
+    })
+    .await
+}

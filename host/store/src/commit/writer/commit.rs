@@ -1,0 +1,310 @@
+//! Commits a group of requests, retrying on conflicts and isolating requests that fail.
+//!
+//! - **Conflict:** one retry resolves an ordinary race. If it conflicts too, the group is split until the conflicting
+//!   requests are alone. They are retried after the others, up to an attempt limit and a deadline.
+//! - **Request error:** the group is bisected until the failing request is alone. Only its caller gets the error.
+//! - **Database error or timeout:** every caller gets an error, which indicates whether the commit may have happened.
+//!   If a connection to a server turns out to be broken before the commit, a new one is tried first.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use forebay_core::model::retry::exponential_delay;
+use forebay_platform::env;
+use forebay_sql::SqlError;
+use forebay_sql::connection::{CommitError, Connection};
+use metrics::{counter, describe_counter};
+use tokio::time::{Instant, timeout_at};
+
+use super::connection::Connector;
+use super::durability::Changes;
+#[cfg(any(test, feature = "test-util"))]
+use super::faults::CommitFault;
+use super::requests::{Group, RetryMode};
+use super::task::{Task, TaskDeps};
+use crate::LeaseClock;
+use crate::commit::transaction::{Transaction, TxClock, TxContext};
+use crate::error::StoreError;
+
+const CONFLICTS: &str = "forebay_store_conflicts_total";
+
+/// Registers descriptions for the store's metrics.
+pub fn describe_metrics() {
+    describe_counter!("forebay_store_deferrals_total", "Webhooks and finishes resubmitted because their lane was busy");
+    describe_counter!(CONFLICTS, "Transactions retried because of a conflict");
+    forebay_sql::gauges::describe();
+    crate::operations::health::describe();
+    crate::commit::rewind::describe();
+}
+
+/// Maximum number of attempts for a transaction that keeps conflicting.
+const ATTEMPTS_MAX: u32 = 10;
+
+/// Number of parts that a conflicting group is split into. Each level can cost a lock timeout, so there must be few.
+const CONFLICT_PARTS: usize = 8;
+
+/// Maximum delay before the first retry. Doubles with each further conflict.
+const CONFLICT_BACKOFF: Duration = Duration::from_millis(2);
+
+/// Maximum number of splits per group: enough to isolate three failing requests in the largest group.
+const SPLITS_MAX: u32 = 64;
+
+/// Number of SQLite groups that stay splittable after a request fails its whole group. All of the callers are expected
+/// to retry, including the one that caused the failure.
+const SPLITTABLE_GROUPS: u32 = 64;
+
+/// A group, or a part of one, that is waiting to be committed.
+struct PendingGroup {
+    group: Group,
+    conflicts: u32,
+}
+
+/// Result of trying to commit a [`PendingGroup`].
+enum Step {
+    Done(Result<Changes, StoreError>),
+    /// A request failed. Commit the halves separately.
+    Bisect,
+    /// Retry in this many parts, after the other pending groups.
+    Retry {
+        parts: usize,
+    },
+}
+
+enum AttemptError {
+    /// A conflict with another transaction. Nothing was written, and it can be retried.
+    Conflict(SqlError),
+    /// One request failed. Nothing was written, and the others can be retried without it.
+    Request(StoreError),
+    /// The database or the connection failed.
+    Store(StoreError),
+    /// The server did not respond in time.
+    TimedOut(StoreError),
+}
+
+impl Task {
+    /// Commits `group`, in several transactions if necessary, and replies to every caller.
+    pub(crate) async fn commit_group(&mut self, group: Group) {
+        let retry = self.next_retry_mode();
+        let deadline = env::deadline(self.deps.timeouts.total);
+        let mut splits = 0;
+        let mut queue = VecDeque::from([PendingGroup { group, conflicts: 0 }]);
+        while let Some(mut pending) = queue.pop_front() {
+            let may_split = splits < SPLITS_MAX && retry == RetryMode::Retryable;
+            self.begin();
+            let step = self.step(&mut pending, retry, may_split, deadline).await;
+            let PendingGroup { group, conflicts } = pending;
+            let part = |group| PendingGroup { group, conflicts };
+            match step {
+                Step::Done(outcome) => {
+                    self.complete(group, outcome).await;
+                }
+                Step::Bisect => {
+                    splits += 1;
+                    group.split(2).into_iter().rev().for_each(|half| queue.push_front(part(half)));
+                }
+                Step::Retry { parts } => queue.extend(group.split(parts).into_iter().map(part)),
+            }
+        }
+    }
+
+    fn next_retry_mode(&mut self) -> RetryMode {
+        match self.deps.connector {
+            Connector::Server(..) => RetryMode::Retryable,
+            Connector::File(_) if self.splittable_groups > 0 => {
+                self.splittable_groups -= 1;
+                RetryMode::Retryable
+            }
+            Connector::File(_) => RetryMode::Once,
+        }
+    }
+
+    /// Tries to commit `pending` and decides how to continue.
+    async fn step(&mut self, pending: &mut PendingGroup, retry: RetryMode, may_split: bool, deadline: Instant) -> Step {
+        let may_be_stale = self.conn.is_some() && matches!(self.deps.connector, Connector::Server(..));
+        match self.attempt_with_timeout(pending, retry, deadline).await {
+            Ok(changes) => Step::Done(Ok(changes)),
+            Err(AttemptError::Request(_)) if pending.group.len() > 1 && may_split => Step::Bisect,
+            Err(AttemptError::Request(error)) => Step::Done(Err(self.request_error(&pending.group, error))),
+            Err(AttemptError::Store(StoreError::Unavailable(_))) if may_be_stale => {
+                self.disconnect();
+                Step::Retry { parts: 1 }
+            }
+            Err(AttemptError::Store(error) | AttemptError::TimedOut(error)) => {
+                // The connection may be broken, so reconnect for the next transaction.
+                self.disconnect();
+                Step::Done(Err(error))
+            }
+            Err(AttemptError::Conflict(error)) => {
+                counter!(CONFLICTS).increment(1);
+                #[cfg(any(test, feature = "test-util"))]
+                self.deps.faults.record_conflict();
+                tracing::debug!(%error, conflicts = pending.conflicts, "transaction conflict");
+                pending.conflicts += 1;
+                if pending.conflicts == ATTEMPTS_MAX || env::has_passed(deadline) {
+                    let message = format!("transaction failed after {} conflicts: {error}", pending.conflicts);
+                    return Step::Done(Err(StoreError::Unavailable(message)));
+                }
+                env::sleep(self.backoff(pending.conflicts)).await;
+                Step::Retry { parts: if pending.conflicts == 1 { 1 } else { CONFLICT_PARTS } }
+            }
+        }
+    }
+
+    /// Returns the error for a group with a failing request. If the request is not alone, the error is retryable.
+    fn request_error(&mut self, group: &Group, error: StoreError) -> StoreError {
+        if group.len() > 1 {
+            self.splittable_groups = SPLITTABLE_GROUPS;
+            return StoreError::Unavailable(format!("another request in the same transaction failed: {error}"));
+        }
+        counter!("forebay_store_failed_requests_total").increment(1);
+        tracing::warn!(%error, "store request failed");
+        error
+    }
+
+    /// Returns an exponential backoff with full jitter, so that conflicting transactions do not collide again.
+    fn backoff(&self, conflicts: u32) -> Duration {
+        let jitter = f64::from(self.deps.env.id_entropy()[0]) / f64::from(u8::MAX);
+        exponential_delay(CONFLICT_BACKOFF, Duration::MAX, conflicts - 1).mul_f64(jitter)
+    }
+
+    /// Runs one attempt. The timeout only applies to database servers.
+    async fn attempt_with_timeout(
+        &mut self,
+        pending: &mut PendingGroup,
+        retry: RetryMode,
+        deadline: Instant,
+    ) -> Result<Changes, AttemptError> {
+        let committing = AtomicBool::new(false);
+        let timeout = self.deps.timeouts.attempt;
+        match self.deps.connector {
+            Connector::File(_) => self.attempt(pending, retry, &committing).await,
+            Connector::Server(..) if env::has_passed(deadline) => Err(AttemptError::timed_out(committing.into_inner())),
+            Connector::Server(..) => {
+                let until = deadline.min(env::deadline(timeout));
+                let result = timeout_at(until, self.attempt(pending, retry, &committing)).await;
+                result.unwrap_or_else(|_| Err(AttemptError::timed_out(committing.into_inner())))
+            }
+        }
+    }
+
+    async fn attempt(
+        &mut self,
+        pending: &mut PendingGroup,
+        retry: RetryMode,
+        committing: &AtomicBool,
+    ) -> Result<Changes, AttemptError> {
+        let TaskDeps { shard_count, lease_clock, .. } = self.deps;
+        let stripe = self.stripe;
+        let env = self.deps.env.clone();
+        let partitions = self.deps.partitions.borrow().clone();
+        let tenants = self.deps.tenants.borrow().clone();
+        #[cfg(any(test, feature = "test-util"))]
+        let fault = self.deps.faults.take_fault();
+        if let Some(durability) = &self.durability {
+            durability.check()?;
+        }
+        let witness = self.deps.witness.clone();
+        witness.witness.check()?;
+        let sync_failure = self.deps.sync_failure.clone();
+        let conn = self.connect().await?;
+        let _ordinals = conn.reserve_ordinals(pending.group.rows, &witness).await?;
+        let sequences = conn.sequences.clone();
+        let authority = std::mem::take(&mut conn.authority);
+        let mut connection = conn.connection();
+        connection.begin();
+        let witness = witness.begin(&mut connection);
+        let clock = if connection.engine().is_server() && lease_clock == LeaseClock::Database {
+            connection.request_time();
+            TxClock::Database { sent_at: env.clock.monotonic(), env }
+        } else {
+            TxClock::Host { step_ms: env.time().step_ms() }
+        };
+        let context = TxContext { shard_count, stripe, clock };
+        let mut tx = Transaction::new(connection, sequences, context, pending.conflicts);
+        tx.authority = authority;
+        tx.partitions = partitions;
+        tx.tenants = tenants;
+        let result = pending.group.apply(&mut tx, retry).await.inspect_err(|error| sync_failure.observe(error));
+        let needs_witness = tx.needs_witness(pending.group.len());
+        let mut changes = Changes {
+            commit: None,
+            any: tx.connection.has_changes(),
+            work: tx.take_changed_work(),
+            ready_rows: tx.ready_rows,
+            milestones: std::mem::take(&mut tx.milestones),
+            feeds: std::mem::take(&mut tx.feeds),
+            gates: tx.gates_changed,
+            resources: tx.resources_changed,
+        };
+        let Transaction { mut connection, authority, .. } = tx;
+        if let Err(error) = result {
+            return Err(rollback(connection, error).await);
+        }
+        if needs_witness {
+            match witness.seal(&mut connection).await {
+                Ok(commit) => changes.commit = Some(commit),
+                Err(error) => return Err(rollback(connection, error).await),
+            }
+        }
+        #[cfg(any(test, feature = "test-util"))]
+        CommitFault::trigger(fault, CommitFault::BeforeCommit)?;
+        committing.store(true, Ordering::Relaxed);
+        let committed = connection.commit().await;
+        if let Err(CommitError::BeforeCommit(error) | CommitError::DuringCommit(error)) = &committed {
+            sync_failure.observe(error);
+        }
+        match committed {
+            Ok(()) => {}
+            Err(CommitError::BeforeCommit(error)) => return Err(rollback(connection, error).await),
+            Err(CommitError::DuringCommit(error)) => return Err(AttemptError::from_commit(error)),
+        }
+        #[cfg(any(test, feature = "test-util"))]
+        CommitFault::trigger(fault, CommitFault::AfterCommit)?;
+        conn.authority = authority;
+        Ok(changes)
+    }
+}
+
+/// Rolls back after `error`. If that fails too, the connection is dropped, which aborts the transaction.
+async fn rollback(mut connection: Connection<'_>, error: SqlError) -> AttemptError {
+    match connection.rollback().await {
+        Ok(()) => error.into(),
+        Err(_) => AttemptError::Store(StoreError::Unavailable(error.to_string())),
+    }
+}
+
+impl AttemptError {
+    /// Classifies a `COMMIT` error. The outcome is unknown unless the server reported a conflict.
+    fn from_commit(error: SqlError) -> Self {
+        if error.is_conflict() {
+            AttemptError::Conflict(error)
+        } else {
+            AttemptError::Store(StoreError::Unknown(error.to_string()))
+        }
+    }
+
+    /// Classifies a timeout. If `COMMIT` was not sent yet, dropping the connection rolls the transaction back.
+    fn timed_out(committing: bool) -> Self {
+        let message = "the database server timed out".to_owned();
+        AttemptError::TimedOut(if committing { StoreError::Unknown(message) } else { StoreError::Unavailable(message) })
+    }
+}
+
+impl From<SqlError> for AttemptError {
+    fn from(error: SqlError) -> Self {
+        if error.is_conflict() {
+            AttemptError::Conflict(error)
+        } else if error.is_request_error() {
+            AttemptError::Request(error.into())
+        } else {
+            AttemptError::Store(error.into())
+        }
+    }
+}
+
+impl From<StoreError> for AttemptError {
+    fn from(error: StoreError) -> Self {
+        AttemptError::Store(error)
+    }
+}

@@ -1,0 +1,72 @@
+//! Writes that carry their own code, and so need no request type of their own.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use forebay_core::model::ids::MessageId;
+use forebay_sql::SqlError;
+use futures_util::future::BoxFuture;
+
+use super::class::WriteClass;
+use crate::commit::transaction::{Results, Transaction};
+use crate::delivery::messages::transitions::MessageSet;
+
+/// The result of an [`Operation`] or a [`Command`].
+pub(crate) type Output = Box<dyn Any + Send>;
+
+type Pending<'t, A> = BoxFuture<'t, Result<A, SqlError>>;
+
+/// The code of an [`Operation`]. Each attempt of the transaction runs a clone of it.
+pub(crate) trait Apply<A>:
+    for<'t> FnOnce(&'t mut Transaction<'_>) -> Pending<'t, A> + Clone + Send + Sync + 'static
+{
+}
+
+impl<A, F> Apply<A> for F where
+    F: for<'t> FnOnce(&'t mut Transaction<'_>) -> Pending<'t, A> + Clone + Send + Sync + 'static
+{
+}
+
+type ErasedApply = dyn for<'t> Fn(&'t mut Transaction<'_>) -> Pending<'t, Output> + Send + Sync;
+
+/// A rare write. It shares a commit with other requests, but no statements.
+#[derive(Clone)]
+pub(crate) struct Operation {
+    pub(super) name: &'static str,
+    pub(super) class: WriteClass,
+    pub(super) rows: usize,
+    apply: Arc<ErasedApply>,
+}
+
+impl Operation {
+    pub(crate) fn new<A: Send + 'static>(
+        name: &'static str,
+        class: WriteClass,
+        rows: usize,
+        apply: impl Apply<A>,
+    ) -> Self {
+        let apply: Arc<ErasedApply> = Arc::new(move |tx| {
+            let output = apply.clone()(tx);
+            Box::pin(async move { Ok(Box::new(output.await?) as Output) })
+        });
+        Self { name, class, rows, apply }
+    }
+}
+
+/// Runs operations in order.
+pub(super) async fn apply(tx: &mut Transaction<'_>, operations: Vec<Operation>) -> Result<Results<Output>, SqlError> {
+    let mut results = Vec::with_capacity(operations.len());
+    for operation in operations {
+        tx.load_time().await?;
+        results.push(Ok((operation.apply)(tx).await?));
+    }
+    Ok(results)
+}
+
+/// A change to messages that needs no shard lease. The messages of all commands are loaded and saved together.
+#[derive(Clone)]
+pub(crate) struct Command {
+    pub(crate) name: &'static str,
+    pub(crate) ids: Vec<MessageId>,
+    pub(crate) apply: Arc<dyn Fn(&mut MessageSet<'_>) -> Output + Send + Sync>,
+}

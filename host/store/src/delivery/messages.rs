@@ -1,0 +1,401 @@
+//! Message operations: the shard feed, Publish Admission, Publish Outcome and operator commands.
+
+pub(crate) mod actions;
+pub(crate) mod attempts;
+pub(crate) mod bodies;
+pub(crate) mod feed;
+pub(crate) mod outbox;
+pub(crate) mod send;
+pub(crate) mod sequencer;
+pub(crate) mod transitions;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use forebay_core::model::header::Header;
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::journal::StepOutcome;
+pub use forebay_core::model::message::Resolution;
+use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, NewMessage, TooLate};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::step::StepCall;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::trace::TraceContext;
+use forebay_sql::{Row, SqlError, from_row, query};
+
+pub use self::attempts::AttemptTrace;
+use crate::handles::Messages;
+use crate::{ShardId, StoreError};
+
+/// A request for Publish Admission, decided by compare-and-swap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AdmissionRequest {
+    /// Message id.
+    pub id: MessageId,
+    /// Generation that was claimed. Admission fails if the message has been rescheduled since.
+    pub generation: u32,
+}
+
+/// Result of an [`AdmissionRequest`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// The message is now `publishing`.
+    Admitted {
+        /// Attempt number, starting at 1.
+        attempt: u32,
+    },
+    /// The message was cancelled, rescheduled or already terminal. Nothing changed; the index must drop its entry.
+    Stale,
+    /// The caller no longer owns the shard. Nothing changed.
+    Fenced,
+    /// The lease has expired, but no other host has acquired the shard, so it may yet be renewed. Nothing changed.
+    LeaseExpired,
+    /// The database clock has not reached the due time, because it was set back after the claim's sample (TL-3).
+    /// Nothing changed.
+    NotDue,
+}
+
+/// Outcome of a publish attempt.
+#[derive(Debug, Clone)]
+pub struct OutcomeRecord {
+    /// Message id.
+    pub id: MessageId,
+    /// Generation that was admitted.
+    pub generation: u32,
+    /// Attempt number, starting at 1 in each generation.
+    pub attempt: u32,
+    /// The next state of the message.
+    pub after: AfterAttempt,
+    /// Whether the outcome of the attempt is unknown.
+    pub uncertain: bool,
+    /// Whether the attempt is refunded, so that the next one reuses its number.
+    pub refunded: bool,
+    /// HTTP status, if the destination responded.
+    pub status: Option<u16>,
+    /// Error message of at most [`forebay_core::model::failure::FAILURE_MESSAGE_BYTES_MAX`] bytes. Must not contain
+    /// payload data.
+    pub error: Option<String>,
+    /// Details for the attempt log, or `None` if the attempt is being recovered.
+    pub trace: Option<AttemptTrace>,
+    /// The outcome passed to the flow, if the destination responded to a step.
+    pub step_outcome: Option<StepOutcome>,
+    /// The time at which the attempt ended, from which a retry's delay counts.
+    pub ended_at: Timestamp,
+}
+
+/// The payload of a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Payload {
+    /// Message id.
+    pub id: MessageId,
+    /// The idempotency key for the receiver, the same on every attempt.
+    pub idempotency_key: String,
+    /// Value of the `content-type` header.
+    pub content_type: String,
+    /// Additional request headers.
+    pub headers: Vec<Header>,
+    /// Request body.
+    pub body: Bytes,
+    /// Number of unsuccessful attempts so far, including refunded ones and earlier generations.
+    pub failed_attempts: u32,
+    /// Number of those attempts that may have taken effect.
+    pub uncertain_attempts: u32,
+    /// Set if a flow is waiting for the response.
+    pub step: Option<StepCall>,
+    /// The WorkItem that emitted the message, if any.
+    pub work_item_id: Option<WorkItemId>,
+    /// Parent span of the request.
+    pub trace: Option<TraceContext>,
+}
+
+impl Payload {
+    /// Returns what [`Messages::payloads`](crate::handles::Messages::payloads) will return once the WorkItem has stored `message`.
+    pub fn of_new(tenant: &TenantName, work_item_id: WorkItemId, message: &NewMessage) -> Self {
+        Self {
+            id: message.id,
+            idempotency_key: outbox::idempotency_key(tenant, message),
+            content_type: message.content_type.clone(),
+            headers: message.headers.clone(),
+            body: message.body.clone(),
+            failed_attempts: 0,
+            uncertain_attempts: 0,
+            step: message.step.clone(),
+            work_item_id: Some(work_item_id),
+            trace: message.trace,
+        }
+    }
+
+    /// Returns `true` if an uncertain attempt goes to the flow, whatever the destination's policy.
+    pub fn reports_uncertain(&self) -> bool {
+        self.step.as_ref().is_some_and(|step| step.tag.report_uncertain)
+    }
+}
+
+impl OutcomeRecord {
+    /// Returns the outcome for the flow, if the attempt has completed a step.
+    pub fn response(&self) -> Option<&StepOutcome> {
+        if self.after == AfterAttempt::Published { self.step_outcome.as_ref() } else { None }
+    }
+
+    /// Returns the time at which the attempt began.
+    pub fn sent_at(&self) -> Timestamp {
+        self.ended_at - std::time::Duration::from_millis(self.trace.as_ref().map_or(0, |trace| trace.duration_ms))
+    }
+
+    /// Returns the size of the response to record in a journal.
+    pub fn journal_bytes(&self) -> usize {
+        self.step_outcome.iter().flatten().map(|response| response.body.len()).sum()
+    }
+}
+
+/// Result of [`Messages::cancel`](crate::handles::Messages::cancel).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CancelOutcome {
+    /// The message will not be published.
+    Cancelled,
+    /// The message was already cancelled.
+    AlreadyCancelled,
+    /// The message is being published, is terminal, or may already have been delivered.
+    TooLate(TooLate),
+    /// The message is the timer of a step, which only its run may end.
+    StepTimer,
+    /// The message does not exist.
+    NotFound,
+}
+
+/// Result of [`Messages::redrive`](crate::handles::Messages::redrive) for one message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RedriveOutcome {
+    /// The message is due immediately, with a new generation and the same idempotency key.
+    Redriven {
+        /// The new generation.
+        generation: u32,
+    },
+    /// The message is not dead. Contains its current state.
+    NotDead(MessageState),
+    /// The message expired at this time.
+    Expired(Timestamp),
+    /// The message does not exist.
+    NotFound,
+}
+
+/// Result of [`Messages::resolve`](crate::handles::Messages::resolve).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResolveOutcome {
+    /// The resolution was recorded.
+    Resolved,
+    /// The message has no uncertain attempt. Contains its current state.
+    NotUncertain(MessageState),
+    /// The message does not exist.
+    NotFound,
+}
+
+/// Result of [`Messages::reschedule`](crate::handles::Messages::reschedule) and [`Messages::delay`](crate::handles::Messages::delay).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RescheduleOutcome {
+    /// The message is due at the new time.
+    Rescheduled {
+        /// The new generation.
+        generation: u32,
+    },
+    /// The message is being published, is terminal, or may already have been delivered.
+    TooLate(TooLate),
+    /// The message is the timer of a step, which only its run may end.
+    StepTimer,
+    /// The message does not exist.
+    NotFound,
+}
+
+impl Messages<'_> {
+    /// Returns the current entries for `ids`. Missing messages are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or [`StoreError::Unavailable`] if what was read cannot be made durable.
+    pub async fn entries(self, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
+        self.store
+            .read_durable("message_entries", async |connection| {
+                Ok(connection.query_all(ids.iter().map(|&id| query!(ENTRIES, id))).await?)
+            })
+            .await
+    }
+
+    /// Like [`Messages::entries`](crate::handles::Messages::entries), but witnessed, so that an index may be changed to match the result.
+    ///
+    /// Omits the messages that have moved out of `shard`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
+    pub async fn witnessed_entries(self, shard: ShardId, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
+        let queries = ids.iter().map(|&id| query!(ENTRIES, id)).collect();
+        // With the shard in the statement, a planner could choose the index of the feed.
+        let rows: Vec<PlacedEntry> = self.store.query_witnessed("message_entries", queries).await?;
+        Ok(rows.into_iter().filter(|row| row.shard == shard).map(|row| row.entry).collect())
+    }
+
+    /// Returns a page of `publishing` entries, ordered by id. Used to recover attempts for which a previous owner
+    /// recorded no outcome.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or [`StoreError::Unavailable`] if what was read cannot be made durable.
+    pub async fn publishing_entries(
+        self,
+        shard: ShardId,
+        after: Option<MessageId>,
+        rows_max: u32,
+    ) -> Result<Vec<MessageEntry>, StoreError> {
+        let after = after.as_ref().map_or(&[][..], |id| id.as_bytes());
+        self.store
+            .read_durable("publishing_entries", async |connection| {
+                Ok(connection.query_all(query!(PUBLISHING, shard, after, limit = rows_max)).await?)
+            })
+            .await
+    }
+
+    /// Returns the payloads for `ids`. Missing messages are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn payloads(self, ids: &[MessageId]) -> Result<Vec<Payload>, StoreError> {
+        self.store
+            .read_with_timeout("payloads", async |connection| {
+                let mut payloads: Vec<Payload> =
+                    connection.query_all(ids.iter().map(|&id| query!(PAYLOADS, id))).await?;
+                for payload in &mut payloads {
+                    bodies::complete(connection, payload.id, &mut payload.body).await?;
+                }
+                Ok(payloads)
+            })
+            .await
+    }
+
+    /// Cancels a message, unless it has been admitted, may already have been delivered or is a step's timer.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn cancel(self, id: MessageId, now: Timestamp) -> Result<CancelOutcome, StoreError> {
+        self.store
+            .command("cancel", vec![id], move |messages| {
+                if messages.is_step_timer(id) { CancelOutcome::StepTimer } else { messages.cancel(id, now) }
+            })
+            .await
+    }
+
+    /// Changes a message's due time, unless [`Messages::cancel`](crate::handles::Messages::cancel) would refuse it.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn reschedule(self, id: MessageId, due_at: Timestamp) -> Result<RescheduleOutcome, StoreError> {
+        self.store.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at)).await
+    }
+
+    /// Like [`Messages::reschedule`](crate::handles::Messages::reschedule), but relative to the current time: the database's on a shared database, else `now`.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn delay(self, id: MessageId, delay: Duration, now: Timestamp) -> Result<RescheduleOutcome, StoreError> {
+        self.store
+            .command("reschedule", vec![id], move |messages| messages.reschedule(id, messages.time(now) + delay))
+            .await
+    }
+
+    /// Makes dead messages due again. Returns one result per id, in order.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn redrive(self, ids: Vec<MessageId>, now: Timestamp) -> Result<Vec<RedriveOutcome>, StoreError> {
+        self.store.command("redrive", ids.clone(), move |messages| messages.redrive(&ids, now)).await
+    }
+
+    /// Records an operator's resolution of an uncertain message.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn resolve(
+        self,
+        id: MessageId,
+        resolution: Resolution,
+        now: Timestamp,
+    ) -> Result<ResolveOutcome, StoreError> {
+        self.store.command("resolve", vec![id], move |messages| messages.resolve(id, resolution, now)).await
+    }
+}
+
+const PUBLISHING: &str = "
+    SELECT {message_entry} FROM message WHERE shard = :shard AND state = {message_publishing} AND id > :after
+    ORDER BY id LIMIT :limit";
+
+const ENTRIES: &str = "SELECT {message_entry}, shard FROM {batch} {join} message ON id = :id";
+
+/// A row of [`ENTRIES`].
+struct PlacedEntry {
+    shard: ShardId,
+    entry: MessageEntry,
+}
+
+from_row!(|row| PlacedEntry { shard, entry: row.read()? });
+
+const PAYLOADS: &str = "
+    SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
+        response_max, blob_max, request_options, work_item_id, uncertain_attempts
+    FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
+
+/// Decodes a sequence number. A negative one is the placeholder of a message that is not in the feed.
+pub(crate) fn feed_position(stored: i64) -> u64 {
+    u64::try_from(stored).unwrap_or(sequencer::UNSEQUENCED)
+}
+
+from_row!(|row| MessageEntry {
+    id,
+    seq: feed_position(row.get("seq")?),
+    event_id,
+    work_item_id,
+    tenant,
+    destination,
+    state,
+    generation,
+    attempt,
+    due_at,
+    eligible_at,
+    expire_at,
+    bytes,
+    ordering_key,
+    position: feed_position(row.get("lane_seq")?),
+    step,
+    queue_class,
+    head_start: Duration::from_millis(row.get("head_start_ms")?),
+});
+
+from_row!(|row| Payload {
+    id,
+    idempotency_key,
+    content_type,
+    headers,
+    body: bodies::first_part(row)?,
+    failed_attempts,
+    uncertain_attempts,
+    trace: row.get("traceparent")?,
+    step: decode_call(row)?,
+    work_item_id,
+});
+
+fn decode_call(row: &Row) -> Result<Option<StepCall>, SqlError> {
+    let Some(tag) = row.get("step")? else { return Ok(None) };
+    Ok(Some(StepCall {
+        tag,
+        method: row.get("method")?,
+        path: row.get("path")?,
+        response_bytes_max: row.get("response_max")?,
+        blob_bytes_max: row.get("blob_max")?,
+        options: row.get::<Option<_>>("request_options")?.unwrap_or_default(),
+    }))
+}

@@ -1,0 +1,221 @@
+//! The transactional outbox: stores emitted messages in the transaction that finishes their WorkItem.
+//!
+//! Message ids are derived from the event, so a re-execution emits the same ids and duplicates are skipped.
+
+use std::collections::HashSet;
+
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, NewMessage};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, Query, SqlError, query};
+
+use super::send;
+use super::sequencer::{self, Pending};
+use crate::body::{BodyTable, EncodedBody};
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::emitted::EmittedMessage;
+use crate::delivery::sharding::ShardId;
+use crate::delivery::shards::ShardSet;
+use forebay_sql::encodings::encode_tag;
+
+const SELECT_EXISTING: &str = "SELECT id FROM {batch} {join} message ON id = :id";
+
+const INSERT: &str = "
+    INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, ordering_key, due_at,
+        eligible_at, expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation,
+        queue_class, head_start_ms, step, event_type, queued_at, admitted_at)
+    VALUES {batch}";
+
+const INSERT_PAYLOAD: &str = "
+    INSERT INTO message_payload (ordinal, idempotency_key, content_type, headers, body_bytes, codec, body, method, path,
+        response_max, blob_max, request_options, traceparent)
+    VALUES {batch}";
+
+/// Inserts messages, skipping ids that already exist.
+pub(crate) async fn emit(
+    tx: &mut Transaction<'_>,
+    shards: &mut ShardSet,
+    emitted: Vec<EmittedMessage>,
+) -> Result<(), SqlError> {
+    if emitted.is_empty() {
+        return Ok(());
+    }
+    let is_deferred = tx.connection.engine().is_server();
+    let mut existing_ids = HashSet::new();
+    // Duplicates are rare. On a server they fail the first attempt, which saves all other finishes a round trip.
+    if !is_deferred || tx.attempt > 0 {
+        // A step is stored only by the commit that adds it to its journal.
+        let repeatable = emitted.iter().filter(|emitted| emitted.message.step.is_none());
+        let select = repeatable.map(|emitted| query!(SELECT_EXISTING, id = emitted.message.id)).collect::<Vec<_>>();
+        let (results, ids) = shards.load_with(tx, |reads| reads.add(select)).await?;
+        existing_ids.extend(results.read::<MessageId, _>(ids)?);
+    }
+    let mut keys = Vec::new();
+    let mut messages = Vec::with_capacity(emitted.len());
+    let mut payloads = Vec::with_capacity(emitted.len());
+    let mut pending = Vec::new();
+    for mut emitted in emitted {
+        if !existing_ids.insert(emitted.message.id) {
+            continue;
+        }
+        let kind = MessageKind::of(emitted.message.step.as_ref().map(|step| step.tag));
+        tx.count_message(kind, None, emitted.state());
+        tx.usage.add(&emitted.tenant, emitted.usage());
+        // Resolve relative delays against the transaction's time, so that a slow host clock cannot cause early
+        // delivery.
+        let mut queued_at = None;
+        if let Some(delay) = emitted.message.due_after {
+            let time = tx.time(emitted.now);
+            // Without a delay, the message is due whichever time is right (TL-14).
+            emitted.message.due_at = if delay.is_zero() { time.earliest } else { time.now + delay };
+            // The delay of a request is the backoff of its retry, which the watchdog may shorten. A sleep is the flow's own
+            // choice, and must never end early (SLP-1).
+            let is_backoff = emitted.message.step.as_ref().is_some_and(|step| !step.tag.is_timer);
+            queued_at = (delay.is_zero() || is_backoff).then_some(time.now);
+        }
+        let shard = match emitted.admitted_in {
+            Some(shard) => shard,
+            None => tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count),
+        };
+        let ordinal = tx.sequences.message();
+        let bytes = u32::try_from(emitted.message.bytes()).unwrap_or(u32::MAX);
+        let seq = if is_deferred {
+            pending.push(Pending { shard, ordinal, generation: 1 });
+            sequencer::placeholder(ordinal)
+        } else {
+            let seq = shards.next_seq(shard);
+            if emitted.admitted_in.is_some() {
+                // The transaction may go on to record the outcome.
+                tx.feeds.mark_changed(shard);
+            } else {
+                tx.feeds.append(shard, feed_entry(&emitted, seq, bytes));
+            }
+            seq.cast_signed()
+        };
+        keys.extend(emitted.key.map(|key| (key, ordinal)));
+        messages.push(insert_message(&emitted, ordinal, shard, seq, bytes, queued_at));
+        payloads.push(insert_payload(&mut tx.connection, emitted, ordinal));
+    }
+    send::insert_keys(tx, keys);
+    tx.connection.buffer(messages);
+    tx.connection.buffer(payloads);
+    sequencer::defer(tx, pending).await
+}
+
+/// Returns what the feed would return for a new message.
+fn feed_entry(emitted: &EmittedMessage, seq: u64, bytes: u32) -> MessageEntry {
+    let message = &emitted.message;
+    MessageEntry {
+        id: message.id,
+        seq,
+        event_id: emitted.event_id,
+        work_item_id: emitted.work_item_id,
+        tenant: emitted.tenant.clone(),
+        destination: message.destination.clone(),
+        state: MessageState::Scheduled,
+        generation: 1,
+        attempt: 0,
+        due_at: message.due_at,
+        eligible_at: message.due_at,
+        expire_at: message.expire_at,
+        bytes,
+        ordering_key: message.ordering_key.clone(),
+        position: seq,
+        step: message.step.as_ref().map(|step| step.tag),
+        queue_class: emitted.queue_class,
+        head_start: message.head_start,
+    }
+}
+
+fn insert_message(
+    emitted: &EmittedMessage,
+    ordinal: i64,
+    shard: ShardId,
+    seq: i64,
+    bytes: u32,
+    queued_at: Option<Timestamp>,
+) -> Query {
+    let message = &emitted.message;
+    let action = message.action.as_ref();
+    query!(
+        INSERT,
+        ordinal,
+        id = message.id,
+        shard,
+        seq,
+        event_id = emitted.event_id,
+        work_item_id = emitted.work_item_id,
+        tenant = &emitted.tenant,
+        destination = &message.destination,
+        ordering_key = message.ordering_key.as_deref(),
+        due_at = message.due_at,
+        eligible_at = message.due_at,
+        expire_at = message.expire_at,
+        bytes,
+        created_at = emitted.now,
+        state = emitted.state(),
+        generation = 1_u32,
+        attempt = u32::from(emitted.admitted_in.is_some()),
+        action = action.map(|action| action.name.as_str()),
+        action_pack = action.map(|action| &action.pack),
+        action_generation = action.map(|action| action.generation),
+        queue_class = emitted.queue_class,
+        head_start_ms = u64::try_from(message.head_start.as_millis()).unwrap_or(0),
+        step = message.step.as_ref().map(|step| encode_tag(step.tag)),
+        event_type = message.event_type(),
+        queued_at,
+        admitted_at = emitted.admitted_in.map(|_| emitted.now),
+    )
+}
+
+/// Neither a tenant's name nor a message ID contains a colon, so no tenant can produce another's `webhook-id`.
+pub(crate) fn scoped_key(tenant: &TenantName, key: impl std::fmt::Display) -> String {
+    format!("{tenant}:{key}")
+}
+
+/// Returns the key that the receiver of `message` sees.
+pub(super) fn idempotency_key(tenant: &TenantName, message: &NewMessage) -> String {
+    match &message.idempotency_key {
+        Some(key) if message.action.is_some() => key.clone(),
+        Some(key) => scoped_key(tenant, key),
+        None => message.id.to_string(),
+    }
+}
+
+/// Buffers the later parts of a large body, and returns the query for the rest of the payload.
+fn insert_payload(connection: &mut Connection<'_>, emitted: EmittedMessage, ordinal: i64) -> Query {
+    let EmittedMessage { tenant, message, .. } = emitted;
+    let idempotency_key = idempotency_key(&tenant, &message);
+    let first = BodyTable::Messages.insert_rest(connection, ordinal, EncodedBody::new(&message.body));
+    let (codec, body) = first.map(|part| (part.codec, part.bytes)).unzip();
+    let step = message.step.as_ref();
+    query!(
+        INSERT_PAYLOAD,
+        ordinal,
+        idempotency_key,
+        content_type = message.content_type,
+        headers = message.headers.as_slice(),
+        body_bytes = message.body.len(),
+        codec,
+        body,
+        method = step.map(|step| step.method.as_str()),
+        path = step.map(|step| step.path.as_str()),
+        response_max = step.map(|step| step.response_bytes_max),
+        blob_max = step.map(|step| step.blob_bytes_max),
+        request_options = step.and_then(|step| step.options.unless_default()),
+        traceparent = message.trace,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn idempotency_key_is_scoped_to_its_tenant() {
+        assert_parts_matter(|[tenant, key]| scoped_key(&tenant.parse().unwrap(), key));
+    }
+}

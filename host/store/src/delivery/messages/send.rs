@@ -1,0 +1,207 @@
+//! Messages that no flow emitted: those of the send API, and the host's own.
+//!
+//! Invariants:
+//! - A request is stored completely or not at all, and its messages keep their order (SND-1).
+//! - An idempotency key is stored and deleted with its messages (SND-2). If two transactions use the same new key, the
+//!   unique index fails one of them, and its retry finds the other's messages.
+
+use std::collections::{BTreeSet, HashMap};
+
+use forebay_api::{SendResult, SentMessage};
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::storage::StorageQuota;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, SqlError, query, row_struct};
+
+use crate::commit::transaction::emitted::{EmittedMessage, SendKey};
+use crate::commit::transaction::usage::UsageByTenant;
+use crate::commit::transaction::{Results, Transaction};
+
+/// A request to [`Messages::send`](crate::handles::Messages::send).
+#[derive(Debug, Clone)]
+pub struct SendRequest {
+    /// Tenant that owns the messages.
+    pub tenant: TenantName,
+    /// Items to send, in order.
+    pub items: Vec<SendItem>,
+    /// The current time.
+    pub now: Timestamp,
+}
+
+/// The messages that share an idempotency key, usually one copy per destination.
+#[derive(Debug, Clone)]
+pub struct SendItem {
+    /// Deduplicates the item. It is not recorded if there are no messages.
+    pub key: Option<SendKey>,
+    /// Messages with new IDs. They must be neither actions nor steps.
+    pub messages: Vec<NewMessage>,
+}
+
+/// Result of [`Messages::send`](crate::handles::Messages::send).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SendOutcome {
+    /// All items are durable. Contains one result per item, in order.
+    Accepted(Vec<SendResult>),
+    /// A key was used before with another fingerprint. Nothing was stored.
+    KeyConflict {
+        /// Position of the first such item.
+        index: usize,
+    },
+    /// The request has new messages, and the tenant has reached its quota. Nothing was stored.
+    OverQuota,
+}
+
+/// Who sends a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sender {
+    Tenant,
+    /// No quota applies, because these messages are how the operator learns that one was reached.
+    Host,
+}
+
+impl SendRequest {
+    /// Returns the number of messages.
+    pub fn rows(&self) -> usize {
+        self.items.iter().map(|item| item.messages.len()).sum()
+    }
+
+    /// Returns the total size of the messages.
+    pub fn bytes(&self) -> usize {
+        self.items.iter().flat_map(|item| &item.messages).map(NewMessage::bytes).sum()
+    }
+}
+
+const SELECT_KEYS: &str = "
+    SELECT message_key.id, number, fingerprint, message.id AS message_id, destination
+    FROM {batch} {join} message_key ON message_key.id = :id {join} message ON message.ordinal = message_key.ordinal";
+
+const INSERT_KEY: &str = "INSERT INTO message_key (ordinal, id, number, fingerprint) VALUES {batch}";
+
+row_struct! {
+    /// A message that was stored under an idempotency key.
+    struct KeyRow {
+        id: [u8; 32],
+        number: u32,
+        fingerprint: [u8; 32],
+        message_id: MessageId,
+        destination: DestinationName,
+    }
+}
+
+/// The first use of an idempotency key.
+struct UsedKey {
+    fingerprint: [u8; 32],
+    messages: Vec<SentMessage>,
+}
+
+/// The keys and usage that a group's requests are checked against, including the effects of its earlier requests.
+struct SendState {
+    keys: HashMap<[u8; 32], UsedKey>,
+    usage: UsageByTenant,
+}
+
+/// Decides the requests in order. The writer stores their messages, so a later call in `tx` does not see their keys.
+pub(crate) async fn apply(
+    tx: &mut Transaction<'_>,
+    requests: Vec<SendRequest>,
+    sender: Sender,
+) -> Result<Results<SendOutcome>, SqlError> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut state = SendState::load(tx, &requests).await?;
+    let decide = |request: SendRequest| {
+        tx.authority.check_tenant(&request.tenant)?;
+        let quota = (sender == Sender::Tenant).then(|| tx.tenants.quota(&request.tenant));
+        Ok(state.decide(request, quota, &mut tx.sent_messages))
+    };
+    Ok(requests.into_iter().map(decide).collect())
+}
+
+/// Records keys, each with its position and its message's ordinal.
+pub(super) fn insert_keys(tx: &mut Transaction<'_>, mut keys: Vec<((SendKey, u32), i64)>) {
+    // A consistent order avoids deadlocks between overlapping batches.
+    keys.sort_unstable();
+    tx.connection.buffer(
+        keys.into_iter().map(|((SendKey { id, fingerprint }, number), ordinal)| {
+            query!(INSERT_KEY, ordinal, id, number, fingerprint)
+        }),
+    );
+}
+
+impl SendState {
+    async fn load(tx: &mut Transaction<'_>, requests: &[SendRequest]) -> Result<Self, SqlError> {
+        let ids: BTreeSet<_> =
+            requests.iter().flat_map(|request| &request.items).filter_map(|item| Some(item.key?.id)).collect();
+        let mut reads = ReadBatch::default();
+        let rows = reads.add(ids.into_iter().map(|id| query!(SELECT_KEYS, id)));
+        let usage = UsageByTenant::look_up(&mut reads, requests.iter().map(|request| &request.tenant));
+        let tenants =
+            tx.authority.look_up(tx.connection.engine(), &mut reads, requests.iter().map(|request| &request.tenant));
+        let results = reads.fetch(&mut tx.connection).await?;
+        tx.authority.receive(&results, tenants)?;
+        let mut rows: Vec<KeyRow> = results.read(rows)?;
+        rows.sort_unstable_by_key(|row| row.number);
+        let mut keys = HashMap::new();
+        for KeyRow { id, fingerprint, message_id, destination, .. } in rows {
+            keys.entry(id)
+                .or_insert(UsedKey { fingerprint, messages: Vec::new() })
+                .messages
+                .push(SentMessage { id: message_id, destination });
+        }
+        Ok(Self { keys, usage: UsageByTenant::receive(&results, usage)? })
+    }
+
+    fn decide(
+        &mut self,
+        request: SendRequest,
+        quota: Option<StorageQuota>,
+        emitted: &mut Vec<EmittedMessage>,
+    ) -> SendOutcome {
+        let SendRequest { tenant, items, now } = request;
+        let mut results = Vec::new();
+        let mut new_keys = HashMap::new();
+        let mut new_messages = Vec::new();
+        for (index, SendItem { key, messages }) in items.into_iter().enumerate() {
+            if let Some(key) = key
+                && let Some(used) = self.keys.get(&key.id).or_else(|| new_keys.get(&key.id))
+            {
+                if used.fingerprint != key.fingerprint {
+                    return SendOutcome::KeyConflict { index };
+                }
+                results.push(SendResult { duplicate: true, messages: used.messages.clone() });
+                continue;
+            }
+            let sent: Vec<_> = messages
+                .iter()
+                .map(|message| SentMessage { id: message.id, destination: message.destination.clone() })
+                .collect();
+            if let Some(SendKey { id, fingerprint }) = key
+                && !sent.is_empty()
+            {
+                new_keys.insert(id, UsedKey { fingerprint, messages: sent.clone() });
+            }
+            results.push(SendResult { duplicate: false, messages: sent });
+            new_messages.extend((0..).zip(messages).map(|(number, message)| EmittedMessage {
+                admitted_in: None,
+                event_id: None,
+                work_item_id: None,
+                key: key.map(|key| (key, number)),
+                tenant: tenant.clone(),
+                queue_class: QueueClass::Default,
+                message,
+                now,
+            }));
+        }
+        if !new_messages.is_empty() && quota.is_some_and(|quota| !quota.admits_send(self.usage.get(&tenant))) {
+            return SendOutcome::OverQuota;
+        }
+        new_messages.iter().for_each(|message| self.usage.add(&tenant, message.usage()));
+        self.keys.extend(new_keys);
+        emitted.append(&mut new_messages);
+        SendOutcome::Accepted(results)
+    }
+}

@@ -1,0 +1,692 @@
+//! State transitions of stored messages.
+//!
+//! A transaction loads all affected rows once, applies each request to them in memory, and writes the changes back with
+//! a compare-and-swap on the values that it loaded.
+//!
+//! | from | to | trigger |
+//! |---|---|---|
+//! | `scheduled`, `retry_wait` | `publishing` | admission, under an unexpired lease |
+//! | `scheduled`, `retry_wait` | the same, in a new generation and its home shard | admission of a step that may no longer be in its shard |
+//! | none | `publishing` | a [direct attempt](crate::DirectAttempt) that has not completed its step |
+//! | `publishing` | depends on the attempt | outcome, from the current owner |
+//! | `publishing` | `handed_off`, plus a new WorkItem | outcome of an action |
+//! | `scheduled`, `retry_wait` | `expired` | expiry, from the current owner |
+//! | `scheduled`, `retry_wait` with no uncertain attempt | `cancelled`, or `scheduled` in a new generation | cancel, reschedule |
+//! | any that is not terminal | `cancelled` | erasure of the tenant |
+//! | `scheduled`, `retry_wait`, `uncertain` | `cancelled` | a step that is aborted, or whose run is cancelled or dead-lettered |
+//! | `dead` | `scheduled` in a new generation | redrive |
+//! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
+//!
+//! A step that becomes terminal resumes its flow. It is `handed_off` instead of `dead`, so it cannot be redriven.
+
+use std::collections::{BTreeMap, HashMap};
+
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::journal::{StepOutcome, step_error};
+use forebay_core::model::message::{
+    AttemptCompletion, Lifecycle, MessageEntry, MessageKind, MessageState, RedriveRejection, Resolution,
+};
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::step::{StepError, StepTag};
+use forebay_core::model::storage::{QuotaLevel, Usage};
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{FromRow, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, from_row, query};
+
+use super::attempts::{self, AttemptTrace, FailedAttempt};
+use super::sequencer::{self, Pending};
+use super::{
+    Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
+    actions,
+};
+use crate::StoreTime;
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::incidents::IncidentKind;
+use crate::delivery::sharding::{Partitions, ShardId};
+use crate::delivery::shards::{ShardLease, ShardSet};
+use crate::flows::journal::FinishedStep;
+use crate::flows::resume::{self, EndedTimer};
+
+/// A batch of message operations, fenced by a shard lease.
+#[derive(Debug, Clone)]
+pub(crate) struct OwnerRequest<T> {
+    pub(crate) lease: ShardLease,
+    pub(crate) items: Vec<T>,
+    pub(crate) now: Timestamp,
+}
+
+const LOAD: &str = "
+    SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
+        coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
+        CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id,
+        logged_attempts, queued_at, failing_since, uncertain_since, tenant, destination, event_id IS NULL AS is_sent,
+        CASE WHEN step IS NOT NULL THEN (
+            SELECT own.is_aborted FROM step AS own
+            WHERE own.work_item_id = message.work_item_id AND own.number = (message.step >> 3))
+        END AS is_aborted
+    FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message";
+
+const UPDATE: &str = "
+    UPDATE message {index:PRIMARY}
+    SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
+        error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
+        failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
+        success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
+        uncertain_since = :uncertain_since
+    FROM {batch}
+    WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
+
+/// Like [`UPDATE`], but also sets the columns that place a message in the feed and in its lane.
+const RESEQUENCE: &str = "
+    UPDATE message {index:PRIMARY}
+    SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
+        error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
+        failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
+        success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
+        uncertain_since = :uncertain_since, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
+        generation = :generation, due_at = :due_at, shard = :shard
+    FROM {batch}
+    WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
+
+/// The rows must already be locked.
+const SET_ACTION_GENERATION: &str = "
+    UPDATE message {index:PRIMARY} SET action_generation = :generation
+    FROM {batch} WHERE ordinal = :ordinal AND action_generation IS NOT NULL";
+
+/// A loaded message row and its pending changes.
+struct Entry {
+    ordinal: i64,
+    shard: ShardId,
+    /// The lifecycle as loaded, which the compare-and-swap checks.
+    original: Lifecycle,
+    lifecycle: Lifecycle,
+    status: Option<u16>,
+    error: Option<String>,
+    failed_attempts: u32,
+    logged_attempts: u32,
+    /// The value of `logged_attempts` as loaded.
+    logged_before: u32,
+    /// The time from which a host computed the present wait, unless the sender chose it (TL-12).
+    queued_at: Option<Timestamp>,
+    /// The start of the first attempt that failed, and of the first whose outcome is unknown.
+    failing_since: Option<Timestamp>,
+    uncertain_since: Option<Timestamp>,
+    /// The attempt that succeeded in this transaction. Never loaded, because such a row does not change again.
+    success: Option<AttemptTrace>,
+    /// Position in an ordered lane. Negative until the generation is sequenced.
+    lane_seq: i64,
+    /// For an action, the pack generation as loaded.
+    action_generation: Option<GenerationNumber>,
+    /// For an action, the pack generation that this transaction drained it to.
+    drained_to: Option<GenerationNumber>,
+    /// For a step, its place in the journal of a WorkItem.
+    step: Option<(StepTag, WorkItemId)>,
+    /// Whether it is a step that its flow has aborted.
+    is_aborted: bool,
+    /// For a step, the response that this transaction records, with the start and the end of its attempt.
+    step_outcome: Option<(StepOutcome, Timestamp, Timestamp)>,
+    /// Whether the outcome has been taken for the journal.
+    is_journaled: bool,
+    tenant: TenantName,
+    destination: DestinationName,
+    /// Whether the message was sent directly.
+    is_sent: bool,
+    change: Change,
+}
+
+/// How an [`Entry`] must be written back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Unchanged,
+    /// An attempt progressed. The feed position is unchanged.
+    Updated,
+    /// A command was applied. The message reappears in the feed and keeps its lane position.
+    Resequenced,
+    /// A command started a new generation. The message reappears in the feed and moves to the end of its lane.
+    NewGeneration,
+}
+
+impl Entry {
+    /// Returns the pack generation that will run the action.
+    fn effective_generation(&self) -> Option<GenerationNumber> {
+        self.drained_to.or(self.action_generation)
+    }
+
+    /// If this transaction made a step terminal, returns the outcome for its flow.
+    fn finish_step(&mut self, message: MessageId) -> Option<FinishedStep> {
+        let ((tag, work_item), at) = self.step.zip(self.lifecycle.finished_at)?;
+        if std::mem::replace(&mut self.is_journaled, true) {
+            return None;
+        }
+        let (outcome, sent_at, at) = match self.step_outcome.take() {
+            Some(response) => response,
+            None if self.is_aborted => (Err(StepError::aborted(self.lifecycle.uncertain_attempts)), at, at),
+            None => (Err(step_error(&self.lifecycle, self.error.as_deref())), at, at),
+        };
+        let sent_at = (!tag.is_timer).then_some(sent_at);
+        if self.lifecycle.state == MessageState::Dead {
+            self.lifecycle.state = MessageState::HandedOff;
+        }
+        Some(FinishedStep { work_item, number: tag.number, message, outcome, sent_at, at })
+    }
+
+    /// Returns the incident, if an attempt in this transaction left the message to an operator.
+    fn incident(&self) -> Option<(IncidentKind, Timestamp)> {
+        match (self.change, self.lifecycle.state) {
+            (Change::Updated, MessageState::Dead) => Some((IncidentKind::DeadMessage, self.lifecycle.finished_at?)),
+            (Change::Updated, MessageState::Uncertain) => {
+                Some((IncidentKind::UncertainMessage, self.lifecycle.admitted_at?))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns how this transaction changes the usage of the message's tenant.
+    fn usage_change(&self) -> Usage {
+        let in_backlog = |lifecycle: &Lifecycle| i64::from(self.is_sent && !lifecycle.state.is_terminal());
+        Usage::rows(attempts::rows(self.logged_attempts) - attempts::rows(self.logged_before))
+            + Usage::backlog(in_backlog(&self.lifecycle) - in_backlog(&self.original))
+    }
+
+    fn mark_updated(&mut self) {
+        if self.change == Change::Unchanged {
+            self.change = Change::Updated;
+        }
+    }
+
+    /// Moves a pending message to the feed of `shard`. The new generation makes its former shard forget it.
+    fn move_to(&mut self, shard: ShardId) {
+        self.shard = shard;
+        self.lifecycle.generation += 1;
+        self.change = Change::NewGeneration;
+    }
+
+    fn mark_new_generation(&mut self, generation: u32, queued_at: Option<Timestamp>) -> u32 {
+        self.change = Change::NewGeneration;
+        self.queued_at = queued_at;
+        generation
+    }
+}
+
+from_row!(|row| Lifecycle {
+    state,
+    generation,
+    attempt,
+    due_at,
+    eligible_at,
+    expire_at,
+    admitted_at,
+    finished_at: None,
+    uncertain_attempts,
+});
+
+impl FromRow<Self> for Entry {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
+        let lifecycle = row.read()?;
+        Ok(Self {
+            ordinal: row.get("ordinal")?,
+            shard: row.get("shard")?,
+            original: lifecycle,
+            lifecycle,
+            status: row.get("status")?,
+            error: row.get("error")?,
+            failed_attempts: row.get("failed_attempts")?,
+            logged_attempts: row.get("logged_attempts")?,
+            logged_before: row.get("logged_attempts")?,
+            queued_at: row.get("queued_at")?,
+            failing_since: row.get("failing_since")?,
+            uncertain_since: row.get("uncertain_since")?,
+            success: None,
+            lane_seq: row.get("lane_seq")?,
+            action_generation: row.get("action_generation")?,
+            drained_to: None,
+            step: Option::zip(row.get("step")?, row.get("work_item_id")?),
+            is_aborted: row.get::<Option<bool>>("is_aborted")?.unwrap_or(false),
+            step_outcome: None,
+            is_journaled: false,
+            tenant: row.get("tenant")?,
+            destination: row.get("destination")?,
+            is_sent: row.get("is_sent")?,
+            change: Change::Unchanged,
+        })
+    }
+}
+
+/// Like [`query!`], but first binds the parameters that [`UPDATE`] and [`RESEQUENCE`] share.
+macro_rules! update {
+    ($sql:ident, $entry:ident $(, $name:ident = $value:expr)*) => {{
+        let (duration_ms, response) = $entry.success.map(|trace| (trace.duration_ms, trace.response)).unzip();
+        // The indexes on these two must hold only unfinished messages.
+        let is_finished = $entry.lifecycle.state.is_terminal();
+        let is_held = $entry.lifecycle.state == MessageState::Uncertain;
+        let failing_since = if is_finished || is_held { None } else { $entry.failing_since };
+        let uncertain_since = if is_finished { None } else { $entry.uncertain_since };
+        query!(
+            $sql,
+            ordinal = $entry.ordinal,
+            old_state = $entry.original.state,
+            old_generation = $entry.original.generation,
+            old_attempt = $entry.original.attempt,
+            state = $entry.lifecycle.state,
+            attempt = $entry.lifecycle.attempt,
+            eligible_at = $entry.lifecycle.eligible_at,
+            admitted_at = $entry.lifecycle.admitted_at,
+            status = $entry.status,
+            error = $entry.error,
+            finished_at = $entry.lifecycle.finished_at,
+            uncertain_attempts = $entry.lifecycle.uncertain_attempts,
+            failed_attempts = $entry.failed_attempts,
+            logged_attempts = $entry.logged_attempts,
+            queued_at = $entry.queued_at,
+            failing_since,
+            uncertain_since,
+            duration_ms,
+            response,
+            $($name = $value,)*
+        )
+    }};
+}
+
+/// Working set of a transaction: the locked messages and their shards.
+pub(crate) struct MessageSet<'s> {
+    entries: HashMap<MessageId, Entry>,
+    /// Unsuccessful attempts to log.
+    failures: Vec<FailedAttempt>,
+    tenants: TenantDirectory,
+    partitions: Partitions,
+    shard_count: u16,
+    shards: &'s mut ShardSet,
+    /// The database's time, if leases use its clock.
+    database_time: Option<StoreTime>,
+    /// Whether other hosts may own shards.
+    is_shared: bool,
+}
+
+impl<'s> MessageSet<'s> {
+    pub(crate) async fn load(
+        tx: &mut Transaction<'_>,
+        shards: &'s mut ShardSet,
+        ids: Vec<MessageId>,
+    ) -> Result<Self, SqlError> {
+        if ids.is_empty() {
+            return Ok(Self::new(tx, shards, HashMap::new()));
+        }
+        let (results, rows) = shards.load_with(tx, |reads| Self::lock(reads, ids)).await?;
+        Self::receive(tx, shards, &results, rows)
+    }
+
+    /// Adds the query that locks messages to `reads`. The same round trip must load the shards.
+    pub(crate) fn lock(reads: &mut ReadBatch, mut ids: Vec<MessageId>) -> ReadHandle {
+        ids.sort_unstable();
+        ids.dedup();
+        reads.add(ids.into_iter().map(|id| query!(LOAD, id)))
+    }
+
+    /// Creates the set from the result of [`Self::lock`].
+    pub(crate) fn receive(
+        tx: &Transaction<'_>,
+        shards: &'s mut ShardSet,
+        results: &ReadResults,
+        rows: ReadHandle,
+    ) -> Result<Self, SqlError> {
+        let entries = results.read_with::<(MessageId, Entry)>(rows, columns!(id, entry))?;
+        Ok(Self::new(tx, shards, entries.into_iter().collect()))
+    }
+
+    fn new(tx: &Transaction<'_>, shards: &'s mut ShardSet, entries: HashMap<MessageId, Entry>) -> Self {
+        let tenants = tx.tenants.clone();
+        let is_shared = tx.connection.engine().is_server();
+        Self {
+            entries,
+            failures: Vec::new(),
+            tenants,
+            partitions: tx.partitions.clone(),
+            shard_count: tx.context.shard_count,
+            shards,
+            database_time: tx.database_time(),
+            is_shared,
+        }
+    }
+
+    /// Returns the time for due and expiry decisions: the database's if available, else the caller's.
+    pub(super) fn time(&self, now: Timestamp) -> Timestamp {
+        self.database_time.map_or(now, |time| time.now)
+    }
+
+    /// Returns the message if it belongs to the lease's shard and the lease has not been lost.
+    fn get_owned(&mut self, id: MessageId, lease: &ShardLease) -> Option<&mut Entry> {
+        self.shards.fence(lease)?;
+        self.entries.get_mut(&id).filter(|entry| entry.shard == lease.shard)
+    }
+
+    /// Returns `true` if `lease` allows Publish Admission. The transaction then commits only if it is still current.
+    pub(crate) fn fence_admission(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
+        let shared_now = self.is_shared.then(|| self.database_time.map_or(now, |time| time.lease));
+        self.shards.fence(lease).is_some_and(|shard| shard.can_admit(lease, shared_now))
+    }
+
+    /// Returns `true` if `lease` has not been lost. The transaction then commits only if that still holds.
+    pub(crate) fn fence(&mut self, lease: &ShardLease) -> bool {
+        self.shards.fence(lease).is_some()
+    }
+
+    /// Returns `true` if [`Self::record`] would apply `outcome` to a step of `work_item`. The transaction then
+    /// commits only if `lease` is still current.
+    pub(crate) fn fence_outcome(&mut self, work_item: WorkItemId, lease: &ShardLease, outcome: &OutcomeRecord) -> bool {
+        self.get_owned(outcome.id, lease).is_some_and(|entry| {
+            let Lifecycle { state, generation, attempt, .. } = entry.lifecycle;
+            (state, generation, attempt) == (MessageState::Publishing, outcome.generation, outcome.attempt)
+                && entry.step.is_some_and(|(_, owner)| owner == work_item)
+        })
+    }
+
+    /// Takes the outcome of a step that has become terminal. The caller must record it and need not wake its run.
+    pub(crate) fn take_finished_step(&mut self, id: MessageId) -> Option<FinishedStep> {
+        self.entries.get_mut(&id)?.finish_step(id)
+    }
+
+    pub(crate) fn admit(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<Admission> {
+        let OwnerRequest { lease, items, now } = request;
+        let can_admit = self.fence_admission(&lease, now);
+        let refusal = if self.shards.fence(&lease).is_some() { Admission::LeaseExpired } else { Admission::Fenced };
+        let database_now = self.database_time.map(|time| time.earliest);
+        let partitions = self.partitions.clone();
+        let shard_count = self.shard_count;
+        let admit = |item: AdmissionRequest| {
+            if !can_admit {
+                return refusal;
+            }
+            let Some(entry) = self.get_owned(item.id, &lease) else { return Admission::Stale };
+            // The transaction that aborted the step could not cancel a message that was locked or in flight.
+            if entry.is_aborted {
+                self.abandon(item.id, now);
+                return Admission::Stale;
+            }
+            let is_current = entry.lifecycle.state.is_pending() && entry.lifecycle.generation == item.generation;
+            if is_current && database_now.is_some_and(|now| now < entry.lifecycle.due_at) {
+                return Admission::NotDue;
+            }
+            // The destination has been given a limit since the step was queued, and each shard would use all of it (STP-17).
+            if is_current
+                && entry.step.is_some()
+                && let Some(home) =
+                    partitions.home_if_misplaced(&entry.tenant, &entry.destination, entry.shard, shard_count)
+            {
+                entry.move_to(home);
+                return Admission::Stale;
+            }
+            let Some(attempt) = entry.lifecycle.admit(item.generation, now) else { return Admission::Stale };
+            entry.mark_updated();
+            Admission::Admitted { attempt }
+        };
+        items.into_iter().map(admit).collect()
+    }
+
+    pub(crate) fn record(&mut self, request: OwnerRequest<OutcomeRecord>) -> Vec<bool> {
+        let OwnerRequest { lease, items, now } = request;
+        let tenants = self.tenants.clone();
+        items.into_iter().map(|outcome| self.record_one(outcome, &lease, &tenants, now)).collect()
+    }
+
+    /// Returns `false` if the lease is lost, or if the attempt is not the one that the message has in flight.
+    fn record_one(
+        &mut self,
+        outcome: OutcomeRecord,
+        lease: &ShardLease,
+        tenants: &TenantDirectory,
+        now: Timestamp,
+    ) -> bool {
+        let Some(entry) = self.get_owned(outcome.id, lease) else { return false };
+        let sent_at = outcome.sent_at();
+        let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
+        if !entry.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now)
+        {
+            return false;
+        }
+        entry.mark_updated();
+        entry.status = status;
+        entry.queued_at = Some(outcome.ended_at);
+        entry.error = error.clone();
+        if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
+            entry.success = trace;
+            entry.step_outcome = outcome.step_outcome.map(|step| (step, sent_at, outcome.ended_at));
+        } else {
+            entry.failed_attempts += 1;
+            let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
+            entry.failing_since.get_or_insert(started_at);
+            if uncertain || entry.lifecycle.state == MessageState::Uncertain {
+                entry.uncertain_since.get_or_insert(started_at);
+            }
+            // The log can be a hundred times as large as its message (QUO-4).
+            if entry.logged_attempts > 0 && tenants.level(&entry.tenant) >= QuotaLevel::Overrun {
+                return true;
+            }
+            let ordinal = entry.ordinal;
+            let index = entry.logged_attempts;
+            let number = entry.failed_attempts;
+            entry.logged_attempts += 1;
+            self.failures.push(FailedAttempt { ordinal, index, number, started_at, status, error, trace });
+        }
+        true
+    }
+
+    pub(crate) fn expire(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<bool> {
+        let OwnerRequest { lease, items, now } = request;
+        let expire = |item: AdmissionRequest| {
+            let Some(entry) = self.get_owned(item.id, &lease) else { return false };
+            if !entry.lifecycle.expire(item.generation, now) {
+                return false;
+            }
+            entry.mark_updated();
+            true
+        };
+        items.into_iter().map(expire).collect()
+    }
+
+    /// Returns `true` for the timer of a sleep, a wait or a call. No operator may make it end early (SLP-1).
+    pub(super) fn is_step_timer(&self, id: MessageId) -> bool {
+        self.entries.get(&id).and_then(|entry| entry.step).is_some_and(|(tag, _)| tag.is_timer)
+    }
+
+    pub(crate) fn cancel(&mut self, id: MessageId, now: Timestamp) -> CancelOutcome {
+        let Some(entry) = self.entries.get_mut(&id) else { return CancelOutcome::NotFound };
+        if entry.lifecycle.state == MessageState::Cancelled {
+            return CancelOutcome::AlreadyCancelled;
+        }
+        if let Err(too_late) = entry.lifecycle.cancel(now) {
+            return CancelOutcome::TooLate(too_late);
+        }
+        entry.change = Change::Resequenced;
+        CancelOutcome::Cancelled
+    }
+
+    /// Cancels a step even after an uncertain attempt, which its flow is then told about. One in flight is left alone.
+    pub(crate) fn abandon(&mut self, id: MessageId, now: Timestamp) {
+        if let Some(entry) = self.entries.get_mut(&id)
+            && (entry.lifecycle.state.is_pending() || entry.lifecycle.state == MessageState::Uncertain)
+        {
+            entry.lifecycle.finish(MessageState::Cancelled, now);
+            entry.change = Change::Resequenced;
+        }
+    }
+
+    /// Cancels messages of a deleted tenant, given by ordinal and id, even if they have been admitted.
+    pub(crate) fn discard(&mut self, messages: &[(i64, MessageId)], now: Timestamp) {
+        let now = self.time(now);
+        for &(ordinal, id) in messages {
+            if let Some(entry) = self.entries.get_mut(&id)
+                && entry.ordinal == ordinal
+                && !entry.lifecycle.state.is_terminal()
+            {
+                entry.lifecycle.finish(MessageState::Cancelled, now);
+                entry.change = Change::Resequenced;
+            }
+        }
+    }
+
+    pub(crate) fn reschedule(&mut self, id: MessageId, due_at: Timestamp) -> RescheduleOutcome {
+        if self.is_step_timer(id) {
+            return RescheduleOutcome::StepTimer;
+        }
+        let Some(entry) = self.entries.get_mut(&id) else { return RescheduleOutcome::NotFound };
+        match entry.lifecycle.reschedule(due_at) {
+            Ok(generation) => {
+                RescheduleOutcome::Rescheduled { generation: entry.mark_new_generation(generation, None) }
+            }
+            Err(too_late) => RescheduleOutcome::TooLate(too_late),
+        }
+    }
+
+    /// Makes a pending message due and feeds it again, unless it has changed since `seen` was read.
+    pub(crate) fn requeue(&mut self, seen: &MessageEntry, now: Timestamp) -> bool {
+        let now = self.time(now);
+        let Some(Entry { lifecycle, change, .. }) = self.entries.get_mut(&seen.id) else { return false };
+        let is_unchanged = (lifecycle.generation, lifecycle.eligible_at) == (seen.generation, seen.eligible_at);
+        if !lifecycle.state.is_pending() || !is_unchanged {
+            return false;
+        }
+        lifecycle.due_at = lifecycle.due_at.min(now);
+        lifecycle.eligible_at = lifecycle.eligible_at.min(now);
+        *change = Change::Resequenced;
+        true
+    }
+
+    pub(crate) fn redrive(&mut self, ids: &[MessageId], now: Timestamp) -> Vec<RedriveOutcome> {
+        let now = self.time(now);
+        let redrive = |id: MessageId| {
+            let Some(entry) = self.entries.get_mut(&id) else { return RedriveOutcome::NotFound };
+            if entry.step.is_some() && entry.lifecycle.state == MessageState::Dead {
+                // The step failed earlier in this transaction.
+                return RedriveOutcome::NotDead(MessageState::HandedOff);
+            }
+            match entry.lifecycle.redrive(now) {
+                Ok(generation) => {
+                    RedriveOutcome::Redriven { generation: entry.mark_new_generation(generation, Some(now)) }
+                }
+                Err(RedriveRejection::Expired(expire_at)) => RedriveOutcome::Expired(expire_at),
+                Err(RedriveRejection::NotDead(state)) => RedriveOutcome::NotDead(state),
+            }
+        };
+        ids.iter().copied().map(redrive).collect()
+    }
+
+    pub(crate) fn resolve(&mut self, id: MessageId, resolution: Resolution, now: Timestamp) -> ResolveOutcome {
+        let now = self.time(now);
+        let Some(entry) = self.entries.get_mut(&id) else { return ResolveOutcome::NotFound };
+        match entry.lifecycle.resolve(resolution, now) {
+            Ok(()) => {
+                entry.change = Change::Resequenced;
+                entry.queued_at = Some(now);
+                ResolveOutcome::Resolved
+            }
+            Err(state) => ResolveOutcome::NotUncertain(state),
+        }
+    }
+
+    /// Moves pending actions to the generation `to`, or without one marks them dead. Returns their number.
+    pub(crate) fn drain(
+        &mut self,
+        ids: &[MessageId],
+        from: GenerationNumber,
+        to: Option<GenerationNumber>,
+        now: Timestamp,
+    ) -> u64 {
+        let mut rows = 0;
+        for id in ids {
+            let is_pending =
+                |entry: &&mut Entry| entry.lifecycle.state.is_pending() && entry.effective_generation() == Some(from);
+            let Some(entry) = self.entries.get_mut(id).filter(is_pending) else { continue };
+            rows += 1;
+            match to {
+                Some(to) => entry.drained_to = Some(to),
+                None => {
+                    entry.lifecycle.finish(MessageState::Dead, now);
+                    entry.error = Some(format!("ended as failed when an operator drained generation {from}"));
+                    entry.change = Change::Resequenced;
+                }
+            }
+        }
+        rows
+    }
+
+    /// Writes all changes and creates WorkItems for actions that were handed off.
+    pub(crate) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+        let mut updated = Vec::new();
+        let mut resequenced = Vec::new();
+        let mut handoffs = BTreeMap::new();
+        let mut drained_actions = Vec::new();
+        let mut failed = HashMap::new();
+        let mut steps = Vec::new();
+        let mut timers = Vec::new();
+        for (id, mut entry) in self.entries {
+            let has_fired = entry.lifecycle.state == MessageState::HandedOff;
+            match entry.finish_step(id) {
+                Some(step) if entry.step.is_some_and(|(tag, _)| tag.is_timer) => {
+                    timers.push(EndedTimer { step, has_fired })
+                }
+                step => steps.extend(step),
+            }
+            failed.extend(entry.incident().map(|incident| (id, incident)));
+            drained_actions.extend(
+                entry.drained_to.map(|generation| query!(SET_ACTION_GENERATION, ordinal = entry.ordinal, generation)),
+            );
+            let batch = match entry.change {
+                Change::Unchanged => continue,
+                Change::Updated => &mut updated,
+                Change::Resequenced | Change::NewGeneration => &mut resequenced,
+            };
+            let kind = MessageKind::of(entry.step.map(|(tag, _)| tag));
+            tx.count_message(kind, Some(entry.original.state), entry.lifecycle.state);
+            tx.usage.add(&entry.tenant, entry.usage_change());
+            if let (MessageState::HandedOff, Some(at)) = (entry.lifecycle.state, entry.lifecycle.finished_at)
+                && entry.step.is_none()
+            {
+                handoffs.insert(entry.ordinal, at);
+            }
+            batch.push(entry);
+        }
+        tx.incidents.count_messages(&mut tx.connection, failed).await?;
+        tx.connection.buffer_exact(updated.into_iter().map(|entry| update!(UPDATE, entry)));
+        write_resequenced(tx, self.shards, resequenced).await?;
+        attempts::append(&mut tx.connection, self.failures);
+        tx.connection.buffer(drained_actions);
+        resume::finish_messages(tx, steps, timers).await?;
+        actions::hand_off(tx, handoffs).await
+    }
+}
+
+async fn write_resequenced(
+    tx: &mut Transaction<'_>,
+    shards: &mut ShardSet,
+    mut entries: Vec<Entry>,
+) -> Result<(), SqlError> {
+    // Messages that move to the end of a lane together keep their relative order.
+    entries.sort_unstable_by_key(|entry| (entry.lane_seq < 0, entry.lane_seq.abs()));
+    let mut updates = Vec::with_capacity(entries.len());
+    let mut pending = Vec::new();
+    for entry in entries {
+        let Entry { shard, ordinal, lifecycle: Lifecycle { generation, due_at, .. }, .. } = entry;
+        let moves_to_end = entry.change == Change::NewGeneration;
+        tx.feeds.mark_changed(shard);
+        let seq = if tx.connection.engine().is_server() {
+            pending.push(Pending { shard, ordinal, generation });
+            // A message that keeps its lane position must stay in the feed, or a rebuild would let others overtake it.
+            moves_to_end.then(|| sequencer::placeholder(ordinal))
+        } else {
+            Some(shards.next_seq(shard).cast_signed())
+        };
+        let lane_seq = if moves_to_end { seq } else { Some(entry.lane_seq) };
+        updates.push(update!(
+            RESEQUENCE,
+            entry,
+            seq = seq,
+            lane_seq = lane_seq,
+            generation = generation,
+            due_at = due_at,
+            shard = shard
+        ));
+    }
+    tx.connection.buffer_exact(updates);
+    sequencer::defer(tx, pending).await
+}

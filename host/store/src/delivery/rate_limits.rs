@@ -1,0 +1,131 @@
+//! The buckets of rate limits, shared by all hosts. A transaction updates each bucket once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::rate_limit::{Bucket, RateLimit};
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, from_row, query};
+
+use crate::StoreError;
+use crate::commit::transaction::{Results, Transaction};
+use crate::handles::RateLimits;
+
+/// A request to reserve capacity under a rate limit.
+#[derive(Debug, Clone)]
+pub struct RateReservation {
+    /// Destination that is limited.
+    pub destination: DestinationName,
+    /// Tenant that is limited, or `None` for all of them together.
+    pub tenant: Option<TenantName>,
+    /// Current limit.
+    pub limit: RateLimit,
+    /// Number of requests to reserve.
+    pub requests: u32,
+    /// Current time.
+    pub now: Timestamp,
+}
+
+impl RateReservation {
+    fn bucket_id(&self) -> String {
+        match &self.tenant {
+            Some(tenant) => format!("{tenant}/{}", self.destination),
+            None => self.destination.to_string(),
+        }
+    }
+}
+
+/// Creates missing buckets. Adding zero locks the existing ones in the same pass, and thus in a consistent order.
+const ENSURE: &str = "
+    INSERT INTO rate_bucket (id, debt, updated_at) VALUES {batch}
+    ON CONFLICT (id) DO UPDATE SET debt = rate_bucket.debt + excluded.debt";
+
+const LOCK: &str = "SELECT id, debt, updated_at FROM {batch} {join} rate_bucket ON id = :id FOR UPDATE OF rate_bucket";
+
+/// A compare-and-swap, so that a limit stays exact on an engine that loses a lock.
+const SAVE: &str = "
+    UPDATE rate_bucket SET debt = :debt, updated_at = :updated_at
+    FROM {batch} WHERE id = :id AND debt = :old_debt AND updated_at = :old_updated_at";
+
+const UNUSED: &str = "SELECT id FROM rate_bucket WHERE updated_at < :before ORDER BY id LIMIT :limit";
+
+const DELETE: &str = "DELETE FROM rate_bucket WHERE id IN {batch}";
+
+from_row!(Bucket { debt, updated_at });
+
+/// Time after which an unused bucket is deleted: seven times the longest period of a limit.
+const UNUSED_MAX: Duration = Duration::from_secs(7 * 86_400);
+
+impl RateLimits<'_> {
+    /// Deletes up to `limit` buckets that have not been used for a week, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
+    /// have been committed.
+    pub async fn purge(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
+        let ids: Vec<String> = self.store.query_all(query!(UNUSED, before = now - UNUSED_MAX, limit)).await?;
+        let deletes = ids.iter().map(|id| query!(DELETE, id = id.as_str())).collect();
+        self.store.write_queries("purge_rate_buckets", deletes).await?;
+        Ok(ids.len())
+    }
+}
+
+/// Applies batches of reservations in order, and returns the wait of each.
+pub(crate) async fn apply(
+    tx: &mut Transaction<'_>,
+    batches: Vec<Vec<RateReservation>>,
+) -> Result<Results<Vec<Duration>>, SqlError> {
+    let loaded = lock(tx, batches.iter().flatten().map(RateReservation::bucket_id).collect()).await?;
+    let mut buckets = loaded.clone();
+    let mut reserve = |reservation: RateReservation| {
+        let bucket = buckets.entry(reservation.bucket_id()).or_default();
+        bucket.reserve(reservation.limit, reservation.requests, tx.time(reservation.now).now)
+    };
+    let waits = batches.into_iter().map(|batch| Ok(batch.into_iter().map(&mut reserve).collect())).collect();
+    save(tx, &loaded, buckets);
+    Ok(waits)
+}
+
+async fn lock(tx: &mut Transaction<'_>, ids: BTreeSet<String>) -> Result<BTreeMap<String, Bucket>, SqlError> {
+    let Bucket { debt, updated_at } = Bucket::default();
+    tx.connection.buffer(ids.iter().map(|id| query!(ENSURE, id = id.as_str(), debt, updated_at)));
+    let rows = tx.connection.query(ids.into_iter().map(|id| query!(LOCK, id))).await?;
+    Ok(rows.all(columns!(id, bucket))?.into_iter().collect())
+}
+
+/// Writes `buckets`. The transaction fails unless they are still as they were `loaded`.
+fn save(tx: &mut Transaction<'_>, loaded: &BTreeMap<String, Bucket>, buckets: BTreeMap<String, Bucket>) {
+    tx.connection.buffer_exact(buckets.into_iter().map(|(id, Bucket { debt, updated_at })| {
+        let old = loaded.get(&id).copied().unwrap_or_default();
+        query!(SAVE, id, debt, updated_at, old_debt = old.debt, old_updated_at = old.updated_at)
+    }));
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_testkit::{all_engines, apply};
+
+    use super::{lock, query, save};
+    use crate::tests::start;
+
+    // CRD-6
+    #[apply(all_engines)]
+    #[tokio::test]
+    async fn reservation_fails_if_another_gets_past_the_lock() {
+        let fixture = start().await;
+        for is_overtaken in [false, true] {
+            let reservation = fixture.store.write("reserve", move |tx| {
+                Box::pin(async move {
+                    let loaded = lock(tx, ["a".to_owned(), "b".to_owned()].into()).await?;
+                    tx.connection
+                        .buffer(is_overtaken.then(|| query!("UPDATE rate_bucket SET debt = 1 WHERE id = 'b'")));
+                    save(tx, &loaded, loaded.clone());
+                    Ok(())
+                })
+            });
+            assert_eq!(reservation.await.is_err(), is_overtaken);
+        }
+    }
+}

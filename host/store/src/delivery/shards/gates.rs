@@ -1,0 +1,213 @@
+//! What stops a Destination Lane in every shard: its gate, and a backoff that its destination has asked for.
+//!
+//! Only paused and closed gates and recent backoffs have rows. Every host reads all of them when their version changes.
+
+use std::time::Duration;
+
+use forebay_api::GateStatus;
+use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, from_row, query, row_struct};
+
+use crate::StoreError;
+use crate::catalog::resources::OptionalTenant;
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::authority::retain_existing;
+use crate::handles::Destinations;
+
+/// Row limit when reading gates. Exceeds the number of tenant and destination pairs.
+const GATES_MAX: u32 = 1 << 20;
+
+/// Originator of a gate change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GateOrigin {
+    /// An operator. Opening a whole destination also opens the gates of all its tenants.
+    Operator,
+    /// A response from the destination. Never overrides a gate set by an operator.
+    Destination,
+}
+
+/// A request to change a gate.
+#[derive(Debug, Clone)]
+pub struct GateChange {
+    /// The destination.
+    pub destination: DestinationName,
+    /// The tenant; `None` for the whole destination.
+    pub tenant: Option<TenantName>,
+    /// The new state.
+    pub gate: Gate,
+    /// The reason, if one is given.
+    pub reason: Option<String>,
+    /// Originator of the change.
+    pub origin: GateOrigin,
+    /// Current time.
+    pub now: Timestamp,
+}
+
+row_struct! {
+    /// A pause that a destination has asked one tenant for, with `Retry-After` or through a flow.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Backoff {
+        /// The tenant.
+        pub tenant: TenantName,
+        /// The destination.
+        pub destination: DestinationName,
+        /// When it was asked for. If this is in the future, the clock was ahead then, and the pause is void (TL-12).
+        pub started_at: Timestamp,
+        /// When requests may be sent again.
+        pub ends_at: Timestamp,
+    }
+}
+
+impl Destinations<'_> {
+    /// Returns a number that changes whenever a gate or a backoff does.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn gates_version(self) -> Result<u64, StoreError> {
+        self.store.read_with_timeout("gates", async |connection| Ok(connection.query_one(query!(VERSION)).await?)).await
+    }
+
+    /// Returns all paused and closed gates.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn gates(self) -> Result<Vec<GateStatus>, StoreError> {
+        self.store
+            .read_with_timeout("gates", async |connection| {
+                Ok(connection.query_all(query!(GATES, limit = GATES_MAX)).await?)
+            })
+            .await
+    }
+
+    /// Like [`Destinations::gates`](crate::handles::Destinations::gates), but witnessed, and with a version that is not newer than the gates.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
+    pub async fn witnessed_gates(self) -> Result<(u64, Vec<GateStatus>), StoreError> {
+        self.store
+            .read_witnessed("gates", |connection| {
+                Box::pin(async {
+                    let version = connection.query_one(query!(VERSION)).await?;
+                    Ok((version, connection.query_all(query!(GATES, limit = GATES_MAX)).await?))
+                })
+            })
+            .await
+    }
+
+    /// Sets a gate. Other hosts see the change within a second.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn set_gate(self, change: GateChange) -> Result<(), StoreError> {
+        self.store.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await
+    }
+
+    /// Returns the stored backoffs, some of which may have ended.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn backoffs(self) -> Result<Vec<Backoff>, StoreError> {
+        self.store.query_all(query!(BACKOFFS, limit = GATES_MAX)).await
+    }
+
+    /// Stores or extends backoffs, of which each lane may have one, and deletes those that are over.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn back_off(self, backoffs: Vec<Backoff>) -> Result<(), StoreError> {
+        self.store.write_urgent("back_off", move |tx| Box::pin(back_off(tx, backoffs))).await
+    }
+}
+
+const VERSION: &str = "SELECT value FROM mark WHERE name = 'gates'";
+
+const INCREMENT_VERSION: &str = "UPDATE mark SET value = value + 1 WHERE name = 'gates'";
+
+const GATES: &str = "
+    SELECT destination, tenant, gate, reason, gone, changed_at FROM destination_gate
+    ORDER BY destination, tenant LIMIT :limit";
+
+const OPEN: &str = "DELETE FROM destination_gate WHERE destination = :destination AND tenant = :tenant";
+
+const OPEN_ALL: &str = "DELETE FROM destination_gate WHERE destination = :destination";
+
+const INSERT: &str = "
+    INSERT INTO destination_gate (destination, tenant, gate, reason, gone, changed_at) VALUES {batch}
+    ON CONFLICT (destination, tenant) DO NOTHING";
+
+const BACKOFFS: &str = "
+    SELECT tenant, destination, started_at, ends_at FROM lane_backoff ORDER BY tenant, destination LIMIT :limit";
+
+const DELETE_BACKOFFS: &str = "DELETE FROM lane_backoff WHERE ends_at < :now OR started_at > :void_after";
+
+const INSERT_BACKOFF: &str = "
+    INSERT INTO lane_backoff (tenant, destination, started_at, ends_at) VALUES {batch}
+    ON CONFLICT (tenant, destination) DO UPDATE SET ends_at = greatest(lane_backoff.ends_at, excluded.ends_at)";
+
+impl Backoff {
+    /// Hosts disagree about the time by less than this, and store a backoff sooner.
+    const SKEW_MAX: Duration = Duration::from_secs(10);
+
+    /// Returns `true` if no request may be sent at `now`.
+    pub fn applies_at(&self, now: Timestamp) -> bool {
+        now < self.ends_at && self.started_at <= now + Self::SKEW_MAX
+    }
+}
+
+from_row!(|row| GateStatus {
+    destination,
+    tenant: row.get::<OptionalTenant>("tenant")?.0,
+    gate,
+    reason,
+    gone,
+    changed_at
+});
+
+/// Makes all hosts reload the gates after this transaction. The version precedes the gates in the lock order.
+pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
+    tx.gates_changed = true;
+    tx.connection.buffer(query!(INCREMENT_VERSION));
+}
+
+async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
+    if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant) {
+        let mut senders = vec![tenant.clone()];
+        retain_existing(&mut tx.connection, &mut senders, |sender| sender).await?;
+        if senders.is_empty() {
+            return Ok(());
+        }
+    }
+    begin_change(tx);
+    let GateChange { ref destination, tenant, gate, reason, origin, now } = change;
+    let tenant = tenant.as_ref().map_or("", TenantName::as_str);
+    match (origin, gate, tenant) {
+        (GateOrigin::Destination, _, _) => {}
+        (GateOrigin::Operator, Gate::Open, "") => tx.connection.buffer(query!(OPEN_ALL, destination)),
+        (GateOrigin::Operator, _, _) => tx.connection.buffer(query!(OPEN, destination, tenant)),
+    }
+    if gate != Gate::Open {
+        let gone = origin == GateOrigin::Destination;
+        tx.connection.buffer(query!(INSERT, destination, tenant, gate, reason, gone, changed_at = now));
+    }
+    Ok(())
+}
+
+async fn back_off(tx: &mut Transaction<'_>, mut backoffs: Vec<Backoff>) -> Result<(), SqlError> {
+    retain_existing(&mut tx.connection, &mut backoffs, |backoff| &backoff.tenant).await?;
+    let Some(now) = backoffs.iter().map(|backoff| backoff.started_at).max() else { return Ok(()) };
+    begin_change(tx);
+    tx.connection.buffer(query!(DELETE_BACKOFFS, now, void_after = now + Backoff::SKEW_MAX));
+    tx.connection.buffer(backoffs.iter().map(|Backoff { tenant, destination, started_at, ends_at }| {
+        query!(INSERT_BACKOFF, tenant, destination, started_at = *started_at, ends_at = *ends_at)
+    }));
+    Ok(())
+}

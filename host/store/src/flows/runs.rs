@@ -1,0 +1,238 @@
+//! What runs do to each other: signals, records, children and cancellation.
+//!
+//! A request only records such work in [`Effects`](crate::commit::transaction::effects::Effects). It is carried out
+//! here, once per transaction and after the requests, so a signal can meet a wait of the same group, and a child its
+//! parent. A transaction without effects executes no statement here (STP-9).
+//!
+//! Invariant: a step that has a timer is ended by whoever first finds it outstanding while holding the lock on its
+//! WorkItem. That may be the timer, a signal, the child, a withdrawal or a cancellation.
+//!
+//! A transaction locks its own runs, their parents and their lanes first, and then signal stripes and waiting runs. One that
+//! holds a parent skips its locked children, because they may be waiting for it.
+
+pub(crate) mod cancel;
+pub(crate) mod children;
+mod descendants;
+pub(crate) mod lookup;
+pub(crate) mod signals;
+pub(crate) mod truncation;
+pub(crate) mod waiters;
+pub(crate) mod wind_down;
+
+use std::mem::take;
+
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::journal::Effect;
+use forebay_core::model::names::{RouteName, TenantName};
+use forebay_core::model::pack::{Coalescing, Ordering, ReusedKey};
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::trace::TraceContext;
+use forebay_sql::{SqlError, columns, query, row_struct};
+use sha2::{Digest, Sha256};
+
+use self::children::NewChild;
+use self::signals::{NewWait, Rendezvous};
+use crate::catalog::blobs::references;
+use crate::commit::transaction::effects::WindDown;
+use crate::commit::transaction::milestone::Milestone;
+use crate::commit::transaction::{Scope, Transaction};
+use crate::flows::records::{self, StepOnRecords};
+use crate::flows::resume::{self, StepKey};
+use crate::queue::contention::OnBusy;
+use crate::queue::enqueue::EncodedWebhook;
+use crate::queue::kinship::Relative;
+use crate::queue::materialize;
+use crate::{NewEvent, Webhook, WebhookKind};
+
+/// A source in a projection lane is not held up by a child in its source lane.
+const SOURCES: &str = "
+    SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, tags, {kinship}, work_item.tenant,
+        work_item.pack, work_type, generation, queue_class, allows_repeats, same_writes_below > 0 AS same_writes,
+        lane.`key` AS source_key
+    FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
+    LEFT JOIN lane ON lane.id = source_lane_id AND lane.kind = {source_lane}";
+
+const SET_RESPONSE: &str = "
+    UPDATE work_item {index:work_item_id} SET response_step = :number FROM {batch} WHERE id = :id";
+
+row_struct! {
+    /// A run whose steps have effects.
+    struct Source {
+        run: Relative,
+        tenant: TenantName,
+        scope: Scope,
+        queue_class: QueueClass,
+        allows_repeats: bool,
+        same_writes: bool,
+        /// The key of the source lane that it heads.
+        source_key: Option<String>,
+    }
+}
+
+/// An Event that a run creates.
+struct RunEvent<'a> {
+    /// The bytes of the IDs of its receipt, itself and its WorkItem.
+    id: [u8; 16],
+    kind: WebhookKind,
+    route: RouteName,
+    source_key: Option<String>,
+    body: bytes::Bytes,
+    trace: Option<TraceContext>,
+    source: &'a Source,
+}
+
+/// Carries out the effects that the transaction's requests have recorded.
+pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+    let Some(now) = tx.effects.now() else { return Ok(()) };
+    tx.load_time().await?;
+    let now = tx.time(now).now;
+    let mut rendezvous = Rendezvous::default();
+    apply_steps(tx, &mut rendezvous, now).await?;
+    end_runs(tx, now).await?;
+    let families = descendants::take_cancellations(tx);
+    wind_down::advance(tx, &mut rendezvous, now).await?;
+    descendants::advance(tx, families, now).await?;
+    // Children that were just cancelled have their steps ended by later transactions, which keeps this one bounded.
+    end_runs(tx, now).await?;
+    wind_down::postpone(tx, now);
+    rendezvous.add_signals(tx, now);
+    rendezvous.complete(tx, now).await
+}
+
+async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), SqlError> {
+    let effects = take(&mut tx.effects.steps);
+    let needs_source = |effect: &Effect| !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_));
+    let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
+    runs.dedup();
+    let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
+    let sources = std::collections::HashMap::<WorkItemId, Source>::from_iter(sources.all(columns!(id, source))?);
+
+    let mut waits = Vec::new();
+    let mut children = Vec::new();
+    let mut events = Vec::new();
+    let mut responses = Vec::new();
+    let mut withdrawn = Vec::new();
+    let mut aborted = Vec::new();
+    let mut record_steps = Vec::new();
+    for (run, effect) in effects {
+        match effect {
+            Effect::Wait { number, address, timeout, bytes_max } => {
+                let Source { tenant, scope, .. } = &sources[&run];
+                let due_at = timeout.map_or(Timestamp::MAX, |timeout| timeout.at(now).max(now));
+                waits.push(NewWait {
+                    step: (run, number),
+                    address: address.digest(tenant, &scope.pack),
+                    due_at,
+                    bytes_max,
+                });
+            }
+            Effect::Child { number, id, replay_id, child, is_shielded, limits, trace } => {
+                children.push(NewChild {
+                    step: (run, number),
+                    id,
+                    replay_id,
+                    child,
+                    is_shielded,
+                    limits,
+                    trace,
+                    source: &sources[&run],
+                });
+            }
+            Effect::Signal { id, address, body, trace } => events.push(RunEvent {
+                id: *id.as_bytes(),
+                route: RouteName::from(&address.name),
+                kind: WebhookKind::Signal(address.name),
+                source_key: Some(address.key),
+                body,
+                trace,
+                source: &sources[&run],
+            }),
+            Effect::Respond(number) => {
+                responses.push(query!(SET_RESPONSE, id = run, number));
+                tx.milestones.push((run, Milestone::Responded));
+            }
+            Effect::Withdraw(number) => withdrawn.push((run, number)),
+            Effect::Abort(number) => aborted.push((run, number)),
+            Effect::Records { number, id: message, call, bytes_max, .. } => {
+                let Source { tenant, scope: Scope { pack, .. }, .. } = &sources[&run];
+                record_steps.push(((run, number), StepOnRecords { tenant, pack, message, call, bytes_max }));
+            }
+        }
+    }
+    tx.connection.buffer(responses);
+    rendezvous.add_waits(tx, waits, now);
+    store_events(tx, events.into_iter().map(|event| event.encode(now)).collect()).await?;
+    let growth = children::start(tx, children, now).await?;
+    use_records(tx, record_steps, now).await?;
+    wind_down::abort(tx, aborted);
+    rendezvous.withdraw(tx, withdrawn, now).await?;
+    descendants::cancel_growth(tx, growth, now).await
+}
+
+/// Carries out steps on records one by one, and ends them.
+async fn use_records(
+    tx: &mut Transaction<'_>,
+    steps: Vec<(StepKey, StepOnRecords<'_>)>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    records::lock(tx, steps.iter().map(|(_, step)| (step.tenant, step.pack)));
+    let mut outcomes = Vec::new();
+    for (key, step) in &steps {
+        outcomes.push((*key, step.carry_out(tx, now).await?));
+    }
+    resume::finish_steps(tx, outcomes, now).await
+}
+
+/// Tells the parents of the runs that have ended, and prepares to end their outstanding steps.
+async fn end_runs(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
+    let ended = take(&mut tx.effects.ended);
+    children::report(tx, ended.iter().map(|(run, _)| *run).collect(), now).await?;
+    WindDown::begin(tx, ended).await
+}
+
+/// Stores Events with their WorkItems. Those of a tenant that is being erased are dropped.
+async fn store_events(tx: &mut Transaction<'_>, webhooks: Vec<EncodedWebhook>) -> Result<(), SqlError> {
+    for EncodedWebhook { webhook, .. } in &webhooks {
+        for event in &webhook.events {
+            references::add(tx, event.id.as_bytes(), &webhook.tenant, &event.body).await?;
+        }
+    }
+    materialize::apply(tx, &Vec::from_iter(&webhooks), OnBusy::Wait).await.map(drop)
+}
+
+impl RunEvent<'_> {
+    fn encode(self, now: Timestamp) -> EncodedWebhook {
+        let work_item_id = WorkItemId::from_bytes(self.id);
+        let is_ordered = self.kind == WebhookKind::Start && self.source_key.is_some();
+        EncodedWebhook::from_run(
+            self.source.run.id,
+            Webhook {
+                receipt_id: ReceiptId::from_bytes(self.id),
+                tenant: self.source.tenant.clone(),
+                pack: self.source.scope.pack.clone(),
+                generation: self.source.scope.generation,
+                route: self.route,
+                content_type: "application/json".to_owned(),
+                headers: Vec::new(),
+                received_at: now,
+                ordering: if is_ordered { Ordering::Source } else { Ordering::None },
+                coalescing: Coalescing::None,
+                reused_key: ReusedKey::Variant,
+                kind: self.kind,
+                trace: self.trace,
+                events: vec![NewEvent {
+                    id: EventId::from_bytes(self.id),
+                    work_item_id,
+                    dedup_key: work_item_id.to_string(),
+                    source_key: self.source_key,
+                    event_type: None,
+                    anomalies: Default::default(),
+                    queue_class: self.source.queue_class,
+                    payload_digest: Sha256::digest(&self.body).into(),
+                    body: self.body,
+                }],
+            },
+        )
+    }
+}

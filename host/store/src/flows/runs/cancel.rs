@@ -1,0 +1,201 @@
+//! Cancels runs (CAN-1, CAN-2).
+//!
+//! A run that has started steps is made ready under a new epoch. That fences whatever it is executing, so everything that it
+//! commits from now on comes from an execution that knows of the cancellation. Any other run ends here.
+
+use std::collections::HashMap;
+
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::Effect;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::{Conclusion, WorkState};
+use forebay_sql::{ReadBatch, SqlError, query, row_struct};
+
+use super::children::follow_chains;
+use super::descendants;
+use crate::StoreError;
+use crate::commit::transaction::effects::{Ending, WindDown};
+use crate::commit::transaction::milestone::Milestone;
+use crate::commit::transaction::{Scope, Transaction};
+use crate::handles::Runs;
+use crate::queue::compat::ownership;
+use crate::queue::lane::LaneIds;
+use crate::queue::promotion;
+
+const LOCK: &str = "
+    SELECT id, ordinal, pack, work_type, generation, state, route_lane_id, source_lane_id, epoch, cancellation,
+        mirror AS is_mirror, journal_bytes
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
+
+/// The steps of a replay are not its own until it has suspended.
+const HAVE_SUSPENDED: &str = "SELECT work_item_id FROM {batch} {join} flow_input ON work_item_id = :id";
+
+/// An execution that was interrupted, or would have resumed, does not count as an attempt.
+const REQUEST: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET cancellation = {cancellation_requested}, state = {ready}, sort_key = lane_ordinal, lease_token = NULL,
+        epoch = epoch + 1, attempt = greatest(attempt - :refund, 0)
+    FROM {batch} WHERE ordinal = :ordinal AND state = :state";
+
+const END: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET cancellation = {cancellation_completed}, state = {done}, conclusion = {conclusion_cancelled},
+        sort_key = lane_ordinal, blockers = 0, route_lane_id = NULL, source_lane_id = NULL, lease_token = NULL,
+        projection_active_key = NULL, finished_at = :now
+    FROM {batch} WHERE ordinal = :ordinal AND state = :state";
+
+/// How to cancel a run that has started steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CancelMode {
+    /// Its pending steps fail, and it runs again so that it can compensate.
+    Compensate,
+    /// It ends without running again.
+    Force,
+}
+
+impl CancelMode {
+    pub(super) fn ending(self) -> Ending {
+        match self {
+            Self::Compensate => Ending::Cancelled,
+            Self::Force => Ending::Forced,
+        }
+    }
+}
+
+/// Result of [`Runs::cancel`](crate::handles::Runs::cancel).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CancelRunOutcome {
+    /// The run has ended as cancelled, now or earlier.
+    Cancelled,
+    /// The run will learn of the cancellation, or has, and can compensate. Or it has ended, and its descendants will.
+    Cancelling,
+    /// The run has already ended, and so have its descendants.
+    TooLate,
+    /// A legacy worker holds the run's Event, or has finished it.
+    Fenced,
+    /// The run does not exist.
+    NotFound,
+}
+
+row_struct! {
+    struct LockedRun {
+        id: WorkItemId,
+        ordinal: i64,
+        scope: Scope,
+        state: WorkState,
+        lanes: LaneIds,
+        epoch: u32,
+        cancellation: Cancellation,
+        is_mirror: bool,
+        journal_bytes: u64,
+    }
+}
+
+impl Runs<'_> {
+    /// Cancels up to a few hundred runs, and begins to end their steps and to cancel their descendants.
+    /// [`Runs::wind_down`](crate::handles::Runs::wind_down) does the rest. The results are in the order of `ids`. A run that has continued as another
+    /// stands for that one.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn cancel(
+        self,
+        ids: Vec<WorkItemId>,
+        mode: CancelMode,
+        now: Timestamp,
+    ) -> Result<Vec<CancelRunOutcome>, StoreError> {
+        self.store
+            .write_rows("cancel_runs", WindDown::PAGE_STEPS, move |tx| Box::pin(apply_to_last(tx, ids, mode, now)))
+            .await
+    }
+}
+
+/// Successors are looked up after their predecessors are locked, so that a run cannot escape by continuing meanwhile.
+pub(crate) async fn apply_to_last(
+    tx: &mut Transaction<'_>,
+    mut ids: Vec<WorkItemId>,
+    mode: CancelMode,
+    now: Timestamp,
+) -> Result<Vec<CancelRunOutcome>, SqlError> {
+    // The successors and children that runs have started in this very transaction do not exist yet.
+    if tx.effects.steps.iter().any(|(_, effect)| matches!(effect, Effect::Child { .. })) {
+        super::apply(tx).await?;
+    }
+    let mut outcomes = apply(tx, ids.clone(), mode, now).await?;
+    while follow_chains(tx, &mut ids).await? {
+        outcomes = apply(tx, ids.clone(), mode, now).await?;
+    }
+    let ancestors = descendants::begin(tx, ids.iter().copied().collect(), mode, now).await?;
+    for (id, outcome) in ids.iter().zip(&mut outcomes) {
+        if *outcome == CancelRunOutcome::TooLate && ancestors.contains(id) {
+            *outcome = CancelRunOutcome::Cancelling;
+        }
+    }
+    Ok(outcomes)
+}
+
+pub(super) async fn apply(
+    tx: &mut Transaction<'_>,
+    ids: Vec<WorkItemId>,
+    mode: CancelMode,
+    now: Timestamp,
+) -> Result<Vec<CancelRunOutcome>, SqlError> {
+    let mut sorted = ids.clone();
+    sorted.sort_unstable();
+    sorted.dedup();
+    let mut reads = ReadBatch::default();
+    let runs = reads.add(sorted.iter().map(|&id| query!(LOCK, id)));
+    let suspended = reads.add(sorted.iter().map(|&id| query!(HAVE_SUSPENDED, id)));
+    let results = reads.fetch(&mut tx.connection).await?;
+    let runs: Vec<LockedRun> = results.read(runs)?;
+    let suspended: Vec<WorkItemId> = results.read(suspended)?;
+    let mirrors = runs.iter().filter(|run| run.is_mirror && !run.state.is_terminal());
+    let verdicts = ownership::take(tx, mirrors.map(|run| (run.ordinal, run.epoch)).collect(), now).await?;
+
+    let mut outcomes = HashMap::new();
+    let mut requested = Vec::new();
+    let mut ended = Vec::new();
+    for run in runs {
+        let can_compensate = mode == CancelMode::Compensate && run.journal_bytes > 0 && suspended.contains(&run.id);
+        let (outcome, list) = match run.cancellation {
+            Cancellation::Completed => (CancelRunOutcome::Cancelled, None),
+            _ if run.state.is_terminal() => (CancelRunOutcome::TooLate, None),
+            _ if !verdicts.grants(run.ordinal) => (CancelRunOutcome::Fenced, None),
+            _ if !can_compensate => (CancelRunOutcome::Cancelled, Some(&mut ended)),
+            Cancellation::None => (CancelRunOutcome::Cancelling, Some(&mut requested)),
+            Cancellation::Requested => (CancelRunOutcome::Cancelling, None),
+        };
+        outcomes.insert(run.id, outcome);
+        if let Some(list) = list {
+            list.push(run);
+        }
+    }
+    request(tx, requested, now).await?;
+    end(tx, ended, mode, now).await?;
+    Ok(ids.iter().map(|id| outcomes.get(id).copied().unwrap_or(CancelRunOutcome::NotFound)).collect())
+}
+
+async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp) -> Result<(), SqlError> {
+    for run in &runs {
+        tx.count_work_item(&run.scope, Some(run.state), WorkState::Ready);
+        tx.work_changed = true;
+        tx.effects.touch(now);
+    }
+    tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| {
+        query!(REQUEST, ordinal, state, refund = matches!(state, WorkState::Waiting | WorkState::Processing))
+    }));
+    WindDown::begin(tx, runs.iter().map(|run| (run.id, Ending::Cancelled)).collect()).await
+}
+
+async fn end(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, mode: CancelMode, now: Timestamp) -> Result<(), SqlError> {
+    let ending = mode.ending();
+    for run in &runs {
+        tx.count_concluded(&run.scope, Some(run.state), WorkState::Done, Conclusion::Cancelled);
+        tx.effects.end(run.id, ending, now);
+        tx.milestones.push((run.id, Milestone::Ended));
+    }
+    tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| query!(END, ordinal, state, now)));
+    promotion::leave(tx, runs.iter().map(|run| (run.ordinal, run.lanes)).collect()).await
+}

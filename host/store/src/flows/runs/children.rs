@@ -1,0 +1,368 @@
+//! Starts child runs, and reports their ends to their parents (CHD-1).
+//!
+//! A child is an ordinary Event with its WorkItem, whose IDs derive from its step. The replay of a failed parent therefore
+//! finds the child that the parent had started, and continues with it instead of repeating its work.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bytes::Bytes;
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::lineage::FamilyLimits;
+use forebay_core::model::pack::Ordering;
+use forebay_core::model::step::{ChildRun, Relation, StepError, StepErrorKind, StepResponse};
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::trace::TraceContext;
+use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Query, SqlError, columns, query, row_struct};
+
+use super::{RunEvent, Source, descendants, store_events};
+use crate::commit::transaction::Transaction;
+use crate::flows::resume::{StepKey, finish_steps};
+use crate::handles::Runs;
+use crate::queue::create::{EventOrdering, Origin};
+use crate::queue::enqueue::EncodedWebhook;
+use crate::queue::erased;
+use crate::queue::kinship::{ChildLink, Kinship, Relative};
+use crate::queue::replay;
+use crate::{Replay, ReplayOutcome, StoreError, WebhookKind};
+
+const LOCK_COUNTS: &str = "
+    SELECT id, family_size, live_descendants
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
+
+const SET_COUNTS: &str = "
+    UPDATE work_item {index:work_item_id} SET family_size = :family_size, live_descendants = :live_descendants
+    FROM {batch} WHERE id = :id";
+
+const ORDERINGS: &str = "
+    SELECT work_item.id, work_item.action IS NOT NULL AS is_timer, {event_ordering}
+    FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
+    {join} event ON event.id = work_item.event_id {join} receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
+
+/// Selects the last run of a run's chain, if that is another, even if retention has deleted those in between.
+const LAST_OF_CHAIN: &str = "
+    SELECT own.id AS run, own.is_continued, later.id
+    FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
+    {join} work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
+        AND later.is_continued = 0 AND later.id <> own.id AND (later.state <> {dead} OR later.replayed_at IS NULL)";
+
+const REPLAYS: &str = "SELECT replay_of AS run, id FROM {batch} {join} work_item ON replay_of = :id";
+
+const ENDS: &str = "
+    SELECT id, state, cancellation, result, failure_class, failure_message, parent_id, parent_step
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
+
+/// A step that starts a child.
+pub(super) struct NewChild<'a> {
+    pub(super) step: StepKey,
+    pub(super) id: WorkItemId,
+    pub(super) replay_id: WorkItemId,
+    pub(super) child: ChildRun,
+    pub(super) is_shielded: bool,
+    pub(super) limits: FamilyLimits,
+    pub(super) trace: Option<TraceContext>,
+    pub(super) source: &'a Source,
+}
+
+impl NewChild<'_> {
+    fn is_awaited(&self) -> bool {
+        self.child.relation == Relation::Awaited
+    }
+
+    /// Returns the Event of the new run.
+    fn event(&self, origin: Origin, now: Timestamp) -> EncodedWebhook {
+        let Self { id, trace, source, .. } = *self;
+        let ChildRun { flow: route, input: body, source_key, .. } = self.child.clone();
+        let event = RunEvent { id: *id.as_bytes(), kind: WebhookKind::Start, route, source_key, body, trace, source };
+        let mut event = event.encode(now);
+        event.cause = Some(origin);
+        event
+    }
+}
+
+row_struct! {
+    /// What a parent learns about a child.
+    struct Child {
+        id: WorkItemId,
+        state: WorkState,
+        cancellation: Cancellation,
+        result: Option<Bytes>,
+        failure_class: Option<FailureClass>,
+        failure_message: Option<String>,
+        parent_id: Option<WorkItemId>,
+        parent_step: Option<u32>,
+    }
+}
+
+/// The latest run of a child that was started before its parent was replayed.
+struct EarlierChild {
+    id: WorkItemId,
+    /// `None` until it has ended.
+    outcome: Option<StepOutcome>,
+}
+
+/// Starts children and successors. Returns the runs by which existing families have grown below their roots, together
+/// with the runs that have started them.
+pub(super) async fn start(
+    tx: &mut Transaction<'_>,
+    steps: Vec<NewChild<'_>>,
+    now: Timestamp,
+) -> Result<Vec<(WorkItemId, Kinship)>, SqlError> {
+    let (successors, children): (Vec<_>, Vec<_>) =
+        steps.into_iter().partition(|new| new.child.relation == Relation::Successor);
+    let mut growth = Vec::from_iter(successors.iter().map(|new| (new.id, new.source.run.successor(new.id))));
+    // Successors come first, so that a count of live descendants includes them.
+    start_successors(tx, successors, now).await?;
+    let mut families = Families::lock(tx, &children).await?;
+    let mut events = Vec::new();
+    let mut outcomes = Vec::new();
+    for new in children {
+        let parent = &new.source.run;
+        let link = match families.admit(&new) {
+            Ok(link) => link,
+            Err(refusal) => {
+                outcomes.push((new.step, Err(refusal)));
+                continue;
+            }
+        };
+        let kinship = parent.child(link.clone());
+        // Only a step that takes the place of an inherited one can have a child already.
+        let earlier = if new.id == new.replay_id { None } else { resume(tx, &new, now).await? };
+        let (id, end) = if let Some(EarlierChild { id, outcome }) = earlier {
+            adopt(tx, id, kinship.clone()).await?;
+            (id, outcome)
+        } else {
+            events.push(new.event(Origin::Child { parent: Box::new(parent.clone()), link }, now));
+            (new.id, None)
+        };
+        if !new.is_awaited() {
+            // A step that does not wait for its child ends at once.
+            outcomes.push((new.step, Ok(StepResponse::ok(id.to_string()))));
+        } else if let Some(outcome) = end {
+            outcomes.push((new.step, outcome));
+        }
+        if parent.kinship.ancestry.is_some() {
+            growth.extend([(parent.id, parent.kinship.clone()), (id, kinship)]);
+        }
+    }
+    families.save(tx);
+    store_events(tx, events).await?;
+    finish_steps(tx, outcomes, now).await?;
+    Ok(growth)
+}
+
+/// Gives an existing run a new parent. It stays in its chain, and keeps its blobs.
+async fn adopt(tx: &mut Transaction<'_>, id: WorkItemId, kinship: Kinship) -> Result<(), SqlError> {
+    if let Some(child) = Relative::load(&mut tx.connection, BTreeSet::from([id])).await?.remove(&id) {
+        let Kinship { chain_id, blob_group_id, .. } = child.kinship;
+        tx.connection.buffer(Kinship { chain_id, blob_group_id, ..kinship }.assign(id));
+    }
+    Ok(())
+}
+
+/// Finds the child that the replayed run has started, and replays it if it has failed. Returns the run to wait for, with
+/// its outcome if it has ended, or `None` if there is no such child.
+async fn resume(
+    tx: &mut Transaction<'_>,
+    new: &NewChild<'_>,
+    now: Timestamp,
+) -> Result<Option<EarlierChild>, SqlError> {
+    let id = latest_run(tx, new.id).await?;
+    let Some(child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else {
+        // Starting it again would repeat its writes, and bring its data back.
+        if erased::contains(&mut tx.connection, EventId::from_bytes(*id.as_bytes())).await? {
+            let error = StepError { kind: StepErrorKind::Cancelled, message: format!("the child {id} was erased") };
+            return Ok(Some(EarlierChild { id, outcome: Some(Err(error)) }));
+        }
+        return Ok(None);
+    };
+    if child.state == WorkState::Dead {
+        let generation = Some(new.source.scope.generation);
+        let request = Replay {
+            parent: id,
+            child: new.replay_id,
+            generation,
+            from_step: None,
+            allows_repeats: new.source.allows_repeats,
+            same_writes: new.source.same_writes,
+            now,
+        };
+        if let [ReplayOutcome::Replayed(replay) | ReplayOutcome::AlreadyReplayed(replay)] =
+            replay::apply(tx, vec![request]).await?[..]
+        {
+            let replay: Child = tx.connection.query_one(query!(ENDS, id = replay)).await?;
+            return Ok(Some(EarlierChild { id: replay.id, outcome: replay.outcome() }));
+        }
+    }
+    Ok(Some(EarlierChild { id, outcome: child.outcome() }))
+}
+
+/// Starts the successors of runs that have just ended, and whose lanes are locked (CHD-4).
+async fn start_successors(
+    tx: &mut Transaction<'_>,
+    successors: Vec<NewChild<'_>>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    let lookups = Vec::from_iter(successors.iter().map(|new| query!(ORDERINGS, id = new.source.run.id)));
+    let rows: Vec<(WorkItemId, bool, EventOrdering)> =
+        tx.connection.query(lookups).await?.all(columns!(id, is_timer, ordering))?;
+    let orderings =
+        HashMap::<_, _>::from_iter(rows.into_iter().map(|(id, is_timer, ordering)| (id, (is_timer, ordering))));
+    let mut events = Vec::new();
+    for new in successors {
+        let predecessor = Box::new(new.source.run.clone());
+        // The Event is missing only while its tenant is being erased.
+        let Some((is_timer, ordering)) = orderings.get(&predecessor.id) else { continue };
+        // The new Event records the chain's ordering, for its own timers and replays.
+        let mut event = new.event(Origin::Successor { predecessor }, now);
+        event.chain_route = Some(ordering.route.clone());
+        event.webhook.coalescing = ordering.coalescing;
+        if ordering.in_route_lane && !is_timer {
+            event.webhook.ordering = Ordering::Route;
+        }
+        events.push(event);
+    }
+    store_events(tx, events).await
+}
+
+impl Runs<'_> {
+    /// Returns the last run of the chain of `run`, or `run` itself if it has not continued as another.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn last_successor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
+        match self.store.query(query!(LAST_OF_CHAIN, id = run)).await?.optional(columns!(is_continued, id))? {
+            Some((true, last)) => Ok(last),
+            _ => Ok(run),
+        }
+    }
+}
+
+/// Replaces each run with the last one of its chain. Returns `false` if they all are the last.
+pub(crate) async fn follow_chains(tx: &mut Transaction<'_>, runs: &mut [WorkItemId]) -> Result<bool, SqlError> {
+    follow(tx, runs, |id| query!(LAST_OF_CHAIN, id)).await
+}
+
+/// Returns the last of the replays and successors of `run`, or `run` itself if it has none.
+async fn latest_run(tx: &mut Transaction<'_>, run: WorkItemId) -> Result<WorkItemId, SqlError> {
+    let mut runs = [run];
+    follow_chains(tx, &mut runs).await?;
+    while follow(tx, &mut runs, |id| query!(REPLAYS, id)).await? {
+        follow_chains(tx, &mut runs).await?;
+    }
+    let [latest] = runs;
+    Ok(latest)
+}
+
+/// Replaces each run with the `id` that `lookup` selects for it. Returns `false` if it selects none.
+async fn follow(
+    tx: &mut Transaction<'_>,
+    runs: &mut [WorkItemId],
+    lookup: fn(WorkItemId) -> Query,
+) -> Result<bool, SqlError> {
+    let rows = tx.connection.query(Vec::from_iter(runs.iter().copied().map(lookup))).await?;
+    let next = HashMap::<WorkItemId, WorkItemId>::from_iter(rows.all(columns!(run, id))?);
+    for run in runs {
+        if let Some(&later) = next.get(run) {
+            *run = later;
+        }
+    }
+    Ok(!next.is_empty())
+}
+
+/// Ends the steps that wait for these runs, which have just ended.
+pub(super) async fn report(tx: &mut Transaction<'_>, runs: Vec<WorkItemId>, now: Timestamp) -> Result<(), SqlError> {
+    let children: Vec<Child> = tx.connection.query_all(runs.into_iter().map(|id| query!(ENDS, id))).await?;
+    let mut outcomes = Vec::new();
+    for child in children {
+        if let Some(step) = child.parent_id.zip(child.parent_step)
+            && let Some(outcome) = child.outcome()
+        {
+            outcomes.push((step, outcome));
+        }
+    }
+    finish_steps(tx, outcomes, now).await
+}
+
+impl Child {
+    /// Returns what the parent receives, or `None` if the child has not ended.
+    fn outcome(self) -> Option<StepOutcome> {
+        let Self { id, .. } = self;
+        match (self.state, self.cancellation) {
+            (WorkState::Done, Cancellation::Completed) => Some(Err(StepError {
+                kind: StepErrorKind::Cancelled,
+                message: format!("the child {id} was cancelled"),
+            })),
+            (WorkState::Done, _) => Some(Ok(StepResponse::ok(self.result.unwrap_or_default()))),
+            (WorkState::Dead, _) => {
+                let class = self.failure_class.unwrap_or(FailureClass::Host);
+                let message = format!("the child {id} failed ({class}): {}", self.failure_message.unwrap_or_default());
+                Some(Err(StepError { kind: StepErrorKind::Failed, message }))
+            }
+            _ => None,
+        }
+    }
+}
+
+row_struct! {
+    /// What a run counts for its descendants (CHD-2).
+    #[derive(Default)]
+    struct Counts {
+        /// The children that have been started below it, if it is the root of a [`Lineage`](forebay_core::model::lineage::Lineage).
+        family_size: u32,
+        /// If it is the first run of a family, at least the number of unfinished descendants. Their ends do not lower it,
+        /// so they need not lock this row. Instead, they are counted again when it reaches the limit.
+        live_descendants: u32,
+    }
+}
+
+/// The locked counts of some families.
+struct Families {
+    counts: BTreeMap<WorkItemId, Counts>,
+}
+
+impl Families {
+    async fn lock(tx: &mut Transaction<'_>, children: &[NewChild<'_>]) -> Result<Self, SqlError> {
+        let mut roots = BTreeSet::new();
+        // By family, the number of live descendants up to which all of its new children are admitted.
+        let mut room = BTreeMap::<WorkItemId, u32>::new();
+        for NewChild { source, limits, .. } in children {
+            roots.extend([source.run.lineage().root, source.run.family()]);
+            let room = room.entry(source.run.family()).or_insert(limits.children);
+            *room = limits.children.min(*room).saturating_sub(1);
+        }
+        let rows = tx.connection.query(roots.into_iter().map(|id| query!(LOCK_COUNTS, id))).await?;
+        let mut counts = BTreeMap::<WorkItemId, Counts>::from_iter(rows.all(columns!(id, counts))?);
+        for (family, room) in room {
+            // The stored count is only an upper bound, so it is counted again before it can refuse a child.
+            if counts.get(&family).is_none_or(|counts| counts.live_descendants > room) {
+                counts.entry(family).or_default().live_descendants = descendants::count(tx, family).await?;
+            }
+        }
+        Ok(Self { counts })
+    }
+
+    /// Counts a new child, or returns why it is refused.
+    fn admit(&mut self, new: &NewChild<'_>) -> Result<ChildLink, StepError> {
+        let parent = new.source.run.lineage();
+        let started = self.counts.entry(parent.root).or_default().family_size;
+        let lineage = parent.child(new.source.source_key.as_deref(), &new.child, started, new.limits)?;
+        let family = self.counts.entry(new.source.run.family()).or_default();
+        new.limits.check_live(family.live_descendants)?;
+        family.live_descendants += 1;
+        self.counts.entry(parent.root).or_default().family_size += 1;
+        let (_, number) = new.step;
+        Ok(ChildLink { awaiting_step: new.is_awaited().then_some(number), is_shielded: new.is_shielded, lineage })
+    }
+
+    fn save(self, tx: &mut Transaction<'_>) {
+        tx.connection.buffer(self.counts.into_iter().map(|(id, Counts { family_size, live_descendants })| {
+            query!(SET_COUNTS, id, family_size, live_descendants)
+        }));
+    }
+}

@@ -1,0 +1,158 @@
+//! Counts and cancels the unfinished descendants of a chain (CHD-2, CAN-3).
+//!
+//! They are one range of the index `work_item_descendants`, in which a parent precedes its children. Nothing here depends
+//! on the finished runs in between, which retention may have deleted.
+//!
+//! A cancellation works in pages, and is a row of `wind_down` until the range has nothing left for it. Meanwhile the range
+//! cannot grow: a descendant that starts another is cancelled, together with that one, in the same transaction.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::lineage::Ancestry;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{Query, ReadBatch, SqlError, columns, query};
+
+use super::cancel::{self, CancelMode};
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::effects::{Ending, WindDown};
+use crate::queue::kinship::{Kinship, Relative};
+
+const COUNT: &str = "
+    SELECT count(*) FROM work_item {indexed_by:work_item_descendants} WHERE live_ancestry >= :start AND live_ancestry < :end";
+
+const AFFECTED: &str = "
+    SELECT id, parent_id FROM work_item {indexed_by:work_item_descendants}
+    WHERE live_ancestry >= :start AND live_ancestry < :end AND cancellation <= :cancellation AND shielded_depth < :depth
+    ORDER BY live_ancestry LIMIT :limit";
+
+const TRY_LOCK: &str = "
+    SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item SKIP LOCKED";
+
+const WIND_DOWNS: &str = "SELECT work_item_id, cause FROM {batch} {join} wind_down ON work_item_id = :chain";
+
+/// Returns the number of unfinished descendants in a family.
+pub(super) async fn count(tx: &mut Transaction<'_>, family: WorkItemId) -> Result<u32, SqlError> {
+    let Range { start, end } = Ancestry::default().below(family).key_range();
+    tx.connection.query_one(query!(COUNT, start, end)).await
+}
+
+/// Begins to cancel the descendants of the chains of these locked runs. Returns those of the runs that have any.
+pub(super) async fn begin(
+    tx: &mut Transaction<'_>,
+    runs: BTreeSet<WorkItemId>,
+    mode: CancelMode,
+    now: Timestamp,
+) -> Result<BTreeSet<WorkItemId>, SqlError> {
+    let found = Relative::load(&mut tx.connection, runs.clone()).await?;
+    let runs = Vec::from_iter(runs.iter().filter_map(|id| found.get(id)));
+    let mut reads = ReadBatch::default();
+    let probes = Vec::from_iter(runs.iter().map(|run| reads.add(affected(run, mode, 1))));
+    let results = reads.fetch(&mut tx.connection).await?;
+    let mut ancestors = BTreeSet::new();
+    for (run, probe) in runs.into_iter().zip(probes) {
+        if !results.read_with::<WorkItemId>(probe, |row| row.get("id"))?.is_empty() {
+            ancestors.insert(run.id);
+            tx.effects.wind_downs.push(pending(run.chain(), mode));
+            tx.effects.touch(now);
+        }
+    }
+    Ok(ancestors)
+}
+
+/// Takes the cancellations of descendants out of the transaction's wind-downs, and returns their chains and modes.
+pub(super) fn take_cancellations(tx: &mut Transaction<'_>) -> Vec<(WorkItemId, CancelMode)> {
+    let taken = tx.effects.wind_downs.extract_if(.., |wind_down| mode_of(wind_down.cause).is_some());
+    taken.filter_map(|wind_down| Some((wind_down.run, mode_of(wind_down.cause)?))).collect()
+}
+
+/// Cancels a page of descendants. The cancellations that have more to do return to the transaction's wind-downs.
+pub(super) async fn advance(
+    tx: &mut Transaction<'_>,
+    cancellations: Vec<(WorkItemId, CancelMode)>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    let chains = Relative::load(&mut tx.connection, cancellations.iter().map(|(chain, _)| *chain).collect()).await?;
+    let limit = WindDown::PAGE_STEPS.div_ceil(cancellations.len().max(1));
+    for (chain, mode) in cancellations {
+        // A chain's first run is retained while it has unfinished descendants.
+        let Some(first) = chains.get(&chain) else { continue };
+        let page: Vec<(WorkItemId, WorkItemId)> =
+            tx.connection.query(affected(first, mode, limit)).await?.all(columns!(id, parent_id))?;
+        // The holder of a child's lock may be waiting for its parent, which this transaction holds.
+        let locks = Vec::from_iter(page.iter().map(|&(id, _)| query!(TRY_LOCK, id)));
+        let locked = BTreeSet::from_iter(tx.connection.query_all::<WorkItemId, _>(locks).await?);
+        let mut ready = Vec::new();
+        let mut postponed = BTreeSet::new();
+        for (id, parent) in page {
+            // A parent must know of its own cancellation when it learns of its child's.
+            if locked.contains(&id) && !postponed.contains(&parent) {
+                ready.push(id);
+            } else {
+                postponed.insert(id);
+            }
+        }
+        let has_progressed = !ready.is_empty();
+        cancel::apply(tx, ready, mode, now).await?;
+        // One of them may have started another before it was locked.
+        let rest = tx.connection.query(affected(first, mode, 1)).await?.optional(|row| row.get::<WorkItemId>("id"))?;
+        if rest.is_some() {
+            // A wind-down that has come to its end is visited again after a pause.
+            tx.effects.wind_downs.push(WindDown { next_step: u32::from(!has_progressed), ..pending(chain, mode) });
+        }
+    }
+    Ok(())
+}
+
+/// Cancels those of some locked runs that a cancellation under way has yet to reach.
+pub(super) async fn cancel_growth(
+    tx: &mut Transaction<'_>,
+    runs: Vec<(WorkItemId, Kinship)>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    let chains = BTreeSet::from_iter(runs.iter().flat_map(|(_, kinship)| kinship.ancestors().iter().copied()));
+    let rows = tx.connection.query(chains.into_iter().map(|chain| query!(WIND_DOWNS, chain))).await?;
+    let mut under_way = BTreeSet::<(WorkItemId, Ending)>::from_iter(rows.all(columns!(work_item_id, cause))?);
+    under_way.extend(tx.effects.wind_downs.iter().map(|wind_down| (wind_down.run, wind_down.cause)));
+    for mode in [CancelMode::Force, CancelMode::Compensate] {
+        let mut cancelled = Vec::new();
+        for (id, kinship) in &runs {
+            let spared = if mode == CancelMode::Compensate { kinship.shielded_depth as usize } else { 0 };
+            if kinship.ancestors().iter().skip(spared).any(|chain| under_way.contains(&(*chain, cause_of(mode)))) {
+                cancelled.push(*id);
+            }
+        }
+        if !cancelled.is_empty() {
+            cancel::apply(tx, cancelled, mode, now).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Selects the descendants of a run's chain that a cancellation would change.
+fn affected(run: &Relative, mode: CancelMode, limit: usize) -> Query {
+    let ancestry = run.child_ancestry();
+    let Range { start, end } = ancestry.key_range();
+    let (cancellation, depth) = match mode {
+        CancelMode::Compensate => (Cancellation::None, ancestry.chains().len() as u32),
+        CancelMode::Force => (Cancellation::Requested, u32::MAX),
+    };
+    query!(AFFECTED, start, end, cancellation, depth, limit)
+}
+
+fn pending(chain: WorkItemId, mode: CancelMode) -> WindDown {
+    WindDown { run: chain, cause: cause_of(mode), next_step: 0, end_step: 1, has_skipped: false }
+}
+
+fn cause_of(mode: CancelMode) -> Ending {
+    match mode {
+        CancelMode::Compensate => Ending::DescendantsCancelled,
+        CancelMode::Force => Ending::DescendantsForced,
+    }
+}
+
+fn mode_of(cause: Ending) -> Option<CancelMode> {
+    [CancelMode::Compensate, CancelMode::Force].into_iter().find(|mode| cause_of(*mode) == cause)
+}

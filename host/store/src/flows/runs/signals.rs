@@ -1,0 +1,293 @@
+//! Gives signals to the steps that wait for them (SIG-1).
+//!
+//! A signal is an Event whose WorkItem is done from the start, so it is deduplicated, counted, retained and erased like any
+//! other, and never waits in a lane. `signal_event` queues the signals of each address, and `signal_wait` its waits.
+//!
+//! Invariants:
+//! - After a commit, no address has both an available signal and a live wait. Whoever adds either matches them in the same
+//!   transaction, and holds the address's stripe of `signal_lock` while doing so.
+//! - A signal is marked as consumed by the transaction that copies it into a journal.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use forebay_core::model::event::Event;
+use forebay_core::model::header::Header;
+use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::retention::SIGNAL_LIFETIME;
+use forebay_core::model::step::{StepError, StepErrorKind, StepResponse};
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
+
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::effects::NewSignal;
+use crate::flows::resume::{self, LockedRuns, StepKey};
+use crate::queue::events;
+
+/// See [`SignalAddress::digest`](forebay_core::model::signal::SignalAddress::digest).
+type Address = [u8; 32];
+
+/// Number of waits to read at once behind one whose run has ended.
+const DEAD_WAITS_PAGE: u32 = 256;
+
+const LOCK_STRIPE: &str = "
+    INSERT INTO signal_lock (stripe, uses) VALUES {batch}
+    ON CONFLICT (stripe) DO UPDATE SET uses = signal_lock.uses + 1";
+
+const INSERT_SIGNAL: &str = "
+    INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed, sent_by) VALUES {batch}";
+
+const INSERT_WAIT: &str =
+    "INSERT INTO signal_wait (work_item_id, number, address, started_at, due_at, bytes_max) VALUES {batch}";
+
+pub(crate) const FIRST_SIGNALS: &str = "
+    SELECT address, expire_at, ordinal, event_id FROM signal_event {index:signal_event_queue}
+    WHERE address = :address AND is_consumed = 0 AND expire_at > :now
+    ORDER BY expire_at, ordinal LIMIT :limit {union_all}";
+
+pub(crate) const FIRST_WAITS: &str = "
+    SELECT address, started_at, work_item_id, number, due_at, bytes_max FROM signal_wait {index:signal_wait_queue}
+    WHERE address = :address ORDER BY started_at, work_item_id, number LIMIT :limit {union_all}";
+
+const CONSUME: &str = "
+    UPDATE signal_event {index:PRIMARY} SET is_consumed = 1, consumed_by = :run
+    FROM {batch} WHERE event_id = :event_id AND is_consumed = 0";
+
+const LINK: &str = "
+    UPDATE step {index:PRIMARY} SET signal_id = :event_id FROM {batch} WHERE (work_item_id = :run AND number = :number)";
+
+pub(crate) const CONSUMED: &str = "
+    SELECT step.work_item_id, step.number, step.finished_at, step.message_id, signal_event.event_id, signal_event.address
+    FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :run AND step.number = :number
+    LEFT JOIN signal_event ON signal_event.event_id = step.signal_id";
+
+const RELEASE: &str = "
+    UPDATE signal_event {index:PRIMARY} SET is_consumed = 0, consumed_by = NULL FROM {batch} WHERE event_id = :event_id";
+
+/// The body of a released signal stays in the row, where it is counted.
+const WITHDRAW: &str = "
+    UPDATE step {index:PRIMARY}
+    SET finished_at = :now, error_kind = :error_kind, error = :error, status = NULL, signal_id = NULL,
+        changed_epoch = {changed_epoch}
+    FROM {batch} WHERE (work_item_id = :run AND number = :number)";
+
+/// A step that has just begun to wait.
+pub(super) struct NewWait {
+    pub(super) step: StepKey,
+    pub(super) address: Address,
+    /// Its timeout. From then on it is left to its timer.
+    pub(super) due_at: Timestamp,
+    pub(super) bytes_max: u64,
+}
+
+row_struct! {
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    struct QueuedSignal {
+        expire_at: Timestamp,
+        ordinal: i64,
+        event_id: EventId,
+    }
+}
+
+row_struct! {
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    struct QueuedWait {
+        started_at: Timestamp,
+        work_item_id: WorkItemId,
+        number: u32,
+        due_at: Timestamp,
+        bytes_max: u64,
+    }
+}
+
+row_struct! {
+    /// A step, and the signal that it has consumed, if any.
+    struct WithdrawnStep {
+        work_item_id: WorkItemId,
+        number: u32,
+        finished_at: Option<Timestamp>,
+        message_id: MessageId,
+        event_id: Option<EventId>,
+        address: Option<Address>,
+    }
+}
+
+/// The first signals and waits of one address.
+#[derive(Default)]
+struct Queues {
+    signals: Vec<QueuedSignal>,
+    waits: Vec<QueuedWait>,
+}
+
+/// The addresses to which a transaction has added signals or waits, with their number. No more pairs than that can form.
+#[derive(Default)]
+pub(super) struct Rendezvous(BTreeMap<Address, u32>);
+
+impl Rendezvous {
+    fn add(&mut self, address: Address) {
+        *self.0.entry(address).or_default() += 1;
+    }
+
+    pub(super) fn add_waits(&mut self, tx: &mut Transaction<'_>, waits: Vec<NewWait>, now: Timestamp) {
+        let mut inserts = Vec::with_capacity(waits.len());
+        for NewWait { step: (work_item_id, number), address, due_at, bytes_max } in waits {
+            self.add(address);
+            inserts.push(query!(INSERT_WAIT, work_item_id, number, address, started_at = now, due_at, bytes_max));
+        }
+        tx.connection.buffer(inserts);
+    }
+
+    /// Queues the signals whose Events the transaction has inserted.
+    pub(super) fn add_signals(&mut self, tx: &mut Transaction<'_>, now: Timestamp) {
+        let signals = std::mem::take(&mut tx.effects.signals);
+        let expire_at = now + SIGNAL_LIFETIME;
+        let mut inserts = Vec::with_capacity(signals.len());
+        for NewSignal { event_id, ordinal, name, address, sent_by } in signals {
+            self.add(address);
+            inserts.push(query!(
+                INSERT_SIGNAL,
+                event_id,
+                ordinal,
+                name = name.as_str(),
+                address,
+                expire_at,
+                is_consumed = false,
+                sent_by
+            ));
+        }
+        tx.connection.buffer(inserts);
+    }
+
+    /// Ends steps of locked runs that will never receive them. The signals that they have consumed become available again,
+    /// in their old places.
+    pub(super) async fn withdraw(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        steps: Vec<StepKey>,
+        now: Timestamp,
+    ) -> Result<(), SqlError> {
+        let rows = tx.connection.query_all(steps.iter().map(|&(run, number)| query!(CONSUMED, run, number))).await?;
+        let mut outstanding = Vec::new();
+        let mut released = Vec::new();
+        for WithdrawnStep { work_item_id, number, finished_at, message_id, event_id, address } in rows {
+            if finished_at.is_none() {
+                outstanding.push(((work_item_id, number), message_id));
+            }
+            released.extend(event_id.map(|event_id| query!(RELEASE, event_id)));
+            if let Some(address) = address {
+                self.add(address);
+            }
+        }
+        let StepError { kind, message } = StepError::withdrawn();
+        tx.connection.buffer(released);
+        tx.connection.buffer(steps.into_iter().map(|(run, number)| {
+            query!(WITHDRAW, run, number, now, error_kind = kind.as_str(), error = message.as_str())
+        }));
+        resume::stop_waiting(tx, outstanding, now).await
+    }
+
+    /// Pairs the first signals of each address with its first waits, and ends those steps.
+    pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
+        lock(tx, self.0.keys().copied());
+        // No wait times out during a hold, so that a signal that was lost can still be resent (REW-8).
+        let is_on_hold = tx.tenants.is_on_hold();
+        // A further round is needed only after one that has deleted dead waits.
+        while !self.0.is_empty() {
+            let queues = self.read_queues(tx, now).await?;
+            let keys = queues.values().flat_map(|queues| &queues.waits).map(QueuedWait::step);
+            let open = LockedRuns::lock(tx, keys.collect()).await?;
+            let mut pairs = Vec::new();
+            let mut dead = Vec::new();
+            let mut unfinished = BTreeMap::new();
+            for (address, Queues { signals, waits }) in queues {
+                let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_on_hold);
+                let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(is_live);
+                if !ended.is_empty() && live.len() < signals.len() {
+                    unfinished.insert(address, self.0[&address].max(DEAD_WAITS_PAGE));
+                }
+                dead.extend(ended.iter().map(QueuedWait::step));
+                pairs.extend(signals.into_iter().zip(live));
+            }
+            resume::delete_waits(tx, dead);
+            consume(tx, open, pairs, now).await?;
+            self.0 = unfinished;
+        }
+        Ok(())
+    }
+
+    /// Returns the first signals and waits of those addresses that have both.
+    async fn read_queues(
+        &self,
+        tx: &mut Transaction<'_>,
+        now: Timestamp,
+    ) -> Result<BTreeMap<Address, Queues>, SqlError> {
+        let mut reads = ReadBatch::default();
+        let signals = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_SIGNALS, address, now, limit)));
+        let waits = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_WAITS, address, limit)));
+        let results = reads.fetch(&mut tx.connection).await?;
+        let mut queues: BTreeMap<Address, Queues> = BTreeMap::new();
+        for (address, signal) in results.read_with(signals, columns!(address, signal))? {
+            queues.entry(address).or_default().signals.push(signal);
+        }
+        for (address, wait) in results.read_with(waits, columns!(address, wait))? {
+            queues.entry(address).or_default().waits.push(wait);
+        }
+        queues.retain(|_, Queues { signals, waits }| {
+            signals.sort_unstable();
+            waits.sort_unstable();
+            !signals.is_empty() && !waits.is_empty()
+        });
+        Ok(queues)
+    }
+}
+
+impl QueuedWait {
+    fn step(&self) -> StepKey {
+        (self.work_item_id, self.number)
+    }
+}
+
+/// Locks the stripes of `addresses` with the transaction's next request. SQLite's only writer needs no lock.
+pub(crate) fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Address>) {
+    if tx.connection.engine().is_server() {
+        let stripes = BTreeSet::from_iter(addresses.map(|[high, low, ..]| u16::from_be_bytes([high, low])));
+        tx.connection.buffer(stripes.into_iter().map(|stripe| query!(LOCK_STRIPE, stripe, uses = 1_u32)));
+    }
+}
+
+async fn consume(
+    tx: &mut Transaction<'_>,
+    open: LockedRuns,
+    pairs: Vec<(QueuedSignal, QueuedWait)>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    let Some(bytes_max) = pairs.iter().map(|(_, wait)| wait.bytes_max).max() else { return Ok(()) };
+    let ids = Vec::from_iter(pairs.iter().map(|(signal, _)| signal.event_id));
+    let events = events::load(&mut tx.connection, &ids, u32::try_from(bytes_max).unwrap_or(u32::MAX)).await?;
+    let mut events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
+    let mut consumed = Vec::new();
+    let mut links = Vec::new();
+    let mut outcomes = Vec::new();
+    for (QueuedSignal { event_id, .. }, wait) in pairs {
+        let (run, number) = wait.step();
+        consumed.push(query!(CONSUME, event_id, run));
+        links.push(query!(LINK, event_id, run, number));
+        outcomes.push((wait.step(), outcome(events.remove(&event_id), &wait)));
+    }
+    tx.connection.buffer_exact(consumed);
+    tx.connection.buffer(links);
+    open.finish(tx, outcomes, now).await
+}
+
+/// `event` is `None` if its body was too large to be read.
+fn outcome(event: Option<Event>, wait: &QueuedWait) -> StepOutcome {
+    let Some(event) = event.filter(|event| event.body.len() as u64 <= wait.bytes_max) else {
+        let message = format!("the signal exceeds `limits.response_kib` ({} bytes)", wait.bytes_max);
+        return Err(StepError { kind: StepErrorKind::TooLarge, message });
+    };
+    let mut headers = event.headers;
+    if !event.content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
+        headers.push(Header { name: "content-type".to_owned(), value: event.content_type.into() });
+    }
+    Ok(StepResponse { headers, ..StepResponse::ok(event.body) })
+}

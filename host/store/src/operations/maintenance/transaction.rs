@@ -1,0 +1,52 @@
+//! Transactions for repairs, retried when they conflict with running hosts.
+//!
+//! Invariant: a failed attempt is rolled back before the next one starts.
+
+use std::time::Duration;
+
+use forebay_core::model::retry::exponential_delay;
+use forebay_platform::env;
+use forebay_sql::sequences::Sequences;
+use forebay_sql::{Connection, SqlError};
+
+use crate::StoreError;
+use crate::commit::transaction::{Transaction, TxClock, TxContext};
+
+/// Maximum number of attempts for a repair transaction.
+pub(crate) const ATTEMPTS_MAX: u32 = 10;
+
+/// Delay after the first conflict. Doubles with each further one.
+const CONFLICT_BACKOFF: Duration = Duration::from_millis(20);
+
+/// Repairs emit no messages and can use any counter stripe.
+const CONTEXT: TxContext = TxContext { shard_count: 0, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
+
+/// Runs `body` in a transaction, retrying on conflicts.
+pub(crate) async fn in_transaction<T>(
+    connection: &mut Connection<'_>,
+    sequences: &mut Sequences,
+    mut body: impl AsyncFnMut(&mut Transaction<'_>) -> Result<T, SqlError>,
+) -> Result<T, StoreError> {
+    for attempt in 0..ATTEMPTS_MAX {
+        let mut tx = Transaction::new(connection.reborrow(), sequences.clone(), CONTEXT, attempt);
+        tx.connection.begin();
+        let result = match body(&mut tx).await {
+            Ok(value) => tx.connection.commit().await.map(|()| value).map_err(SqlError::from),
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(value) => {
+                *sequences = tx.sequences;
+                return Ok(value);
+            }
+            Err(error) => {
+                let rollback = tx.connection.rollback().await;
+                if rollback.is_err() || !error.is_conflict() {
+                    return Err(error.into());
+                }
+            }
+        }
+        env::sleep(exponential_delay(CONFLICT_BACKOFF, Duration::MAX, attempt)).await;
+    }
+    Err(StoreError::Unavailable(format!("repair failed after {ATTEMPTS_MAX} transaction conflicts: try again")))
+}

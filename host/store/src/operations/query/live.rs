@@ -1,0 +1,147 @@
+//! Live statistics. Claimability follows the same rules as a claim: due time, lease expiry, lane heads and projection
+//! activation. Exact statistics scan the tables. Cheap ones read the counters and a bounded part of the claim index.
+//!
+//! An Event is covered only by its original WorkItem, and uncovered Events are counted separately. Each replay counts
+//! as a separate WorkItem.
+
+use forebay_api::{self as api};
+use forebay_core::model::names::PackName;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, Query, SqlError, query};
+
+use super::stats::{ExactStats, Precision};
+use crate::handles::Queries;
+use crate::queue::compat;
+use crate::{StoreError, StoreTime};
+
+/// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
+///
+/// The `sort_key` column holds the due time of a delayed row and the lease expiry of a processing row.
+const EXACT: &str = "
+    SELECT 'work_items' AS kind, state, conclusion AS variant, claimable, count(*) AS total FROM (
+        SELECT state, conclusion, CASE
+            WHEN state IN ({waiting}, {blocked}, {done}, {dead}) THEN 0
+            WHEN state = {delayed} AND sort_key > :due_by THEN 0
+            WHEN state = {processing} AND sort_key >= :lease THEN 0
+            WHEN projection_key IS NOT NULL AND projection_active_key IS NULL THEN 0
+            WHEN EXISTS (
+                SELECT 1 FROM lane
+                WHERE lane.id IN (work_item.source_lane_id, work_item.route_lane_id) AND lane.head <> work_item.ordinal
+            ) THEN 0
+            ELSE 1 END AS claimable
+        FROM work_item WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack)
+    ) AS classified GROUP BY state, conclusion, claimable
+    UNION ALL
+    SELECT 'messages', state, {message_kind}, 0, count(*) FROM message GROUP BY 2, 3
+    UNION ALL
+    SELECT 'work_item_counters', state, conclusion, 0, sum(count) FROM work_item_counter
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack)
+    GROUP BY state, conclusion
+    UNION ALL
+    SELECT 'message_counters', state, message_counter.kind, 0, sum(count) FROM message_counter GROUP BY 2, 3
+    UNION ALL
+    SELECT 'held', {delayed}, 0, 0, count(*) FROM work_item
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {delayed}
+        AND sort_key >= {held_from}
+    UNION ALL
+    SELECT 'queued', {blocked}, 0, 0, count(*) FROM work_item
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {blocked}
+        AND projection_key IS NOT NULL AND projection_active_key IS NULL
+    UNION ALL
+    SELECT 'uncovered', 0, 0, 0, count(*) FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item}
+    WHERE work_item.ordinal IS NULL
+        AND NOT EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal AND mirror = 'none')
+        AND EXISTS (SELECT 1 FROM receipt WHERE receipt.ordinal = event.receipt AND pack = coalesce(:pack, pack))";
+
+/// Has the same columns as [`EXACT`]. Only lane heads and active projection items are `ready`, so their counter is the
+/// number of claimable ones.
+const CHEAP: &str = "
+    SELECT 'work_item_counters' AS kind, state, conclusion AS variant, 0 AS claimable, sum(count) AS total
+    FROM work_item_counter WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack)
+    GROUP BY state, conclusion
+    UNION ALL
+    SELECT 'message_counters', state, message_counter.kind, 0, sum(count) FROM message_counter GROUP BY 2, 3
+    UNION ALL
+    SELECT 'claimable', state, 0, 0, sum(count) FROM work_item_counter
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {ready} GROUP BY state";
+
+/// Counts the rows in one state whose `sort_key` is in a range, with one range of the claim index per scope and class.
+/// The caller appends the state and the range, and closes the subquery.
+const CHEAP_RANGE: &str = "
+    0, 0, count(*) FROM (
+        SELECT 1 AS one FROM (
+            SELECT DISTINCT pack, work_type, generation, state, class.code
+            FROM work_item_counter,
+                (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class
+            WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state IN ({delayed}, {processing})
+        ) AS scope
+        {join} work_item {index:work_item_claim} ON work_item.pack = scope.pack
+            AND work_item.work_type = scope.work_type AND work_item.generation = scope.generation
+            AND work_item.state IN ({claimable}) AND work_item.state = scope.state
+            AND work_item.queue_class = scope.code AND work_item.ready_tenant = ''";
+
+impl Queries<'_> {
+    /// Computes exact statistics as of `now`, or as of the database's time if leases use its clock.
+    ///
+    /// `pack` restricts all counts except those of messages, which do not belong to a pack.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn exact_stats(self, pack: Option<&PackName>, now: Timestamp) -> Result<ExactStats, StoreError> {
+        self.live_stats(pack, Precision::Exact, now).await
+    }
+
+    /// Like [`Queries::exact_stats`](crate::handles::Queries::exact_stats), but from the counters. The counts of due, stale and held WorkItems stop at 10,000.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn cheap_stats(self, pack: Option<&PackName>, now: Timestamp) -> Result<api::Stats, StoreError> {
+        let ExactStats { counters, claimable, held, .. } = self.live_stats(pack, Precision::Cheap, now).await?;
+        Ok(counters.report(held, claimable))
+    }
+
+    async fn live_stats(
+        self,
+        pack: Option<&PackName>,
+        precision: Precision,
+        now: Timestamp,
+    ) -> Result<ExactStats, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
+        let mut connection = pooled.connection();
+        let time = self.store.time(&mut connection, now).await?;
+        Ok(read(&mut connection, pack, precision, time).await?)
+    }
+}
+
+pub(crate) async fn read(
+    connection: &mut Connection<'_>,
+    pack: Option<&PackName>,
+    precision: Precision,
+    StoreTime { now: due_by, lease, .. }: StoreTime,
+) -> Result<ExactStats, SqlError> {
+    let query = match precision {
+        Precision::Exact => query!(EXACT, pack, due_by, lease),
+        Precision::Cheap => {
+            let count = |label: Query, condition: Query| {
+                label.then(query!(CHEAP_RANGE, pack)).then(condition).then(query!("LIMIT 10000) AS capped"))
+            };
+            let due = query!("AND scope.state = {delayed} AND work_item.sort_key <= :due_by", due_by);
+            let stale = query!("AND scope.state = {processing} AND work_item.sort_key < :lease", lease);
+            let held = query!("AND scope.state = {delayed} AND work_item.sort_key >= {held_from}");
+            query!(CHEAP, pack)
+                .then(count(query!("UNION ALL SELECT 'claimable', {delayed},"), due))
+                .then(count(query!("UNION ALL SELECT 'claimable', {processing},"), stale))
+                .then(count(query!("UNION ALL SELECT 'held', {delayed},"), held))
+        }
+    };
+    compat::stats::read(connection, query, pack, precision, lease).await
+}
+
+impl From<ExactStats> for api::Stats {
+    fn from(ExactStats { rows, counters, claimable, held, queued, uncovered }: ExactStats) -> Self {
+        let exact = api::ExactCounts { queued, uncovered_events: uncovered, counters_agree: rows == counters };
+        Self { exact: Some(exact), ..rows.report(held, claimable) }
+    }
+}

@@ -1,0 +1,152 @@
+//! Previews the next WorkItems in claim order, without claiming or locking them.
+
+use forebay_api::{Queue, QueuedRun, RunStatus};
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_sql::{Row, SqlError, Sum, columns, query};
+
+use crate::handles::Queries;
+use crate::queue::claim::lease_expired;
+use crate::queue::holds::is_held;
+use crate::{StoreError, StoreTime};
+
+/// Maximum number of rows returned by a peek.
+pub const PEEK_ROWS_MAX: u32 = 1_000;
+
+/// Parameters of [`Queries::peek`](crate::handles::Queries::peek).
+#[derive(Debug, Clone)]
+pub struct PeekRequest {
+    /// Pack whose queue is read.
+    pub pack: PackName,
+    /// Work types to include. Others do not count towards `rows_max`.
+    pub work_types: Vec<WorkType>,
+    /// Generations that this host can execute. Only affects the explanations.
+    pub loaded: Vec<GenerationNumber>,
+    /// Maximum number of rows, capped at [`PEEK_ROWS_MAX`].
+    pub rows_max: u32,
+    /// Current time.
+    pub now: Timestamp,
+}
+
+/// Selects the work types and generations that have ready, delayed or processing rows.
+const SCOPES: &str = "
+    SELECT work_type, generation FROM work_item_counter
+    WHERE pack = :pack AND state IN ({claimable}) AND work_type IN ({any_work_type})
+    GROUP BY work_type, generation HAVING sum(count) > 0 ORDER BY work_type, generation";
+
+/// Reads one short range of the claim index.
+const RANGE: &str = "
+    SELECT id, event_id, tenant, generation, work_type, queue_class, attempt, failures, state, sort_key, lane_ordinal,
+        run_after, created_at
+    FROM work_item
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND state IN ({claimable})
+        AND state = :state AND queue_class = :queue_class
+    ORDER BY ready_tenant, sort_key, run_after, created_at, id LIMIT :limit";
+
+/// Counts the blocked rows of one work type.
+const BLOCKED: &str = "
+    SELECT coalesce(sum(count), 0) FROM work_item_counter
+    WHERE pack = :pack AND work_type = :work_type AND state = {blocked}";
+
+impl Queries<'_> {
+    /// Returns the next WorkItems in claim order. Reads at most `rows_max` rows per generation, state and class,
+    /// regardless of the backlog.
+    ///
+    /// Class preference is ignored, and claimable items come before delayed and leased ones. Ready items are grouped by
+    /// tenant, because each host decides for itself which tenant is next. On a shared database, times are on the
+    /// database's clock.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn peek(self, request: &PeekRequest) -> Result<Queue, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
+        let mut connection = pooled.connection();
+        let time = self.store.time(&mut connection, request.now).await?;
+        let limit = request.rows_max.min(PEEK_ROWS_MAX);
+        let pack = &request.pack;
+        let scopes = connection.query(query!(SCOPES, pack)).await?;
+        let mut scopes: Vec<(WorkType, GenerationNumber)> = scopes.all(columns!(work_type, generation))?;
+        scopes.retain(|(work_type, _)| request.work_types.contains(work_type));
+        let mut items = Vec::new();
+        for (work_type, generation) in scopes {
+            for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
+                let ranges = QueueClass::ALL
+                    .map(|queue_class| query!(RANGE, pack, work_type, generation, state, queue_class, limit));
+                items.extend(connection.query(ranges).await?.all(|row| decode(row, &request.loaded, time))?);
+            }
+        }
+        let counts = request.work_types.iter().map(|&work_type| query!(BLOCKED, pack, work_type));
+        let blocked = connection.query_all(counts).await?.into_iter().map(|Sum(count)| count).sum();
+        items.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
+        let items = items.into_iter().map(|(_, item)| item).take(limit as usize);
+        Ok(Queue { items: items.collect(), blocked })
+    }
+}
+
+/// The groups of a queue, in the order in which they are claimed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Tier {
+    Stale,
+    Due,
+    Delayed,
+    Leased,
+    Held,
+}
+
+/// Decodes an item, and a key that sorts it into claim order.
+fn decode(row: &Row, loaded: &[GenerationNumber], time: StoreTime) -> Result<(impl Ord + use<>, QueuedRun), SqlError> {
+    let generation = row.get("generation")?;
+    let claimable = |reason: &str| {
+        if loaded.contains(&generation) {
+            format!("{reason}; waiting for a free executor")
+        } else {
+            format!("{reason}, but this host has not loaded generation {generation}: another host must claim it")
+        }
+    };
+    // Only delayed and processing rows have a timestamp in `sort_key`.
+    let at: Timestamp = row.get("sort_key")?;
+    let by_time = |tier: Tier| (tier, None, at.as_millis());
+    // A due row sorts by lane ordinal, as if it had never been delayed.
+    let by_lane = (Tier::Due, Some(row.get::<TenantName>("tenant")?), row.get("lane_ordinal")?);
+    let (status, position, at, explanation) = match row.get("state")? {
+        WorkState::Processing if lease_expired(at.as_millis(), time.lease.as_millis()) => {
+            (RunStatus::Running, by_time(Tier::Stale), Some(at), claimable("lease expired"))
+        }
+        WorkState::Processing => {
+            (RunStatus::Running, by_time(Tier::Leased), Some(at), "claimed and leased by a host".to_owned())
+        }
+        WorkState::Delayed if is_held(at.as_millis()) => {
+            let reason = "all work is on hold, or the tenant is disabled or far over its quota";
+            (RunStatus::Queued, by_time(Tier::Held), None, reason.to_owned())
+        }
+        WorkState::Delayed if at <= time.now => {
+            (RunStatus::Retrying, by_lane, Some(at), claimable("retry delay elapsed"))
+        }
+        WorkState::Delayed => {
+            (RunStatus::Retrying, by_time(Tier::Delayed), Some(at), "last attempt failed; waiting to retry".to_owned())
+        }
+        WorkState::Ready | WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => {
+            (RunStatus::Queued, by_lane, None, claimable("next in its lanes"))
+        }
+    };
+    let item = QueuedRun {
+        id: row.get("id")?,
+        event_id: row.get("event_id")?,
+        tenant: row.get("tenant")?,
+        generation,
+        work_type: row.get("work_type")?,
+        queue_class: row.get("queue_class")?,
+        attempt: row.get("attempt")?,
+        failures: row.get("failures")?,
+        status,
+        is_claimable: position.0 <= Tier::Due,
+        at,
+        explanation,
+    };
+    let times: [Timestamp; 2] = [row.get("run_after")?, row.get("created_at")?];
+    Ok(((position, times, item.id), item))
+}

@@ -1,0 +1,258 @@
+//! Deletes the generations that nothing needs any more, and the packs that have been removed (RET-9).
+//!
+//! ```text
+//!   staged or retired ──(unused for the period, or its pack is removed)──> closed ──(wait)──> deleted
+//! ```
+//!
+//! Intake does not lock a generation (see `commit::transaction::authority`). So it is closed first, and deleted only if
+//! nothing names it after all transactions have ended that may have seen it open. Every change here locks the pack's
+//! row, as installations and activations do, which open a generation again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use forebay_core::model::generation::EntryPoints;
+use forebay_core::model::names::{PackName, RouteName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::record::RecordId;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, corrupt, query, row_struct};
+
+use crate::StoreError;
+use crate::catalog::packs::install::{self, LOCK_PACK, NONE_ACTIVE};
+use crate::commit::transaction::Transaction;
+use crate::flows::records;
+use crate::handles::Packs;
+
+/// Selects the generations that are closed, or have expired. The target of a rollback never expires, and neither does
+/// anything of an inactive pack. It is one statement, so a timer that becomes a run meanwhile is seen as one or the other.
+const CANDIDATES: &str = "
+    SELECT generation.pack, generation.number, closed_at, removed_at IS NOT NULL AS is_removed,
+        (SELECT coalesce(sum(count), 0) FROM work_item_counter AS counter
+            WHERE counter.pack = generation.pack AND counter.generation = generation.number) <> 0
+        OR {has_claimable}
+        OR (SELECT ordinal FROM message {indexed_by:message_timers}
+            WHERE action_pack = generation.pack AND action_generation = generation.number LIMIT 1) IS NOT NULL
+        OR EXISTS (SELECT 1 FROM cutover WHERE cutover.pack = generation.pack AND mode <> 'native') AS is_named
+    FROM generation JOIN pack ON pack.name = generation.pack
+    WHERE (:pack IS NULL OR generation.pack = :pack) AND generation.number <> active_generation
+        AND (closed_at IS NOT NULL OR used_at < :before AND active_generation <> 0 AND generation.number <> (
+            SELECT coalesce(max(earlier.number), 0) FROM generation AS earlier
+            WHERE earlier.pack = pack.name AND earlier.number < active_generation AND earlier.activated_at IS NOT NULL))";
+
+const CLOSE: &str = "UPDATE generation SET closed_at = :now WHERE pack = :pack AND number = :number";
+const DELETE: &str = "DELETE FROM generation WHERE pack = :pack AND number = :number";
+
+const CLOSE_ALL: &str = "UPDATE generation SET closed_at = :now WHERE pack = :pack AND closed_at IS NULL";
+const MARK_REMOVED: &str = "UPDATE pack SET removed_at = :now WHERE name = :pack";
+
+const ENTRY_POINTS: &str = "SELECT number, entry_points FROM generation WHERE pack = :pack";
+const SCHEDULES: &str = "SELECT DISTINCT name FROM schedule_tick WHERE pack = :pack";
+const DELETE_TICKS: &str = "DELETE FROM schedule_tick WHERE pack = :pack AND name = :name";
+
+const EMPTY_PACKS: &str = "
+    SELECT name, removed_at FROM pack
+    WHERE removed_at IS NOT NULL AND NOT EXISTS (SELECT 1 FROM generation WHERE generation.pack = pack.name)";
+
+const RECORDS: &str = "
+    SELECT pack_record.tenant, pack, kind, record_key
+    FROM tenant {join} pack_record ON pack_record.tenant = tenant.name AND pack = :pack LIMIT :limit";
+
+row_struct! {
+    /// A generation, with the time of its closing if it is closed. Closing it again makes another.
+    #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+    struct Closing {
+        pack: PackName,
+        number: GenerationNumber,
+        closed_at: Option<Timestamp>,
+    }
+}
+
+row_struct! {
+    struct Candidate {
+        closing: Closing,
+        is_removed: bool,
+        /// Whether a kept run or timer names it, or an Event of a legacy worker may.
+        is_named: bool,
+    }
+}
+
+#[derive(PartialEq, Eq)]
+enum Action {
+    Close,
+    /// Work has arrived just before the closing.
+    Reopen,
+    Delete,
+}
+
+impl Candidate {
+    fn action(&self, settled: &BTreeSet<Closing>) -> Option<Action> {
+        match (self.closing.closed_at, self.is_named) {
+            (None, false) => Some(Action::Close),
+            (Some(_), true) if !self.is_removed => Some(Action::Reopen),
+            (Some(_), false) if settled.contains(&self.closing) => Some(Action::Delete),
+            _ => None,
+        }
+    }
+}
+
+/// When a host first saw each closed generation that nothing names. The wait is measured on its monotonic clock, which
+/// no step shortens.
+#[derive(Debug, Clone, Default)]
+pub struct ClosedGenerations(BTreeMap<Closing, Duration>);
+
+impl ClosedGenerations {
+    /// Returns `true` if no generation is waiting for its deletion.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl Packs<'_> {
+    /// Closes all generations of a pack, after which retention deletes them, and then the pack with its records. Returns
+    /// `false` and changes nothing unless the pack exists and is inactive.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn remove(self, pack: &PackName, now: Timestamp) -> Result<bool, StoreError> {
+        let pack = pack.clone();
+        self.store.write("remove_pack", move |tx| Box::pin(remove(tx, pack, now))).await
+    }
+
+    /// Closes the generations that have been unused for `period`, and deletes those that have been in `closed` for `grace`.
+    /// Returns the number of deletions, or `None` if there was nothing to do.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn purge_generations(
+        self,
+        period: Duration,
+        grace: Duration,
+        closed: &mut ClosedGenerations,
+        now: Timestamp,
+    ) -> Result<Option<usize>, StoreError> {
+        let before = self.store.retention_time(now).await? - period;
+        let candidates: Vec<Candidate> =
+            self.store.query_all(query!(CANDIDATES, pack = None::<&PackName>, before)).await?;
+        let monotonic = self.store.env.clock.monotonic();
+        let known = std::mem::take(&mut closed.0);
+        let mut settled = BTreeSet::new();
+        for Candidate { closing, is_named, .. } in &candidates {
+            if closing.closed_at.is_some() && !is_named {
+                let seen_at = known.get(closing).copied().unwrap_or(monotonic);
+                closed.0.insert(closing.clone(), seen_at);
+                if monotonic >= seen_at + grace {
+                    settled.insert(closing.clone());
+                }
+            }
+        }
+        let due = candidates.into_iter().filter(|candidate| candidate.action(&settled).is_some());
+        let mut deleted = None;
+        for pack in BTreeSet::from_iter(due.map(|candidate| candidate.closing.pack)) {
+            let settled = settled.clone();
+            let write =
+                self.store.write("purge_generations", move |tx| Box::pin(purge(tx, pack, before, settled, now)));
+            *deleted.get_or_insert(0) += write.await?;
+        }
+        Ok(deleted)
+    }
+
+    /// Deletes up to `limit` records of a removed pack that has no generation left, and finally the pack. Returns `true` if
+    /// more may remain.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn purge_removed(self, period: Duration, limit: u32, now: Timestamp) -> Result<bool, StoreError> {
+        let before = self.store.retention_time(now).await? - period;
+        let packs: Vec<PackName> = self.store.query(query!(EMPTY_PACKS)).await?.all(|row| row.get("name"))?;
+        for pack in packs {
+            if self.store.write("purge_pack", move |tx| Box::pin(purge_pack(tx, pack, before, limit))).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+async fn remove(tx: &mut Transaction<'_>, pack: PackName, now: Timestamp) -> Result<bool, SqlError> {
+    let pack = &pack;
+    if tx.connection.query_optional(query!(LOCK_PACK, pack)).await? != Some(NONE_ACTIVE) {
+        return Ok(false);
+    }
+    tx.connection.buffer([query!(MARK_REMOVED, pack, now), query!(CLOSE_ALL, pack, now)]);
+    tx.authority.forget_generations();
+    Ok(true)
+}
+
+async fn purge(
+    tx: &mut Transaction<'_>,
+    pack: PackName,
+    before: Timestamp,
+    settled: BTreeSet<Closing>,
+    now: Timestamp,
+) -> Result<usize, SqlError> {
+    let pack = &pack;
+    tx.connection.query(query!(LOCK_PACK, pack)).await?;
+    tx.authority.forget_generations();
+    let mut deleted = 0;
+    for candidate in tx.connection.query_all::<Candidate, _>(query!(CANDIDATES, pack, before)).await? {
+        let number = candidate.closing.number;
+        match candidate.action(&settled) {
+            Some(Action::Close) => tx.connection.buffer(query!(CLOSE, pack, number, now)),
+            Some(Action::Reopen) => install::keep(tx, pack, number, now),
+            Some(Action::Delete) => {
+                tx.connection.buffer(query!(DELETE, pack, number));
+                deleted += 1;
+                if candidate.is_removed {
+                    // The period of the pack's row begins with the deletion of its last generation.
+                    tx.connection.buffer(query!(MARK_REMOVED, pack, now));
+                }
+            }
+            None => {}
+        }
+    }
+    if deleted > 0 {
+        delete_unused_ticks(tx, pack).await?;
+    }
+    Ok(deleted)
+}
+
+/// Forgets the last ticks of the schedules that no generation has any longer.
+async fn delete_unused_ticks(tx: &mut Transaction<'_>, pack: &PackName) -> Result<(), SqlError> {
+    let mut unused: Vec<RouteName> = tx.connection.query_all(query!(SCHEDULES, pack)).await?;
+    for json in tx.connection.query(query!(ENTRY_POINTS, pack)).await?.all(|row| row.get::<String>("entry_points"))? {
+        let entry_points: EntryPoints = serde_json::from_str(&json).map_err(|error| corrupt("entry points", error))?;
+        unused.retain(|name| !entry_points.contains(name));
+    }
+    tx.connection.buffer(unused.iter().map(|name| query!(DELETE_TICKS, pack, name)));
+    Ok(())
+}
+
+async fn purge_pack(tx: &mut Transaction<'_>, pack: PackName, before: Timestamp, limit: u32) -> Result<bool, SqlError> {
+    let pack = &pack;
+    tx.connection.query(query!(LOCK_PACK, pack)).await?;
+    let empty: Vec<(PackName, Timestamp)> =
+        tx.connection.query(query!(EMPTY_PACKS)).await?.all(columns!(name, removed_at))?;
+    let Some(&(_, removed_at)) = empty.iter().find(|(name, _)| name == pack) else { return Ok(false) };
+    let ids: Vec<RecordId> = tx.connection.query_all(query!(RECORDS, pack, limit)).await?;
+    if !ids.is_empty() {
+        records::erase(tx, ids).await?;
+        return Ok(true);
+    }
+    tx.connection.buffer([
+        query!("DELETE FROM claim_budget WHERE pack = :pack", pack),
+        query!("DELETE FROM cutover WHERE pack = :pack", pack),
+        query!("DELETE FROM record_feed WHERE pack = :pack", pack),
+        query!("DELETE FROM scheduler_lease WHERE pack = :pack", pack),
+        query!("DELETE FROM startup_file WHERE pack = :pack", pack),
+        query!("DELETE FROM work_hold WHERE pack = :pack", pack),
+    ]);
+    // Until then, the row keeps a new pack of this name from reusing a number whose old code a host may still have loaded.
+    if removed_at < before {
+        tx.connection.buffer(query!("DELETE FROM pack WHERE name = :pack", pack));
+    }
+    Ok(false)
+}

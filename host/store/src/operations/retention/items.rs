@@ -1,0 +1,178 @@
+//! Retention eligibility and deletion of WorkItems.
+
+use std::ops::Range;
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::lineage::Ancestry;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
+use forebay_core::model::storage::Usage;
+use forebay_core::model::tags::Tags;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::Conclusion;
+use forebay_sql::{Query, Row, SqlError, from_row, query};
+
+use crate::commit::transaction::{Scope, Transaction};
+use crate::flows::disposal::{self, Disposal};
+use crate::queue::tags;
+
+pub(super) const BY_ORDINAL: &str = "
+    SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
+        conclusion, replay_event, action, tenant, ancestry, chain_id, is_continued, tags, journal_pruned,
+        journal_bytes + input_bytes AS bytes
+    FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
+
+/// Selects an Event's replays, and the WorkItems that apply its actions.
+pub(super) const BY_EVENT: &str = "
+    SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
+        conclusion, replay_event, action, tenant, ancestry, chain_id, is_continued, tags, journal_pruned,
+        journal_bytes + input_bytes AS bytes
+    FROM {batch} {join} work_item ON replay_event = :event FOR UPDATE OF work_item";
+
+pub(super) const BY_ACTION: &str = "
+    SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
+        conclusion, replay_event, action, tenant, ancestry, chain_id, is_continued, tags, journal_pruned,
+        journal_bytes + input_bytes AS bytes
+    FROM {batch} {join} work_item ON handoff_action = :message FOR UPDATE OF work_item";
+
+pub(super) const BY_PARENT: &str = "
+    SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
+        conclusion, replay_event, action, tenant, ancestry, chain_id, is_continued, tags, journal_pruned,
+        journal_bytes + input_bytes AS bytes
+    FROM {batch} {join} work_item ON replay_of = :parent FOR UPDATE OF work_item";
+
+/// Selects the finished runs that others still need (RET-6):
+///
+/// 1. The first run of a chain that has later runs. It has the chain's ID and start key.
+/// 2. The first and last runs of a child. Without them, a replay of its parent would start the child again. A
+///    topmost parent that has succeeded and expired is the exception: it stays only for some other descendant, which must
+///    not keep all its siblings, and its replay needs `allow_repeats`.
+/// 3. A signal whose receiver is not done. It shows that a callback URL has been used.
+const NEEDED: &str = "
+    SELECT run.id FROM {batch} {join} work_item AS run {index:work_item_id} ON run.id = :id
+    WHERE (SELECT later.ordinal FROM work_item AS later {index:work_item_chain}
+            WHERE later.chain_id = run.id AND later.event_id <> run.event_id
+            ORDER BY later.chain_id, later.is_continued LIMIT 1) IS NOT NULL
+        OR ((run.chain_id IS NULL OR run.is_continued = 0)
+            AND (SELECT parent.ordinal FROM work_item AS parent WHERE parent.id = run.parent_id
+                AND NOT (parent.journal_pruned = 1 AND parent.finished_at < :cutoff AND parent.parent_id IS NULL
+                    AND parent.chain_id IS NULL AND parent.is_continued = 0 AND parent.replayed_at IS NULL)) IS NOT NULL)
+        OR (SELECT receiver.state FROM signal_event {join} work_item AS receiver ON receiver.id = signal_event.consumed_by
+            WHERE signal_event.event_id = run.event_id) <> {done}";
+
+/// Selects a run whose chain has a descendant that is unfinished, or within its own period or that of a message. An erasure
+/// finds such a descendant only by the chain's keys and tags. MySQL uses a range of an index only if its bounds are constants.
+const HAS_KEPT_DESCENDANT: &str = "
+    SELECT :id AS id FROM work_item {indexed_by:work_item_ancestry} WHERE ancestry >= :start AND ancestry < :end
+        AND (state < {done}
+            OR finished_at >= CASE WHEN state = {dead} AND replayed_at IS NULL THEN :failed ELSE :events END
+            OR (state = {dead} AND coalesce(source_lane_id, route_lane_id) IS NOT NULL)
+            OR (SELECT message.ordinal FROM message {indexed_by:message_by_event} WHERE message.event_id = work_item.event_id
+                AND (message.finished_at IS NULL OR message.state = {message_dead} OR message.finished_at >= :messages)
+                LIMIT 1) IS NOT NULL)
+    ORDER BY ancestry LIMIT 1 {union_all}";
+
+/// The WorkItem columns that retention needs.
+pub(super) struct Item {
+    pub(super) ordinal: i64,
+    pub(super) id: WorkItemId,
+    /// Counter scope and final state, or `None` if the row has an unknown type or state.
+    details: Option<(Scope, WorkItemRetentionInfo)>,
+    conclusion: Conclusion,
+    /// The Event's ordinal, if this item is a replay or applies an action.
+    pub(super) replay_event: Option<i64>,
+    /// Ordinal of the action message that this item applies.
+    pub(super) action: Option<i64>,
+    tenant: TenantName,
+    /// Size of its journal, input and reads.
+    bytes: u64,
+    ancestry: Option<Ancestry>,
+    /// The first run of its chain, unless it is that itself.
+    chain_id: Option<WorkItemId>,
+    is_continued: bool,
+    tags: Option<Tags>,
+    journal_pruned: bool,
+}
+
+impl Item {
+    /// Returns `true` if the item's retention period has passed.
+    pub(super) fn is_deletable(&self, cutoffs: &RetentionCutoffs) -> bool {
+        self.details.as_ref().is_some_and(|(_, status)| cutoffs.can_delete_work_item(*status))
+    }
+}
+
+/// Returns the size that the deletion of `items` adds to a transaction.
+pub(super) fn weight(items: &[Item]) -> u64 {
+    items.iter().map(|item| disposal::weight(item.bytes)).sum()
+}
+
+from_row!(|row| Item {
+    ordinal,
+    id,
+    details: decode_details(row)?,
+    conclusion,
+    replay_event,
+    action,
+    tenant,
+    bytes,
+    ancestry,
+    chain_id,
+    is_continued,
+    tags,
+    journal_pruned
+});
+
+fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, SqlError> {
+    // Never delete a WorkItem written by another program.
+    let (Ok(scope), Ok(state)) = (row.read(), row.get("state")) else { return Ok(None) };
+    let is_set = |column| row.get::<Option<i64>>(column).map(|value| value.is_some());
+    let status = WorkItemRetentionInfo {
+        state,
+        finished_at: row.get("finished_at")?,
+        is_replayed: is_set("replayed_at")?,
+        is_in_lane: is_set("source_lane_id")? || is_set("route_lane_id")?,
+    };
+    Ok(Some((scope, status)))
+}
+
+/// Selects the IDs of those `items` that other runs still need.
+pub(super) fn needed(items: Vec<&Item>, cutoffs: &RetentionCutoffs) -> Vec<Query> {
+    let RetentionCutoffs { events, messages, failed, .. } = *cutoffs;
+    let failed = failed.unwrap_or(Timestamp::from_millis(0));
+    let mut lookups = Vec::from_iter(items.iter().map(|item| query!(NEEDED, id = item.id, cutoff = events)));
+    for item in items {
+        // Only a run with steps has children, unless its replay has started them.
+        let is_replayed = item.details.as_ref().is_some_and(|(_, status)| status.is_replayed);
+        let chain = match item.chain_id {
+            None if item.bytes > 0 || item.journal_pruned || is_replayed => item.id,
+            // The last run has all the tags of its chain.
+            Some(chain) if !item.is_continued && item.tags.is_some() => chain,
+            _ => continue,
+        };
+        let Range { start, end } = item.ancestry.clone().unwrap_or_default().below(chain).key_range();
+        lookups.push(query!(HAS_KEPT_DESCENDANT, id = item.id, start, end, events, messages, failed));
+    }
+    lookups
+}
+
+/// Deletes locked WorkItems with their journals and reads. Returns the number of WorkItems deleted.
+pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Result<u64, SqlError> {
+    items.sort_unstable_by_key(|item| item.ordinal);
+    for item in &items {
+        let Some((scope, status)) = &item.details else { continue };
+        tx.uncount_work_item(scope, status.state, item.conclusion);
+        tx.usage.add(&item.tenant, -Usage::row(item.bytes));
+        if let Some(stored) = &item.tags {
+            tx.usage.add(&item.tenant, -tags::usage(stored));
+            tx.connection.buffer(query!(tags::DELETE, work_item_id = item.id));
+        }
+    }
+    let journals = items.iter().map(|item| Disposal { id: item.id, bytes: item.bytes, kept_step: None });
+    disposal::delete(tx, journals.collect()).await?;
+    let ordinals = || items.iter().map(|item| item.ordinal);
+    let connection = &mut tx.connection;
+    connection.buffer(ordinals().map(|ordinal| query!("DELETE FROM work_item_read WHERE ordinal IN {batch}", ordinal)));
+    let deletes = ordinals().map(|ordinal| query!("DELETE FROM work_item WHERE ordinal IN {batch}", ordinal));
+    connection.buffer_exact(deletes);
+    Ok(items.len() as u64)
+}

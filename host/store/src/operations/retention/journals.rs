@@ -1,0 +1,71 @@
+//! Prunes the journals of successful runs, long before the runs themselves are deleted (RET-7).
+//!
+//! The steps, the recorded input and reads, and the log go. The result stays for the run's parent, and the response for
+//! duplicates of its webhook. `work_item.journal_pruned` tells the run from one that never had steps.
+
+use forebay_api::DeletedRows;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::storage::Usage;
+use forebay_sql::{Connection, Lock, SqlError, query, row_struct};
+
+use super::sorted_unique;
+use crate::commit::transaction::Transaction;
+use crate::flows::disposal::{self, Disposal};
+
+/// A request that the flow has aborted can outlast it, and its outcome needs its step.
+const RUNS: &str = "
+    SELECT ordinal, id, tenant, response_step, journal_bytes + input_bytes AS bytes,
+        coalesce(length(result), 0) AS result_bytes,
+        coalesce((SELECT length(request_body) + length(request_headers) FROM step
+            WHERE work_item_id = work_item.id AND number = response_step), 0) AS response_bytes
+    FROM {batch} {join} work_item {index:PRIMARY} ON ordinal = :ordinal AND coalesce(journal_key, 0) > 0
+        AND (SELECT cause FROM wind_down WHERE wind_down.work_item_id = work_item.id LIMIT 1) IS NULL
+    FOR UPDATE OF work_item";
+
+const MARK: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET journal_pruned = 1, journal_bytes = :response_bytes, input_bytes = :result_bytes
+    FROM {batch} WHERE ordinal = :ordinal";
+
+const DELETE_READS: &str = "DELETE FROM work_item_read WHERE ordinal IN {batch}";
+
+row_struct! {
+    struct Run {
+        ordinal: i64,
+        id: WorkItemId,
+        tenant: TenantName,
+        response_step: Option<u32>,
+        bytes: u64,
+        result_bytes: u64,
+        response_bytes: u64,
+    }
+}
+
+/// Returns the ordinals of those runs that can be pruned, each with the size of its data.
+pub(super) async fn find_candidates(
+    connection: &mut Connection<'_>,
+    ordinals: Vec<i64>,
+) -> Result<Vec<(i64, u64)>, SqlError> {
+    let runs = load(connection, ordinals, Lock::None).await?;
+    Ok(runs.into_iter().map(|run| (run.ordinal, disposal::weight(run.bytes))).collect())
+}
+
+/// Prunes the candidates, unless they have been replayed or pruned meanwhile.
+pub(super) async fn prune(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, SqlError> {
+    let runs = load(&mut tx.connection, ordinals, Lock::Update).await?;
+    let journals = runs.iter().map(|run| Disposal { id: run.id, bytes: run.bytes, kept_step: run.response_step });
+    disposal::delete(tx, journals.collect()).await?;
+    let mut marks = Vec::new();
+    for &Run { ordinal, ref tenant, bytes, result_bytes, response_bytes, .. } in &runs {
+        tx.usage.add(tenant, Usage::bytes(result_bytes + response_bytes) + -Usage::bytes(bytes));
+        marks.push(query!(MARK, ordinal, result_bytes, response_bytes));
+    }
+    tx.connection.buffer(runs.iter().map(|run| query!(DELETE_READS, ordinal = run.ordinal)));
+    tx.connection.buffer_exact(marks);
+    Ok(DeletedRows { journals: runs.len() as u64, ..DeletedRows::default() })
+}
+
+async fn load(connection: &mut Connection<'_>, ordinals: Vec<i64>, lock: Lock) -> Result<Vec<Run>, SqlError> {
+    connection.query_all(sorted_unique(ordinals).into_iter().map(|ordinal| query!(RUNS, ordinal).with_lock(lock))).await
+}

@@ -1,0 +1,69 @@
+//! Deletes the lanes that have no work (RET-8).
+//!
+//! A finish does not delete the lane that it empties, because a busy source would then create it again for each event. The
+//! table is scanned instead, which is cheap as it holds little but the lanes in use. A transaction that has looked up a
+//! lane and then finds it gone is retried.
+
+use std::time::Duration;
+
+use forebay_core::model::names::TenantName;
+use forebay_core::model::storage::Usage;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, SqlError, columns, query};
+
+use super::sorted_unique;
+use crate::StoreError;
+use crate::commit::transaction::Transaction;
+use crate::handles::Retention;
+
+/// A new lane takes its first position from its host's clock. After this time, that is above the positions of the deleted
+/// lane even if the hosts' clocks differ, so a bulk replay still finds the order of the source.
+const UNUSED_MIN: Duration = Duration::from_secs(60);
+
+const PAGE: &str = "
+    SELECT id, head IS NULL AND last_ordinal < :before AS is_unused FROM lane WHERE id > :after ORDER BY id LIMIT :limit";
+
+const LOCK: &str = "SELECT id FROM {batch} {join} lane {index:PRIMARY} ON id = :id FOR UPDATE OF lane";
+
+/// Blocked items without a head are a fault, which the sweep can repair only while the lane exists.
+const EMPTY: &str = "
+    SELECT id, tenant FROM {batch} {join} lane {index:PRIMARY} ON id = :id AND head IS NULL
+        AND (SELECT ordinal FROM work_item WHERE waiting_source = lane.id LIMIT 1) IS NULL
+        AND (SELECT ordinal FROM work_item WHERE waiting_route = lane.id LIMIT 1) IS NULL";
+
+impl Retention<'_> {
+    /// Deletes the unused ones among the `limit` lanes that follow the ID `after`. Returns their number, and the `after` of
+    /// the next page if there may be one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn purge_lanes(self, after: i64, limit: u32, now: Timestamp) -> Result<(usize, Option<i64>), StoreError> {
+        // A position is a time in microseconds.
+        let before = (now - UNUSED_MIN).as_millis().saturating_mul(1_000);
+        let page: Vec<(i64, bool)> =
+            self.store.query(query!(PAGE, after, before, limit)).await?.all(columns!(id, is_unused))?;
+        let next = page.get(limit as usize - 1).map(|(id, _)| *id);
+        let unused = Vec::from_iter(page.into_iter().filter(|(_, is_unused)| *is_unused).map(|(id, _)| id));
+        if unused.is_empty() {
+            return Ok((0, next));
+        }
+        Ok((self.store.write("purge_lanes", move |tx| Box::pin(delete_empty(tx, unused))).await?, next))
+    }
+}
+
+/// Deletes those of the lanes that have no work, and returns their number.
+pub(super) async fn delete_empty(tx: &mut Transaction<'_>, ids: Vec<i64>) -> Result<usize, SqlError> {
+    let ids = sorted_unique(ids);
+    let mut reads = ReadBatch::default();
+    reads.add(ids.iter().map(|&id| query!(LOCK, id)));
+    let empty = reads.add(ids.iter().map(|&id| query!(EMPTY, id)));
+    let empty: Vec<(i64, TenantName)> =
+        reads.fetch(&mut tx.connection).await?.read_with(empty, columns!(id, tenant))?;
+    for (_, tenant) in &empty {
+        tx.usage.add(tenant, -Usage::rows(1));
+    }
+    tx.sequences.persist(&mut tx.connection);
+    tx.connection.buffer_exact(empty.iter().map(|&(id, _)| query!("DELETE FROM lane WHERE id IN {batch}", id)));
+    Ok(empty.len())
+}

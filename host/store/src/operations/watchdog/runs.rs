@@ -1,0 +1,391 @@
+//! The watchdog's view of runs and schedules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_sql::codes::HELD_FROM;
+use forebay_sql::{Query, SqlError, columns, query, row_struct};
+
+use crate::commit::transaction::{Scope, Transaction};
+use crate::handles::Watchdog;
+use crate::{ScheduleId, StoreError, StoreTime};
+
+/// Number of waiting runs that one call checks per generation and queue class.
+const WAITING_ROWS_MAX: usize = 32;
+/// Number of generations with nothing but waiting and blocked runs that one call checks. Each deploy can leave one.
+const DORMANT_SCOPES_MAX: usize = 1;
+/// Time for which a request must have been failing before its run counts as stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+/// Number of failing requests that are read to find the stuck runs.
+const FAILING_REQUESTS_MAX: usize = 1_000;
+/// Number of delays or leases that one call shortens per generation and queue class.
+const SHORTENED_ROWS_MAX: usize = 1_024;
+/// Number of recorded ticks per page.
+const TICKS_MAX: usize = 256;
+
+const COUNTS: &str = "
+    SELECT pack, work_type, generation, state, sum(count) AS total FROM work_item_counter
+    WHERE work_type IN ({any_work_type})
+    GROUP BY pack, work_type, generation, state HAVING sum(count) > 0 ORDER BY pack, work_type, generation, state";
+
+pub(crate) const FIRST: &str = "
+    SELECT id, epoch, tenant, pack, generation, state, sort_key, mirror AS is_mirror
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state IN ({claimable}) AND state = :state
+    ORDER BY ready_tenant, sort_key, run_after, created_at, id LIMIT 1";
+
+/// Selects the delays or leases that end last.
+pub(crate) const LAST: &str = "
+    SELECT id, epoch, tenant, pack, generation, state, sort_key, mirror AS is_mirror
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state IN ({claimable}) AND state = :state AND ready_tenant = '' AND sort_key > :after
+        AND sort_key < :never
+    ORDER BY sort_key DESC LIMIT :limit";
+
+const SHORTEN: &str = "
+    UPDATE work_item {index:work_item_id}
+    SET sort_key = :until, run_after = CASE WHEN :state = {delayed} THEN :until ELSE run_after END
+    FROM {batch} WHERE id = :id AND state = :state AND epoch = :epoch AND sort_key = :sort_key";
+
+/// MySQL's claim index covers all states. The other engines have the partial index `work_item_suspended`. The search
+/// for an outstanding step begins at the end of the journal, where it usually is.
+pub(crate) const WAITING: &str = "
+    SELECT id, sort_key,
+        (SELECT number FROM step WHERE work_item_id = work_item.id AND step.finished_at IS NULL
+            ORDER BY number DESC LIMIT 1) IS NULL AS is_stuck
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state = {waiting} AND ready_tenant = '' AND sort_key > :after
+    ORDER BY sort_key LIMIT :limit";
+
+const LOCK_ITEM: &str = "
+    SELECT pack, work_type, generation, state FROM work_item {index:work_item_id} WHERE id = :id FOR UPDATE";
+
+pub(crate) const OPEN_STEP: &str =
+    "SELECT number FROM step WHERE work_item_id = :id AND finished_at IS NULL ORDER BY number DESC LIMIT 1";
+
+/// Like the outcome of a step, this takes back the attempt that the next claim will count.
+const RESUME: &str = "
+    UPDATE work_item {index:work_item_id}
+    SET state = {ready}, attempt = greatest(attempt - 1, 0) WHERE id = :id";
+
+const FAILING_REQUESTS: &str = "
+    SELECT work_item_id, tenant, destination, status, failing_since FROM message {indexed_by:message_failing_event}
+    WHERE failing_event IS NOT NULL ORDER BY failing_event LIMIT :limit";
+
+const TICKS: &str = "
+    SELECT tenant, pack, name, tick FROM schedule_tick WHERE tenant > :after ORDER BY tenant, pack, name LIMIT :limit";
+
+row_struct! {
+    /// The number of runs of one generation in one state.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct RunCount {
+        scope: Scope,
+        state: WorkState,
+        total: u64,
+    }
+}
+
+row_struct! {
+    /// A run at one end of a part of the queue.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct QueueEnd {
+        /// The run.
+        pub id: WorkItemId,
+        /// Changes with every claim.
+        pub epoch: u32,
+        /// Its tenant.
+        pub tenant: TenantName,
+        /// Its pack.
+        pub pack: PackName,
+        /// Its generation.
+        pub generation: GenerationNumber,
+        /// Ready, delayed or processing.
+        pub state: WorkState,
+        sort_key: i64,
+        /// Whether a legacy worker may hold its Event.
+        pub is_mirror: bool,
+    }
+}
+
+row_struct! {
+    struct WaitingRun {
+        id: WorkItemId,
+        sort_key: i64,
+        is_stuck: bool,
+    }
+}
+
+row_struct! {
+    /// The last tick that was handled for a schedule.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct LastTick {
+        /// The schedule.
+        pub schedule: ScheduleId,
+        /// Time of the tick.
+        pub tick: Timestamp,
+    }
+}
+
+/// The runs of a tenant whose requests to one destination have been failing for over a minute (FND-3).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StuckRuns {
+    /// Their tenant.
+    pub tenant: TenantName,
+    /// The destination.
+    pub destination: DestinationName,
+    /// At least one.
+    pub runs: BTreeSet<WorkItemId>,
+    /// What the last attempt of the oldest got. It has no text of the destination's (A13).
+    pub last_error: String,
+}
+
+row_struct! {
+    struct FailingRequest {
+        work_item_id: WorkItemId,
+        tenant: TenantName,
+        destination: DestinationName,
+        status: Option<u16>,
+        failing_since: Timestamp,
+    }
+}
+
+/// The state of all packs' queues.
+#[derive(Debug, Default)]
+pub struct QueueProgress {
+    counts: Vec<RunCount>,
+    /// The first and last runs of each generation, queue class and claimable state.
+    pub ends: Vec<QueueEnd>,
+    /// Runs that are waiting, although all their steps have finished.
+    pub stuck: Vec<WorkItemId>,
+}
+
+/// Where [`Watchdog::queue_progress`](crate::handles::Watchdog::queue_progress) continues its cycle through the waiting runs.
+#[derive(Debug, Default)]
+pub struct WaitingCursor {
+    positions: BTreeMap<(Scope, QueueClass), i64>,
+    /// Counts the calls, and selects the dormant generations whose turn it is.
+    round: usize,
+}
+
+impl WaitingCursor {
+    /// Returns the counts of the generations to check in this round: those with claimable runs, and a few of the others.
+    fn next_round(&mut self, counts: &[RunCount]) -> Vec<RunCount> {
+        let mut chosen = BTreeSet::new();
+        let mut dormant = BTreeSet::new();
+        for RunCount { scope, state, .. } in counts {
+            match state {
+                WorkState::Ready | WorkState::Delayed | WorkState::Processing => _ = chosen.insert(scope),
+                WorkState::Waiting | WorkState::Blocked => _ = dormant.insert(scope),
+                WorkState::Done | WorkState::Dead => {}
+            }
+        }
+        self.positions.retain(|(scope, _), _| dormant.contains(scope));
+        self.round += 1;
+        let first = self.round * DORMANT_SCOPES_MAX % dormant.len().max(1);
+        chosen.extend(dormant.iter().cycle().skip(first).take(DORMANT_SCOPES_MAX));
+        counts.iter().filter(|count| chosen.contains(&count.scope)).cloned().collect()
+    }
+}
+
+impl QueueEnd {
+    /// Returns the end of the run's delay or lease, or `None` if it is ready.
+    pub fn waits_until(&self) -> Option<Timestamp> {
+        (self.state != WorkState::Ready).then_some(Timestamp::from_millis(self.sort_key))
+    }
+
+    /// Returns the time until the run can be claimed, or `None` if it can be now.
+    pub fn remaining(&self, time: StoreTime) -> Option<Duration> {
+        let now = if self.state == WorkState::Processing { time.lease } else { time.now };
+        let until = self.waits_until()?;
+        (until >= now).then(|| until.since(now))
+    }
+}
+
+impl QueueProgress {
+    /// Returns `true` if any run waits for a step.
+    pub fn has_waiting_runs(&self) -> bool {
+        self.counts.iter().any(|count| count.state == WorkState::Waiting)
+    }
+
+    /// Returns a value that changes when a run of `pack` is executed, but not when one is added.
+    pub fn outcomes(&self, pack: &PackName) -> Vec<RunCount> {
+        let is_outcome = |count: &&RunCount| !matches!(count.state, WorkState::Ready | WorkState::Blocked);
+        self.counts.iter().filter(|count| count.scope.pack == *pack).filter(is_outcome).cloned().collect()
+    }
+}
+
+/// Returns the parts of the queue that have unfinished runs. Their counters are not trusted to say in which state.
+fn ranges(counts: &[RunCount]) -> Vec<(Scope, QueueClass)> {
+    let mut scopes = Vec::from_iter(counts.iter().filter(|count| !count.state.is_terminal()).map(|count| &count.scope));
+    scopes.dedup();
+    scopes.into_iter().flat_map(|scope| QueueClass::ALL.map(|class| (scope.clone(), class))).collect()
+}
+
+/// Returns the queries for the last `limit` rows of each range that wait beyond `after`.
+fn last_rows(counts: &[RunCount], state: WorkState, after: Timestamp, limit: usize) -> Vec<Query> {
+    let select = |(Scope { pack, work_type, generation }, class): (Scope, QueueClass)| {
+        query!(LAST, pack = &pack, work_type, generation, class, state, after, never = HELD_FROM, limit)
+    };
+    ranges(counts).into_iter().map(select).collect()
+}
+
+impl Watchdog<'_> {
+    /// Reads the ends of all queues from the primary, and checks the next few waiting runs.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
+    pub async fn queue_progress(self, cursor: &mut WaitingCursor) -> Result<QueueProgress, StoreError> {
+        let counts: Vec<RunCount> = self.read_primary(vec![vec![query!(COUNTS)]]).await?.take()?;
+        let chosen = cursor.next_round(&counts);
+        let mut ends = Vec::new();
+        for state in [WorkState::Ready, WorkState::Delayed, WorkState::Processing] {
+            for (Scope { pack, work_type, generation }, class) in ranges(&chosen) {
+                ends.push(query!(FIRST, pack = &pack, work_type, generation, class, state));
+            }
+            if state != WorkState::Ready {
+                ends.extend(last_rows(&chosen, state, Timestamp::default(), 1));
+            }
+        }
+        let waiting = ranges(&chosen);
+        if waiting.is_empty() {
+            return Ok(QueueProgress::default());
+        }
+        let mut groups = vec![ends];
+        for range in &waiting {
+            let (Scope { pack, work_type, generation }, class) = range.clone();
+            let after = cursor.positions.get(range).copied().unwrap_or(-1);
+            let limit = WAITING_ROWS_MAX;
+            groups.push(vec![query!(WAITING, pack = &pack, work_type, generation, class, after, limit)]);
+        }
+        let mut reads = self.read_primary(groups).await?;
+        let mut progress = QueueProgress { counts, ends: reads.take()?, stuck: Vec::new() };
+        progress.ends.retain(|end| end.state != WorkState::Delayed || end.sort_key < HELD_FROM);
+        for range in waiting {
+            let page: Vec<WaitingRun> = reads.take()?;
+            cursor.positions.remove(&range);
+            cursor.positions.extend(page.get(WAITING_ROWS_MAX - 1).map(|last| (range, last.sort_key)));
+            progress.stuck.extend(page.iter().filter(|run| run.is_stuck).map(|run| run.id));
+        }
+        Ok(progress)
+    }
+
+    /// Returns the runs that are stuck on a request, as far as the oldest 1,000 failing requests show.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn stuck_runs(self, now: Timestamp) -> Result<Vec<StuckRuns>, StoreError> {
+        let mut requests: Vec<FailingRequest> =
+            self.store.query_all(query!(FAILING_REQUESTS, limit = FAILING_REQUESTS_MAX)).await?;
+        requests.retain(|request| now.since(request.failing_since) >= STUCK_AFTER);
+        let mut groups = BTreeMap::new();
+        for FailingRequest { work_item_id, tenant, destination, status, .. } in requests {
+            let last_error = status.map_or("no response".to_owned(), |status| format!("status {status}"));
+            let group = groups.entry((tenant.clone(), destination.clone()));
+            group
+                .or_insert(StuckRuns { tenant, destination, runs: BTreeSet::new(), last_error })
+                .runs
+                .insert(work_item_id);
+        }
+        Ok(groups.into_values().collect())
+    }
+
+    /// Makes a waiting run ready if all its steps have finished. Returns whether it did.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn resume_run(self, id: WorkItemId) -> Result<bool, StoreError> {
+        self.store.write("resume_run", move |tx| Box::pin(resume(tx, id))).await
+    }
+
+    /// Makes retries due that wait for longer than `retry_max`, and renews leases that last longer than `lease`. Both
+    /// were written while the clock was ahead. Returns their number, which is limited per call.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn shorten_run_waits(
+        self,
+        retry_max: Duration,
+        lease: Duration,
+        now: Timestamp,
+    ) -> Result<u64, StoreError> {
+        self.store
+            .write("shorten_run_waits", move |tx| {
+                Box::pin(async move {
+                    let time = tx.time(now);
+                    let latest_retry = time.latest() + retry_max + CLOCK_TOLERANCE;
+                    let retries = shorten(tx, WorkState::Delayed, latest_retry, time.now).await?;
+                    let until = time.lease + lease;
+                    Ok(retries + shorten(tx, WorkState::Processing, until + CLOCK_TOLERANCE, until).await?)
+                })
+            })
+            .await
+    }
+
+    /// Lets all leases of runs expire.
+    pub(super) async fn expire_run_leases(self, now: Timestamp) -> Result<(), StoreError> {
+        let past = now - Duration::from_millis(1);
+        loop {
+            let expired =
+                self.store.write("expire_leases", move |tx| Box::pin(shorten(tx, WorkState::Processing, past, past)));
+            if expired.await? == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads a page of recorded ticks from the primary, for the tenants that sort after `after`.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
+    pub async fn last_ticks(self, after: Option<&TenantName>) -> Result<Vec<LastTick>, StoreError> {
+        let page = query!(TICKS, after = after.map_or("", TenantName::as_str), limit = TICKS_MAX);
+        Ok(self.read_primary(vec![vec![page]]).await?.take()?)
+    }
+}
+
+async fn resume(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError> {
+    let item = tx.connection.query(query!(LOCK_ITEM, id)).await?;
+    let item: Option<(Scope, WorkState)> = item.optional(columns!(scope, state))?;
+    let Some((scope, WorkState::Waiting)) = item else { return Ok(false) };
+    if tx.connection.query_optional::<u32, _>(query!(OPEN_STEP, id)).await?.is_some() {
+        return Ok(false);
+    }
+    tx.connection.buffer(query!(RESUME, id));
+    tx.count_work_item(&scope, Some(WorkState::Waiting), WorkState::Ready);
+    tx.work_changed = true;
+    Ok(true)
+}
+
+/// Moves the delays or leases that end after `latest` to `until`, and returns their number.
+async fn shorten(
+    tx: &mut Transaction<'_>,
+    state: WorkState,
+    latest: Timestamp,
+    until: Timestamp,
+) -> Result<u64, SqlError> {
+    let counts: Vec<RunCount> = tx.connection.query_all(query!(COUNTS)).await?;
+    let mut rows: Vec<QueueEnd> =
+        tx.connection.query_all(last_rows(&counts, state, latest, SHORTENED_ROWS_MAX)).await?;
+    // A legacy worker decides how long a mirror is delayed.
+    rows.retain(|row| !(row.is_mirror && state == WorkState::Delayed));
+    tx.uncounted_work_changed |= !rows.is_empty();
+    let update = |QueueEnd { id, epoch, sort_key, .. }| query!(SHORTEN, id, state, epoch, sort_key, until);
+    tx.connection.modify(rows.into_iter().map(update)).await
+}

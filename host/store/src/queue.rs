@@ -1,0 +1,52 @@
+//! The queue of Events and their WorkItems: enqueue, claim, finish, replay, drain and sweep.
+//!
+//! The main operations have one module for the public types (`enqueue`, `claim`, `finish`) and one for the batched
+//! transaction (`materialize`, `claiming`, `finalize`).
+//!
+//! The route of an app first ties a request to its account (`signatures`), and keeps the events that no tenant can take
+//! yet (`parked`). `compat` shares the queue with legacy workers during a cutover.
+
+pub(crate) mod create;
+pub(crate) mod duplicates;
+pub(crate) mod enqueue;
+pub(crate) mod erased;
+pub(crate) mod events;
+pub(crate) mod keys;
+pub(crate) mod materialize;
+pub(crate) mod ordinal;
+pub(crate) mod parked;
+mod signatures;
+
+mod budget;
+pub(crate) mod candidate;
+pub(crate) mod claim;
+pub(crate) mod claiming;
+mod crashes;
+pub(crate) mod fairness;
+pub(crate) mod followers;
+pub(crate) mod holds;
+pub(crate) mod shares;
+pub(crate) mod survey;
+
+pub(crate) mod finalize;
+pub(crate) mod finish;
+pub(crate) mod readings;
+pub(crate) mod tags;
+
+pub(crate) mod contention;
+pub(crate) mod handoff;
+pub(crate) mod kinship;
+pub(crate) mod lane;
+pub(crate) mod projection;
+pub(crate) mod promotion;
+pub(crate) mod supersede;
+
+pub(crate) mod dead_heads;
+pub(crate) mod drain;
+pub(crate) mod moves;
+pub(crate) mod rebind;
+pub(crate) mod replay;
+pub(crate) mod sweep;
+pub(crate) mod unfinished;
+
+pub(crate) mod compat;

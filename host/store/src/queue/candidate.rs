@@ -1,0 +1,176 @@
+//! The rows that a claim reads before it leases them, and the statements that read them.
+//!
+//! The statements repeat `state IN ({claimable})`, which lets the planner use the partial index `work_item_claim`. Their
+//! subquery reads the item's lane without locking it.
+
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::lane::LaneIds;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::origin::RunOrigin;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Query, query, row_struct};
+
+use crate::commit::transaction::{Scope, Transaction};
+
+/// Makes a delayed item a candidate among the ready ones.
+const MAKE_READY: &str = "
+    UPDATE work_item {index:PRIMARY} SET state = {ready}, sort_key = lane_ordinal
+    FROM {batch} WHERE ordinal = :ordinal AND state = {delayed} AND generation = :generation AND epoch = :epoch";
+
+/// Selects a range's earliest lease expiry, its earliest due time, and its last tenant with ready rows.
+pub(crate) const BOUNDS: &str = "
+    SELECT
+        (SELECT {min}(sort_key) FROM work_item {index:work_item_claim}
+        WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+            AND state IN ({claimable}) AND state = {processing} AND ready_tenant = '') AS expires_at,
+        (SELECT {min}(sort_key) FROM work_item {index:work_item_claim}
+        WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+            AND state IN ({claimable}) AND state = {delayed} AND ready_tenant = '') AS due_at,
+        (SELECT {max}(ready_tenant) FROM work_item {index:work_item_claim}
+        WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+            AND state IN ({claimable}) AND state = {ready}) AS last_tenant";
+
+/// Locks the first ready rows of a range.
+pub(crate) const READY: &str = "
+    SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
+        created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
+        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
+            AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state IN ({claimable}) AND state = {ready}
+        AND (projection_key IS NULL OR projection_active_key IS NOT NULL)
+    ORDER BY ready_tenant, sort_key, run_after, created_at, id LIMIT :limit FOR UPDATE SKIP LOCKED";
+
+/// Locks the first ready rows of one tenant. If the order named `ready_tenant`, MariaDB would sort, and so lock, all of
+/// the tenant's rows.
+pub(crate) const READY_OF_TENANT: &str = "
+    SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
+        created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
+        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
+            AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state IN ({claimable}) AND state = {ready} AND ready_tenant = :tenant
+        AND (projection_key IS NULL OR projection_active_key IS NOT NULL)
+    ORDER BY sort_key, run_after, created_at, id LIMIT :limit FOR UPDATE SKIP LOCKED";
+
+/// Locks the first delayed or processing rows whose delay or lease ends no later than `until`.
+pub(crate) const EXPIRED: &str = "
+    SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
+        created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
+        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
+            AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
+    FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state IN ({claimable}) AND state = :state AND ready_tenant = '' AND sort_key <= :until
+        AND (projection_key IS NULL OR projection_active_key IS NOT NULL)
+    ORDER BY sort_key, run_after, created_at, id LIMIT :limit FOR UPDATE SKIP LOCKED";
+
+/// Locks one row in any state.
+pub(crate) const BY_ID: &str = "
+    SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
+        created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
+        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
+            AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
+    FROM work_item
+    WHERE id = :id AND work_type IN ({any_work_type}) AND (projection_key IS NULL OR projection_active_key IS NOT NULL)
+    FOR UPDATE";
+
+/// Selects the tenant of each ready row that sorts after a given tenant.
+pub(crate) const TENANTS_AFTER: &str = "
+    SELECT ready_tenant FROM work_item {index:work_item_claim}
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND state IN ({claimable}) AND state = {ready} AND ready_tenant > :tenant
+    ORDER BY ready_tenant LIMIT :limit";
+
+/// A part of the claim index that is sorted in claim order for each state.
+#[derive(Debug, Clone)]
+pub(super) struct Range {
+    pub(super) scope: Scope,
+    pub(super) class: QueueClass,
+}
+
+impl Range {
+    pub(super) fn bounds(&self) -> Query {
+        let Scope { ref pack, work_type, generation } = self.scope;
+        query!(BOUNDS, pack, work_type, generation, class = self.class)
+    }
+
+    pub(super) fn lock_ready(&self, limit: usize) -> Query {
+        let Scope { ref pack, work_type, generation } = self.scope;
+        query!(READY, pack, work_type, generation, class = self.class, limit)
+    }
+
+    pub(super) fn lock_ready_of(&self, tenant: &TenantName, limit: usize) -> Query {
+        let Scope { ref pack, work_type, generation } = self.scope;
+        query!(READY_OF_TENANT, pack, work_type, generation, class = self.class, tenant, limit)
+    }
+
+    pub(super) fn lock_expired(&self, state: WorkState, until: i64, limit: usize) -> Query {
+        let Scope { ref pack, work_type, generation } = self.scope;
+        query!(EXPIRED, pack, work_type, generation, class = self.class, state, until, limit)
+    }
+
+    pub(super) fn tenants_after(&self, tenant: &TenantName, limit: usize) -> Query {
+        let Scope { ref pack, work_type, generation } = self.scope;
+        query!(TENANTS_AFTER, pack, work_type, generation, class = self.class, tenant, limit)
+    }
+}
+
+/// Makes delayed rows ready, given their ordinals, epochs and scopes. They are then claimed by lane ordinal and not by
+/// due time.
+pub(super) fn make_ready(tx: &mut Transaction<'_>, rows: Vec<(i64, u32, Scope)>) {
+    for (_, _, scope) in &rows {
+        tx.count_work_item(scope, Some(WorkState::Delayed), WorkState::Ready);
+    }
+    let update = |(ordinal, epoch, Scope { generation, .. })| query!(MAKE_READY, ordinal, generation, epoch);
+    tx.connection.buffer_exact(rows.into_iter().map(update));
+}
+
+row_struct! {
+    /// A row that may be claimable.
+    #[derive(Clone)]
+    pub(crate) struct Candidate {
+        pub(crate) ordinal: i64,
+        pub(crate) id: WorkItemId,
+        pub(crate) event_id: EventId,
+        pub(crate) tenant: TenantName,
+        pub(crate) scope: Scope,
+        pub(crate) class: QueueClass,
+        pub(crate) state: WorkState,
+        pub(crate) sort_key: i64,
+        run_after: Timestamp,
+        created_at: Timestamp,
+        pub(crate) epoch: u32,
+        pub(crate) attempt: u32,
+        pub(crate) failures: u32,
+        pub(crate) crashes: u32,
+        pub(crate) origin: RunOrigin,
+        pub(crate) seed_key: u32,
+        /// Whether its pack moves unstarted runs to another generation than this one.
+        pub(crate) is_outdated: bool,
+        pub(crate) journal_bytes: u64,
+        pub(crate) cancellation: Cancellation,
+        /// Whether its Event was offered to legacy workers (see `compat`).
+        pub(crate) is_mirror: bool,
+        pub(crate) lanes: LaneIds,
+        /// Positive if a later item was appended to its lane. `None` if the item cannot be part of a streak, because it
+        /// has no lane, coalesces, belongs to a projection or is a mirror.
+        pub(super) distance_to_tail: Option<i64>,
+    }
+}
+
+impl Candidate {
+    /// Returns the key of the claim order (CLM-3).
+    pub(super) fn order(&self) -> (i64, Timestamp, Timestamp, WorkItemId) {
+        (self.sort_key, self.run_after, self.created_at, self.id)
+    }
+}

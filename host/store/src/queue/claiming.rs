@@ -1,0 +1,243 @@
+//! The claim transaction. A compare-and-swap decides which caller owns a WorkItem.
+//!
+//! A claim reads short ranges of the `work_item_claim` index for each generation, work type and queue class: expired
+//! leases first, then ready rows, in `sort_key` order. The ranges only contain lane heads, so the cost is independent of
+//! the number of blocked, delayed and terminal rows. `fairness` divides the ready rows between tenants.
+//!
+//! The first round trip locks the candidates, skipping rows that other claims have locked, so that concurrent hosts take
+//! consecutive parts of the queue. The second leases them and commits. Expired leases, due retries and competing
+//! tenants add round trips only when there are some.
+//!
+//! `sort_key` is the lane ordinal of a ready row, the due time of a delayed one, and the lease expiry of a processing
+//! one. A run that waits for a step becomes claimable when `flows::resume` makes it ready.
+
+use std::time::Duration;
+
+use forebay_core::model::ids::{LeaseToken, WorkItemId};
+use forebay_core::model::names::TenantName;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_sql::{ReadBatch, SqlError, columns, query};
+
+use super::budget::BudgetRead;
+use super::candidate::{BY_ID, Candidate, Range, make_ready};
+use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
+use super::compat::ownership;
+use super::fairness::ReadyPages;
+use super::ordinal::is_replay;
+use super::{crashes, holds, rebind};
+use crate::commit::transaction::{Results, Scope, Transaction};
+
+/// Maximum number of due rows made ready per range and claim. Exceeds the claim size, so that this keeps up when
+/// many rows are due at once.
+const DUE_ROWS_MAX: usize = 2 * CLAIM_ROWS_MAX as usize;
+
+pub(crate) const ACQUIRE: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET state = {processing}, sort_key = :until, lease_token = :lease, epoch = epoch + 1, attempt = attempt + 1,
+        crashes = :crashes
+    FROM {batch} WHERE ordinal = :ordinal AND state = :state AND sort_key = :sort_key AND epoch = :epoch
+        AND pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
+        AND (projection_key IS NULL OR projection_active_key IS NOT NULL)";
+
+/// Parameters of the lease to grant on claimed rows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaseGrant {
+    pub(crate) lease: LeaseToken,
+    pub(crate) lease_duration: Duration,
+    pub(crate) now: Timestamp,
+}
+
+/// Applies claims in order.
+pub(crate) async fn apply(
+    tx: &mut Transaction<'_>,
+    requests: Vec<ClaimRequest>,
+) -> Result<Results<Vec<ClaimedWorkItem>>, SqlError> {
+    let mut results = Vec::with_capacity(requests.len());
+    for request in requests {
+        results.push(Ok(claim(tx, request).await?));
+    }
+    Ok(results)
+}
+
+pub(crate) async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, SqlError> {
+    let grant = LeaseGrant { lease: request.lease, lease_duration: request.lease_duration, now: request.now };
+    let candidates = match request.only {
+        Some(id) => Vec::from_iter(find_by_id(tx, &request, id).await?),
+        None => find_next(tx, &request).await?,
+    };
+    let candidates = holds::apply(tx, candidates).await?;
+    let candidates = rebind::before_claim(tx, candidates, request.now).await?;
+    let candidates = crashes::isolate(tx, candidates, request.now).await?;
+    acquire(tx, grant, candidates).await
+}
+
+/// Locks the row with this id, and returns it if it satisfies all conditions of the request.
+async fn find_by_id(
+    tx: &mut Transaction<'_>,
+    request: &ClaimRequest,
+    id: WorkItemId,
+) -> Result<Option<Candidate>, SqlError> {
+    let new_claims_max = ClaimCandidates::read(tx, request, Vec::new()).await?.new_claims_max;
+    let Some(mut candidate) = tx.connection.query_optional::<Candidate, _>(query!(BY_ID, id)).await? else {
+        return Ok(None);
+    };
+    // The operator asked for this item alone.
+    candidate.distance_to_tail = None;
+    let time = tx.time(request.now);
+    let is_eligible = match candidate.state {
+        WorkState::Processing => lease_expired(candidate.sort_key, time.lease.as_millis()),
+        WorkState::Delayed => candidate.sort_key <= time.now.as_millis() && new_claims_max > 0,
+        WorkState::Ready => new_claims_max > 0,
+        WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => false,
+    };
+    let is_requested = scopes(request).contains(&candidate.scope) && request.classes.contains(candidate.class);
+    Ok((is_eligible && is_requested).then_some(candidate))
+}
+
+/// Locks and returns the next rows in claim order: expired leases, then ready rows, including retries that are due.
+///
+/// Also tells `request.shares` whether the claim was *contended*: locks or its limit may have kept it from eligible
+/// rows, so a short result does not show that the queue is empty.
+async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<Vec<Candidate>, SqlError> {
+    let mut ranges = Vec::new();
+    for scope in scopes(request) {
+        let classes = QueueClass::ALL.into_iter().filter(|class| request.classes.contains(*class));
+        ranges.extend(classes.map(|class| Range { scope: scope.clone(), class }));
+    }
+    if ranges.is_empty() {
+        // Nothing would be sent, so the transaction would not learn the time.
+        request.shares.set_contended(false);
+        return Ok(Vec::new());
+    }
+    let mut found = ClaimCandidates::read(tx, request, ranges.clone()).await?;
+    let time = tx.time(request.now);
+    // A lease is valid through its last millisecond.
+    let expired_by = time.lease.as_millis() - 1;
+    let stale = found.stale.iter().map(|range| range.lock_expired(WorkState::Processing, expired_by, request.rows()));
+    let mut candidates: Vec<Candidate> = tx.connection.query_all(stale).await?;
+    // Locking reads skip locked rows. If one finds none of those that were just seen, another transaction has them.
+    let missed_stale_rows = candidates.is_empty() && !found.stale.is_empty();
+    candidates.sort_unstable_by_key(Candidate::order);
+    candidates.truncate(request.rows());
+    let spare = request.rows() - candidates.len();
+    let mut missed_due_rows = false;
+    if spare.min(found.new_claims_max) > 0 && !found.due.is_empty() {
+        let due =
+            found.due.iter().map(|range| range.lock_expired(WorkState::Delayed, time.now.as_millis(), DUE_ROWS_MAX));
+        let due = tx.connection.query(due).await?.all(columns!(ordinal, epoch, scope))?;
+        missed_due_rows = due.is_empty();
+        make_ready(tx, due);
+        // The due rows may precede the ready ones that were read before.
+        found = ClaimCandidates::read(tx, request, ranges).await?;
+    }
+    let ready = found.ready.select(tx, request, spare.min(found.new_claims_max)).await?;
+    let missed_rows = missed_stale_rows || missed_due_rows || found.has_locked_rows;
+    let is_at_limit = ready.len() == found.new_claims_max;
+    request.shares.set_contended(missed_rows || is_at_limit);
+    candidates.extend(ready);
+    Ok(candidates)
+}
+
+/// The result of a claim's first round trip.
+#[derive(Default)]
+struct ClaimCandidates {
+    /// Number of rows that the claim may add to those being processed. Reclaiming an expired lease adds none.
+    new_claims_max: usize,
+    ready: ReadyPages,
+    /// Ranges that contain expired leases.
+    stale: Vec<Range>,
+    /// Ranges that contain due delayed rows.
+    due: Vec<Range>,
+    /// Whether a range has ready rows, but other transactions have locked them all.
+    has_locked_rows: bool,
+}
+
+impl ClaimCandidates {
+    async fn read(tx: &mut Transaction<'_>, request: &ClaimRequest, ranges: Vec<Range>) -> Result<Self, SqlError> {
+        let mut found = Self { new_claims_max: if request.stale_only { 0 } else { request.rows() }, ..Self::default() };
+        let mut reads = ReadBatch::default();
+        let budget = match request.budget {
+            Some(rows_max) if !request.stale_only => Some(BudgetRead::request(&mut reads, &request.pack, rows_max)),
+            Some(_) | None => None,
+        };
+        let mut handles = Vec::with_capacity(ranges.len());
+        for range in &ranges {
+            let page = reads.add(range.lock_ready(found.new_claims_max));
+            let bounds = reads.add(range.bounds());
+            handles.push((page, bounds));
+        }
+        let results = reads.fetch(&mut tx.connection).await?;
+        if let Some(budget) = budget {
+            found.new_claims_max = found.new_claims_max.min(budget.reserve(tx, &results)?);
+        }
+        for (range, (page, bounds)) in ranges.into_iter().zip(handles) {
+            let time = tx.time(request.now);
+            let (expiry, due_at, last_tenant): (Option<i64>, Option<i64>, Option<TenantName>) =
+                results.read_with(bounds, columns!(expires_at, due_at, last_tenant))?.pop().unwrap_or_default();
+            if expiry.is_some_and(|until| lease_expired(until, time.lease.as_millis())) {
+                found.stale.push(range.clone());
+            }
+            if due_at.is_some_and(|at| at <= time.now.as_millis()) {
+                found.due.push(range.clone());
+            }
+            let rows = results.read(page)?;
+            found.has_locked_rows |= rows.is_empty() && last_tenant.is_some();
+            found.ready.push(range, rows, last_tenant);
+        }
+        Ok(found)
+    }
+}
+
+/// Leases locked candidates. If the compare-and-swap misses one of them, the transaction fails.
+pub(crate) async fn acquire(
+    tx: &mut Transaction<'_>,
+    grant: LeaseGrant,
+    candidates: Vec<Candidate>,
+) -> Result<Vec<ClaimedWorkItem>, SqlError> {
+    let candidates = ownership::arbitrate(tx, candidates, grant.now).await?;
+    if candidates.is_empty() {
+        return Ok(Vec::new());
+    }
+    let lease = grant.lease;
+    let until = tx.time(grant.now).lease + grant.lease_duration;
+    tx.connection.buffer_exact(candidates.iter().map(|row| {
+        let Candidate { ordinal, state, sort_key, epoch, class, crashes, .. } = *row;
+        let Scope { ref pack, work_type, generation } = row.scope;
+        query!(ACQUIRE, ordinal, state, sort_key, epoch, pack, work_type, generation, class, lease, until, crashes)
+    }));
+    for row in &candidates {
+        tx.count_work_item(&row.scope, Some(row.state), WorkState::Processing);
+    }
+    Ok(candidates.into_iter().map(|row| row.into_claimed(grant)).collect())
+}
+
+impl Candidate {
+    /// Converts to a claimed item. The lease expiry uses the caller's clock, read before the request.
+    fn into_claimed(self, grant: LeaseGrant) -> ClaimedWorkItem {
+        // A follower may be what killed the previous owner, so a reclaimed head runs alone. The followers of an
+        // outdated head need claims of their own, which may move them.
+        let starts_streak = self.distance_to_tail > Some(0) && self.crashes == 0 && !self.is_outdated;
+        ClaimedWorkItem {
+            id: self.id,
+            event_id: self.event_id,
+            work_type: self.scope.work_type,
+            tenant: self.tenant,
+            generation: self.scope.generation,
+            lease: grant.lease,
+            epoch: self.epoch + 1,
+            lease_until: grant.now + grant.lease_duration,
+            attempt: self.attempt + 1,
+            failures: self.failures,
+            crashes: self.crashes,
+            seed_key: self.seed_key,
+            reclaimed: self.state == WorkState::Processing,
+            replay: is_replay(self.ordinal),
+            class: self.class,
+            backlog: starts_streak.then_some(self.lanes),
+            journal_bytes: self.journal_bytes,
+            cancellation: self.cancellation,
+        }
+    }
+}

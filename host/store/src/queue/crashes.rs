@@ -1,0 +1,63 @@
+//! Finds the run that keeps killing its host, without blaming the runs beside it (CLM-14).
+//!
+//! A claim that takes over an expired lease counts a crash, and any commit of the run resets the count. Every run that was
+//! executing gets the first ones. From [`SUSPECT_CRASHES`] on, such runs are leased one at a time, so the innocent ones
+//! finish, and further crashes count only against the cause. Its executor then fails it.
+
+use std::time::Duration;
+
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::{SUSPECT_CRASHES, WorkState};
+use forebay_sql::{SqlError, query};
+
+use super::candidate::Candidate;
+use crate::commit::transaction::Transaction;
+
+/// Time after which a suspect that had to wait for another is looked at again.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// The suspects of all packs count, because they share their hosts.
+const HAS_LEASED_SUSPECT: &str = "
+    SELECT EXISTS (
+        SELECT 1 FROM (
+            SELECT pack AS scope_pack, generation AS scope_generation FROM work_item_counter
+            WHERE state = {processing} GROUP BY pack, generation) AS scope
+        {join} work_item {indexed_by:work_item_claim} ON pack = scope_pack AND generation = scope_generation
+        WHERE work_type IN ({any_work_type}) AND state IN ({claimable}) AND state = {processing} AND sort_key >= :now
+            AND crashes >= :suspect)";
+
+const POSTPONE: &str = "
+    UPDATE work_item {index:PRIMARY} SET state = {delayed}, sort_key = :due_at, lease_token = NULL, crashes = :crashes
+    FROM {batch} WHERE ordinal = :ordinal AND state = :state AND epoch = :epoch";
+
+/// Counts the crashes of a claim's locked candidates, postpones the suspects that must wait, and returns the others.
+pub(super) async fn isolate(
+    tx: &mut Transaction<'_>,
+    mut candidates: Vec<Candidate>,
+    now: Timestamp,
+) -> Result<Vec<Candidate>, SqlError> {
+    for candidate in &mut candidates {
+        candidate.crashes += u32::from(candidate.state == WorkState::Processing);
+    }
+    let mut suspects = Vec::from_iter(candidates.extract_if(.., |candidate| candidate.crashes >= SUSPECT_CRASHES));
+    if suspects.is_empty() {
+        return Ok(candidates);
+    }
+    let time = tx.time(now);
+    if !tx
+        .connection
+        .query_one::<bool, _>(query!(HAS_LEASED_SUSPECT, now = time.lease, suspect = SUSPECT_CRASHES))
+        .await?
+    {
+        suspects.sort_by_key(|suspect| suspect.crashes);
+        candidates.push(suspects.remove(0));
+    }
+    for suspect in &suspects {
+        tx.count_work_item(&suspect.scope, Some(suspect.state), WorkState::Delayed);
+        tx.work_changed = true;
+    }
+    tx.connection.buffer_exact(suspects.into_iter().map(|Candidate { ordinal, state, epoch, crashes, .. }| {
+        query!(POSTPONE, ordinal, state, epoch, crashes, due_at = time.now + RETRY_AFTER)
+    }));
+    Ok(candidates)
+}

@@ -1,0 +1,51 @@
+//! Takes dead WorkItems out of the lanes that they block, when an operator skips or replays them.
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::lane::LaneIds;
+use forebay_core::model::work_item::WorkState;
+use forebay_sql::{SqlError, query, row_struct};
+
+use super::promotion;
+use crate::StoreError;
+use crate::commit::transaction::Transaction;
+use crate::handles::Work;
+
+const LOCK: &str = "
+    SELECT ordinal, state, route_lane_id, source_lane_id
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
+
+const LEAVE_LANES: &str = "
+    UPDATE work_item {index:PRIMARY} SET source_lane_id = NULL, route_lane_id = NULL, projection_active_key = NULL
+    FROM {batch} WHERE ordinal = :ordinal AND state = {dead}";
+
+row_struct! {
+    struct LockedItem {
+        ordinal: i64,
+        state: WorkState,
+        lanes: LaneIds,
+    }
+}
+
+impl Work<'_> {
+    /// Unblocks the lanes of a dead head (failed-head policy `block`). Returns `false` if the item is not such a head.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn skip_dead(self, id: WorkItemId) -> Result<bool, StoreError> {
+        self.store.write("skip_dead", move |tx| Box::pin(skip(tx, id))).await
+    }
+}
+
+async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError> {
+    let row: Option<LockedItem> = tx.connection.query_optional(query!(LOCK, id)).await?;
+    let Some(head) = row.filter(|row| row.state == WorkState::Dead && !row.lanes.is_empty()) else { return Ok(false) };
+    leave_lanes(tx, vec![(head.ordinal, head.lanes)]).await?;
+    Ok(true)
+}
+
+/// Removes dead WorkItems, given by ordinal, from their lanes and advances those lanes.
+pub(crate) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), SqlError> {
+    tx.connection.buffer_exact(dead_heads.iter().map(|&(ordinal, _)| query!(LEAVE_LANES, ordinal)));
+    promotion::leave(tx, dead_heads).await
+}

@@ -1,0 +1,139 @@
+//! Handoff for coalescing routes. The transaction that finishes a WorkItem also claims the source's latest waiting item
+//! for the same caller, and supersedes the items in between.
+//!
+//! Invariants:
+//! - Finishing, superseding and claiming are atomic. If the successor cannot be claimed, the finish is rolled back.
+//! - Only consecutive items with the same route and generation are superseded. The first item that differs keeps its
+//!   position, and so do all behind it.
+//! - Under route ordering, the items are consecutive in the route lane too, so the successor overtakes no other source.
+
+use forebay_core::model::lane::count_superseded;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_sql::{ReadBatch, SqlError, query, row_struct};
+
+use super::candidate::Candidate;
+use super::claiming::{self, LeaseGrant};
+use super::compat::ownership::Verdicts;
+use super::finish::SuccessorLease;
+use super::lane::LaneIds;
+use super::promotion::{Departure, LockedLanes};
+use super::supersede::{self, SupersededItem};
+use crate::commit::transaction::{Scope, Transaction};
+
+/// A request to claim the successor of a finished head.
+pub(crate) struct Handoff {
+    /// Index of the finish request in its batch.
+    pub(crate) finish_index: usize,
+    /// The head's lanes, which include a source lane.
+    pub(crate) lanes: LaneIds,
+    pub(crate) scope: Scope,
+    /// Route whose WorkItems supersede one another.
+    pub(crate) route: String,
+    pub(crate) queue_class: QueueClass,
+    pub(crate) successor: SuccessorLease,
+    pub(crate) now: Timestamp,
+}
+
+/// A successor to claim once its lane has advanced.
+pub(crate) struct PendingClaim {
+    finish_index: usize,
+    candidate: Candidate,
+    grant: LeaseGrant,
+}
+
+/// Selects the first 64 blocked items of a source lane, which bounds how many are superseded at once. No row locks are
+/// needed: only items in the same lanes as the head are touched, and those lanes are locked.
+///
+/// The state and the sort key are those that the claim will find, once the lane has advanced.
+pub(crate) const WAITING: &str = "
+    SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, {ready} AS state,
+        lane_ordinal AS sort_key, run_after, created_at, epoch, attempt, failures, journal_bytes, cancellation,
+        mirror AS is_mirror, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        route_lane_id, source_lane_id, NULL AS distance_to_tail, coalesces
+    FROM work_item WHERE waiting_source = :lane_id AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64";
+
+/// Like [`WAITING`], but selects only the ordinals of a route lane.
+const WAITING_IN_ROUTE_LANE: &str = "
+    SELECT ordinal FROM work_item WHERE waiting_route = :lane_id AND work_type IN ({any_work_type})
+    ORDER BY lane_ordinal LIMIT 64";
+
+row_struct! {
+    /// A blocked item in a source lane.
+    struct WaitingItem {
+        candidate: Candidate,
+        coalesces: Option<String>,
+    }
+}
+
+/// Supersedes all but the latest waiting item for each handoff, advances its lanes, and returns the successors to claim.
+pub(crate) async fn supersede(
+    tx: &mut Transaction<'_>,
+    locked: &mut LockedLanes,
+    handoffs: Vec<Handoff>,
+) -> Result<Vec<PendingClaim>, SqlError> {
+    let mut successors = Vec::new();
+    let departures: Vec<_> = handoffs.iter().map(|handoff| Departure::of_head(handoff.lanes)).collect();
+    let mut reads = ReadBatch::default();
+    let read_queues = |Handoff { lanes, .. }: &Handoff| {
+        let route = lanes.route.map(|lane_id| reads.add(query!(WAITING_IN_ROUTE_LANE, lane_id)));
+        (reads.add(query!(WAITING, lane_id = lanes.source)), route)
+    };
+    let queues: Vec<_> = handoffs.iter().map(read_queues).collect();
+    let results = reads.fetch(&mut tx.connection).await?;
+    for (handoff, (queue, route_queue)) in handoffs.into_iter().zip(queues) {
+        let mut waiting = results.read::<WaitingItem, _>(queue)?;
+        if let Some(route_queue) = route_queue {
+            let next = results.read::<i64, _>(route_queue)?;
+            waiting
+                .truncate(waiting.iter().zip(next).take_while(|(item, next)| item.candidate.ordinal == *next).count());
+        }
+        let mirrors = waiting.iter().filter_map(|waiting| waiting.candidate.as_mirror()).collect();
+        let verdicts = Verdicts::lock(tx, mirrors, handoff.now).await?;
+        let can_coalesce = |waiting: &WaitingItem| {
+            waiting.coalesces.as_ref() == Some(&handoff.route)
+                && waiting.candidate.scope == handoff.scope
+                && waiting.candidate.lanes.route == handoff.lanes.route
+                && verdicts.grants(waiting.candidate.ordinal)
+        };
+        let count = count_superseded(waiting.iter().map(can_coalesce));
+        if !waiting.get(count).is_some_and(can_coalesce) {
+            continue;
+        }
+        let WaitingItem { candidate, .. } = waiting.remove(count);
+        verdicts.transfer(tx, waiting[..count].iter().map(|older| older.candidate.ordinal).collect());
+        let superseded = waiting.drain(..count).map(|WaitingItem { candidate: older, .. }| SupersededItem {
+            ordinal: older.ordinal,
+            id: older.id,
+            scope: older.scope,
+            superseded_by: candidate.id,
+            at: handoff.now,
+        });
+        supersede::apply(tx, superseded.collect());
+        // An executor only serves its own classes, so leave an item of another class to the scheduler. So too
+        // one that must be held, or may have to move.
+        let is_held = tx.tenants.holds_runs(&candidate.tenant, &candidate.scope.pack, candidate.origin);
+        if candidate.class == handoff.queue_class && !is_held && !candidate.is_outdated {
+            let SuccessorLease { lease, lease_duration } = handoff.successor;
+            let grant = LeaseGrant { lease, lease_duration, now: handoff.now };
+            successors.push(PendingClaim { finish_index: handoff.finish_index, candidate, grant });
+        }
+    }
+    locked.refresh(tx, &departures).await?;
+    departures.into_iter().try_for_each(|departure| locked.advance(departure))?;
+    Ok(successors)
+}
+
+/// Claims successors that are now lane heads. Returns each with the index of its finish request.
+pub(crate) async fn claim(
+    tx: &mut Transaction<'_>,
+    successors: Vec<PendingClaim>,
+) -> Result<Vec<(usize, ClaimedWorkItem)>, SqlError> {
+    let mut claimed = Vec::with_capacity(successors.len());
+    for PendingClaim { finish_index, candidate, grant } in successors {
+        let acquired = claiming::acquire(tx, grant, vec![candidate]).await?;
+        claimed.extend(acquired.into_iter().map(|item| (finish_index, item)));
+    }
+    Ok(claimed)
+}

@@ -1,0 +1,146 @@
+//! Holds the WorkItems of a tenant that is disabled, far over its quota or on hold, or has lost their pack
+//! (TEN-10, QUO-4, REW-8, ACC-10).
+//!
+//! Skipping them would slow down every claim for as long as they wait. Instead, the claim that finds one delays it to a
+//! time that never comes. It keeps its place in its lanes and its attempts, and costs nothing more until it is released.
+//! That time is derived from the tenant's name and the origin, so that the claim index finds the items of each hold.
+//!
+//! Invariant: if a tenant has held items of a pack and origin, `work_hold` has a row for them. Hosts poll that table, so items
+//! are released even if a host that had not yet seen the end of the hold delayed them afterwards.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forebay_core::model::hash::fnv1a;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::origin::RunOrigin;
+use forebay_core::model::work_item::WorkState;
+use forebay_sql::codes::HELD_FROM;
+use forebay_sql::{SqlError, columns, query, row_struct};
+
+use super::candidate::{Candidate, Range, make_ready};
+use crate::StoreError;
+use crate::commit::transaction::{Scope, Transaction};
+use crate::handles::Work;
+
+/// Number of a tenant's items that one transaction holds in each range of the claim index, or releases.
+const PAGE_ROWS: usize = 256;
+
+const HOLD: &str = "
+    UPDATE work_item {index:PRIMARY} SET state = {delayed}, sort_key = :held_key, lease_token = NULL
+    FROM {batch} WHERE ordinal = :ordinal AND state = :state AND epoch = :epoch";
+
+const RECORD: &str = "
+    INSERT INTO work_hold (tenant, pack, origin, claims) VALUES {batch}
+    ON CONFLICT (tenant, pack, origin) DO UPDATE SET claims = work_hold.claims + 1";
+
+const LOCK: &str =
+    "SELECT claims FROM work_hold WHERE tenant = :tenant AND pack = :pack AND origin = :origin FOR UPDATE";
+
+const DELETE: &str = "DELETE FROM work_hold WHERE tenant = :tenant AND pack = :pack AND origin = :origin";
+
+/// One statement reads one snapshot, so it cannot miss items that are being drained to another generation.
+const HELD: &str = "
+    SELECT ordinal, epoch, pack, work_type, generation
+    FROM (
+        SELECT pack AS scope_pack, generation AS scope_generation FROM work_item_counter
+        WHERE pack = :pack AND state = {delayed} GROUP BY pack, generation) AS scope
+    {join} work_item {indexed_by:work_item_claim} ON pack = scope_pack AND generation = scope_generation
+    WHERE work_type IN ({any_work_type}) AND state IN ({claimable}) AND state = {delayed} AND queue_class IN ({any_class})
+        AND ready_tenant = '' AND sort_key = :held_key AND tenant = :tenant AND origin = :origin
+    LIMIT :limit";
+
+row_struct! {
+    /// Runs that are held and released together.
+    #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+    pub struct HeldRuns {
+        /// Their tenant.
+        pub tenant: TenantName,
+        /// Their pack.
+        pub pack: PackName,
+        /// Their origin.
+        pub origin: RunOrigin,
+    }
+}
+
+impl Work<'_> {
+    /// Returns the kinds of runs of which some may be held.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn holds(self) -> Result<Vec<HeldRuns>, StoreError> {
+        self.store.query_all(query!("SELECT tenant, pack, origin FROM work_hold")).await
+    }
+
+    /// Makes a page of held WorkItems ready. Returns `true` if more may remain.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn release_held(self, runs: HeldRuns) -> Result<bool, StoreError> {
+        self.store.write("release_held", move |tx| Box::pin(release(tx, runs))).await
+    }
+}
+
+/// Returns `true` if a delayed item with this `sort_key` is held.
+pub(crate) const fn is_held(sort_key: i64) -> bool {
+    sort_key >= HELD_FROM
+}
+
+fn held_key(tenant: &TenantName, origin: RunOrigin) -> i64 {
+    HELD_FROM + (fnv1a(tenant.as_str().bytes().chain(origin.as_str().bytes())) >> 32).cast_signed()
+}
+
+/// Holds those of a claim's locked candidates that must wait, and returns the others.
+pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<Vec<Candidate>, SqlError> {
+    let (mut held, claimable): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|row| must_wait(tx, row));
+    if held.is_empty() {
+        return Ok(claimable);
+    }
+    // A busy host claims few rows at a time, and would need as many claims to get past a backlog.
+    let ranges: BTreeSet<_> = held.iter().map(|row| (row.tenant.clone(), row.scope.clone(), row.class)).collect();
+    let pages =
+        ranges.into_iter().map(|(tenant, scope, class)| Range { scope, class }.lock_ready_of(&tenant, PAGE_ROWS));
+    let mut ready: Vec<Candidate> = tx.connection.query_all(pages).await?;
+    // The hold may have changed since the candidates were divided.
+    ready.retain(|row| must_wait(tx, row) && claimable.iter().all(|other| other.ordinal != row.ordinal));
+    held.extend(ready);
+    let held: BTreeMap<i64, Candidate> = held.into_iter().map(|row| (row.ordinal, row)).collect();
+    for row in held.values() {
+        tx.count_work_item(&row.scope, Some(row.state), WorkState::Delayed);
+    }
+    tx.connection.buffer_exact(held.values().map(|row| {
+        query!(
+            HOLD,
+            ordinal = row.ordinal,
+            state = row.state,
+            epoch = row.epoch,
+            held_key = held_key(&row.tenant, row.origin)
+        )
+    }));
+    let holds: BTreeSet<_> = held.values().map(|row| (&row.tenant, &row.scope.pack, row.origin)).collect();
+    tx.connection
+        .buffer(holds.into_iter().map(|(tenant, pack, origin)| query!(RECORD, tenant, pack, origin, claims = 1_i64)));
+    // The claim is short, although other tenants may have ready rows.
+    tx.work_changed = true;
+    Ok(claimable)
+}
+
+fn must_wait(tx: &Transaction<'_>, row: &Candidate) -> bool {
+    tx.tenants.holds_runs(&row.tenant, &row.scope.pack, row.origin)
+}
+
+async fn release(tx: &mut Transaction<'_>, runs: HeldRuns) -> Result<bool, SqlError> {
+    let HeldRuns { ref tenant, ref pack, origin } = runs;
+    if tx.connection.query_optional::<i64, _>(query!(LOCK, tenant, pack, origin)).await?.is_none() {
+        return Ok(false);
+    }
+    let rows =
+        tx.connection.query(query!(HELD, tenant, pack, origin, held_key = held_key(tenant, origin), limit = PAGE_ROWS));
+    let rows: Vec<(i64, u32, Scope)> = rows.await?.all(columns!(ordinal, epoch, scope))?;
+    let has_more = rows.len() == PAGE_ROWS;
+    tx.work_changed |= !rows.is_empty();
+    make_ready(tx, rows);
+    tx.connection.buffer((!has_more).then(|| query!(DELETE, tenant, pack, origin)));
+    Ok(has_more)
+}

@@ -1,0 +1,93 @@
+//! Source projections. For each route and source, one WorkItem at a time is the *active generation*. An item that
+//! arrives in the meantime is queued as its successor and supersedes any previously queued one.
+//!
+//! ```text
+//!   enqueue ──> none is active ──> active: ready, processing, delayed
+//!      │                               │ the active item is done, or is dead and leaves its lane
+//!      └──> one is active ──> queued ──┴──> active, in the same transaction
+//!                               └── a later item arrives ──> superseded (done, ignored)
+//! ```
+//!
+//! Each projection has a dedicated lane. As with other lanes, its row serializes enqueue and finish, and the sweep
+//! repairs a successor that was not activated. A queued item never blocks other projections. This module handles
+//! supersession, and `promotion` activates the successor.
+//!
+//! Invariants:
+//! - `projection_key` marks a row as a generation and never changes. `projection_active_key` is set when the row
+//!   becomes claimable and cleared when it releases the lane. The claim statement checks it.
+//! - Only a queued generation is superseded, and only in the transaction that inserts a later one into the same lane.
+//!   Replays share the lane but are not generations and are never superseded, because an operator requested them.
+
+use std::collections::BTreeMap;
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::lane::LaneKind;
+use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, query, row_struct};
+
+use super::compat::ownership;
+use super::lane::LaneKey;
+use super::supersede::{self, SupersededItem};
+use crate::commit::transaction::{Scope, Transaction};
+
+/// Returns the key of a projection's lane. Route names cannot contain a colon, so keys are unambiguous.
+pub(crate) fn lane_key(tenant: &TenantName, pack: &PackName, route: &RouteName, source: &str) -> LaneKey {
+    LaneKey { kind: LaneKind::Projection, tenant: tenant.clone(), pack: pack.clone(), key: format!("{route}:{source}") }
+}
+
+/// Selects the queued items of locked lanes. Uses a locking read, because the snapshot may miss some.
+pub(crate) const QUEUED: &str = "
+    SELECT waiting_source AS lane_id, lane_ordinal, ordinal, id, pack, work_type, generation, mirror AS is_mirror
+    FROM {batch} {join} work_item {index:work_item_waiting_source}
+        ON waiting_source = :lane_id AND projection_key IS NOT NULL
+    FOR UPDATE OF work_item";
+
+row_struct! {
+    struct QueuedItem {
+        lane_id: i64,
+        lane_ordinal: i64,
+        ordinal: i64,
+        id: WorkItemId,
+        scope: Scope,
+        is_mirror: bool,
+    }
+}
+
+/// Supersedes all but the last queued item in each lane. `lanes` maps the id of each locked lane to the creation time
+/// of its last item.
+pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Timestamp>) -> Result<(), SqlError> {
+    let Some(&now) = lanes.values().max() else { return Ok(()) };
+    let mut queued: Vec<QueuedItem> =
+        tx.connection.query_all(lanes.keys().map(|&lane_id| query!(QUEUED, lane_id))).await?;
+    queued.sort_unstable_by_key(|queued| (queued.lane_id, queued.lane_ordinal));
+    let last: BTreeMap<i64, WorkItemId> = queued.iter().map(|queued| (queued.lane_id, queued.id)).collect();
+    queued.retain(|queued| last[&queued.lane_id] != queued.id);
+    // A queued item has never been claimed. If a legacy worker has its Event, it stays in the lane.
+    let mirrors = queued.iter().filter(|queued| queued.is_mirror).map(|queued| (queued.ordinal, 0)).collect();
+    let verdicts = ownership::take(tx, mirrors, now).await?;
+    queued.retain(|queued| verdicts.grants(queued.ordinal));
+    let superseded = queued.into_iter().map(|queued| SupersededItem {
+        ordinal: queued.ordinal,
+        id: queued.id,
+        scope: queued.scope,
+        superseded_by: last[&queued.lane_id],
+        at: lanes[&queued.lane_id],
+    });
+    supersede::apply(tx, superseded.collect());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_parts_matter;
+
+    use super::*;
+
+    #[test]
+    fn each_route_and_source_has_its_own_lane() {
+        assert_parts_matter(|[tenant, pack, route, source]| {
+            lane_key(&tenant.parse().unwrap(), &pack.parse().unwrap(), &route.parse().unwrap(), source)
+        });
+    }
+}

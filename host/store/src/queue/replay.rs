@@ -1,0 +1,427 @@
+//! Replay: runs a finished WorkItem again as exactly one child on the same Event.
+//!
+//! This is an operator's replay, which makes a new run. The executor also *replays* a run from its journal to restore
+//! its guest, which makes none (see `wasm::run`).
+//!
+//! Invariants:
+//! - The parent's `replayed_at` is set by compare-and-swap in the transaction that inserts the child, so a repeated
+//!   request returns the existing child.
+//! - The Event is never modified. An Event replayed by the legacy protocol cannot be replayed here.
+//! - A child is an ordinary WorkItem. It joins the end of its lanes and can itself be replayed.
+//!
+//! Lock order: Event, WorkItem, lane.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::storage::Usage;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Connection, ReadBatch, SqlError, columns, query, row_struct};
+
+use super::create::{EventOrdering, NewRun, Origin, create_runs};
+use super::dead_heads;
+use super::kinship::Relative;
+use super::lane::{LaneIds, Lanes};
+use crate::StoreError;
+use crate::commit::transaction::usage::UsageByTenant;
+use crate::commit::transaction::{Scope, Transaction};
+use crate::flows::inheritance::{self, Inheritance};
+use crate::handles::Work;
+
+/// Result of [`Work::replay`](crate::handles::Work::replay).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplayOutcome {
+    /// A child with this id was created.
+    Replayed(WorkItemId),
+    /// The WorkItem already has a child with this id.
+    AlreadyReplayed(WorkItemId),
+    /// The WorkItem is not terminal, or one of its writes is still in flight. Contains its current state.
+    NotFinished(WorkState),
+    /// The legacy protocol replayed the Event at this time.
+    Fenced(Timestamp),
+    /// The requested generation does not exist, or none was requested and the pack is inactive.
+    NoGeneration,
+    /// The tenant has reached its quota.
+    OverQuota,
+    /// The replay would start over or at a chosen step, and so repeat the write that the step with this number has made (RPL-6).
+    WouldRepeat(u32),
+    /// Retention has deleted the steps that the replay would take over, or that would show what it repeats (RET-7).
+    JournalPruned,
+    /// The Event is a signal, which has no flow to run.
+    Signal,
+    /// The WorkItem does not exist, or is being erased.
+    NotFound,
+}
+
+/// Result of [`Work::check_replays`](crate::handles::Work::check_replays).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplayCheck {
+    /// A child would be created that has no writes to repeat, or may repeat them.
+    Unguarded,
+    /// A child would be created on this generation. It would inherit writes, and stop rather than repeat one (RPL-6).
+    Guarded(GenerationNumber),
+    /// No child would be created.
+    Refused(ReplayOutcome),
+}
+
+/// A request to replay a WorkItem.
+#[derive(Debug, Clone)]
+pub struct Replay {
+    /// The finished WorkItem.
+    pub parent: WorkItemId,
+    /// Id for the new WorkItem.
+    pub child: WorkItemId,
+    /// Generation that runs the child. Defaults to the pack's active generation (RPL-3).
+    pub generation: Option<GenerationNumber>,
+    /// The first step that the child must not take over. By default, it takes all steps of a dead parent, and none of one
+    /// that is done (STP-7).
+    pub from_step: Option<u32>,
+    /// Whether the child may repeat writes that have succeeded (RPL-6).
+    pub allows_repeats: bool,
+    /// Whether a changed write counts as the recorded one, if it has the same target (STP-18).
+    pub same_writes: bool,
+    /// Current time.
+    pub now: Timestamp,
+}
+
+const SELECT_EVENTS: &str = "SELECT event_id FROM {batch} {join} work_item ON work_item.id = :id";
+
+/// The ordering never changes, so this needs no lock.
+const ORDERINGS: &str = "
+    SELECT event.id, {event_ordering}
+    FROM {batch} {join} event ON event.id = :id {join} receipt ON receipt.ordinal = event.receipt
+    LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
+
+const LOCK_EVENTS: &str = "
+    SELECT id, ordinal, replayed_at,
+        EXISTS (SELECT 1 FROM signal_event WHERE signal_event.event_id = event.id) AS is_signal
+    FROM {batch} {join} event ON event.id = :id FOR SHARE OF event";
+
+const LOCK_PARENTS: &str = "
+    SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id, seed_key,
+        tags, {kinship}, queue_class, action, journal_bytes, has_timers, began_at, same_writes_below,
+        uncopied_step IS NULL AS has_all_steps, journal_pruned,
+        (SELECT 1 FROM erasure WHERE erasure.chain_id = coalesce(work_item.chain_id, work_item.id)) IS NOT NULL AS is_erased,
+        EXISTS (
+            SELECT 1 FROM step
+            WHERE work_item_id = work_item.id AND kind = {step_request} AND is_write = 1 AND inherited = 0 AND finished_at IS NULL
+        ) AS has_open_write,
+        coalesce((SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) + 1, 0) AS step_count
+    FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
+
+const FIRST_WRITES: &str = "
+    SELECT work_item_id, number FROM step WHERE work_item_id = :id AND number >= :start AND {has_written}
+    ORDER BY number LIMIT 1 {union_all}";
+
+const PREDECESSORS: &str = "
+    SELECT id, replay_of FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND replay_of IS NOT NULL";
+
+const PRUNED: &str = "SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND journal_pruned = 1";
+
+const ALLOW_REPEATS: &str = "UPDATE work_item {index:work_item_id} SET allows_repeats = 1 FROM {batch} WHERE id = :id";
+
+const CHILDREN: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id FOR SHARE OF work_item";
+
+/// Selects the requested generation, or else the active one. It needs no lock (see
+/// `operations::retention::generations`).
+const SELECT_GENERATION: &str = "
+    SELECT generation.number FROM pack JOIN generation ON generation.pack = pack.name
+    WHERE pack.name = :pack AND generation.number = coalesce(:requested, pack.active_generation)
+        AND generation.closed_at IS NULL";
+
+const RESERVE: &str = "
+    UPDATE work_item {index:PRIMARY} SET replayed_at = :now
+    FROM {batch} WHERE ordinal = :ordinal AND state IN ({done}, {dead}) AND replayed_at IS NULL";
+
+row_struct! {
+    /// The columns of an Event that a replay needs.
+    struct EventRow {
+        ordinal: i64,
+        replayed_at: Option<Timestamp>,
+        is_signal: bool,
+    }
+}
+
+row_struct! {
+    /// A WorkItem to replay.
+    struct Parent {
+        run: Relative,
+        tenant: TenantName,
+        scope: Scope,
+        queue_class: QueueClass,
+        /// Ordinal of the action message that the item applies.
+        action: Option<i64>,
+        journal_bytes: u64,
+        has_timers: bool,
+        began_at: Option<Timestamp>,
+        step_count: u32,
+        same_writes_below: u32,
+        has_all_steps: bool,
+        has_open_write: bool,
+        journal_pruned: bool,
+        is_erased: bool,
+    }
+}
+
+/// Rows locked for a batch of replay requests.
+struct LockedRows {
+    events: HashMap<EventId, EventRow>,
+    orderings: HashMap<EventId, EventOrdering>,
+    parents: HashMap<WorkItemId, Parent>,
+    children: HashMap<WorkItemId, WorkItemId>,
+    /// See [`first_writes`].
+    first_writes: HashMap<WorkItemId, ReplayOutcome>,
+    /// The generation to run, by pack and requested generation.
+    generations: HashMap<(PackName, Option<GenerationNumber>), GenerationNumber>,
+    /// The usage of the parents' tenants, including the replays that were accepted so far.
+    usage: UsageByTenant,
+}
+
+/// Changes to write for a batch of replay requests.
+#[derive(Default)]
+struct Plan {
+    reserved: Vec<(i64, Timestamp)>,
+    children: Vec<NewRun>,
+    inherited: Vec<Inheritance>,
+    /// The children that may repeat writes.
+    unguarded: Vec<WorkItemId>,
+    /// Ordinals and lanes of dead parents that block their lanes.
+    dead_heads: Vec<(i64, LaneIds)>,
+}
+
+impl Work<'_> {
+    /// Replays finished WorkItems that have no child yet. The children join their lanes in the order of `batch`, which
+    /// is also the order of the results. This takes one transaction. A large journal is copied when it is first read.
+    ///
+    /// If a parent is a dead head, it is removed from its lanes. Otherwise it would block the child forever.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn replay(self, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, StoreError> {
+        self.store.write_rows("replay", batch.len(), move |tx| Box::pin(apply(tx, batch))).await
+    }
+
+    /// Returns what [`Self::replay`] would do with `batch`, without changing anything.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes), because the check runs on the writer.
+    pub async fn check_replays(self, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, StoreError> {
+        self.store.write_rows("check_replays", batch.len(), move |tx| Box::pin(check(tx, batch))).await
+    }
+}
+
+pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, SqlError> {
+    let mut locked = LockedRows::load(tx, &batch).await?;
+    let mut plan = Plan::default();
+    let outcomes = batch.iter().map(|request| locked.decide(tx, &mut plan, request)).collect();
+    plan.store(tx).await?;
+    Ok(outcomes)
+}
+
+async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, SqlError> {
+    let locked = LockedRows::load(tx, &batch).await?;
+    // For a replay from a step, `first_writes` leaves out the steps that it takes over.
+    let is_guarded = |request: &Replay| {
+        !request.allows_repeats && (request.from_step > Some(0) || locked.first_writes.contains_key(&request.parent))
+    };
+    let check = |request| match locked.admit(tx, request) {
+        Ok(generation) if is_guarded(request) => ReplayCheck::Guarded(generation),
+        Ok(_) => ReplayCheck::Unguarded,
+        Err(outcome) => ReplayCheck::Refused(outcome),
+    };
+    Ok(batch.iter().map(check).collect())
+}
+
+/// Returns the refusal for each of `runs` that has written from the given step on, or may have because its journal is
+/// pruned. A replay that has ended before it came to such a step no longer has it, so the runs that it replays count too.
+async fn first_writes(
+    connection: &mut Connection<'_>,
+    runs: BTreeMap<WorkItemId, u32>,
+) -> Result<HashMap<WorkItemId, ReplayOutcome>, SqlError> {
+    let mut found = HashMap::new();
+    // Pairs of a run, and the one of its predecessors that is looked at next.
+    let mut pending = Vec::from_iter(runs.keys().map(|&run| (run, run)));
+    while !pending.is_empty() {
+        let mut reads = ReadBatch::default();
+        let writes = reads.add(pending.iter().map(|&(run, id)| query!(FIRST_WRITES, id, start = runs[&run])));
+        let pruned = reads.add(pending.iter().map(|&(_, id)| query!(PRUNED, id)));
+        let predecessors = reads.add(pending.iter().map(|&(_, id)| query!(PREDECESSORS, id)));
+        let results = reads.fetch(connection).await?;
+        let writes = HashMap::<WorkItemId, u32>::from_iter(results.read_with(writes, columns!(work_item_id, number))?);
+        let predecessors =
+            HashMap::<WorkItemId, WorkItemId>::from_iter(results.read_with(predecessors, columns!(id, replay_of))?);
+        let pruned = HashSet::<WorkItemId>::from_iter(results.read(pruned)?);
+        for (run, id) in &pending {
+            if pruned.contains(id) {
+                found.insert(*run, ReplayOutcome::JournalPruned);
+            } else if let Some(&step) = writes.get(id) {
+                found.insert(*run, ReplayOutcome::WouldRepeat(step));
+            }
+        }
+        pending.retain(|(run, _)| !found.contains_key(run));
+        pending = pending.into_iter().filter_map(|(run, id)| Some((run, *predecessors.get(&id)?))).collect();
+    }
+    Ok(found)
+}
+
+impl LockedRows {
+    async fn load(tx: &mut Transaction<'_>, batch: &[Replay]) -> Result<Self, SqlError> {
+        let parents = BTreeSet::from_iter(batch.iter().map(|request| request.parent));
+        let connection = &mut tx.connection;
+        let events: Vec<EventId> = connection.query_all(parents.iter().map(|&id| query!(SELECT_EVENTS, id))).await?;
+        let event_ids = BTreeSet::from_iter(events);
+        let mut reads = ReadBatch::default();
+        let events = reads.add(event_ids.iter().map(|&id| query!(LOCK_EVENTS, id)));
+        let orderings = reads.add(event_ids.iter().map(|&id| query!(ORDERINGS, id)));
+        let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
+        let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));
+        let results = reads.fetch(connection).await?;
+        let parents: HashMap<WorkItemId, Parent> = HashMap::from_iter(results.read_with(locked, columns!(id, parent))?);
+        // The child repeats what its parent does not have, which may include the writes of earlier replays.
+        let start = |request: &Replay| {
+            Some((request.parent, request.from_step.unwrap_or(0).min(parents.get(&request.parent)?.step_count)))
+        };
+        let first_writes = first_writes(connection, batch.iter().filter_map(start).collect()).await?;
+        let tenants: Vec<_> = parents.values().map(|parent| &parent.tenant).collect();
+        let usage = UsageByTenant::load(connection, tenants.into_iter()).await?;
+        let key = |request: &Replay| Some((parents.get(&request.parent)?.scope.pack.clone(), request.generation));
+        let keys: HashSet<_> = batch.iter().filter_map(key).collect();
+        let mut generations = HashMap::new();
+        for (pack, requested) in keys {
+            if let Some(number) = connection.query_optional(query!(SELECT_GENERATION, pack = &pack, requested)).await? {
+                generations.insert((pack, requested), number);
+            }
+        }
+        let events = HashMap::from_iter(results.read_with(events, columns!(id, event))?);
+        let children = HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?);
+        let orderings = HashMap::from_iter(results.read_with(orderings, columns!(id, ordering))?);
+        Ok(Self { events, orderings, parents, children, first_writes, generations, usage })
+    }
+
+    fn decide(&mut self, tx: &mut Transaction<'_>, plan: &mut Plan, request: &Replay) -> ReplayOutcome {
+        let generation = match self.admit(tx, request) {
+            Ok(generation) => generation,
+            Err(outcome) => return outcome,
+        };
+        let parent = &self.parents[&request.parent];
+        self.usage.add(&parent.tenant, Usage::row(parent.journal_bytes));
+        self.children.insert(request.parent, request.child);
+        plan.add(
+            parent,
+            &self.events[&parent.run.event_id],
+            &self.orderings[&parent.run.event_id],
+            request,
+            generation,
+        );
+        ReplayOutcome::Replayed(request.child)
+    }
+
+    /// Returns the generation for a new child, or the reason why there will be none.
+    fn admit(&self, tx: &Transaction<'_>, request: &Replay) -> Result<GenerationNumber, ReplayOutcome> {
+        let parent = self.parents.get(&request.parent).ok_or(ReplayOutcome::NotFound)?;
+        let event = self.events.get(&parent.run.event_id).ok_or(ReplayOutcome::NotFound)?;
+        if parent.is_erased {
+            return Err(ReplayOutcome::NotFound);
+        }
+        if let Some(child) = self.children.get(&request.parent) {
+            return Err(ReplayOutcome::AlreadyReplayed(*child));
+        }
+        if let Some(replayed_at) = event.replayed_at {
+            return Err(ReplayOutcome::Fenced(replayed_at));
+        }
+        if !parent.run.state.is_terminal() {
+            return Err(ReplayOutcome::NotFinished(parent.run.state));
+        }
+        // Only its outcome tells whether the replay must reuse the write or send it.
+        if parent.has_open_write {
+            return Err(ReplayOutcome::NotFinished(parent.run.state));
+        }
+        if event.is_signal {
+            return Err(ReplayOutcome::Signal);
+        }
+        // A replay that takes over all steps finds out itself whether it would repeat one.
+        let is_guarded = !request.allows_repeats && parent.steps_passed_on(request) < u32::MAX;
+        if is_guarded && let Some(&refusal) = self.first_writes.get(&request.parent) {
+            return Err(refusal);
+        }
+        if parent.journal_pruned && request.from_step > Some(0) {
+            return Err(ReplayOutcome::JournalPruned);
+        }
+        let generation = self.generations.get(&(parent.scope.pack.clone(), request.generation));
+        let generation = generation.ok_or(ReplayOutcome::NoGeneration)?;
+        if !tx.tenants.quota(&parent.tenant).admits(self.usage.get(&parent.tenant)) {
+            return Err(ReplayOutcome::OverQuota);
+        }
+        Ok(*generation)
+    }
+}
+
+impl Parent {
+    /// Returns the number below which the child takes over the steps.
+    fn steps_passed_on(&self, request: &Replay) -> u32 {
+        let default = if self.run.state == WorkState::Dead { u32::MAX } else { 0 };
+        // A drain can leave a journal without steps.
+        let has_steps = self.journal_bytes > 0 && (self.step_count > 0 || !self.has_all_steps);
+        if has_steps { request.from_step.unwrap_or(default) } else { 0 }
+    }
+}
+
+impl Plan {
+    fn add(
+        &mut self,
+        parent: &Parent,
+        event: &EventRow,
+        ordering: &EventOrdering,
+        request: &Replay,
+        generation: GenerationNumber,
+    ) {
+        self.reserved.push((parent.run.ordinal, request.now));
+        self.unguarded.extend(request.allows_repeats.then_some(request.child));
+        if let steps @ 1.. = parent.steps_passed_on(request) {
+            self.inherited.push(Inheritance {
+                tenant: parent.tenant.clone(),
+                parent: request.parent,
+                child: request.child,
+                steps,
+                bytes: parent.journal_bytes,
+                has_timers: parent.has_timers,
+                began_at: parent.began_at,
+                stored_steps: parent.has_all_steps.then_some(parent.step_count),
+                same_writes_below: steps.min(if request.same_writes {
+                    parent.step_count
+                } else {
+                    parent.same_writes_below
+                }),
+            });
+        }
+        self.children.push(NewRun {
+            id: request.child,
+            event_id: parent.run.event_id,
+            event_ordinal: event.ordinal,
+            tenant: parent.tenant.clone(),
+            scope: Scope { generation, ..parent.scope.clone() },
+            queue_class: parent.queue_class,
+            ordering: ordering.clone(),
+            origin: Origin::Replay { replayed: Box::new(parent.run.clone()), action: parent.action },
+            created_at: request.now,
+        });
+        if parent.run.state == WorkState::Dead && !parent.run.lanes.is_empty() {
+            self.dead_heads.push((parent.run.ordinal, parent.run.lanes));
+        }
+    }
+
+    /// Appends the children before removing dead heads, so that they queue behind items that are already waiting.
+    async fn store(self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+        tx.connection.buffer_exact(self.reserved.into_iter().map(|(ordinal, now)| query!(RESERVE, ordinal, now)));
+        create_runs(tx, Lanes::default(), self.children).await?;
+        inheritance::begin(tx, self.inherited);
+        tx.connection.buffer(self.unguarded.into_iter().map(|id| query!(ALLOW_REPEATS, id)));
+        dead_heads::leave_lanes(tx, self.dead_heads).await
+    }
+}
