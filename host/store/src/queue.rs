@@ -10,6 +10,7 @@ pub(crate) mod create;
 pub(crate) mod duplicates;
 pub(crate) mod enqueue;
 pub(crate) mod erased;
+mod event_key;
 pub(crate) mod events;
 pub(crate) mod keys;
 pub(crate) mod materialize;

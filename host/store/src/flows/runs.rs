@@ -31,6 +31,7 @@ use forebay_core::model::trace::TraceContext;
 use forebay_sql::{SqlError, columns, query, row_struct};
 use sha2::{Digest, Sha256};
 
+use self::cancel::{CancelMode, CancelRunOutcome};
 use self::children::NewChild;
 use self::signals::{NewWait, Rendezvous};
 use crate::catalog::blobs::references;
@@ -39,11 +40,12 @@ use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Scope, Transaction};
 use crate::flows::records::{self, StepOnRecords};
 use crate::flows::resume::{self, StepKey};
+use crate::handles::Runs;
 use crate::queue::contention::OnBusy;
 use crate::queue::enqueue::EncodedWebhook;
 use crate::queue::kinship::Relative;
 use crate::queue::materialize;
-use crate::{NewEvent, Webhook, WebhookKind};
+use crate::{NewEvent, StoreError, Webhook, WebhookKind};
 
 /// A source in a projection lane is not held up by a child in its source lane.
 const SOURCES: &str = "
@@ -80,6 +82,52 @@ struct RunEvent<'a> {
     body: bytes::Bytes,
     trace: Option<TraceContext>,
     source: &'a Source,
+}
+
+impl Runs<'_> {
+    /// Cancels up to a few hundred runs, and begins to end their steps and to cancel their descendants.
+    /// [`Runs::wind_down`] does the rest. The results are in the order of `ids`. A run that has continued as another
+    /// stands for that one.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn cancel(
+        self,
+        ids: Vec<WorkItemId>,
+        mode: CancelMode,
+        now: Timestamp,
+    ) -> Result<Vec<CancelRunOutcome>, StoreError> {
+        self.store
+            .write_rows("cancel_runs", WindDown::PAGE_STEPS, move |tx| Box::pin(cancel_chains(tx, ids, mode, now)))
+            .await
+    }
+}
+
+/// Cancels the last run of each chain, and begins to cancel its descendants.
+///
+/// Successors are looked up after their predecessors are locked, so that a run cannot escape by continuing meanwhile.
+pub(crate) async fn cancel_chains(
+    tx: &mut Transaction<'_>,
+    mut ids: Vec<WorkItemId>,
+    mode: CancelMode,
+    now: Timestamp,
+) -> Result<Vec<CancelRunOutcome>, SqlError> {
+    // The successors and children that runs have started in this very transaction do not exist yet.
+    if tx.effects.steps.iter().any(|(_, effect)| matches!(effect, Effect::Child { .. })) {
+        apply(tx).await?;
+    }
+    let mut outcomes = cancel::apply(tx, ids.clone(), mode, now).await?;
+    while children::follow_chains(tx, &mut ids).await? {
+        outcomes = cancel::apply(tx, ids.clone(), mode, now).await?;
+    }
+    let ancestors = descendants::begin(tx, ids.iter().copied().collect(), mode, now).await?;
+    for (id, outcome) in ids.iter().zip(&mut outcomes) {
+        if *outcome == CancelRunOutcome::TooLate && ancestors.contains(id) {
+            *outcome = CancelRunOutcome::Cancelling;
+        }
+    }
+    Ok(outcomes)
 }
 
 /// Carries out the effects that the transaction's requests have recorded.

@@ -12,7 +12,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Query, SqlError, columns, query, row_struct};
 
-use super::keys::EventKey;
+use super::event_key::EventKey;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Retention;

@@ -24,13 +24,12 @@ use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{
-    Lock, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, from_row, query, row_struct, sorted,
-};
+use forebay_sql::{Lock, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, from_row, query, sorted};
 
 use super::duplicates::{self, Difference, derived_key};
 use super::enqueue::{EncodedWebhook, NewEvent, Webhook};
 use super::erased::{self, Hashes, Tombstone};
+use super::event_key::EventKey;
 use crate::StoreError;
 use crate::commit::transaction::{Transaction, check_row_count};
 
@@ -51,29 +50,9 @@ const INSERT: &str = "
 
 const INSERTED: &str = "SELECT ordinal FROM {batch} {join} event ON ordinal = :ordinal AND receipt = :receipt";
 
-row_struct! {
-    /// Deduplication key of an Event.
-    #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-    pub(super) struct EventKey {
-        tenant: TenantName,
-        route: RouteName,
-        dedup_key: String,
-    }
-}
-
-impl EventKey {
-    pub(super) fn new(webhook: &Webhook, event: &NewEvent) -> Self {
-        let dedup_key = event.dedup_key.clone();
-        Self { tenant: webhook.tenant.clone(), route: webhook.route.clone(), dedup_key }
-    }
-
-    pub(super) fn hash(&self, secret: &ErasureKey) -> [u8; 32] {
-        secret.hash([self.tenant.as_str(), self.route.as_str(), &self.dedup_key].map(str::as_bytes))
-    }
-
-    fn owner(self, lock: Lock) -> Query {
-        query!(OWNERS, tenant = &self.tenant, route = &self.route, dedup_key = self.dedup_key).with_lock(lock)
-    }
+/// Selects the Event that owns `key`.
+fn select_owner(key: EventKey, lock: Lock) -> Query {
+    query!(OWNERS, tenant = &key.tenant, route = &key.route, dedup_key = key.dedup_key).with_lock(lock)
 }
 
 /// One event of a webhook.
@@ -284,7 +263,7 @@ pub(super) struct OwnerReads {
 impl OwnerReads {
     pub(super) fn add(tx: &Transaction<'_>, reads: &mut ReadBatch, keys: Vec<EventKey>) -> Self {
         // Events are read first, so that one which is erased between the two statements is found by both instead of neither.
-        let events = reads.add(keys.iter().map(|key| key.clone().owner(Lock::None)));
+        let events = reads.add(keys.iter().map(|key| select_owner(key.clone(), Lock::None)));
         let secret = tx.tenants.erasure_key();
         let mut keys_by_hash = BTreeMap::new();
         let erased = if let Some(secret) = &secret {
@@ -402,8 +381,8 @@ impl Owners {
         let mut reads = ReadBatch::default();
         let expected = keys.len();
         // After waiting for a lock, PostgreSQL shows the holder's WorkItem only to the next statement.
-        reads.add(keys.iter().map(|key| key.clone().owner(Lock::Update)));
-        let current = reads.add(keys.into_iter().map(|key| key.owner(Lock::Update)));
+        reads.add(keys.iter().map(|key| select_owner(key.clone(), Lock::Update)));
+        let current = reads.add(keys.into_iter().map(|key| select_owner(key, Lock::Update)));
         let owners = reads.fetch(&mut tx.connection).await?.read_with(current, columns!(key, owner))?;
         let replaced = owners.into_iter().filter_map(|(key, owner)| self.by_key.insert(key, owner)).count();
         check_row_count(replaced as u64, expected)

@@ -7,18 +7,13 @@ use std::collections::HashMap;
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::Effect;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
-use super::children::follow_chains;
-use super::descendants;
-use crate::StoreError;
 use crate::commit::transaction::effects::{Ending, WindDown};
 use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Scope, Transaction};
-use crate::handles::Runs;
 use crate::queue::compat::ownership;
 use crate::queue::lane::LaneIds;
 use crate::queue::promotion;
@@ -92,50 +87,7 @@ row_struct! {
     }
 }
 
-impl Runs<'_> {
-    /// Cancels up to a few hundred runs, and begins to end their steps and to cancel their descendants.
-    /// [`Runs::wind_down`](crate::handles::Runs::wind_down) does the rest. The results are in the order of `ids`. A run that has continued as another
-    /// stands for that one.
-    ///
-    /// # Errors
-    ///
-    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
-    pub async fn cancel(
-        self,
-        ids: Vec<WorkItemId>,
-        mode: CancelMode,
-        now: Timestamp,
-    ) -> Result<Vec<CancelRunOutcome>, StoreError> {
-        self.store
-            .write_rows("cancel_runs", WindDown::PAGE_STEPS, move |tx| Box::pin(apply_to_last(tx, ids, mode, now)))
-            .await
-    }
-}
-
-/// Successors are looked up after their predecessors are locked, so that a run cannot escape by continuing meanwhile.
-pub(crate) async fn apply_to_last(
-    tx: &mut Transaction<'_>,
-    mut ids: Vec<WorkItemId>,
-    mode: CancelMode,
-    now: Timestamp,
-) -> Result<Vec<CancelRunOutcome>, SqlError> {
-    // The successors and children that runs have started in this very transaction do not exist yet.
-    if tx.effects.steps.iter().any(|(_, effect)| matches!(effect, Effect::Child { .. })) {
-        super::apply(tx).await?;
-    }
-    let mut outcomes = apply(tx, ids.clone(), mode, now).await?;
-    while follow_chains(tx, &mut ids).await? {
-        outcomes = apply(tx, ids.clone(), mode, now).await?;
-    }
-    let ancestors = descendants::begin(tx, ids.iter().copied().collect(), mode, now).await?;
-    for (id, outcome) in ids.iter().zip(&mut outcomes) {
-        if *outcome == CancelRunOutcome::TooLate && ancestors.contains(id) {
-            *outcome = CancelRunOutcome::Cancelling;
-        }
-    }
-    Ok(outcomes)
-}
-
+/// Cancels exactly these runs, and neither their successors nor their descendants.
 pub(super) async fn apply(
     tx: &mut Transaction<'_>,
     ids: Vec<WorkItemId>,

@@ -174,7 +174,7 @@ async fn cancellation_reaches_a_successor_of_its_own_transaction() {
     let outcomes = fixture.store.write("group", move |tx| {
         Box::pin(async move {
             finalize::finish(tx, &mut ShardSet::default(), vec![Attempt::last(finish)]).await?;
-            crate::flows::runs::cancel::apply_to_last(tx, vec![first], CancelMode::Compensate, now).await
+            crate::flows::runs::cancel_chains(tx, vec![first], CancelMode::Compensate, now).await
         })
     });
     assert_eq!(outcomes.await.unwrap(), [CancelRunOutcome::Cancelled]);

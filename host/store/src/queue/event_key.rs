@@ -1,0 +1,29 @@
+//! The key by which Events are deduplicated. A stored Event owns it (`keys`), or else an erased one may (`erased`).
+
+use forebay_core::model::erasure_key::ErasureKey;
+use forebay_core::model::names::{RouteName, TenantName};
+use forebay_sql::row_struct;
+
+use super::enqueue::{NewEvent, Webhook};
+
+row_struct! {
+    /// Deduplication key of an Event.
+    #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub(super) struct EventKey {
+        pub(super) tenant: TenantName,
+        pub(super) route: RouteName,
+        pub(super) dedup_key: String,
+    }
+}
+
+impl EventKey {
+    pub(super) fn new(webhook: &Webhook, event: &NewEvent) -> Self {
+        let dedup_key = event.dedup_key.clone();
+        Self { tenant: webhook.tenant.clone(), route: webhook.route.clone(), dedup_key }
+    }
+
+    /// Returns what stands for the key once its Event has been erased.
+    pub(super) fn hash(&self, secret: &ErasureKey) -> [u8; 32] {
+        secret.hash([self.tenant.as_str(), self.route.as_str(), &self.dedup_key].map(str::as_bytes))
+    }
+}
