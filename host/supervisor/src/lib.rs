@@ -30,6 +30,7 @@ mod error;
 pub mod history;
 mod loader;
 pub mod operational_events;
+mod patrol;
 mod playback;
 mod pool;
 mod pools;
@@ -84,12 +85,13 @@ pub use retention::{CompletedPass, RetentionOptions, RetentionProgress, Retentio
 pub use rollout::{InstalledPack, Rollouts, UploadPermit};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 pub use watchdog::Watchdog;
 
 use self::connections::ConnectionRunner;
 use self::loader::Loader;
+use self::patrol::{Patrol, Wakeup, probe};
 use self::pools::Pools;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
@@ -101,15 +103,6 @@ use self::tasks::TaskSet;
 
 /// Interval at which a lasting stall is logged again.
 const STALL_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Timeout for each of the periodic store queries.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Awaits a periodic store query, which the next tick repeats. Returns `None` if it fails or times out.
-async fn probe<T>(what: &str, query: impl Future<Output = Result<T, StoreError>>) -> Option<T> {
-    let result = timeout(PROBE_TIMEOUT, query).await.inspect_err(|_| tracing::debug!("{what} timed out")).ok()?;
-    result.inspect_err(|error| tracing::debug!(%error, "{what} failed")).ok()
-}
 
 /// Registers descriptions for this module's metrics.
 pub fn describe() {
@@ -275,7 +268,7 @@ impl Supervisor {
         let staged = start::install_packs(&deps.store, routes, rollouts, packs, &options.directory).await?;
         supervisor.check_preconditions().await;
         reconciler.reconcile().await?;
-        tasks.track(env::spawn("supervisor", supervisor.clone().run()));
+        tasks.track(env::spawn("supervisor", patrol::run(supervisor.clone(), env::deadline(Duration::ZERO))));
         tasks.track(env::spawn("generations", Arc::clone(reconciler).follow_work()));
         tasks.track(env::spawn("erasure", erasure::run(deps.store.clone())));
         tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
@@ -378,32 +371,6 @@ impl Supervisor {
                 break;
             }
         }
-    }
-
-    async fn run(self) {
-        let mut tick_at = env::deadline(Duration::ZERO);
-        loop {
-            let is_requested = tokio::select! {
-                () = self.shared.stop.cancelled() => return,
-                () = env::sleep(self.shared.options.reconcile_interval) => false,
-                () = self.shared.wakeup.notified() => true,
-            };
-            if is_requested || env::has_passed(tick_at) || !self.is_settled() {
-                tick_at = env::deadline(Store::QUIET_POLL_INTERVAL);
-                self.tick().await;
-            } else {
-                self.shared.pools.maintain(self.shared.probes.measure(ProbeStatus::Succeeded));
-                self.report_stalls();
-                self.record_guest_metrics();
-            }
-        }
-    }
-
-    /// Returns `true` if the store has nothing new to say, and no problem is waiting for its remedy.
-    fn is_settled(&self) -> bool {
-        let Shared { deps, pools, state, .. } = &*self.shared;
-        let is_reachable = state.lock().store_error.is_none();
-        is_reachable && deps.store.is_quiet() && pools.preconditions().are_settled()
     }
 
     async fn run_schedules(self) {
@@ -605,5 +572,34 @@ impl Supervisor {
         self.shared.stop.cancel();
         self.shared.tasks.abort_all().await;
         self.shared.pools.drain().await;
+    }
+}
+
+impl Patrol for Supervisor {
+    async fn pause(&self) -> Wakeup {
+        tokio::select! {
+            () = self.shared.stop.cancelled() => Wakeup::Stopped,
+            () = env::sleep(self.shared.options.reconcile_interval) => Wakeup::Elapsed,
+            () = self.shared.wakeup.notified() => Wakeup::Requested,
+        }
+    }
+
+    /// Returns `true` if the store has nothing new to say, and no problem is waiting for its remedy.
+    fn is_settled(&self) -> bool {
+        let Shared { deps, pools, state, .. } = &*self.shared;
+        let is_reachable = state.lock().store_error.is_none();
+        is_reachable && deps.store.is_quiet() && pools.preconditions().are_settled()
+    }
+
+    async fn round(&mut self) -> Instant {
+        let due_at = env::deadline(Store::QUIET_POLL_INTERVAL);
+        self.tick().await;
+        due_at
+    }
+
+    fn idle_round(&mut self) {
+        self.shared.pools.maintain(self.shared.probes.measure(ProbeStatus::Succeeded));
+        self.report_stalls();
+        self.record_guest_metrics();
     }
 }

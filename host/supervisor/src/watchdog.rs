@@ -24,11 +24,12 @@ use forebay_store::{
 };
 use forebay_timeline::{ShardWatchdog, Timeline};
 use forebay_wasm::latest_tick;
-use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
+use metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 use tokio::time::{Instant, timeout};
 
+use super::Supervisor;
+use super::patrol::{self, Patrol, Wakeup, probe};
 use super::preconditions::Verdict;
-use super::{Supervisor, probe};
 
 const OVERDUE: &str = "forebay_overdue_seconds";
 const STUCK: &str = "forebay_stuck_runs";
@@ -44,6 +45,11 @@ pub(super) fn describe() {
     describe_gauge!(OVERDUE, Unit::Seconds, "Age of the oldest work that is due and has no reason to wait, by stage");
     describe_gauge!(STUCK, "Runs that wait for a request which has been failing for over a minute, across all hosts");
     describe_counter!(REPAIRS, "Repairs that the watchdog has started, by stage");
+}
+
+/// Returns the counter of a stage's repairs.
+fn repairs(stage: Stage) -> Counter {
+    counter!(REPAIRS, "stage" => stage.as_str())
 }
 
 /// A pack's first claimable run, and the outcomes of its runs so far.
@@ -69,8 +75,6 @@ pub struct Watchdog {
     backoff: RepairBackoff,
     /// The store's time and the monotonic time in the previous round.
     previous_time: Option<(Timestamp, Duration)>,
-    /// When the next round is due if the store stays quiet.
-    round_at: Instant,
     /// The latest trace of a wrong clock, and its monotonic time.
     clock_fault: Option<(Finding, Duration)>,
     /// The stalls of the latest complete round.
@@ -79,13 +83,41 @@ pub struct Watchdog {
     failing_requests: Option<Finding>,
 }
 
+impl Patrol for Watchdog {
+    async fn pause(&self) -> Wakeup {
+        env::sleep(ROUND_INTERVAL).await;
+        Wakeup::Elapsed
+    }
+
+    fn is_settled(&self) -> bool {
+        self.store.is_quiet()
+    }
+
+    async fn round(&mut self) -> Instant {
+        // An incomplete round is repeated even if the store is quiet.
+        let mut due_at = env::deadline(Duration::ZERO);
+        // The store reports its own failures. Ages stand still in the meantime.
+        match timeout(ROUND_TIMEOUT, self.check_stages()).await {
+            Ok(Ok(next)) => due_at = next,
+            Ok(Err(error)) => tracing::debug!(%error, "watchdog round failed"),
+            Err(_) => tracing::warn!("watchdog round timed out"),
+        }
+        self.publish_findings();
+        due_at
+    }
+
+    fn idle_round(&mut self) {
+        self.publish_findings();
+    }
+}
+
 impl Watchdog {
     /// Creates a watchdog, which reports through the findings of `supervisor`.
     pub fn new(supervisor: Supervisor, timeline: Timeline) -> Self {
         let store = supervisor.shared.deps.store.clone();
         for stage in Stage::ALL {
             gauge!(OVERDUE, "stage" => stage.as_str()).set(0.0);
-            counter!(REPAIRS, "stage" => stage.as_str()).increment(0);
+            repairs(stage).increment(0);
         }
         gauge!(STUCK).set(0.0);
         Self {
@@ -102,7 +134,6 @@ impl Watchdog {
             reads: Stopwatch::default(),
             backoff: RepairBackoff::default(),
             previous_time: None,
-            round_at: env::deadline(Duration::ZERO),
             clock_fault: None,
             stalls: Vec::new(),
             failing_requests: None,
@@ -111,35 +142,31 @@ impl Watchdog {
 
     /// Runs rounds until the task is aborted.
     pub async fn run(mut self) {
-        loop {
-            if !self.store.is_quiet() || env::has_passed(self.round_at) {
-                self.round_at = env::deadline(Duration::ZERO);
-                // The store reports its own failures. Ages stand still in the meantime.
-                match timeout(ROUND_TIMEOUT, self.round()).await {
-                    Ok(Ok(overdue)) => self.respond(&overdue),
-                    Ok(Err(error)) => tracing::debug!(%error, "watchdog round failed"),
-                    Err(_) => tracing::warn!("watchdog round timed out"),
-                }
-            }
-            let now = self.supervisor.shared.deps.env.clock.monotonic();
-            self.clock_fault.take_if(|(_, at)| now > *at + CLOCK_REPORT_TIME);
-            let mut findings = [self.stalls.clone(), self.timeline.backpressure()].concat();
-            findings.extend(self.clock_fault.iter().map(|(finding, _)| finding.clone()));
-            findings.extend(self.failing_requests.clone());
-            self.supervisor.shared.state.lock().watchdog = findings;
-            env::sleep(ROUND_INTERVAL).await;
-        }
+        let due_at = self.round().await;
+        patrol::run(self, due_at).await;
     }
 
-    /// Checks every stage, and returns the overdue work.
-    async fn round(&mut self) -> Result<Vec<Overdue>, StoreError> {
+    /// Hands the current findings to readiness.
+    fn publish_findings(&mut self) {
+        let now = self.supervisor.shared.deps.env.clock.monotonic();
+        self.clock_fault.take_if(|(_, at)| now > *at + CLOCK_REPORT_TIME);
+        let mut findings = [self.stalls.clone(), self.timeline.backpressure()].concat();
+        findings.extend(self.clock_fault.iter().map(|(finding, _)| finding.clone()));
+        findings.extend(self.failing_requests.clone());
+        self.supervisor.shared.state.lock().watchdog = findings;
+    }
+
+    /// Checks every stage, and responds to the overdue work. Returns when to check again if the store stays quiet.
+    async fn check_stages(&mut self) -> Result<Instant, StoreError> {
         let local_time = self.supervisor.shared.deps.env.now();
         let overview = self.store.watchdog().overview(local_time).await?;
         self.check_clock(&overview, local_time).await?;
         let time = overview.time;
 
         let shards = self.shards.round(time).await?;
-        shards.repairs.iter().for_each(|stage| counter!(REPAIRS, "stage" => stage.as_str()).increment(1));
+        for &stage in &shards.repairs {
+            repairs(stage).increment(1);
+        }
         if shards.corrected > 0 {
             self.report_clock(format!(
                 "a clock was ahead: {} messages that waited for it are due now",
@@ -158,8 +185,9 @@ impl Watchdog {
         for (stage, age) in [(Stage::Steps, steps), (Stage::Schedules, ticks), (Stage::Reads, reads)] {
             overdue.push(Overdue { stage, subject: "this host".to_owned(), age });
         }
-        self.round_at = env::deadline(self.next_due(&queues, shards.next_due, time.now).since(time.now));
-        Ok(overdue)
+        let due_at = env::deadline(self.next_due(&queues, shards.next_due, time.now).since(time.now));
+        self.respond(&overdue);
+        Ok(due_at)
     }
 
     /// Returns the earliest time at which work that this round has seen can be overdue without a further commit.
@@ -186,7 +214,7 @@ impl Watchdog {
         if self.backoff.should_repair(!stalls.is_empty()) {
             for (stage, stall) in &stalls {
                 tracing::error!(%stage, "{}; reconnecting and reconciling", stall.detail);
-                counter!(REPAIRS, "stage" => stage.as_str()).increment(1);
+                repairs(*stage).increment(1);
             }
             self.store.reconnect();
             self.shards.wake();
@@ -254,7 +282,7 @@ impl Watchdog {
             if is_resumed {
                 let span = forebay_platform::trace::run_span(id, None);
                 tracing::error!(parent: &span, "resumed a run that was waiting for steps that had finished");
-                counter!(REPAIRS, "stage" => Stage::Steps.as_str()).increment(1);
+                repairs(Stage::Steps).increment(1);
             }
         }
         self.steps.observe(self.stuck.last().copied())
