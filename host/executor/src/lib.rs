@@ -17,7 +17,7 @@
 //!
 //! The path of an HTTP step:
 //! 1. The guest starts it and pauses (`wasm::instance`), and `wasm::run` finds that it is not in the journal.
-//! 2. `durable` turns it into a `Disposition::Wait`, and `finish` asks for a permit (`timeline::step_lanes`).
+//! 2. `durable` turns it into a `Disposition::Wait`, and `finish` asks for a permit (`publisher::step_lanes`).
 //! 3. `store::queue::finalize` commits it. With a permit that the commit accepts, it is *direct*, and is sent at once
 //!    (`publisher::direct`). Otherwise it is *queued* as a message, which the timeline later claims and hands to
 //!    `publisher::batch`.

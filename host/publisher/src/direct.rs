@@ -1,6 +1,6 @@
 //! Sends the steps whose Publish Admission their run commits (STP-10).
 //!
-//! `timeline::step_lanes` obtains a [`StepPermit`], and `executor::finish` uses it after the commit. The attempt itself
+//! `step_lanes` obtains a [`StepPermit`], and `executor::finish` uses it after the commit. The attempt itself
 //! is the same as for a queued message.
 
 use std::sync::Arc;

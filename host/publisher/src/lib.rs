@@ -30,6 +30,7 @@ mod message;
 mod outcomes;
 mod permits;
 mod routes;
+mod step_lanes;
 mod store_retry;
 
 mod attempt;
@@ -85,6 +86,7 @@ pub use permits::{InFlightPermit, PermitPool, ShardPermits};
 use routes::Routes;
 pub use send_deadline::SendDeadline;
 use sql::{SqlContext, SqlDestination};
+pub use step_lanes::{DIRECT_STEPS_MAX, NewStep, PermitChannel, PermitRequest, StepLanes};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;

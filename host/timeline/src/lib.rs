@@ -12,8 +12,8 @@
 //!
 //! The *feed* is a shard's stream of changed message rows. A queued step is a message like any other: `feed` reads it,
 //! `index` queues it in its lane, `schedule` picks the lane, and `session::claim` hands it to the publisher. A direct
-//! step only takes the permits (`step_lanes`). A *claim* here is of a message, not of a WorkItem, and a *settlement* is
-//! the publisher's report of what became of it.
+//! step only takes the permits (`claims::direct`). A *claim* here is of a message, not of a WorkItem, and a *settlement*
+//! is the publisher's report of what became of it.
 //!
 //! Invariants:
 //! - The index is derived from SQL, so deleting it loses nothing. A corrupt index is quarantined and rebuilt.
@@ -55,7 +55,6 @@ mod schedule;
 mod session;
 mod shard;
 mod status;
-mod step_lanes;
 mod values;
 mod watchdog;
 mod watchers;
@@ -94,8 +93,7 @@ use self::reports::LaneReports;
 use self::request::ShardRequest;
 use self::shard::Shard;
 use self::status::ShardStatus;
-pub use self::step_lanes::StepLanes;
-use forebay_publisher::Publisher;
+use forebay_publisher::{Publisher, StepLanes};
 
 /// Timeout for a request to a session, which may first have to finish an index batch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -234,7 +232,7 @@ impl Timeline {
 
     /// Returns the lanes from which runs get permits for their new steps.
     pub fn step_lanes(&self) -> StepLanes {
-        StepLanes::new(self.shards.iter().map(|shard| Arc::clone(&shard.status)).collect(), self.store.clone())
+        StepLanes::new(self.shards.iter().map(|shard| Arc::clone(&shard.status.permit_channel)), self.store.clone())
     }
 
     /// Wakes all shards to recheck the feed and the clock.

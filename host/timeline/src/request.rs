@@ -1,43 +1,17 @@
-//! Requests to a locally owned shard from operators, the watchdog and runs, and their responses.
+//! Requests to a locally owned shard from operators and the watchdog, and their responses.
 //!
 //! The session serves a [`ShardRequest`] in a dedicated work class, visiting a limited number of lanes per turn. Each
 //! view is a consistent snapshot, but different views may be taken at different times.
-
-use std::time::Duration;
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
-use forebay_core::model::queue::QueueClass;
 use forebay_store::CheckpointRow;
 use tokio::sync::{mpsc, oneshot};
 
-use forebay_publisher::{ClaimedMessage, ClaimedSteps, ReusablePermit};
-
 /// Capacity of a session's request channel.
 pub(super) const REQUESTS_MAX: usize = 16;
-/// Number of steps that a run can claim at once. Further ones become messages.
-pub(super) const STEPS_MAX: usize = 256;
-
-/// A request to claim those of a run's new steps that belong to one shard.
-pub(super) struct StepRequest {
-    /// The run's class.
-    pub class: QueueClass,
-    /// At least one.
-    pub steps: Vec<NewStep>,
-    /// The permits of the run's answered steps, in any shard. There are none if it executes under a claim.
-    pub reusable: Vec<ReusablePermit>,
-    /// Dropped if nothing is claimed.
-    pub reply: oneshot::Sender<ClaimedSteps>,
-}
-
-/// A step that its run is about to store.
-pub(super) struct NewStep {
-    pub message: ClaimedMessage,
-    /// The time since its run began its turn.
-    pub head_start: Duration,
-}
 
 /// A request to a session, with its reply channel.
 #[derive(Debug)]

@@ -67,9 +67,9 @@ use super::database::IndexError;
 use super::index::Index;
 use super::metrics::ShardMetrics;
 use super::recovery;
-use super::request::{Audit, REQUESTS_MAX, STEPS_MAX, ShardRequest};
+use super::request::{Audit, REQUESTS_MAX, ShardRequest};
 use super::status::{BackpressureStatus, Repair, ShardStatus};
-use forebay_publisher::{ClaimedMessage, Settlement};
+use forebay_publisher::{ClaimedMessage, DIRECT_STEPS_MAX, Settlement};
 
 /// Attempt duration after which a destination counts as slow.
 const SLOW_AFTER: Duration = Duration::from_millis(500);
@@ -417,7 +417,7 @@ impl<'s> Session<'s> {
         let mut arrived = Vec::new();
         let mut records = 0;
         while arrived.len() < runs
-            && records < STEPS_MAX
+            && records < DIRECT_STEPS_MAX
             && let Some(request) = self.inbox.steps.take()
         {
             records += request.steps.len();

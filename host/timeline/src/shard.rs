@@ -261,7 +261,7 @@ impl Shard {
         );
         let (inbox, pages, requests) = Inbox::new(options.claimed_max);
         self.resources.track_settlements(&inbox.settlement_tx);
-        *self.status.step_sender.lock() = Some(inbox.step_tx.clone());
+        self.status.permit_channel.connect(inbox.step_tx.clone());
         let deps = SessionDeps { ctx: &self.ctx, status: &self.status, metrics: &self.metrics };
         let mut session =
             Session::new(deps, SessionLease::new(lease, lease_rx), config, restored, checkpointer, inbox)?;

@@ -1,20 +1,22 @@
 //! Shard status, written by the actor and read through the timeline handle.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_api::ShardFault;
 use forebay_core::lanes::{BlockReason, ResourcePressure};
 use forebay_core::watchdog::Overdue;
+use forebay_publisher::PermitChannel;
 use forebay_store::{ShardId, Store};
 use parking_lot::Mutex;
 use strum::IntoStaticStr;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use forebay_platform::env;
 
-use super::request::{RequestSender, StepRequest};
+use super::request::RequestSender;
 
 /// Time that a shard may take to move between hosts or to recover before it counts as stalled.
 const TRANSITION_TIME_MAX: Duration = Duration::from_secs(30);
@@ -53,8 +55,8 @@ pub(super) struct ShardStatus {
     /// Set whenever the shard stops being active or remote.
     transition_deadline: Mutex<Option<Instant>>,
     request_sender: Mutex<RequestSender>,
-    /// The channel of the latest session, which closes it when it stops claiming.
-    pub step_sender: Mutex<Option<mpsc::Sender<StepRequest>>>,
+    /// Where runs ask for permits. It is open while the shard is active.
+    pub permit_channel: Arc<PermitChannel>,
     /// The actor's latest panic since startup.
     pub fault: Mutex<Option<ShardFault>>,
     pub backpressure: Mutex<BackpressureStatus>,
@@ -80,6 +82,7 @@ impl ShardStatus {
         {
             store.shards().set_local(*shard, is_active);
         }
+        self.permit_channel.set_open(is_active);
         self.set(&self.active, is_active);
     }
 
@@ -116,11 +119,6 @@ impl ShardStatus {
 
     pub(super) fn set_request_sender(&self, request_sender: RequestSender) {
         *self.request_sender.lock() = request_sender;
-    }
-
-    /// Returns the channel for claiming new steps, if the shard is active.
-    pub(super) fn step_sender(&self) -> Option<mpsc::Sender<StepRequest>> {
-        self.is_active().then(|| self.step_sender.lock().clone())?
     }
 
     /// Ends the session gracefully, so that the shard can be repaired.

@@ -4,7 +4,7 @@
 //! Publish Admission, and its response clears that again. If the attempt ends in any other way, the step becomes a
 //! message that is `publishing`, to which the ordinary rules for outcomes and recovery apply.
 //!
-//! The run asks the lane through `timeline::step_lanes`, `queue::finalize` commits the admission, and
+//! The run asks the lane through `publisher::step_lanes`, `queue::finalize` commits the admission, and
 //! `publisher::direct` sends the request. The outcome comes back to `queue::finalize` if the run records it with its
 //! next steps, and to [`end`] otherwise.
 //!

@@ -9,11 +9,10 @@ use forebay_core::lanes::{AttemptHealth, BlockReason, Permit};
 use forebay_core::model::destination::{Destinations, delivery_policy};
 use forebay_core::model::destination_lane::LaneName;
 use forebay_core::model::queue::QueueClass;
-use forebay_publisher::{ClaimKind, ClaimedMessage, ReusablePermit};
+use forebay_publisher::{ClaimKind, ClaimedMessage, NewStep, ReusablePermit};
 
 use super::{Claim, ClaimState, ClaimTurn, Claims, DirectClaim, NewClaim, PendingClaim};
 use crate::keys::{ClaimKey, LaneNumber};
-use crate::request::NewStep;
 
 impl ClaimTurn<'_, '_> {
     /// Opens the lane of a step. Returns `None` if the step cannot be attempted directly, whatever the lane's state.

@@ -15,9 +15,8 @@ use crate::clock::Interval;
 use crate::context::ShardContext;
 use crate::database::IndexError;
 use crate::metrics::ShardMetrics;
-use crate::request::StepRequest;
 use crate::schedule::Discovery;
-use forebay_publisher::{SendDeadline, Settlement, ShardPermits, TimeUpperBound};
+use forebay_publisher::{PermitRequest, SendDeadline, Settlement, ShardPermits, TimeUpperBound};
 
 /// Estimated memory per claim, including publisher state but not the message body.
 pub(super) const CLAIM_BYTES: usize = 1_024;
@@ -112,7 +111,7 @@ impl<'s> Claimer<'s> {
     pub(super) fn claim_steps(
         &mut self,
         queues: &mut Queues,
-        arrived: Vec<StepRequest>,
+        arrived: Vec<PermitRequest>,
         destinations: &Destinations,
         pressure: &ResourcePressure,
         (lease, lease_deadline): (ShardLease, &SendDeadline),
@@ -124,7 +123,7 @@ impl<'s> Claimer<'s> {
             let mut turn = ClaimTurn::new(batch, schedule, &self.permits, now);
             // The channel of each run that has got something, and how many of the pending claims are its own.
             let mut replies = Vec::new();
-            for StepRequest { class, steps, reusable, reply } in arrived {
+            for PermitRequest { class, steps, reusable, reply } in arrived {
                 if reply.is_closed() {
                     continue;
                 }

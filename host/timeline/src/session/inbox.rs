@@ -4,8 +4,8 @@ use tokio::sync::mpsc;
 
 use crate::claims::OVERDRAFT_MAX;
 use crate::feed::{PAGES_MAX, Page};
-use crate::request::{REQUESTS_MAX, ShardRequest, StepRequest};
-use forebay_publisher::Settlement;
+use crate::request::{REQUESTS_MAX, ShardRequest};
+use forebay_publisher::{PermitRequest, Settlement};
 
 /// Maximum number of settlements applied per turn.
 pub(super) const SETTLEMENTS_MAX: usize = 256;
@@ -67,8 +67,8 @@ pub(crate) struct Inbox {
     pub(super) pages: Peekable<Page>,
     pub(super) requests: Peekable<ShardRequest>,
     /// One item per run that waits for its steps to be claimed.
-    pub(super) steps: Peekable<StepRequest>,
-    pub step_tx: mpsc::Sender<StepRequest>,
+    pub(super) steps: Peekable<PermitRequest>,
+    pub step_tx: mpsc::Sender<PermitRequest>,
     settlement_rx: mpsc::Receiver<Settlement>,
     /// Cloned for each claim. Also keeps the channel open.
     pub settlement_tx: mpsc::Sender<Settlement>,

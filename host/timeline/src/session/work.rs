@@ -16,10 +16,10 @@ use crate::feed::{PAGE_ROWS_MAX, PAGES_MAX, ROW_BYTES};
 use crate::keys::LaneNumber;
 use crate::recovery;
 use crate::renewals::LeaseState;
-use crate::request::{REQUESTS_MAX, STEPS_MAX, ShardRequest};
+use crate::request::{REQUESTS_MAX, ShardRequest};
 use crate::schedule::{self, TURN_BYTES, TURN_MESSAGES_MAX};
 use crate::values::Entry;
-use forebay_publisher::Settlement;
+use forebay_publisher::{DIRECT_STEPS_MAX, Settlement};
 
 /// Outcomes get double weight because they release the capacity that other classes wait for.
 const OUTCOME_WEIGHT: u32 = 8;
@@ -50,7 +50,7 @@ fn share(class: WorkClass, claimed_max: usize) -> WorkShare {
         WorkClass::LeaseFence => reserved(LOW_WEIGHT, 1, 1, INDEX_TURN_TIME),
         WorkClass::OutcomeAndControl => {
             let control = recovery::ROWS_MAX as usize + RECONCILE_BATCH_MAX + RECONFIGURE_BATCH_MAX;
-            reserved(OUTCOME_WEIGHT, claimed_max, SETTLEMENTS_MAX + 2 * STEPS_MAX + control, STORE_TURN_TIME)
+            reserved(OUTCOME_WEIGHT, claimed_max, SETTLEMENTS_MAX + 2 * DIRECT_STEPS_MAX + control, STORE_TURN_TIME)
         }
         WorkClass::SourceApply => {
             let page = PAGE_ROWS_MAX as usize;

@@ -93,7 +93,7 @@ impl Executor {
         harness.barrier().await;
         let (sender, offers) = mpsc::unbounded_channel();
         host.publisher.offer_answers_to(TIMEOUT, move |answer| _ = sender.send(answer));
-        let lanes = StepLanes { wait_max: TIMEOUT, ..host.timeline.step_lanes() };
+        let lanes = host.timeline.step_lanes().with_wait_max(TIMEOUT);
         let executor = Self { harness, host, lanes, offers };
         executor.wait_for_claims(0).await;
         executor
@@ -508,7 +508,7 @@ async fn steps_that_were_never_stored_do_not_hold_up_the_shard() {
     let host = harness.start_with("timeline", Arc::clone(&harness.clock), 8).await;
     host.wait_until_active().await;
     harness.barrier().await;
-    let lanes = StepLanes { wait_max: TIMEOUT, ..host.timeline.step_lanes() };
+    let lanes = host.timeline.step_lanes().with_wait_max(TIMEOUT);
     let run = harness.run_of("acme").await;
     for _ in 0..12 {
         assert_eq!(lanes.acquire(&run.tenant, run.id, run.class, &[harness.step("ok")], &[]).await.len(), 1);
@@ -523,8 +523,8 @@ async fn steps_that_were_never_stored_do_not_hold_up_the_shard() {
 async fn session_that_does_not_reply_cannot_hold_a_response_past_a_timer() {
     let (mut executor, run, answer) = Executor::with_busy_lane().await;
     let (stalled, _requests) = mpsc::channel(1);
-    *executor.lanes.shards[0].step_sender.lock() = Some(stalled);
-    executor.lanes.wait_max = 2 * TIMEOUT;
+    executor.host.timeline.shards[0].status.permit_channel.connect(stalled);
+    executor.lanes = executor.lanes.with_wait_max(2 * TIMEOUT);
     assert!(answer.begin_commit());
     answer.precede_timer(Duration::ZERO);
     let step = executor.harness.step("narrow");

@@ -1,12 +1,13 @@
 //! Lets a run ask the lanes of this host's shards for permits, before it stores its new steps (STP-10).
 //!
-//! This is the caller's side. The sessions decide, in `claims::direct`. They reply at once, so no run waits for a
-//! busy lane: a step that gets no permit becomes a message.
+//! This is the caller's side. The shards' sessions decide, in `timeline::claims::direct`. They reply at once, so no run
+//! waits for a busy lane: a step that gets no permit becomes a message.
 //!
 //! `executor::finish` asks, and commits the admissions (see `store::flows::direct`). Only then may a permit be used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_core::model::ids::WorkItemId;
@@ -15,27 +16,81 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_platform::env;
 use forebay_store::{Payload, ShardId, Store};
-use tokio::sync::oneshot;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
-use super::request::{NewStep, STEPS_MAX, StepRequest};
-use super::status::ShardStatus;
-use forebay_publisher::{Answer, ClaimKind, ClaimedMessage, StepPermit};
+use super::answer::{Answer, ReusablePermit};
+use super::direct::{ClaimedSteps, StepPermit};
+use super::message::{ClaimKind, ClaimedMessage};
 
 /// The longest wait for a session's reply. A session can be held up by a request to the store.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// Number of steps that a run can claim at once. Further ones become messages.
+pub const DIRECT_STEPS_MAX: usize = 256;
+
+/// A request to claim those of a run's new steps that belong to one shard.
+pub struct PermitRequest {
+    /// The run's class.
+    pub class: QueueClass,
+    /// At least one.
+    pub steps: Vec<NewStep>,
+    /// The permits of the run's answered steps, in any shard. There are none if it executes under a claim.
+    pub reusable: Vec<ReusablePermit>,
+    /// Dropped if nothing is claimed.
+    pub reply: oneshot::Sender<ClaimedSteps>,
+}
+
+/// A step that its run is about to store.
+pub struct NewStep {
+    /// The claim that it asks for.
+    pub message: ClaimedMessage,
+    /// The time since its run began its turn.
+    pub head_start: Duration,
+}
+
+/// The way from runs to the session of one shard. It outlives the sessions, and is closed at first.
+#[derive(Default)]
+pub struct PermitChannel {
+    is_open: AtomicBool,
+    sender: Mutex<Option<mpsc::Sender<PermitRequest>>>,
+}
+
+impl PermitChannel {
+    /// Directs requests to a new session, which closes its receiver when it stops claiming.
+    pub fn connect(&self, session: mpsc::Sender<PermitRequest>) {
+        *self.sender.lock() = Some(session);
+    }
+
+    /// Says whether runs may ask the shard, which they may while it is active on this host.
+    pub fn set_open(&self, is_open: bool) {
+        self.is_open.store(is_open, Ordering::Release);
+    }
+
+    fn sender(&self) -> Option<mpsc::Sender<PermitRequest>> {
+        if self.is_open.load(Ordering::Acquire) { self.sender.lock().clone() } else { None }
+    }
+}
 
 /// The Destination Lanes of the shards that are active on this host. Clones share state.
 #[derive(Clone)]
 pub struct StepLanes {
-    pub(super) shards: Arc<[Arc<ShardStatus>]>,
-    pub(super) store: Store,
-    pub(super) wait_max: Duration,
+    shards: Arc<[Arc<PermitChannel>]>,
+    store: Store,
+    wait_max: Duration,
 }
 
 impl StepLanes {
-    pub(super) fn new(shards: Arc<[Arc<ShardStatus>]>, store: Store) -> Self {
-        Self { shards, store, wait_max: WAIT_MAX }
+    /// Creates the lanes of `shards`, which are in the order of their IDs. The steps of any other shard get no permits.
+    pub fn new(shards: impl IntoIterator<Item = Arc<PermitChannel>>, store: Store) -> Self {
+        Self { shards: shards.into_iter().collect(), store, wait_max: WAIT_MAX }
+    }
+
+    /// Replaces the longest wait for a session's reply.
+    #[cfg(feature = "test-util")]
+    #[must_use]
+    pub fn with_wait_max(self, wait_max: Duration) -> Self {
+        Self { wait_max, ..self }
     }
 
     /// Returns permits for those of a run's new `steps` that their lanes admit at once. The others become messages.
@@ -53,11 +108,11 @@ impl StepLanes {
         // All shards are asked before any reply is awaited, so that they work in parallel within one deadline.
         let mut responses = Vec::new();
         for (shard, steps) in self.candidates(tenant, run, steps) {
-            let Some(status) = self.shards.get(usize::from(shard.0)) else { continue };
-            let Some(session) = status.step_sender() else { continue };
+            let Some(channel) = self.shards.get(usize::from(shard.0)) else { continue };
+            let Some(session) = channel.sender() else { continue };
             let reusable = answers.iter().filter_map(|answer| answer.permit.clone()).collect();
             let (reply, response) = oneshot::channel();
-            if session.try_send(StepRequest { class, steps, reusable, reply }).is_ok() {
+            if session.try_send(PermitRequest { class, steps, reusable, reply }).is_ok() {
                 responses.push(response);
             }
         }
@@ -94,7 +149,7 @@ impl StepLanes {
             !tag.is_timer && message.due_after == Some(Duration::ZERO) && !throttled.contains(&&message.destination)
         });
         let mut shards = BTreeMap::<_, Vec<_>>::new();
-        for (message, tag) in due.take(STEPS_MAX) {
+        for (message, tag) in due.take(DIRECT_STEPS_MAX) {
             let claim = ClaimedMessage {
                 id: message.id,
                 kind: ClaimKind::Direct { run, number: tag.number },
