@@ -72,12 +72,12 @@ pub struct ExecutorDeps {
     pub env: Env,
     /// Transport for batch reads.
     pub transport: Arc<dyn ReadTransport>,
-    /// Source of per-tenant settings, if there are any.
-    pub resources: Option<Arc<ResourceCache>>,
+    /// Source of the seed keys, and of each tenant's settings and subscribers.
+    pub resources: Arc<ResourceCache>,
     /// Where runs stay while they wait for steps.
     pub residents: Residents,
-    /// The lanes that may admit steps at once. Without them, every step queues on the timeline.
-    pub lanes: Option<StepLanes>,
+    /// The lanes that may admit steps at once.
+    pub lanes: StepLanes,
     /// Tokio runtime for executions, separate from the one that runs intake and the timeline.
     pub runtime: Handle,
 }
@@ -196,7 +196,7 @@ impl Executors {
 
     /// Returns the generations whose runs can be executed: the loaded ones, or none while a seed key is missing (RND-4).
     pub fn generations(&self) -> Vec<GenerationNumber> {
-        if self.shared.deps.resources.as_ref().is_some_and(|resources| !resources.has_seed_keys()) {
+        if !self.shared.deps.resources.has_seed_keys() {
             return Vec::new();
         }
         self.shared.deps.generations.numbers(&self.shared.deps.pack)

@@ -84,12 +84,8 @@ impl Recorder {
         disposition: &Disposition,
         answers: &[Answer],
     ) -> Vec<StepPermit> {
-        match (&self.deps.lanes, disposition) {
-            (Some(lanes), Disposition::Wait { messages, .. }) => {
-                lanes.acquire(&item.tenant, item.id, item.class, messages, answers).await
-            }
-            _ => Vec::new(),
-        }
+        let Disposition::Wait { messages, .. } = disposition else { return Vec::new() };
+        self.deps.lanes.acquire(&item.tenant, item.id, item.class, messages, answers).await
     }
 
     /// Records the outcome of a claimed row, or a failure if the outcome cannot be stored.

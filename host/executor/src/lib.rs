@@ -88,7 +88,6 @@ pub use report::{FlowTrace, StepResult, TracedStep, result_to_json};
 pub use rerun::{Commit, Ending, PUBLIC_URL, Rerun, RunInput};
 pub use residents::ResidencyOptions;
 pub use row::ClaimTimes;
-pub use runner::derive_seed;
 pub use slots::{Reservation, Slots, rows_in_flight_max};
 pub use streak::STREAK_ITEMS_MAX;
 

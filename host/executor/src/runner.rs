@@ -7,14 +7,14 @@ use std::time::Duration;
 use forebay_core::model::event::{CONNECTION_KEY_PREFIX, Event};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::message::{DueAction, NewMessage};
+use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::work_item::{CRASHES_MAX, ClaimedWorkItem, WorkType};
 use forebay_platform::trace::{Operation, run_span};
 use forebay_store::Disposition;
-use forebay_tenants::{ResourceCache, Settings, TenantError};
+use forebay_tenants::Settings;
 use forebay_wasm::{CROWDED_OUT_AFTER, Deadline, LogBuffer, RandomSeed, RunOutcome};
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
@@ -178,9 +178,8 @@ impl FlowRunner {
 
     /// Gives a run's output its subscribers and idempotency keys. Returns `false` if the subscribers cannot be read.
     async fn address(&self, messages: &mut Vec<NewMessage>, keys: OutputKeys, event: &Event) -> bool {
-        if let Some(resources) = &self.deps.resources
-            && messages.iter().any(|message| message.destination.message_type().is_some())
-        {
+        let resources = &self.deps.resources;
+        if messages.iter().any(|message| message.destination.message_type().is_some()) {
             // A host that is behind would silently skip a new subscriber.
             if Box::pin(resources.sync()).await.is_err() {
                 return false;
@@ -300,9 +299,8 @@ impl FlowRunner {
         }
         // A step whose absolute URL matches no base URL is refused for good, so first look for a binding that this host
         // has not seen yet.
-        if let Some(resources) = &self.deps.resources
-            && execution.has_unresolved_url(&input.event, self.host())
-            && Box::pin(resources.sync()).await.is_err()
+        if execution.has_unresolved_url(&input.event, self.host())
+            && Box::pin(self.deps.resources.sync()).await.is_err()
         {
             return Ok((Ok(Disposition::Release), None));
         }
@@ -361,9 +359,9 @@ impl FlowRunner {
 
     async fn seed(&self, item: &ClaimedWorkItem, input: &Input) -> Result<RandomSeed, Failure> {
         let store = &self.deps.service.repository;
-        let mut seed = derive_seed(self.deps.resources.as_deref(), item.seed_key, &input.event, input.action.as_ref())
-            .await
-            .map_err(|error| Failure::new(FailureClass::NotRun, error.to_string()))?;
+        let key = self.deps.resources.seed_key(item.seed_key).await;
+        let key = key.map_err(|error| Failure::new(FailureClass::NotRun, error.to_string()))?;
+        let mut seed = RandomSeed::derive(&key, &input.event, input.action.as_ref());
         if item.replay {
             seed.redraws = Box::pin(query_with_retry(|| store.journals().redraws(item.id))).await?;
         }
@@ -371,8 +369,8 @@ impl FlowRunner {
     }
 
     fn settings(&self, event: &Event) -> Result<Option<Arc<Settings>>, Failure> {
-        let Some(resources) = &self.deps.resources else { return Ok(None) };
-        resources
+        self.deps
+            .resources
             .settings(&event.tenant, &event.pack)
             .map_err(|error| Failure::new(FailureClass::Host, error.to_string()))
     }
@@ -405,24 +403,6 @@ impl FlowRunner {
 
     pub(super) fn monotonic(&self) -> Duration {
         self.deps.env.clock.monotonic()
-    }
-}
-
-/// Returns the seed of an original run that uses the seed key `number`. Without `resources`, as in a benchmark, there are no
-/// keys, and the seed is no secret.
-///
-/// # Errors
-///
-/// Fails if this host lacks the key.
-pub async fn derive_seed(
-    resources: Option<&ResourceCache>,
-    number: u32,
-    event: &Event,
-    timer: Option<&DueAction>,
-) -> Result<RandomSeed, TenantError> {
-    match resources {
-        Some(resources) => Ok(RandomSeed::derive(&resources.seed_key(number).await?, event, timer)),
-        None => Ok(RandomSeed::public(event, timer)),
     }
 }
 

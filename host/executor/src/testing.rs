@@ -17,9 +17,11 @@ use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env::{Env, ManualClock};
+use forebay_publisher::StepLanes;
 use forebay_store::testing::RawConnection;
 use forebay_store::testing::{Fixture, GENERATION, ROUTE, START, pack};
 use forebay_store::{ClaimRequest, EnqueueOutcome, NewEvent, Store, Webhook};
+use forebay_tenants::Tenants;
 use forebay_wasm::{Deadline, FlowOutput, Invocation, RunOutcome, Segment};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -33,9 +35,10 @@ use super::{
 };
 use crate::service::WorkItemService;
 
-/// A store, a generation catalog and a manual clock.
+/// A store, its tenants, a generation catalog and a manual clock.
 pub struct Harness {
     pub store: Store,
+    pub tenants: Tenants,
     pub env: Env,
     pub clock: Arc<ManualClock>,
     pub generations: Generations,
@@ -118,27 +121,28 @@ pub fn mixed_manifest() -> Manifest {
 
 impl Harness {
     pub async fn new() -> Self {
-        Self::from_fixture(Fixture::starting_at(START).await)
+        Self::from_fixture(Fixture::starting_at(START).await).await
     }
 
     /// Creates a harness that uses the system clock. Advancing `clock` has no effect.
     pub async fn with_system_clock() -> Self {
-        Self::from_fixture(Fixture::with_system_clock().await)
+        Self::from_fixture(Fixture::with_system_clock().await).await
     }
 
     /// Creates a harness on a database server that other hosts can share.
     pub async fn on_server() -> Self {
-        Self::from_fixture(Fixture::on_server().await)
+        Self::from_fixture(Fixture::on_server().await).await
     }
 
     /// Creates another host on the same database, with no generations loaded.
     pub async fn peer(&self) -> Self {
-        Self::from_fixture(self.fixture.peer(7).await)
+        Self::from_fixture(self.fixture.peer(7).await).await
     }
 
-    fn from_fixture(fixture: Fixture) -> Self {
+    async fn from_fixture(fixture: Fixture) -> Self {
         let (store, env, clock) = (fixture.store.clone(), fixture.env.clone(), Arc::clone(&fixture.clock));
-        Self { store, env, clock, generations: Generations::default(), generation: GENERATION, fixture }
+        let tenants = forebay_tenants::testing::tenants(&store, fixture.directory.path(), &env).await;
+        Self { store, tenants, env, clock, generations: Generations::default(), generation: GENERATION, fixture }
     }
 
     /// Returns the store's temporary directory, which is deleted with the harness.
@@ -182,8 +186,9 @@ impl Harness {
     pub fn deps(&self, options: ExecuteOptions) -> ExecutorDeps {
         ExecutorDeps {
             residents: Residents::new(ResidencyOptions::default(), self.env.clone()),
-            lanes: None,
-            resources: None,
+            // This host owns no shard, so every step becomes a message.
+            lanes: StepLanes::new([], self.store.clone()),
+            resources: Arc::clone(self.tenants.resources()),
             pack: pack(),
             options,
             service: WorkItemService::new(self.store.clone()),

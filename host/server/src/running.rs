@@ -310,9 +310,9 @@ impl RunningApp {
         publisher.offer_answers_to(forebay_publisher::HOLD_MAX, move |answer| runs.offer(answer));
         let deps = SupervisorDeps {
             residents,
-            lanes: Some(timeline.step_lanes()),
-            resources: Some(Arc::clone(tenants.resources())),
-            credentials: Some(Arc::clone(tenants.credentials())),
+            lanes: timeline.step_lanes(),
+            resources: Arc::clone(tenants.resources()),
+            credentials: Arc::clone(tenants.credentials()),
             service: WorkItemService::new(self.store.clone()),
             store: self.store.clone(),
             guests,

@@ -38,7 +38,7 @@ const REHEARSALS_MAX: usize = 2;
 #[derive(Clone)]
 pub struct DryRunner {
     pub(super) store: Store,
-    pub(super) resources: Option<Arc<ResourceCache>>,
+    pub(super) resources: Arc<ResourceCache>,
     /// Supplies base URLs. A dry run makes no calls.
     pub(super) transport: Arc<dyn ReadTransport>,
     pub(super) env: Env,
@@ -53,7 +53,7 @@ impl DryRunner {
     pub(super) fn new(deps: &SupervisorDeps, loader: Loader, options: &SuperviseOptions) -> Self {
         Self {
             store: deps.store.clone(),
-            resources: deps.resources.clone(),
+            resources: Arc::clone(&deps.resources),
             transport: Arc::clone(&deps.caller),
             env: deps.env.clone(),
             guest_runtime: deps.guest_runtime.clone(),

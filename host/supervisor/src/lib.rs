@@ -163,10 +163,10 @@ impl Default for SuperviseOptions {
 /// Dependencies of a [`Supervisor`].
 #[derive(Clone)]
 pub struct SupervisorDeps {
-    /// Source of per-tenant settings, if there are any.
-    pub resources: Option<Arc<ResourceCache>>,
-    /// The connections whose flows to run, if there are any.
-    pub credentials: Option<Arc<Credentials>>,
+    /// Source of the seed keys, and of each tenant's settings and subscribers.
+    pub resources: Arc<ResourceCache>,
+    /// The connections whose flows to run.
+    pub credentials: Arc<Credentials>,
     /// Database handle.
     pub store: Store,
     /// The service that executor pools use.
@@ -182,7 +182,7 @@ pub struct SupervisorDeps {
     /// Where runs stay while they wait for steps.
     pub residents: Residents,
     /// The lanes that may admit steps at once.
-    pub lanes: Option<StepLanes>,
+    pub lanes: StepLanes,
     /// Dedicated Tokio runtime for guests, so that CPU-bound guests cannot starve other tasks.
     pub guest_runtime: Handle,
 }
@@ -273,17 +273,15 @@ impl Supervisor {
         tasks.track(env::spawn("erasure", erasure::run(deps.store.clone())));
         tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
         tasks.track(env::spawn("wind-down", wind_down::run(deps.store.clone(), deps.env.clone())));
-        if let Some(credentials) = &deps.credentials {
-            let runner = ConnectionRunner::new(
-                deps.store.clone(),
-                deps.env.clone(),
-                Arc::clone(credentials),
-                Arc::clone(routes),
-                options.tenants.clone(),
-                options.connection_base.clone(),
-            );
-            tasks.track(env::spawn("connections", runner.run()));
-        }
+        let runner = ConnectionRunner::new(
+            deps.store.clone(),
+            deps.env.clone(),
+            Arc::clone(&deps.credentials),
+            Arc::clone(routes),
+            options.tenants.clone(),
+            options.connection_base.clone(),
+        );
+        tasks.track(env::spawn("connections", runner.run()));
         if !staged.is_empty() {
             tasks.track(env::spawn("startup activation", supervisor.clone().activate_staged(staged)));
         }
@@ -385,11 +383,7 @@ impl Supervisor {
     /// Returns what decides when the schedules of each tenant tick.
     pub fn schedule_planner(&self) -> SchedulePlanner {
         let Shared { options, deps, .. } = &*self.shared;
-        SchedulePlanner {
-            tenants: options.tenants.clone(),
-            resources: deps.resources.clone(),
-            credentials: deps.credentials.clone(),
-        }
+        SchedulePlanner::new(options.tenants.clone(), &deps.resources, &deps.credentials)
     }
 
     async fn poll_schedules(&self) {

@@ -199,7 +199,7 @@ impl Pools {
 
     fn executor_deps(&self, pack: &PackName) -> ExecutorDeps {
         ExecutorDeps {
-            resources: self.deps.resources.clone(),
+            resources: Arc::clone(&self.deps.resources),
             pack: pack.clone(),
             options: self.options.execute.clone(),
             service: self.deps.service.clone(),

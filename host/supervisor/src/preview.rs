@@ -166,8 +166,7 @@ impl DryRunner {
             if item.replayed_at.is_some() {
                 continue;
             }
-            let recording =
-                Recording::load(&self.store, self.resources.as_deref(), event, item, self.env.now()).await?;
+            let recording = Recording::load(&self.store, &self.resources, event, item, self.env.now()).await?;
             let Some(mut recording) = recording else { continue };
             if !Recording::is_seed_spent(item, &detail.work_items) {
                 recording.conceal_seed();

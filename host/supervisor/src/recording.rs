@@ -16,7 +16,7 @@ use forebay_core::model::step::StepKind;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_core::model::work_item::{WorkState, WorkType};
-use forebay_executor::{RunInput, derive_seed};
+use forebay_executor::RunInput;
 use forebay_store::{ReplayBasis, Store, StoreError};
 use forebay_tenants::{ResourceCache, Settings};
 use forebay_wasm::RandomSeed;
@@ -56,7 +56,7 @@ impl Recording {
     /// Fails if the store cannot be read, and with [`StoreError::Unavailable`] if the run's seed cannot be derived.
     pub async fn load(
         store: &Store,
-        resources: Option<&ResourceCache>,
+        resources: &ResourceCache,
         event: &Event,
         item: &Run,
         now: Timestamp,
@@ -90,11 +90,11 @@ impl Recording {
             _ => due_at,
         };
         let redraws = if item.replay_of.is_some() { store.journals().redraws(item.id).await? } else { Vec::new() };
-        let seed = derive_seed(resources, item.seed_key, event, timer.as_ref()).await;
-        let seed = seed.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        let key =
+            resources.seed_key(item.seed_key).await.map_err(|error| StoreError::Unavailable(error.to_string()))?;
         let input = RunInput {
             id: item.id,
-            seed: RandomSeed { redraws, ..seed },
+            seed: RandomSeed { redraws, ..RandomSeed::derive(&key, event, timer.as_ref()) },
             event: event.clone(),
             timer,
             attempt: item.attempt.max(1),
@@ -112,7 +112,7 @@ impl Recording {
     pub(super) async fn for_replay(self, runner: &DryRunner, end: u32) -> Result<Option<Self>, StoreError> {
         let DryRunner { store, resources, env, .. } = runner;
         let Some(basis) = store.journals().replay_basis(self.input.id, end).await? else { return Ok(None) };
-        let (state, settings) = current_input(store, resources.as_deref(), &self.input.event, env.now()).await?;
+        let (state, settings) = current_input(store, resources, &self.input.event, env.now()).await?;
         let mut input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
         input.seed.redraws.push(store.journals().redraw(input.id, env.now(), basis.handled).await?);
         let ReplayBasis { handled, last_write } = basis;
@@ -241,7 +241,7 @@ impl Recording {
 /// Returns the state of an event's source and its tenant's settings.
 async fn current_input(
     store: &Store,
-    resources: Option<&ResourceCache>,
+    resources: &ResourceCache,
     event: &Event,
     now: Timestamp,
 ) -> Result<(Option<Bytes>, Option<Arc<Settings>>), StoreError> {
@@ -249,7 +249,7 @@ async fn current_input(
         Some(source) => store.records().get(&source, now).await?.map(|state| state.value),
         None => None,
     };
-    let settings = resources.map_or(Ok(None), |resources| resources.settings(&event.tenant, &event.pack));
+    let settings = resources.settings(&event.tenant, &event.pack);
     Ok((state, settings.map_err(|error| StoreError::Rejected(error.to_string()))?))
 }
 

@@ -202,8 +202,7 @@ impl DryRunner {
     async fn recording(&self, id: WorkItemId, same_writes: bool) -> Result<Option<Recording>, StoreError> {
         let Some(item) = self.store.queries().work_item(id).await? else { return Ok(None) };
         let Some(event) = self.store.work().load_events(&[item.event_id]).await?.pop() else { return Ok(None) };
-        let mut recording =
-            Recording::load(&self.store, self.resources.as_deref(), &event, &item, self.env.now()).await?;
+        let mut recording = Recording::load(&self.store, &self.resources, &event, &item, self.env.now()).await?;
         if same_writes && let Some(recording) = &mut recording {
             recording.head.amendments.same_writes_below = ALL_STEPS;
         }

@@ -135,10 +135,7 @@ impl ScheduleRunner {
         let generations = Vec::from_iter(active.iter().map(|generation| (generation.pack.clone(), generation.number)));
         let is_unchanged = generations == self.generations && now >= self.polled_at;
         (self.generations, self.polled_at) = (generations, now);
-        let by_resource = match &planner.resources {
-            Some(resources) => resources.changed_schedules(&mut self.resource_revision),
-            None => Some(Vec::new()),
-        };
+        let by_resource = planner.resources.changed_schedules(&mut self.resource_revision);
         match (planner.tenants.catch_up(&mut self.tenant_revision), by_resource) {
             (Some(by_state), Some(by_resource)) if is_unchanged => [by_state, by_resource].concat(),
             _ => self.tenants.keys().cloned().chain(planner.tenants.in_state(TenantState::Active)).collect(),
@@ -244,6 +241,11 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
+    async fn planner(fixture: &Fixture, directory: TenantDirectory) -> SchedulePlanner {
+        let tenants = forebay_tenants::testing::tenants(&fixture.store, fixture.directory.path(), &fixture.env).await;
+        SchedulePlanner::new(directory, tenants.resources(), tenants.credentials())
+    }
+
     /// Polls on three hosts that have just started, and returns the number of WorkItems.
     async fn poll_all(fixture: &Fixture) -> u64 {
         let manifest = "name = 'github'\nversion = '1'\n[[schedules]]\nname = 'poll'\nevery_seconds = 3600";
@@ -253,7 +255,7 @@ mod tests {
         fixture.store.packs().ensure_tenants(&tenants.configured(), fixture.now()).await.unwrap();
         let mut hosts =
             [(); 3].map(|()| ScheduleRunner::new(fixture.store.clone(), fixture.env.clone(), Arc::default()));
-        let planner = SchedulePlanner { tenants, resources: None, credentials: None };
+        let planner = planner(fixture, tenants).await;
         try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &planner))).await.unwrap();
         fixture.store.queries().stats().await.unwrap().work_items.values().sum()
     }
@@ -281,7 +283,7 @@ mod tests {
         let active = [ActiveGeneration { pack: pack(), number: GenerationNumber(1), manifest }];
         let tenants = TenantDirectory::new((0..150).map(|number| format!("t{number}").parse().unwrap()));
         fixture.store.packs().ensure_tenants(&tenants.configured(), fixture.now()).await.unwrap();
-        let planner = SchedulePlanner { tenants, resources: None, credentials: None };
+        let planner = planner(&fixture, tenants).await;
         let mut host = ScheduleRunner::new(fixture.store.clone(), fixture.env.clone(), Arc::default());
         let hour = forebay_wasm::next_tick(&Cadence::Every(HOUR), fixture.now() + HOUR).unwrap();
         fixture.advance(hour.since(fixture.now()) - HOUR / 60);

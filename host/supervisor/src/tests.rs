@@ -17,6 +17,7 @@ use forebay_core::model::work_item::WorkState;
 use forebay_executor::service::WorkItemService;
 use forebay_executor::stubs::{DisabledTransport, NoopFlow};
 use forebay_executor::testing::{Harness, manifest};
+use forebay_publisher::StepLanes;
 use forebay_store::testing::{pack, tenant};
 use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, PackFile};
 use tokio::runtime::Handle;
@@ -38,8 +39,8 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         compile_limits: CompileLimits::DEFAULT,
     };
     SupervisorDeps {
-        resources: None,
-        credentials: None,
+        resources: Arc::clone(harness.tenants.resources()),
+        credentials: Arc::clone(harness.tenants.credentials()),
         store: harness.store.clone(),
         service: WorkItemService::new(harness.store.clone()),
         guests: GuestHost::start(guests, harness.env.clone()).unwrap(),
@@ -47,7 +48,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         env: harness.env.clone(),
         caller: Arc::new(DisabledTransport),
         residents: forebay_executor::Residents::new(Default::default(), harness.env.clone()),
-        lanes: None,
+        lanes: StepLanes::new([], harness.store.clone()),
         guest_runtime: Handle::current(),
     }
 }

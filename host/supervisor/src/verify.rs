@@ -77,7 +77,7 @@ impl DryRunner {
         let mut runs = Vec::new();
         for item in &detail.work_items {
             let Some(recording) =
-                Recording::load(&self.store, self.resources.as_deref(), &detail.event, item, self.env.now()).await?
+                Recording::load(&self.store, &self.resources, &detail.event, item, self.env.now()).await?
             else {
                 continue;
             };

@@ -24,6 +24,8 @@ mod schedules;
 mod secrets;
 mod seed_keys;
 mod settings;
+#[cfg(feature = "test-util")]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod tokens;

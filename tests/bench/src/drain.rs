@@ -16,6 +16,7 @@ use forebay_executor::service::WorkItemService;
 use forebay_executor::stubs::{DisabledTransport, NoopFlow};
 use forebay_executor::{ExecuteOptions, ExecutorDeps, Generations, ResidencyOptions, Residents};
 use forebay_platform::env::{self, Env};
+use forebay_publisher::StepLanes;
 use forebay_scheduler::ClaimOptions;
 use forebay_supervisor::Pool;
 use serde::Serialize;
@@ -92,10 +93,11 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
 async fn drain(queue: &Queue, args: &Arguments) -> anyhow::Result<(Duration, u64)> {
     let generations = Generations::default();
     generations.insert(queue.pack.clone(), queue.generation, Arc::new(NoopFlow::new(Arc::new(manifest(queue)))));
+    let tenants = forebay_tenants::testing::tenants(&queue.store, queue.dir(), &queue.env).await;
     let deps = ExecutorDeps {
         residents: Residents::new(ResidencyOptions::default(), queue.env.clone()),
-        lanes: None,
-        resources: None,
+        lanes: StepLanes::new([], queue.store.clone()),
+        resources: Arc::clone(tenants.resources()),
         pack: queue.pack.clone(),
         options: ExecuteOptions { slots: args.workers, ..ExecuteOptions::default() },
         service: WorkItemService::new(queue.store.clone()),

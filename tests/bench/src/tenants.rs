@@ -18,6 +18,7 @@ use forebay_executor::service::WorkItemService;
 use forebay_executor::stubs::DisabledTransport;
 use forebay_executor::{ExecuteOptions, ExecutorDeps, Flow, Generations, ResidencyOptions, Residents};
 use forebay_platform::env::{self, Env};
+use forebay_publisher::StepLanes;
 use forebay_scheduler::ClaimOptions;
 use forebay_supervisor::Pool;
 use forebay_wasm::{Deadline, FlowOutput, Invocation, RunOutcome, Segment};
@@ -102,10 +103,11 @@ async fn measure(queue: &Queue, backlog: u64, duration: Duration, runtime: Handl
     let generations = Generations::default();
     let flow = BusyFlow { manifest: Arc::new(manifest(queue)), duration, env: env.clone() };
     generations.insert(queue.pack.clone(), queue.generation, Arc::new(flow));
+    let tenants = forebay_tenants::testing::tenants(&queue.store, queue.dir(), &queue.env).await;
     let deps = ExecutorDeps {
         residents: Residents::new(ResidencyOptions::default(), queue.env.clone()),
-        lanes: None,
-        resources: None,
+        lanes: StepLanes::new([], queue.store.clone()),
+        resources: Arc::clone(tenants.resources()),
         pack: queue.pack.clone(),
         options: ExecuteOptions::default(),
         service: WorkItemService::new(store.clone()),

@@ -157,8 +157,7 @@ async fn export_fixture(
             item.id
         )));
     }
-    let recording =
-        Recording::load(&deps.store, Some(services.resources()), &detail.event, item, deps.env.now()).await?;
+    let recording = Recording::load(&deps.store, services.resources(), &detail.event, item, deps.env.now()).await?;
     let recording = recording.ok_or_else(no_run)?;
     let mut fixture = recording.to_fixture(services.supervisor.dry_runner()).await?.ok_or_else(|| {
         ApiError::Unprocessable(format!(

@@ -286,11 +286,14 @@ mod tests {
     use forebay_admission::ActiveGeneration;
     use forebay_core::model::pack::GenerationNumber;
     use forebay_core::model::tenant::TenantDirectory;
+    use forebay_store::testing::Fixture;
     use serde_json::json;
 
     use super::*;
 
-    fn parser() -> Parser {
+    async fn parser() -> Parser {
+        let fixture = Fixture::new().await;
+        let tenants = forebay_tenants::testing::tenants(&fixture.store, fixture.directory.path(), &fixture.env).await;
         let manifest = "name = 'jobs'\nversion = '1'\nflows = ['export', 'sync']\nlimits.response_kib = 1";
         let manifest = Arc::new(forebay_wasm::parse_manifest(manifest).unwrap());
         let active = ActiveGeneration { pack: manifest.name.clone(), number: GenerationNumber(3), manifest };
@@ -300,25 +303,26 @@ mod tests {
             caller: Caller::root(Caller::LOCAL),
             tenant,
             routes,
-            planner: SchedulePlanner::default(),
+            planner: SchedulePlanner::new(TenantDirectory::default(), tenants.resources(), tenants.credentials()),
             env: Env::system(),
         }
     }
 
     // RUN-1
-    #[test]
-    fn input_is_kept_byte_for_byte() {
+    #[tokio::test]
+    async fn input_is_kept_byte_for_byte() {
         let json = br#"{"pack":"jobs","flow":"export","input":{"b": 1.0,"a":12345678901234567890123}}"#;
-        let webhook = parser().start(json).unwrap();
+        let parser = parser().await;
+        let webhook = parser.start(json).unwrap();
         assert_eq!(webhook.events[0].body, r#"{"b": 1.0,"a":12345678901234567890123}"#);
         assert_eq!((webhook.route.as_str(), webhook.generation), ("export", GenerationNumber(3)));
-        assert_eq!(parser().signal(br#"{"pack":"jobs","name":"go"}"#).unwrap().events[0].body, "null");
+        assert_eq!(parser.signal(br#"{"pack":"jobs","name":"go"}"#).unwrap().events[0].body, "null");
     }
 
     // RUN-1, SIG-1
-    #[test]
-    fn bad_requests_get_clear_errors() {
-        let (parser, long, mut errors) = (parser(), "x".repeat(1_023), String::new());
+    #[tokio::test]
+    async fn bad_requests_get_clear_errors() {
+        let (parser, long, mut errors) = (parser().await, "x".repeat(1_023), String::new());
         let cases: [(Parse, _); 10] = [
             (Parser::start, json!(["jobs", "export"])),
             (Parser::start, json!({"pack": "jobs"})),

@@ -15,11 +15,11 @@ use forebay_tenants::{Credentials, ResourceCache, ScheduleOverride};
 use forebay_wasm::{latest_tick, next_tick};
 
 /// What the ticks of a tenant depend on, besides the manifest.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct SchedulePlanner {
     pub(crate) tenants: TenantDirectory,
-    pub(crate) resources: Option<Arc<ResourceCache>>,
-    pub(crate) credentials: Option<Arc<Credentials>>,
+    pub(crate) resources: Arc<ResourceCache>,
+    credentials: Arc<Credentials>,
 }
 
 /// A schedule as it applies to one tenant.
@@ -44,8 +44,13 @@ impl Plan {
 }
 
 impl SchedulePlanner {
+    /// Creates a planner that follows the state of `tenants`, their overrides and their connections.
+    pub fn new(tenants: TenantDirectory, resources: &Arc<ResourceCache>, credentials: &Arc<Credentials>) -> Self {
+        Self { tenants, resources: Arc::clone(resources), credentials: Arc::clone(credentials) }
+    }
+
     pub(crate) fn plan(&self, id: &ScheduleId, declared: &Schedule) -> Plan {
-        let own = self.resources.as_ref().map(|resources| resources.schedule_override(id)).unwrap_or_default();
+        let own = self.resources.schedule_override(id);
         let state = if own.is_paused {
             ScheduleState::Paused
         } else if !gets_ticks(&self.tenants, &id.tenant, &id.pack) {
@@ -70,7 +75,7 @@ impl SchedulePlanner {
     /// Returns `false` if the schedule names an app to which the tenant is not connected.
     pub fn is_connected(&self, tenant: &TenantName, declared: &Schedule) -> bool {
         let Some(app) = &declared.app else { return true };
-        self.credentials.as_ref().is_some_and(|credentials| credentials.is_connected(tenant, app))
+        self.credentials.is_connected(tenant, app)
     }
 
     /// Describes the schedule `id`, which its manifest has `declared`.

@@ -52,9 +52,10 @@ impl TestHost {
             compile_limits: CompileLimits::DEFAULT,
         };
         let guests = GuestHost::start(guests, fixture.env.clone()).unwrap();
+        let tenants = forebay_tenants::testing::tenants(&fixture.store, fixture.directory.path(), &fixture.env).await;
         let deps = SupervisorDeps {
-            resources: None,
-            credentials: None,
+            resources: Arc::clone(tenants.resources()),
+            credentials: Arc::clone(tenants.credentials()),
             store: fixture.store.clone(),
             service: WorkItemService::new(fixture.store.clone()),
             guests: guests.clone(),
@@ -62,7 +63,7 @@ impl TestHost {
             env: fixture.env.clone(),
             caller: Arc::new(forebay_executor::stubs::DisabledTransport),
             residents: forebay_executor::Residents::new(Default::default(), fixture.env.clone()),
-            lanes: None,
+            lanes: StepLanes::new([], fixture.store.clone()),
             guest_runtime: Handle::current(),
         };
         let supervisor = Supervisor::start(options(), packs, deps).await.unwrap();
