@@ -8,6 +8,7 @@
 //! waits only for its own share of the memory. A waiting row is treated like a running one: its lease is renewed, and it is
 //! released on shutdown.
 
+use std::iter;
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,13 +16,15 @@ use std::time::Duration;
 
 use forebay_core::lanes::{Layout, Shape};
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::ids::LeaseToken;
+use forebay_core::model::ids::{EventId, LeaseToken};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
+use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
-use forebay_publisher::{StepLanes, StepPermit};
+use forebay_platform::trace::Operation;
+use forebay_publisher::StepLanes;
 use forebay_store::{Disposition, SuccessorLease, TenantShares};
 use forebay_tenants::ResourceCache;
 use futures_util::future::{BoxFuture, join_all};
@@ -34,13 +37,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
 use super::catalog::Generations;
-use super::continuation::{self, LiveRun, Residents, Wait, journal_update};
-use super::durable::Execution;
-use super::finish::{RecordResult, Recorder, commit_delay_max};
+use super::finish::{Authority, Committed, RecordResult, Recorder, commit_delay_max};
 use super::heartbeat::WorkLeaseRenewer;
 use super::input::Input;
 use super::journal::StoredJournal;
 use super::leases::LeaseTable;
+use super::live_run::{LiveRun, Residents};
 use super::loader::{InputLoader, Inputs, LoadError, SMALL_BODY_BYTES, journal_memory, size_hint};
 use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
 use super::occupancy::Occupancy;
@@ -50,7 +52,7 @@ use super::row::{ClaimTimes, ClaimedRow};
 use super::runner::{Entry, Executed, ExecutionRight, FlowRunner};
 use super::slots::{Reservation, Slots};
 use super::streak::{FOLLOWER_TIME_MAX, StreakLoader};
-use super::{ExecuteOptions, SLOTS_SAFE_MAX, outcome, span};
+use super::{ExecuteOptions, SLOTS_SAFE_MAX, continuation, outcome, span};
 use crate::service::WorkItemService;
 
 /// Maximum consecutive handoffs within one slot, so that a busy source cannot monopolize it.
@@ -103,7 +105,6 @@ struct Shared {
     recorder: Recorder,
     /// Whether the latest new run suspended. The next one is expected to do the same.
     expects_suspension: AtomicBool,
-    continue_run: Continue<LiveRun>,
     /// See [`Executors::set_limiter`].
     limiter: RwLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     metrics: ExecutorMetrics,
@@ -112,6 +113,21 @@ struct Shared {
     draining: CancellationToken,
     /// Cancelled when a drain times out. Aborts executions and releases their rows.
     release: CancellationToken,
+}
+
+/// What was measured of one item of a streak. It is reported once the commit has ended.
+struct Measured {
+    event: EventId,
+    times: StageTimes,
+    span: Operation,
+    log_span: Span,
+}
+
+/// The claim of a row's successor, which is sent with the row's commit. The times are those of [`ClaimTimes`].
+struct Handoff {
+    lease: SuccessorLease,
+    sent: Duration,
+    sent_at: Timestamp,
 }
 
 impl Executors {
@@ -144,10 +160,9 @@ impl Executors {
             metrics: metrics.clone(),
             release: release.clone(),
         };
-        let recorder = Recorder { deps: Arc::clone(&deps), metrics: metrics.clone() };
         Self {
             shared: Arc::new_cyclic(|shared| Shared {
-                slots,
+                slots: slots.clone(),
                 shares,
                 overdraft_shares,
                 body_budget,
@@ -155,9 +170,13 @@ impl Executors {
                 inputs: InputLoader { deps: Arc::clone(&deps) },
                 streaks: StreakLoader::new(),
                 runner,
-                recorder,
+                recorder: Recorder {
+                    deps: Arc::clone(&deps),
+                    metrics: metrics.clone(),
+                    slots,
+                    continue_run: continue_run(Weak::clone(shared)),
+                },
                 expects_suspension: AtomicBool::new(false),
-                continue_run: continue_run(Weak::clone(shared)),
                 limiter: RwLock::new(Box::new(|| 1)),
                 metrics,
                 batch_reader,
@@ -484,7 +503,7 @@ impl Shared {
         self.metrics.released.increment(rows.len() as u64);
         let releases = rows.into_iter().map(|row| {
             let span = self.runner.log_span(&row.item);
-            self.record(row, Disposition::Release, Vec::new(), FailedHeadPolicy::DEFAULT).instrument(span)
+            self.recorder.record_unexecuted(row, Disposition::Release).instrument(span)
         });
         join_all(releases).await;
     }
@@ -495,12 +514,11 @@ impl Shared {
         self.metrics.record_failure(failure.class);
         let retry = &self.deps.options.retry;
         let now = self.deps.env.now();
-        let failed_head = FailedHeadPolicy::DEFAULT;
-        let disposition = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
+        let disposition = outcome::failure_disposition(failure, &row.item, FailedHeadPolicy::DEFAULT, retry, now);
         let shared = Arc::clone(self);
         env::spawn_on(&self.deps.runtime, "executor", async move {
             let span = shared.runner.log_span(&row.item);
-            shared.record(row, disposition, Vec::new(), failed_head).instrument(span).await;
+            shared.recorder.record_unexecuted(row, disposition).instrument(span).await;
         });
     }
 
@@ -510,7 +528,7 @@ impl Shared {
         mut row: ClaimedRow,
         mut input: Input,
         entry: Entry,
-        guard: Option<ResidentGuard<LiveRun>>,
+        mut guard: Option<ResidentGuard<LiveRun>>,
     ) {
         let started = self.monotonic();
         let Some(Executed { disposition, policy, times, span, execution }) =
@@ -524,53 +542,34 @@ impl Shared {
             self.expects_suspension.store(has_suspended, Ordering::Relaxed);
         }
         let permits = self.recorder.permits(&row.item, &disposition, &[]).await;
-        let wait = if permits.is_empty() { Wait::InQueue } else { Wait::UnderWay };
-        let kept = match execution {
-            Some(execution) if has_suspended => self.keep_resident(&row.item, input, execution, wait, guard),
+        let run = match execution {
+            Some(execution) if has_suspended => Some(LiveRun::new(row.item.clone(), input, execution)),
             ended => {
                 // The guest's instance and the body must not stay in memory during the streak and the commit.
-                drop((ended, input, guard));
+                drop((ended, input, guard.take()));
                 None
             }
         };
-        let update = if kept.is_some() { journal_update(&disposition) } else { None };
         self.metrics.record_outcome(&disposition);
-        let mut stages = vec![(row.item.event_id, times, span, Span::current())];
-        while let Some((item, mut input)) = row.streak.next(&disposition, self.monotonic().saturating_sub(started))
-            && self.fresh_rows_max() > 0
-        {
-            let entry = Entry::Start(ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0));
-            let log_span = self.runner.log_span(&item);
-            let execution = self.runner.execute(ExecutionRight::Claim(&row), &item, &mut input, entry);
-            let execution = timeout(FOLLOWER_TIME_MAX, execution.instrument(log_span.clone())).await;
-            let Ok(Some(Executed { disposition: result, times, span, .. })) = execution else { break };
-            tracing::trace!(parent: &log_span, "a streak has executed a follower");
-            row.streak.results.push((item.id, result));
-            stages.push((item.event_id, StageTimes { claim: None, ..times }, span, log_span));
+        let head = Measured { event: row.item.event_id, times, span, log_span: Span::current() };
+        let followers = self.execute_followers(&mut row, &disposition, started).await;
+
+        let handoff = self.should_hand_off(&row, &disposition, policy.coalescing).then(|| self.new_handoff());
+        let successor = handoff.as_ref().map(|handoff| handoff.lease);
+        let shares = row.slot.shape.map(|shape| &self.shares[shape.index()]);
+        let authority = Authority::Lease { row: &mut row, permits, successor, failed_head: policy.failed_head, shares };
+        let Committed { result, finish } = self.recorder.keep_and_commit(run, &mut guard, disposition, authority).await;
+        let recorded = result.items();
+        match (result, handoff) {
+            (RecordResult::Continued(successor), Some(handoff)) => self.hand_off(row, *successor, handoff),
+            // The row gives up its lease before its run is unlocked for the next execution.
+            _ => drop((row, guard)),
         }
-        self.streaks.end(&mut row.streak);
-        let finish_start = self.monotonic();
-        if let Some(shape) = row.slot.shape {
-            self.shares[shape.index()].charge(&row.item.tenant, finish_start.saturating_sub(row.claim.completed));
-        }
-        let recorded = if let Some((mut run, mut guard)) = kept {
-            let (result, recorded) = self.record(row, disposition, permits, policy.failed_head).await;
-            if matches!(result, RecordResult::Applied { .. }) {
-                run.execution.confirm(update.as_ref());
-                *guard.run = Some(run);
-            }
-            recorded
-        } else if self.should_hand_off(&row, &disposition, policy.coalescing) {
-            Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await
-        } else {
-            let (_, recorded) = self.record(row, disposition, permits, policy.failed_head).await;
-            recorded
-        };
-        let finish = self.monotonic().saturating_sub(finish_start);
-        for (position, (event_id, times, span, log_span)) in stages.into_iter().enumerate() {
+
+        for (position, Measured { event, times, span, log_span }) in iter::once(head).chain(followers).enumerate() {
             let times = StageTimes { finish, ..times };
             if position == 0 || position < recorded {
-                log_span.in_scope(|| self.metrics.record_stages(event_id, &times, self.deps.options.stage_timing));
+                log_span.in_scope(|| self.metrics.record_stages(event, &times, self.deps.options.stage_timing));
             }
             if position >= recorded {
                 span::discard(&span);
@@ -578,45 +577,24 @@ impl Shared {
         }
     }
 
-    /// Parks a suspending run, and returns it with its locked entry. Returns `None` if the run is evicted instead.
-    fn keep_resident(
-        &self,
-        item: &ClaimedWorkItem,
-        input: Input,
-        execution: Execution,
-        wait: Wait,
-        mut guard: Option<ResidentGuard<LiveRun>>,
-    ) -> Option<(LiveRun, ResidentGuard<LiveRun>)> {
-        let residents = &self.deps.residents;
-        let mut run = LiveRun::new(item.clone(), input, execution);
-        // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
-        let new_entry = || residents.0.new_entry(item.id, item.tenant.clone(), Arc::clone(&self.continue_run));
-        let entry = &mut guard;
-        if !residents.keep(&mut run, wait, self.deps.env.now(), || entry.get_or_insert_with(new_entry)) {
-            return None;
+    /// Executes the streak of a row that `started` then and has the outcome `head`. The results stay in `row.streak`.
+    async fn execute_followers(&self, row: &mut ClaimedRow, head: &Disposition, started: Duration) -> Vec<Measured> {
+        let mut followers = Vec::new();
+        while let Some((item, mut input)) = row.streak.next(head, self.monotonic().saturating_sub(started))
+            && self.fresh_rows_max() > 0
+        {
+            let entry = Entry::Start(ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0));
+            let log_span = self.runner.log_span(&item);
+            let execution = self.runner.execute(ExecutionRight::Claim(row), &item, &mut input, entry);
+            let execution = timeout(FOLLOWER_TIME_MAX, execution.instrument(log_span.clone())).await;
+            let Ok(Some(Executed { disposition, times, span, .. })) = execution else { break };
+            tracing::trace!(parent: &log_span, "a streak has executed a follower");
+            row.streak.results.push((item.id, disposition));
+            let times = StageTimes { claim: None, ..times };
+            followers.push(Measured { event: item.event_id, times, span, log_span });
         }
-        Some((run, guard?))
-    }
-
-    /// Frees the row's slot, records its outcome while the lease is being renewed, and sends the steps with `permits`.
-    ///
-    /// Returns the result, and the number of items of its streak that were recorded.
-    async fn record(
-        &self,
-        row: ClaimedRow,
-        disposition: Disposition,
-        permits: Vec<StepPermit>,
-        failed_head: FailedHeadPolicy,
-    ) -> (RecordResult, usize) {
-        let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
-        let released = matches!(disposition, Disposition::Release | Disposition::Postpone { .. });
-        let result = self.recorder.record(&row, disposition, permits, None, failed_head).await;
-        let recorded = match result {
-            // A release returns the row to the queue and does not count as progress.
-            RecordResult::Applied { .. } if released => 1,
-            _ => self.recorder.count(&row, &result),
-        };
-        (result, recorded)
+        self.streaks.end(&mut row.streak);
+        followers
     }
 
     /// Returns whether the slot should continue with the latest row of the same source.
@@ -628,32 +606,24 @@ impl Shared {
             && self.fresh_rows_max() > 0
     }
 
-    /// Like [`Self::record`], but keeps the slot for the successor claimed in the same transaction, if any.
-    async fn hand_off(
-        self: Arc<Self>,
-        row: ClaimedRow,
-        disposition: Disposition,
-        failed_head: FailedHeadPolicy,
-    ) -> usize {
+    fn new_handoff(&self) -> Handoff {
         let sent = self.monotonic();
         let sent_at = self.deps.env.now();
-        let lease_duration = self.deps.options.lease;
         let lease = LeaseToken::new(sent_at, self.deps.env.id_entropy());
-        let successor = Some(SuccessorLease { lease, lease_duration });
-        let result = self.recorder.record(&row, disposition, Vec::new(), successor, failed_head).await;
-        let recorded = self.recorder.count(&row, &result);
-        if let RecordResult::Continued(item) = result {
-            tracing::trace!("the slot is handed to the latest run of its source");
-            let claim = ClaimTimes { sent, sent_at, completed: self.monotonic() };
-            let lease_guard = self.leases.register(&item, sent + lease_duration);
-            let next = ClaimedRow {
-                handoffs: row.handoffs + 1,
-                ..ClaimedRow::new(*item, claim, lease_guard, row.slot, &self.metrics)
-            };
-            let runtime = self.deps.runtime.clone();
-            env::spawn_on(&runtime, "executor handoff", self.start_one(next));
-        }
-        recorded
+        Handoff { lease: SuccessorLease { lease, lease_duration: self.deps.options.lease }, sent, sent_at }
+    }
+
+    /// Starts the `successor` that the commit of `row` has claimed, in the same slot.
+    fn hand_off(self: &Arc<Self>, row: ClaimedRow, successor: ClaimedWorkItem, handoff: Handoff) {
+        tracing::trace!("the slot is handed to the latest run of its source");
+        let Handoff { lease, sent, sent_at } = handoff;
+        let claim = ClaimTimes { sent, sent_at, completed: self.monotonic() };
+        let lease = self.leases.register(&successor, sent + lease.lease_duration);
+        let next = ClaimedRow {
+            handoffs: row.handoffs + 1,
+            ..ClaimedRow::new(successor, claim, lease, row.slot, &self.metrics)
+        };
+        env::spawn_on(&self.deps.runtime, "executor handoff", Arc::clone(self).start_one(next));
     }
 
     /// Starts one row. The future is boxed because handoffs make it recursive.

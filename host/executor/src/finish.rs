@@ -1,6 +1,15 @@
 //! Records the outcome of an execution, and sends the steps that its commit has admitted.
 //!
-//! A suspension is an outcome too. The transaction is in `store::queue::finalize`.
+//! A suspension is an outcome too. Every execution ends in [`Recorder::keep_and_commit`], whether a claim or an answer
+//! began it. The transaction is in `store::queue::finalize`. The two kinds of [`Authority`] differ as follows:
+//!
+//! | | Lease | Answers |
+//! |---|---|---|
+//! | The guest may be kept | if it has suspended | unless this commit ends the run |
+//! | The lanes are asked for permits | before it is kept | once the answers cannot be withdrawn |
+//! | During the commit, the slot is | free, except for a handoff | held |
+//! | A failed commit is repeated | while the lease is valid | only if it may have applied |
+//! | If nothing is recorded, the guest | is evicted | stays, ahead of its journal |
 //!
 //! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `NotRecorded` is ambiguous:
 //! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.
@@ -19,13 +28,16 @@ use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_platform::env;
 use forebay_publisher::{Answer, StepPermit};
 use forebay_store::{
-    Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, Store, StoreError, SuccessorLease,
+    Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, Store, StoreError, SuccessorLease, TenantShares,
 };
 
 use super::durable::Execution;
 use super::leases::LeaseGuard;
+use super::live_run::{LiveRun, Wait};
 use super::metrics::ExecutorMetrics;
+use super::residents::{Continue, ResidentGuard};
 use super::row::ClaimedRow;
+use super::slots::Slots;
 use super::{ExecutorDeps, outcome};
 
 /// Delay before the first retry. Doubles up to [`BACKOFF_MAX`].
@@ -70,13 +82,115 @@ pub(super) enum RecordResult {
     Abandoned,
 }
 
-/// Records the outcomes of one pack's rows.
+impl RecordResult {
+    /// Returns the number of items that are known to be recorded: the run, and the first followers of its streak.
+    pub(super) fn items(&self) -> usize {
+        match self {
+            Self::Applied { followers } => 1 + followers,
+            Self::Continued(_) | Self::Replaced => 1,
+            Self::NotRecorded | Self::Unstorable(_) | Self::Abandoned => 0,
+        }
+    }
+}
+
+/// What allows this host to record an outcome, and what goes into the same commit.
+pub(super) enum Authority<'a> {
+    /// The lease of a claimed row.
+    Lease {
+        row: &'a mut ClaimedRow,
+        /// The result of [`Recorder::permits`].
+        permits: Vec<StepPermit>,
+        /// The lease for a handoff, if the slot is to go on with the row's successor.
+        successor: Option<SuccessorLease>,
+        failed_head: FailedHeadPolicy,
+        /// Where the tenant is charged for its time in the slot, unless that is an overdraft.
+        shares: Option<&'a TenantShares>,
+    },
+    /// The responses with which the run went on, which only this host can record.
+    Answers { item: &'a ClaimedWorkItem, answers: Vec<Answer>, delay_max: Duration },
+    /// Nothing, because an answer has been withdrawn or the outcome needs a lease. The guest is only kept.
+    NeedsClaim,
+}
+
+/// The result of [`Recorder::keep_and_commit`].
+pub(super) struct Committed {
+    pub(super) result: RecordResult,
+    /// The duration of the `finish` stage.
+    pub(super) finish: Duration,
+}
+
+/// Records the outcomes of one pack's runs, and keeps their guests resident.
 pub(super) struct Recorder {
     pub(super) deps: Arc<ExecutorDeps>,
     pub(super) metrics: ExecutorMetrics,
+    pub(super) slots: Slots,
+    pub(super) continue_run: Continue<LiveRun>,
 }
 
 impl Recorder {
+    /// Commits `disposition`, and leaves `run` in its `entry` if it fits in memory and can go on after that commit.
+    ///
+    /// A run that is not resident yet gets a new entry. The caller unlocks it, once it has given up its slot.
+    pub(super) async fn keep_and_commit(
+        &self,
+        run: Option<LiveRun>,
+        entry: &mut Option<ResidentGuard<LiveRun>>,
+        disposition: Disposition,
+        authority: Authority<'_>,
+    ) -> Committed {
+        let ExecutorDeps { residents, env, .. } = &*self.deps;
+        let wait = match &authority {
+            Authority::Lease { permits, .. } if permits.is_empty() => Wait::InQueue,
+            _ => Wait::UnderWay,
+        };
+        // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
+        let mut kept = run.and_then(|run| residents.keep(run, entry, wait, &self.continue_run, env.now()));
+        let mut update = None;
+        if kept.is_some() {
+            update = disposition.changes().and_then(|changes| changes.journal.clone());
+        } else if matches!(authority, Authority::Lease { .. }) {
+            // The lease already keeps other executions out, so the entry's room is given back at once.
+            *entry = None;
+        }
+
+        let start = env.clock.monotonic();
+        let result = match authority {
+            Authority::Lease { row, permits, successor, failed_head, shares } => {
+                if let Some(shares) = shares {
+                    shares.charge(&row.item.tenant, start.saturating_sub(row.claim.completed));
+                }
+                self.record_claimed(row, disposition, permits, successor, failed_head).await
+            }
+            Authority::Answers { item, answers, delay_max } => {
+                self.record_answered(item, disposition, answers, delay_max).await
+            }
+            Authority::NeedsClaim => RecordResult::NotRecorded,
+        };
+        let finish = env.clock.monotonic().saturating_sub(start);
+
+        if let Some(run) = &mut kept {
+            match result {
+                RecordResult::Applied { .. } => {
+                    run.execution.confirm(update.as_ref());
+                    run.unconfirmed.clear();
+                }
+                // The publisher records the answers instead, and the next claim goes on from where the guest is.
+                RecordResult::NotRecorded | RecordResult::Unstorable(_) if run.is_ahead() => {}
+                // The attempt is over, or the commit may have applied and the guest's place in the journal is unknown.
+                _ => kept = None,
+            }
+        }
+        if let Some(entry) = entry {
+            *entry.run = kept;
+        }
+        Committed { result, finish }
+    }
+
+    /// Records the release or the failure of a row that was not executed.
+    pub(super) async fn record_unexecuted(&self, mut row: ClaimedRow, disposition: Disposition) {
+        self.record_claimed(&mut row, disposition, Vec::new(), None, FailedHeadPolicy::DEFAULT).await;
+    }
+
     /// Asks the Destination Lanes for permits for the new steps of a suspension. A step that gets none is queued.
     pub(super) async fn permits(
         &self,
@@ -88,10 +202,32 @@ impl Recorder {
         self.deps.lanes.acquire(&item.tenant, item.id, item.class, messages, answers).await
     }
 
-    /// Records the outcome of a claimed row, or a failure if the outcome cannot be stored.
+    /// Frees the row's slot unless a `successor` may take it over, and records the outcome while the lease is renewed.
+    async fn record_claimed(
+        &self,
+        row: &mut ClaimedRow,
+        disposition: Disposition,
+        permits: Vec<StepPermit>,
+        successor: Option<SuccessorLease>,
+        failed_head: FailedHeadPolicy,
+    ) -> RecordResult {
+        if successor.is_none() {
+            self.slots.begin_finish(&mut row.slot).await;
+        }
+        let is_release = matches!(disposition, Disposition::Release | Disposition::Postpone { .. });
+        let result = self.commit_or_replace(row, disposition, permits, successor, failed_head).await;
+        match result {
+            // A release returns the row to the queue and does not count as progress.
+            RecordResult::Applied { .. } if is_release => {}
+            _ => self.count(row, &result),
+        }
+        result
+    }
+
+    /// Commits the outcome of a claimed row, or a failure if the outcome cannot be stored.
     ///
     /// The failure counts against the retry budget, since a rerun would produce the same output.
-    pub(super) async fn record(
+    async fn commit_or_replace(
         &self,
         row: &ClaimedRow,
         disposition: Disposition,
@@ -122,7 +258,7 @@ impl Recorder {
     }
 
     /// Records the outcome of a run that went on without a claim, together with its `answers`.
-    pub(super) async fn record_answered(
+    async fn record_answered(
         &self,
         item: &ClaimedWorkItem,
         disposition: Disposition,
@@ -236,21 +372,21 @@ impl Recorder {
         }
     }
 
-    /// Counts the result of a finish, and returns the number of items that it recorded.
+    /// Counts the result of a claimed row's finish.
     ///
     /// Followers are only counted here. One that was discarded has made no attempt, and counts when it runs again.
-    pub(super) fn count(&self, row: &ClaimedRow, result: &RecordResult) -> usize {
+    fn count(&self, row: &ClaimedRow, result: &RecordResult) {
         let followers = match result {
             RecordResult::Applied { followers } => *followers,
             RecordResult::Continued(_) | RecordResult::Replaced => 0,
             RecordResult::NotRecorded => {
                 tracing::trace!("the lease was lost before the outcome was recorded");
                 self.metrics.leases_lost_at_finish.increment(1);
-                return 0;
+                return;
             }
             RecordResult::Abandoned | RecordResult::Unstorable(_) => {
                 self.metrics.finishes_abandoned.increment(1);
-                return 0;
+                return;
             }
         };
         for (_, disposition) in &row.streak.results[..followers] {
@@ -259,7 +395,6 @@ impl Recorder {
         for _ in 0..=followers {
             self.metrics.progress.record_finish(self.deps.env.clock.monotonic());
         }
-        1 + followers
     }
 }
 

@@ -46,6 +46,7 @@ mod heartbeat;
 mod input;
 mod journal;
 mod leases;
+mod live_run;
 mod loader;
 mod metrics;
 mod occupancy;
@@ -71,7 +72,6 @@ mod tests;
 use std::time::Duration;
 
 pub use catalog::Generations;
-pub use continuation::Residents;
 pub use executors::{ExecutorDeps, Executors};
 pub use flow::Flow;
 use forebay_core::lanes::Profile;
@@ -80,6 +80,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use journal::StoredJournal;
+pub use live_run::Residents;
 pub use metrics::DrainProgress;
 pub use reads::{
     CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause, read_all,

@@ -23,7 +23,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 /// Finishing permits per slot: enough to fill one transaction while the previous one commits.
 const FINISHING_PER_SLOT: u32 = 2;
 
-/// The slots of one pack.
+/// The slots of one pack. Clones share state.
+#[derive(Clone)]
 pub struct Slots {
     total: u32,
     free: Arc<Semaphore>,
@@ -143,11 +144,10 @@ impl Slots {
         Slot { permits: Some(permits), shape, tenant: None, usage: Arc::clone(&self.usage) }
     }
 
-    /// Waits for a finishing permit and releases `slot` in exchange.
-    pub(super) async fn begin_finish(&self, slot: Slot) -> Slot {
+    /// Waits for a finishing permit and puts it in the place of `slot`, which is released.
+    pub(super) async fn begin_finish(&self, slot: &mut Slot) {
         let permit = Arc::clone(&self.finishing_free).acquire_owned().await.expect("the semaphore is never closed");
-        drop(slot);
-        self.slot(permit, None)
+        *slot = self.slot(permit, None);
     }
 
     /// Waits until a permit has been released since the previous call.
