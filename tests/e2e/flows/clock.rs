@@ -8,7 +8,7 @@ use forebay_testkit::http::Connection;
 use hmac::{Hmac, KeyInit, Mac};
 
 use super::*;
-use crate::doctor::await_finding;
+use crate::operations::doctor::await_finding;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY_SECONDS: i64 = 86_400;

@@ -8,8 +8,8 @@ use forebay_testkit::residency::Residency;
 use rustix::process::Signal;
 
 use super::*;
-use crate::doctor::{await_finding, doctor, finding};
-use crate::forward::edit_config;
+use crate::inbound::forward::edit_config;
+use crate::operations::doctor::{await_finding, doctor, finding};
 use crate::support::browser::Browser;
 
 const DUE: &str = "forebay_timeline_due_not_admitted";

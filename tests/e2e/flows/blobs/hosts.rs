@@ -4,7 +4,7 @@ use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 use forebay_testkit::{local_servers, moto};
 
 use super::*;
-use crate::doctor::{await_finding, doctor, finding};
+use crate::operations::doctor::{await_finding, doctor, finding};
 
 const CHECK: &str = "object store";
 const SIZE: usize = 2_000_000;

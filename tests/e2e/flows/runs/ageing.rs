@@ -7,7 +7,7 @@ use forebay_testkit::clock::ShiftedClock;
 use forebay_testkit::database::{self, DatabaseServer, Product, ServerOptions};
 
 use super::*;
-use crate::doctor::await_finding;
+use crate::operations::doctor::await_finding;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -147,7 +147,7 @@ async fn tags_find_a_run_its_successor_and_its_replay() -> anyhow::Result<()> {
 async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Result<()> {
     let mut ageing =
         AgeingHost::prepare("", "[operational_events]\ndestination = 'sink@demo'\ninterval_seconds = 1").await?;
-    crate::forward::edit_config(&ageing.host.env.harness, |text| {
+    crate::inbound::forward::edit_config(&ageing.host.env.harness, |text| {
         text.replace("attempts_max = 4", "attempts_max = 1000")
     })?;
     ageing.host.env.harness.restart().await?;

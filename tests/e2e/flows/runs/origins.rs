@@ -80,7 +80,7 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
 
     match (rule, origin) {
         (Rule::Role, Requested) => {
-            ShownBy("access/options.rs", "application_controls_only_what_belongs_to_connections")
+            ShownBy("tenancy/access/options.rs", "application_controls_only_what_belongs_to_connections")
         }
         (Rule::Audit, Requested) => cell(New(Api), rule),
         (_, Requested) => cell(New(Schedule), rule),
@@ -117,10 +117,12 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
             DoesNotApply("a signature authorizes it, and its event records it")
         }
         (Rule::Role | Rule::Audit, New(Schedule | Timer | Child | Successor)) => NO_CALLER,
-        (Rule::Role, New(Api)) => ShownBy("access/options.rs", "manifest_says_whether_callers_may_name_a_source"),
-        (Rule::Role, New(Replay)) => ShownBy("access/options.rs", "tenant_repeats_no_write_by_replaying"),
+        (Rule::Role, New(Api)) => {
+            ShownBy("tenancy/access/options.rs", "manifest_says_whether_callers_may_name_a_source")
+        }
+        (Rule::Role, New(Replay)) => ShownBy("tenancy/access/options.rs", "tenant_repeats_no_write_by_replaying"),
         (Rule::Role, New(Connection) | Drained) => {
-            ShownBy("access/matrix.rs", "every_operation_refuses_every_wrong_scope")
+            ShownBy("tenancy/access/matrix.rs", "every_operation_refuses_every_wrong_scope")
         }
         (Rule::Audit, New(Api)) => {
             DoesNotApply("like a send, a start is the application's traffic, and its event records it")

@@ -1,4 +1,4 @@
-// Uses three vendors' clients without changes. `tests/e2e/gitea/clients.rs` checks the results.
+// Uses three vendors' clients without changes. `tests/e2e/extended/gitea/clients.rs` checks the results.
 
 import { Octokit } from "@octokit/rest";
 import { connector } from "forebay-sdk";

@@ -5,9 +5,9 @@ use forebay_testkit::needs;
 use serde_json::{Value, json};
 
 use super::{Gitea, PASSWORD, REPO, USER, call};
-use crate::apps::{Application, Host};
 use crate::support::user_agent::UserAgent;
 use crate::support::wait;
+use crate::tenancy::apps::{Application, Host};
 
 /// Registers the app with Gitea, and defines it in the host.
 async fn register(gitea: &Gitea, host: &Host, application: &Application) -> anyhow::Result<()> {

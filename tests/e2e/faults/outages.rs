@@ -8,7 +8,7 @@ use forebay_testkit::deployment::Deployment;
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::{apply, http, local_servers};
 
-use crate::startup::assert_startup_fails;
+use crate::operations::startup::assert_startup_fails;
 use crate::support::admin::count;
 use crate::support::harness::{Harness, signed};
 use crate::support::{cases, paths, received, wait};

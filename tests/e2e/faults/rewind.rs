@@ -23,7 +23,7 @@ use tokio::process::Command;
 use tokio::task::block_in_place;
 use url::Url;
 
-use crate::cli;
+use crate::operations::cli;
 use crate::support::harness::Harness;
 use crate::support::programs::run;
 use crate::support::{paths, wait};

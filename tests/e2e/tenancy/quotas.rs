@@ -6,10 +6,10 @@ use forebay_testkit::http::{self, Connection, HttpResponse};
 use http_body_util::Full;
 use serde_json::{Value, json};
 
-use crate::send::assert_overload;
+use crate::delivery::send::assert_overload;
 use crate::support::harness::Harness;
 use crate::support::wait;
-use crate::tenants::{assert_fails, received, run, start, subscribe};
+use crate::tenancy::tenants::{assert_fails, received, run, start, subscribe};
 
 /// Starts the host, and creates the tenant `acme` with the destination `acme.hooks`. Returns the tenant's admin token.
 async fn start_with_tenant(mut host: Harness) -> Result<(Harness, String)> {

@@ -11,9 +11,9 @@ use forebay_testkit::deployment::destination;
 use forebay_testkit::sink::Sink;
 use serde_json::json;
 
-use crate::doctor::assert_replication;
-use crate::outages::{run_on_database, wait_for_readiness};
-use crate::startup::assert_startup_fails;
+use crate::faults::outages::{run_on_database, wait_for_readiness};
+use crate::operations::doctor::assert_replication;
+use crate::operations::startup::assert_startup_fails;
 use crate::support::harness::{DESTINATION_SETTINGS, Harness};
 use crate::support::wait;
 

@@ -7,9 +7,9 @@ use super::*;
 use crate::support::tls::ca_file;
 use crate::support::wait;
 
-const RULES: &str = include_str!("../../../host/deploy/monitoring/alerts.yml");
-const RULE_TESTS: &str = include_str!("../../../host/deploy/monitoring/alerts.test.yml");
-const DASHBOARD: &str = include_str!("../../../host/deploy/monitoring/dashboard.json");
+const RULES: &str = include_str!("../../../../host/deploy/monitoring/alerts.yml");
+const RULE_TESTS: &str = include_str!("../../../../host/deploy/monitoring/alerts.test.yml");
+const DASHBOARD: &str = include_str!("../../../../host/deploy/monitoring/dashboard.json");
 
 // OBS-8
 #[tokio::test]

@@ -8,11 +8,11 @@ use forebay_testkit::receiver::Reply;
 use serde_json::{Value, json};
 use sqlx::{Connection as _, SqliteConnection};
 
-use crate::forward::edit_config;
+use crate::inbound::forward::edit_config;
 use crate::support::admin::count;
 use crate::support::harness::{Harness, signed};
 use crate::support::wait;
-use crate::tenants::run;
+use crate::tenancy::tenants::run;
 
 async fn execute(host: &Harness, sql: &'static str) -> anyhow::Result<()> {
     let path = host.deployment.host.data.join("forebay.sqlite");

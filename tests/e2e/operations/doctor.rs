@@ -7,7 +7,7 @@ use forebay_testkit::database::{DatabaseServer, Product};
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::outages::run_on_database;
+use crate::faults::outages::run_on_database;
 use crate::support::harness::Harness;
 use crate::support::{paths, wait};
 

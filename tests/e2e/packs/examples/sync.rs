@@ -70,7 +70,7 @@ impl ContactSync {
         let settings = ["crm", "app"].map(|name| destination(name, server.address, DESTINATION_SETTINGS)).concat();
         let mut harness = Harness::prepare(&[], &settings).await?;
         // The harness shortens the deadline of all flows.
-        crate::forward::edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
+        crate::inbound::forward::edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
         let pack = PackFile::parse(&std::fs::read(path)?)?;
         let manifest = pack.manifest_text.replace("every_seconds = 3600", "every_seconds = 1");
         let path = harness.deployment.path().join("contact-sync.fpk");

@@ -9,8 +9,8 @@ use forebay_testkit::{apply, local_servers};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use crate::cli;
-use crate::forward::edit_config;
+use crate::inbound::forward::edit_config;
+use crate::operations::cli;
 use crate::support::harness::{Harness, signed};
 use crate::support::partial_request::PartialRequest;
 use crate::support::received;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::forward::edit_config;
+use crate::inbound::forward::edit_config;
 use crate::support::harness::{Harness, event_ids};
 use crate::support::wait;
 

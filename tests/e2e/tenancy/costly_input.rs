@@ -14,10 +14,10 @@ use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use crate::shares::{create_tenant, prepare, send_to_each};
 use crate::support::harness::Harness;
 use crate::support::tls::TlsProxy;
 use crate::support::wait;
+use crate::tenancy::shares::{create_tenant, prepare, send_to_each};
 
 async fn start() -> anyhow::Result<(Harness, Tenant)> {
     let mut harness = prepare(&[], "").await?;

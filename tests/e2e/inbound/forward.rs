@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use crate::cli::forebay;
+use crate::operations::cli::forebay;
 use crate::support::harness::{Harness, event_ids, signed};
 use crate::support::{paths, received, wait};
 

@@ -43,7 +43,7 @@ impl Scenario {
         let settings = self.destinations.map(|name| destination(name, server.address, DESTINATION_SETTINGS)).concat();
         let mut harness = Harness::prepare(&[self.pack], &settings).await?;
         // The harness shortens the deadline of all flows.
-        crate::forward::edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
+        crate::inbound::forward::edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
         harness.restart().await?;
 
         let request = json!({"pack": self.pack, "flow": self.flow, "input": self.input});

@@ -1,0 +1,8 @@
+//! Hosts whose process, disk or database fails.
+
+mod crash;
+mod full_disk;
+pub(crate) mod outages;
+mod power_loss;
+mod rewind;
+mod watchdog;

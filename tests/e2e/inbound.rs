@@ -1,0 +1,11 @@
+//! Webhooks on their way in: listeners, routes, the queue and batch reads.
+
+mod batch_reads;
+mod batches;
+mod coalescing;
+mod cutover;
+pub(crate) mod forward;
+mod overload;
+mod pipeline;
+mod queue;
+mod tls;

@@ -1,0 +1,16 @@
+//! What an operator does with a host: starting, watching, backing up and upgrading it.
+
+mod backup;
+pub(crate) mod cli;
+mod console;
+mod data_directory;
+mod demo;
+pub(crate) mod doctor;
+mod idle;
+mod observability;
+mod psql;
+mod recovery;
+mod releases;
+mod retention;
+mod shutdown;
+pub(crate) mod startup;
