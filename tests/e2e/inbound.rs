@@ -4,7 +4,7 @@ mod batch_reads;
 mod batches;
 mod coalescing;
 mod cutover;
-pub(crate) mod forward;
+mod forward;
 mod overload;
 mod pipeline;
 mod queue;

@@ -1,7 +1,7 @@
 //! What an operator does with a host: starting, watching, backing up and upgrading it.
 
 mod backup;
-pub(crate) mod cli;
+mod cli;
 mod console;
 mod data_directory;
 mod demo;

@@ -9,6 +9,7 @@ pub(crate) mod audit;
 pub(crate) mod browser;
 pub(crate) mod canceller;
 pub(crate) mod cases;
+pub(crate) mod cli;
 pub(crate) mod fixture;
 pub(crate) mod harness;
 pub(crate) mod hubspot;

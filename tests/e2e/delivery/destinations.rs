@@ -1,18 +1,11 @@
 //! Managing destinations of a running host through the CLI.
 
-use std::process::{Command, Output};
-
 use forebay_testkit::receiver::Reply;
 use serde_json::Value;
 
+use crate::support::cli::forebay;
 use crate::support::harness::{Harness, event_ids, signed};
-use crate::support::{cases, paths, wait};
-
-fn forebay(harness: &Harness, args: &[&str]) -> Output {
-    let mut command = Command::new(paths::binary());
-    command.args(args).env("FOREBAY_ADMIN_URL", format!("http://{}", harness.deployment.host.admin));
-    command.output().expect("failed to run forebay")
-}
+use crate::support::{cases, wait};
 
 /// Runs a command and returns its exit code, JSON output and stderr.
 fn run(harness: &Harness, args: &[&str]) -> (Option<i32>, Value, String) {

@@ -9,9 +9,8 @@ use forebay_testkit::{apply, local_servers};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use crate::inbound::forward::edit_config;
-use crate::operations::cli;
-use crate::support::harness::{Harness, signed};
+use crate::support::cli;
+use crate::support::harness::{Harness, edit_config, signed};
 use crate::support::partial_request::PartialRequest;
 use crate::support::received;
 

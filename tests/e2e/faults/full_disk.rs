@@ -81,7 +81,7 @@ async fn checkpoint_that_does_not_fit_is_not_reported_as_corrupt() -> anyhow::Re
     let mut harness = Harness::start(&["github"]).await?;
     deliver(&harness, "first").await?;
     harness.settle().await?;
-    assert!(crate::operations::cli::forebay(&harness, &["shard", "checkpoint", "0"]).status.success());
+    assert!(crate::support::cli::forebay(&harness, &["shard", "checkpoint", "0"]).status.success());
     harness.stop().await?;
     let timeline = harness.deployment.host.data.join("timeline");
     let disk = Disk::new(timeline.join("shard-00000.download"))?;

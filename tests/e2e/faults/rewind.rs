@@ -23,10 +23,9 @@ use tokio::process::Command;
 use tokio::task::block_in_place;
 use url::Url;
 
-use crate::operations::cli;
 use crate::support::harness::Harness;
 use crate::support::programs::run;
-use crate::support::{paths, wait};
+use crate::support::{cli, paths, wait};
 
 const RESTARTED: &str = "restarted all components";
 

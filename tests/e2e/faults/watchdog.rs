@@ -8,9 +8,8 @@ use forebay_testkit::receiver::Reply;
 use serde_json::{Value, json};
 use sqlx::{Connection as _, SqliteConnection};
 
-use crate::inbound::forward::edit_config;
 use crate::support::admin::count;
-use crate::support::harness::{Harness, signed};
+use crate::support::harness::{Harness, edit_config, signed};
 use crate::support::wait;
 use crate::tenancy::tenants::run;
 

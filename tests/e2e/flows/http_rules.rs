@@ -7,7 +7,7 @@ use http::HeaderName;
 use url::form_urlencoded;
 
 use super::*;
-use crate::inbound::forward::edit_config;
+use crate::support::harness::edit_config;
 
 const TOKEN: &str = "the-secret-token";
 const BASE_QUERY: &str = "account=the-secret-account";

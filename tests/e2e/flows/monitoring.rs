@@ -8,9 +8,9 @@ use forebay_testkit::residency::Residency;
 use rustix::process::Signal;
 
 use super::*;
-use crate::inbound::forward::edit_config;
 use crate::operations::doctor::{await_finding, doctor, finding};
 use crate::support::browser::Browser;
+use crate::support::harness::edit_config;
 
 const DUE: &str = "forebay_timeline_due_not_admitted";
 const PENDING: &str = "forebay_timeline_lane_pending";

@@ -3,7 +3,7 @@
 use forebay_testkit::http::Connection;
 
 use super::*;
-use crate::inbound::forward::edit_config;
+use crate::support::harness::edit_config;
 
 /// Answers as Marketo does. Its first token expires long before the `expires_in` that it came with.
 fn marketo(request: &ReceivedRequest, log: &[ReceivedRequest]) -> Reply {

@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 use sqlx::{Connection, MySqlConnection, Row};
 use tokio::process::{Child, Command};
 
-use crate::operations::cli::{forebay, json as cli_json};
 use crate::support::admin::count;
+use crate::support::cli::{forebay, json as cli_json};
 use crate::support::harness::{Harness, seed};
 use crate::support::wait;
 

@@ -17,17 +17,12 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use crate::operations::cli::forebay;
-use crate::support::harness::{Harness, event_ids, signed};
+use crate::support::cli::forebay;
+use crate::support::harness::{Harness, edit_config, event_ids, signed};
 use crate::support::{paths, received, wait};
 
 const GITHUB: &str =
     "[forward.github]\nverify = 'github'\ntypes = ['push', 'issue*']\nto = ['sink', 'notifications']\n";
-
-pub(crate) fn edit_config(harness: &Harness, edit: impl FnOnce(String) -> String) -> anyhow::Result<()> {
-    let path = &harness.deployment.host.config;
-    Ok(std::fs::write(path, edit(std::fs::read_to_string(path)?))?)
-}
 
 async fn post(address: SocketAddr, path: &str, headers: &[(&str, String)], body: Bytes) -> anyhow::Result<StatusCode> {
     let request = Request::post(path).header("host", "localhost");

@@ -3,7 +3,7 @@
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::support::harness::{Harness, event_ids, signed};
+use crate::support::harness::{Harness, edit_config, event_ids, signed};
 use crate::support::{cases, received, wait};
 
 /// Expected handling of an event by the `github` pack.
@@ -130,7 +130,7 @@ fn hostile_commands() -> Vec<(Value, &'static str, &'static str)> {
 async fn guest_failures_are_isolated_and_reported() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github", "hostile"], "").await?;
     // Each guest must reach its own limit first, even on a loaded machine.
-    crate::inbound::forward::edit_config(&harness, |text| text.replace("deadline_ms = 2_000", "deadline_ms = 30_000"))?;
+    edit_config(&harness, |text| text.replace("deadline_ms = 2_000", "deadline_ms = 30_000"))?;
     harness.restart().await?;
     let mut bad = Vec::new();
     for (command, class, fragment) in hostile_commands() {

@@ -4,8 +4,7 @@ use forebay_testkit::database::{DatabaseServer, Product};
 use forebay_testkit::github::push_body;
 use serde_json::json;
 
-use crate::inbound::forward::edit_config;
-use crate::support::harness::{Harness, signed};
+use crate::support::harness::{Harness, edit_config, signed};
 use crate::support::wait;
 
 /// Number of consecutive renewals of the leases that are measured.

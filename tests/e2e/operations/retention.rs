@@ -1,21 +1,14 @@
 //! Background retention in a running host, and its CLI reporting.
 
-use std::process::{Command, Output};
-
 use serde_json::Value;
 use sqlx::{ConnectOptions, Connection as _};
 
+use crate::support::cli::forebay;
 use crate::support::harness::{Harness, event_ids, signed};
-use crate::support::{cases, paths, wait};
+use crate::support::{cases, wait};
 
 /// Exceeds the default retention period of 30 days.
 const PAST_MS: i64 = 31 * 24 * 60 * 60 * 1_000;
-
-fn forebay(harness: &Harness, args: &[&str]) -> Output {
-    let mut command = Command::new(paths::binary());
-    command.args(args).env("FOREBAY_ADMIN_URL", format!("http://{}", harness.deployment.host.admin));
-    command.output().expect("failed to run forebay")
-}
 
 fn json(harness: &Harness, args: &[&str]) -> Value {
     serde_json::from_slice(&forebay(harness, args).stdout).unwrap_or(Value::Null)

@@ -157,6 +157,12 @@ pub(crate) fn deployment(packs: &[&str], settings: &str) -> anyhow::Result<Deplo
     Ok(deployment)
 }
 
+/// Changes the configuration file, with effect from the host's next start.
+pub(crate) fn edit_config(harness: &Harness, edit: impl FnOnce(String) -> String) -> anyhow::Result<()> {
+    let path = &harness.deployment.host.config;
+    Ok(std::fs::write(path, edit(std::fs::read_to_string(path)?))?)
+}
+
 /// Builds a webhook signed with the test host's GitHub secret.
 pub(crate) fn signed(id: impl Into<String>, event: impl Into<String>, body: impl Into<Bytes>) -> Webhook {
     Webhook::signed(GITHUB_SECRET.as_bytes(), id, event, body)

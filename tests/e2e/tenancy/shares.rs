@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::inbound::forward::edit_config;
-use crate::support::harness::{Harness, event_ids};
+use crate::support::harness::{Harness, edit_config, event_ids};
 use crate::support::wait;
 
 const ADMIN_TOKEN: &str = "a-token-of-20-letters";

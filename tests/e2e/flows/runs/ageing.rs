@@ -147,7 +147,7 @@ async fn tags_find_a_run_its_successor_and_its_replay() -> anyhow::Result<()> {
 async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Result<()> {
     let mut ageing =
         AgeingHost::prepare("", "[operational_events]\ndestination = 'sink@demo'\ninterval_seconds = 1").await?;
-    crate::inbound::forward::edit_config(&ageing.host.env.harness, |text| {
+    crate::support::harness::edit_config(&ageing.host.env.harness, |text| {
         text.replace("attempts_max = 4", "attempts_max = 1000")
     })?;
     ageing.host.env.harness.restart().await?;

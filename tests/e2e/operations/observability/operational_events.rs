@@ -104,7 +104,7 @@ async fn gone_and_removed_destinations_are_reported_but_paused_ones_are_not() ->
     let receiver = Receiver::start(|_| Reply::Status(StatusCode::GONE)).await?;
     let (gone, removed) = (destination("gone", receiver.address, ""), destination("removed", receiver.address, ""));
     let mut host = Harness::start_with(&[], &format!("{gone}{removed}{SETTINGS}")).await?;
-    assert!(crate::operations::cli::forebay(&host, &["lane", "set", "demo/sink", "paused"]).status.success());
+    assert!(crate::support::cli::forebay(&host, &["lane", "set", "demo/sink", "paused"]).status.success());
     for destination in ["sink", "removed"] {
         let later = json!({"destination": destination, "body": 1, "delay_ms": 3_600_000});
         assert_eq!(host.admin().post("/api/v1/messages?tenant=demo", later).await?.status, 202);
@@ -114,7 +114,7 @@ async fn gone_and_removed_destinations_are_reported_but_paused_ones_are_not() ->
     host.stop().await?;
     assert!(std::fs::read_to_string(&host.deployment.host.log)?.contains("delivery attempt failed"));
 
-    crate::inbound::forward::edit_config(&host, |text| text.replace(&removed, ""))?;
+    crate::support::harness::edit_config(&host, |text| text.replace(&removed, ""))?;
     host.restart().await?;
     assert_eq!(reported(&host, "destination.blocked", 2).await?["destination"], "removed");
     Ok(())

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::sync::ContactSync;
-use crate::support::harness::{DESTINATION_SETTINGS, Harness};
+use crate::support::harness::{DESTINATION_SETTINGS, Harness, edit_config};
 use crate::support::wait;
 
 /// A run of an example's flow.
@@ -43,7 +43,7 @@ impl Scenario {
         let settings = self.destinations.map(|name| destination(name, server.address, DESTINATION_SETTINGS)).concat();
         let mut harness = Harness::prepare(&[self.pack], &settings).await?;
         // The harness shortens the deadline of all flows.
-        crate::inbound::forward::edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
+        edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
         harness.restart().await?;
 
         let request = json!({"pack": self.pack, "flow": self.flow, "input": self.input});

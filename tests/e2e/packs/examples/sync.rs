@@ -17,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use self::apis::{Apis, Round};
-use crate::support::harness::{DESTINATION_SETTINGS, Harness, seed};
+use crate::support::harness::{DESTINATION_SETTINGS, Harness, edit_config, seed};
 use crate::support::{paths, wait};
 
 /// When the host is killed, relative to a request.
@@ -70,7 +70,7 @@ impl ContactSync {
         let settings = ["crm", "app"].map(|name| destination(name, server.address, DESTINATION_SETTINGS)).concat();
         let mut harness = Harness::prepare(&[], &settings).await?;
         // The harness shortens the deadline of all flows.
-        crate::inbound::forward::edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
+        edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;
         let pack = PackFile::parse(&std::fs::read(path)?)?;
         let manifest = pack.manifest_text.replace("every_seconds = 3600", "every_seconds = 1");
         let path = harness.deployment.path().join("contact-sync.fpk");

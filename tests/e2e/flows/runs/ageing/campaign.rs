@@ -242,7 +242,7 @@ async fn retention_outruns_intake_on_a_distant_database() -> anyhow::Result<()> 
     let (proxy, url) = Proxy::for_url(ageing.host.database_url().context("no server")?)?;
     // This overrides the first URL, which the test's own queries go on using.
     ageing.host.env.set_env(&[("FOREBAY_DATABASE_URL", &url)]);
-    crate::inbound::forward::edit_config(&ageing.host.env.harness, |text| text.replace("lease_seconds = 2\n", ""))?;
+    crate::support::harness::edit_config(&ageing.host.env.harness, |text| text.replace("lease_seconds = 2\n", ""))?;
     ageing.host.env.harness.restart().await?;
     let host = &ageing.host;
     let clock = Env::system().clock;
