@@ -20,11 +20,6 @@ use crate::support::wait;
 const POSTGRES: Topology = Topology::Postgres(Replication::Asynchronous);
 const MARIADB: Topology = Topology::MariaDb(Replication::Asynchronous);
 
-/// Starting a cluster is slow, so only `make campaign NAME=failover` runs the variations.
-fn is_long_run() -> bool {
-    std::env::var_os("FOREBAY_CLUSTER_LONG").is_some()
-}
-
 fn prepare(sink: &Arc<Sink>, url: &str) -> anyhow::Result<Harness> {
     let ordered = destination("ordered", sink.address(), &format!("ordering = 'exact'\n{DESTINATION_SETTINGS}"));
     let settings = format!("{ordered}[database]\nurl = '{url}'\n[store]\nshards = 2\n");
@@ -180,40 +175,39 @@ async fn multi_primary_group_has_one_writer_node_and_survives_its_loss() -> anyh
     hosts_share_one_writer_node(Topology::MultiPrimaryGroupReplication).await
 }
 
-// SQL-6
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mysql"]
-async fn host_follows_the_elections_of_a_single_primary_group() -> anyhow::Result<()> {
-    if !is_long_run() {
-        return Ok(());
-    }
-    let mut cluster = Cluster::start(Topology::GroupReplication)?;
-    let host = start(&cluster.multi_host_url()).await?;
-    send(&host, 0..5).await?;
-    cluster.switch_over()?;
-    send(&host, 5..10).await?;
-    cluster.kill(1);
-    send(&host, 10..15).await?;
+/// Starting a cluster is slow, so only `make campaign NAME=failover` runs these variations.
+mod campaign {
+    use super::*;
 
-    // A server that has left its group, or has restarted without joining it, has stale data.
-    cluster.server(0).execute("STOP GROUP_REPLICATION; SET GLOBAL read_only = OFF")?;
-    let (healthy, report) = run_on_database("doctor", &cluster.node_url(0)).await?;
-    assert!(!healthy && report.contains("not an online member"), "{report}");
-    Ok(())
-}
+    // SQL-6
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs mysql"]
+    async fn host_follows_the_elections_of_a_single_primary_group() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Topology::GroupReplication)?;
+        let host = start(&cluster.multi_host_url()).await?;
+        send(&host, 0..5).await?;
+        cluster.switch_over()?;
+        send(&host, 5..10).await?;
+        cluster.kill(1);
+        send(&host, 10..15).await?;
 
-// SQL-4, SQL-6
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs galera mariadb"]
-async fn host_follows_a_proxy_to_another_writable_galera_node() -> anyhow::Result<()> {
-    if !is_long_run() {
-        return Ok(());
+        // A server that has left its group, or has restarted without joining it, has stale data.
+        cluster.server(0).execute("STOP GROUP_REPLICATION; SET GLOBAL read_only = OFF")?;
+        let (healthy, report) = run_on_database("doctor", &cluster.node_url(0)).await?;
+        assert!(!healthy && report.contains("not an online member"), "{report}");
+        Ok(())
     }
-    let mut cluster = Cluster::start(Topology::Galera)?;
-    let host = start(&cluster.url()).await?;
-    send(&host, 0..5).await?;
-    cluster.promote(1)?;
-    send(&host, 5..10).await?;
-    wait_until_unused(&cluster, 0).await?;
-    send(&host, 10..15).await
+
+    // SQL-4, SQL-6
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs galera mariadb"]
+    async fn host_follows_a_proxy_to_another_writable_galera_node() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Topology::Galera)?;
+        let host = start(&cluster.url()).await?;
+        send(&host, 0..5).await?;
+        cluster.promote(1)?;
+        send(&host, 5..10).await?;
+        wait_until_unused(&cluster, 0).await?;
+        send(&host, 10..15).await
+    }
 }

@@ -150,7 +150,9 @@ async fn nothing_of_the_host_leaves_the_base_url() -> anyhow::Result<()> {
     ])
     .await?;
     assert!(host.received("/never").is_empty());
-    for request in host.received("/inside") {
+    let inside = host.received("/inside");
+    assert_eq!(inside.len(), 2);
+    for request in inside {
         assert_eq!(Vec::from_iter(request.headers.get_all("authorization")), [&format!("Bearer {TOKEN}")]);
         assert!(request.headers["user-agent"] == "client/1" && request.query.as_deref() == Some(BASE_QUERY));
     }

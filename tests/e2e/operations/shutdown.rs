@@ -40,9 +40,8 @@ async fn restart_and_assert_done(harness: &mut Harness, acknowledged: &[String])
     for event in acknowledged {
         let detail = harness.admin().event(event).await?;
         assert_eq!(detail["runs"][0]["status"], "succeeded", "{detail}");
-        for message in detail["messages"].as_array().into_iter().flatten() {
-            assert_eq!(message["state"], "published", "{message}");
-        }
+        assert_eq!(detail["messages"].as_array().map(Vec::len), Some(1), "{detail}");
+        assert_eq!(detail["messages"][0]["state"], "published", "{detail}");
     }
     assert_eq!(received::messages(&harness.sink).len(), acknowledged.len());
     Ok(())

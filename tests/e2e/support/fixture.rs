@@ -39,6 +39,7 @@ pub(crate) fn load_all(pack: &str) -> anyhow::Result<Vec<Fixture>> {
         let expected = std::fs::read(dir.join(format!("{name}.expected.json")))?;
         fixtures.push(parse(name, &request, &expected).with_context(|| path.display().to_string())?);
     }
+    anyhow::ensure!(!fixtures.is_empty(), "{} has no fixture of a single request", dir.display());
     fixtures.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(fixtures)
 }

@@ -15,7 +15,9 @@ const DASHBOARD: &str = include_str!("../../../../host/deploy/monitoring/dashboa
 #[tokio::test]
 #[ignore = "needs monitoring"]
 async fn every_alert_rule_passes_its_test() -> anyhow::Result<()> {
-    for name in RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+    let names = Vec::from_iter(RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")));
+    assert!(!names.is_empty());
+    for name in names {
         assert!(RULE_TESTS.contains(&format!("alertname: {name}\n")), "{name} has no test");
     }
     let promtool = tool("usr/bin/promtool")?;
