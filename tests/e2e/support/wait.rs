@@ -10,7 +10,8 @@ use forebay_platform::env::{self, Env};
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Cargo first waits for the builds of other tests in the shared target directory, which can take minutes each.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(600);
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Calls `poll` until its value satisfies `condition`, and returns that value. Errors from `poll` are retried.
 ///
@@ -46,6 +47,7 @@ async fn within<T: Debug>(
 ) -> anyhow::Result<T> {
     let clock = Env::system().clock;
     let deadline = clock.monotonic() + timeout;
+    let mut pause = PAUSE_MIN;
     loop {
         let value = match poll().await {
             Ok(value) if condition(&value) => return Ok(value),
@@ -54,6 +56,8 @@ async fn within<T: Debug>(
         if clock.monotonic() > deadline {
             bail!("timed out after {} s waiting for: {description}; last result: {value:?}", timeout.as_secs());
         }
-        env::sleep(POLL_INTERVAL).await;
+        env::sleep(pause).await;
+        // A poll can cost the host more than the work that is awaited, so a long wait polls less often.
+        pause = (pause + pause / 8).min(PAUSE_MAX);
     }
 }
