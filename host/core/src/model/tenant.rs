@@ -300,3 +300,36 @@ impl FromIterator<(TenantName, u32)> for TenantDirectory {
         tenants
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // ORG-1, QUO-4, TEN-10
+    #[test]
+    fn holds_apply_to_every_origin_and_earlier_to_those_that_repeat() {
+        let name: TenantName = "acme".parse().unwrap();
+        let pack: PackName = "shop".parse().unwrap();
+        let tenants = TenantDirectory::new([name.clone()]);
+        let held =
+            || Vec::from_iter(RunOrigin::ALL.into_iter().filter(|&origin| tenants.holds_runs(&name, &pack, origin)));
+        let in_state = |state| Tenant { state, ..Tenant::with_weight(1) };
+        let with_packs = |packs| Tenant { packs: Some(Arc::new(packs)), ..Tenant::with_weight(1) };
+        let cases: [(Tenant, QuotaLevel, &[RunOrigin]); 7] = [
+            (in_state(TenantState::Active), QuotaLevel::Reached, &[]),
+            (in_state(TenantState::Active), QuotaLevel::Overrun, &[RunOrigin::Timer, RunOrigin::Successor]),
+            (in_state(TenantState::Active), QuotaLevel::Runaway, &RunOrigin::ALL),
+            (in_state(TenantState::Suspended), QuotaLevel::Ok, &[RunOrigin::Successor]),
+            (in_state(TenantState::Disabled), QuotaLevel::Ok, &RunOrigin::ALL),
+            (with_packs(BTreeSet::new()), QuotaLevel::Ok, &RunOrigin::ALL),
+            (with_packs(BTreeSet::from([pack.clone()])), QuotaLevel::Ok, &[]),
+        ];
+        for (tenant, level, expected) in cases {
+            tenants.set(&name, Some(tenant.clone()));
+            tenants.set_level(&name, level);
+            assert_eq!(held(), expected, "{tenant:?}, {level:?}");
+        }
+        tenants.set_hold(true);
+        assert_eq!(held(), RunOrigin::ALL);
+    }
+}

@@ -3,6 +3,8 @@
 //! Each cell of [`cell`] is a scenario, names the test that has one, or says why the rule does not apply. A new [`RunOrigin`] or [`Rule`]
 //! does not compile without its cells.
 //!
+//! Each scenario needs a host of its own, so CI runs only those that reach code of their own: see [`has_own_code`].
+//!
 //! A statement is a step and no origin, so its rules are those of lanes: see `flows::sql::rules_of_destinations_apply`.
 
 mod scenarios;
@@ -31,7 +33,7 @@ enum Cell {
     DoesNotApply(#[expect(dead_code, reason = "it is for the reader")] &'static str),
 }
 
-/// Declares the rules, and a test for the cells of each.
+/// Declares the rules, and for each a test of its distinct cells and one of all.
 macro_rules! rules {
     ($($rule:ident $test:ident,)+) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,9 +45,18 @@ macro_rules! rules {
             // ORG-1
             #[tokio::test(flavor = "multi_thread")]
             async fn $test() {
-                check(Rule::$rule).await;
+                check(Rule::$rule, has_own_code).await;
             }
         )+
+
+        mod extended {
+            $(
+                #[tokio::test(flavor = "multi_thread")]
+                async fn $test() {
+                    super::check(super::Rule::$rule, |_, _| true).await;
+                }
+            )+
+        }
     };
 }
 
@@ -145,9 +156,36 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
     }
 }
 
-async fn check(rule: Rule) {
+/// Returns whether the host treats this origin differently under this rule, or it stands for those that are alike.
+fn has_own_code(origin: Origin, rule: Rule) -> bool {
+    use Origin::{Drained, New};
+    use RunOrigin::{Child, Replay, Route, Successor, Timer};
+
+    match rule {
+        // These cause a run of every origin, and check who may do so.
+        Rule::Generation | Rule::Role | Rule::Audit => true,
+        // `TenantDirectory::holds_runs` decides these five, and its unit test has every origin.
+        Rule::Suspended => matches!(origin, New(Route | Successor)),
+        Rule::Disabled => origin == Drained,
+        Rule::OverQuota => origin == New(Successor),
+        Rule::LostPack => origin == New(Timer),
+        Rule::Hold => origin == New(Child),
+        // A run that derives from another gets these from that one, and not from a webhook.
+        Rule::Ordering => matches!(origin, New(Timer | Child | Successor | Replay) | Drained),
+        Rule::QueueClass => matches!(origin, New(Timer | Child | Successor | Replay)),
+        Rule::FailedHead => matches!(origin, New(Timer | Successor | Replay)),
+        Rule::Cancellation | Rule::Descendants => matches!(origin, New(Child | Successor | Replay)),
+        // Only a successor takes the place of another run.
+        Rule::Erased | Rule::Coalescing | Rule::ExecutorQueue | Rule::Retention | Rule::Metrics => {
+            origin == New(Successor)
+        }
+    }
+}
+
+async fn check(rule: Rule, is_selected: fn(Origin, Rule) -> bool) {
     let mut failures = Vec::new();
-    for origin in RunOrigin::ALL.into_iter().map(Origin::New).chain([Origin::Drained, Origin::Requested]) {
+    let origins = RunOrigin::ALL.into_iter().map(Origin::New).chain([Origin::Drained, Origin::Requested]);
+    for origin in origins.filter(|origin| is_selected(*origin, rule)) {
         match cell(origin, rule) {
             Cell::Holds(scenario) => {
                 if let Err(error) = Box::pin(scenario.run(origin)).await {
