@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
+use crate::support::harness::create_data_directory;
 use crate::support::{paths, programs, wait};
 
 /// A `forebay dev` process with stdout and stderr captured in a file.
@@ -36,8 +37,14 @@ impl Session {
         let mut command = Command::from(programs::forebay(dir, &["dev", &pack.to_string_lossy()]));
         command.args(extra_args);
         // An example's directory is shared with other tests.
-        if pack.is_absolute() {
+        let data = if pack.is_absolute() {
             command.args(["--data", "dev-data"]);
+            dir.join("dev-data")
+        } else {
+            dir.join(pack).join(".forebay")
+        };
+        if !data.exists() {
+            create_data_directory(&data)?;
         }
         let admin = free_address()?;
         command.arg("--intake").arg(free_address()?.to_string()).arg("--admin").arg(admin.to_string());
@@ -170,14 +177,6 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
         &format!("import {{ word }} from {};\ninterface Greeting", json!(shared)),
     );
     replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
-    // Compiling the engine's functions is the slow part, so reuse those of another pack.
-    paths::pack("ts-hello");
-    std::fs::create_dir_all(dir.join("orders/.forebay/cache"))?;
-    for file in std::fs::read_dir(paths::shared_cache())?.flatten() {
-        if file.path().extension().is_some_and(|extension| extension == "functions") {
-            std::fs::copy(file.path(), dir.join("orders/.forebay/cache").join(file.file_name()))?;
-        }
-    }
     let mut session = Session::start(dir, &[])?;
     session.wait_for_output("succeeded: hello, world", 1).await?;
     let bundles = |pid: &u32| {

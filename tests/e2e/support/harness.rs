@@ -2,6 +2,7 @@
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::Path;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
@@ -146,15 +147,18 @@ impl Harness {
 }
 
 /// Creates the directory of a host that serves the given example packs.
-///
-/// All such hosts share one compilation cache, because compiling a pack takes seconds in a debug build.
 pub(crate) fn deployment(packs: &[&str], settings: &str) -> anyhow::Result<Deployment> {
     let deployment = Deployment::new(paths::binary(), packs.iter().map(|name| paths::pack(name)).collect(), settings)?;
+    create_data_directory(&deployment.host.data)?;
+    Ok(deployment)
+}
+
+/// Creates a data directory with the shared compilation cache, because compiling a pack takes seconds in a debug build.
+pub(crate) fn create_data_directory(data: &Path) -> std::io::Result<()> {
     let cache = paths::shared_cache();
     std::fs::create_dir_all(&cache)?;
-    DirBuilder::new().mode(0o700).create(&deployment.host.data)?;
-    symlink(cache, deployment.host.data.join("cache"))?;
-    Ok(deployment)
+    DirBuilder::new().mode(0o700).create(data)?;
+    symlink(cache, data.join("cache"))
 }
 
 /// Changes the configuration file, with effect from the host's next start.
