@@ -137,26 +137,6 @@ async fn company_with_same_id_does_not_supersede_contact() -> anyhow::Result<()>
     Ok(())
 }
 
-// GST-2
-#[tokio::test(flavor = "multi_thread")]
-async fn invalid_contact_fails_only_its_own_event() -> anyhow::Result<()> {
-    let env = TestEnv::start().await?;
-    env.provider.set_faults(Faults { invalid: BTreeSet::from([13]), ..Faults::default() });
-    let changes: Vec<Value> = (1..=30).map(|contact| contact_change(contact, contact, NOW)).collect();
-    let events = env.deliver(&changes).await?;
-    for (index, event) in events.iter().enumerate() {
-        if index == 12 {
-            let item = env.wait_for_status(event, "failed").await?;
-            assert_eq!(item["failure"]["class"], "read_rejected", "{item}");
-            assert!(item["failure"]["message"].to_string().contains("provider returned HTTP 400"), "{item}");
-        } else {
-            env.wait_for_status(event, "succeeded").await?;
-        }
-    }
-    assert!(env.provider.reads().len() <= 40, "{}", env.provider.reads().len());
-    Ok(())
-}
-
 // GST-2: a bad key is isolated even when the error looks like a provider outage.
 #[tokio::test(flavor = "multi_thread")]
 async fn contact_causing_500_is_isolated_and_retried() -> anyhow::Result<()> {

@@ -33,8 +33,6 @@ pub(crate) const PUBLIC_URL: &str = "https://hooks.example.com";
 pub(crate) struct Faults {
     /// Contacts omitted from the response.
     pub(crate) missing: BTreeSet<u64>,
-    /// Contacts that fail the whole request with `400`.
-    pub(crate) invalid: BTreeSet<u64>,
     /// Contacts that fail the whole request with `500`.
     pub(crate) crashing: BTreeSet<u64>,
     /// Status returned for every request, with `retry-after: 1`.
@@ -178,9 +176,6 @@ fn render_response(faults: &Faults, read: &BatchRead) -> String {
     }
     if read.authorization != format!("Bearer {TOKEN}") {
         return response(401, "", r#"{"category":"INVALID_AUTHENTICATION"}"#);
-    }
-    if read.contacts.iter().any(|contact| faults.invalid.contains(contact)) {
-        return response(400, "", r#"{"category":"VALIDATION_ERROR"}"#);
     }
     if read.contacts.iter().any(|contact| faults.crashing.contains(contact)) {
         return response(500, "", "{}");

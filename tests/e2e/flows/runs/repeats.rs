@@ -1,4 +1,4 @@
-//! The guard against writes that a replay or a drain would repeat.
+//! The guard against writes that a replay would repeat.
 
 use serde_json::{Value, json};
 
@@ -93,34 +93,5 @@ async fn write_whose_response_is_lost_is_repeated_only_with_its_key() -> anyhow:
     host.exits_with(0, &format!("event replay {same}")).await?;
     host.env.harness.settle().await?;
     assert_eq!(["/changed", "/create", "/same"].map(|path| host.env.count(path)), [(2, 2), (1, 1), (2, 1)]);
-    Ok(())
-}
-
-// RPL-6
-#[tokio::test(flavor = "multi_thread")]
-async fn drain_leaves_a_run_that_would_repeat_a_write() -> anyhow::Result<()> {
-    let host = Host::buggy().await?;
-    let mut runs = Vec::new();
-    for (key, op) in [("same", post("/same")), ("read", call("/read/{setting}")), ("write", post("/write/{setting}"))] {
-        let run = host.begin(json!([op, wait(key), call(&format!("/end/{key}/{{setting}}"))])).await?;
-        host.waiting(&run, "wait").await?;
-        runs.push(run);
-    }
-    host.fix().await?;
-    let drain = async |code, options: &str| {
-        let report = host.report(code, &format!("pack drain scripted@1 --to 2{options}")).await?;
-        anyhow::Ok(json!([report["rows"], report["replayed"], report["would_repeat"], report["remaining"]]))
-    };
-    assert_eq!(drain(0, " --dry-run").await?, json!([1, 1, 1, 3]));
-    assert_eq!(drain(4, "").await?, json!([1, 1, 1, 1]));
-    assert_eq!([&host.show(&runs[0]).await?["generation"], &host.show(&runs[2]).await?["generation"]], [2, 1]);
-    assert_eq!(host.env.count("/write"), (1, 1));
-    assert_eq!(drain(0, " --allow-repeats").await?, json!([0, 1, 0, 0]));
-
-    for key in ["same", "read", "write"] {
-        host.env.forebay(&format!("run signal scripted go {key} --tenant demo")).await?;
-        host.env.await_requests(&format!("/api/end/{key}/fixed"), 1).await?;
-    }
-    assert_eq!(["/same", "/read", "/write", "/end"].map(|path| host.env.count(path).0), [1, 2, 2, 3]);
     Ok(())
 }

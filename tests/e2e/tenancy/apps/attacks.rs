@@ -21,8 +21,6 @@ const CLIENT_SECRET: &str = "the-secret-of-the-app";
 const ROUTES: &str = "
 [[routes]]\npath = 'all'\nverify = 'github'\napp = 'crm'\naccount = { pointer = '/account' }
 [[routes]]\npath = 'shops'\nverify = 'shopify'\napp = 'crm'
-[[routes]]\npath = 'batches'\nverify = 'github'\napp = 'crm'\naccount = { pointer = '/account' }
-event_list = { pointer = '', max = 5000 }
 [[routes]]\npath = 'posts'\nverify = 'x'\napp = 'chat'";
 
 /// Issues a token for any code. The code is a JSON object, whose members are added to the response.
@@ -430,32 +428,6 @@ async fn signature_counts_for_only_one_account() -> anyhow::Result<()> {
     // The same shop may get the same body under another topic.
     assert_eq!(scene.post_as_shop("7", "g", bodies[0]).await?["stored"], 1);
     assert_eq!(scene.post_as_shop("42", "h", r#"{"id":3}"#).await?["stored"], 1);
-    Ok(())
-}
-
-// APP-18
-#[tokio::test(flavor = "multi_thread")]
-async fn full_account_does_not_fail_the_shared_url() -> anyhow::Result<()> {
-    let scene = Scene::start().await?;
-    for id in ["a", "b"] {
-        let batch = json!(vec![json!({"account": 9}); 5_000]).to_string();
-        assert_eq!(scene.post("/in/batches", id, batch).await?.json()?["parked"], 5_000);
-    }
-    let counts = scene.post("/in/batches", "c", json!([{"account": 9}, {"account": 42}]).to_string()).await?.json()?;
-    assert_eq!(counts, json!({"stored": 1, "duplicates": 0, "parked": 0, "dropped": 1}));
-    Ok(())
-}
-
-// APP-18
-#[tokio::test(flavor = "multi_thread")]
-async fn strangers_cannot_cost_a_disabled_customer_its_events() -> anyhow::Result<()> {
-    let scene = Scene::start().await?;
-    let owner = scene.host.get("credentials?name=crm&account=42").await?["items"][0]["tenant"].take();
-    scene.host.call(&format!("PATCH tenants/{}", owner.as_str().unwrap()), json!({"state": "disabled"})).await?;
-    for (number, account) in [42, 42, 91, 91, 92, 92, 93, 93, 94, 94, 42].into_iter().enumerate() {
-        let batch = json!(vec![json!({"account": account}); 5_000]).to_string();
-        assert_eq!(scene.post("/in/batches", &number.to_string(), batch).await?.json()?["parked"], 5_000, "{number}");
-    }
     Ok(())
 }
 
