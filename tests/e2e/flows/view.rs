@@ -249,6 +249,7 @@ async fn console_folds_a_long_run_and_follows_it_to_its_end() -> anyhow::Result<
 async fn console_shows_refusals_successors_and_records() -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let env = TestEnv::start("").await?;
+    console_lists_runs_with_their_tenants_whole_names(&browser, &env).await?;
     let [continued, cancelled] = eventful_runs(&env).await?;
     env.open(&browser, &continued).await?;
     for text in ["has continued as", "Write records", "conflict", "aborted", "fired", "Continue as child"] {
@@ -294,12 +295,8 @@ async fn console_shows_refusals_successors_and_records() -> anyhow::Result<()> {
     browser.close().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs browser"]
-async fn console_lists_runs_with_their_tenants_whole_names() -> anyhow::Result<()> {
+async fn console_lists_runs_with_their_tenants_whole_names(browser: &Browser, env: &TestEnv) -> anyhow::Result<()> {
     const LONG_NAME: &str = "international-freight-and-logistics-emea-staging";
-    let browser = Browser::start().await?;
-    let env = TestEnv::start("").await?;
     env.forebay(&format!("tenant create {LONG_NAME}")).await?;
     // The list names tenants only if it has several.
     for tenant in ["demo", LONG_NAME] {
@@ -313,5 +310,5 @@ async fn console_lists_runs_with_their_tenants_whole_names() -> anyhow::Result<(
             .some((box) => box.textContent.includes('{LONG_NAME}') && box.scrollWidth > box.clientWidth)"
     );
     assert_eq!(browser.run(&is_cut).await?, false);
-    browser.close().await
+    Ok(())
 }

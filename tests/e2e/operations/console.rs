@@ -97,17 +97,54 @@ async fn wait_for_message(harness: &Harness, state: &str) -> anyhow::Result<Valu
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
-async fn overview_links_to_rejections() -> anyhow::Result<()> {
+async fn overview_leads_to_rejections_and_failed_runs() -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let harness = Harness::start(&["github"]).await?;
+    overview_links_to_rejections(&browser, &harness).await?;
+    failed_run_is_found_from_a_chart_and_replayed(&browser, &harness).await?;
+    browser.close().await
+}
+
+async fn overview_links_to_rejections(browser: &Browser, harness: &Harness) -> anyhow::Result<()> {
     harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
-    browser.open(&console_url(&harness)).await?;
+    browser.open(&console_url(harness)).await?;
     browser.click("//a[contains(., 'demo/github was rejected')]").await?;
     browser.wait_for_text("x-hub-signature-256").await?;
     browser.wait_for_text("The secret github differs").await?;
     browser.screenshot("rejections").await?;
-    assert_page_clean(&browser, &harness).await?;
-    browser.close().await
+    assert_page_clean(browser, harness).await?;
+    Ok(())
+}
+
+async fn failed_run_is_found_from_a_chart_and_replayed(browser: &Browser, harness: &Harness) -> anyhow::Result<()> {
+    harness.deliver(&signed("bad", "push", r#"{"id":820982911946154508}"#)).await?;
+    harness.settle().await?;
+    browser.open(&console_url(harness)).await?;
+    browser.click("//div[@class='chart-columns']/a[1]").await?;
+    browser.wait_for_text("No runs match").await?;
+    browser.click("//a[.='Clear']").await?;
+    browser.wait_for_text("push").await?;
+
+    // A rejected filter can be corrected, and keeps the focus.
+    browser.fill("route", &format!("github!{}", Key::Enter)).await?;
+    browser.wait_for_text("not a valid route name").await?;
+    browser.send_keys(&format!("{}{}", Key::Backspace, Key::Enter)).await?;
+
+    // An explicit refresh ends the selection, which would block it.
+    browser.click("//td/input[@type='checkbox']").await?;
+    browser.wait_for_text("1 selected").await?;
+    browser.send_keys("r").await?;
+    browser.wait_until("deselected", "return document.querySelector('td :checked') === null").await?;
+
+    // A 64-bit ID is not rounded, and a link in a dialog closes it.
+    browser.click("//td/a[.='github']").await?;
+    browser.wait_for_text(r#""id": 820982911946154508"#).await?;
+    browser.click_button("Replay…").await?;
+    browser.click_dialog_button("Replay").await?;
+    browser.click("//dialog//a").await?;
+    browser.wait_for_text("Replay of").await?;
+    browser.wait_until("the dialog is closed", "return document.querySelector('dialog') === null").await?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -442,41 +479,6 @@ async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyho
     submit(&browser, "Delete…", &[("confirmation", "acme")], "Erasure has started").await?;
     let requests = browser.take_requests().await?;
     assert!(requests.iter().all(|url| url.starts_with(&proxy.url)), "{requests:?}");
-    browser.close().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs browser"]
-async fn failed_run_is_found_from_a_chart_and_replayed() -> anyhow::Result<()> {
-    let browser = Browser::start().await?;
-    let harness = Harness::start(&["github"]).await?;
-    harness.deliver(&signed("bad", "push", r#"{"id":820982911946154508}"#)).await?;
-    harness.settle().await?;
-    browser.open(&console_url(&harness)).await?;
-    browser.click("//div[@class='chart-columns']/a[1]").await?;
-    browser.wait_for_text("No runs match").await?;
-    browser.click("//a[.='Clear']").await?;
-    browser.wait_for_text("push").await?;
-
-    // A rejected filter can be corrected, and keeps the focus.
-    browser.fill("route", &format!("github!{}", Key::Enter)).await?;
-    browser.wait_for_text("not a valid route name").await?;
-    browser.send_keys(&format!("{}{}", Key::Backspace, Key::Enter)).await?;
-
-    // An explicit refresh ends the selection, which would block it.
-    browser.click("//td/input[@type='checkbox']").await?;
-    browser.wait_for_text("1 selected").await?;
-    browser.send_keys("r").await?;
-    browser.wait_until("deselected", "return document.querySelector('td :checked') === null").await?;
-
-    // A 64-bit ID is not rounded, and a link in a dialog closes it.
-    browser.click("//td/a[.='github']").await?;
-    browser.wait_for_text(r#""id": 820982911946154508"#).await?;
-    browser.click_button("Replay…").await?;
-    browser.click_dialog_button("Replay").await?;
-    browser.click("//dialog//a").await?;
-    browser.wait_for_text("Replay of").await?;
-    browser.wait_until("the dialog is closed", "return document.querySelector('dialog') === null").await?;
     browser.close().await
 }
 
