@@ -306,37 +306,6 @@ impl TestEnv {
     }
 }
 
-// STP-1, STP-3, STP-4, STP-5
-#[tokio::test(flavor = "multi_thread")]
-async fn steps_return_responses_and_retry_transient_failures() -> anyhow::Result<()> {
-    let env = TestEnv::start("").await?;
-    let patch = json!({"call": {"method": "PATCH", "path": "/{last}/b?q=1", "body": "text", "headers": {"x-a": "1"}}});
-    let join = json!({"join": [{"path": "/500,429,401,c"}, {"path": "/404"}, {"path": "/410"}, {"path": "/hangup,d"}]});
-    let event = env.send("k", json!([call("/a"), patch, {"retry_until": 2}, join, call("/503")])).await?;
-    assert_eq!(env.results(&event).await?, ["200 a", "200 b", "200 c", "404 404", "410 410", "200 d", "503 503"]);
-    assert_eq!(["/a", "/500", "/404", "/503"].map(|path| env.count(path)), [(2, 2), (4, 1), (1, 1), (4, 1)]);
-    let sent = env.requests.lock()[1].clone();
-    assert_eq!((sent.method.as_str(), &*sent.path, sent.query.as_deref()), ("PATCH", "/api/a/b", Some("q=1")));
-    assert!(sent.body == "text" && sent.headers["x-a"] == "1");
-
-    let item = env.finished(&event, 0).await?;
-    assert!(item["attempt"] == 2 && item["failures"] == 1, "{item}");
-    // The time that a run spends on its steps and its backoff is no queue latency.
-    let queued = r#"forebay_stage_seconds_count{pack="scripted",stage="queued"}"#;
-    env.harness.admin().wait_for_metric(queued, 1.0).await?;
-    assert_eq!(env.harness.admin().metric(queued).await?, Some(1.0));
-    let path = format!("/api/v1/runs/{}?journal=true", item["id"].as_str().unwrap());
-    let journal = env.harness.admin().get(&path).await?["journal"].take();
-    assert_eq!(journal["steps"][1]["response"]["body"]["data"], "b");
-    // The flow receives the cookie, because the destination has no credential. The API does not show its value.
-    assert_eq!(["set-cookie", "session=1"].map(|text| journal.to_string().contains(text)), [true, false]);
-
-    let once = |path: &str| json!({"call": {"path": path, "report_uncertain": true}});
-    assert_eq!(env.run("k", json!([once("/once/hangup"), once("/once/500")])).await?, ["error uncertain"; 2]);
-    assert_eq!(env.count("/once"), (2, 2));
-    Ok(())
-}
-
 // STP-2, STP-5, STP-8
 #[tokio::test(flavor = "multi_thread")]
 async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
@@ -361,35 +330,6 @@ async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
     env.forebay(&format!("message cancel {message}")).await?;
     assert_eq!(env.results(&neighbour).await?, ["error cancelled"]);
     assert_eq!(env.count("/held"), (0, 0));
-    Ok(())
-}
-
-// STP-2, STP-4
-#[tokio::test(flavor = "multi_thread")]
-async fn flows_survive_a_kill_between_and_during_steps() -> anyhow::Result<()> {
-    const STEPS: usize = 4;
-    let mut env = TestEnv::start("").await?;
-    env.forebay("lane set sink paused").await?;
-    // At the time of the kill, one flow stands before each step.
-    let mut events = Vec::new();
-    for position in 0..STEPS {
-        let mut ops = vec![call("/step/{random}/{now}/ok"); STEPS];
-        ops[position] = call_sink();
-        events.push(env.send(&position.to_string(), ops.into()).await?);
-        env.waiting_at(&events[position], position).await?;
-    }
-    let repeated = env.send("a", json!([call("/sent/a/hang,ok")])).await?;
-    let reported = env.send("b", json!([{"call": {"path": "/sent/b/hang,ok", "report_uncertain": true}}])).await?;
-    wait::until("both requests are in flight", async || Ok(env.count("/sent")), |count| count.0 == 2).await?;
-
-    env.crash().await?;
-    env.forebay("lane set sink open").await?;
-    for event in &events {
-        assert_eq!(env.results(event).await?.iter().filter(|result| result.starts_with("200")).count(), STEPS);
-    }
-    assert_eq!((env.count("/step").0, env.harness.sink.received().len()), (STEPS * (STEPS - 1), STEPS));
-    assert_eq!([env.results(&repeated).await?, env.results(&reported).await?], [["200 ok"], ["error uncertain"]]);
-    assert_eq!([env.count("/sent/a"), env.count("/sent/b")], [(2, 1), (1, 1)]);
     Ok(())
 }
 
@@ -501,80 +441,6 @@ async fn steps_expire_at_the_maximum_age() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STT-1, STT-2, STT-3
-#[tokio::test(flavor = "multi_thread")]
-async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
-    let env = TestEnv::start("").await?;
-    env.forebay("lane set sink paused").await?;
-    env.send("a/b", json!([call_sink()])).await?;
-    // The backlog mixes flows that finish at once, wait for a step, and fail.
-    for _ in 0..4 {
-        for last in [json!("get_state"), json!("get_state"), call("/ok"), json!({"reject_unless": "never"})] {
-            env.send("a/b", json!(["increment", last])).await?;
-        }
-    }
-    env.forebay("lane set sink open").await?;
-    assert_eq!(env.run("a/b", json!(["get_state"])).await?, ["12"]);
-    let failed = env.finished(&env.send("a/b", json!([{"reject_unless": "never"}])).await?, 0).await?;
-    let journal = format!("/api/v1/runs/{}?journal=true", failed["id"].as_str().unwrap());
-    assert_eq!(env.harness.admin().get(&journal).await?["journal"]["state"]["data"], "\"12\"");
-    let intruder = env.send_to("other", json!({"key": "a/b", "ops": ["get_state", "delete_state"]})).await?;
-    assert_eq!(env.results(&intruder).await?, [""]);
-    let keyless = env.send_to(TENANT, json!({"ops": ["increment"]})).await?;
-    assert!(env.finished(&keyless, 0).await?["failure"].to_string().contains("no source key"));
-    assert!(env.forebay("record show scripted --state --tenant demo").await?.contains("a/b"));
-    let shown = env.forebay("record show scripted a/b --state --tenant demo").await?;
-    assert!(shown.contains("\"12\"") && shown.contains("expires"), "{shown}");
-
-    env.forebay("lane set sink paused").await?;
-    let waiting = env.send("a/b", json!([call("/{state}"), call_sink(), "get_state"])).await?;
-    env.waiting_at(&waiting, 1).await?;
-    env.forebay("record delete scripted a/b --state --tenant demo").await?;
-    env.forebay("lane set sink open").await?;
-    assert_eq!(env.results(&waiting).await?, ["200 12", "200 ", "12"], "a resumed flow keeps the state that it saw");
-    assert_eq!(env.run("a/b", json!(["get_state"])).await?, [""]);
-    Ok(())
-}
-
-// TMR-1, TMR-2
-#[tokio::test(flavor = "multi_thread")]
-async fn timers_are_replaced_and_cancelled() -> anyhow::Result<()> {
-    let env = TestEnv::start("").await?;
-    let never = json!([call("/never")]);
-    env.run("k", json!([timer("nudge", 600_000, &never)])).await?;
-    let replacing =
-        env.send("k", json!(["increment", timer("nudge", 0, &json!([call("/{state}"), "increment"]))])).await?;
-    assert_eq!(env.finished(&replacing, 1).await?["note"], r#"["200 1","2"]"#);
-    assert!(env.harness.admin().scheduled_messages().await?.is_empty());
-
-    // The timer fires while the flow that cancels it is ahead of it in the lane.
-    env.forebay("lane set api paused").await?;
-    env.forebay("lane set sink paused").await?;
-    let setting = env.send("k", json!([call("/ok"), timer("nudge", 0, &never)])).await?;
-    env.send("k", json!([call_sink(), {"cancel_timer": "nudge"}])).await?;
-    env.forebay("lane set api open").await?;
-    env.item(&setting, 1, |item| item["queued_for"] == "earlier_run").await?;
-    env.forebay("lane set sink open").await?;
-    assert_eq!(env.finished(&setting, 1).await?["status"], "ignored");
-    env.forebay(&format!("event verify {setting}")).await?;
-    assert_eq!(env.count("/never"), (0, 0));
-    Ok(())
-}
-
-// TMR-3
-#[tokio::test(flavor = "multi_thread")]
-async fn schedule_keeps_its_cursor_across_a_restart() -> anyhow::Result<()> {
-    let script = json!({"ops": ["increment", call("/page/{state}/ok")]});
-    let manifest = format!("[settings]\non_tick = '{script}'\n[[schedules]]\nname = 'poll'\nevery_seconds = 1");
-    let mut env = TestEnv::start(&manifest).await?;
-    wait::until("both tenants poll", async || Ok(env.count("/page/1/").1), |keys| *keys == 2).await?;
-    env.harness.stop().await?;
-    env.harness.restart().await?;
-    wait::until("both reach page 3", async || Ok(env.count("/page/3/").1), |keys| *keys == 2).await?;
-    assert_eq!([env.count("/page/1/").1, env.count("/page/2/").1], [2, 2]);
-    Ok(())
-}
-
 /// Returns a schedule `poll` that performs `ops`.
 fn schedule(cadence: &str, ops: &Value) -> String {
     format!("[settings]\non_tick = '{}'\n[[schedules]]\nname = 'poll'\n{cadence}", json!({"ops": ops}))
@@ -667,4 +533,148 @@ async fn flow_cannot_set_another_spelling_of_a_reserved_header() -> anyhow::Resu
     let event = env.send("k", json!([{"call": {"path": "/a", "headers": {"forebay.tenant": "other"}}}])).await?;
     assert_eq!(env.finished(&event, 0).await?["failure"]["class"], "bad_output");
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // STP-1, STP-3, STP-4, STP-5
+    #[tokio::test(flavor = "multi_thread")]
+    async fn steps_return_responses_and_retry_transient_failures() -> anyhow::Result<()> {
+        let env = TestEnv::start("").await?;
+        let patch =
+            json!({"call": {"method": "PATCH", "path": "/{last}/b?q=1", "body": "text", "headers": {"x-a": "1"}}});
+        let join =
+            json!({"join": [{"path": "/500,429,401,c"}, {"path": "/404"}, {"path": "/410"}, {"path": "/hangup,d"}]});
+        let event = env.send("k", json!([call("/a"), patch, {"retry_until": 2}, join, call("/503")])).await?;
+        assert_eq!(env.results(&event).await?, ["200 a", "200 b", "200 c", "404 404", "410 410", "200 d", "503 503"]);
+        assert_eq!(["/a", "/500", "/404", "/503"].map(|path| env.count(path)), [(2, 2), (4, 1), (1, 1), (4, 1)]);
+        let sent = env.requests.lock()[1].clone();
+        assert_eq!((sent.method.as_str(), &*sent.path, sent.query.as_deref()), ("PATCH", "/api/a/b", Some("q=1")));
+        assert!(sent.body == "text" && sent.headers["x-a"] == "1");
+
+        let item = env.finished(&event, 0).await?;
+        assert!(item["attempt"] == 2 && item["failures"] == 1, "{item}");
+        // The time that a run spends on its steps and its backoff is no queue latency.
+        let queued = r#"forebay_stage_seconds_count{pack="scripted",stage="queued"}"#;
+        env.harness.admin().wait_for_metric(queued, 1.0).await?;
+        assert_eq!(env.harness.admin().metric(queued).await?, Some(1.0));
+        let path = format!("/api/v1/runs/{}?journal=true", item["id"].as_str().unwrap());
+        let journal = env.harness.admin().get(&path).await?["journal"].take();
+        assert_eq!(journal["steps"][1]["response"]["body"]["data"], "b");
+        // The flow receives the cookie, because the destination has no credential. The API does not show its value.
+        assert_eq!(["set-cookie", "session=1"].map(|text| journal.to_string().contains(text)), [true, false]);
+
+        let once = |path: &str| json!({"call": {"path": path, "report_uncertain": true}});
+        assert_eq!(env.run("k", json!([once("/once/hangup"), once("/once/500")])).await?, ["error uncertain"; 2]);
+        assert_eq!(env.count("/once"), (2, 2));
+        Ok(())
+    }
+
+    // STP-2, STP-4
+    #[tokio::test(flavor = "multi_thread")]
+    async fn flows_survive_a_kill_between_and_during_steps() -> anyhow::Result<()> {
+        const STEPS: usize = 4;
+        let mut env = TestEnv::start("").await?;
+        env.forebay("lane set sink paused").await?;
+        // At the time of the kill, one flow stands before each step.
+        let mut events = Vec::new();
+        for position in 0..STEPS {
+            let mut ops = vec![call("/step/{random}/{now}/ok"); STEPS];
+            ops[position] = call_sink();
+            events.push(env.send(&position.to_string(), ops.into()).await?);
+            env.waiting_at(&events[position], position).await?;
+        }
+        let repeated = env.send("a", json!([call("/sent/a/hang,ok")])).await?;
+        let reported = env.send("b", json!([{"call": {"path": "/sent/b/hang,ok", "report_uncertain": true}}])).await?;
+        wait::until("both requests are in flight", async || Ok(env.count("/sent")), |count| count.0 == 2).await?;
+
+        env.crash().await?;
+        env.forebay("lane set sink open").await?;
+        for event in &events {
+            assert_eq!(env.results(event).await?.iter().filter(|result| result.starts_with("200")).count(), STEPS);
+        }
+        assert_eq!((env.count("/step").0, env.harness.sink.received().len()), (STEPS * (STEPS - 1), STEPS));
+        assert_eq!([env.results(&repeated).await?, env.results(&reported).await?], [["200 ok"], ["error uncertain"]]);
+        assert_eq!([env.count("/sent/a"), env.count("/sent/b")], [(2, 1), (1, 1)]);
+        Ok(())
+    }
+
+    // STT-1, STT-2, STT-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
+        let env = TestEnv::start("").await?;
+        env.forebay("lane set sink paused").await?;
+        env.send("a/b", json!([call_sink()])).await?;
+        // The backlog mixes flows that finish at once, wait for a step, and fail.
+        for _ in 0..4 {
+            for last in [json!("get_state"), json!("get_state"), call("/ok"), json!({"reject_unless": "never"})] {
+                env.send("a/b", json!(["increment", last])).await?;
+            }
+        }
+        env.forebay("lane set sink open").await?;
+        assert_eq!(env.run("a/b", json!(["get_state"])).await?, ["12"]);
+        let failed = env.finished(&env.send("a/b", json!([{"reject_unless": "never"}])).await?, 0).await?;
+        let journal = format!("/api/v1/runs/{}?journal=true", failed["id"].as_str().unwrap());
+        assert_eq!(env.harness.admin().get(&journal).await?["journal"]["state"]["data"], "\"12\"");
+        let intruder = env.send_to("other", json!({"key": "a/b", "ops": ["get_state", "delete_state"]})).await?;
+        assert_eq!(env.results(&intruder).await?, [""]);
+        let keyless = env.send_to(TENANT, json!({"ops": ["increment"]})).await?;
+        assert!(env.finished(&keyless, 0).await?["failure"].to_string().contains("no source key"));
+        assert!(env.forebay("record show scripted --state --tenant demo").await?.contains("a/b"));
+        let shown = env.forebay("record show scripted a/b --state --tenant demo").await?;
+        assert!(shown.contains("\"12\"") && shown.contains("expires"), "{shown}");
+
+        env.forebay("lane set sink paused").await?;
+        let waiting = env.send("a/b", json!([call("/{state}"), call_sink(), "get_state"])).await?;
+        env.waiting_at(&waiting, 1).await?;
+        env.forebay("record delete scripted a/b --state --tenant demo").await?;
+        env.forebay("lane set sink open").await?;
+        assert_eq!(
+            env.results(&waiting).await?,
+            ["200 12", "200 ", "12"],
+            "a resumed flow keeps the state that it saw"
+        );
+        assert_eq!(env.run("a/b", json!(["get_state"])).await?, [""]);
+        Ok(())
+    }
+
+    // TMR-1, TMR-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn timers_are_replaced_and_cancelled() -> anyhow::Result<()> {
+        let env = TestEnv::start("").await?;
+        let never = json!([call("/never")]);
+        env.run("k", json!([timer("nudge", 600_000, &never)])).await?;
+        let replacing =
+            env.send("k", json!(["increment", timer("nudge", 0, &json!([call("/{state}"), "increment"]))])).await?;
+        assert_eq!(env.finished(&replacing, 1).await?["note"], r#"["200 1","2"]"#);
+        assert!(env.harness.admin().scheduled_messages().await?.is_empty());
+
+        // The timer fires while the flow that cancels it is ahead of it in the lane.
+        env.forebay("lane set api paused").await?;
+        env.forebay("lane set sink paused").await?;
+        let setting = env.send("k", json!([call("/ok"), timer("nudge", 0, &never)])).await?;
+        env.send("k", json!([call_sink(), {"cancel_timer": "nudge"}])).await?;
+        env.forebay("lane set api open").await?;
+        env.item(&setting, 1, |item| item["queued_for"] == "earlier_run").await?;
+        env.forebay("lane set sink open").await?;
+        assert_eq!(env.finished(&setting, 1).await?["status"], "ignored");
+        env.forebay(&format!("event verify {setting}")).await?;
+        assert_eq!(env.count("/never"), (0, 0));
+        Ok(())
+    }
+
+    // TMR-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn schedule_keeps_its_cursor_across_a_restart() -> anyhow::Result<()> {
+        let script = json!({"ops": ["increment", call("/page/{state}/ok")]});
+        let manifest = format!("[settings]\non_tick = '{script}'\n[[schedules]]\nname = 'poll'\nevery_seconds = 1");
+        let mut env = TestEnv::start(&manifest).await?;
+        wait::until("both tenants poll", async || Ok(env.count("/page/1/").1), |keys| *keys == 2).await?;
+        env.harness.stop().await?;
+        env.harness.restart().await?;
+        wait::until("both reach page 3", async || Ok(env.count("/page/3/").1), |keys| *keys == 2).await?;
+        assert_eq!([env.count("/page/1/").1, env.count("/page/2/").1], [2, 2]);
+        Ok(())
+    }
 }

@@ -65,12 +65,6 @@ fn callback_tokens_have_one_spelling() {
     run(&forebay_fuzz::callbacks::SUBJECT, 2_000);
 }
 
-// CRD-3
-#[test]
-fn redirects_stay_in_scope() {
-    run(&forebay_fuzz::redirects::SUBJECT, 3_000);
-}
-
 #[test]
 fn delays_are_read_consistently() {
     run(&forebay_fuzz::delays::SUBJECT, 5_000);
@@ -176,4 +170,14 @@ fn mutate(seeds: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
         input.splice(short_range(input.len(), rng), piece);
     }
     input
+}
+
+mod extended {
+    use super::*;
+
+    // CRD-3
+    #[test]
+    fn redirects_stay_in_scope() {
+        run(&forebay_fuzz::redirects::SUBJECT, 3_000);
+    }
 }

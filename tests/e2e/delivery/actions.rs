@@ -32,46 +32,6 @@ async fn cancel(harness: &Harness, message: &Value) -> anyhow::Result<StatusCode
     Ok(harness.admin().post(&format!("/api/v1/messages/{id}/cancel"), json!({})).await?.status)
 }
 
-// TL-4, TL-5, CLM-4
-#[tokio::test(flavor = "multi_thread")]
-async fn action_is_applied_when_due_unless_cancelled() -> anyhow::Result<()> {
-    const HOUR_MS: u64 = 3_600_000;
-    let mut harness = Harness::start(&["hello"]).await?;
-    let now = remind(&harness, "now", 0).await?;
-    let (cancelled, rescheduled) =
-        (remind(&harness, "never", HOUR_MS).await?, remind(&harness, "sooner", HOUR_MS).await?);
-    harness.settle().await?;
-    let detail = harness.admin().event(&now).await?;
-    let message = &detail["messages"][0];
-    assert_eq!((&message["adapter"], &message["destination"]), (&json!("timer"), &json!("timer:hello")), "{detail}");
-    assert_eq!(message["state"], "handed_off", "{detail}");
-    let [item] = &action_items(&detail)[..] else { panic!("{detail}") };
-    assert_eq!((&item["status"], &item["note"]), (&json!("succeeded"), &json!("hello again, now")), "{detail}");
-    assert_eq!(item["action"], message["id"], "{detail}");
-    assert_eq!(cancel(&harness, message).await?, StatusCode::CONFLICT, "too late");
-
-    for event in [&cancelled, &rescheduled] {
-        let detail = harness.admin().event(event).await?;
-        assert_eq!(
-            (&detail["messages"][0]["state"], action_items(&detail).len()),
-            (&json!("scheduled"), 0),
-            "{detail}"
-        );
-    }
-    let message = harness.admin().event(&cancelled).await?["messages"][0].clone();
-    assert_eq!(cancel(&harness, &message).await?, StatusCode::OK);
-    let message = harness.admin().event(&rescheduled).await?["messages"][0].clone();
-    let path = format!("/api/v1/messages/{}/reschedule", message["id"].as_str().unwrap_or_default());
-    assert_eq!(harness.admin().post(&path, json!({ "delay_ms": 0 })).await?.status, StatusCode::OK);
-    let is_applied = |detail: &Value| action_items(detail).first().is_some_and(|item| item["status"] == "succeeded");
-    wait::until("the action is applied", async || harness.admin().event(&rescheduled).await, is_applied).await?;
-    harness.settle().await?;
-    let detail = harness.admin().event(&cancelled).await?;
-    assert_eq!((&detail["messages"][0]["state"], action_items(&detail).len()), (&json!("cancelled"), 0), "{detail}");
-    assert!(harness.stop().await?.success());
-    Ok(())
-}
-
 // CLM-7, RPL-1
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_action_is_retried_or_dead_lettered() -> anyhow::Result<()> {
@@ -139,4 +99,57 @@ async fn actions_are_applied_once_across_crashes() -> anyhow::Result<()> {
     }
     assert!(harness.stop().await?.success());
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // TL-4, TL-5, CLM-4
+    #[tokio::test(flavor = "multi_thread")]
+    async fn action_is_applied_when_due_unless_cancelled() -> anyhow::Result<()> {
+        const HOUR_MS: u64 = 3_600_000;
+        let mut harness = Harness::start(&["hello"]).await?;
+        let now = remind(&harness, "now", 0).await?;
+        let (cancelled, rescheduled) =
+            (remind(&harness, "never", HOUR_MS).await?, remind(&harness, "sooner", HOUR_MS).await?);
+        harness.settle().await?;
+        let detail = harness.admin().event(&now).await?;
+        let message = &detail["messages"][0];
+        assert_eq!(
+            (&message["adapter"], &message["destination"]),
+            (&json!("timer"), &json!("timer:hello")),
+            "{detail}"
+        );
+        assert_eq!(message["state"], "handed_off", "{detail}");
+        let [item] = &action_items(&detail)[..] else { panic!("{detail}") };
+        assert_eq!((&item["status"], &item["note"]), (&json!("succeeded"), &json!("hello again, now")), "{detail}");
+        assert_eq!(item["action"], message["id"], "{detail}");
+        assert_eq!(cancel(&harness, message).await?, StatusCode::CONFLICT, "too late");
+
+        for event in [&cancelled, &rescheduled] {
+            let detail = harness.admin().event(event).await?;
+            assert_eq!(
+                (&detail["messages"][0]["state"], action_items(&detail).len()),
+                (&json!("scheduled"), 0),
+                "{detail}"
+            );
+        }
+        let message = harness.admin().event(&cancelled).await?["messages"][0].clone();
+        assert_eq!(cancel(&harness, &message).await?, StatusCode::OK);
+        let message = harness.admin().event(&rescheduled).await?["messages"][0].clone();
+        let path = format!("/api/v1/messages/{}/reschedule", message["id"].as_str().unwrap_or_default());
+        assert_eq!(harness.admin().post(&path, json!({ "delay_ms": 0 })).await?.status, StatusCode::OK);
+        let is_applied =
+            |detail: &Value| action_items(detail).first().is_some_and(|item| item["status"] == "succeeded");
+        wait::until("the action is applied", async || harness.admin().event(&rescheduled).await, is_applied).await?;
+        harness.settle().await?;
+        let detail = harness.admin().event(&cancelled).await?;
+        assert_eq!(
+            (&detail["messages"][0]["state"], action_items(&detail).len()),
+            (&json!("cancelled"), 0),
+            "{detail}"
+        );
+        assert!(harness.stop().await?.success());
+        Ok(())
+    }
 }

@@ -135,17 +135,21 @@ async fn configured_destination_is_read_only() -> anyhow::Result<()> {
     Ok(())
 }
 
-// LAN-5
-#[tokio::test(flavor = "multi_thread")]
-async fn attempt_log_shows_404_and_recovery() -> anyhow::Result<()> {
-    let harness = Harness::start(&["github"]).await?;
-    harness.sink.set_reply(Reply::Status(http::StatusCode::NOT_FOUND));
-    let id = emit(&harness, "one").await?;
-    let show = async || Ok(run(&harness, &["message", "show", &id, "--json"]).1);
-    wait::until("an attempt fails", show, |message| message["attempts"][0]["status"] == 404).await?;
-    harness.sink.set_reply(Reply::OK);
-    wait::until("the message is published", show, |message| message["state"] == "published").await?;
-    let text = String::from_utf8(forebay(&harness, &["message", "show", &id]).stdout)?;
-    assert!(text.contains("HTTP 404") && text.contains("HTTP 200") && text.contains("demo:one"), "{text}");
-    Ok(())
+mod smoke {
+    use super::*;
+
+    // LAN-5
+    #[tokio::test(flavor = "multi_thread")]
+    async fn attempt_log_shows_404_and_recovery() -> anyhow::Result<()> {
+        let harness = Harness::start(&["github"]).await?;
+        harness.sink.set_reply(Reply::Status(http::StatusCode::NOT_FOUND));
+        let id = emit(&harness, "one").await?;
+        let show = async || Ok(run(&harness, &["message", "show", &id, "--json"]).1);
+        wait::until("an attempt fails", show, |message| message["attempts"][0]["status"] == 404).await?;
+        harness.sink.set_reply(Reply::OK);
+        wait::until("the message is published", show, |message| message["state"] == "published").await?;
+        let text = String::from_utf8(forebay(&harness, &["message", "show", &id]).stdout)?;
+        assert!(text.contains("HTTP 404") && text.contains("HTTP 200") && text.contains("demo:one"), "{text}");
+        Ok(())
+    }
 }

@@ -51,36 +51,6 @@ pub(crate) fn assert_overload(response: &HttpResponse, status: u16, code: &str) 
     assert!((1..=30).contains(&response.headers["retry-after"].to_str().unwrap().parse::<u8>().unwrap()));
 }
 
-// SND-1, SND-2
-#[tokio::test(flavor = "multi_thread")]
-async fn scheduled_messages_survive_a_kill_and_can_be_changed() -> anyhow::Result<()> {
-    let mut harness = Harness::start(&[]).await?;
-    let batch = json!({"messages": [
-        message(json!({"idempotency_key": "a", "delay_ms": 3_600_000, "type": "reminder", "headers": {"X-Cart": "7"}})),
-        message(json!({"idempotency_key": "b", "delay_ms": 3_600_000})),
-        message(json!({"idempotency_key": "c", "due_at": "2001-01-01T00:00:00Z", "expire_at": "2002-01-01T00:00:00Z"})),
-    ]});
-    let first = send(&harness, batch.clone()).await?;
-    harness.kill().await?;
-    harness.restart().await?;
-    let retry = send(&harness, batch).await?;
-    assert!((0..3).all(|index| retry[index]["duplicate"] == true && id(&retry[index]) == id(&first[index])));
-    assert!(cli::forebay(&harness, &["message", "reschedule", id(&first[0]), "--in", "0s"]).status.success());
-    assert!(cli::forebay(&harness, &["message", "cancel", id(&first[1])]).status.success());
-    harness.settle_all().await?;
-
-    let received = received::messages(&harness.sink);
-    assert_eq!(received.keys().collect::<Vec<_>>(), ["demo:a"]);
-    let headers = ["content-type", "forebay-event-type", "x-cart"].map(|name| &received["demo:a"][0].headers[name]);
-    assert_eq!(headers, ["application/json", "reminder", "7"]);
-    let states: Vec<_> = harness.admin().messages().await?.iter().map(|message| message["state"].clone()).collect();
-    assert_eq!(states, ["expired", "cancelled", "published"]);
-    assert!(String::from_utf8(cli::forebay(&harness, &["message", "show"]).stdout)?.contains("reminder"));
-    let found = &harness.admin().get("/api/v1/messages?type=reminder&key=a").await?["items"][0];
-    assert_eq!((&found["type"], &found["event_id"]), (&json!("reminder"), &Value::Null));
-    Ok(())
-}
-
 // SND-1
 #[tokio::test(flavor = "multi_thread")]
 async fn cli_sends_exact_bodies_in_order() -> anyhow::Result<()> {
@@ -239,4 +209,42 @@ async fn type_reaches_only_the_tenants_subscribers() -> anyhow::Result<()> {
     paths.sort();
     assert_eq!(paths, ["/demo.a", "/demo.b"]);
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // SND-1, SND-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn scheduled_messages_survive_a_kill_and_can_be_changed() -> anyhow::Result<()> {
+        let mut harness = Harness::start(&[]).await?;
+        let batch = json!({"messages": [
+            message(json!({
+                "idempotency_key": "a", "delay_ms": 3_600_000, "type": "reminder", "headers": {"X-Cart": "7"},
+            })),
+            message(json!({"idempotency_key": "b", "delay_ms": 3_600_000})),
+            message(json!({
+                "idempotency_key": "c", "due_at": "2001-01-01T00:00:00Z", "expire_at": "2002-01-01T00:00:00Z",
+            })),
+        ]});
+        let first = send(&harness, batch.clone()).await?;
+        harness.kill().await?;
+        harness.restart().await?;
+        let retry = send(&harness, batch).await?;
+        assert!((0..3).all(|index| retry[index]["duplicate"] == true && id(&retry[index]) == id(&first[index])));
+        assert!(cli::forebay(&harness, &["message", "reschedule", id(&first[0]), "--in", "0s"]).status.success());
+        assert!(cli::forebay(&harness, &["message", "cancel", id(&first[1])]).status.success());
+        harness.settle_all().await?;
+
+        let received = received::messages(&harness.sink);
+        assert_eq!(received.keys().collect::<Vec<_>>(), ["demo:a"]);
+        let headers = ["content-type", "forebay-event-type", "x-cart"].map(|name| &received["demo:a"][0].headers[name]);
+        assert_eq!(headers, ["application/json", "reminder", "7"]);
+        let states: Vec<_> = harness.admin().messages().await?.iter().map(|message| message["state"].clone()).collect();
+        assert_eq!(states, ["expired", "cancelled", "published"]);
+        assert!(String::from_utf8(cli::forebay(&harness, &["message", "show"]).stdout)?.contains("reminder"));
+        let found = &harness.admin().get("/api/v1/messages?type=reminder&key=a").await?["items"][0];
+        assert_eq!((&found["type"], &found["event_id"]), (&json!("reminder"), &Value::Null));
+        Ok(())
+    }
 }

@@ -90,52 +90,58 @@ async fn failing_finishes_reach_log_metrics_and_readiness() -> anyhow::Result<()
     assert_recovered(&host, 1).await
 }
 
-// RDY-5, RDY-6, SQL-7: one test, because starting a server is expensive.
-#[apply(local_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn host_survives_dropped_connections_read_only_server_and_failover() -> anyhow::Result<()> {
-    let product = Backend::current().product().context("no server")?;
-    let mut server = DatabaseServer::start(product)?;
-    let (proxy, url) = Proxy::for_url(&server.create_database()?)?;
-    let host = Harness::start_with(&PACKS, &settings(&url)).await?;
-    push(&host, "before").await?;
-    proxy.drop_connections();
-    push(&host, "reconnected").await?;
-    assert_recovered(&host, 2).await?;
+/// This needs servers of its own, and waits for several timeouts.
+mod extended {
+    use super::*;
 
-    let primary = server.fail_over()?;
-    wait_for_readiness(&host, "writable server").await?;
-    assert_eq!(host.deliver(&signed("refused", "push", push_body()?)).await?.status, 503);
-    let (healthy, report) = run_on_database("doctor", &url).await?;
-    assert!(!healthy && report.contains("read_only = on"), "{report}");
+    // RDY-5, RDY-6, SQL-7: one test, because starting a server is expensive.
+    #[apply(local_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn host_survives_dropped_connections_read_only_server_and_failover() -> anyhow::Result<()> {
+        let product = Backend::current().product().context("no server")?;
+        let mut server = DatabaseServer::start(product)?;
+        let (proxy, url) = Proxy::for_url(&server.create_database()?)?;
+        let host = Harness::start_with(&PACKS, &settings(&url)).await?;
+        push(&host, "before").await?;
+        proxy.drop_connections();
+        push(&host, "reconnected").await?;
+        assert_recovered(&host, 2).await?;
 
-    // The connections to the former primary stay open, so the host must give them up by itself.
-    proxy.set_target(primary.address());
-    push(&host, "failed-over").await?;
-    assert_recovered(&host, 3).await?;
+        let primary = server.fail_over()?;
+        wait_for_readiness(&host, "writable server").await?;
+        assert_eq!(host.deliver(&signed("refused", "push", push_body()?)).await?.status, 503);
+        let (healthy, report) = run_on_database("doctor", &url).await?;
+        assert!(!healthy && report.contains("read_only = on"), "{report}");
 
-    // A firewall that has forgotten the connections drops their packets without closing them.
-    proxy.freeze_existing();
-    push(&host, "black-hole").await?;
-    assert_recovered(&host, 4).await?;
+        // The connections to the former primary stay open, so the host must give them up by itself.
+        proxy.set_target(primary.address());
+        push(&host, "failed-over").await?;
+        assert_recovered(&host, 3).await?;
 
-    let (healthy, report) = run_on_database("doctor", &url).await?;
-    assert!(healthy && report.contains("none is unsafe"), "{report}");
-    let (statement, name, value) = match product {
-        Product::Postgres => ("ALTER SYSTEM SET", "fsync", "off"),
-        _ => ("SET GLOBAL", "innodb_flush_log_at_trx_commit", "2"),
-    };
-    let setting = format!("{name} = {value}");
-    primary.execute(&format!("{statement} {setting}"))?;
-    if product == Product::Postgres {
-        primary.execute("SELECT pg_reload_conf()")?;
-        wait::until("fsync is off", async || database::query(&url, "SHOW fsync"), |value| value == &["off"]).await?;
+        // A firewall that has forgotten the connections drops their packets without closing them.
+        proxy.freeze_existing();
+        push(&host, "black-hole").await?;
+        assert_recovered(&host, 4).await?;
+
+        let (healthy, report) = run_on_database("doctor", &url).await?;
+        assert!(healthy && report.contains("none is unsafe"), "{report}");
+        let (statement, name, value) = match product {
+            Product::Postgres => ("ALTER SYSTEM SET", "fsync", "off"),
+            _ => ("SET GLOBAL", "innodb_flush_log_at_trx_commit", "2"),
+        };
+        let setting = format!("{name} = {value}");
+        primary.execute(&format!("{statement} {setting}"))?;
+        if product == Product::Postgres {
+            primary.execute("SELECT pg_reload_conf()")?;
+            wait::until("fsync is off", async || database::query(&url, "SHOW fsync"), |value| value == &["off"])
+                .await?;
+        }
+        let (healthy, report) = run_on_database("doctor", &url).await?;
+        assert!(!healthy && report.contains(&setting), "{report}");
+        let log = assert_startup_fails(&Harness::prepare(&[], &settings(&url)).await?).await?;
+        assert!(log.contains(&setting), "{log}");
+        let (healthy, report) = run_on_database("doctor", &format!("{url}?allow_unsafe={name}")).await?;
+        assert!(healthy && report.contains("accepted by allow_unsafe"), "{report}");
+        Ok(())
     }
-    let (healthy, report) = run_on_database("doctor", &url).await?;
-    assert!(!healthy && report.contains(&setting), "{report}");
-    let log = assert_startup_fails(&Harness::prepare(&[], &settings(&url)).await?).await?;
-    assert!(log.contains(&setting), "{log}");
-    let (healthy, report) = run_on_database("doctor", &format!("{url}?allow_unsafe={name}")).await?;
-    assert!(healthy && report.contains("accepted by allow_unsafe"), "{report}");
-    Ok(())
 }

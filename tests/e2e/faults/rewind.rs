@@ -156,178 +156,190 @@ async fn set_crm(host: &Harness, path: &str) -> anyhow::Result<()> {
     wait::until("the destination is set", set, |output| output.status.success()).await.map(drop)
 }
 
-// REW-1, REW-2, REW-4, REW-6
-#[apply(replicated_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn running_and_frozen_hosts_survive_the_promotion_of_a_lagging_replica() -> anyhow::Result<()> {
-    let topology = if Backend::current() == Backend::Postgres { Topology::Postgres } else { Topology::MariaDb };
-    let mut cluster = Cluster::start(topology(Replication::Asynchronous))?;
-    let (sink, url) = (Arc::new(Sink::start().await?), cluster.url());
-    let mut running = start(&sink, Some(&url)).await?;
-    store_survivor(&running).await?;
-    let frozen = start(&sink, Some(&url)).await?;
-    block_in_place(|| cluster.cut_replication())?;
-    let cut_at = Env::system().now();
-    set_crm(&frozen, "/lost").await?;
-    send_to(&frozen, "crm", 0..1).await?;
-    wait_for(&frozen, "/lost", 0).await?;
-    deliver_doomed(&running).await?;
-    frozen.host()?.signal(Signal::STOP)?;
-    block_in_place(|| cluster.fail_over())?;
-    let lost = cut_at..Env::system().now();
+mod smoke {
+    use super::*;
 
-    // The frozen host returns to a feed that has passed its position, and to a resource version that it has cached.
-    send_to(&running, "ordered", LATER).await?;
-    set_crm(&running, "/current").await?;
-    assert_recovered(&running).await?;
-    assert_interval(&running, lost).await?;
-    frozen.host()?.signal(Signal::CONT)?;
-    ensure!(running.stop().await?.success());
-    send_to(&frozen, "crm", 1..2).await?;
-    assert_eq!((wait_for(&frozen, "/current", 1).await?, received(&sink, "/lost")), (vec![1], vec![0]));
-    frozen.settle_all().await?;
-    assert_eq!([log(&running)?.matches(RESTARTED).count(), log(&frozen)?.matches(RESTARTED).count()], [1, 1]);
-    assert_eq!(reported(&sink), 1);
-    Ok(())
-}
+    // REW-3, REW-4
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sqlite_file_is_replaced_by_a_copy_with_the_same_epoch_and_position() -> anyhow::Result<()> {
+        let mut host = start(&Arc::new(Sink::start().await?), None).await?;
+        let (data, copy) = (host.deployment.host.data.clone(), host.deployment.path().join("copy.sqlite"));
+        store_survivor(&host).await?;
+        run(Command::new(paths::binary()).args(["backup", "--data"]).arg(&data).arg(&copy)).await?;
+        set_gate(&host, "open").await?;
+        wait_for(&host, "/ordered", 0).await?;
+        let is_empty =
+            |lanes: &Value| lanes["items"][0]["pending"] == 0 && lanes["items"][0]["in_flight_messages"] == 0;
+        wait::until("the index is empty", async || host.admin().get("/api/v1/lanes").await, is_empty).await?;
+        host.kill().await?;
+        for name in ["forebay.sqlite-wal", "forebay.sqlite-shm"] {
+            std::fs::remove_file(data.join(name))?;
+        }
+        std::fs::copy(&copy, data.join("forebay.sqlite"))?;
 
-// REW-3, REW-4
-#[apply(replicated_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn killed_host_returns_after_another_has_passed_its_position_in_a_restored_database() -> anyhow::Result<()> {
-    let mut server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
-    let (sink, url) = (Arc::new(Sink::start().await?), server.create_database()?);
-    let mut old = start(&sink, Some(&url)).await?;
-    store_survivor(&old).await?;
-    let snapshot = block_in_place(|| server.snapshot())?;
-    deliver_doomed(&old).await?;
-    old.kill().await?;
-    block_in_place(|| server.restore(&snapshot))?;
-
-    let mut new = start(&sink, Some(&url)).await?;
-    send_to(&new, "ordered", LATER).await?;
-    // The index must be enough to notice the rewind.
-    let _ = std::fs::remove_file(old.deployment.host.data.join("witness"));
-    old.restart().await?;
-    ensure!(new.stop().await?.success());
-    assert_recovered(&old).await?;
-    assert!(!log(&new)?.contains("back in time"), "the other host's state was valid");
-    Ok(())
-}
-
-// REW-7, REW-8
-#[apply(replicated_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn new_hosts_start_held_on_a_restored_server() -> anyhow::Result<()> {
-    let mut server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
-    let sink = Arc::new(Sink::start().await?);
-    let url = server.create_database()?;
-    let restore = async || run(Command::new(paths::binary()).args(["restore", "--hold", "--database-url", &url])).await;
-    assert!(restore().await.unwrap_err().to_string().contains("is empty"));
-    let mut old = start(&sink, Some(&url)).await?;
-    store_survivor(&old).await?;
-    assert!(restore().await.unwrap_err().to_string().contains("a host is running"));
-    let snapshot = block_in_place(|| server.snapshot())?;
-    let backed_up_at = Env::system().now();
-    deliver_doomed(&old).await?;
-    old.kill().await?;
-    let lost = backed_up_at..Env::system().now();
-    block_in_place(|| server.restore(&snapshot))?;
-    restore().await?;
-
-    let first = start(&sink, Some(&url)).await?;
-    let second = start(&sink, Some(&url)).await?;
-    set_gate(&first, "open").await?;
-    set_crm(&first, "/created").await?;
-    send_to(&second, "crm", 0..1).await?;
-    send_to(&second, "ordered", LATER).await?;
-    assert_eq!(received(&sink, "/ordered"), Vec::from_iter((0..1).chain(LOST)));
-    assert_eq!((received(&sink, "/created").len(), reported(&sink)), (0, 0));
-    ensure!(block_in_place(|| cli::forebay(&first, &["rewind", "--release"])).status.success());
-    assert_recovered(&second).await?;
-    wait_for(&second, "/created", 0).await?;
-    // The old host finds that its rewind is already recorded.
-    old.restart().await?;
-    assert_interval(&second, lost).await
-}
-
-// REW-1, REW-2: no connection is closed, and the server keeps its identity.
-#[apply(dumped_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn running_host_survives_a_dump_that_is_loaded_into_the_same_database() -> anyhow::Result<()> {
-    let url = Backend::current().create_database();
-    let (dump, load, arguments) = if Backend::current().product() == Some(Product::Postgres) {
-        // Both programs change their session's settings, so they must bypass the pooler.
-        let port = database::query(&url, "SELECT inet_server_port()")?.concat().parse()?;
-        let mut direct = Url::parse(&url)?;
-        direct.set_port(Some(port)).ok().context("the URL has no host")?;
-        ("pg_dump", "psql", vec![direct.to_string()])
-    } else {
-        let url = Url::parse(&url)?;
-        let (user, password, port) = (url.username(), url.password().unwrap_or_default(), url.port().unwrap_or(3306));
-        let arguments = format!("--no-defaults -h127.0.0.1 -P{port} -u{user} -p{password} {}", &url.path()[1..]);
-        ("mariadb-dump", "mariadb", arguments.split(' ').map(str::to_owned).collect())
-    };
-    let group = if dump == "pg_dump" { "postgres" } else { "mariadb" };
-    let dump_program = needs::program(group, dump)?;
-    let load_program = needs::program(group, load)?;
-    let (dump_options, load_options): (&[&str], &[&str]) = match dump {
-        "pg_dump" => (&["--clean"], &["--set=ON_ERROR_STOP=1"]),
-        _ => (&["--single-transaction", "--hex-blob"], &[]),
-    };
-    let host = start(&Arc::new(Sink::start().await?), Some(&url)).await?;
-    store_survivor(&host).await?;
-    let file = host.deployment.path().join("dump.sql");
-    let script = run(Command::new(dump_program).args(&arguments).args(dump_options)).await?;
-    std::fs::write(&file, script)?;
-    deliver_doomed(&host).await?;
-    run(Command::new(load_program).args(&arguments).args(load_options).stdin(std::fs::File::open(&file)?)).await?;
-
-    send_to(&host, "ordered", LATER).await?;
-    assert_recovered(&host).await?;
-    assert_eq!(log(&host)?.matches(RESTARTED).count(), 1);
-    Ok(())
-}
-
-// REW-3, REW-4
-#[tokio::test(flavor = "multi_thread")]
-async fn sqlite_file_is_replaced_by_a_copy_with_the_same_epoch_and_position() -> anyhow::Result<()> {
-    let mut host = start(&Arc::new(Sink::start().await?), None).await?;
-    let (data, copy) = (host.deployment.host.data.clone(), host.deployment.path().join("copy.sqlite"));
-    store_survivor(&host).await?;
-    run(Command::new(paths::binary()).args(["backup", "--data"]).arg(&data).arg(&copy)).await?;
-    set_gate(&host, "open").await?;
-    wait_for(&host, "/ordered", 0).await?;
-    let is_empty = |lanes: &Value| lanes["items"][0]["pending"] == 0 && lanes["items"][0]["in_flight_messages"] == 0;
-    wait::until("the index is empty", async || host.admin().get("/api/v1/lanes").await, is_empty).await?;
-    host.kill().await?;
-    for name in ["forebay.sqlite-wal", "forebay.sqlite-shm"] {
-        std::fs::remove_file(data.join(name))?;
+        host.restart().await?;
+        send_to(&host, "ordered", LATER).await?;
+        set_gate(&host, "open").await?;
+        assert_eq!(wait_for(&host, "/ordered", LATER.end - 1).await?, Vec::from_iter(0..LATER.end));
+        assert_eq!(host.sink.received().iter().filter(|request| request.body == "0").count(), 2);
+        wait::until("the rewind is reported", async || Ok(reported(&host.sink)), |count| *count == 1).await?;
+        Ok(())
     }
-    std::fs::copy(&copy, data.join("forebay.sqlite"))?;
-
-    host.restart().await?;
-    send_to(&host, "ordered", LATER).await?;
-    set_gate(&host, "open").await?;
-    assert_eq!(wait_for(&host, "/ordered", LATER.end - 1).await?, Vec::from_iter(0..LATER.end));
-    assert_eq!(host.sink.received().iter().filter(|request| request.body == "0").count(), 2);
-    wait::until("the rewind is reported", async || Ok(reported(&host.sink)), |count| *count == 1).await?;
-    Ok(())
 }
 
-// REW-4
-#[apply(replicated_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn crashes_that_lose_no_commit_cause_no_rebuild() -> anyhow::Result<()> {
-    let mut server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
-    let mut host = start(&Arc::new(Sink::start().await?), Some(&server.create_database()?)).await?;
-    send_to(&host, "ordered", 0..5).await?;
-    block_in_place(|| server.kill_and_restart())?;
-    send_to(&host, "ordered", 5..10).await?;
-    host.kill().await?;
-    host.restart().await?;
-    assert_eq!(wait_for(&host, "/ordered", 9).await?, Vec::from_iter(0..10));
-    let log = log(&host)?;
-    assert!(!log.contains("back in time") && !log.contains("index is missing or unusable"), "{log}");
-    Ok(())
+/// These restore, replicate or crash a database server.
+mod extended {
+    use super::*;
+
+    // REW-1, REW-2, REW-4, REW-6
+    #[apply(replicated_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn running_and_frozen_hosts_survive_the_promotion_of_a_lagging_replica() -> anyhow::Result<()> {
+        let topology = if Backend::current() == Backend::Postgres { Topology::Postgres } else { Topology::MariaDb };
+        let mut cluster = Cluster::start(topology(Replication::Asynchronous))?;
+        let (sink, url) = (Arc::new(Sink::start().await?), cluster.url());
+        let mut running = start(&sink, Some(&url)).await?;
+        store_survivor(&running).await?;
+        let frozen = start(&sink, Some(&url)).await?;
+        block_in_place(|| cluster.cut_replication())?;
+        let cut_at = Env::system().now();
+        set_crm(&frozen, "/lost").await?;
+        send_to(&frozen, "crm", 0..1).await?;
+        wait_for(&frozen, "/lost", 0).await?;
+        deliver_doomed(&running).await?;
+        frozen.host()?.signal(Signal::STOP)?;
+        block_in_place(|| cluster.fail_over())?;
+        let lost = cut_at..Env::system().now();
+
+        // The frozen host returns to a feed that has passed its position, and to a resource version that it has cached.
+        send_to(&running, "ordered", LATER).await?;
+        set_crm(&running, "/current").await?;
+        assert_recovered(&running).await?;
+        assert_interval(&running, lost).await?;
+        frozen.host()?.signal(Signal::CONT)?;
+        ensure!(running.stop().await?.success());
+        send_to(&frozen, "crm", 1..2).await?;
+        assert_eq!((wait_for(&frozen, "/current", 1).await?, received(&sink, "/lost")), (vec![1], vec![0]));
+        frozen.settle_all().await?;
+        assert_eq!([log(&running)?.matches(RESTARTED).count(), log(&frozen)?.matches(RESTARTED).count()], [1, 1]);
+        assert_eq!(reported(&sink), 1);
+        Ok(())
+    }
+
+    // REW-3, REW-4
+    #[apply(replicated_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn killed_host_returns_after_another_has_passed_its_position_in_a_restored_database() -> anyhow::Result<()> {
+        let mut server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
+        let (sink, url) = (Arc::new(Sink::start().await?), server.create_database()?);
+        let mut old = start(&sink, Some(&url)).await?;
+        store_survivor(&old).await?;
+        let snapshot = block_in_place(|| server.snapshot())?;
+        deliver_doomed(&old).await?;
+        old.kill().await?;
+        block_in_place(|| server.restore(&snapshot))?;
+
+        let mut new = start(&sink, Some(&url)).await?;
+        send_to(&new, "ordered", LATER).await?;
+        // The index must be enough to notice the rewind.
+        let _ = std::fs::remove_file(old.deployment.host.data.join("witness"));
+        old.restart().await?;
+        ensure!(new.stop().await?.success());
+        assert_recovered(&old).await?;
+        assert!(!log(&new)?.contains("back in time"), "the other host's state was valid");
+        Ok(())
+    }
+
+    // REW-7, REW-8
+    #[apply(replicated_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_hosts_start_held_on_a_restored_server() -> anyhow::Result<()> {
+        let mut server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
+        let sink = Arc::new(Sink::start().await?);
+        let url = server.create_database()?;
+        let restore =
+            async || run(Command::new(paths::binary()).args(["restore", "--hold", "--database-url", &url])).await;
+        assert!(restore().await.unwrap_err().to_string().contains("is empty"));
+        let mut old = start(&sink, Some(&url)).await?;
+        store_survivor(&old).await?;
+        assert!(restore().await.unwrap_err().to_string().contains("a host is running"));
+        let snapshot = block_in_place(|| server.snapshot())?;
+        let backed_up_at = Env::system().now();
+        deliver_doomed(&old).await?;
+        old.kill().await?;
+        let lost = backed_up_at..Env::system().now();
+        block_in_place(|| server.restore(&snapshot))?;
+        restore().await?;
+
+        let first = start(&sink, Some(&url)).await?;
+        let second = start(&sink, Some(&url)).await?;
+        set_gate(&first, "open").await?;
+        set_crm(&first, "/created").await?;
+        send_to(&second, "crm", 0..1).await?;
+        send_to(&second, "ordered", LATER).await?;
+        assert_eq!(received(&sink, "/ordered"), Vec::from_iter((0..1).chain(LOST)));
+        assert_eq!((received(&sink, "/created").len(), reported(&sink)), (0, 0));
+        ensure!(block_in_place(|| cli::forebay(&first, &["rewind", "--release"])).status.success());
+        assert_recovered(&second).await?;
+        wait_for(&second, "/created", 0).await?;
+        // The old host finds that its rewind is already recorded.
+        old.restart().await?;
+        assert_interval(&second, lost).await
+    }
+
+    // REW-1, REW-2: no connection is closed, and the server keeps its identity.
+    #[apply(dumped_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn running_host_survives_a_dump_that_is_loaded_into_the_same_database() -> anyhow::Result<()> {
+        let url = Backend::current().create_database();
+        let (dump, load, arguments) = if Backend::current().product() == Some(Product::Postgres) {
+            // Both programs change their session's settings, so they must bypass the pooler.
+            let port = database::query(&url, "SELECT inet_server_port()")?.concat().parse()?;
+            let mut direct = Url::parse(&url)?;
+            direct.set_port(Some(port)).ok().context("the URL has no host")?;
+            ("pg_dump", "psql", vec![direct.to_string()])
+        } else {
+            let url = Url::parse(&url)?;
+            let (user, password, port) =
+                (url.username(), url.password().unwrap_or_default(), url.port().unwrap_or(3306));
+            let arguments = format!("--no-defaults -h127.0.0.1 -P{port} -u{user} -p{password} {}", &url.path()[1..]);
+            ("mariadb-dump", "mariadb", arguments.split(' ').map(str::to_owned).collect())
+        };
+        let group = if dump == "pg_dump" { "postgres" } else { "mariadb" };
+        let dump_program = needs::program(group, dump)?;
+        let load_program = needs::program(group, load)?;
+        let (dump_options, load_options): (&[&str], &[&str]) = match dump {
+            "pg_dump" => (&["--clean"], &["--set=ON_ERROR_STOP=1"]),
+            _ => (&["--single-transaction", "--hex-blob"], &[]),
+        };
+        let host = start(&Arc::new(Sink::start().await?), Some(&url)).await?;
+        store_survivor(&host).await?;
+        let file = host.deployment.path().join("dump.sql");
+        let script = run(Command::new(dump_program).args(&arguments).args(dump_options)).await?;
+        std::fs::write(&file, script)?;
+        deliver_doomed(&host).await?;
+        run(Command::new(load_program).args(&arguments).args(load_options).stdin(std::fs::File::open(&file)?)).await?;
+
+        send_to(&host, "ordered", LATER).await?;
+        assert_recovered(&host).await?;
+        assert_eq!(log(&host)?.matches(RESTARTED).count(), 1);
+        Ok(())
+    }
+
+    // REW-4
+    #[apply(replicated_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn crashes_that_lose_no_commit_cause_no_rebuild() -> anyhow::Result<()> {
+        let mut server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
+        let mut host = start(&Arc::new(Sink::start().await?), Some(&server.create_database()?)).await?;
+        send_to(&host, "ordered", 0..5).await?;
+        block_in_place(|| server.kill_and_restart())?;
+        send_to(&host, "ordered", 5..10).await?;
+        host.kill().await?;
+        host.restart().await?;
+        assert_eq!(wait_for(&host, "/ordered", 9).await?, Vec::from_iter(0..10));
+        let log = log(&host)?;
+        assert!(!log.contains("back in time") && !log.contains("index is missing or unusable"), "{log}");
+        Ok(())
+    }
 }

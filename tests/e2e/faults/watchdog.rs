@@ -124,14 +124,18 @@ async fn retry_from_a_clock_that_was_ahead_is_sent_and_the_clock_is_named() -> a
     Ok(())
 }
 
-// CLM-13
-#[tokio::test(flavor = "multi_thread")]
-async fn restarted_host_does_not_wait_for_its_own_leases() -> anyhow::Result<()> {
-    let mut host = Harness::prepare(&[], "").await?;
-    edit_config(&host, |text| text.replace("lease_seconds = 2", "lease_seconds = 3600"))?;
-    host.restart().await?;
-    host.kill().await?;
-    host.restart().await?;
-    send(&host, 0).await?;
-    wait_for_count(&host, "messages", "published", 1).await
+mod smoke {
+    use super::*;
+
+    // CLM-13
+    #[tokio::test(flavor = "multi_thread")]
+    async fn restarted_host_does_not_wait_for_its_own_leases() -> anyhow::Result<()> {
+        let mut host = Harness::prepare(&[], "").await?;
+        edit_config(&host, |text| text.replace("lease_seconds = 2", "lease_seconds = 3600"))?;
+        host.restart().await?;
+        host.kill().await?;
+        host.restart().await?;
+        send(&host, 0).await?;
+        wait_for_count(&host, "messages", "published", 1).await
+    }
 }

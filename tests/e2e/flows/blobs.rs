@@ -109,40 +109,6 @@ async fn large_file_is_copied_across_kills_in_little_memory() -> anyhow::Result<
     await_stored(&env, TENANT, 1, size).await
 }
 
-// BLB-1, BLB-3, CRD-1
-#[tokio::test(flavor = "multi_thread")]
-async fn blobs_are_read_and_attached_in_ranges() -> anyhow::Result<()> {
-    let (env, api) = start("", "").await?;
-    let (size, whole) = (8 * MIB, json!({}));
-    let file = content(size).collect::<Vec<_>>().concat();
-    let sent = |bytes: &[u8]| format!("200 {}", receipt([bytes.to_vec()]));
-    let range = json!({"offset": 65_521, "length": 5});
-    let child = json!({"child": {"ops": [{"read_blob": range}, "return_results"]}});
-    let uploads = [put("plain", &range), put("moved", &whole), put("flaky", &whole), put("early", &whole)];
-    let results = env.run("k", json!([get("unsized", size), {"read_blob": range}, child, {"seq": uploads}])).await?;
-    assert_eq!(results[..3], [&format!("200 blob {size}"), "read 65521", r#"result ["read 65521"]"#]);
-    assert_eq!(results[3..], [sent(b"65521"), sent(&file), sent(&file), "202 ".to_owned()]);
-    let received = async || Ok(api.count(&receipt(content(size))));
-    wait::until("the upload that was accepted early is complete", received, |count| *count >= 4).await?;
-
-    let store = json!({"call": {"path": "/plain/1", "store": true}});
-    let ops = json!([get("echo", 50_000), put("plain", &whole), get("plain", 1), store, "blob_id"]);
-    let results = env.run("k", ops).await?;
-    assert_eq!(results[1..4], [&sent(&vec![b'*'; 50_000 * QUERY.len()]), "200 0", "200 blob 1"]);
-
-    let (id, requests) = (&results[4]["id ".len()..], api.count("PUT plain"));
-    let script =
-        |size: u32, op: &Value| json!({"key": "k", "blob": {"id": id, "offset": 0, "size": size}, "ops": [op]});
-    let (upload, read) = (put("plain", &whole), json!({"read_blob": {}}));
-    assert_eq!(env.results(&env.send_to(TENANT, script(1, &read)).await?).await?, ["read 0"]);
-    assert_eq!(env.results(&env.send_to(TENANT, script(2, &upload)).await?).await?, ["error failed"]);
-    assert_eq!(env.results(&env.send_to("other", script(1, &upload)).await?).await?, ["error failed"]);
-    let failure = env.finished(&env.send_to("other", script(1, &read)).await?, 0).await?["failure"].to_string();
-    assert!(failure.contains("does not exist in this tenant and pack"), "{failure}");
-    assert_eq!(api.count("PUT plain"), requests);
-    Ok(())
-}
-
 // BLB-6, HTP-4
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_upload_that_may_have_taken_effect_is_not_repeated() -> anyhow::Result<()> {
@@ -266,4 +232,43 @@ async fn missing_blob_delays_runs_until_it_is_restored() -> anyhow::Result<()> {
     wait::until("the read is repeated", async || Ok(api.count("GET full")), |count| *count > 5).await?;
     assert_eq!(api.count("POST full"), 1);
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // BLB-1, BLB-3, CRD-1
+    #[tokio::test(flavor = "multi_thread")]
+    async fn blobs_are_read_and_attached_in_ranges() -> anyhow::Result<()> {
+        let (env, api) = start("", "").await?;
+        let (size, whole) = (8 * MIB, json!({}));
+        let file = content(size).collect::<Vec<_>>().concat();
+        let sent = |bytes: &[u8]| format!("200 {}", receipt([bytes.to_vec()]));
+        let range = json!({"offset": 65_521, "length": 5});
+        let child = json!({"child": {"ops": [{"read_blob": range}, "return_results"]}});
+        let uploads = [put("plain", &range), put("moved", &whole), put("flaky", &whole), put("early", &whole)];
+        let results =
+            env.run("k", json!([get("unsized", size), {"read_blob": range}, child, {"seq": uploads}])).await?;
+        assert_eq!(results[..3], [&format!("200 blob {size}"), "read 65521", r#"result ["read 65521"]"#]);
+        assert_eq!(results[3..], [sent(b"65521"), sent(&file), sent(&file), "202 ".to_owned()]);
+        let received = async || Ok(api.count(&receipt(content(size))));
+        wait::until("the upload that was accepted early is complete", received, |count| *count >= 4).await?;
+
+        let store = json!({"call": {"path": "/plain/1", "store": true}});
+        let ops = json!([get("echo", 50_000), put("plain", &whole), get("plain", 1), store, "blob_id"]);
+        let results = env.run("k", ops).await?;
+        assert_eq!(results[1..4], [&sent(&vec![b'*'; 50_000 * QUERY.len()]), "200 0", "200 blob 1"]);
+
+        let (id, requests) = (&results[4]["id ".len()..], api.count("PUT plain"));
+        let script =
+            |size: u32, op: &Value| json!({"key": "k", "blob": {"id": id, "offset": 0, "size": size}, "ops": [op]});
+        let (upload, read) = (put("plain", &whole), json!({"read_blob": {}}));
+        assert_eq!(env.results(&env.send_to(TENANT, script(1, &read)).await?).await?, ["read 0"]);
+        assert_eq!(env.results(&env.send_to(TENANT, script(2, &upload)).await?).await?, ["error failed"]);
+        assert_eq!(env.results(&env.send_to("other", script(1, &upload)).await?).await?, ["error failed"]);
+        let failure = env.finished(&env.send_to("other", script(1, &read)).await?, 0).await?["failure"].to_string();
+        assert!(failure.contains("does not exist in this tenant and pack"), "{failure}");
+        assert_eq!(api.count("PUT plain"), requests);
+        Ok(())
+    }
 }

@@ -80,49 +80,6 @@ impl Host {
     }
 }
 
-// APP-10, APP-11, APP-12, APP-13, APP-14
-#[tokio::test(flavor = "multi_thread")]
-async fn flows_subscribe_and_unsubscribe_across_kills() -> anyhow::Result<()> {
-    let mut host = Host::start().await?;
-    let latch = host.0.hold("/api/subscribe/ok");
-    assert!(host.connect(TENANT).await?.starts_with("?status=pending&"));
-    let route = format!("http://{}/in/{TENANT}/ordered", host.0.harness.deployment.host.intake);
-    let input = json!({
-        "app": "crm", "account": null, "api_url": null, "reconnected": false, "revoked": false,
-        "routes": {"ordered": route},
-    });
-    assert_eq!(host.pending_run(TENANT).await?.1, input);
-    host.0.await_requests("/api/subscribe", 1).await?;
-    host.0.harness.kill().await?;
-    latch.open();
-    host.0.harness.restart().await?;
-    assert_eq!(host.status(TENANT, |status| status["state"] == "ready").await?["account"], "7");
-    assert_eq!(host.0.count("/subscribe").1, 1, "the flow should have run once");
-
-    let start = json!({"pack": "scripted", "flow": "subscribe"});
-    assert_eq!(host.0.try_api("POST", &format!("runs?tenant={TENANT}"), start).await?.status, 404);
-    assert!(host.connect("other").await?.starts_with("?status=failed&error=account_taken&"));
-    host.disconnect("other").await?;
-    host.status("other", |status| status["state"].is_null()).await?;
-    assert_eq!((host.0.count("/unsubscribe").0, host.revocations()), (0, 0));
-
-    let latch = host.0.hold("/api/unsubscribe/id-1/ok");
-    assert_eq!(host.disconnect(TENANT).await?["state"], "disconnecting");
-    host.0.await_requests("/api/unsubscribe/id-1", 1).await?;
-    host.0.harness.kill().await?;
-    assert_eq!(host.revocations(), 0);
-    latch.open();
-    host.0.harness.restart().await?;
-    host.status(TENANT, |status| status["state"].is_null()).await?;
-    assert_eq!((host.0.count("/unsubscribe/id-1").1, host.revocations()), (1, 1));
-    let requests = host.0.requests.lock().clone();
-    let mut calls = requests.iter().filter(|request| request.path.starts_with("/api/"));
-    assert!(calls.all(|request| request.headers["authorization"] == format!("Bearer {TOKEN}").as_str()));
-    host.connect("other").await?;
-    assert_eq!(host.status("other", |status| status["state"] == "ready").await?["account"], "7");
-    Ok(())
-}
-
 // APP-12
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_command_reports_a_failed_flow() -> anyhow::Result<()> {
@@ -237,4 +194,51 @@ async fn flow_of_a_connection_cannot_continue() -> anyhow::Result<()> {
     let run = host.0.finished(event["id"].as_str().context("no event")?, 0).await?;
     assert!(run["failure"].to_string().contains("cannot continue as a new run"), "{run}");
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // APP-10, APP-11, APP-12, APP-13, APP-14
+    #[tokio::test(flavor = "multi_thread")]
+    async fn flows_subscribe_and_unsubscribe_across_kills() -> anyhow::Result<()> {
+        let mut host = Host::start().await?;
+        let latch = host.0.hold("/api/subscribe/ok");
+        assert!(host.connect(TENANT).await?.starts_with("?status=pending&"));
+        let route = format!("http://{}/in/{TENANT}/ordered", host.0.harness.deployment.host.intake);
+        let input = json!({
+            "app": "crm", "account": null, "api_url": null, "reconnected": false, "revoked": false,
+            "routes": {"ordered": route},
+        });
+        assert_eq!(host.pending_run(TENANT).await?.1, input);
+        host.0.await_requests("/api/subscribe", 1).await?;
+        host.0.harness.kill().await?;
+        latch.open();
+        host.0.harness.restart().await?;
+        assert_eq!(host.status(TENANT, |status| status["state"] == "ready").await?["account"], "7");
+        assert_eq!(host.0.count("/subscribe").1, 1, "the flow should have run once");
+
+        let start = json!({"pack": "scripted", "flow": "subscribe"});
+        assert_eq!(host.0.try_api("POST", &format!("runs?tenant={TENANT}"), start).await?.status, 404);
+        assert!(host.connect("other").await?.starts_with("?status=failed&error=account_taken&"));
+        host.disconnect("other").await?;
+        host.status("other", |status| status["state"].is_null()).await?;
+        assert_eq!((host.0.count("/unsubscribe").0, host.revocations()), (0, 0));
+
+        let latch = host.0.hold("/api/unsubscribe/id-1/ok");
+        assert_eq!(host.disconnect(TENANT).await?["state"], "disconnecting");
+        host.0.await_requests("/api/unsubscribe/id-1", 1).await?;
+        host.0.harness.kill().await?;
+        assert_eq!(host.revocations(), 0);
+        latch.open();
+        host.0.harness.restart().await?;
+        host.status(TENANT, |status| status["state"].is_null()).await?;
+        assert_eq!((host.0.count("/unsubscribe/id-1").1, host.revocations()), (1, 1));
+        let requests = host.0.requests.lock().clone();
+        let mut calls = requests.iter().filter(|request| request.path.starts_with("/api/"));
+        assert!(calls.all(|request| request.headers["authorization"] == format!("Bearer {TOKEN}").as_str()));
+        host.connect("other").await?;
+        assert_eq!(host.status("other", |status| status["state"] == "ready").await?["account"], "7");
+        Ok(())
+    }
 }

@@ -221,39 +221,6 @@ impl Case {
     }
 }
 
-// STP-7, STP-11, STP-12
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn journals_are_the_same_in_every_mode_and_language() -> anyhow::Result<()> {
-    let mut env = TestEnv::prepare("[settings]\nvalue = ''", "").await?;
-    env.harness.deployment.host.packs.push(paths::pack("ts-scripted"));
-    let packs = [("scripted", "ordered"), ("ts-scripted", "ts-ordered")];
-    let mut reference = None;
-    for mode in [Residency::Always, Residency::Never, Residency::Random] {
-        mode.apply(&mut env.harness.deployment.host);
-        env.harness.restart().await?;
-        for &(pack, route) in &packs {
-            let fixed = format!("{mode:?}");
-            let cases = cases(&fixed);
-            let journals = try_join_all(cases.iter().map(|case| case.journals(&env, (pack, route), &fixed))).await?;
-            assert_eq!(&journals, reference.get_or_insert_with(|| journals.clone()), "{pack}, {mode:?}");
-
-            let replays = env.resumptions(pack, "replay").await?;
-            let others = env.resumptions(pack, "response").await? + env.resumptions(pack, "claim").await?;
-            match mode {
-                // Only a requested retry needs a replay.
-                Residency::Always => assert!(replays <= 2.0 && others > 0.0, "{replays}, {others}"),
-                Residency::Never => assert!(replays > 2.0 && others == 0.0, "{replays}, {others}"),
-                Residency::Random => assert!(replays > 0.0 && others > 0.0, "{replays}, {others}"),
-            }
-            env.harness.settle().await?;
-            env.requests.lock().clear();
-        }
-        env.harness.kill().await?;
-    }
-    Ok(())
-}
-
 // STP-4, STP-10, STP-13
 #[tokio::test(flavor = "multi_thread")]
 async fn long_loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Result<()> {
@@ -366,39 +333,6 @@ async fn operators_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-1, STP-10
-#[tokio::test(flavor = "multi_thread")]
-async fn rate_limit_and_circuit_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
-    let env = TestEnv::with_defaults("").await?;
-    let set_sink = format!("destination set sink url=http://{}/sink", env.api.address);
-    env.forebay(&set_sink).await?;
-    let limited = env.send("limited", repeat("loop", ENDLESS, &["sink"])).await?;
-    env.await_direct_steps().await?;
-    env.forebay(&format!("{set_sink} rate_limit=1/h")).await?;
-    let (limited_at, _) = env.stalled(&limited, "rate limit").await?;
-
-    // While the loop awaits one destination, other messages open the circuit of its next one.
-    let latch = env.hold("/api/loop/6/ok");
-    let event = env.send("k", repeat("loop", 10, &["api", "api1"])).await?;
-    env.await_requests("/api/loop/6/ok", 1).await?;
-    env.answer("/api1", Reply::Status(StatusCode::SERVICE_UNAVAILABLE));
-    let messages = vec![json!({"destination": "api1", "body": 1}); 30];
-    env.harness.admin().post("/api/v1/messages?tenant=demo", json!({"messages": messages})).await?;
-    let open_until = async || {
-        let lanes = env.harness.admin().get("/api/v1/lanes?destination=api1").await?;
-        Ok(serde_json::from_value::<Option<Timestamp>>(lanes["items"][0]["circuit_until"].clone())?)
-    };
-    let open_until = wait::until("the circuit opens", open_until, Option::is_some).await?;
-    latch.open();
-    assert_eq!(env.stalled(&event, "circuit").await?.0, 7);
-    // Later, the step may be a probe.
-    let is_early = |sent: &ReceivedRequest| sent.path == "/api1/loop/7/ok" && Some(sent.received_at) < open_until;
-    assert!(!env.requests.lock().iter().any(is_early));
-    // The first wait was for the reservation of the hour's one request.
-    assert!(env.sent("/sink/").0 <= limited_at + 1);
-    Ok(())
-}
-
 // STP-2, STP-11
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_runs_hold_no_executor_and_leave_room_for_another_tenant() -> anyhow::Result<()> {
@@ -430,4 +364,75 @@ async fn waiting_runs_hold_no_executor_and_leave_room_for_another_tenant() -> an
     wait::until("their memory is free", async || env.metric("forebay_resident_bytes").await, |bytes| *bytes == 0.0)
         .await
         .map(drop)
+}
+
+mod smoke {
+    use super::*;
+
+    // STP-7, STP-11, STP-12
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn journals_are_the_same_in_every_mode_and_language() -> anyhow::Result<()> {
+        let mut env = TestEnv::prepare("[settings]\nvalue = ''", "").await?;
+        env.harness.deployment.host.packs.push(paths::pack("ts-scripted"));
+        let packs = [("scripted", "ordered"), ("ts-scripted", "ts-ordered")];
+        let mut reference = None;
+        for mode in [Residency::Always, Residency::Never, Residency::Random] {
+            mode.apply(&mut env.harness.deployment.host);
+            env.harness.restart().await?;
+            for &(pack, route) in &packs {
+                let fixed = format!("{mode:?}");
+                let cases = cases(&fixed);
+                let journals =
+                    try_join_all(cases.iter().map(|case| case.journals(&env, (pack, route), &fixed))).await?;
+                assert_eq!(&journals, reference.get_or_insert_with(|| journals.clone()), "{pack}, {mode:?}");
+
+                let replays = env.resumptions(pack, "replay").await?;
+                let others = env.resumptions(pack, "response").await? + env.resumptions(pack, "claim").await?;
+                match mode {
+                    // Only a requested retry needs a replay.
+                    Residency::Always => assert!(replays <= 2.0 && others > 0.0, "{replays}, {others}"),
+                    Residency::Never => assert!(replays > 2.0 && others == 0.0, "{replays}, {others}"),
+                    Residency::Random => assert!(replays > 0.0 && others > 0.0, "{replays}, {others}"),
+                }
+                env.harness.settle().await?;
+                env.requests.lock().clear();
+            }
+            env.harness.kill().await?;
+        }
+        Ok(())
+    }
+
+    // STP-1, STP-10
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rate_limit_and_circuit_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
+        let env = TestEnv::with_defaults("").await?;
+        let set_sink = format!("destination set sink url=http://{}/sink", env.api.address);
+        env.forebay(&set_sink).await?;
+        let limited = env.send("limited", repeat("loop", ENDLESS, &["sink"])).await?;
+        env.await_direct_steps().await?;
+        env.forebay(&format!("{set_sink} rate_limit=1/h")).await?;
+        let (limited_at, _) = env.stalled(&limited, "rate limit").await?;
+
+        // While the loop awaits one destination, other messages open the circuit of its next one.
+        let latch = env.hold("/api/loop/6/ok");
+        let event = env.send("k", repeat("loop", 10, &["api", "api1"])).await?;
+        env.await_requests("/api/loop/6/ok", 1).await?;
+        env.answer("/api1", Reply::Status(StatusCode::SERVICE_UNAVAILABLE));
+        let messages = vec![json!({"destination": "api1", "body": 1}); 30];
+        env.harness.admin().post("/api/v1/messages?tenant=demo", json!({"messages": messages})).await?;
+        let open_until = async || {
+            let lanes = env.harness.admin().get("/api/v1/lanes?destination=api1").await?;
+            Ok(serde_json::from_value::<Option<Timestamp>>(lanes["items"][0]["circuit_until"].clone())?)
+        };
+        let open_until = wait::until("the circuit opens", open_until, Option::is_some).await?;
+        latch.open();
+        assert_eq!(env.stalled(&event, "circuit").await?.0, 7);
+        // Later, the step may be a probe.
+        let is_early = |sent: &ReceivedRequest| sent.path == "/api1/loop/7/ok" && Some(sent.received_at) < open_until;
+        assert!(!env.requests.lock().iter().any(is_early));
+        // The first wait was for the reservation of the hour's one request.
+        assert!(env.sent("/sink/").0 <= limited_at + 1);
+        Ok(())
+    }
 }

@@ -349,15 +349,6 @@ async fn waiting_runs_survive_a_kill() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3, GST-9
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<()> {
-    let host = Host::start_typescript().await?;
-    tokio::try_join!(host.check_each_feature(), half_of_a_surrogate_pair_survives(&host), cli_prints_the_stack(&host))
-        .map(drop)
-}
-
 async fn cli_prints_the_stack(host: &Host) -> anyhow::Result<()> {
     // The script throws a `TypeError` at the `null`, after it has been suspended.
     let input = json!({"ops": [sleep(1), null]});
@@ -417,5 +408,22 @@ impl Host {
             cancellation::family_compensates(self),
         )?;
         Ok(())
+    }
+}
+
+mod smoke {
+    use super::*;
+
+    // SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3, GST-9
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<()> {
+        let host = Host::start_typescript().await?;
+        tokio::try_join!(
+            host.check_each_feature(),
+            half_of_a_surrogate_pair_survives(&host),
+            cli_prints_the_stack(&host)
+        )
+        .map(drop)
     }
 }

@@ -87,43 +87,6 @@ fn write_secret(file: &Path, text: &str) -> anyhow::Result<()> {
     Ok(File::options().write(true).create_new(true).mode(0o600).open(file)?.write_all(text.as_bytes())?)
 }
 
-// ADM-4, ADM-5, ADM-6, GST-2
-#[tokio::test(flavor = "multi_thread")]
-async fn contact_reads_are_batched() -> anyhow::Result<()> {
-    let mut env = TestEnv::start().await?;
-    env.provider.set_faults(Faults { missing: BTreeSet::from([7]), ..Faults::default() });
-    let changes: Vec<Value> = (1..=50).map(|contact| contact_change(contact, contact, NOW)).collect();
-    let events = env.deliver(&changes).await?;
-    assert_eq!(events.len(), 50);
-    env.harness.settle().await?;
-
-    let reads = env.provider.reads();
-    assert!(reads.len() <= 5, "{} calls for one request", reads.len());
-    let mut requested: Vec<u64> = reads.iter().flat_map(|read| read.contacts.clone()).collect();
-    requested.sort_unstable();
-    assert_eq!(requested, (1..=50).collect::<Vec<_>>(), "each contact should be read once");
-    let sent = env.sent()?;
-    assert_eq!(sent.len(), 50);
-    for message in &sent {
-        let contact = message["contact"].as_str().expect("missing contact");
-        let state = if contact == "7" { "gone" } else { "present" };
-        assert_eq!(message["state"], state, "{message}");
-        if state == "present" {
-            assert_eq!(message["properties"]["email"], format!("{contact}@example.com"));
-        }
-    }
-    assert!(env.metric("success").await? >= 1.0);
-
-    // A resent batch is deduplicated, and a signature for another URL is rejected.
-    assert_eq!(env.deliver(&changes).await?, events);
-    let intake = env.harness.deployment.host.intake;
-    let wrong_url = hubspot::deliver_to(intake, "https://other.example.com", &changes).await?;
-    assert_eq!(wrong_url.status, StatusCode::UNAUTHORIZED);
-    assert_eq!(env.harness.admin().events().await?.len(), 50);
-    assert!(env.harness.stop().await?.success());
-    Ok(())
-}
-
 // CLM-3
 #[tokio::test(flavor = "multi_thread")]
 async fn company_with_same_id_does_not_supersede_contact() -> anyhow::Result<()> {
@@ -266,4 +229,45 @@ async fn verify_uses_recorded_reads_across_restarts() -> anyhow::Result<()> {
 /// Strips the prefix from an ID, leaving its hex digits.
 fn hex(id: &str) -> &str {
     id.split_once('_').map_or(id, |(_, hex)| hex)
+}
+
+mod smoke {
+    use super::*;
+
+    // ADM-4, ADM-5, ADM-6, GST-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn contact_reads_are_batched() -> anyhow::Result<()> {
+        let mut env = TestEnv::start().await?;
+        env.provider.set_faults(Faults { missing: BTreeSet::from([7]), ..Faults::default() });
+        let changes: Vec<Value> = (1..=50).map(|contact| contact_change(contact, contact, NOW)).collect();
+        let events = env.deliver(&changes).await?;
+        assert_eq!(events.len(), 50);
+        env.harness.settle().await?;
+
+        let reads = env.provider.reads();
+        assert!(reads.len() <= 5, "{} calls for one request", reads.len());
+        let mut requested: Vec<u64> = reads.iter().flat_map(|read| read.contacts.clone()).collect();
+        requested.sort_unstable();
+        assert_eq!(requested, (1..=50).collect::<Vec<_>>(), "each contact should be read once");
+        let sent = env.sent()?;
+        assert_eq!(sent.len(), 50);
+        for message in &sent {
+            let contact = message["contact"].as_str().expect("missing contact");
+            let state = if contact == "7" { "gone" } else { "present" };
+            assert_eq!(message["state"], state, "{message}");
+            if state == "present" {
+                assert_eq!(message["properties"]["email"], format!("{contact}@example.com"));
+            }
+        }
+        assert!(env.metric("success").await? >= 1.0);
+
+        // A resent batch is deduplicated, and a signature for another URL is rejected.
+        assert_eq!(env.deliver(&changes).await?, events);
+        let intake = env.harness.deployment.host.intake;
+        let wrong_url = hubspot::deliver_to(intake, "https://other.example.com", &changes).await?;
+        assert_eq!(wrong_url.status, StatusCode::UNAUTHORIZED);
+        assert_eq!(env.harness.admin().events().await?.len(), 50);
+        assert!(env.harness.stop().await?.success());
+        Ok(())
+    }
 }

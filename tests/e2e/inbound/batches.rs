@@ -24,38 +24,6 @@ async fn assert_no_repairs(harness: &Harness) -> anyhow::Result<()> {
     Ok(())
 }
 
-// ADM-6, CLM-3, COA-2
-#[tokio::test(flavor = "multi_thread")]
-async fn batched_events_run_in_arrival_order() -> anyhow::Result<()> {
-    let mut harness = Harness::start(&["hostile"]).await?;
-    let mut events = Vec::new();
-    for request in 0..4 {
-        let notes: Vec<Value> = (0..10).map(|n| note(&format!("e-{request}-{n}"), n % 3)).collect();
-        let response = harness.deliver_to("batch", &signed("ignored", "batch", batch(&notes))).await?;
-        assert_eq!(response.status, StatusCode::ACCEPTED, "{:?}", response.body);
-        let ids = event_ids(&response)?;
-        assert_eq!(ids.len(), 10, "the response should list every event");
-        events.extend(ids);
-        if request == 1 {
-            // Lane order must survive a crash.
-            harness.kill().await?;
-            harness.restart().await?;
-        }
-    }
-    harness.settle().await?;
-    let mut finish_times = Vec::new();
-    for event in &events {
-        let item = work_item(&harness, event).await?;
-        assert_eq!(item["status"], "succeeded", "{item}");
-        finish_times.push(item["finished_at"].as_str().map(str::to_owned));
-    }
-    // RFC 3339 timestamps in UTC sort lexicographically.
-    assert!(finish_times.is_sorted(), "finished out of order: {finish_times:?}");
-    assert_no_repairs(&harness).await?;
-    assert!(harness.stop().await?.success());
-    Ok(())
-}
-
 // ADM-6, ADM-7, CLM-8
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_event_is_isolated_and_odd_batches_are_stored() -> anyhow::Result<()> {
@@ -79,4 +47,40 @@ async fn bad_event_is_isolated_and_odd_batches_are_stored() -> anyhow::Result<()
     assert_no_repairs(&harness).await?;
     assert!(harness.stop().await?.success());
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // ADM-6, CLM-3, COA-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn batched_events_run_in_arrival_order() -> anyhow::Result<()> {
+        let mut harness = Harness::start(&["hostile"]).await?;
+        let mut events = Vec::new();
+        for request in 0..4 {
+            let notes: Vec<Value> = (0..10).map(|n| note(&format!("e-{request}-{n}"), n % 3)).collect();
+            let response = harness.deliver_to("batch", &signed("ignored", "batch", batch(&notes))).await?;
+            assert_eq!(response.status, StatusCode::ACCEPTED, "{:?}", response.body);
+            let ids = event_ids(&response)?;
+            assert_eq!(ids.len(), 10, "the response should list every event");
+            events.extend(ids);
+            if request == 1 {
+                // Lane order must survive a crash.
+                harness.kill().await?;
+                harness.restart().await?;
+            }
+        }
+        harness.settle().await?;
+        let mut finish_times = Vec::new();
+        for event in &events {
+            let item = work_item(&harness, event).await?;
+            assert_eq!(item["status"], "succeeded", "{item}");
+            finish_times.push(item["finished_at"].as_str().map(str::to_owned));
+        }
+        // RFC 3339 timestamps in UTC sort lexicographically.
+        assert!(finish_times.is_sorted(), "finished out of order: {finish_times:?}");
+        assert_no_repairs(&harness).await?;
+        assert!(harness.stop().await?.success());
+        Ok(())
+    }
 }

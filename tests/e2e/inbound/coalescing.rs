@@ -73,12 +73,6 @@ async fn assert_coalesces(route: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-// COA-1, COA-2
-#[tokio::test(flavor = "multi_thread")]
-async fn burst_coalesces_to_latest_per_source() -> anyhow::Result<()> {
-    assert_coalesces("latest").await
-}
-
 // COA-3
 #[tokio::test(flavor = "multi_thread")]
 async fn burst_coalesces_to_latest_projection() -> anyhow::Result<()> {
@@ -109,4 +103,14 @@ async fn queued_projection_survives_crash() -> anyhow::Result<()> {
     assert_eq!(harness.admin().metric("forebay_lane_repairs_total").await?, Some(0.0));
     assert!(harness.stop().await?.success());
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // COA-1, COA-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn burst_coalesces_to_latest_per_source() -> anyhow::Result<()> {
+        assert_coalesces("latest").await
+    }
 }

@@ -173,90 +173,99 @@ async fn send_batches(intake: SocketAddr, batches: Range<usize>) -> anyhow::Resu
     Ok(())
 }
 
-// OWN-2, OWN-3, OWN-5, OWN-8, OWN-10, STA-2
-#[apply(server_engines)]
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs legacy_worker"]
-async fn each_event_is_finalized_by_one_side_under_faults() -> anyhow::Result<()> {
-    needs::declared("legacy_worker");
-    let python = find_python().context("psycopg2 or PyMySQL is not installed: run `.ci/setup legacy_worker`")?;
-    let events: usize = std::env::var("FOREBAY_CUTOVER_EVENTS").map_or(Ok(700), |text| text.parse())?;
-    let (batches, seed) = (events.div_ceil(BATCH_EVENTS), seed());
-    println!("FOREBAY_SEED={seed}");
-    let mut rng = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::start(python).await?;
-    let intakes = cluster.hosts.each_ref().map(|host| host.deployment.host.intake);
-    let is_idle = |status: &Value| status["waiting"] == 0 && status["legacy_processing"] == 0;
+mod smoke {
+    use super::*;
 
-    cluster.step("start").await?;
-    send_batches(intakes[0], 0..10).await?;
-    cluster.wait_for("the worker to finish", is_idle).await?;
-    cluster.assert_counted_once(100).await?;
+    // OWN-6, OWN-10
+    #[tokio::test(flavor = "multi_thread")]
+    async fn operator_cuts_over_from_a_worker_that_uses_the_api() -> anyhow::Result<()> {
+        let harness = Harness::start(&["hostile"]).await?;
+        let admin = harness.admin();
+        let step = |step: &str| cli_json(&harness, &["cutover", "hostile", step, "--json"]);
+        assert_eq!(forebay(&harness, &["cutover", "missing", "start"]).status.code(), Some(3));
+        assert_eq!(forebay(&harness, &["cutover", "hostile", "start", "--lease", "1ms"]).status.code(), Some(2));
+        assert_eq!(step("drain").0, Some(4));
+        assert_eq!(step("start").1["mode"], "legacy");
+        send_batches(harness.deployment.host.intake, 0..1).await?;
+        let peek = admin.get("/api/v1/packs/hostile/legacy-events?claimable=true").await?;
+        let claim = admin.post("/api/v1/packs/hostile/legacy-events/claim", json!({"worker": "w"})).await?.json()?;
+        let id = claim["claimed"]["id"].as_str().context("nothing was claimed")?;
+        assert_eq!(peek["items"][0]["id"], id);
+        assert_eq!(admin.event(id).await?["id"], id);
+        assert_eq!(admin.events().await?.len(), BATCH_EVENTS);
 
-    // The worker is frozen while it holds an Event, and tries to finalize it after the pack has taken over.
-    send(
-        intakes[0],
-        "batch",
-        json!([{"do": "emit", "count": 1, "destination": "sink", "id": "held", "source": "held", "freeze": true}]),
-    )
-    .await?;
-    cluster.wait_for("the worker's claim", |status| status["legacy_processing"] == 1).await?;
-    send_batches(intakes[0], 10..20).await?;
-    tokio::try_join!(cluster.step("backfill"), send_batches(intakes[1], 20..30))?;
-    cluster.wait_for("the takeover", |status| status["legacy_processing"] == 0).await?;
-    cluster.signal_worker(Signal::CONT)?;
-
-    let round = (batches.saturating_sub(30) / 4).clamp(2, 200);
-    let faults = [Fault::KillHost, Fault::PauseHost, Fault::KillWorker, Fault::PauseWorker].into_iter().cycle();
-    for (first, fault) in (30..batches).step_by(round).zip(faults) {
-        let (host, end) = (rng.random_range(0..2), batches.min(first + round));
-        let (middle, pause) = (first.midpoint(end), if events > 1_000 { LONG_PAUSE } else { PAUSE });
-        send_batches(intakes[host], first..middle).await?;
-        println!("{fault:?} after {} events", middle * BATCH_EVENTS);
-        tokio::try_join!(cluster.inject(fault, host, pause), send_batches(intakes[1 - host], middle..end))?;
-        cluster.wait_for("a short backlog", |status| status["waiting"].as_u64() < Some(1_000)).await?;
+        assert_eq!(step("backfill").1["mode"], "mixed");
+        assert_eq!(step("drain").1["mode"], "draining");
+        assert_eq!(step("finish").0, Some(4));
+        let status = String::from_utf8(forebay(&harness, &["cutover", "hostile"]).stdout)?;
+        assert!(status.contains("blocked: 1 events are held by legacy workers"), "{status}");
+        for expected in [200, 409] {
+            let update = json!({"worker": "w", "attempts": 1, "action": "complete"});
+            assert_eq!(admin.post(&format!("/api/v1/events/{id}/legacy"), update).await?.status, expected);
+        }
+        harness.settle().await?;
+        assert_eq!(step("finish").1["mode"], "native");
+        assert_eq!(harness.sink.received().len(), BATCH_EVENTS - 1);
+        Ok(())
     }
-
-    cluster.step("drain").await?;
-    let status = cluster.wait_for("legacy work to end", |status| status["blockers"] == json!([])).await?;
-    println!("{status}");
-    cluster.step("finish").await?;
-    cluster.hosts[0].settle().await?;
-    let events = (batches.max(30) * BATCH_EVENTS + 1) as u64;
-    assert_eq!(cluster.count(FINALIZED_ONCE).await?, events);
-    assert!(status["legacy_finished"].as_u64() > Some(100), "the worker won no race");
-    cluster.assert_counted_once(events).await
 }
 
-// OWN-6, OWN-10
-#[tokio::test(flavor = "multi_thread")]
-async fn operator_cuts_over_from_a_worker_that_uses_the_api() -> anyhow::Result<()> {
-    let harness = Harness::start(&["hostile"]).await?;
-    let admin = harness.admin();
-    let step = |step: &str| cli_json(&harness, &["cutover", "hostile", step, "--json"]);
-    assert_eq!(forebay(&harness, &["cutover", "missing", "start"]).status.code(), Some(3));
-    assert_eq!(forebay(&harness, &["cutover", "hostile", "start", "--lease", "1ms"]).status.code(), Some(2));
-    assert_eq!(step("drain").0, Some(4));
-    assert_eq!(step("start").1["mode"], "legacy");
-    send_batches(harness.deployment.host.intake, 0..1).await?;
-    let peek = admin.get("/api/v1/packs/hostile/legacy-events?claimable=true").await?;
-    let claim = admin.post("/api/v1/packs/hostile/legacy-events/claim", json!({"worker": "w"})).await?.json()?;
-    let id = claim["claimed"]["id"].as_str().context("nothing was claimed")?;
-    assert_eq!(peek["items"][0]["id"], id);
-    assert_eq!(admin.event(id).await?["id"], id);
-    assert_eq!(admin.events().await?.len(), BATCH_EVENTS);
+/// The store's tests have these races without processes, and `core::compat` has a model of them.
+mod extended {
+    use super::*;
 
-    assert_eq!(step("backfill").1["mode"], "mixed");
-    assert_eq!(step("drain").1["mode"], "draining");
-    assert_eq!(step("finish").0, Some(4));
-    let status = String::from_utf8(forebay(&harness, &["cutover", "hostile"]).stdout)?;
-    assert!(status.contains("blocked: 1 events are held by legacy workers"), "{status}");
-    for expected in [200, 409] {
-        let update = json!({"worker": "w", "attempts": 1, "action": "complete"});
-        assert_eq!(admin.post(&format!("/api/v1/events/{id}/legacy"), update).await?.status, expected);
+    // OWN-2, OWN-3, OWN-5, OWN-8, OWN-10, STA-2
+    #[apply(server_engines)]
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs legacy_worker"]
+    async fn each_event_is_finalized_by_one_side_under_faults() -> anyhow::Result<()> {
+        needs::declared("legacy_worker");
+        let python = find_python().context("psycopg2 or PyMySQL is not installed: run `.ci/setup legacy_worker`")?;
+        let events: usize = std::env::var("FOREBAY_CUTOVER_EVENTS").map_or(Ok(700), |text| text.parse())?;
+        let (batches, seed) = (events.div_ceil(BATCH_EVENTS), seed());
+        println!("FOREBAY_SEED={seed}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut cluster = Cluster::start(python).await?;
+        let intakes = cluster.hosts.each_ref().map(|host| host.deployment.host.intake);
+        let is_idle = |status: &Value| status["waiting"] == 0 && status["legacy_processing"] == 0;
+
+        cluster.step("start").await?;
+        send_batches(intakes[0], 0..10).await?;
+        cluster.wait_for("the worker to finish", is_idle).await?;
+        cluster.assert_counted_once(100).await?;
+
+        // The worker is frozen while it holds an Event, and tries to finalize it after the pack has taken over.
+        send(
+            intakes[0],
+            "batch",
+            json!([{"do": "emit", "count": 1, "destination": "sink", "id": "held", "source": "held", "freeze": true}]),
+        )
+        .await?;
+        cluster.wait_for("the worker's claim", |status| status["legacy_processing"] == 1).await?;
+        send_batches(intakes[0], 10..20).await?;
+        tokio::try_join!(cluster.step("backfill"), send_batches(intakes[1], 20..30))?;
+        cluster.wait_for("the takeover", |status| status["legacy_processing"] == 0).await?;
+        cluster.signal_worker(Signal::CONT)?;
+
+        let round = (batches.saturating_sub(30) / 4).clamp(2, 200);
+        let faults = [Fault::KillHost, Fault::PauseHost, Fault::KillWorker, Fault::PauseWorker].into_iter().cycle();
+        for (first, fault) in (30..batches).step_by(round).zip(faults) {
+            let (host, end) = (rng.random_range(0..2), batches.min(first + round));
+            let (middle, pause) = (first.midpoint(end), if events > 1_000 { LONG_PAUSE } else { PAUSE });
+            send_batches(intakes[host], first..middle).await?;
+            println!("{fault:?} after {} events", middle * BATCH_EVENTS);
+            tokio::try_join!(cluster.inject(fault, host, pause), send_batches(intakes[1 - host], middle..end))?;
+            cluster.wait_for("a short backlog", |status| status["waiting"].as_u64() < Some(1_000)).await?;
+        }
+
+        cluster.step("drain").await?;
+        let status = cluster.wait_for("legacy work to end", |status| status["blockers"] == json!([])).await?;
+        println!("{status}");
+        cluster.step("finish").await?;
+        cluster.hosts[0].settle().await?;
+        let events = (batches.max(30) * BATCH_EVENTS + 1) as u64;
+        assert_eq!(cluster.count(FINALIZED_ONCE).await?, events);
+        assert!(status["legacy_finished"].as_u64() > Some(100), "the worker won no race");
+        cluster.assert_counted_once(events).await
     }
-    harness.settle().await?;
-    assert_eq!(step("finish").1["mode"], "native");
-    assert_eq!(harness.sink.received().len(), BATCH_EVENTS - 1);
-    Ok(())
 }

@@ -30,36 +30,6 @@ async fn post(address: SocketAddr, path: &str, headers: &[(&str, String)], body:
     Ok(Connection::open(address).await?.send(request.body(body.into())?).await?.status)
 }
 
-// FWD-1
-#[tokio::test(flavor = "multi_thread")]
-async fn matching_events_reach_every_destination_unchanged() -> anyhow::Result<()> {
-    let harness = Harness::start_with(&[], &format!("{GITHUB}order_by = '/id'")).await?;
-    // Larger than a guest's default output limit, and not UTF-8.
-    let large = Bytes::from(b"\xff\0\r\nx".repeat(1 << 20));
-    let mut headers = Provider::GitHub.signature(GITHUB_SECRET, "", 0, &large);
-    let kept = [("x-github-event", "push"), ("content-type", "image/x; v=1"), ("content-encoding", "br")];
-    headers.extend(kept.map(|(name, value)| (name, value.to_owned())));
-    let intake = harness.deployment.host.intake;
-    assert_eq!(post(intake, "/in/demo/github", &headers[..1], "forged".into()).await?, 401);
-    assert_eq!(post(intake, "/in/demo/github", &headers, large.clone()).await?, 202);
-    for event_type in ["issues", "issues", "ping", "pushed"] {
-        assert_eq!(harness.deliver(&signed(event_type, event_type, r#"{"id":"7"}"#)).await?.status, 202);
-    }
-    harness.settle_all().await?;
-    let mut seen = Vec::new();
-    for request in received::messages(&harness.sink).values().map(|attempts| &attempts[0]) {
-        let event_type = request.headers["forebay-event-type"].to_str()?;
-        if event_type == "push" {
-            assert!(request.body == large && kept.iter().all(|(name, value)| request.headers[*name] == value));
-        }
-        seen.push(format!("{} {event_type}", request.path));
-    }
-    assert_eq!(harness.admin().get("/api/v1/messages?key=7").await?["items"][0]["type"], "issues");
-    seen.sort();
-    assert_eq!(seen, ["/notifications issues", "/notifications push", "/sink issues", "/sink push"]);
-    Ok(())
-}
-
 // FWD-4
 #[tokio::test(flavor = "multi_thread")]
 async fn query_is_stored_and_forwarded_without_secrets() -> anyhow::Result<()> {
@@ -267,4 +237,38 @@ async fn runtime_tenant_gets_a_forward_only_by_name() -> anyhow::Result<()> {
         assert_eq!(post(harness.deployment.host.intake, "/in/acme/shop", &[], "{}".into()).await?, status);
     }
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // FWD-1
+    #[tokio::test(flavor = "multi_thread")]
+    async fn matching_events_reach_every_destination_unchanged() -> anyhow::Result<()> {
+        let harness = Harness::start_with(&[], &format!("{GITHUB}order_by = '/id'")).await?;
+        // Larger than a guest's default output limit, and not UTF-8.
+        let large = Bytes::from(b"\xff\0\r\nx".repeat(1 << 20));
+        let mut headers = Provider::GitHub.signature(GITHUB_SECRET, "", 0, &large);
+        let kept = [("x-github-event", "push"), ("content-type", "image/x; v=1"), ("content-encoding", "br")];
+        headers.extend(kept.map(|(name, value)| (name, value.to_owned())));
+        let intake = harness.deployment.host.intake;
+        assert_eq!(post(intake, "/in/demo/github", &headers[..1], "forged".into()).await?, 401);
+        assert_eq!(post(intake, "/in/demo/github", &headers, large.clone()).await?, 202);
+        for event_type in ["issues", "issues", "ping", "pushed"] {
+            assert_eq!(harness.deliver(&signed(event_type, event_type, r#"{"id":"7"}"#)).await?.status, 202);
+        }
+        harness.settle_all().await?;
+        let mut seen = Vec::new();
+        for request in received::messages(&harness.sink).values().map(|attempts| &attempts[0]) {
+            let event_type = request.headers["forebay-event-type"].to_str()?;
+            if event_type == "push" {
+                assert!(request.body == large && kept.iter().all(|(name, value)| request.headers[*name] == value));
+            }
+            seen.push(format!("{} {event_type}", request.path));
+        }
+        assert_eq!(harness.admin().get("/api/v1/messages?key=7").await?["items"][0]["type"], "issues");
+        seen.sort();
+        assert_eq!(seen, ["/notifications issues", "/notifications push", "/sink issues", "/sink push"]);
+        Ok(())
+    }
 }

@@ -5,20 +5,6 @@ use http::StatusCode;
 use crate::support::harness::{Harness, signed};
 use crate::support::partial_request::{PartialRequest, UPLOAD_BYTES};
 
-// ADM-8
-#[tokio::test(flavor = "multi_thread")]
-async fn stalled_uploads_do_not_block_deliveries() -> anyhow::Result<()> {
-    let harness = Harness::start_with(&["github"], "[intake]\ndeadline_ms = 300_000\n").await?;
-    let mut stalled = Vec::new();
-    for number in 0..300 {
-        stalled.push(PartialRequest::start(&harness, &format!("stalled-{number}"), "{}").await?);
-    }
-    harness.admin().wait_for_metric(UPLOAD_BYTES, 600.0).await?;
-    assert_eq!(harness.deliver(&signed("prompt", "ping", "{}")).await?.status, StatusCode::ACCEPTED);
-    assert!(stalled.remove(0).finish().await?.contains("202"), "a slow sender succeeds while there is room");
-    Ok(())
-}
-
 // ADM-1, ADM-2, ADM-8
 #[tokio::test(flavor = "multi_thread")]
 async fn byte_limit_evicts_the_oldest_stalled_upload() -> anyhow::Result<()> {
@@ -35,4 +21,22 @@ async fn byte_limit_evicts_the_oldest_stalled_upload() -> anyhow::Result<()> {
     let response = stalled[0].read_response().await?;
     assert!(response.starts_with("HTTP/1.1 503") && response.contains("retry-after"), "{response}");
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // ADM-8
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stalled_uploads_do_not_block_deliveries() -> anyhow::Result<()> {
+        let harness = Harness::start_with(&["github"], "[intake]\ndeadline_ms = 300_000\n").await?;
+        let mut stalled = Vec::new();
+        for number in 0..300 {
+            stalled.push(PartialRequest::start(&harness, &format!("stalled-{number}"), "{}").await?);
+        }
+        harness.admin().wait_for_metric(UPLOAD_BYTES, 600.0).await?;
+        assert_eq!(harness.deliver(&signed("prompt", "ping", "{}")).await?.status, StatusCode::ACCEPTED);
+        assert!(stalled.remove(0).finish().await?.contains("202"), "a slow sender succeeds while there is room");
+        Ok(())
+    }
 }

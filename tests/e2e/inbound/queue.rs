@@ -37,32 +37,6 @@ async fn work_item(harness: &Harness, event: &str) -> anyhow::Result<Value> {
     Ok(harness.admin().event(event).await?["runs"][0].clone())
 }
 
-// CLM-1
-#[tokio::test(flavor = "multi_thread")]
-async fn event_run_overtakes_ready_backlog() -> anyhow::Result<()> {
-    const EVENTS: usize = 60;
-    let mut harness = start(("failures_max = 3", "failures_max = 3\nworkers_per_pack = 1")).await?;
-    let mut events = Vec::new();
-    for n in 0..EVENTS {
-        // Each event occupies the executor until it has exhausted its fuel.
-        let body = json!({ "id": format!("e-{n}"), "do": "loop" });
-        events.push(deliver(&harness, "hostile", &body).await?);
-    }
-    let urgent = json!({ "id": "wanted", "do": "note", "text": "wanted" });
-    let urgent = deliver(&harness, "hostile", &urgent).await?;
-    let before = harness.admin().stats().await?["claimable"]["ready"].as_u64();
-    let (code, item, stderr) = run(&harness, &urgent);
-    assert_eq!(code, Some(0), "{item} {stderr}");
-    let fetch_item = async || work_item(&harness, &urgent).await;
-    wait::until("the event is done", fetch_item, |item| item["status"] == "succeeded").await?;
-    let untouched = work_item(&harness, &events[EVENTS - 1]).await?;
-    assert_eq!(untouched["attempt"], 0, "the backlog ran first: {untouched}; {before:?} were ready");
-    let (code, _, stderr) = run(&harness, &urgent);
-    assert!(code == Some(4) && stderr.contains("forebay event replay"), "{code:?} {stderr}");
-    harness.kill().await?;
-    Ok(())
-}
-
 // CLM-1, CLM-3, SCH-3: `event prioritize` rejects blocked and delayed items and says why. A backlog of such items must not
 // trigger a scheduler rebuild.
 #[tokio::test(flavor = "multi_thread")]
@@ -102,4 +76,34 @@ async fn blocked_backlog_keeps_order_and_scheduler() -> anyhow::Result<()> {
     assert!(delayed(&stats), "{stats}");
     harness.kill().await?;
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // CLM-1
+    #[tokio::test(flavor = "multi_thread")]
+    async fn event_run_overtakes_ready_backlog() -> anyhow::Result<()> {
+        const EVENTS: usize = 60;
+        let mut harness = start(("failures_max = 3", "failures_max = 3\nworkers_per_pack = 1")).await?;
+        let mut events = Vec::new();
+        for n in 0..EVENTS {
+            // Each event occupies the executor until it has exhausted its fuel.
+            let body = json!({ "id": format!("e-{n}"), "do": "loop" });
+            events.push(deliver(&harness, "hostile", &body).await?);
+        }
+        let urgent = json!({ "id": "wanted", "do": "note", "text": "wanted" });
+        let urgent = deliver(&harness, "hostile", &urgent).await?;
+        let before = harness.admin().stats().await?["claimable"]["ready"].as_u64();
+        let (code, item, stderr) = run(&harness, &urgent);
+        assert_eq!(code, Some(0), "{item} {stderr}");
+        let fetch_item = async || work_item(&harness, &urgent).await;
+        wait::until("the event is done", fetch_item, |item| item["status"] == "succeeded").await?;
+        let untouched = work_item(&harness, &events[EVENTS - 1]).await?;
+        assert_eq!(untouched["attempt"], 0, "the backlog ran first: {untouched}; {before:?} were ready");
+        let (code, _, stderr) = run(&harness, &urgent);
+        assert!(code == Some(4) && stderr.contains("forebay event replay"), "{code:?} {stderr}");
+        harness.kill().await?;
+        Ok(())
+    }
 }

@@ -172,24 +172,6 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
 
 // BAK-2
 #[tokio::test(flavor = "multi_thread")]
-async fn restore_replaces_a_lost_or_corrupt_database() -> anyhow::Result<()> {
-    let (mut harness, data, backup) = host_ahead_of_backup().await?;
-    let database = data.join(DATABASE);
-    let damages: [fn(&Path) -> std::io::Result<()>; 2] =
-        [|file| fs::remove_file(file), |file| fs::write(file, [b'x'; 10_000])];
-    for damage in damages {
-        send(&harness).await?;
-        harness.kill().await?;
-        damage(&database)?;
-        forebay("restore", &data, &backup).await?;
-        harness.restart().await?;
-        assert_eq!(harness.admin().events().await?.len(), 1);
-    }
-    Ok(())
-}
-
-// BAK-2
-#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs programs"]
 async fn killed_restore_leaves_the_old_or_the_new_store() -> anyhow::Result<()> {
     let strace = needs::program("programs", "strace")?;
@@ -251,4 +233,26 @@ async fn move_that_fails_to_create_the_schema_keeps_hosts_out() -> anyhow::Resul
     assert!(command.output()?.status.success());
     target.restart().await?;
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // BAK-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn restore_replaces_a_lost_or_corrupt_database() -> anyhow::Result<()> {
+        let (mut harness, data, backup) = host_ahead_of_backup().await?;
+        let database = data.join(DATABASE);
+        let damages: [fn(&Path) -> std::io::Result<()>; 2] =
+            [|file| fs::remove_file(file), |file| fs::write(file, [b'x'; 10_000])];
+        for damage in damages {
+            send(&harness).await?;
+            harness.kill().await?;
+            damage(&database)?;
+            forebay("restore", &data, &backup).await?;
+            harness.restart().await?;
+            assert_eq!(harness.admin().events().await?.len(), 1);
+        }
+        Ok(())
+    }
 }

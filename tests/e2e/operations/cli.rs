@@ -98,113 +98,6 @@ async fn command_output_matches_api() -> anyhow::Result<()> {
     Ok(())
 }
 
-// RPL-1
-#[tokio::test(flavor = "multi_thread")]
-async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
-    let harness = Harness::start(&["github"]).await?;
-    let mut body: Value = serde_json::from_slice(&cases::github_body("pull_request"))?;
-    body["action"] = "opened".into();
-    let event = event_ids(&harness.deliver(&signed("one", "pull_request", body.to_string())).await?)?.remove(0);
-    harness.settle().await?;
-    let before = harness.admin().event(&event).await?;
-    let parent = before["runs"][0]["id"].as_str().expect("missing work item ID");
-
-    let (code, replay) = json(&harness, &["event", "replay", &event, "--json"]);
-    assert_eq!((code, &replay["already_replayed"]), (Some(0), &Value::from(false)), "{replay}");
-    assert_eq!(replay["run"]["replay_of"], parent);
-    let audit = harness.admin().get("/api/v1/audit?operation=replay_runs").await?;
-    assert_eq!(audit["items"].as_array().map(Vec::len), Some(1), "{audit}");
-    harness.settle().await?;
-    let (code, repeated) = json(&harness, &["event", "replay", parent, "--json"]);
-    assert_eq!((code, &repeated["already_replayed"]), (Some(0), &Value::from(true)), "{repeated}");
-    assert_eq!(repeated["run"]["id"], replay["run"]["id"]);
-
-    let after = harness.admin().event(&event).await?;
-    assert_eq!(after["runs"][1]["status"], "succeeded", "{after}");
-    let emitted = before["messages"].as_array().map_or(0, Vec::len);
-    assert_eq!(after["messages"].as_array().map(Vec::len), Some(2 * emitted), "{after}");
-    assert_eq!(harness.sink.received().len(), 2, "expected the original and the replayed message");
-    let output = forebay(&harness, &["event", "replay", &format!("run_{}", "0".repeat(32))]);
-    assert_eq!(output.status.code(), Some(3), "{output:?}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn doctor_checks_host_and_data_dir() -> anyhow::Result<()> {
-    let mut harness = Harness::start(&["github"]).await?;
-    let data = harness.deployment.host.data.to_str().expect("path is not UTF-8").to_owned();
-    let secrets = harness.deployment.host.secrets.display().to_string();
-    let admin = format!("http://{}", harness.deployment.host.admin);
-    let status = |findings: &Value, name: &str| {
-        let found = findings["findings"].as_array().into_iter().flatten().find(|finding| finding["name"] == name);
-        found.map(|finding| finding["severity"].clone()).unwrap_or_default()
-    };
-    let (code, running) =
-        json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--admin", &admin, "--json"]);
-    assert_eq!(code, Some(0), "{running}");
-    assert_eq!((status(&running, "readiness"), status(&running, "database lock")), ("ok".into(), "ok".into()));
-
-    assert!(harness.stop().await?.success());
-    let (code, stopped) =
-        json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--admin", &admin, "--json"]);
-    assert_eq!((code, status(&stopped, "host")), (Some(1), "failure".into()), "{stopped}");
-    let (code, offline) = json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--json"]);
-    assert_eq!(code, Some(0), "{offline}");
-    for name in ["database", "schema", "coverage"] {
-        assert_eq!(status(&offline, name), "ok", "{offline}");
-    }
-    Ok(())
-}
-
-// TL-2, TL-7, WRK-3
-#[tokio::test(flavor = "multi_thread")]
-async fn shard_list_and_checkpoint() -> anyhow::Result<()> {
-    let harness = Harness::start(&["github"]).await?;
-    harness.deliver(&signed("one", "pull_request", cases::github_body("pull_request"))).await?;
-    harness.settle().await?;
-    let (code, shards) = json(&harness, &["status", "shards", "--json"]);
-    assert_eq!((code, shards["items"].as_array().map(Vec::len)), (Some(0), Some(1)), "{shards}");
-    let shard = &shards["items"][0];
-    assert!(shard["owner"].is_string() && shard["local"]["applied"].as_u64() > Some(0), "{shard}");
-    assert_eq!(
-        (&shard["local"]["lag"], &shard["local"]["restored_from"]),
-        (&Value::from(0), &Value::from("store")),
-        "{shard}"
-    );
-    assert_eq!((&shard["fault"], &shard["checkpoint"]), (&Value::Null, &Value::Null), "{shard}");
-    assert!(shard["local"]["pressure"].is_array(), "{shard}");
-    for resource in ["disk", "descriptors", "channels", "index", "unrecorded_attempts"] {
-        let pressure = format!("forebay_timeline_pressure{{shard=\"0\",resource=\"{resource}\"}}");
-        assert!(harness.admin().metric(&pressure).await?.is_some(), "{resource}");
-    }
-    assert!(harness.admin().metric("forebay_descriptors_free").await? > Some(0.0));
-    assert_eq!(harness.admin().metric("forebay_publish_outcomes_waiting").await?, Some(0.0));
-    assert!(harness.admin().metric("forebay_store_sync_seconds_count").await? > Some(0.0));
-
-    let (code, result) = json(&harness, &["shard", "checkpoint", "0", "--json"]);
-    assert_eq!(code, Some(0), "{result}");
-    assert_eq!(result["checkpoint"]["applied"], shard["local"]["applied"], "{result}");
-    let (_, shards) = json(&harness, &["status", "shards", "--json"]);
-    assert_eq!(shards["items"][0]["checkpoint"], result["checkpoint"], "{shards}");
-
-    let run = |args: &[&str]| {
-        let output = forebay(&harness, args);
-        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
-    };
-    let (code, text) = run(&["shard", "checkpoint", "0"]);
-    assert!(code == Some(0) && text.starts_with("checkpointed shard 0: "), "{code:?} {text}");
-    let (code, table) = run(&["status", "shards"]);
-    let header =
-        ["SHARD", "OWNER", "EPOCH", "APPLIED", "LAG", "PENDING", "IN FLIGHT", "LANES", "CHECKPOINT", "BLOCKED"];
-    assert!(code == Some(0) && header.iter().all(|column| table.contains(column)), "{table}");
-    let owner = shard["owner"].as_str().unwrap_or_default();
-    assert!(table.lines().nth(1).is_some_and(|row| row.starts_with('0') && row.contains(owner)), "{table}");
-
-    assert_eq!(run(&["shard", "checkpoint", "7"]).0, Some(3), "unknown shard");
-    assert_eq!(run(&["shard", "checkpoint", "first"]).0, Some(2), "invalid shard number");
-    Ok(())
-}
-
 // TL-5
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_and_reschedule_require_pending_message() -> anyhow::Result<()> {
@@ -315,4 +208,115 @@ async fn doctor_reports_a_missing_bucket() -> anyhow::Result<()> {
     let text = String::from_utf8(forebay(&harness, &["doctor", "--config", &config.to_string_lossy()]).stdout)?;
     assert!(text.contains("failure  object store"), "{text}");
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // RPL-1
+    #[tokio::test(flavor = "multi_thread")]
+    async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
+        let harness = Harness::start(&["github"]).await?;
+        let mut body: Value = serde_json::from_slice(&cases::github_body("pull_request"))?;
+        body["action"] = "opened".into();
+        let event = event_ids(&harness.deliver(&signed("one", "pull_request", body.to_string())).await?)?.remove(0);
+        harness.settle().await?;
+        let before = harness.admin().event(&event).await?;
+        let parent = before["runs"][0]["id"].as_str().expect("missing work item ID");
+
+        let (code, replay) = json(&harness, &["event", "replay", &event, "--json"]);
+        assert_eq!((code, &replay["already_replayed"]), (Some(0), &Value::from(false)), "{replay}");
+        assert_eq!(replay["run"]["replay_of"], parent);
+        let audit = harness.admin().get("/api/v1/audit?operation=replay_runs").await?;
+        assert_eq!(audit["items"].as_array().map(Vec::len), Some(1), "{audit}");
+        harness.settle().await?;
+        let (code, repeated) = json(&harness, &["event", "replay", parent, "--json"]);
+        assert_eq!((code, &repeated["already_replayed"]), (Some(0), &Value::from(true)), "{repeated}");
+        assert_eq!(repeated["run"]["id"], replay["run"]["id"]);
+
+        let after = harness.admin().event(&event).await?;
+        assert_eq!(after["runs"][1]["status"], "succeeded", "{after}");
+        let emitted = before["messages"].as_array().map_or(0, Vec::len);
+        assert_eq!(after["messages"].as_array().map(Vec::len), Some(2 * emitted), "{after}");
+        assert_eq!(harness.sink.received().len(), 2, "expected the original and the replayed message");
+        let output = forebay(&harness, &["event", "replay", &format!("run_{}", "0".repeat(32))]);
+        assert_eq!(output.status.code(), Some(3), "{output:?}");
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_checks_host_and_data_dir() -> anyhow::Result<()> {
+        let mut harness = Harness::start(&["github"]).await?;
+        let data = harness.deployment.host.data.to_str().expect("path is not UTF-8").to_owned();
+        let secrets = harness.deployment.host.secrets.display().to_string();
+        let admin = format!("http://{}", harness.deployment.host.admin);
+        let status = |findings: &Value, name: &str| {
+            let found = findings["findings"].as_array().into_iter().flatten().find(|finding| finding["name"] == name);
+            found.map(|finding| finding["severity"].clone()).unwrap_or_default()
+        };
+        let (code, running) =
+            json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--admin", &admin, "--json"]);
+        assert_eq!(code, Some(0), "{running}");
+        assert_eq!((status(&running, "readiness"), status(&running, "database lock")), ("ok".into(), "ok".into()));
+
+        assert!(harness.stop().await?.success());
+        let (code, stopped) =
+            json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--admin", &admin, "--json"]);
+        assert_eq!((code, status(&stopped, "host")), (Some(1), "failure".into()), "{stopped}");
+        let (code, offline) = json(&harness, &["doctor", "--data", &data, "--secrets", &secrets, "--json"]);
+        assert_eq!(code, Some(0), "{offline}");
+        for name in ["database", "schema", "coverage"] {
+            assert_eq!(status(&offline, name), "ok", "{offline}");
+        }
+        Ok(())
+    }
+
+    // TL-2, TL-7, WRK-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn shard_list_and_checkpoint() -> anyhow::Result<()> {
+        let harness = Harness::start(&["github"]).await?;
+        harness.deliver(&signed("one", "pull_request", cases::github_body("pull_request"))).await?;
+        harness.settle().await?;
+        let (code, shards) = json(&harness, &["status", "shards", "--json"]);
+        assert_eq!((code, shards["items"].as_array().map(Vec::len)), (Some(0), Some(1)), "{shards}");
+        let shard = &shards["items"][0];
+        assert!(shard["owner"].is_string() && shard["local"]["applied"].as_u64() > Some(0), "{shard}");
+        assert_eq!(
+            (&shard["local"]["lag"], &shard["local"]["restored_from"]),
+            (&Value::from(0), &Value::from("store")),
+            "{shard}"
+        );
+        assert_eq!((&shard["fault"], &shard["checkpoint"]), (&Value::Null, &Value::Null), "{shard}");
+        assert!(shard["local"]["pressure"].is_array(), "{shard}");
+        for resource in ["disk", "descriptors", "channels", "index", "unrecorded_attempts"] {
+            let pressure = format!("forebay_timeline_pressure{{shard=\"0\",resource=\"{resource}\"}}");
+            assert!(harness.admin().metric(&pressure).await?.is_some(), "{resource}");
+        }
+        assert!(harness.admin().metric("forebay_descriptors_free").await? > Some(0.0));
+        assert_eq!(harness.admin().metric("forebay_publish_outcomes_waiting").await?, Some(0.0));
+        assert!(harness.admin().metric("forebay_store_sync_seconds_count").await? > Some(0.0));
+
+        let (code, result) = json(&harness, &["shard", "checkpoint", "0", "--json"]);
+        assert_eq!(code, Some(0), "{result}");
+        assert_eq!(result["checkpoint"]["applied"], shard["local"]["applied"], "{result}");
+        let (_, shards) = json(&harness, &["status", "shards", "--json"]);
+        assert_eq!(shards["items"][0]["checkpoint"], result["checkpoint"], "{shards}");
+
+        let run = |args: &[&str]| {
+            let output = forebay(&harness, args);
+            (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+        };
+        let (code, text) = run(&["shard", "checkpoint", "0"]);
+        assert!(code == Some(0) && text.starts_with("checkpointed shard 0: "), "{code:?} {text}");
+        let (code, table) = run(&["status", "shards"]);
+        let header =
+            ["SHARD", "OWNER", "EPOCH", "APPLIED", "LAG", "PENDING", "IN FLIGHT", "LANES", "CHECKPOINT", "BLOCKED"];
+        assert!(code == Some(0) && header.iter().all(|column| table.contains(column)), "{table}");
+        let owner = shard["owner"].as_str().unwrap_or_default();
+        assert!(table.lines().nth(1).is_some_and(|row| row.starts_with('0') && row.contains(owner)), "{table}");
+
+        assert_eq!(run(&["shard", "checkpoint", "7"]).0, Some(3), "unknown shard");
+        assert_eq!(run(&["shard", "checkpoint", "first"]).0, Some(2), "invalid shard number");
+        Ok(())
+    }
 }

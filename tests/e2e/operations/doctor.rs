@@ -76,49 +76,6 @@ pub(crate) async fn assert_replication(url: &str, severity: &str, text: &str) ->
     Ok(())
 }
 
-// RDY-8
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs postgres"]
-async fn replication_of_postgres_is_described() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Topology::Postgres(Replication::Asynchronous))?;
-    let url = cluster.url();
-    assert_replication(&url, "warning", "asynchronous (1 connected, seeing their lag needs the role").await?;
-    let host = Harness::start_with(&[], &format!("[database]\nurl = '{url}'\n[store]\nshards = 2")).await?;
-    await_finding(&host, "database replication", "a failover can lose the latest commits").await?;
-    cluster.set_replication(Replication::Synchronous)?;
-    assert_replication(&url, "ok", "needs the role pg_monitor").await?;
-    cluster.query(0, "GRANT pg_monitor TO forebay")?;
-    assert_replication(&url, "ok", "(1 of 1 connected)").await?;
-    cluster.set_replication(Replication::Asynchronous)?;
-    assert_replication(&url, "warning", "lag of up to").await?;
-    cluster.fail_over()?;
-    assert_replication(&url, "ok", "no replica is connected").await
-}
-
-// RDY-8
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb"]
-async fn replication_of_mariadb_is_described() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Topology::MariaDb(Replication::Asynchronous))?;
-    let url = cluster.url();
-    assert_replication(&url, "warning", "all replicas are asynchronous").await?;
-    cluster.set_replication(Replication::Synchronous)?;
-    assert_replication(&url, "ok", "semi-synchronous replicas (1 connected)").await?;
-    cluster.query(0, "SET GLOBAL rpl_semi_sync_master_wait_point = AFTER_COMMIT")?;
-    assert_replication(&url, "warning", "no replica has received").await
-}
-
-// RDY-8
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mysql"]
-async fn replication_of_mysql_is_unknown_without_a_privilege() -> anyhow::Result<()> {
-    let server = DatabaseServer::start(Product::MySql)?;
-    let url = server.create_database()?;
-    assert_replication(&url, "warning", "privileges do not show").await?;
-    server.execute("GRANT PROCESS ON *.* TO forebay")?;
-    assert_replication(&url, "ok", "no replica is connected").await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn links_without_https_get_a_warning() -> anyhow::Result<()> {
     let mut host = Harness::start(&[]).await?;
@@ -132,4 +89,52 @@ async fn links_without_https_get_a_warning() -> anyhow::Result<()> {
         assert_eq!(finding(&report, "links").contains("lacks HTTPS"), warns, "{report}");
     }
     Ok(())
+}
+
+/// These need replicated servers, or MySQL.
+mod extended {
+    use super::*;
+
+    // RDY-8
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs postgres"]
+    async fn replication_of_postgres_is_described() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Topology::Postgres(Replication::Asynchronous))?;
+        let url = cluster.url();
+        assert_replication(&url, "warning", "asynchronous (1 connected, seeing their lag needs the role").await?;
+        let host = Harness::start_with(&[], &format!("[database]\nurl = '{url}'\n[store]\nshards = 2")).await?;
+        await_finding(&host, "database replication", "a failover can lose the latest commits").await?;
+        cluster.set_replication(Replication::Synchronous)?;
+        assert_replication(&url, "ok", "needs the role pg_monitor").await?;
+        cluster.query(0, "GRANT pg_monitor TO forebay")?;
+        assert_replication(&url, "ok", "(1 of 1 connected)").await?;
+        cluster.set_replication(Replication::Asynchronous)?;
+        assert_replication(&url, "warning", "lag of up to").await?;
+        cluster.fail_over()?;
+        assert_replication(&url, "ok", "no replica is connected").await
+    }
+
+    // RDY-8
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs mariadb"]
+    async fn replication_of_mariadb_is_described() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Topology::MariaDb(Replication::Asynchronous))?;
+        let url = cluster.url();
+        assert_replication(&url, "warning", "all replicas are asynchronous").await?;
+        cluster.set_replication(Replication::Synchronous)?;
+        assert_replication(&url, "ok", "semi-synchronous replicas (1 connected)").await?;
+        cluster.query(0, "SET GLOBAL rpl_semi_sync_master_wait_point = AFTER_COMMIT")?;
+        assert_replication(&url, "warning", "no replica has received").await
+    }
+
+    // RDY-8
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs mysql"]
+    async fn replication_of_mysql_is_unknown_without_a_privilege() -> anyhow::Result<()> {
+        let server = DatabaseServer::start(Product::MySql)?;
+        let url = server.create_database()?;
+        assert_replication(&url, "warning", "privileges do not show").await?;
+        server.execute("GRANT PROCESS ON *.* TO forebay")?;
+        assert_replication(&url, "ok", "no replica is connected").await
+    }
 }

@@ -94,24 +94,6 @@ async fn resumed_replay_skips_events_that_were_replayed() -> anyhow::Result<()> 
 
 // RPL-4
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_are_cancelled_and_redriven_by_filter() -> anyhow::Result<()> {
-    let harness = Harness::start(&["hostile"]).await?;
-    let events = deliver(&harness, 3, json!({"do": "act", "after_ms": 3_600_000})).await?;
-    assert_eq!(forebay(&harness, "message cancel --since 1h --dry-run").await?.0["matched"], 3);
-    assert_eq!(forebay(&harness, &format!("message cancel --event {}", events[0])).await?.0["applied"], 1);
-    for line in ["pack activate hostile@none", "pack drain hostile@1 --fail", "pack activate hostile@1"] {
-        forebay(&harness, line).await?;
-    }
-    assert_eq!(forebay(&harness, "message redrive --until 1h").await?.0["matched"], 0);
-    assert_eq!(forebay(&harness, "message redrive --destination timer:hostile").await?.0["applied"], 2);
-    harness.settle().await?;
-    let stats = harness.admin().stats().await?;
-    assert_eq!((count(&stats, "messages", "cancelled"), count(&stats, "messages", "scheduled")), (1, 2), "not yet due");
-    Ok(())
-}
-
-// RPL-4
-#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
     let browser = Browser::start().await?;
@@ -133,4 +115,30 @@ async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
     browser.wait_for_text("4 runs have failed").await?;
     assert_eq!(browser.take_errors().await?, [""; 0]);
     browser.close().await
+}
+
+mod smoke {
+    use super::*;
+
+    // RPL-4
+    #[tokio::test(flavor = "multi_thread")]
+    async fn messages_are_cancelled_and_redriven_by_filter() -> anyhow::Result<()> {
+        let harness = Harness::start(&["hostile"]).await?;
+        let events = deliver(&harness, 3, json!({"do": "act", "after_ms": 3_600_000})).await?;
+        assert_eq!(forebay(&harness, "message cancel --since 1h --dry-run").await?.0["matched"], 3);
+        assert_eq!(forebay(&harness, &format!("message cancel --event {}", events[0])).await?.0["applied"], 1);
+        for line in ["pack activate hostile@none", "pack drain hostile@1 --fail", "pack activate hostile@1"] {
+            forebay(&harness, line).await?;
+        }
+        assert_eq!(forebay(&harness, "message redrive --until 1h").await?.0["matched"], 0);
+        assert_eq!(forebay(&harness, "message redrive --destination timer:hostile").await?.0["applied"], 2);
+        harness.settle().await?;
+        let stats = harness.admin().stats().await?;
+        assert_eq!(
+            (count(&stats, "messages", "cancelled"), count(&stats, "messages", "scheduled")),
+            (1, 2),
+            "not yet due"
+        );
+        Ok(())
+    }
 }

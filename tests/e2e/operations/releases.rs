@@ -45,14 +45,6 @@ fn archive_prefix(release: &Path) -> anyhow::Result<Vec<u8>> {
     Ok([components, lower.into_bytes(), upper.into_bytes()].concat())
 }
 
-forebay_testkit::on_backends! {
-    [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
-    #[tokio::test(flavor = "multi_thread")]
-    async fn database_is_opened_and_finished() -> anyhow::Result<()> {
-        finish_databases(Backend::current().product()).await
-    }
-}
-
 /// Returns the files of a release's database, and compiles the packs that it holds.
 fn read_database(release: &Path, product: Option<Product>) -> anyhow::Result<release::Files> {
     for name in PACKS {
@@ -135,4 +127,16 @@ async fn every_command_refuses_the_schema_of_another_build() -> anyhow::Result<(
         fs::remove_file(&backup)?;
     }
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    forebay_testkit::on_backends! {
+        [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
+        #[tokio::test(flavor = "multi_thread")]
+        async fn database_is_opened_and_finished() -> anyhow::Result<()> {
+            finish_databases(Backend::current().product()).await
+        }
+    }
 }

@@ -33,43 +33,55 @@ async fn backdate(harness: &Harness) -> anyhow::Result<()> {
     Ok(connection.close().await?)
 }
 
-// RET-1, RET-2, RET-5
-#[tokio::test(flavor = "multi_thread")]
-async fn retention_deletes_expired_rows_and_keeps_live_ones() -> anyhow::Result<()> {
-    let mut harness = Harness::start_with(&["github"], "[retention]\nstart_after_seconds = 0\n").await?;
-    let (expired, _) = deliver(&harness, "gone", "star").await?;
-    // Each `pull_request` event emits one message due now and one due tomorrow.
-    let (live, _) = deliver(&harness, "live", "pull_request").await?;
-    harness.settle().await?;
-    let (newest, _) = deliver(&harness, "newest", "pull_request").await?;
-    harness.settle().await?;
-    assert_eq!(harness.sink.received().len(), 2);
-    assert!(harness.stop().await?.success());
-    backdate(&harness).await?;
+mod smoke {
+    use super::*;
 
-    harness.restart().await?;
-    let retention = async || Ok(json(&harness, &["status", "retention", "--json"]));
-    let has_run = |status: &Value| status["removed"]["events"] == 1 && !status["last_pass"].is_null();
-    let status = wait::until("the expired event is deleted", retention, has_run).await?;
-    assert_eq!(status["phase"], "idle", "{status}");
-    let output = forebay(&harness, &["status", "retention"]);
-    assert!(String::from_utf8_lossy(&output.stdout).contains("until resolved"), "{output:?}");
-    let missing = forebay(&harness, &["event", "show", &expired]);
-    let stderr = String::from_utf8_lossy(&missing.stderr);
-    assert!(missing.status.code() == Some(3) && stderr.contains("was deleted after the retention period"), "{stderr}");
-    for event in [&live, &newest] {
-        let messages = harness.admin().event(event).await?["messages"].clone();
-        let states: Vec<&Value> = messages.as_array().into_iter().flatten().map(|message| &message["state"]).collect();
-        assert!(states.contains(&&"scheduled".into()), "{states:?}");
+    // RET-1, RET-2, RET-5
+    #[tokio::test(flavor = "multi_thread")]
+    async fn retention_deletes_expired_rows_and_keeps_live_ones() -> anyhow::Result<()> {
+        let mut harness = Harness::start_with(&["github"], "[retention]\nstart_after_seconds = 0\n").await?;
+        let (expired, _) = deliver(&harness, "gone", "star").await?;
+        // Each `pull_request` event emits one message due now and one due tomorrow.
+        let (live, _) = deliver(&harness, "live", "pull_request").await?;
+        harness.settle().await?;
+        let (newest, _) = deliver(&harness, "newest", "pull_request").await?;
+        harness.settle().await?;
+        assert_eq!(harness.sink.received().len(), 2);
+        assert!(harness.stop().await?.success());
+        backdate(&harness).await?;
+
+        harness.restart().await?;
+        let retention = async || Ok(json(&harness, &["status", "retention", "--json"]));
+        let has_run = |status: &Value| status["removed"]["events"] == 1 && !status["last_pass"].is_null();
+        let status = wait::until("the expired event is deleted", retention, has_run).await?;
+        assert_eq!(status["phase"], "idle", "{status}");
+        let output = forebay(&harness, &["status", "retention"]);
+        assert!(String::from_utf8_lossy(&output.stdout).contains("until resolved"), "{output:?}");
+        let missing = forebay(&harness, &["event", "show", &expired]);
+        let stderr = String::from_utf8_lossy(&missing.stderr);
+        assert!(
+            missing.status.code() == Some(3) && stderr.contains("was deleted after the retention period"),
+            "{stderr}"
+        );
+        for event in [&live, &newest] {
+            let messages = harness.admin().event(event).await?["messages"].clone();
+            let states: Vec<&Value> =
+                messages.as_array().into_iter().flatten().map(|message| &message["state"]).collect();
+            assert!(states.contains(&&"scheduled".into()), "{states:?}");
+        }
+        let messages = harness.admin().event(&live).await?["messages"].clone();
+        assert_eq!(messages.as_array().map(Vec::len), Some(1), "the published message should be deleted: {messages}");
+        let exact = json(&harness, &["status", "--exact", "--json"]);
+        assert_eq!((&exact["exact"]["counters_agree"], &exact["exact"]["uncovered_events"]), (&true.into(), &0.into()));
+
+        assert_eq!(
+            deliver(&harness, "live", "pull_request").await?,
+            (live, true),
+            "a retained event still deduplicates"
+        );
+        let (resent, is_duplicate) = deliver(&harness, "gone", "star").await?;
+        assert!(resent != expired && !is_duplicate, "a deleted event no longer deduplicates");
+        harness.settle().await?;
+        Ok(())
     }
-    let messages = harness.admin().event(&live).await?["messages"].clone();
-    assert_eq!(messages.as_array().map(Vec::len), Some(1), "the published message should be deleted: {messages}");
-    let exact = json(&harness, &["status", "--exact", "--json"]);
-    assert_eq!((&exact["exact"]["counters_agree"], &exact["exact"]["uncovered_events"]), (&true.into(), &0.into()));
-
-    assert_eq!(deliver(&harness, "live", "pull_request").await?, (live, true), "a retained event still deduplicates");
-    let (resent, is_duplicate) = deliver(&harness, "gone", "star").await?;
-    assert!(resent != expired && !is_duplicate, "a deleted event no longer deduplicates");
-    harness.settle().await?;
-    Ok(())
 }

@@ -48,15 +48,6 @@ async fn restart_and_assert_done(harness: &mut Harness, acknowledged: &[String])
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sigterm_drains_and_loses_nothing() -> anyhow::Result<()> {
-    let mut harness = Harness::start(&["github"]).await?;
-    let acknowledged = deliver(&harness).await?;
-    let status = harness.stop().await?;
-    assert_eq!(status.code(), Some(0), "{}", harness.deployment.host.log_tail());
-    restart_and_assert_done(&mut harness, &acknowledged).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn draining_host_rejects_new_requests() -> anyhow::Result<()> {
     let mut harness = Harness::start(&["github"]).await?;
     harness.sink.set_reply(Reply::Delayed(Duration::from_secs(3)));
@@ -169,4 +160,17 @@ async fn service_reports_its_state_and_survives_sighup() -> anyhow::Result<()> {
     assert!(host.stop().await?.success());
     assert_eq!(next_state().await?.trim(), "STOPPING=1");
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sigterm_drains_and_loses_nothing() -> anyhow::Result<()> {
+        let mut harness = Harness::start(&["github"]).await?;
+        let acknowledged = deliver(&harness).await?;
+        let status = harness.stop().await?;
+        assert_eq!(status.code(), Some(0), "{}", harness.deployment.host.log_tail());
+        restart_and_assert_done(&mut harness, &acknowledged).await
+    }
 }

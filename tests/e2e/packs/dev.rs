@@ -224,44 +224,6 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
     Ok(())
 }
 
-// SIG-1
-#[tokio::test(flavor = "multi_thread")]
-async fn waiting_runs_survive_a_kill_and_edits_unless_they_are_in_the_way() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    let sources = scripted_pack(dir.path(), "")?;
-    for (key, result) in [("a", 7), ("c", 8)] {
-        let ops = json!([{"wait": {"name": "go", "key": key}}, {"result": result}]);
-        let fixture = json!({"flow": "child", "body": {"ops": ops}});
-        std::fs::write(sources.join(format!("fixtures/{key}.request.json")), fixture.to_string())?;
-    }
-    let mut session = Session::start(dir.path(), &[])?;
-    session.wait_for_output("wait for go a: waiting", 1).await?;
-    session.child.kill().await?;
-
-    let mut session = Session::start(dir.path(), &["--no-send"])?;
-    session.wait_for_output("wait for go a: waiting", 1).await?;
-    session.wait_for_output("scripted@1 is active", 1).await?;
-    session.send_line("c").await?;
-    session.wait_for_output("wait for go c: waiting", 1).await?;
-
-    // The edit resends `c`, whose earlier run would take the signal.
-    replace_in_file(&sources.join("pack.toml"), "\"api\"", "\"api\", \"added\"");
-    session.wait_for_output("the new destination `added`", 1).await?;
-    session.wait_for_output("goes on with scripted@1", 1).await?;
-    session.wait_for_output("which is in the way of", 1).await?;
-    for (key, result) in [("a", "result: 7"), ("c", "result: 8")] {
-        session.call("POST", "signals?tenant=default", json!({"pack": "scripted", "name": "go", "key": key})).await?;
-        session.wait_for_output(result, 1).await?;
-    }
-
-    // The old name gives up its routes.
-    replace_in_file(&sources.join("pack.toml"), "name = \"scripted\"", "name = \"renamed\"");
-    session.wait_for_output("renamed@1 is active", 1).await?;
-    let output = session.interrupt().await?;
-    assert_eq!(output.matches("which is in the way of").count(), 1, "{output}");
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_fixture_error_lists_available_ones() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -389,4 +351,48 @@ async fn dev_sends_steps_with_the_connection_and_the_preset_of_an_app() -> anyho
     session.wait_for_output("skipped `unsubscribe`", 1).await?;
     session.interrupt().await?;
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // SIG-1
+    #[tokio::test(flavor = "multi_thread")]
+    async fn waiting_runs_survive_a_kill_and_edits_unless_they_are_in_the_way() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let sources = scripted_pack(dir.path(), "")?;
+        for (key, result) in [("a", 7), ("c", 8)] {
+            let ops = json!([{"wait": {"name": "go", "key": key}}, {"result": result}]);
+            let fixture = json!({"flow": "child", "body": {"ops": ops}});
+            std::fs::write(sources.join(format!("fixtures/{key}.request.json")), fixture.to_string())?;
+        }
+        let mut session = Session::start(dir.path(), &[])?;
+        session.wait_for_output("wait for go a: waiting", 1).await?;
+        session.child.kill().await?;
+
+        let mut session = Session::start(dir.path(), &["--no-send"])?;
+        session.wait_for_output("wait for go a: waiting", 1).await?;
+        session.wait_for_output("scripted@1 is active", 1).await?;
+        session.send_line("c").await?;
+        session.wait_for_output("wait for go c: waiting", 1).await?;
+
+        // The edit resends `c`, whose earlier run would take the signal.
+        replace_in_file(&sources.join("pack.toml"), "\"api\"", "\"api\", \"added\"");
+        session.wait_for_output("the new destination `added`", 1).await?;
+        session.wait_for_output("goes on with scripted@1", 1).await?;
+        session.wait_for_output("which is in the way of", 1).await?;
+        for (key, result) in [("a", "result: 7"), ("c", "result: 8")] {
+            session
+                .call("POST", "signals?tenant=default", json!({"pack": "scripted", "name": "go", "key": key}))
+                .await?;
+            session.wait_for_output(result, 1).await?;
+        }
+
+        // The old name gives up its routes.
+        replace_in_file(&sources.join("pack.toml"), "name = \"scripted\"", "name = \"renamed\"");
+        session.wait_for_output("renamed@1 is active", 1).await?;
+        let output = session.interrupt().await?;
+        assert_eq!(output.matches("which is in the way of").count(), 1, "{output}");
+        Ok(())
+    }
 }

@@ -78,65 +78,6 @@ async fn cli_json(host: &Harness, line: &str) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(&cli(host, &format!("{line} --json")).await?)?)
 }
 
-// GST-5
-#[tokio::test]
-async fn preview_diffs_requests_without_sending() -> anyhow::Result<()> {
-    let host = Harness::start(&["scripted"]).await?;
-    run(&host, json!(["increment", call("/same")]), 1).await?;
-    run(&host, json!([call("/{state}?v={setting}"), call("/same"), call("/x{setting}"), "increment"]), 1).await?;
-    run(&host, json!([{"set_timer": {"name": "t", "ms": 0, "ops": [call("/t{setting}")]}}]), 2).await?;
-    let pack = PackFile::parse(&fs::read(paths::pack("scripted"))?)?;
-    let manifest = pack.manifest_text.replace(r#"value = """#, r#"value = "2""#);
-    fs::write(host.deployment.path().join("new.fpk"), PackFile::encode(&manifest, &pack.component)?)?;
-
-    let preview = cli_json(&host, "pack preview new.fpk").await?;
-    assert!(
-        preview["events"] == 3 && preview["changed"] == 2 && preview["differences"][0]["timer"] == "t",
-        "{preview}"
-    );
-    let Value::Object(difference) = &preview["differences"][1] else { panic!("{preview}") };
-    let requests = |side: &str| [0, 1, 2].map(|step| difference[side]["steps"][step]["request"].clone());
-    assert_eq!(requests("before"), ["GET /1?v=", "GET /same", "GET /x"]);
-    assert_eq!(requests("after"), ["GET /1?v=2", "GET /same", "GET /x2"]);
-    assert!(difference["before"]["note"].is_string() && difference["after"]["waiting"].is_string());
-    assert_eq!(host.sink.received().len(), 5);
-    Ok(())
-}
-
-// GST-5, CRD-7
-#[tokio::test]
-async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
-    let host = Harness::start(&["scripted"]).await?;
-    cli(&host, "pack settings scripted --tenant demo value=old").await?;
-    run(&host, json!(["increment"]), 1).await?;
-    let step = call("/{state}/{setting}/{random}/{now}");
-    let timer = json!({"set_timer": {"name": "t", "ms": 0, "ops": [step, step, "increment"]}});
-    let event = run(&host, json!([step, step, "increment", timer]), 2).await?;
-    let id = event["id"].as_str().context("no ID")?;
-    cli(&host, "pack settings scripted --tenant demo value=new").await?;
-    let verification = cli_json(&host, &format!("event verify {id}")).await?;
-    assert_eq!(verification["same"], 2, "{verification}");
-
-    let dir = write_sources(&host)?;
-    let timer_run = event["runs"][1]["id"].as_str().context("no ID")?;
-    for (run, target) in [id, timer_run].into_iter().enumerate() {
-        let fixture = cli(&host, &format!("event fixture {target}")).await?;
-        fs::write(dir.join(format!("fixtures/{run}.request.json")), fixture)?;
-    }
-    cli(&host, "pack test pack --bless").await?;
-    for run in 0..2 {
-        let expected: Value = serde_json::from_slice(&fs::read(dir.join(format!("fixtures/{run}.expected.json")))?)?;
-        let (simulated, real) = (&expected[0]["events"][0], &event["runs"][run]);
-        assert_eq!(simulated["note"], real["note"]);
-        assert_eq!(
-            simulated["steps"][1]["request"],
-            format!("GET {}", real["steps"][1]["path"].as_str().context("no step")?)
-        );
-    }
-    assert_eq!(host.sink.received().len(), 4);
-    Ok(())
-}
-
 /// Checks that a preview and exported fixtures show the steps and the end of the first run of each event. One of its
 /// requests must have `{setting}` in its query.
 async fn assert_reproduced(host: &Harness, events: &[Value]) -> anyhow::Result<()> {
@@ -504,33 +445,98 @@ async fn forecast_of_a_replay_from_a_step_guards_the_writes_on_both_sides() -> a
     Ok(())
 }
 
-// RPL-6
-#[apply(all_engines)]
-#[tokio::test(flavor = "multi_thread")]
-async fn drain_moves_only_runs_that_can_go_on() -> anyhow::Result<()> {
-    let (host, _api) = start_with_api(Backend::current(), "").await?;
-    let same = start_waiting(&host, "a", json!([write("/same"), wait_for("a")]), 2).await?;
-    let changed = start_waiting(&host, "b", json!([write("/pay{setting}"), wait_for("b")]), 2).await?;
-    let child = json!({"child": {"ops": [call("/read{setting}"), wait_for("c"), {"result": 3}]}});
-    let parent = start_waiting(&host, "c", json!([child]), 1).await?;
-    let waiting = async || host.admin().get("/api/v1/events?status=waiting&route=child").await;
-    wait::until("the child waits", waiting, |list| list["items"][0]["progress"]["step_count"] == 2).await?;
-    cli(&host, "pack install new.fpk --activate").await?;
+mod smoke {
+    use super::*;
 
-    let counts = |report: Value| ["rows", "replayed", "would_repeat", "remaining"].map(|name| report[name].as_u64());
-    let drain = "pack drain scripted@1 --to 2";
-    assert_eq!(counts(cli_json(&host, &format!("{drain} --dry-run")).await?), [2, 1, 1, 4].map(Some));
-    let refusal = cli(&host, drain).await.unwrap_err().to_string();
-    assert!(refusal.contains("POST /pay2") && refusal.contains("1 remain on scripted@1"), "{refusal}");
-    assert_eq!(counts(cli_json(&host, &format!("{drain} --allow-repeats")).await?), [0, 1, 0, 0].map(Some));
+    // GST-5
+    #[tokio::test]
+    async fn preview_diffs_requests_without_sending() -> anyhow::Result<()> {
+        let host = Harness::start(&["scripted"]).await?;
+        run(&host, json!(["increment", call("/same")]), 1).await?;
+        run(&host, json!([call("/{state}?v={setting}"), call("/same"), call("/x{setting}"), "increment"]), 1).await?;
+        run(&host, json!([{"set_timer": {"name": "t", "ms": 0, "ops": [call("/t{setting}")]}}]), 2).await?;
+        let pack = PackFile::parse(&fs::read(paths::pack("scripted"))?)?;
+        let manifest = pack.manifest_text.replace(r#"value = """#, r#"value = "2""#);
+        fs::write(host.deployment.path().join("new.fpk"), PackFile::encode(&manifest, &pack.component)?)?;
 
-    for (key, run) in [("a", &same), ("b", &changed), ("c", &parent)] {
-        cli(&host, &format!("run signal scripted go {key} --tenant demo")).await?;
-        let event = ended(&host, run).await?;
-        assert!(latest_run(&event)["status"] == "succeeded" && latest_run(&event)["generation"] == 2, "{event}");
-        assert_eq!(event["runs"].as_array().map(Vec::len), Some(1), "a drain creates no run (GEN-4)");
+        let preview = cli_json(&host, "pack preview new.fpk").await?;
+        assert!(
+            preview["events"] == 3 && preview["changed"] == 2 && preview["differences"][0]["timer"] == "t",
+            "{preview}"
+        );
+        let Value::Object(difference) = &preview["differences"][1] else { panic!("{preview}") };
+        let requests = |side: &str| [0, 1, 2].map(|step| difference[side]["steps"][step]["request"].clone());
+        assert_eq!(requests("before"), ["GET /1?v=", "GET /same", "GET /x"]);
+        assert_eq!(requests("after"), ["GET /1?v=2", "GET /same", "GET /x2"]);
+        assert!(difference["before"]["note"].is_string() && difference["after"]["waiting"].is_string());
+        assert_eq!(host.sink.received().len(), 5);
+        Ok(())
     }
-    assert_eq!(ended(&host, &parent).await?["runs"][0]["note"], r#"["result 3"]"#);
-    assert_eq!(host.sink.received().len(), 5);
-    Ok(())
+
+    // GST-5, CRD-7
+    #[tokio::test]
+    async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
+        let host = Harness::start(&["scripted"]).await?;
+        cli(&host, "pack settings scripted --tenant demo value=old").await?;
+        run(&host, json!(["increment"]), 1).await?;
+        let step = call("/{state}/{setting}/{random}/{now}");
+        let timer = json!({"set_timer": {"name": "t", "ms": 0, "ops": [step, step, "increment"]}});
+        let event = run(&host, json!([step, step, "increment", timer]), 2).await?;
+        let id = event["id"].as_str().context("no ID")?;
+        cli(&host, "pack settings scripted --tenant demo value=new").await?;
+        let verification = cli_json(&host, &format!("event verify {id}")).await?;
+        assert_eq!(verification["same"], 2, "{verification}");
+
+        let dir = write_sources(&host)?;
+        let timer_run = event["runs"][1]["id"].as_str().context("no ID")?;
+        for (run, target) in [id, timer_run].into_iter().enumerate() {
+            let fixture = cli(&host, &format!("event fixture {target}")).await?;
+            fs::write(dir.join(format!("fixtures/{run}.request.json")), fixture)?;
+        }
+        cli(&host, "pack test pack --bless").await?;
+        for run in 0..2 {
+            let expected: Value =
+                serde_json::from_slice(&fs::read(dir.join(format!("fixtures/{run}.expected.json")))?)?;
+            let (simulated, real) = (&expected[0]["events"][0], &event["runs"][run]);
+            assert_eq!(simulated["note"], real["note"]);
+            assert_eq!(
+                simulated["steps"][1]["request"],
+                format!("GET {}", real["steps"][1]["path"].as_str().context("no step")?)
+            );
+        }
+        assert_eq!(host.sink.received().len(), 4);
+        Ok(())
+    }
+
+    // RPL-6
+    #[apply(all_engines)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn drain_moves_only_runs_that_can_go_on() -> anyhow::Result<()> {
+        let (host, _api) = start_with_api(Backend::current(), "").await?;
+        let same = start_waiting(&host, "a", json!([write("/same"), wait_for("a")]), 2).await?;
+        let changed = start_waiting(&host, "b", json!([write("/pay{setting}"), wait_for("b")]), 2).await?;
+        let child = json!({"child": {"ops": [call("/read{setting}"), wait_for("c"), {"result": 3}]}});
+        let parent = start_waiting(&host, "c", json!([child]), 1).await?;
+        let waiting = async || host.admin().get("/api/v1/events?status=waiting&route=child").await;
+        wait::until("the child waits", waiting, |list| list["items"][0]["progress"]["step_count"] == 2).await?;
+        cli(&host, "pack install new.fpk --activate").await?;
+
+        let counts =
+            |report: Value| ["rows", "replayed", "would_repeat", "remaining"].map(|name| report[name].as_u64());
+        let drain = "pack drain scripted@1 --to 2";
+        assert_eq!(counts(cli_json(&host, &format!("{drain} --dry-run")).await?), [2, 1, 1, 4].map(Some));
+        let refusal = cli(&host, drain).await.unwrap_err().to_string();
+        assert!(refusal.contains("POST /pay2") && refusal.contains("1 remain on scripted@1"), "{refusal}");
+        assert_eq!(counts(cli_json(&host, &format!("{drain} --allow-repeats")).await?), [0, 1, 0, 0].map(Some));
+
+        for (key, run) in [("a", &same), ("b", &changed), ("c", &parent)] {
+            cli(&host, &format!("run signal scripted go {key} --tenant demo")).await?;
+            let event = ended(&host, run).await?;
+            assert!(latest_run(&event)["status"] == "succeeded" && latest_run(&event)["generation"] == 2, "{event}");
+            assert_eq!(event["runs"].as_array().map(Vec::len), Some(1), "a drain creates no run (GEN-4)");
+        }
+        assert_eq!(ended(&host, &parent).await?["runs"][0]["note"], r#"["result 3"]"#);
+        assert_eq!(host.sink.received().len(), 5);
+        Ok(())
+    }
 }

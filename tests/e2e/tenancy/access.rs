@@ -135,53 +135,6 @@ async fn hosts_share_tokens_and_audit_log() -> anyhow::Result<()> {
 
 // ACC-3
 #[tokio::test(flavor = "multi_thread")]
-async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
-    let (_harness, root) = start(&[], "").await?;
-    let host_wide = root.create_token("ci --role admin");
-    let tenant = root.create_token("owner --role admin --tenant demo --expires-in 1h");
-    let child = tenant.create_token("ci --role admin");
-    let (parent, identity) = (tenant.get("whoami").await, child.get("whoami").await);
-    assert_eq!((&identity["tenant"], &identity["expires_at"]), (&parent["tenant"], &parent["expires_at"]));
-    child.with_token(&child.token.replace(".demo.", ".")).expect(401, "GET whoami", Value::Null).await;
-    tenant.expect(200, "DELETE tokens/ci", Value::Null).await;
-    host_wide.get("whoami").await;
-
-    let bearer = json!({"type": "bearer", "token": "secret"});
-    let private = json!({"type": "oauth2", "token_url": "http://127.0.0.1:9", "client_id": "a", "client_secret": "s"});
-    for (status, line, body) in [
-        (403, "POST tokens", json!({"name": "longer", "roles": ["read"], "expires_at": "2200-01-01T00:00:00Z"})),
-        (400, "POST tokens?tenant=", json!({"name": "wider", "roles": ["read"]})),
-        (400, "GET events?tenant=demo&tenant=other", Value::Null),
-        (403, "GET events?t%65nant=other", Value::Null),
-        (403, "HEAD stats", Value::Null),
-        (200, "PUT credentials/crm", bearer.clone()),
-        (403, "PUT credentials/crm?shared=true", bearer),
-        (403, "PUT destinations/sink/bindings/demo", json!({"url": "https://example.com"})),
-        (422, "PUT credentials/crm", private),
-        (403, "PUT destinations/shared", json!({"url": "https://example.com"})),
-        (403, "POST messages", json!({"destination": "sink", "body": 1})),
-        (403, "POST lanes/gate", json!({"destination": "other.crm", "gate": "closed"})),
-        (404, "POST lanes/gate", json!({"destination": "timer:invented", "gate": "closed"})),
-        (403, "POST runs/replay?generation=1", json!({"ids": []})),
-    ] {
-        tenant.expect(status, line, body).await;
-    }
-    tenant.expect(200, "POST lanes/gate", json!({"destination": "sink", "gate": "closed"})).await;
-    assert_eq!(root.get("lanes").await["gates"][0]["tenant"], "demo");
-    assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
-    tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
-
-    let own = "destination set demo.crm url=https://example.com";
-    for forbidden in ["credential=crm allow_shared_credential=true", "secret=notifications", "retry_initial_ms=1"] {
-        assert_ne!(tenant.cli(&format!("{own} {forbidden}")).0, 0, "{forbidden}");
-    }
-    assert_ne!(tenant.cli("destination set demo.crm url=http://127.0.0.1:9").0, 0);
-    assert_eq!(tenant.cli(own).0, 0);
-    Ok(())
-}
-
-// ACC-3
-#[tokio::test(flavor = "multi_thread")]
 async fn bindings_are_removed_with_their_destination() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
     let tenant = root.create_token("app --role send --tenant demo");
@@ -390,34 +343,6 @@ async fn tokens_are_deleted_with_their_tenant() -> anyhow::Result<()> {
     Ok(())
 }
 
-// ACC-5, OBS-3
-#[tokio::test(flavor = "multi_thread")]
-async fn audit_log_records_changes_and_denials_without_secrets() -> anyhow::Result<()> {
-    const SECRET: &str = "sk_4eC39HqLyjWDarjtT1zd";
-    let (harness, root) = start(&[], "").await?;
-    let tenant = root.create_token("owner --role admin --tenant demo");
-    tenant.expect(200, "PUT credentials/crm", json!({"type": "bearer", "token": SECRET})).await;
-    root.expect(400, &format!("PUT credentials/{SECRET}?{SECRET}=1"), json!({"type": SECRET, SECRET: 1})).await;
-    root.expect(400, "POST tokens", json!(["unrecorded", ["admin"], null])).await;
-    tenant.expect(403, "POST rekey", Value::Null).await;
-    tenant.get("events").await;
-
-    let log: Value = serde_json::from_str(&root.cli("audit --tenant demo --since 1h --json").1)?;
-    let fields = |entry: &Value| json!(["operation", "actor", "status", "details"].map(|field| &entry[field]));
-    let mut entries: Vec<_> = log["items"].as_array().unwrap().iter().map(fields).collect();
-    entries.sort_by_key(Value::to_string);
-    let expected = [
-        json!(["create_token", "admin.token", 200, {"name": "owner", "roles": ["admin"], "expires_at": null}]),
-        json!(["rekey", "demo/owner", 403, {}]),
-        json!(["set_credential", "demo/owner", 200, {"type": "bearer", "token": "…"}]),
-    ];
-    assert_eq!(entries, expected);
-    assert_eq!(log["items"][0]["address"], "127.0.0.1");
-    assert!(root.cli("audit --actor demo/owner").1.contains("credentials/crm"));
-    assert!(!is_on_disk(&harness, SECRET));
-    Ok(())
-}
-
 // ACC-5
 #[tokio::test(flavor = "multi_thread")]
 async fn audit_entries_expire_and_precede_every_change() -> anyhow::Result<()> {
@@ -439,4 +364,84 @@ async fn audit_entries_expire_and_precede_every_change() -> anyhow::Result<()> {
     root.expect(503, "POST tokens", json!({"name": "unaudited", "roles": ["admin"]})).await;
     assert_eq!(root.get("tokens").await["items"], json!([]));
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // ACC-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
+        let (_harness, root) = start(&[], "").await?;
+        let host_wide = root.create_token("ci --role admin");
+        let tenant = root.create_token("owner --role admin --tenant demo --expires-in 1h");
+        let child = tenant.create_token("ci --role admin");
+        let (parent, identity) = (tenant.get("whoami").await, child.get("whoami").await);
+        assert_eq!((&identity["tenant"], &identity["expires_at"]), (&parent["tenant"], &parent["expires_at"]));
+        child.with_token(&child.token.replace(".demo.", ".")).expect(401, "GET whoami", Value::Null).await;
+        tenant.expect(200, "DELETE tokens/ci", Value::Null).await;
+        host_wide.get("whoami").await;
+
+        let bearer = json!({"type": "bearer", "token": "secret"});
+        let private =
+            json!({"type": "oauth2", "token_url": "http://127.0.0.1:9", "client_id": "a", "client_secret": "s"});
+        for (status, line, body) in [
+            (403, "POST tokens", json!({"name": "longer", "roles": ["read"], "expires_at": "2200-01-01T00:00:00Z"})),
+            (400, "POST tokens?tenant=", json!({"name": "wider", "roles": ["read"]})),
+            (400, "GET events?tenant=demo&tenant=other", Value::Null),
+            (403, "GET events?t%65nant=other", Value::Null),
+            (403, "HEAD stats", Value::Null),
+            (200, "PUT credentials/crm", bearer.clone()),
+            (403, "PUT credentials/crm?shared=true", bearer),
+            (403, "PUT destinations/sink/bindings/demo", json!({"url": "https://example.com"})),
+            (422, "PUT credentials/crm", private),
+            (403, "PUT destinations/shared", json!({"url": "https://example.com"})),
+            (403, "POST messages", json!({"destination": "sink", "body": 1})),
+            (403, "POST lanes/gate", json!({"destination": "other.crm", "gate": "closed"})),
+            (404, "POST lanes/gate", json!({"destination": "timer:invented", "gate": "closed"})),
+            (403, "POST runs/replay?generation=1", json!({"ids": []})),
+        ] {
+            tenant.expect(status, line, body).await;
+        }
+        tenant.expect(200, "POST lanes/gate", json!({"destination": "sink", "gate": "closed"})).await;
+        assert_eq!(root.get("lanes").await["gates"][0]["tenant"], "demo");
+        assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
+        tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
+
+        let own = "destination set demo.crm url=https://example.com";
+        for forbidden in ["credential=crm allow_shared_credential=true", "secret=notifications", "retry_initial_ms=1"] {
+            assert_ne!(tenant.cli(&format!("{own} {forbidden}")).0, 0, "{forbidden}");
+        }
+        assert_ne!(tenant.cli("destination set demo.crm url=http://127.0.0.1:9").0, 0);
+        assert_eq!(tenant.cli(own).0, 0);
+        Ok(())
+    }
+
+    // ACC-5, OBS-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn audit_log_records_changes_and_denials_without_secrets() -> anyhow::Result<()> {
+        const SECRET: &str = "sk_4eC39HqLyjWDarjtT1zd";
+        let (harness, root) = start(&[], "").await?;
+        let tenant = root.create_token("owner --role admin --tenant demo");
+        tenant.expect(200, "PUT credentials/crm", json!({"type": "bearer", "token": SECRET})).await;
+        root.expect(400, &format!("PUT credentials/{SECRET}?{SECRET}=1"), json!({"type": SECRET, SECRET: 1})).await;
+        root.expect(400, "POST tokens", json!(["unrecorded", ["admin"], null])).await;
+        tenant.expect(403, "POST rekey", Value::Null).await;
+        tenant.get("events").await;
+
+        let log: Value = serde_json::from_str(&root.cli("audit --tenant demo --since 1h --json").1)?;
+        let fields = |entry: &Value| json!(["operation", "actor", "status", "details"].map(|field| &entry[field]));
+        let mut entries: Vec<_> = log["items"].as_array().unwrap().iter().map(fields).collect();
+        entries.sort_by_key(Value::to_string);
+        let expected = [
+            json!(["create_token", "admin.token", 200, {"name": "owner", "roles": ["admin"], "expires_at": null}]),
+            json!(["rekey", "demo/owner", 403, {}]),
+            json!(["set_credential", "demo/owner", 200, {"type": "bearer", "token": "…"}]),
+        ];
+        assert_eq!(entries, expected);
+        assert_eq!(log["items"][0]["address"], "127.0.0.1");
+        assert!(root.cli("audit --actor demo/owner").1.contains("credentials/crm"));
+        assert!(!is_on_disk(&harness, SECRET));
+        Ok(())
+    }
 }

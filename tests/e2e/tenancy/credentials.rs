@@ -185,48 +185,6 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     Ok(())
 }
 
-// CRD-1, CRD-2, CRD-3, CRD-4, CRD-7
-#[tokio::test]
-async fn tenant_has_its_own_url_key_and_settings() -> anyhow::Result<()> {
-    const KEY: &str = "key-of-tenant";
-    let echo = format!("HTTP/1.1 200 OK\r\nx-echo: {KEY}\r\ncontent-length: {}\r\n\r\n{KEY}", KEY.len());
-    let mut api = Sink::start(move |_| SinkResponse::Raw(echo.clone())).await;
-    let mut host =
-        Harness::start_with(&["scripted"], "[destinations.api]\nurl = 'https://a.example'\ncredential = 'api'\n")
-            .await?;
-    let bind = "destination bind api --tenant demo --url";
-    assert!(cli(&host, &format!("{bind} http://169.254.169.254/"), "").await.is_err());
-    cli(&host, &format!("{bind} http://{}/v1?account=7", api.address), "").await?;
-    assert!(cli(&host, "destination show api --bindings", "").await?.contains("/…"));
-    assert!(cli(&host, "pack settings scripted --tenant demo valeu=1", "").await.is_err());
-    cli(&host, "pack settings scripted --tenant demo value=old", "").await?;
-    let requests = [json!({"path": "/{setting}"})];
-    let held = start_flow(&host, 0, &requests).await?;
-    assert_held(&[&host], "forebay credential set api --tenant demo").await?;
-    cli(&host, "pack settings scripted --tenant demo value=new", "").await?;
-    let shown = cli(&host, "credential set api --tenant demo --json api_key header=x-key", KEY).await?;
-    assert!(!shown.contains(KEY));
-    for (event, setting) in [(held, "old"), (start_flow(&host, 0, &requests).await?, "new")] {
-        assert_eq!(results(&host, &event).await?, ["200 *************"]);
-        let request = api.next().await;
-        assert_eq!(request.request_line, format!("GET /v1/{setting}?account=7 HTTP/1.1"));
-        assert_eq!(request.header("x-key"), Some(KEY));
-    }
-    let hostile = [json!({"path": "/a", "headers": {"X-Key": "mine"}}), json!({"path": "/a?account=8"})];
-    assert_eq!(results(&host, &start_flow(&host, 1, &hostile).await?).await?, ["200 *************", "error failed"]);
-    assert_eq!(api.next().await.header("x-key"), Some(KEY));
-    assert!(api.received.is_empty());
-
-    let keys = host.deployment.host.secrets.join("credentials.key");
-    std::fs::write(&keys, format!("{}\n{}", "n".repeat(32), std::fs::read_to_string(&keys)?))?;
-    assert!(cli(&host, "credential rekey --json", "").await?.contains(r#""rekeyed":2"#));
-    host.stop().await?;
-    for file in [host.deployment.host.data.join("forebay.sqlite"), host.deployment.host.log.clone()] {
-        assert!(!String::from_utf8_lossy(&std::fs::read(&file)?).contains(KEY), "{}", file.display());
-    }
-    Ok(())
-}
-
 #[tokio::test]
 async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
     let host = Harness::start_with(&[], "[intake]\npublic_url = 'https://hooks.example'\n").await?;
@@ -265,4 +223,53 @@ async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
         assert_eq!(cli(&host, &format!("credential delete crm {owner}"), "").await?, "deleted crm\n");
     }
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // CRD-1, CRD-2, CRD-3, CRD-4, CRD-7
+    #[tokio::test]
+    async fn tenant_has_its_own_url_key_and_settings() -> anyhow::Result<()> {
+        const KEY: &str = "key-of-tenant";
+        let echo = format!("HTTP/1.1 200 OK\r\nx-echo: {KEY}\r\ncontent-length: {}\r\n\r\n{KEY}", KEY.len());
+        let mut api = Sink::start(move |_| SinkResponse::Raw(echo.clone())).await;
+        let mut host =
+            Harness::start_with(&["scripted"], "[destinations.api]\nurl = 'https://a.example'\ncredential = 'api'\n")
+                .await?;
+        let bind = "destination bind api --tenant demo --url";
+        assert!(cli(&host, &format!("{bind} http://169.254.169.254/"), "").await.is_err());
+        cli(&host, &format!("{bind} http://{}/v1?account=7", api.address), "").await?;
+        assert!(cli(&host, "destination show api --bindings", "").await?.contains("/…"));
+        assert!(cli(&host, "pack settings scripted --tenant demo valeu=1", "").await.is_err());
+        cli(&host, "pack settings scripted --tenant demo value=old", "").await?;
+        let requests = [json!({"path": "/{setting}"})];
+        let held = start_flow(&host, 0, &requests).await?;
+        assert_held(&[&host], "forebay credential set api --tenant demo").await?;
+        cli(&host, "pack settings scripted --tenant demo value=new", "").await?;
+        let shown = cli(&host, "credential set api --tenant demo --json api_key header=x-key", KEY).await?;
+        assert!(!shown.contains(KEY));
+        for (event, setting) in [(held, "old"), (start_flow(&host, 0, &requests).await?, "new")] {
+            assert_eq!(results(&host, &event).await?, ["200 *************"]);
+            let request = api.next().await;
+            assert_eq!(request.request_line, format!("GET /v1/{setting}?account=7 HTTP/1.1"));
+            assert_eq!(request.header("x-key"), Some(KEY));
+        }
+        let hostile = [json!({"path": "/a", "headers": {"X-Key": "mine"}}), json!({"path": "/a?account=8"})];
+        assert_eq!(
+            results(&host, &start_flow(&host, 1, &hostile).await?).await?,
+            ["200 *************", "error failed"]
+        );
+        assert_eq!(api.next().await.header("x-key"), Some(KEY));
+        assert!(api.received.is_empty());
+
+        let keys = host.deployment.host.secrets.join("credentials.key");
+        std::fs::write(&keys, format!("{}\n{}", "n".repeat(32), std::fs::read_to_string(&keys)?))?;
+        assert!(cli(&host, "credential rekey --json", "").await?.contains(r#""rekeyed":2"#));
+        host.stop().await?;
+        for file in [host.deployment.host.data.join("forebay.sqlite"), host.deployment.host.log.clone()] {
+            assert!(!String::from_utf8_lossy(&std::fs::read(&file)?).contains(KEY), "{}", file.display());
+        }
+        Ok(())
+    }
 }

@@ -50,54 +50,6 @@ async fn wait_for_held_run(host: &Harness) -> Result<()> {
     Ok(())
 }
 
-// QUO-2, QUO-3, QUO-5, SND-3
-#[tokio::test(flavor = "multi_thread")]
-async fn suspended_tenant_cannot_store_more_than_its_quota() -> Result<()> {
-    let settings = "[quota]\nstored_mib = 1\n[operational_events]\ndestination = 'sink'\ninterval_seconds = 1";
-    let (host, token) = start_with_tenant(Harness::prepare(&["scripted"], settings).await?).await?;
-    run(&host, "tenant set acme --state suspended")?;
-    let message = |key: u32| json!({"type": "x", "body_text": "x".repeat(1 << 18), "idempotency_key": key.to_string()});
-    let send = async |key| call(&host, &token, "POST messages", message(key)).await;
-    assert_eq!(script(&host, "acme", json!([{"emit": "type:x"}])).await?.status, 202);
-    for key in 0..4 {
-        assert_eq!(send(key).await?.status, 202);
-    }
-    assert_overload(&send(4).await?, 429, "quota_exceeded");
-    let held = send(0).await?.json()?["items"][0]["messages"][0]["id"].take();
-    let why = host.admin().get(&format!("/api/v1/messages/{}?why=true", held.as_str().context("no ID")?)).await?;
-    assert_eq!(why["diagnosis"]["explanation"], "The tenant is suspended.");
-    assert_overload(&script(&host, "acme", json!([])).await?, 503, "quota_exceeded");
-    assert_eq!(send(0).await?.json()?["items"][0]["duplicate"], true);
-    assert_eq!(script(&host, "demo", json!([])).await?.status, 202);
-
-    let storage = call(&host, &token, "GET tenants/acme", json!({})).await?.json()?["storage"].take();
-    assert_eq!(
-        [&storage["level"], &storage["bytes_max"], &storage["backlog"]],
-        [&json!("reached"), &json!(1 << 20), &json!(4)]
-    );
-    assert_eq!(call(&host, &token, "PATCH tenants/acme", json!({"quota_mib": 2})).await?.status, 403);
-    assert_eq!(run(&host, "tenant show demo")?["storage"]["bytes_max"], Value::Null);
-    host.admin().wait_for_metric("forebay_tenant_quotas{level=\"reached\"}", 1.0).await?;
-    assert!(host.admin().get("/readyz").await?.to_string().contains("`acme` (reached)"));
-    assert_eq!(received(&host, 1).await?, ["/sink"]);
-    assert_eq!(host.sink.received()[0].headers["forebay-event-type"], "forebay.tenant.quota");
-
-    run(&host, "tenant set acme --state active")?;
-    assert_eq!(received(&host, 6).await?[..5], ["/acme.hooks"; 5]);
-    assert_overload(&send(4).await?, 429, "quota_exceeded");
-    let event = host.admin().get("/api/v1/events?tenant=acme").await?["items"][0].take();
-    assert_overload(
-        &host.admin().post("/api/v1/runs/replay", json!({"ids": event["run_ids"]})).await?,
-        429,
-        "quota_exceeded",
-    );
-    assert_fails(&host, "tenant set acme --quota-mib 0", "must be from 1");
-    run(&host, "tenant set acme --quota-mib 2")?;
-    assert_eq!(send(4).await?.status, 202);
-    assert_eq!(run(&host, "tenant set acme --default-quota")?["storage"]["level"], "reached");
-    Ok(())
-}
-
 // QUO-4
 #[tokio::test(flavor = "multi_thread")]
 async fn timers_wait_while_a_tenant_is_far_over_its_quota() -> Result<()> {
@@ -189,4 +141,57 @@ async fn disabled_tenant_is_refused_everywhere_and_loses_nothing() -> Result<()>
     let list = async || call(&second, &token, "GET messages", json!({})).await;
     wait::until("the other host accepts the token", list, |response| response.status == 200).await?;
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // QUO-2, QUO-3, QUO-5, SND-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn suspended_tenant_cannot_store_more_than_its_quota() -> Result<()> {
+        let settings = "[quota]\nstored_mib = 1\n[operational_events]\ndestination = 'sink'\ninterval_seconds = 1";
+        let (host, token) = start_with_tenant(Harness::prepare(&["scripted"], settings).await?).await?;
+        run(&host, "tenant set acme --state suspended")?;
+        let message =
+            |key: u32| json!({"type": "x", "body_text": "x".repeat(1 << 18), "idempotency_key": key.to_string()});
+        let send = async |key| call(&host, &token, "POST messages", message(key)).await;
+        assert_eq!(script(&host, "acme", json!([{"emit": "type:x"}])).await?.status, 202);
+        for key in 0..4 {
+            assert_eq!(send(key).await?.status, 202);
+        }
+        assert_overload(&send(4).await?, 429, "quota_exceeded");
+        let held = send(0).await?.json()?["items"][0]["messages"][0]["id"].take();
+        let why = host.admin().get(&format!("/api/v1/messages/{}?why=true", held.as_str().context("no ID")?)).await?;
+        assert_eq!(why["diagnosis"]["explanation"], "The tenant is suspended.");
+        assert_overload(&script(&host, "acme", json!([])).await?, 503, "quota_exceeded");
+        assert_eq!(send(0).await?.json()?["items"][0]["duplicate"], true);
+        assert_eq!(script(&host, "demo", json!([])).await?.status, 202);
+
+        let storage = call(&host, &token, "GET tenants/acme", json!({})).await?.json()?["storage"].take();
+        assert_eq!(
+            [&storage["level"], &storage["bytes_max"], &storage["backlog"]],
+            [&json!("reached"), &json!(1 << 20), &json!(4)]
+        );
+        assert_eq!(call(&host, &token, "PATCH tenants/acme", json!({"quota_mib": 2})).await?.status, 403);
+        assert_eq!(run(&host, "tenant show demo")?["storage"]["bytes_max"], Value::Null);
+        host.admin().wait_for_metric("forebay_tenant_quotas{level=\"reached\"}", 1.0).await?;
+        assert!(host.admin().get("/readyz").await?.to_string().contains("`acme` (reached)"));
+        assert_eq!(received(&host, 1).await?, ["/sink"]);
+        assert_eq!(host.sink.received()[0].headers["forebay-event-type"], "forebay.tenant.quota");
+
+        run(&host, "tenant set acme --state active")?;
+        assert_eq!(received(&host, 6).await?[..5], ["/acme.hooks"; 5]);
+        assert_overload(&send(4).await?, 429, "quota_exceeded");
+        let event = host.admin().get("/api/v1/events?tenant=acme").await?["items"][0].take();
+        assert_overload(
+            &host.admin().post("/api/v1/runs/replay", json!({"ids": event["run_ids"]})).await?,
+            429,
+            "quota_exceeded",
+        );
+        assert_fails(&host, "tenant set acme --quota-mib 0", "must be from 1");
+        run(&host, "tenant set acme --quota-mib 2")?;
+        assert_eq!(send(4).await?.status, 202);
+        assert_eq!(run(&host, "tenant set acme --default-quota")?["storage"]["level"], "reached");
+        Ok(())
+    }
 }

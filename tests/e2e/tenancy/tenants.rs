@@ -71,60 +71,6 @@ pub(crate) async fn received(host: &Harness, count: usize) -> Result<Vec<String>
     Ok(paths)
 }
 
-// TEN-1, TEN-4, TEN-6, TEN-7, TEN-8
-#[tokio::test(flavor = "multi_thread")]
-async fn tenant_is_created_suspended_and_erased() -> Result<()> {
-    let mut host = start(Harness::prepare(&["scripted"], "").await?).await?;
-    assert_eq!(script(&host, "acme", json!([])).await?, 404);
-    assert_eq!(run(&host, "tenant create acme --weight 3")?["weight"], 3);
-    run(&host, "tenant create globex")?;
-    run_with_input(&host, "secret set signing --tenant acme", SIGNING_SECRET)?;
-    subscribe(&host, "acme.billing", "invoice.* secret=signing")?;
-    subscribe(&host, "acme.all", "* secret=signing")?;
-    subscribe(&host, "acme.users", "invoice,user.*")?;
-    subscribe(&host, "globex.all", "*")?;
-
-    run(&host, "tenant set acme --state suspended")?;
-    let timer = |name: &str, ms: u64| json!({"set_timer": {"name": name, "ms": ms, "ops": [{"emit": "sink"}]}});
-    let ops = json!(["increment", {"emit": "type:invoice.paid"}, timer("now", 0), timer("later", 3_600_000)]);
-    assert_eq!(script(&host, "acme", ops).await?, 202);
-    wait::until("the flow runs", async || host.admin().scheduled_messages().await, |all| all.len() == 4).await?;
-    host.stop().await?;
-    host.restart().await?;
-    script(&host, "globex", json!([{"emit": "type:barrier"}])).await?;
-    assert_eq!(received(&host, 1).await?, ["/globex.all"]);
-    assert_eq!(host.admin().scheduled_messages().await?.len(), 4);
-
-    run(&host, "tenant set acme --state active")?;
-    assert_eq!(received(&host, 4).await?, ["/acme.all", "/acme.billing", "/globex.all", "/sink"]);
-    for request in host.sink.received().iter().filter(|request| request.path.starts_with("/acme")) {
-        assert!(request.is_signed_with(SIGNING_SECRET) && !request.is_signed_with(DESTINATION_SECRET));
-        assert_eq!(request.headers["forebay-event-type"], "invoice.paid");
-    }
-
-    assert_eq!(run(&host, "tenant delete acme --yes --no-wait")?["state"], "deleting");
-    assert_eq!(script(&host, "acme", json!([])).await?, 404);
-    // Only the bounded series of the worst lanes may name a tenant that was created at runtime.
-    let metrics = http::get(host.deployment.host.admin, "/metrics").await?.body;
-    for line in String::from_utf8_lossy(&metrics).lines().filter(|line| line.contains("acme")) {
-        assert!(line.starts_with("forebay_timeline_lane_"), "{line}");
-    }
-    host.kill().await?;
-    host.restart().await?;
-    wait::until(
-        "the erasure ends",
-        async || run(&host, "tenant show --state deleting"),
-        |list| list["items"] == json!([]),
-    )
-    .await?;
-    assert_eq!((host.admin().events().await?.len(), host.admin().messages().await?.len()), (1, 1));
-    assert_eq!(run(&host, "tenant create acme")?["weight"], 1);
-    for kind in ["secret", "destination"] {
-        assert_eq!(run(&host, &format!("{kind} show --tenant acme"))?["items"], json!([]));
-    }
-    Ok(())
-}
-
 // TEN-1, TEN-2, TEN-6
 #[tokio::test(flavor = "multi_thread")]
 async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
@@ -216,4 +162,62 @@ async fn other_hosts_follow_a_tenant() -> Result<()> {
     assert_eq!(run(&second, "tenant delete acme --yes")?["state"], "erased");
     assert!(second.admin().events().await?.is_empty() && second.admin().messages().await?.is_empty());
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // TEN-1, TEN-4, TEN-6, TEN-7, TEN-8
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tenant_is_created_suspended_and_erased() -> Result<()> {
+        let mut host = start(Harness::prepare(&["scripted"], "").await?).await?;
+        assert_eq!(script(&host, "acme", json!([])).await?, 404);
+        assert_eq!(run(&host, "tenant create acme --weight 3")?["weight"], 3);
+        run(&host, "tenant create globex")?;
+        run_with_input(&host, "secret set signing --tenant acme", SIGNING_SECRET)?;
+        subscribe(&host, "acme.billing", "invoice.* secret=signing")?;
+        subscribe(&host, "acme.all", "* secret=signing")?;
+        subscribe(&host, "acme.users", "invoice,user.*")?;
+        subscribe(&host, "globex.all", "*")?;
+
+        run(&host, "tenant set acme --state suspended")?;
+        let timer = |name: &str, ms: u64| json!({"set_timer": {"name": name, "ms": ms, "ops": [{"emit": "sink"}]}});
+        let ops = json!(["increment", {"emit": "type:invoice.paid"}, timer("now", 0), timer("later", 3_600_000)]);
+        assert_eq!(script(&host, "acme", ops).await?, 202);
+        wait::until("the flow runs", async || host.admin().scheduled_messages().await, |all| all.len() == 4).await?;
+        host.stop().await?;
+        host.restart().await?;
+        script(&host, "globex", json!([{"emit": "type:barrier"}])).await?;
+        assert_eq!(received(&host, 1).await?, ["/globex.all"]);
+        assert_eq!(host.admin().scheduled_messages().await?.len(), 4);
+
+        run(&host, "tenant set acme --state active")?;
+        assert_eq!(received(&host, 4).await?, ["/acme.all", "/acme.billing", "/globex.all", "/sink"]);
+        for request in host.sink.received().iter().filter(|request| request.path.starts_with("/acme")) {
+            assert!(request.is_signed_with(SIGNING_SECRET) && !request.is_signed_with(DESTINATION_SECRET));
+            assert_eq!(request.headers["forebay-event-type"], "invoice.paid");
+        }
+
+        assert_eq!(run(&host, "tenant delete acme --yes --no-wait")?["state"], "deleting");
+        assert_eq!(script(&host, "acme", json!([])).await?, 404);
+        // Only the bounded series of the worst lanes may name a tenant that was created at runtime.
+        let metrics = http::get(host.deployment.host.admin, "/metrics").await?.body;
+        for line in String::from_utf8_lossy(&metrics).lines().filter(|line| line.contains("acme")) {
+            assert!(line.starts_with("forebay_timeline_lane_"), "{line}");
+        }
+        host.kill().await?;
+        host.restart().await?;
+        wait::until(
+            "the erasure ends",
+            async || run(&host, "tenant show --state deleting"),
+            |list| list["items"] == json!([]),
+        )
+        .await?;
+        assert_eq!((host.admin().events().await?.len(), host.admin().messages().await?.len()), (1, 1));
+        assert_eq!(run(&host, "tenant create acme")?["weight"], 1);
+        for kind in ["secret", "destination"] {
+            assert_eq!(run(&host, &format!("{kind} show --tenant acme"))?["items"], json!([]));
+        }
+        Ok(())
+    }
 }

@@ -85,42 +85,49 @@ async fn hosts_without_a_shared_location_say_so_and_lose_no_copy() -> anyhow::Re
     await_finding(&second.harness, CHECK, "none").await
 }
 
-// BLB-2, BLB-8, RDY-5
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs postgres s3"]
-async fn moto_holds_the_blobs_of_three_hosts_through_a_failover() -> anyhow::Result<()> {
-    let moto = moto::Server::start("objects").await?;
-    let mut cluster = Cluster::start(Topology::Postgres(Replication::Synchronous))?;
-    let api = FileApi::start().await?;
-    let database = cluster.url();
-    let endpoint = moto.endpoint();
-    let bucket = |prefix: &str| {
-        format!("location = 's3://objects/{prefix}?endpoint={endpoint}'\naccess_key_id = 'a'\nsecret_access_key = 'b'")
-    };
-    let shared = bucket("shared");
-    let first = join(&api, &database, &shared).await?;
-    let second = join(&api, &database, &shared).await?;
-    let third = join(&api, &database, &shared).await?;
-    let hosts = [&first, &second, &third];
+/// This needs `moto` and a replicated database.
+mod extended {
+    use super::*;
 
-    // At the failover, some copies have their blob and wait to upload it, and the others have only just started.
-    first.forebay("lane set sink paused").await?;
-    let mut events = start_copies(&hosts, COPIES).await?;
-    for event in &events[..COPIES / 2] {
-        first.waiting_at(event, 1).await?;
-    }
-    events.extend(start_copies(&hosts, COPIES).await?);
-    tokio::task::block_in_place(|| cluster.fail_over())?;
-    for host in hosts {
-        wait::until("the host writes again", async || host.forebay("lane set sink open").await, |_| true).await?;
-    }
-    assert_copied(&third, &api, &events).await?;
-    for host in hosts {
-        await_finding(&host.harness, CHECK, "none").await?;
-    }
-    let (code, report) = doctor(&second.harness, &[]).await?;
-    assert!(code == Some(0) && report.to_string().contains("shared by all 3 running hosts"), "{report}");
+    // BLB-2, BLB-8, RDY-5
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs postgres s3"]
+    async fn moto_holds_the_blobs_of_three_hosts_through_a_failover() -> anyhow::Result<()> {
+        let moto = moto::Server::start("objects").await?;
+        let mut cluster = Cluster::start(Topology::Postgres(Replication::Synchronous))?;
+        let api = FileApi::start().await?;
+        let database = cluster.url();
+        let endpoint = moto.endpoint();
+        let bucket = |prefix: &str| {
+            format!(
+                "location = 's3://objects/{prefix}?endpoint={endpoint}'\naccess_key_id = 'a'\nsecret_access_key = 'b'"
+            )
+        };
+        let shared = bucket("shared");
+        let first = join(&api, &database, &shared).await?;
+        let second = join(&api, &database, &shared).await?;
+        let third = join(&api, &database, &shared).await?;
+        let hosts = [&first, &second, &third];
 
-    let stray = join(&api, &database, &bucket("other")).await?;
-    await_finding(&stray.harness, CHECK, "cannot see the objects of other hosts").await
+        // At the failover, some copies have their blob and wait to upload it, and the others have only just started.
+        first.forebay("lane set sink paused").await?;
+        let mut events = start_copies(&hosts, COPIES).await?;
+        for event in &events[..COPIES / 2] {
+            first.waiting_at(event, 1).await?;
+        }
+        events.extend(start_copies(&hosts, COPIES).await?);
+        tokio::task::block_in_place(|| cluster.fail_over())?;
+        for host in hosts {
+            wait::until("the host writes again", async || host.forebay("lane set sink open").await, |_| true).await?;
+        }
+        assert_copied(&third, &api, &events).await?;
+        for host in hosts {
+            await_finding(&host.harness, CHECK, "none").await?;
+        }
+        let (code, report) = doctor(&second.harness, &[]).await?;
+        assert!(code == Some(0) && report.to_string().contains("shared by all 3 running hosts"), "{report}");
+
+        let stray = join(&api, &database, &bucket("other")).await?;
+        await_finding(&stray.harness, CHECK, "cannot see the objects of other hosts").await
+    }
 }

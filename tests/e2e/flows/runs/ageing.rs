@@ -119,29 +119,6 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-// TAG-1, FND-2
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn tags_find_a_run_its_successor_and_its_replay() -> anyhow::Result<()> {
-    for host in [Host::start().await?, Host::start_typescript().await?] {
-        let last = json!([tag("stage:2"), {"reject_unless": "never"}]);
-        let first = host.begin(json!([tag("order:9007"), child(&json!([])), continue_with(&last)])).await?;
-        let failed = host.successor(&first).await?;
-        assert_eq!(host.ended(&failed, "failed").await?["tags"], json!(["order:9007", "stage:2"]));
-        let found = host.search("tag=order:9007").await?;
-        assert_eq!(Vec::from_iter(found.iter().map(|event| &event["run_ids"][0])), [&json!(failed), &json!(first)]);
-        assert!(host.env.forebay("event show --tag stage:2").await?.contains("scripted rejection"));
-        assert_eq!(host.search("tag=order:9007&tenant=other").await?.len(), 0);
-        let replays = host.api("runs/replay", json!({"ids": [failed]})).await?.json()?;
-        assert_eq!(host.show(&id(&replays["replays"][0]["run_id"])?).await?["tags"][0], "order:9007");
-
-        let too_many = Value::from_iter((0..17).map(|number| tag(&number.to_string())));
-        assert!(host.failure(too_many).await?.contains("at most 16 tags"));
-        assert!(host.failure(json!([tag("a\nb")])).await?.contains("no control characters"));
-    }
-    Ok(())
-}
-
 // FND-3
 #[tokio::test(flavor = "multi_thread")]
 async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Result<()> {
@@ -262,4 +239,31 @@ async fn code_is_loaded_only_while_it_has_work() -> anyhow::Result<()> {
     host.pack = "unused-0";
     assert_eq!(host.run(json!([call("/cold")])).await?, ["200 cold"]);
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // TAG-1, FND-2
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn tags_find_a_run_its_successor_and_its_replay() -> anyhow::Result<()> {
+        for host in [Host::start().await?, Host::start_typescript().await?] {
+            let last = json!([tag("stage:2"), {"reject_unless": "never"}]);
+            let first = host.begin(json!([tag("order:9007"), child(&json!([])), continue_with(&last)])).await?;
+            let failed = host.successor(&first).await?;
+            assert_eq!(host.ended(&failed, "failed").await?["tags"], json!(["order:9007", "stage:2"]));
+            let found = host.search("tag=order:9007").await?;
+            assert_eq!(Vec::from_iter(found.iter().map(|event| &event["run_ids"][0])), [&json!(failed), &json!(first)]);
+            assert!(host.env.forebay("event show --tag stage:2").await?.contains("scripted rejection"));
+            assert_eq!(host.search("tag=order:9007&tenant=other").await?.len(), 0);
+            let replays = host.api("runs/replay", json!({"ids": [failed]})).await?.json()?;
+            assert_eq!(host.show(&id(&replays["replays"][0]["run_id"])?).await?["tags"][0], "order:9007");
+
+            let too_many = Value::from_iter((0..17).map(|number| tag(&number.to_string())));
+            assert!(host.failure(too_many).await?.contains("at most 16 tags"));
+            assert!(host.failure(json!([tag("a\nb")])).await?.contains("no control characters"));
+        }
+        Ok(())
+    }
 }

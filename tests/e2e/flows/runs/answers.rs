@@ -6,20 +6,6 @@ use serde_json::json;
 
 use super::{Host, ROUTES, TestEnv, call, id, wait};
 
-// ANS-1, ANS-2, ANS-3
-#[tokio::test(flavor = "multi_thread")]
-async fn routes_answer_or_fall_back() -> anyhow::Result<()> {
-    let host = &Host::start().await?;
-    tokio::try_join!(
-        flow_answers_and_goes_on(host),
-        constant_does_not_wait_for_the_flow(host),
-        late_response_is_kept_for_a_duplicate(host),
-        run_without_a_valid_response_causes_the_fallback(host),
-        no_response_can_act_on_the_origin(host),
-    )?;
-    Ok(())
-}
-
 #[track_caller]
 fn assert_fallback(response: &HttpResponse) {
     assert!(response.status == 299 && response.body == "fallback", "{response:?}");
@@ -123,4 +109,22 @@ async fn waiting_callers_hold_no_admission_permit() -> anyhow::Result<()> {
         Ok(())
     };
     tokio::try_join!(try_join_all((0..CALLERS).map(ask)), release).map(drop)
+}
+
+mod smoke {
+    use super::*;
+
+    // ANS-1, ANS-2, ANS-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn routes_answer_or_fall_back() -> anyhow::Result<()> {
+        let host = &Host::start().await?;
+        tokio::try_join!(
+            flow_answers_and_goes_on(host),
+            constant_does_not_wait_for_the_flow(host),
+            late_response_is_kept_for_a_duplicate(host),
+            run_without_a_valid_response_causes_the_fallback(host),
+            no_response_can_act_on_the_origin(host),
+        )?;
+        Ok(())
+    }
 }

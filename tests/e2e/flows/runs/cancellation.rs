@@ -18,18 +18,22 @@ fn guarded(ops: &Value, undo: &Value) -> Value {
     json!([{"try": {"ops": ops, "catch": [{"compensate": [undo]}]}}])
 }
 
-// CAN-1, CAN-2, CAN-3, SIG-3
-#[tokio::test(flavor = "multi_thread")]
-async fn cancelled_runs_compensate_or_end_at_once() -> anyhow::Result<()> {
-    let host = &Host::start().await?;
-    tokio::try_join!(
-        family_compensates(host),
-        request_in_flight_completes_first(host),
-        force_ends_a_family_and_frees_its_lane(host),
-        force_ends_a_compensation_that_hangs(host),
-        search_cancels_a_lane_without_starting_its_runs(host),
-    )?;
-    Ok(())
+mod smoke {
+    use super::*;
+
+    // CAN-1, CAN-2, CAN-3, SIG-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cancelled_runs_compensate_or_end_at_once() -> anyhow::Result<()> {
+        let host = &Host::start().await?;
+        tokio::try_join!(
+            family_compensates(host),
+            request_in_flight_completes_first(host),
+            force_ends_a_family_and_frees_its_lane(host),
+            force_ends_a_compensation_that_hangs(host),
+            search_cancels_a_lane_without_starting_its_runs(host),
+        )?;
+        Ok(())
+    }
 }
 
 pub(super) async fn family_compensates(host: &Host) -> anyhow::Result<()> {

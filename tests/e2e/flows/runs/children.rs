@@ -7,21 +7,25 @@ use serde_json::{Value, json};
 use super::signals::received;
 use super::{Host, assert_refused, call, child, id, wait};
 
-// CHD-1, CHD-2, CHD-3, RUN-1, RUN-2, RUN-3
-#[tokio::test(flavor = "multi_thread")]
-async fn flows_are_started_and_return_results() -> anyhow::Result<()> {
-    let host = &Host::start().await?;
-    tokio::try_join!(
-        parent_collects_results(host),
-        detached_child_outlives_its_parent(host),
-        failure_of_a_child_reaches_its_parent(host),
-        families_are_bounded(host),
-        child_cannot_wait_in_the_lane_of_its_parent(host),
-        oversized_result_fails_the_run(host),
-        api_starts_a_run_once_and_waits_for_it(host),
-        cli_prints_the_result(host),
-    )?;
-    Ok(())
+mod smoke {
+    use super::*;
+
+    // CHD-1, CHD-2, CHD-3, RUN-1, RUN-2, RUN-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn flows_are_started_and_return_results() -> anyhow::Result<()> {
+        let host = &Host::start().await?;
+        tokio::try_join!(
+            parent_collects_results(host),
+            detached_child_outlives_its_parent(host),
+            failure_of_a_child_reaches_its_parent(host),
+            families_are_bounded(host),
+            child_cannot_wait_in_the_lane_of_its_parent(host),
+            oversized_result_fails_the_run(host),
+            api_starts_a_run_once_and_waits_for_it(host),
+            cli_prints_the_result(host),
+        )?;
+        Ok(())
+    }
 }
 
 /// Makes the flow fail if `op` does.

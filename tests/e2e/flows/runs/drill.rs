@@ -154,45 +154,50 @@ impl Drill {
     }
 }
 
-// GEN-1, GEN-3, GEN-4, STP-4, STP-18
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn thirty_deploys_repeat_no_effect_and_leave_no_run_behind() -> anyhow::Result<()> {
-    let old = PackFile::parse(&std::fs::read(paths::pack("ts-drill"))?)?;
-    let new = PackFile::parse(&std::fs::read(paths::pack("ts-drill-next"))?)?;
-    let mut drill = Drill::start().await?;
-    for name in CHAINS {
-        drill.begin("chain", name).await?;
-    }
-    for deploy in 0..DEPLOYS {
-        drill.begin("sleeper", &format!("sleeper-{deploy}")).await?;
-        let approval = format!("approval-{deploy}");
-        let run = if deploy % DEPLOYS_PER_KILL == 0 {
-            drill.crash_during_refund(&approval).await?
-        } else {
-            drill.begin("approval", &approval).await?
-        };
-        drill.host.waiting(&run, "wait").await?;
-        match deploy {
-            ROLLBACK => drill.roll_back().await?,
-            STRIPE_UPDATE.. => drill.deploy(&new).await?,
-            _ => drill.deploy(&old).await?,
+/// `deploys` has a test for each of the rules that this combines.
+mod extended {
+    use super::*;
+
+    // GEN-1, GEN-3, GEN-4, STP-4, STP-18
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn thirty_deploys_repeat_no_effect_and_leave_no_run_behind() -> anyhow::Result<()> {
+        let old = PackFile::parse(&std::fs::read(paths::pack("ts-drill"))?)?;
+        let new = PackFile::parse(&std::fs::read(paths::pack("ts-drill-next"))?)?;
+        let mut drill = Drill::start().await?;
+        for name in CHAINS {
+            drill.begin("chain", name).await?;
         }
-        if [ROLLBACK, STRIPE_UPDATE].contains(&deploy) {
-            drill.host.env.crash().await?;
+        for deploy in 0..DEPLOYS {
+            drill.begin("sleeper", &format!("sleeper-{deploy}")).await?;
+            let approval = format!("approval-{deploy}");
+            let run = if deploy % DEPLOYS_PER_KILL == 0 {
+                drill.crash_during_refund(&approval).await?
+            } else {
+                drill.begin("approval", &approval).await?
+            };
+            drill.host.waiting(&run, "wait").await?;
+            match deploy {
+                ROLLBACK => drill.roll_back().await?,
+                STRIPE_UPDATE.. => drill.deploy(&new).await?,
+                _ => drill.deploy(&old).await?,
+            }
+            if [ROLLBACK, STRIPE_UPDATE].contains(&deploy) {
+                drill.host.env.crash().await?;
+            }
+            drill.check_chains().await?;
+            drill.drain().await?;
+            let busy = drill.busy_generations().await?;
+            assert!(busy.len() <= BUSY_GENERATIONS_MAX, "{busy:?} have work after deploy {deploy}");
+            if let Some(earlier) = deploy.checked_sub(WAIT_DEPLOYS) {
+                drill.finish(earlier).await?;
+            }
         }
-        drill.check_chains().await?;
-        drill.drain().await?;
-        let busy = drill.busy_generations().await?;
-        assert!(busy.len() <= BUSY_GENERATIONS_MAX, "{busy:?} have work after deploy {deploy}");
-        if let Some(earlier) = deploy.checked_sub(WAIT_DEPLOYS) {
-            drill.finish(earlier).await?;
+        for deploy in DEPLOYS - WAIT_DEPLOYS..DEPLOYS {
+            drill.finish(deploy).await?;
         }
+        assert_eq!(drill.busy_generations().await?, [drill.newest]);
+        assert_eq!(drill.host.unfinished().await?, CHAINS.len() as u64);
+        drill.check_effects()
     }
-    for deploy in DEPLOYS - WAIT_DEPLOYS..DEPLOYS {
-        drill.finish(deploy).await?;
-    }
-    assert_eq!(drill.busy_generations().await?, [drill.newest]);
-    assert_eq!(drill.host.unfinished().await?, CHAINS.len() as u64);
-    drill.check_effects()
 }

@@ -21,14 +21,6 @@ async fn rust_code_decides() -> anyhow::Result<()> {
     check_each_rule(&mut host).await
 }
 
-// SLP-2, STP-5, STP-7, STP-15, CAN-1, GST-5, CHD-4, SIG-1, REC-1
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn typescript_code_decides() -> anyhow::Result<()> {
-    let mut host = Host::start_typescript().await?;
-    check_each_rule(&mut host).await
-}
-
 async fn check_each_rule(host: &mut Host) -> anyhow::Result<()> {
     host.check_timers_and_records().await?;
     tokio::try_join!(
@@ -179,4 +171,16 @@ async fn one_run_claims_a_record(host: &Host) -> anyhow::Result<()> {
     let listed = host.run(json!([{"list_records": {"prefix": "claim/"}}])).await?;
     assert_eq!(listed, [format!("records claim/1={}", winners[0])]);
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // SLP-2, STP-5, STP-7, STP-15, CAN-1, GST-5, CHD-4, SIG-1, REC-1
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn typescript_code_decides() -> anyhow::Result<()> {
+        let mut host = Host::start_typescript().await?;
+        check_each_rule(&mut host).await
+    }
 }

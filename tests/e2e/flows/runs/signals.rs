@@ -38,24 +38,28 @@ impl Host {
     }
 }
 
-// SLP-1, SIG-1, SIG-2, SIG-3, SIG-4, RUN-3
-#[tokio::test(flavor = "multi_thread")]
-async fn runs_sleep_and_wait_for_signals() -> anyhow::Result<()> {
-    let host = &Host::start().await?;
-    tokio::try_join!(
-        sleep_is_never_early(host),
-        each_source_ends_a_wait(host),
-        early_signals_are_kept_in_order(host),
-        each_signal_ends_one_wait(host),
-        signal_passes_the_lane_that_its_run_blocks(host),
-        loser_of_a_race_stays_available(host),
-        signal_or_timeout_wins(host),
-        signal_stays_within_its_tenant(host),
-        bad_signals_are_refused(host),
-        callback_url_accepts_one_request(host),
-        callback_url_ends_with_its_run(host),
-    )?;
-    Ok(())
+mod smoke {
+    use super::*;
+
+    // SLP-1, SIG-1, SIG-2, SIG-3, SIG-4, RUN-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn runs_sleep_and_wait_for_signals() -> anyhow::Result<()> {
+        let host = &Host::start().await?;
+        tokio::try_join!(
+            sleep_is_never_early(host),
+            each_source_ends_a_wait(host),
+            early_signals_are_kept_in_order(host),
+            each_signal_ends_one_wait(host),
+            signal_passes_the_lane_that_its_run_blocks(host),
+            loser_of_a_race_stays_available(host),
+            signal_or_timeout_wins(host),
+            signal_stays_within_its_tenant(host),
+            bad_signals_are_refused(host),
+            callback_url_accepts_one_request(host),
+            callback_url_ends_with_its_run(host),
+        )?;
+        Ok(())
+    }
 }
 
 async fn sleep_is_never_early(host: &Host) -> anyhow::Result<()> {

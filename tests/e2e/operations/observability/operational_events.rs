@@ -41,41 +41,6 @@ async fn send(host: &Harness, destination: &str, count: usize) -> anyhow::Result
 }
 
 // OBS-7
-#[apply(each_schema)]
-#[tokio::test(flavor = "multi_thread")]
-async fn hosts_report_each_problem_once() -> anyhow::Result<()> {
-    let gateway = Receiver::start(|_| Reply::Status(StatusCode::BAD_GATEWAY)).await?;
-    let destinations = [
-        destination("down", free_address()?, "partitions = 4"),
-        destination("rejects", gateway.address, "partitions = 4\npermanent_statuses = ['502']"),
-        destination("holds", gateway.address, "uncertain = 'hold'"),
-    ];
-    let mut hosts = prepare_hosts(&(destinations.concat() + SETTINGS)).await?;
-    futures_util::future::try_join_all(hosts.iter_mut().map(Harness::restart)).await?;
-    let host = &hosts[0];
-    for (destination, count) in [("down", 100), ("rejects", 100), ("holds", 1)] {
-        send(host, destination, count).await?;
-    }
-    for key in 0..10 {
-        fail_flow(&hosts[key % hosts.len()], key).await?;
-    }
-    let item = reported(host, "run.failed", 10).await?;
-    assert!(item["pack"] == "scripted" && item["tenant"] == "demo", "{item}");
-    let item = reported(host, "message.failed", 100).await?;
-    let example = host.admin().get(&format!("/api/v1/messages/{}", item["example"].as_str().unwrap())).await?;
-    assert!(item["destination"] == "rejects" && example["state"] == "failed", "{item} {example}");
-    assert_eq!(reported(host, "message.uncertain", 1).await?["destination"], "holds");
-    assert_eq!(reported(host, "circuit.open", 1).await?["destination"], "down");
-
-    // A later report repeats nothing.
-    fail_flow(host, 10).await?;
-    for (kind, total) in [("run.failed", 11), ("message.failed", 100), ("circuit.open", 1)] {
-        reported(host, kind, total).await?;
-    }
-    Ok(())
-}
-
-// OBS-7
 #[tokio::test(flavor = "multi_thread")]
 async fn storm_before_a_crash_is_one_event_whose_failure_causes_no_more() -> anyhow::Result<()> {
     let mut host = Harness::start(&["scripted"]).await?;
@@ -118,4 +83,43 @@ async fn gone_and_removed_destinations_are_reported_but_paused_ones_are_not() ->
     host.restart().await?;
     assert_eq!(reported(&host, "destination.blocked", 2).await?["destination"], "removed");
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // OBS-7
+    #[apply(each_schema)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn hosts_report_each_problem_once() -> anyhow::Result<()> {
+        let gateway = Receiver::start(|_| Reply::Status(StatusCode::BAD_GATEWAY)).await?;
+        let destinations = [
+            destination("down", free_address()?, "partitions = 4"),
+            destination("rejects", gateway.address, "partitions = 4\npermanent_statuses = ['502']"),
+            destination("holds", gateway.address, "uncertain = 'hold'"),
+        ];
+        let mut hosts = prepare_hosts(&(destinations.concat() + SETTINGS)).await?;
+        futures_util::future::try_join_all(hosts.iter_mut().map(Harness::restart)).await?;
+        let host = &hosts[0];
+        for (destination, count) in [("down", 100), ("rejects", 100), ("holds", 1)] {
+            send(host, destination, count).await?;
+        }
+        for key in 0..10 {
+            fail_flow(&hosts[key % hosts.len()], key).await?;
+        }
+        let item = reported(host, "run.failed", 10).await?;
+        assert!(item["pack"] == "scripted" && item["tenant"] == "demo", "{item}");
+        let item = reported(host, "message.failed", 100).await?;
+        let example = host.admin().get(&format!("/api/v1/messages/{}", item["example"].as_str().unwrap())).await?;
+        assert!(item["destination"] == "rejects" && example["state"] == "failed", "{item} {example}");
+        assert_eq!(reported(host, "message.uncertain", 1).await?["destination"], "holds");
+        assert_eq!(reported(host, "circuit.open", 1).await?["destination"], "down");
+
+        // A later report repeats nothing.
+        fail_flow(host, 10).await?;
+        for (kind, total) in [("run.failed", 11), ("message.failed", 100), ("circuit.open", 1)] {
+            reported(host, kind, total).await?;
+        }
+        Ok(())
+    }
 }

@@ -11,23 +11,6 @@ const RULES: &str = include_str!("../../../../host/deploy/monitoring/alerts.yml"
 const RULE_TESTS: &str = include_str!("../../../../host/deploy/monitoring/alerts.test.yml");
 const DASHBOARD: &str = include_str!("../../../../host/deploy/monitoring/dashboard.json");
 
-// OBS-8
-#[tokio::test]
-#[ignore = "needs monitoring"]
-async fn every_alert_rule_passes_its_test() -> anyhow::Result<()> {
-    let names = Vec::from_iter(RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")));
-    assert!(!names.is_empty());
-    for name in names {
-        assert!(RULE_TESTS.contains(&format!("alertname: {name}\n")), "{name} has no test");
-    }
-    let promtool = tool("usr/bin/promtool")?;
-    let directory = paths::root().join("host/deploy/monitoring");
-    for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
-        run(Command::new(&promtool).args(arguments).current_dir(&directory), b"").await?;
-    }
-    Ok(())
-}
-
 /// Returns the series selectors of the alert rules, with their label matchers.
 fn rule_selectors() -> impl Iterator<Item = String> {
     RULES.match_indices("forebay_").map(|(start, _)| {
@@ -46,40 +29,62 @@ fn dashboard_queries() -> anyhow::Result<Vec<String>> {
     targets.map(|target| Ok(target["expr"].as_str().context("no query")?.to_owned())).collect()
 }
 
-// OBS-1, OBS-8
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs monitoring"]
-async fn alerts_and_dashboard_find_their_metrics() -> anyhow::Result<()> {
-    let prometheus = tool("usr/bin/prometheus")?;
-    let promtool = tool("usr/bin/promtool")?;
-    let mut host = Harness::prepare(&["scripted"], "").await?;
-    let (intake, admin, address) = (host.deployment.host.intake, host.deployment.host.admin, free_address()?);
-    let [cert, key] = ["localhost.pem", "localhost.key"].map(|name| json!(ca_file().with_file_name(name)));
-    let with_tls =
-        Harness::start_with(&[], &format!("[intake]\ntls_cert_file = {cert}\ntls_key_file = {key}\n")).await?;
-    let targets = [admin, with_tls.deployment.host.admin];
-    let job = json!({"job_name": "forebay", "scrape_interval": "1s", "static_configs": [{"targets": targets}]});
-    std::fs::write(host.deployment.path().join("prometheus.yml"), json!({"scrape_configs": [job]}).to_string())?;
-    let _server = Command::new(prometheus)
-        .args(["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", "--log.level=error"])
-        .arg(format!("--web.listen-address={address}"))
-        .current_dir(host.deployment.path())
-        .kill_on_drop(true)
-        .spawn()?;
-    host.restart().await?;
-    start_flow(&host, "a", json!([{"call": {"to": "sink"}}, {"emit": "sink"}])).await?;
-    start_flow(&host, "b", json!([{"reject_unless": "never"}])).await?;
-    host.admin().post("/api/v1/messages", json!({})).await?;
-    host.settle().await?;
+/// These need Prometheus.
+mod extended {
+    use super::*;
 
-    for query in rule_selectors().chain(dashboard_queries()?) {
-        let encoded: String = url::form_urlencoded::byte_serialize(query.as_bytes()).collect();
-        let evaluate = async || {
-            // One panel only shows the rejections that occur.
-            get(intake, "/").await?;
-            get(address, &format!("/api/v1/query?query={encoded}")).await?.json()
-        };
-        wait::until(&query, evaluate, |response| response["data"]["result"][0].is_object()).await?;
+    // OBS-8
+    #[tokio::test]
+    #[ignore = "needs monitoring"]
+    async fn every_alert_rule_passes_its_test() -> anyhow::Result<()> {
+        let names = Vec::from_iter(RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")));
+        assert!(!names.is_empty());
+        for name in names {
+            assert!(RULE_TESTS.contains(&format!("alertname: {name}\n")), "{name} has no test");
+        }
+        let promtool = tool("usr/bin/promtool")?;
+        let directory = paths::root().join("host/deploy/monitoring");
+        for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
+            run(Command::new(&promtool).args(arguments).current_dir(&directory), b"").await?;
+        }
+        Ok(())
     }
-    run(Command::new(promtool).args(["check", "metrics"]), &get(admin, "/metrics").await?.body).await.map(drop)
+
+    // OBS-1, OBS-8
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs monitoring"]
+    async fn alerts_and_dashboard_find_their_metrics() -> anyhow::Result<()> {
+        let prometheus = tool("usr/bin/prometheus")?;
+        let promtool = tool("usr/bin/promtool")?;
+        let mut host = Harness::prepare(&["scripted"], "").await?;
+        let (intake, admin, address) = (host.deployment.host.intake, host.deployment.host.admin, free_address()?);
+        let [cert, key] = ["localhost.pem", "localhost.key"].map(|name| json!(ca_file().with_file_name(name)));
+        let with_tls =
+            Harness::start_with(&[], &format!("[intake]\ntls_cert_file = {cert}\ntls_key_file = {key}\n")).await?;
+        let targets = [admin, with_tls.deployment.host.admin];
+        let job = json!({"job_name": "forebay", "scrape_interval": "1s", "static_configs": [{"targets": targets}]});
+        std::fs::write(host.deployment.path().join("prometheus.yml"), json!({"scrape_configs": [job]}).to_string())?;
+        let _server = Command::new(prometheus)
+            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", "--log.level=error"])
+            .arg(format!("--web.listen-address={address}"))
+            .current_dir(host.deployment.path())
+            .kill_on_drop(true)
+            .spawn()?;
+        host.restart().await?;
+        start_flow(&host, "a", json!([{"call": {"to": "sink"}}, {"emit": "sink"}])).await?;
+        start_flow(&host, "b", json!([{"reject_unless": "never"}])).await?;
+        host.admin().post("/api/v1/messages", json!({})).await?;
+        host.settle().await?;
+
+        for query in rule_selectors().chain(dashboard_queries()?) {
+            let encoded: String = url::form_urlencoded::byte_serialize(query.as_bytes()).collect();
+            let evaluate = async || {
+                // One panel only shows the rejections that occur.
+                get(intake, "/").await?;
+                get(address, &format!("/api/v1/query?query={encoded}")).await?.json()
+            };
+            wait::until(&query, evaluate, |response| response["data"]["result"][0].is_object()).await?;
+        }
+        run(Command::new(promtool).args(["check", "metrics"]), &get(admin, "/metrics").await?.body).await.map(drop)
+    }
 }

@@ -99,98 +99,107 @@ fn turn(deltas: impl IntoIterator<Item = Value>, finish_reason: &str) -> Reply {
     reply("text/event-stream", body + "data: [DONE]\n\n")
 }
 
-// GST-2, GST-7, STP-4
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn agent_streams_and_calls_tools_across_a_kill() -> anyhow::Result<()> {
-    const CHUNKS: usize = 4_000;
-    let call = |name: &str| {
-        let function = json!({"name": name, "arguments": r#"{"id":"7"}"#});
-        turn(
-            [json!({"tool_calls": [{"index": 0, "id": name, "type": "function", "function": function}]})],
-            "tool_calls",
-        )
-    };
-    let respond = move |request: &ReceivedRequest| {
-        let results = String::from_utf8_lossy(&request.body).matches("tool_call_id").count();
-        match (request.path.as_str(), results) {
-            ("/openai/chat/completions", 0) => call("findOrder"),
-            ("/openai/chat/completions", 1) => call("refundOrder"),
-            ("/openai/chat/completions", _) => turn(vec![json!({"content": "sorry 😀 "}); CHUNKS], "stop"),
-            _ => reply("application/json", r#"{"parcel":"lost"}"#),
+/// Each of these takes minutes.
+mod extended {
+    use super::*;
+
+    // GST-2, GST-7, STP-4
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn agent_streams_and_calls_tools_across_a_kill() -> anyhow::Result<()> {
+        const CHUNKS: usize = 4_000;
+        let call = |name: &str| {
+            let function = json!({"name": name, "arguments": r#"{"id":"7"}"#});
+            turn(
+                [json!({"tool_calls": [{"index": 0, "id": name, "type": "function", "function": function}]})],
+                "tool_calls",
+            )
+        };
+        let respond = move |request: &ReceivedRequest| {
+            let results = String::from_utf8_lossy(&request.body).matches("tool_call_id").count();
+            match (request.path.as_str(), results) {
+                ("/openai/chat/completions", 0) => call("findOrder"),
+                ("/openai/chat/completions", 1) => call("refundOrder"),
+                ("/openai/chat/completions", _) => turn(vec![json!({"content": "sorry 😀 "}); CHUNKS], "stop"),
+                _ => reply("application/json", r#"{"parcel":"lost"}"#),
+            }
+        };
+        let input = json!({"question": "Where is order 7?"});
+        let scenario =
+            Scenario { pack: "agent", flow: "support", input, destinations: ["openai", "shop"], interrupted: 3 };
+        let (result, requests) = scenario.run(respond).await?;
+        assert!(result["answer"] == "sorry 😀 ".repeat(CHUNKS), "{result}");
+        let model = "/openai/chat/completions";
+        let paths = Vec::from_iter(requests.iter().map(|request| &request.path));
+        assert_eq!(paths, [model, "/shop/orders/7", model, "/shop/orders/7/refund", model]);
+        Ok(())
+    }
+
+    // GST-2, GST-3, STP-4
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn csv_of_20_mb_is_imported_across_a_kill() -> anyhow::Result<()> {
+        const ROWS: usize = 200_000;
+        // Chunks end within quotes and within characters.
+        const NOTE: &str = "Said \"yes\", then left.\nCall again in the spring 😀😀😀";
+        let mut file = "id,email,note\r\n".to_owned();
+        for id in 0..ROWS {
+            let _ = write!(file, "{id},contact.number.{id}@example.com,\"{}\"\r\n", NOTE.replace('"', "\"\""));
         }
-    };
-    let input = json!({"question": "Where is order 7?"});
-    let scenario = Scenario { pack: "agent", flow: "support", input, destinations: ["openai", "shop"], interrupted: 3 };
-    let (result, requests) = scenario.run(respond).await?;
-    assert!(result["answer"] == "sorry 😀 ".repeat(CHUNKS), "{result}");
-    let model = "/openai/chat/completions";
-    let paths = Vec::from_iter(requests.iter().map(|request| &request.path));
-    assert_eq!(paths, [model, "/shop/orders/7", model, "/shop/orders/7/refund", model]);
-    Ok(())
-}
+        assert!(file.len() >= 20_000_000, "{}", file.len());
+        let file = Bytes::from(file);
+        let respond = move |request: &ReceivedRequest| match request.path.as_str() {
+            "/files/contacts.csv" => reply("text/csv", file.clone()),
+            _ => Reply::Status(StatusCode::NO_CONTENT),
+        };
+        let input = json!({"path": "/contacts.csv"});
+        let scenario =
+            Scenario { pack: "csv-import", flow: "contacts", input, destinations: ["files", "crm"], interrupted: 200 };
+        let (result, requests) = scenario.run(respond).await?;
+        assert_eq!(result, json!({"imported": ROWS}));
 
-// GST-2, GST-3, STP-4
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn csv_of_20_mb_is_imported_across_a_kill() -> anyhow::Result<()> {
-    const ROWS: usize = 200_000;
-    // Chunks end within quotes and within characters.
-    const NOTE: &str = "Said \"yes\", then left.\nCall again in the spring 😀😀😀";
-    let mut file = "id,email,note\r\n".to_owned();
-    for id in 0..ROWS {
-        let _ = write!(file, "{id},contact.number.{id}@example.com,\"{}\"\r\n", NOTE.replace('"', "\"\""));
-    }
-    assert!(file.len() >= 20_000_000, "{}", file.len());
-    let file = Bytes::from(file);
-    let respond = move |request: &ReceivedRequest| match request.path.as_str() {
-        "/files/contacts.csv" => reply("text/csv", file.clone()),
-        _ => Reply::Status(StatusCode::NO_CONTENT),
-    };
-    let input = json!({"path": "/contacts.csv"});
-    let scenario =
-        Scenario { pack: "csv-import", flow: "contacts", input, destinations: ["files", "crm"], interrupted: 200 };
-    let (result, requests) = scenario.run(respond).await?;
-    assert_eq!(result, json!({"imported": ROWS}));
-
-    let mut ids = 0..ROWS;
-    for request in &requests[1..] {
-        let batch: BTreeMap<String, Vec<Value>> = serde_json::from_slice(&request.body)?;
-        for contact in &batch["contacts"] {
-            let id = ids.next().context("too many contacts")?.to_string();
-            assert_eq!(*contact, json!({"id": id, "email": format!("contact.number.{id}@example.com"), "note": NOTE}));
+        let mut ids = 0..ROWS;
+        for request in &requests[1..] {
+            let batch: BTreeMap<String, Vec<Value>> = serde_json::from_slice(&request.body)?;
+            for contact in &batch["contacts"] {
+                let id = ids.next().context("too many contacts")?.to_string();
+                assert_eq!(
+                    *contact,
+                    json!({"id": id, "email": format!("contact.number.{id}@example.com"), "note": NOTE})
+                );
+            }
         }
+        let keys = BTreeSet::from_iter(requests[1..].iter().map(|request| &request.headers["idempotency-key"]));
+        assert_eq!((ids.len(), keys.len()), (0, ROWS / 500));
+        Ok(())
     }
-    let keys = BTreeSet::from_iter(requests[1..].iter().map(|request| &request.headers["idempotency-key"]));
-    assert_eq!((ids.len(), keys.len()), (0, ROWS / 500));
-    Ok(())
-}
 
-// REC-1, CHD-4, GST-2, STP-4
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn sync_of_100_000_contacts_survives_kills() -> anyhow::Result<()> {
-    const CONTACTS: usize = 100_000;
-    const EDITS: usize = 3_000;
-    let mut sync = ContactSync::start(CONTACTS, |apis| apis.edits_after_round = EDITS).await?;
-    // The first round makes about 4,700 requests, and the second one begins with about 50 for the changes.
-    for _ in 0..4 {
-        sync.kill_after(500..1_000).await?;
-    }
-    let first = sync.round(0).await?;
-    assert_eq!((first.writes, first.is_in_sync), (CONTACTS, true));
-    sync.kill_after(1..40).await?;
-    sync.kill_after(100..1_000).await?;
-    let second = sync.round(1).await?;
-    assert!(second.is_in_sync && (EDITS / 2..=EDITS).contains(&second.writes), "{second:?}");
-    sync.assert_idle(2).await?;
+    // REC-1, CHD-4, GST-2, STP-4
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn sync_of_100_000_contacts_survives_kills() -> anyhow::Result<()> {
+        const CONTACTS: usize = 100_000;
+        const EDITS: usize = 3_000;
+        let mut sync = ContactSync::start(CONTACTS, |apis| apis.edits_after_round = EDITS).await?;
+        // The first round makes about 4,700 requests, and the second one begins with about 50 for the changes.
+        for _ in 0..4 {
+            sync.kill_after(500..1_000).await?;
+        }
+        let first = sync.round(0).await?;
+        assert_eq!((first.writes, first.is_in_sync), (CONTACTS, true));
+        sync.kill_after(1..40).await?;
+        sync.kill_after(100..1_000).await?;
+        let second = sync.round(1).await?;
+        assert!(second.is_in_sync && (EDITS / 2..=EDITS).contains(&second.writes), "{second:?}");
+        sync.assert_idle(2).await?;
 
-    let runs = sync.runs().await?;
-    assert_eq!(runs.iter().find(|run| run["status"] != "succeeded" || run["failures"] != 0), None);
-    let figures = |pointer| runs.iter().filter_map(move |run| run.pointer(pointer)?.as_u64());
-    println!("{} runs with {} steps", runs.len(), figures("/step_count").sum::<u64>());
-    for pointer in ["/usage/fuel", "/usage/fuel_limit", "/usage/memory_bytes", "/usage/memory_limit_bytes"] {
-        println!("{pointer}: at most {}", figures(pointer).max().context(pointer)?);
+        let runs = sync.runs().await?;
+        assert_eq!(runs.iter().find(|run| run["status"] != "succeeded" || run["failures"] != 0), None);
+        let figures = |pointer| runs.iter().filter_map(move |run| run.pointer(pointer)?.as_u64());
+        println!("{} runs with {} steps", runs.len(), figures("/step_count").sum::<u64>());
+        for pointer in ["/usage/fuel", "/usage/fuel_limit", "/usage/memory_bytes", "/usage/memory_limit_bytes"] {
+            println!("{pointer}: at most {}", figures(pointer).max().context(pointer)?);
+        }
+        Ok(())
     }
-    Ok(())
 }

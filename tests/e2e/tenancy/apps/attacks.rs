@@ -171,65 +171,6 @@ impl Scene {
     }
 }
 
-// APP-2, APP-3
-#[tokio::test(flavor = "multi_thread")]
-async fn link_and_state_cannot_be_replayed_swapped_or_passed_on() -> anyhow::Result<()> {
-    let mut scene = Scene::start().await?;
-    let (before, code) = (scene.credentials().await?, code("7"));
-    let link = scene.link("crm", "mallory").await?;
-
-    // Mallory sends her link to somebody else, or changes whose link it is.
-    for origin in ["https://mail.example", "https://app.example.evil.example", "http://app.example"] {
-        assert_eq!(outcome(&UserAgent::coming_from(origin).get(&link).await?), "wrong_origin");
-    }
-    let mut user = UserAgent::coming_from(ORIGIN);
-    assert_eq!(outcome(&UserAgent::default().get(&link).await?), "wrong_origin");
-    for (from, to) in [("mallory.", "victim."), ("mallory.", ""), ("/crm/", "/chat/"), ("/crm/", "/mallory.crm/")] {
-        assert_eq!(outcome(&user.get(&link.replace(from, to)).await?), "invalid_link", "{to}");
-    }
-    assert!(user.send(Method::HEAD, &link, &[]).await?.location().is_none());
-
-    // None of that has used the link up. Opening it does, even across a crash.
-    let own = Consent::begin(&link).await?;
-    scene.host.harness.kill().await?;
-    scene.host.harness.restart().await?;
-    assert_eq!(outcome(&own.user.clone().get(&link).await?), "invalid_link");
-
-    let (victims, second) = (scene.consent("crm", "victim").await?, scene.consent("crm", "mallory").await?);
-    let mut renamed = victims.user.clone();
-    for cookie in renamed.cookies.values_mut().flat_map(|cookies| cookies.values_mut()) {
-        cookie.clone_from(own.user.cookies.values().flat_map(|cookies| cookies.values()).next().context("no cookie")?);
-    }
-    let attacks = [
-        (Consent { user: UserAgent::default(), ..own.clone() }, "wrong_browser"),
-        (Consent { user: victims.user.clone(), ..own.clone() }, "wrong_browser"),
-        (Consent { user: second.user, ..own.clone() }, "wrong_browser"),
-        (Consent { user: own.user.clone(), ..victims.clone() }, "wrong_browser"),
-        (Consent { user: renamed, ..victims.clone() }, "wrong_browser"),
-        (Consent { state: own.state.replace("mallory.", "victim."), ..own.clone() }, "invalid_state"),
-        (Consent { state: link.rsplit('/').next().context("no token")?.to_owned(), ..own.clone() }, "invalid_state"),
-        (Consent { state: String::new(), ..own.clone() }, "invalid_state"),
-        (Consent { redirect_uri: own.redirect_uri.replace("/crm/", "/chat/"), ..own.clone() }, "invalid_state"),
-        (Consent { redirect_uri: own.redirect_uri.replace("/crm/", "/mallory.crm/"), ..own.clone() }, "invalid_state"),
-    ];
-    for (index, (attack, expected)) in attacks.iter().enumerate() {
-        assert_eq!(outcome(&attack.finish(&code).await?), *expected, "attack {index}");
-    }
-    assert_eq!(outcome(&victims.finish_with(&[("error", "access_denied")]).await?), "access_denied");
-    assert_eq!(outcome(&victims.finish(&code).await?), "invalid_state");
-    assert_eq!((scene.credentials().await?, scene.token_requests()), (before, 1));
-
-    // The genuine callback still works, but only once.
-    let (first, second) = tokio::try_join!(own.finish(&code), own.finish(&code))?;
-    let mut outcomes = [outcome(&first), outcome(&second)];
-    outcomes.sort();
-    assert_eq!(outcomes, ["connected", "invalid_state"]);
-    let connected = scene.credentials().await?;
-    assert_eq!(outcome(&own.finish(&code).await?), "invalid_state");
-    assert_eq!((scene.credentials().await?, scene.token_requests()), (connected, 2));
-    Ok(())
-}
-
 // APP-4, APP-5
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()> {
@@ -445,4 +386,75 @@ async fn handshake_signs_neither_with_the_client_secret_nor_a_jwt() -> anyhow::R
     let signed = challenge("token").await?;
     assert!(signed.status == 200 && signed.headers.contains_key("content-security-policy"), "{signed:?}");
     Ok(())
+}
+
+mod smoke {
+    use super::*;
+
+    // APP-2, APP-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn link_and_state_cannot_be_replayed_swapped_or_passed_on() -> anyhow::Result<()> {
+        let mut scene = Scene::start().await?;
+        let (before, code) = (scene.credentials().await?, code("7"));
+        let link = scene.link("crm", "mallory").await?;
+
+        // Mallory sends her link to somebody else, or changes whose link it is.
+        for origin in ["https://mail.example", "https://app.example.evil.example", "http://app.example"] {
+            assert_eq!(outcome(&UserAgent::coming_from(origin).get(&link).await?), "wrong_origin");
+        }
+        let mut user = UserAgent::coming_from(ORIGIN);
+        assert_eq!(outcome(&UserAgent::default().get(&link).await?), "wrong_origin");
+        for (from, to) in [("mallory.", "victim."), ("mallory.", ""), ("/crm/", "/chat/"), ("/crm/", "/mallory.crm/")] {
+            assert_eq!(outcome(&user.get(&link.replace(from, to)).await?), "invalid_link", "{to}");
+        }
+        assert!(user.send(Method::HEAD, &link, &[]).await?.location().is_none());
+
+        // None of that has used the link up. Opening it does, even across a crash.
+        let own = Consent::begin(&link).await?;
+        scene.host.harness.kill().await?;
+        scene.host.harness.restart().await?;
+        assert_eq!(outcome(&own.user.clone().get(&link).await?), "invalid_link");
+
+        let (victims, second) = (scene.consent("crm", "victim").await?, scene.consent("crm", "mallory").await?);
+        let mut renamed = victims.user.clone();
+        for cookie in renamed.cookies.values_mut().flat_map(|cookies| cookies.values_mut()) {
+            cookie.clone_from(
+                own.user.cookies.values().flat_map(|cookies| cookies.values()).next().context("no cookie")?,
+            );
+        }
+        let attacks = [
+            (Consent { user: UserAgent::default(), ..own.clone() }, "wrong_browser"),
+            (Consent { user: victims.user.clone(), ..own.clone() }, "wrong_browser"),
+            (Consent { user: second.user, ..own.clone() }, "wrong_browser"),
+            (Consent { user: own.user.clone(), ..victims.clone() }, "wrong_browser"),
+            (Consent { user: renamed, ..victims.clone() }, "wrong_browser"),
+            (Consent { state: own.state.replace("mallory.", "victim."), ..own.clone() }, "invalid_state"),
+            (
+                Consent { state: link.rsplit('/').next().context("no token")?.to_owned(), ..own.clone() },
+                "invalid_state",
+            ),
+            (Consent { state: String::new(), ..own.clone() }, "invalid_state"),
+            (Consent { redirect_uri: own.redirect_uri.replace("/crm/", "/chat/"), ..own.clone() }, "invalid_state"),
+            (
+                Consent { redirect_uri: own.redirect_uri.replace("/crm/", "/mallory.crm/"), ..own.clone() },
+                "invalid_state",
+            ),
+        ];
+        for (index, (attack, expected)) in attacks.iter().enumerate() {
+            assert_eq!(outcome(&attack.finish(&code).await?), *expected, "attack {index}");
+        }
+        assert_eq!(outcome(&victims.finish_with(&[("error", "access_denied")]).await?), "access_denied");
+        assert_eq!(outcome(&victims.finish(&code).await?), "invalid_state");
+        assert_eq!((scene.credentials().await?, scene.token_requests()), (before, 1));
+
+        // The genuine callback still works, but only once.
+        let (first, second) = tokio::try_join!(own.finish(&code), own.finish(&code))?;
+        let mut outcomes = [outcome(&first), outcome(&second)];
+        outcomes.sort();
+        assert_eq!(outcomes, ["connected", "invalid_state"]);
+        let connected = scene.credentials().await?;
+        assert_eq!(outcome(&own.finish(&code).await?), "invalid_state");
+        assert_eq!((scene.credentials().await?, scene.token_requests()), (connected, 2));
+        Ok(())
+    }
 }
