@@ -76,31 +76,6 @@ const UPTIME: Duration = Duration::from_millis(300);
 /// Actions scheduled between kills.
 const ACTIONS_PER_RUN: u64 = 40;
 
-// TL-2, TL-4, TL-6
-#[tokio::test(flavor = "multi_thread")]
-async fn actions_are_applied_once_across_crashes() -> anyhow::Result<()> {
-    let mut harness = Harness::start(&["hello"]).await?;
-    let mut events = Vec::new();
-    for kill in 0..KILLS {
-        for number in 0..ACTIONS_PER_RUN {
-            events.push(remind(&harness, &format!("{kill}-{number}"), number * 20).await?);
-        }
-        // Sleep instead of polling, so that the kill lands at an arbitrary point.
-        env::sleep(UPTIME).await;
-        harness.kill().await?;
-        harness.restart().await?;
-    }
-    harness.settle_all().await?;
-    for event in &events {
-        let detail = harness.admin().event(event).await?;
-        assert_eq!(detail["messages"][0]["state"], "handed_off", "{detail}");
-        let states: Vec<_> = action_items(&detail).into_iter().map(|item| item["status"].as_str()).collect();
-        assert_eq!(states, [Some("succeeded")], "{detail}");
-    }
-    assert!(harness.stop().await?.success());
-    Ok(())
-}
-
 mod smoke {
     use super::*;
 
@@ -149,6 +124,36 @@ mod smoke {
             (&json!("cancelled"), 0),
             "{detail}"
         );
+        assert!(harness.stop().await?.success());
+        Ok(())
+    }
+}
+
+/// The store's tests check that an action is handed off only once.
+mod extended {
+    use super::*;
+
+    // TL-2, TL-4, TL-6
+    #[tokio::test(flavor = "multi_thread")]
+    async fn actions_are_applied_once_across_crashes() -> anyhow::Result<()> {
+        let mut harness = Harness::start(&["hello"]).await?;
+        let mut events = Vec::new();
+        for kill in 0..KILLS {
+            for number in 0..ACTIONS_PER_RUN {
+                events.push(remind(&harness, &format!("{kill}-{number}"), number * 20).await?);
+            }
+            // Sleep instead of polling, so that the kill lands at an arbitrary point.
+            env::sleep(UPTIME).await;
+            harness.kill().await?;
+            harness.restart().await?;
+        }
+        harness.settle_all().await?;
+        for event in &events {
+            let detail = harness.admin().event(event).await?;
+            assert_eq!(detail["messages"][0]["state"], "handed_off", "{detail}");
+            let states: Vec<_> = action_items(&detail).into_iter().map(|item| item["status"].as_str()).collect();
+            assert_eq!(states, [Some("succeeded")], "{detail}");
+        }
         assert!(harness.stop().await?.success());
         Ok(())
     }

@@ -25,7 +25,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{TestEnv, call, one_and_two_hosts};
+use super::{TestEnv, call, one_and_two_hosts, per_host_rule};
 use crate::support::harness::{Harness, event_ids};
 use crate::support::{paths, wait};
 

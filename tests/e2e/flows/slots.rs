@@ -12,7 +12,7 @@ use forebay_wasm::{PackFile, turns_max};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{TestEnv, call, one_and_two_hosts};
+use super::{TestEnv, call, one_and_two_hosts, per_host_rule};
 use crate::support::admin::count;
 use crate::support::harness::event_ids;
 use crate::support::{paths, wait};
@@ -119,7 +119,7 @@ impl TestEnv {
 }
 
 // SCH-6, QCL-6
-#[apply(one_and_two_hosts)]
+#[apply(per_host_rule)]
 #[tokio::test(flavor = "multi_thread")]
 async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
     let settings = &[(SLOTS, "8"), (DEADLINE, "300000")];
@@ -158,37 +158,8 @@ async fn budget_that_hosts_share_counts_every_segment() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-6
-#[apply(one_and_two_hosts)]
-#[tokio::test(flavor = "multi_thread")]
-async fn tenant_gets_its_share_of_the_cores_beside_many_loops() -> anyhow::Result<()> {
-    const PIECES: usize = 40;
-    let pieces = |times, name| json!({"repeat": {"times": times, "op": {"seq": [{"compute": PIECE}, {"log": name}]}}});
-    for entry in [Entry::Claim, Entry::Response] {
-        let env = TestEnv::with_packs(&["a", "b"], entry, &[(DEADLINE, "300000")]).await?;
-        env.crowd(entry, "interactive", 60, json!({"seq": [{"log": BEGINS}, pieces(4_000, "busy piece")]})).await?;
-        let computing = async || Ok(env.logs()?.concat().matches(BEGINS).count());
-        wait::until("the loops fill their slots", computing, |computing| *computing >= 48).await?;
-        for pack in ["a", "b", "a", "b"] {
-            let ops = json!([call("/a"), pieces(PIECES, "quiet piece")]);
-            env.assert_done_in_one_attempt(&[env.post("other", pack, "interactive", &ops).await?]).await?;
-        }
-        // Counts what the loops have computed while a quiet flow was between its first piece and its last.
-        let log = env.logs()?.concat();
-        let mut quiet = 0;
-        let mut busy = 0;
-        for line in log.lines() {
-            quiet += usize::from(line.contains("quiet piece"));
-            busy += usize::from(line.contains("busy piece") && quiet % PIECES != 0);
-        }
-        // The loops may have all cores but one. The operating system need not divide them evenly.
-        assert!(busy <= 2 * turns_max() * quiet, "{busy} pieces beside {quiet} after a {entry:?}");
-    }
-    Ok(())
-}
-
 // GST-2
-#[apply(one_and_two_hosts)]
+#[apply(per_host_rule)]
 #[tokio::test(flavor = "multi_thread")]
 async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
     let env = TestEnv::with_packs(&["a"], Entry::Response, &[(DEADLINE, "50")]).await?;
@@ -201,18 +172,8 @@ async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GST-2
-#[tokio::test(flavor = "multi_thread")]
-async fn waiting_for_a_core_fails_no_run() -> anyhow::Result<()> {
-    for entry in [Entry::Claim, Entry::Response] {
-        let env = TestEnv::with_packs(&["a"], entry, &[(DEADLINE, "700")]).await?;
-        env.assert_done_in_one_attempt(&env.crowd(entry, "interactive", 48, compute(BRIEF)).await?).await?;
-    }
-    Ok(())
-}
-
 // SHR-6
-#[apply(one_and_two_hosts)]
+#[apply(per_host_rule)]
 #[tokio::test(flavor = "multi_thread")]
 async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result<()> {
     for entry in ENTRIES {
@@ -231,4 +192,49 @@ async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result
         wait::until("loops reach their deadline", timeouts, |timeouts| *timeouts >= 2.0).await?;
     }
     Ok(())
+}
+
+/// These keep all cores busy. The unit tests of `wasm::cores` check the same rules.
+mod extended {
+    use super::*;
+
+    // SHR-6
+    #[apply(one_and_two_hosts)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tenant_gets_its_share_of_the_cores_beside_many_loops() -> anyhow::Result<()> {
+        const PIECES: usize = 40;
+        let pieces =
+            |times, name| json!({"repeat": {"times": times, "op": {"seq": [{"compute": PIECE}, {"log": name}]}}});
+        for entry in [Entry::Claim, Entry::Response] {
+            let env = TestEnv::with_packs(&["a", "b"], entry, &[(DEADLINE, "300000")]).await?;
+            env.crowd(entry, "interactive", 60, json!({"seq": [{"log": BEGINS}, pieces(4_000, "busy piece")]})).await?;
+            let computing = async || Ok(env.logs()?.concat().matches(BEGINS).count());
+            wait::until("the loops fill their slots", computing, |computing| *computing >= 48).await?;
+            for pack in ["a", "b", "a", "b"] {
+                let ops = json!([call("/a"), pieces(PIECES, "quiet piece")]);
+                env.assert_done_in_one_attempt(&[env.post("other", pack, "interactive", &ops).await?]).await?;
+            }
+            // Counts what the loops have computed while a quiet flow was between its first piece and its last.
+            let log = env.logs()?.concat();
+            let mut quiet = 0;
+            let mut busy = 0;
+            for line in log.lines() {
+                quiet += usize::from(line.contains("quiet piece"));
+                busy += usize::from(line.contains("busy piece") && quiet % PIECES != 0);
+            }
+            // The loops may have all cores but one. The operating system need not divide them evenly.
+            assert!(busy <= 2 * turns_max() * quiet, "{busy} pieces beside {quiet} after a {entry:?}");
+        }
+        Ok(())
+    }
+
+    // GST-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn waiting_for_a_core_fails_no_run() -> anyhow::Result<()> {
+        for entry in [Entry::Claim, Entry::Response] {
+            let env = TestEnv::with_packs(&["a"], entry, &[(DEADLINE, "700")]).await?;
+            env.assert_done_in_one_attempt(&env.crowd(entry, "interactive", 48, compute(BRIEF)).await?).await?;
+        }
+        Ok(())
+    }
 }

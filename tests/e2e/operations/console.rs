@@ -494,10 +494,14 @@ async fn rows(browser: &Browser, table: &str) -> anyhow::Result<Vec<Vec<String>>
 // OBS-13
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
-async fn failures_are_found_by_flow_among_a_thousand_runs() -> anyhow::Result<()> {
+async fn failures_are_found_by_flow() -> anyhow::Result<()> {
+    find_failures_by_flow(2).await
+}
+
+async fn find_failures_by_flow(hundreds: usize) -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let harness = Harness::start(&["github", "hostile"]).await?;
-    let deliver = async |number: u32| {
+    let deliver = async |number: usize| {
         let id = number.to_string();
         let command = |command: Value| signed(&id, "command", command.to_string());
         match number % 100 {
@@ -507,33 +511,33 @@ async fn failures_are_found_by_flow_among_a_thousand_runs() -> anyhow::Result<()
             _ => harness.deliver_to("in-order", &command(json!({"do": "note", "text": "fine", "source": id}))).await,
         }
     };
-    stream::iter(0..1_000).map(deliver).buffer_unordered(32).try_collect::<Vec<_>>().await?;
+    stream::iter(0..100 * hundreds).map(deliver).buffer_unordered(32).try_collect::<Vec<_>>().await?;
     harness.settle().await?;
 
     browser.open(&console_url(&harness)).await?;
-    browser.wait_for_text("40 runs have failed").await?;
+    browser.wait_for_text(&format!("{} runs have failed", 4 * hundreds)).await?;
     let flows = Vec::from_iter(rows(&browser, "Failures by flow").await?.into_iter().map(|row| row[..3].join(" ")));
-    assert_eq!(flows, ["hostile in-order 30", "github github 10"]);
-    browser.wait_for_text("960").await?;
-    browser.screenshot("thousand-overview").await?;
+    assert_eq!(flows, [format!("hostile in-order {}", 3 * hundreds), format!("github github {hundreds}")]);
+    browser.wait_for_text(&(96 * hundreds).to_string()).await?;
+    browser.screenshot("failures-overview").await?;
 
     browser.click("//table[@aria-label='Failures by flow']//a[.='in-order']").await?;
     browser.wait_for_text("Replay all…").await?;
     let runs = rows(&browser, "Runs").await?;
-    assert_eq!(runs.len(), 30);
+    assert_eq!(runs.len(), 3 * hundreds);
     for run in runs {
         let [_, _, pack, flow, status, duration, ..] = &run[..] else { panic!("{run:?}") };
         assert!(pack == "hostile" && flow.starts_with("in-order") && status.starts_with("failed"), "{run:?}");
         assert!(duration.ends_with('s'), "{run:?}");
     }
-    browser.screenshot("thousand-runs").await?;
+    browser.screenshot("failures-runs").await?;
 
     browser.click("//td/a[.='in-order']").await?;
     browser.wait_for_text("Details").await?;
     let sections = "return [...document.querySelectorAll('main h2')].map((heading) => heading.innerText)";
     assert_eq!(browser.run(sections).await?, json!(["Input", "Error", "Details"]));
     assert_eq!(browser.run("return document.querySelector('[aria-label=Error]').innerText").await?, "no stock");
-    browser.screenshot("thousand-run").await?;
+    browser.screenshot("failures-run").await?;
     assert_page_clean(&browser, &harness).await?;
     browser.close().await
 }
@@ -574,4 +578,15 @@ async fn open_view(browser: &Browser, view: &str) -> anyhow::Result<()> {
         }
     }
     browser.wait_until("view loaded", "return document.querySelector('main:not([aria-busy]) h1') !== null").await
+}
+
+mod extended {
+    use super::*;
+
+    // OBS-13
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs browser"]
+    async fn failures_are_found_by_flow_among_a_thousand_runs() -> anyhow::Result<()> {
+        find_failures_by_flow(10).await
+    }
 }

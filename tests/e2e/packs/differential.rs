@@ -37,13 +37,6 @@ async fn fixtures_agree_with_node() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SLP-2, STP-12, STP-15
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn host_agrees_with_node() -> anyhow::Result<()> {
-    compare_on_host("calm", 0).await
-}
-
 // SLP-2, STP-5, STP-11, STP-12, STP-15
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
@@ -73,4 +66,16 @@ async fn compare_on_host(mode: &str, replay_percent: u8) -> anyhow::Result<()> {
     let repairs = Vec::from_iter(log.lines().filter(|line| line.contains("resumed a run")));
     ensure!(repairs.is_empty(), "{repairs:#?}");
     Ok(())
+}
+
+/// CI makes the same comparison under faults.
+mod extended {
+    use super::*;
+
+    // SLP-2, STP-12, STP-15
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn host_agrees_with_node() -> anyhow::Result<()> {
+        compare_on_host("calm", 0).await
+    }
 }

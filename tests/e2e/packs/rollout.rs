@@ -17,7 +17,6 @@ use tokio::process::Command;
 use crate::support::harness::{Harness, event_ids, signed};
 use crate::support::{paths, wait};
 
-const ACTIVATIONS: u32 = 50;
 /// Concurrent webhook senders.
 const CLIENTS: usize = 3;
 
@@ -68,16 +67,22 @@ async fn deliver(harness: Arc<Harness>, client: usize, stop: Arc<AtomicBool>) ->
 // GST-6, MAT-2
 #[tokio::test(flavor = "multi_thread")]
 async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
+    activate_under_load(10).await
+}
+
+async fn activate_under_load(activations: u32) -> anyhow::Result<()> {
     let harness = Arc::new(Harness::start(&["github"]).await?);
     let stop = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..CLIENTS)
         .map(|client| env::spawn("client", deliver(Arc::clone(&harness), client, Arc::clone(&stop))))
         .collect();
-    for number in 1..=ACTIVATIONS {
+    for number in 1..=activations {
         let response = roll_out(&harness, number).await?;
         assert_eq!(response["activation"]["active"], number + 1, "{response}");
         assert_eq!(response["activation"]["previous"], number, "{response}");
     }
+    let stored = async || Ok(harness.admin().events().await?.len());
+    wait::until("there are enough events for a preview", stored, |events| *events >= 20).await?;
     stop.store(true, Ordering::Relaxed);
     let mut delivered = Vec::new();
     for client in clients {
@@ -93,7 +98,7 @@ async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
         let items = packs["items"].as_array().context("response has no `items`")?.clone();
         Ok(items.iter().filter(|item| item["stage"] == "retired").count())
     };
-    wait::until("all but the last are retired", retired, |count| *count == ACTIVATIONS as usize).await?;
+    wait::until("all but the last are retired", retired, |count| *count == activations as usize).await?;
     let loaded = async || {
         let metrics = forebay_testkit::http::get(harness.admin().address, "/metrics").await?;
         let text = String::from_utf8(metrics.body.to_vec())?;
@@ -105,8 +110,8 @@ async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
     wait::until("one generation is in memory", loaded, |loaded| *loaded == (1.0, 0.0)).await?;
 
     let (code, rolled_back) = pack(&harness, &["activate", "github@previous"]).await;
-    assert_eq!((code, &rolled_back["active"]), (Some(0), &Value::from(ACTIVATIONS)));
-    let active = format!("github@{ACTIVATIONS}");
+    assert_eq!((code, &rolled_back["active"]), (Some(0), &Value::from(activations)));
+    let active = format!("github@{activations}");
     let (code, preview) = pack(&harness, &["preview", &active, "--last", "20", "--fail-on-change"]).await;
     assert_eq!((code, &preview["events"], &preview["changed"]), (Some(0), &Value::from(20), &Value::from(0)));
     let renamed_path = harness.deployment.path().join("renamed.fpk");
@@ -117,4 +122,14 @@ async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
     assert_eq!(pack(&harness, &["activate", "github@999"]).await.0, Some(3));
     assert_eq!(pack(&harness, &["drain", &active, "--fail"]).await.0, Some(4), "generation is active");
     Ok(())
+}
+
+mod extended {
+    use super::*;
+
+    // GST-6, MAT-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn fifty_activations_lose_and_leak_nothing() -> anyhow::Result<()> {
+        activate_under_load(50).await
+    }
 }

@@ -107,84 +107,6 @@ impl Provider {
     }
 }
 
-// CRD-5, CRD-6, CRD-8, OBS-7
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs mariadb node oauth"]
-async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()> {
-    let provider = Provider::start().await?;
-    let (server, issuer) = (DatabaseServer::start(Product::MariaDb)?, format!("http://{}", provider.address));
-    // The rate limit stretches the flows over several token lifetimes.
-    let settings = format!(
-        "[database]\nurl = '{}'\n[store]\nshards = 4\n\
-         [operational_events]\ndestination = 'notifications'\ninterval_seconds = 1\n\
-         [intake]\npublic_url = 'http://{}'\n\
-         [destinations.api]\nurl = '{issuer}/api'\ncredential = 'api'\nrate_limit = '50/s'\npartitions = 4\n",
-        server.create_database()?,
-        provider.intake
-    );
-    let mut first = Harness::prepare(&["scripted"], &settings).await?;
-    let mut second = Harness::prepare_with_sink(Arc::clone(&first.sink), &["scripted"], &settings)?;
-    first.deployment.host.intake = provider.intake;
-    for host in [&mut first, &mut second] {
-        host.allow_loopback_for_tenants();
-        host.restart().await?;
-    }
-    let is_spread = |shards: &Value| {
-        (1..4).any(|shard| {
-            shards[shard]["owner"] != shards[0]["owner"]
-                && shards[shard]["owner"].is_string()
-                && shards[0]["owner"].is_string()
-        })
-    };
-    wait::until(
-        "both hosts own shards",
-        async || Ok(first.admin().get("/api/v1/shards").await?["items"].take()),
-        is_spread,
-    )
-    .await?;
-    let (hosts, requests) = ([&first, &second], [json!({"path": "/a"}), json!({"path": "/b"})]);
-    let set = format!("credential set api --tenant demo oauth2 client_id=forebay token_url={issuer}/token");
-    let for_user = format!("{set} authorize_url={issuer}/auth?prompt=consent scopes=openid,offline_access");
-    assert!(cli(&first, &for_user, CLIENT_SECRET).await?.contains("needs_authorization"));
-    provider.authorize(&second).await?;
-
-    for event in try_join_all((0..200).map(|key| start_flow(hosts[key % 2], key, &requests))).await? {
-        assert_eq!(results(&first, &event).await?, ["200 "; 2]);
-    }
-    let stats = provider.stats().await?;
-    assert!(stats["errors"] == 0 && stats["revoked"] == 0 && stats["refresh_token"].as_u64() >= Some(3), "{stats}");
-    for host in hosts {
-        let sent =
-            host.admin().metric(r#"forebay_publish_attempts_total{destination="api",outcome="published"}"#).await?;
-        assert!(sent > Some(0.0), "both hosts should have used the credential");
-    }
-
-    assert!(first.sink.received().is_empty(), "a first authorization is not an incident");
-    get(provider.address, "/withdraw").await?;
-    let token_expired = async || {
-        let status = first.admin().get("/api/v1/credentials/api?tenant=demo").await?;
-        let now = forebay_platform::env::Env::system().now().to_string();
-        Ok(status["expires_at"].as_str() < Some(now.as_str()))
-    };
-    wait::until("the access token expires", token_expired, |expired| *expired).await?;
-    let held = start_flow(&first, 0, &requests).await?;
-    assert_held(&hosts, "forebay credential authorize api --tenant demo").await?;
-    let events = wait::until("the operator is told", async || Ok(first.sink.received()), |all| !all.is_empty()).await?;
-    let event: Value = serde_json::from_slice(&events[0].body)?;
-    assert_eq!(event["type"], "forebay.credential.needs_authorization");
-    assert_eq!(event["data"]["items"][0]["credential"], "api");
-    provider.authorize(&first).await?;
-    assert_eq!(results(&first, &held).await?, ["200 "; 2]);
-    assert_eq!(provider.stats().await?["errors"], 1, "a revoked grant is tried once");
-
-    cli(&first, &set, CLIENT_SECRET).await?;
-    assert!(cli(&second, "credential show", "").await?.contains("ready"));
-    assert_eq!(results(&first, &start_flow(&first, 0, &requests).await?).await?, ["200 "; 2]);
-    assert_eq!(provider.stats().await?["client_credentials"], 1);
-    assert!(first.sink.received().iter().all(|request| request.id == events[0].id), "both hosts sent an event");
-    Ok(())
-}
-
 #[tokio::test]
 async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
     let host = Harness::start_with(&[], "[intake]\npublic_url = 'https://hooks.example'\n").await?;
@@ -270,6 +192,90 @@ mod smoke {
         for file in [host.deployment.host.data.join("forebay.sqlite"), host.deployment.host.log.clone()] {
             assert!(!String::from_utf8_lossy(&std::fs::read(&file)?).contains(KEY), "{}", file.display());
         }
+        Ok(())
+    }
+}
+
+/// The unit tests of `forebay-tenants` check concurrent refreshes without waiting for tokens to expire.
+mod extended {
+    use super::*;
+
+    // CRD-5, CRD-6, CRD-8, OBS-7
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs mariadb node oauth"]
+    async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()> {
+        let provider = Provider::start().await?;
+        let (server, issuer) = (DatabaseServer::start(Product::MariaDb)?, format!("http://{}", provider.address));
+        // The rate limit stretches the flows over several token lifetimes.
+        let settings = format!(
+            "[database]\nurl = '{}'\n[store]\nshards = 4\n\
+             [operational_events]\ndestination = 'notifications'\ninterval_seconds = 1\n\
+             [intake]\npublic_url = 'http://{}'\n\
+             [destinations.api]\nurl = '{issuer}/api'\ncredential = 'api'\nrate_limit = '50/s'\npartitions = 4\n",
+            server.create_database()?,
+            provider.intake
+        );
+        let mut first = Harness::prepare(&["scripted"], &settings).await?;
+        let mut second = Harness::prepare_with_sink(Arc::clone(&first.sink), &["scripted"], &settings)?;
+        first.deployment.host.intake = provider.intake;
+        for host in [&mut first, &mut second] {
+            host.allow_loopback_for_tenants();
+            host.restart().await?;
+        }
+        let is_spread = |shards: &Value| {
+            (1..4).any(|shard| {
+                shards[shard]["owner"] != shards[0]["owner"]
+                    && shards[shard]["owner"].is_string()
+                    && shards[0]["owner"].is_string()
+            })
+        };
+        wait::until(
+            "both hosts own shards",
+            async || Ok(first.admin().get("/api/v1/shards").await?["items"].take()),
+            is_spread,
+        )
+        .await?;
+        let (hosts, requests) = ([&first, &second], [json!({"path": "/a"}), json!({"path": "/b"})]);
+        let set = format!("credential set api --tenant demo oauth2 client_id=forebay token_url={issuer}/token");
+        let for_user = format!("{set} authorize_url={issuer}/auth?prompt=consent scopes=openid,offline_access");
+        assert!(cli(&first, &for_user, CLIENT_SECRET).await?.contains("needs_authorization"));
+        provider.authorize(&second).await?;
+
+        for event in try_join_all((0..200).map(|key| start_flow(hosts[key % 2], key, &requests))).await? {
+            assert_eq!(results(&first, &event).await?, ["200 "; 2]);
+        }
+        let stats = provider.stats().await?;
+        assert!(stats["errors"] == 0 && stats["revoked"] == 0 && stats["refresh_token"].as_u64() >= Some(3), "{stats}");
+        for host in hosts {
+            let sent =
+                host.admin().metric(r#"forebay_publish_attempts_total{destination="api",outcome="published"}"#).await?;
+            assert!(sent > Some(0.0), "both hosts should have used the credential");
+        }
+
+        assert!(first.sink.received().is_empty(), "a first authorization is not an incident");
+        get(provider.address, "/withdraw").await?;
+        let token_expired = async || {
+            let status = first.admin().get("/api/v1/credentials/api?tenant=demo").await?;
+            let now = forebay_platform::env::Env::system().now().to_string();
+            Ok(status["expires_at"].as_str() < Some(now.as_str()))
+        };
+        wait::until("the access token expires", token_expired, |expired| *expired).await?;
+        let held = start_flow(&first, 0, &requests).await?;
+        assert_held(&hosts, "forebay credential authorize api --tenant demo").await?;
+        let events =
+            wait::until("the operator is told", async || Ok(first.sink.received()), |all| !all.is_empty()).await?;
+        let event: Value = serde_json::from_slice(&events[0].body)?;
+        assert_eq!(event["type"], "forebay.credential.needs_authorization");
+        assert_eq!(event["data"]["items"][0]["credential"], "api");
+        provider.authorize(&first).await?;
+        assert_eq!(results(&first, &held).await?, ["200 "; 2]);
+        assert_eq!(provider.stats().await?["errors"], 1, "a revoked grant is tried once");
+
+        cli(&first, &set, CLIENT_SECRET).await?;
+        assert!(cli(&second, "credential show", "").await?.contains("ready"));
+        assert_eq!(results(&first, &start_flow(&first, 0, &requests).await?).await?, ["200 "; 2]);
+        assert_eq!(provider.stats().await?["client_credentials"], 1);
+        assert!(first.sink.received().iter().all(|request| request.id == events[0].id), "both hosts sent an event");
         Ok(())
     }
 }

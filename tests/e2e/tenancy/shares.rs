@@ -117,24 +117,6 @@ async fn withheld_bodies_hold_no_request_permits() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-7
-#[tokio::test(flavor = "multi_thread")]
-async fn unanswered_names_do_not_fail_other_deliveries() -> anyhow::Result<()> {
-    let mut harness = prepare(&[], "").await?;
-    let resolver = unanswered_resolver(harness.deployment.path())?;
-    harness.deployment.host.env.push(("LD_PRELOAD", resolver.display().to_string()));
-    harness.restart().await?;
-    let attack = async |number| {
-        let tenant = create_tenant(&harness, &format!("t{number}")).await?;
-        let settings = |name| json!({"url": format!("http://n{name}.t{number}.unanswered.test/"), "deadline_ms": 100});
-        send_to_each(&tenant, (0..DESTINATIONS).map(settings).collect()).await
-    };
-    try_join_all((0..16).map(attack)).await?;
-    let settings = json!({"url": format!("http://localhost:{}/", harness.sink.address().port())});
-    assert_eq!(send_to_each(&create_tenant(&harness, "quiet").await?, vec![settings]).await?, ["published"]);
-    Ok(())
-}
-
 // SHR-5
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_to_many_hosts_are_kept_alive() -> anyhow::Result<()> {
@@ -149,4 +131,28 @@ async fn connections_to_many_hosts_are_kept_alive() -> anyhow::Result<()> {
     try_join_all(receivers.chunks(DESTINATIONS).enumerate().map(send)).await?;
     let admin = harness.deployment.host.admin;
     wait_for_gauge(admin, "forebay_publish_channels", |channels| channels >= receivers.len() as f64).await
+}
+
+/// A unit test of `forebay-platform` counts the threads that such lookups hold.
+mod extended {
+    use super::*;
+
+    // SHR-7
+    #[tokio::test(flavor = "multi_thread")]
+    async fn unanswered_names_do_not_fail_other_deliveries() -> anyhow::Result<()> {
+        let mut harness = prepare(&[], "").await?;
+        let resolver = unanswered_resolver(harness.deployment.path())?;
+        harness.deployment.host.env.push(("LD_PRELOAD", resolver.display().to_string()));
+        harness.restart().await?;
+        let attack = async |number| {
+            let tenant = create_tenant(&harness, &format!("t{number}")).await?;
+            let settings =
+                |name| json!({"url": format!("http://n{name}.t{number}.unanswered.test/"), "deadline_ms": 100});
+            send_to_each(&tenant, (0..DESTINATIONS).map(settings).collect()).await
+        };
+        try_join_all((0..16).map(attack)).await?;
+        let settings = json!({"url": format!("http://localhost:{}/", harness.sink.address().port())});
+        assert_eq!(send_to_each(&create_tenant(&harness, "quiet").await?, vec![settings]).await?, ["published"]);
+        Ok(())
+    }
 }

@@ -61,23 +61,8 @@ impl TestEnv {
     }
 }
 
-// STP-11, STP-16
-#[tokio::test(flavor = "multi_thread")]
-async fn run_behind_a_backlog_is_replayed_at_most_once() -> anyhow::Result<()> {
-    let runs = size("FOREBAY_BACKLOG_RUNS", 300)?;
-    let env = TestEnv::with_limit(8, "[memory]\nresident_mib = 32").await?;
-    let latch = env.hold("/sink/loop/0/ok");
-    env.start_backlog("interactive", runs, &repeat("loop", 5, &["sink"])).await?;
-    latch.open();
-    env.await_runs("succeeded", runs).await?;
-    let replays = env.resumptions("scripted", "replay").await?;
-    assert!(replays <= runs as f64, "{replays} replays");
-    assert_eq!(env.sent("/sink/").0, 5 * runs);
-    Ok(())
-}
-
 // QCL-7, STP-2
-#[apply(one_and_two_hosts)]
+#[apply(per_host_rule)]
 #[tokio::test(flavor = "multi_thread")]
 async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -> anyhow::Result<()> {
     const LIMIT: usize = 2;
@@ -99,7 +84,7 @@ async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -
 }
 
 // STP-16
-#[apply(one_and_two_hosts)]
+#[apply(per_host_rule)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_run_and_message_get_in_within_one_turn_of_each_long_run() -> anyhow::Result<()> {
     const LONG_RUNS: usize = 3;
@@ -153,4 +138,24 @@ async fn limit_follows_the_api_and_says_why() -> anyhow::Result<()> {
     let shown = env.forebay("lane show demo/api1").await?;
     assert!(shown.contains("lowered because the destination refused requests"), "{shown}");
     Ok(())
+}
+
+/// The timeline's unit tests check the order of turns, from which this follows.
+mod extended {
+    use super::*;
+
+    // STP-11, STP-16
+    #[tokio::test(flavor = "multi_thread")]
+    async fn run_behind_a_backlog_is_replayed_at_most_once() -> anyhow::Result<()> {
+        let runs = size("FOREBAY_BACKLOG_RUNS", 300)?;
+        let env = TestEnv::with_limit(8, "[memory]\nresident_mib = 32").await?;
+        let latch = env.hold("/sink/loop/0/ok");
+        env.start_backlog("interactive", runs, &repeat("loop", 5, &["sink"])).await?;
+        latch.open();
+        env.await_runs("succeeded", runs).await?;
+        let replays = env.resumptions("scripted", "replay").await?;
+        assert!(replays <= runs as f64, "{replays} replays");
+        assert_eq!(env.sent("/sink/").0, 5 * runs);
+        Ok(())
+    }
 }

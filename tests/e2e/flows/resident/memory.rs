@@ -15,41 +15,6 @@ fn large_reply() -> Reply {
 
 // GST-13
 #[tokio::test(flavor = "multi_thread")]
-async fn flows_that_allocate_without_end_fail_and_leave_the_host_and_others_alone() -> anyhow::Result<()> {
-    const FLOWS: u64 = 64;
-    // This is the default budget of a host with 512 MiB.
-    let mut env = TestEnv::with_defaults("[memory]\nguests_mib = 128\n[inbound]\nfailures_max = 1").await?;
-    let hostile = PackFile::parse(&std::fs::read(paths::pack("hostile"))?)?;
-    let manifest = hostile.manifest_text.replace("memory_mib = 16", "memory_mib = 64");
-    let path = env.harness.deployment.path().join("greedy.fpk");
-    std::fs::write(&path, PackFile::encode(&manifest, &hostile.component)?)?;
-    env.harness.kill().await?;
-    env.harness.deployment.host.packs.push(path);
-    env.harness.restart().await?;
-    let before = memory_mib(&env, "VmRSS")?;
-
-    // All of them are claimed at once when the tenant is enabled.
-    env.forebay("tenant set demo --state suspended").await?;
-    let intake = env.harness.deployment.host.intake;
-    let mut events = Vec::new();
-    for number in 0..FLOWS {
-        let body = json!({"do": "allocate", "number": number});
-        events.extend(event_ids(&forebay_testkit::http::post(intake, "/in/demo/hostile", &body).await?)?);
-    }
-    env.forebay("tenant set demo --state active").await?;
-    assert_eq!(env.run("k", repeat("other", 5, &["api"])).await?, ["5"]);
-    for event in &events {
-        let run = env.finished(event, 0).await?;
-        assert!(run["status"] == "failed" && run.to_string().contains("needs more than 64 MiB"), "{run}");
-    }
-    // The budget, one guest's limit, and the stacks and pool slots of the instances.
-    let growth = memory_mib(&env, "VmHWM")? - before;
-    assert!(growth <= 128 + 64 + 2 * FLOWS, "{growth} MiB");
-    Ok(())
-}
-
-// GST-13
-#[tokio::test(flavor = "multi_thread")]
 async fn runs_that_grow_before_they_end_leave_no_more_than_the_budget_in_the_pool() -> anyhow::Result<()> {
     const RUNS: usize = 100;
     const BUDGET_MIB: u64 = 128;
@@ -98,4 +63,44 @@ async fn large_responses_that_arrive_together_wait_for_memory() -> anyhow::Resul
     let growth = memory_mib(&env, "VmHWM")? - before;
     assert!(growth < 257, "{growth} MiB");
     Ok(())
+}
+
+/// The unit tests of `forebay-wasm` check the budget without filling gigabytes.
+mod extended {
+    use super::*;
+
+    // GST-13
+    #[tokio::test(flavor = "multi_thread")]
+    async fn flows_that_allocate_without_end_fail_and_leave_the_host_and_others_alone() -> anyhow::Result<()> {
+        const FLOWS: u64 = 64;
+        // This is the default budget of a host with 512 MiB.
+        let mut env = TestEnv::with_defaults("[memory]\nguests_mib = 128\n[inbound]\nfailures_max = 1").await?;
+        let hostile = PackFile::parse(&std::fs::read(paths::pack("hostile"))?)?;
+        let manifest = hostile.manifest_text.replace("memory_mib = 16", "memory_mib = 64");
+        let path = env.harness.deployment.path().join("greedy.fpk");
+        std::fs::write(&path, PackFile::encode(&manifest, &hostile.component)?)?;
+        env.harness.kill().await?;
+        env.harness.deployment.host.packs.push(path);
+        env.harness.restart().await?;
+        let before = memory_mib(&env, "VmRSS")?;
+
+        // All of them are claimed at once when the tenant is enabled.
+        env.forebay("tenant set demo --state suspended").await?;
+        let intake = env.harness.deployment.host.intake;
+        let mut events = Vec::new();
+        for number in 0..FLOWS {
+            let body = json!({"do": "allocate", "number": number});
+            events.extend(event_ids(&forebay_testkit::http::post(intake, "/in/demo/hostile", &body).await?)?);
+        }
+        env.forebay("tenant set demo --state active").await?;
+        assert_eq!(env.run("k", repeat("other", 5, &["api"])).await?, ["5"]);
+        for event in &events {
+            let run = env.finished(event, 0).await?;
+            assert!(run["status"] == "failed" && run.to_string().contains("needs more than 64 MiB"), "{run}");
+        }
+        // The budget, one guest's limit, and the stacks and pool slots of the instances.
+        let growth = memory_mib(&env, "VmHWM")? - before;
+        assert!(growth <= 128 + 64 + 2 * FLOWS, "{growth} MiB");
+        Ok(())
+    }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::super::write_pack;
-use super::{Host, TestEnv, call, child, id, post, wait};
+use super::{Host, TestEnv, call, child, id, post};
 
 impl Host {
     /// Starts a host whose pack has the setting `buggy`.

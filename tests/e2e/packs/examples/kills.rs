@@ -40,13 +40,18 @@ const TYPESCRIPT_EXAMPLES: [(&str, &str); 2] =
 /// `make campaign NAME=flows` raises this.
 const KILLS_DEFAULT: u32 = 4;
 
-// SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, RUN-1, RUN-2, ANS-1, CAN-1, STP-4
-forebay_testkit::on_backends! {
-    [on_sqlite Sqlite, on_postgres Postgres]
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs node"]
-    async fn examples_finish_despite_kills() -> anyhow::Result<()> {
-        run_with_kills().await
+/// In CI, the examples pass their fixtures, and `flows::runs` kills a host under every kind of wait.
+mod extended {
+    use super::*;
+
+    // SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, RUN-1, RUN-2, ANS-1, CAN-1, STP-4
+    forebay_testkit::on_backends! {
+        [on_sqlite Sqlite, on_postgres Postgres]
+        #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "needs node"]
+        async fn examples_finish_despite_kills() -> anyhow::Result<()> {
+            run_with_kills().await
+        }
     }
 }
 

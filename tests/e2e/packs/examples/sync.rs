@@ -147,25 +147,30 @@ impl ContactSync {
     }
 }
 
-// REC-1, CHD-4, TMR-3, STP-4
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn contacts_converge_despite_kills_edits_and_a_failed_run() -> anyhow::Result<()> {
-    let mut sync = ContactSync::start(330, |apis| apis.fails_next_crm_write = true).await?;
-    // The first round ends with a run that has created contacts and not recorded them. The second one finds them.
-    for _ in 0..4 {
-        sync.kill_after(1..5).await?;
-    }
-    assert!(sync.round(1).await?.is_in_sync);
+/// In CI, the example passes its fixtures, and `flows::feed` kills hosts that write records.
+mod extended {
+    use super::*;
 
-    sync.apis().edits_per_request = 8;
-    for _ in 0..12 {
-        sync.kill_after(1..8).await?;
+    // REC-1, CHD-4, TMR-3, STP-4
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn contacts_converge_despite_kills_edits_and_a_failed_run() -> anyhow::Result<()> {
+        let mut sync = ContactSync::start(330, |apis| apis.fails_next_crm_write = true).await?;
+        // The first round ends with a run that has created contacts and not recorded them. The second one finds them.
+        for _ in 0..4 {
+            sync.kill_after(1..5).await?;
+        }
+        assert!(sync.round(1).await?.is_in_sync);
+
+        sync.apis().edits_per_request = 8;
+        for _ in 0..12 {
+            sync.kill_after(1..8).await?;
+        }
+        sync.apis().edits_per_request = 0;
+        let current = sync.apis().rounds.len();
+        assert!(sync.round(current + 1).await?.is_in_sync);
+        sync.assert_idle(current + 2).await?;
+        assert_eq!(sync.runs().await?.iter().filter(|run| run["status"] != "succeeded").count(), 1);
+        Ok(())
     }
-    sync.apis().edits_per_request = 0;
-    let current = sync.apis().rounds.len();
-    assert!(sync.round(current + 1).await?.is_in_sync);
-    sync.assert_idle(current + 2).await?;
-    assert_eq!(sync.runs().await?.iter().filter(|run| run["status"] != "succeeded").count(), 1);
-    Ok(())
 }

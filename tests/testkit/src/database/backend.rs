@@ -207,6 +207,8 @@ macro_rules! postgres_and_pgbouncer {
 }
 
 /// Expands a `#[tokio::test]` function into a module with one test for each listed backend.
+///
+/// The tests of the backends that follow `; extended:` are in a further module of that name.
 #[macro_export]
 macro_rules! on_backends {
     ($backends:tt #[tokio::test] $($test:tt)*) => {
@@ -233,6 +235,17 @@ macro_rules! on_backends {
     (@builder (flavor = "current_thread")) => { tokio::runtime::Builder::new_current_thread() };
     (@builder (flavor = "multi_thread" $(, worker_threads = $count:literal)?)) => {
         tokio::runtime::Builder::new_multi_thread()$(.worker_threads($count))?
+    };
+    (@module [$($test:ident $backend:ident),*; extended: $($other_test:ident $other:ident),*] $name:ident $reason:tt) => {
+        mod $name {
+            use super::$name;
+
+            $($crate::backend_test! { $test $backend $name $reason })*
+
+            mod extended {
+                $($crate::backend_test! { $other_test $other $name $reason })*
+            }
+        }
     };
     (@module [$($test:ident $backend:ident),*] $name:ident $reason:tt) => {
         mod $name {
