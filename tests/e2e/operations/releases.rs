@@ -53,7 +53,6 @@ fn read_database(release: &Path, product: Option<Product>) -> anyhow::Result<rel
     release::read_archive(&database_archive(release, product), &archive_prefix(release)?)
 }
 
-// COM-2
 async fn finish_databases(product: Option<Product>) -> anyhow::Result<()> {
     for release in release::directories() {
         let files = read_database(&release, product)?;
@@ -134,6 +133,7 @@ mod smoke {
 
     forebay_testkit::on_backends! {
         [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
+        // COM-2
         #[tokio::test(flavor = "multi_thread")]
         async fn database_is_opened_and_finished() -> anyhow::Result<()> {
             finish_databases(Backend::current().product()).await

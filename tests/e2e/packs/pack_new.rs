@@ -53,6 +53,7 @@ async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
     Ok(())
 }
 
+// GST-12
 #[test]
 #[ignore = "needs node"]
 fn new_typescript_pack_passes_its_tests() -> anyhow::Result<()> {
@@ -92,7 +93,6 @@ test("assertion", () => {
 });
 "#;
 
-// GST-12
 fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
     // Like real clients, this one uses `fetch` only outside Node.js.
     let vendor = pack.join("node_modules/vendor");
