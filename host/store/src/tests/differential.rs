@@ -94,14 +94,20 @@ fn env_u64(name: &str, default: u64) -> u64 {
     value.parse().unwrap_or_else(|_| panic!("{name} is not a number: {value}"))
 }
 
-// ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
-#[apply(only_postgres)]
-#[tokio::test]
-async fn engines_agree_after_every_step() {
-    compare_histories().await;
+/// Like `server_dialects`, with only one of them in CI.
+macro_rules! compared_dialects {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! {
+            [on_postgres Postgres; extended: on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_pgbouncer PgBouncer,
+             on_oceanbase OceanBase, on_external External] $($test)*
+        }
+    };
 }
 
-async fn compare_histories() {
+// ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
+#[apply(compared_dialects)]
+#[tokio::test]
+async fn engines_agree_after_every_step() {
     // A history is slow, so only one server gets a second one by default.
     let is_reference = matches!(Backend::current(), Backend::MariaDb);
     let histories = env_u64("FOREBAY_DIFFERENTIAL_HISTORIES", if is_reference { 2 } else { 1 });
@@ -151,21 +157,6 @@ const OUTCOME_CHECK_INTERVAL: usize = 1_000;
 
 mod extended {
     use super::*;
-
-    macro_rules! dialects_but_postgres {
-        ($($test:tt)*) => {
-            forebay_testkit::on_backends! {
-                [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_pgbouncer PgBouncer, on_oceanbase OceanBase,
-                 on_external External] $($test)*
-            }
-        };
-    }
-
-    #[apply(dialects_but_postgres)]
-    #[tokio::test]
-    async fn engines_agree_after_every_step() {
-        compare_histories().await;
-    }
 
     #[tokio::test]
     async fn histories_cover_every_outcome() {
