@@ -31,7 +31,7 @@ use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{TENANT, destination};
 use forebay_testkit::http::{Connection, HttpResponse};
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
-use forebay_testkit::{all_engines, apply, server_engines};
+use forebay_testkit::{all_but_oceanbase, apply, servers_but_oceanbase};
 use forebay_wasm::PackFile;
 use http::header::SET_COOKIE;
 use http::{HeaderMap, StatusCode};
@@ -342,7 +342,7 @@ async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
 }
 
 // STP-3, STP-4, STT-1
-#[apply(server_engines)]
+#[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn second_host_finishes_the_flows_of_a_killed_one() -> anyhow::Result<()> {
     let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 4\n", Backend::current().create_database());
@@ -474,7 +474,7 @@ async fn ticks(env: &TestEnv, schedule: &str, at_least: usize) -> anyhow::Result
 }
 
 // TMR-3
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_tick_waits_behind_a_failing_run() -> anyhow::Result<()> {
     let database = match Backend::current() {

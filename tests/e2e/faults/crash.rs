@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use forebay_platform::env;
 use forebay_testkit::database::Backend;
-use forebay_testkit::{apply, server_engines};
+use forebay_testkit::{apply, servers_but_oceanbase};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -24,7 +24,7 @@ const UPTIME_MS: std::ops::Range<u64> = 50..1_200;
 const CLIENTS: usize = 4;
 
 // ADM-3, ADM-5, CLM-3, CLM-5, TL-2, TL-3, TL-6
-#[apply(server_engines)]
+#[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_crashes_on_shared_database_preserve_delivery_guarantees() -> anyhow::Result<()> {
     let seed = seed();

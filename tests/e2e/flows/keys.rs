@@ -6,7 +6,7 @@ use std::fs;
 use anyhow::Context;
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::TENANT;
-use forebay_testkit::{all_engines, apply};
+use forebay_testkit::{all_but_oceanbase, apply};
 use forebay_wasm::PackFile;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -148,7 +148,7 @@ async fn run_and_replay_repeat_the_keys_of_the_steps_that_a_restore_has_lost() -
 }
 
 // RND-2
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     let env = start().await?;

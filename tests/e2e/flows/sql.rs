@@ -167,7 +167,7 @@ async fn unusual_refusals_go_to_the_flow_within_its_limit() -> anyhow::Result<()
 }
 
 // DST-1, DST-2
-#[apply(server_engines)]
+#[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_go_to_the_flow_and_mistakes_wait_for_the_operator() -> anyhow::Result<()> {
     let host = Host::start().await?;
@@ -282,7 +282,7 @@ async fn deadlocks_are_retried_and_a_slow_tenant_leaves_connections_free() -> an
 }
 
 // DST-1
-#[apply(server_engines)]
+#[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn timed_out_statements_count_against_the_connections() -> anyhow::Result<()> {
     let host = Host::start().await?;

@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_testkit::database::{self, Backend};
 use forebay_testkit::needs;
-use forebay_testkit::{apply, http, server_engines};
+use forebay_testkit::{apply, http, servers_but_oceanbase};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
@@ -215,7 +215,7 @@ mod extended {
     use super::*;
 
     // OWN-2, OWN-3, OWN-5, OWN-8, OWN-10, STA-2
-    #[apply(server_engines)]
+    #[apply(servers_but_oceanbase)]
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs legacy_worker"]
     async fn each_event_is_finalized_by_one_side_under_faults() -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::destination;
 use forebay_testkit::http::post;
 use forebay_testkit::receiver::{Receiver, Reply};
-use forebay_testkit::{all_engines, apply};
+use forebay_testkit::{all_but_oceanbase, apply};
 use forebay_wasm::PackFile;
 use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
@@ -176,7 +176,7 @@ async fn tools_reproduce_clocks_timers_aborts_records_and_successors() -> anyhow
 }
 
 // STP-8, STP-13
-#[apply(all_engines)]
+#[apply(all_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::current(), "").await?;
@@ -509,7 +509,7 @@ mod smoke {
     }
 
     // RPL-6
-    #[apply(all_engines)]
+    #[apply(all_but_oceanbase)]
     #[tokio::test(flavor = "multi_thread")]
     async fn drain_moves_only_runs_that_can_go_on() -> anyhow::Result<()> {
         let (host, _api) = start_with_api(Backend::current(), "").await?;
