@@ -101,7 +101,9 @@ test-sdk: build ## Test the Rust and TypeScript SDKs
 	cd guest-examples && cargo test --locked --workspace --quiet --target-dir $(FOREBAY_GUEST_TARGET_DIR)
 	@if $(call provides,node); then sdk/typescript/test/run; fi
 
+# See `crates_target_directory` in host/builder/src/testing.rs.
 .PHONY: test-crates
+test-crates: FOREBAY_GUEST_TARGET_DIR = $(CARGO_TARGET_DIR)/guests
 test-crates: build ## Use common crates and API clients in Rust packs
 	@.ci/setup packs
 	for pack in tests/packs/crates guest-examples/refund-bot-rust; do forebay pack test $$pack; done

@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
+use super::prebuilt_example;
 use crate::support::harness::create_data_directory;
 use crate::support::{paths, programs, wait};
 
@@ -36,13 +37,7 @@ impl Session {
         let log_file = std::fs::File::create(&output)?;
         let mut command = Command::from(programs::forebay(dir, &["dev", &pack.to_string_lossy()]));
         command.args(extra_args);
-        // An example's directory is shared with other tests.
-        let data = if pack.is_absolute() {
-            command.args(["--data", "dev-data"]);
-            dir.join("dev-data")
-        } else {
-            dir.join(pack).join(".forebay")
-        };
+        let data = dir.join(pack).join(".forebay");
         if !data.exists() {
             create_data_directory(&data)?;
         }
@@ -263,7 +258,7 @@ async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_serves_reads_from_fixtures() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let hubspot = paths::root().join("guest-examples/hubspot").canonicalize()?;
+    let hubspot = prebuilt_example("hubspot", dir.path())?;
     let mut session = Session::start_with_pack(&hubspot, dir.path(), &["--send", "contacts"])?;
     session.wait_for_output("ada@example.com", 1).await?;
     session.send_line("throttled").await?;
@@ -274,7 +269,8 @@ async fn dev_serves_reads_from_fixtures() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_repeats_a_scenario_from_fresh_state() -> anyhow::Result<()> {
-    let (dir, bot) = (tempfile::tempdir()?, paths::root().join("guest-examples/pr-bot"));
+    let dir = tempfile::tempdir()?;
+    let bot = prebuilt_example("pr-bot", dir.path())?;
     let expected = std::fs::read_to_string(bot.join("fixtures/opened_pushed_closed.expected.json"))?;
     let mut session = Session::start_with_pack(&bot, dir.path(), &["--send", "opened_pushed_closed"])?;
     session.wait_for_output(expected.trim_end(), 1).await?;
@@ -286,11 +282,12 @@ async fn dev_repeats_a_scenario_from_fresh_state() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_with_a_configuration_sends_real_steps() -> anyhow::Result<()> {
-    let (sink, bot) = (Sink::start().await?, paths::root().join("guest-examples/pr-bot"));
+    let sink = Sink::start().await?;
     let settings = format!("{LOOPBACK_ALLOWED}{}", destination("forge", sink.address(), ""));
     let deployment = Deployment::new(paths::binary(), Vec::new(), &settings)?;
     sink.set_reply(Reply::Status(http::StatusCode::NOT_FOUND));
     let args = ["--config", "forebay.toml", "--secrets", "secrets", "--send", "opened_pushed_closed"];
+    let bot = prebuilt_example("pr-bot", deployment.path())?;
     let session = Session::start_with_pack(&bot, deployment.path(), &args)?;
     // The first flow dies, which must not block the second one of the same source.
     session.wait_for_output("step 0 to forge: GET /repos/octo/hello/", 2).await?;

@@ -6,6 +6,7 @@ use std::process::Output;
 use forebay_testkit::needs;
 use serde_json::Value;
 
+use super::prebuilt_example;
 use crate::support::harness::{Harness, event_ids, signed};
 use crate::support::{paths, programs, wait};
 
@@ -136,11 +137,13 @@ fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn rust_examples_pass_their_fixtures() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
     // Its clients take minutes to compile, so `make test-crates` tests it.
-    examples_with("src/lib.rs")?
-        .iter()
-        .filter(|name| *name != "refund-bot-rust")
-        .try_for_each(|name| test_example(name))
+    for name in examples_with("src/lib.rs")?.iter().filter(|name| *name != "refund-bot-rust") {
+        let output = forebay(&prebuilt_example(name, dir.path())?, &["pack", "test"]);
+        assert!(output.status.success(), "{name}: {output:?}");
+    }
+    Ok(())
 }
 
 /// The example that uses Octokit and Stripe's client.

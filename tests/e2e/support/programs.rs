@@ -13,18 +13,13 @@ pub(crate) fn deployment_tool(name: &str) -> anyhow::Result<PathBuf> {
     needs::program("deployment", name).or_else(|_| needs::file("deployment", Path::new("deploy-tools/bin").join(name)))
 }
 
-/// Returns a command that runs `forebay` in `dir`, to work on the example packs or on a new one.
+/// Returns a command that runs `forebay` in `dir`, to work on a new pack or on an example in TypeScript.
 ///
-/// All builds share a target directory. New Rust packs get their own optimization level, which builds faster and keeps
-/// their dependencies apart from those of the examples. Cargo would otherwise rebuild these each time that a test of
-/// one kind follows a test of the other, because only their `--remap-path-prefix` flags differ.
+/// All builds share a target directory. Rust packs are barely optimized, which builds faster.
 pub(crate) fn forebay(dir: &Path, args: &[&str]) -> std::process::Command {
     let mut command = std::process::Command::new(paths::binary());
     command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
-    command.env("CARGO_PROFILE_RELEASE_LTO", "off");
-    if !args.iter().any(|argument| Path::new(argument).starts_with(paths::root().join("guest-examples"))) {
-        command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1");
-    }
+    command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1").env("CARGO_PROFILE_RELEASE_LTO", "off");
     command
 }
 
