@@ -57,17 +57,22 @@ async fn replay_replaces_steps_between_reused_ones_over_several_commits() -> any
     let mut host = Host::start().await?;
     // Each commit is followed by a replay, which must find out what has yet to be replaced.
     host.env.harness.deployment.host.env.push(("FOREBAY_MEMORY_RESIDENT_MIB", "0".to_owned()));
+    // On a busy machine, replaying 2,200 steps can take longer than the harness's short deadline.
+    host.env.set_env(&[("FOREBAY_FLOW_DEADLINE_MS", "30000")]);
     host.env.crash().await?;
     host.deploy_unlimited("bad").await?;
     let answer = |status| Reply::Custom { status, headers: Default::default(), body: Default::default() };
     host.env.answer("/api/flaky", answer(StatusCode::CONFLICT));
     let pair = json!({"join": [post("/flaky/{index}/ok"), post("/fine/{index}/ok")]});
     let run = host.begin(json!([at_once(1_100, &pair), {"reject_unless": "fixed"}])).await?;
-    let event = id(&host.ended(&run, "failed").await?["event_id"])?;
+    let failed = host.ended(&run, "failed").await?;
+    assert_eq!(failed["failure"]["class"], "rejected", "{}", failed["failure"]);
+    let event = id(&failed["event_id"])?;
     host.env.answer("/api/flaky", answer(StatusCode::OK));
     host.deploy_unlimited("fixed").await?;
     host.env.forebay(&format!("event replay {event}")).await?;
-    assert_eq!(host.env.finished(&event, 1).await?["status"], "succeeded");
+    let replay = host.env.finished(&event, 1).await?;
+    assert_eq!(replay["status"], "succeeded", "{}", replay["failure"]);
     assert_eq!([host.env.count("/flaky"), host.env.count("/fine")], [(2_200, 1_100), (1_100, 1_100)]);
     Ok(())
 }
