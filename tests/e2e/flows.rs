@@ -299,6 +299,8 @@ impl TestEnv {
     async fn try_forebay(&self, arguments: &str) -> anyhow::Result<Output> {
         let url = format!("http://{}", self.harness.deployment.host.admin);
         let mut command = Command::new(paths::binary());
+        // There, `pack test` finds the pack already compiled.
+        command.env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
         Ok(command.args(arguments.split(' ')).env("FOREBAY_ADMIN_URL", url).output().await?)
     }
 

@@ -18,7 +18,10 @@ fn prebuilt_example(name: &str, parent: &Path) -> anyhow::Result<PathBuf> {
     let pack = forebay_builder::testing::example(name);
     let dir = parent.join(name);
     std::fs::create_dir(&dir)?;
-    let manifest = pack.manifest_text.replace("[build]\nkind = \"rust\"\n", "");
+    let mut manifest = pack.manifest_text;
+    for rule in ["[build]\nkind = \"rust\"", "[build]\nkind = \"typescript\"", "build = { kind = \"typescript\" }"] {
+        manifest = manifest.replace(rule, "");
+    }
     std::fs::write(dir.join("pack.toml"), format!("{manifest}\n[build]\nkind = 'component'\n"))?;
     std::fs::write(dir.join("component.wasm"), pack.component)?;
     std::fs::create_dir(dir.join("fixtures"))?;

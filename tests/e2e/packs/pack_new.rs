@@ -146,21 +146,16 @@ fn rust_examples_pass_their_fixtures() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The example that uses Octokit and Stripe's client.
-const VENDORS_EXAMPLE: &str = "refund-bot";
-
+/// Some of them use the unmodified clients of vendors, such as Octokit and Stripe's.
 #[test]
 #[ignore = "needs node"]
-fn vendors_clients_run_unmodified() -> anyhow::Result<()> {
-    needs::declared("node");
-    test_example(VENDORS_EXAMPLE)
-}
-
-#[test]
-#[ignore = "needs node"]
-fn other_typescript_examples_pass_their_fixtures() -> anyhow::Result<()> {
-    needs::declared("node");
-    examples_with("src/pack.ts")?.iter().filter(|name| *name != VENDORS_EXAMPLE).try_for_each(|name| test_example(name))
+fn typescript_examples_pass_their_fixtures() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    for name in examples_with("src/pack.ts")? {
+        let output = forebay(&prebuilt_example(&name, dir.path())?, &["pack", "test"]);
+        assert!(output.status.success(), "{name}: {output:?}");
+    }
+    Ok(())
 }
 
 /// Returns the names of the examples that have this source file.
@@ -176,11 +171,21 @@ fn examples_with(source_file: &str) -> anyhow::Result<Vec<String>> {
     Ok(names)
 }
 
-fn test_example(name: &str) -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    let example = paths::root().join("guest-examples").join(name);
-    forebay_builder::testing::install_packages(&example);
-    let output = forebay(dir.path(), &["pack", "test", &example.to_string_lossy(), "--output", "tested.fpk"]);
-    assert!(output.status.success(), "{name}: {output:?}");
-    Ok(())
+/// Unit tests are a second pack to build and compile. CI runs those of a new project.
+mod extended {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs node"]
+    fn typescript_examples_pass_their_unit_tests() -> anyhow::Result<()> {
+        needs::declared("node");
+        let dir = tempfile::tempdir()?;
+        for name in examples_with("src/pack.test.ts")? {
+            let example = paths::root().join("guest-examples").join(&name);
+            forebay_builder::testing::install_packages(&example);
+            let output = forebay(dir.path(), &["pack", "test", &example.to_string_lossy(), "--output", "tested.fpk"]);
+            assert!(output.status.success(), "{name}: {output:?}");
+        }
+        Ok(())
+    }
 }

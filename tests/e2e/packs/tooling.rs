@@ -20,6 +20,8 @@ use crate::support::{paths, wait};
 
 async fn cli(host: &Harness, line: &str) -> anyhow::Result<String> {
     let mut command = Command::new(paths::binary());
+    // There, `pack test` finds the pack already compiled.
+    command.env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
     command.args(line.split(' ')).env("FOREBAY_ADMIN_URL", format!("http://{}", host.deployment.host.admin));
     let output = command.current_dir(host.deployment.path()).output().await?;
     ensure!(output.status.success(), "{line}: {output:?}");
