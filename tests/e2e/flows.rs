@@ -49,13 +49,14 @@ macro_rules! one_and_two_hosts {
 }
 use one_and_two_hosts;
 
-/// Like [`one_and_two_hosts`], for a rule that each host applies by itself. CI runs only the test with one host.
-macro_rules! per_host_rule {
+/// Like [`one_and_two_hosts`], but leaves the servers to `make test-all`. This suits a rule that each host applies by
+/// itself, or whose statements another test runs on a server.
+macro_rules! one_host_in_ci {
     ($($test:tt)*) => {
         forebay_testkit::on_backends! { [on_sqlite Sqlite; extended: on_mariadb MariaDb, on_postgres Postgres] $($test)* }
     };
 }
-use per_host_rule;
+use one_host_in_ci;
 
 use crate::support::browser::Browser;
 use crate::support::harness::{Harness, event_ids};

@@ -35,7 +35,7 @@ impl TestEnv {
 }
 
 // OBS-1, OBS-4
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn due_messages_are_counted_by_reason_without_future_ones() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "ordering = 'exact'\nin_flight_messages = 2").await?;
@@ -264,7 +264,7 @@ async fn any_host_says_which_other_lacks_a_destination_or_is_full() -> anyhow::R
 }
 
 // OBS-1
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn stage_timing_covers_a_later_segment_on_every_path() -> anyhow::Result<()> {
     for (residency, budget) in [(Residency::Always, false), (Residency::Always, true), (Residency::Never, false)] {

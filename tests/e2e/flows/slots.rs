@@ -12,7 +12,7 @@ use forebay_wasm::{PackFile, turns_max};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{TestEnv, call, one_and_two_hosts, per_host_rule};
+use super::{TestEnv, call, one_and_two_hosts, one_host_in_ci};
 use crate::support::admin::count;
 use crate::support::harness::event_ids;
 use crate::support::{paths, wait};
@@ -119,7 +119,7 @@ impl TestEnv {
 }
 
 // SCH-6, QCL-6
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
     let settings = &[(SLOTS, "8"), (DEADLINE, "300000")];
@@ -159,7 +159,7 @@ async fn budget_that_hosts_share_counts_every_segment() -> anyhow::Result<()> {
 }
 
 // GST-2
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
     let env = TestEnv::with_packs(&["a"], Entry::Response, &[(DEADLINE, "50")]).await?;
@@ -173,7 +173,7 @@ async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
 }
 
 // SHR-6
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result<()> {
     for entry in ENTRIES {

@@ -167,105 +167,6 @@ fn migrate(url: &str) -> Command {
 
 // SQL-3
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs postgres"]
-async fn logins_agree_with_psql() -> anyhow::Result<()> {
-    let mut comparison = Comparison::start().await?;
-    let socket = comparison.server.ca_file().parent().map(Path::to_owned).context("no directory")?;
-    let mut logins = Vec::new();
-    for mode in MODES {
-        let authority = if mode.starts_with("verify") { "&sslrootcert=ca.pem" } else { "" };
-        for target in ["localhost/encrypted", "localhost/plain", "127.0.0.1/scram"] {
-            logins.push(comparison.compare(&format!("{target}?sslmode={mode}{authority}")).await?);
-        }
-        logins.push(comparison.compare(&format!("/scram?host={}&sslmode={mode}{authority}", socket.display())).await?);
-    }
-    assert_eq!(logins.iter().filter(|login| **login == Login::Refused).count(), 5, "psql: {logins:?}");
-    for (case, expected) in [
-        ("localhost/scram?sslmode=verify-ca", Login::Refused),
-        ("localhost/scram?sslmode=verify-ca&sslrootcert=root.pem", Login::Refused),
-        ("localhost/scram?sslmode=require PGSSLROOTCERT=root.pem", Login::Refused),
-        ("localhost/scram PGSSLMODE=verify-full PGSSLROOTCERT=ca.pem", Login::Encrypted),
-        ("localhost/scram PGSSLMODE=verify-fll", Login::Refused),
-        ("localhost/scram?sslmode=require&channel_binding=require", Login::Encrypted),
-        ("localhost/plain?channel_binding=require", Login::Refused),
-        ("localhost/clear", Login::Encrypted),
-        ("localhost/clear PGCHANNELBINDING=require", Login::Refused),
-        ("localhost/trusted?channel_binding=require", Login::Refused),
-        ("localhost/scram PGGSSENCMODE=require", Login::Refused),
-        ("localhost/certified?sslcert=client.pem&sslkey=client.key", Login::Encrypted),
-        ("localhost/certified", Login::Refused),
-        ("forebay:wrong@localhost/scram", Login::Refused),
-        ("forebay@localhost/scram?passfile=passwords", Login::Encrypted),
-        ("forebay@/ PGHOST=localhost PGDATABASE=scram PGPASSWORD=forebay", Login::Encrypted),
-    ] {
-        assert_eq!(comparison.compare(case).await?, expected, "psql: {case}");
-    }
-    // `psql` has `require_auth` only since version 16. The last cases are where Forebay is stricter on purpose.
-    for (case, expected) in [
-        ("localhost/scram?require_auth=scram-sha-256", Login::Encrypted),
-        ("localhost/trusted?require_auth=!password,!md5", Login::Encrypted),
-        ("localhost/trusted?require_auth=scram-sha-256", Login::Refused),
-        ("localhost/clear?require_auth=!password", Login::Refused),
-        ("localhost/scram?require_auth=scram", Login::Refused),
-        ("localhost/plain?sslmode=prefer&sslrootcert=root.pem", Login::Refused),
-        ("localhost/scram PGSSLCRL=missing.pem", Login::Refused),
-    ] {
-        assert_eq!(comparison.forebay(case).await?, expected, "{case}");
-    }
-    for (case, reason) in [
-        ("localhost/trusted?channel_binding=require", "needs scram-sha-256 over TLS"),
-        ("localhost/clear?require_auth=!password", "which require_auth forbids"),
-    ] {
-        comparison.forebay(case).await?;
-        let stderr = &comparison.stderr;
-        assert!(stderr.contains(reason) && !stderr.contains("error communicating"), "{case}: {stderr}");
-    }
-
-    comparison.server.execute("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.2'")?;
-    comparison.server.kill_and_restart()?;
-    comparison.compare("localhost/scram?sslmode=require PGSSLMINPROTOCOLVERSION=TLSv1.3").await?;
-    comparison.server.execute("ALTER SYSTEM RESET ssl_max_protocol_version")?;
-    comparison.server.kill_and_restart()?;
-    comparison.compare("localhost/scram?sslmode=require PGSSLMINPROTOCOLVERSION=TLSv1.3").await?;
-    assert!(comparison.differences.is_empty(), "{}", comparison.differences);
-    Ok(())
-}
-
-// SQL-3
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs postgres"]
-async fn certificates_are_verified_as_by_psql_except_where_listed() -> anyhow::Result<()> {
-    const TARGET: &str = "db.test/scram?hostaddr=127.0.0.1";
-    let mut comparison = Comparison::start().await?;
-    for verifications in VERIFICATIONS.chunk_by(|first, second| first.0 == second.0) {
-        let (certificate, issuer, ..) = verifications[0];
-        comparison.use_certificate(certificate)?;
-        for &(_, _, mode, with_psql, with_forebay) in verifications {
-            let case = format!("{TARGET}&sslmode={mode}&sslrootcert={issuer}.pem");
-            assert_eq!(comparison.psql(&case).await?, with_psql, "psql: {certificate}: {mode}: {}", comparison.stderr);
-            assert_eq!(comparison.forebay(&case).await?, with_forebay, "{certificate}: {mode}: {}", comparison.stderr);
-            if (with_psql, with_forebay) == (Login::Encrypted, Login::Refused) {
-                assert!(comparison.stderr.contains("reissue it with"), "{certificate}: {}", comparison.stderr);
-            }
-        }
-        for (case, expected) in [
-            (format!("{TARGET}&sslmode=require&channel_binding=require"), Login::Encrypted),
-            (format!("{TARGET}&sslmode=verify-ca&sslrootcert=ca.pem"), Login::Refused),
-            (format!("127.0.0.1/scram?sslmode=verify-full&sslrootcert={issuer}.pem"), Login::Refused),
-        ] {
-            assert_eq!(comparison.compare(&case).await?, expected, "psql: {certificate}: {case}");
-        }
-    }
-    // TLS 1.2 has a signature check of its own, which must accept version 1 too if the mode verifies nothing.
-    comparison.server.execute("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.2'")?;
-    comparison.use_certificate("old")?;
-    assert_eq!(comparison.compare(&format!("{TARGET}&channel_binding=require")).await?, Login::Encrypted);
-    assert!(comparison.differences.is_empty(), "{}", comparison.differences);
-    Ok(())
-}
-
-// SQL-3
-#[tokio::test(flavor = "multi_thread")]
 async fn impostor_does_not_get_the_password() -> anyhow::Result<()> {
     const NO_TLS: &[u8] = b"N";
     const CLEAR_TEXT_PASSWORD: &[u8] = b"R\0\0\0\x08\0\0\0\x03";
@@ -300,4 +201,120 @@ async fn impostor_does_not_get_the_password() -> anyhow::Result<()> {
         assert_eq!(has_leaked, leaks, "{variable}={value}");
     }
     Ok(())
+}
+
+/// These make more than a hundred logins. In CI, the store's tests check passwords and certificates.
+mod extended {
+    use super::*;
+
+    // SQL-3
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs postgres"]
+    async fn logins_agree_with_psql() -> anyhow::Result<()> {
+        let mut comparison = Comparison::start().await?;
+        let socket = comparison.server.ca_file().parent().map(Path::to_owned).context("no directory")?;
+        let mut logins = Vec::new();
+        for mode in MODES {
+            let authority = if mode.starts_with("verify") { "&sslrootcert=ca.pem" } else { "" };
+            for target in ["localhost/encrypted", "localhost/plain", "127.0.0.1/scram"] {
+                logins.push(comparison.compare(&format!("{target}?sslmode={mode}{authority}")).await?);
+            }
+            logins.push(
+                comparison.compare(&format!("/scram?host={}&sslmode={mode}{authority}", socket.display())).await?,
+            );
+        }
+        assert_eq!(logins.iter().filter(|login| **login == Login::Refused).count(), 5, "psql: {logins:?}");
+        for (case, expected) in [
+            ("localhost/scram?sslmode=verify-ca", Login::Refused),
+            ("localhost/scram?sslmode=verify-ca&sslrootcert=root.pem", Login::Refused),
+            ("localhost/scram?sslmode=require PGSSLROOTCERT=root.pem", Login::Refused),
+            ("localhost/scram PGSSLMODE=verify-full PGSSLROOTCERT=ca.pem", Login::Encrypted),
+            ("localhost/scram PGSSLMODE=verify-fll", Login::Refused),
+            ("localhost/scram?sslmode=require&channel_binding=require", Login::Encrypted),
+            ("localhost/plain?channel_binding=require", Login::Refused),
+            ("localhost/clear", Login::Encrypted),
+            ("localhost/clear PGCHANNELBINDING=require", Login::Refused),
+            ("localhost/trusted?channel_binding=require", Login::Refused),
+            ("localhost/scram PGGSSENCMODE=require", Login::Refused),
+            ("localhost/certified?sslcert=client.pem&sslkey=client.key", Login::Encrypted),
+            ("localhost/certified", Login::Refused),
+            ("forebay:wrong@localhost/scram", Login::Refused),
+            ("forebay@localhost/scram?passfile=passwords", Login::Encrypted),
+            ("forebay@/ PGHOST=localhost PGDATABASE=scram PGPASSWORD=forebay", Login::Encrypted),
+        ] {
+            assert_eq!(comparison.compare(case).await?, expected, "psql: {case}");
+        }
+        // `psql` has `require_auth` only since version 16. The last cases are where Forebay is stricter on purpose.
+        for (case, expected) in [
+            ("localhost/scram?require_auth=scram-sha-256", Login::Encrypted),
+            ("localhost/trusted?require_auth=!password,!md5", Login::Encrypted),
+            ("localhost/trusted?require_auth=scram-sha-256", Login::Refused),
+            ("localhost/clear?require_auth=!password", Login::Refused),
+            ("localhost/scram?require_auth=scram", Login::Refused),
+            ("localhost/plain?sslmode=prefer&sslrootcert=root.pem", Login::Refused),
+            ("localhost/scram PGSSLCRL=missing.pem", Login::Refused),
+        ] {
+            assert_eq!(comparison.forebay(case).await?, expected, "{case}");
+        }
+        for (case, reason) in [
+            ("localhost/trusted?channel_binding=require", "needs scram-sha-256 over TLS"),
+            ("localhost/clear?require_auth=!password", "which require_auth forbids"),
+        ] {
+            comparison.forebay(case).await?;
+            let stderr = &comparison.stderr;
+            assert!(stderr.contains(reason) && !stderr.contains("error communicating"), "{case}: {stderr}");
+        }
+
+        comparison.server.execute("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.2'")?;
+        comparison.server.kill_and_restart()?;
+        comparison.compare("localhost/scram?sslmode=require PGSSLMINPROTOCOLVERSION=TLSv1.3").await?;
+        comparison.server.execute("ALTER SYSTEM RESET ssl_max_protocol_version")?;
+        comparison.server.kill_and_restart()?;
+        comparison.compare("localhost/scram?sslmode=require PGSSLMINPROTOCOLVERSION=TLSv1.3").await?;
+        assert!(comparison.differences.is_empty(), "{}", comparison.differences);
+        Ok(())
+    }
+
+    // SQL-3
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs postgres"]
+    async fn certificates_are_verified_as_by_psql_except_where_listed() -> anyhow::Result<()> {
+        const TARGET: &str = "db.test/scram?hostaddr=127.0.0.1";
+        let mut comparison = Comparison::start().await?;
+        for verifications in VERIFICATIONS.chunk_by(|first, second| first.0 == second.0) {
+            let (certificate, issuer, ..) = verifications[0];
+            comparison.use_certificate(certificate)?;
+            for &(_, _, mode, with_psql, with_forebay) in verifications {
+                let case = format!("{TARGET}&sslmode={mode}&sslrootcert={issuer}.pem");
+                assert_eq!(
+                    comparison.psql(&case).await?,
+                    with_psql,
+                    "psql: {certificate}: {mode}: {}",
+                    comparison.stderr
+                );
+                assert_eq!(
+                    comparison.forebay(&case).await?,
+                    with_forebay,
+                    "{certificate}: {mode}: {}",
+                    comparison.stderr
+                );
+                if (with_psql, with_forebay) == (Login::Encrypted, Login::Refused) {
+                    assert!(comparison.stderr.contains("reissue it with"), "{certificate}: {}", comparison.stderr);
+                }
+            }
+            for (case, expected) in [
+                (format!("{TARGET}&sslmode=require&channel_binding=require"), Login::Encrypted),
+                (format!("{TARGET}&sslmode=verify-ca&sslrootcert=ca.pem"), Login::Refused),
+                (format!("127.0.0.1/scram?sslmode=verify-full&sslrootcert={issuer}.pem"), Login::Refused),
+            ] {
+                assert_eq!(comparison.compare(&case).await?, expected, "psql: {certificate}: {case}");
+            }
+        }
+        // TLS 1.2 has a signature check of its own, which must accept version 1 too if the mode verifies nothing.
+        comparison.server.execute("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.2'")?;
+        comparison.use_certificate("old")?;
+        assert_eq!(comparison.compare(&format!("{TARGET}&channel_binding=require")).await?, Login::Encrypted);
+        assert!(comparison.differences.is_empty(), "{}", comparison.differences);
+        Ok(())
+    }
 }

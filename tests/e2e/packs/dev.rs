@@ -156,69 +156,6 @@ fn is_running(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-// GST-6
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs node"]
-async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> anyhow::Result<()> {
-    needs::declared("node");
-    let temporary = tempfile::tempdir()?;
-    let dir = temporary.path();
-    forebay(dir, &["pack", "new", "orders"]);
-    let (source, shared) = (dir.join("orders/src/pack.ts"), dir.join("shared.ts"));
-    std::fs::write(&shared, "export const word = 'hello';")?;
-    replace_in_file(
-        &source,
-        "interface Greeting",
-        &format!("import {{ word }} from {};\ninterface Greeting", json!(shared)),
-    );
-    replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
-    let mut session = Session::start(dir, &[])?;
-    session.wait_for_output("succeeded: hello, world", 1).await?;
-    let bundles = |pid: &u32| {
-        std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command.contains("build.js"))
-    };
-    let bundlers = Vec::from_iter(session.descendants().into_iter().filter(bundles));
-    assert_eq!(bundlers.len(), usize::from(cfg!(target_os = "linux")));
-
-    // An imported file outside the pack gets a syntax error, and then a type error, which is saved by rename.
-    std::fs::write(&shared, "export const word = ;")?;
-    session.wait_for_output("shared.ts:1:20", 1).await?;
-    session.wait_for_output("the previous version keeps serving", 1).await?;
-    std::fs::write(dir.join("saved"), "export const word: number = 'bye';")?;
-    std::fs::rename(dir.join("saved"), &shared)?;
-    session.wait_for_output("succeeded: bye, world", 1).await?;
-    session.wait_for_output("error TS2322", 1).await?;
-
-    // The code and its columns are the same, and so is the file, also when another process builds it.
-    std::fs::write(&shared, "export const word: string = 'bye';")?;
-    session.wait_for_output("orders@2 is active", 2).await?;
-    session.wait_for_output("the types are correct again", 1).await?;
-    assert_eq!(Vec::from_iter(session.descendants().into_iter().filter(bundles)), bundlers);
-    forebay(dir, &["pack", "build", "orders", "--output", "built.fpk"]);
-    assert!(std::fs::read(dir.join("built.fpk"))? == std::fs::read(dir.join("orders/.forebay/dev-0.fpk"))?);
-
-    // An import does not exist yet, and then a tsconfig outside the pack decides what it refers to.
-    std::fs::write(&shared, "export { word } from './later';")?;
-    session.wait_for_output("the previous version keeps serving", 2).await?;
-    std::fs::write(dir.join("later.ts"), "export { word } from 'alias';")?;
-    session.wait_for_output("Could not resolve \"alias\"", 1).await?;
-    for word in ["first", "second"] {
-        std::fs::write(dir.join(format!("{word}.ts")), format!("export const word = '{word}';"))?;
-        let base = json!({"compilerOptions": {"paths": {"alias": [format!("./{word}.ts")]}}});
-        std::fs::write(dir.join("tsconfig.json"), base.to_string())?;
-        if word == "first" {
-            std::fs::write(dir.join("orders/tsconfig.json"), r#"{"extends": "../tsconfig.json"}"#)?;
-        }
-        session.wait_for_output(&format!("succeeded: {word}, world"), 1).await?;
-    }
-
-    let descendants = session.descendants();
-    session.child.kill().await?;
-    let survivors = async || Ok(Vec::from_iter(descendants.iter().copied().filter(|pid| is_running(*pid))));
-    wait::until("the tools have ended", survivors, Vec::is_empty).await?;
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_fixture_error_lists_available_ones() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -390,6 +327,74 @@ mod smoke {
         session.wait_for_output("renamed@1 is active", 1).await?;
         let output = session.interrupt().await?;
         assert_eq!(output.matches("which is in the way of").count(), 1, "{output}");
+        Ok(())
+    }
+}
+
+/// This builds and compiles a pack after each of many edits. In CI, the tutorial edits one under `forebay dev`.
+mod extended {
+    use super::*;
+
+    // GST-6
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> anyhow::Result<()> {
+        needs::declared("node");
+        let temporary = tempfile::tempdir()?;
+        let dir = temporary.path();
+        forebay(dir, &["pack", "new", "orders"]);
+        let (source, shared) = (dir.join("orders/src/pack.ts"), dir.join("shared.ts"));
+        std::fs::write(&shared, "export const word = 'hello';")?;
+        replace_in_file(
+            &source,
+            "interface Greeting",
+            &format!("import {{ word }} from {};\ninterface Greeting", json!(shared)),
+        );
+        replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
+        let mut session = Session::start(dir, &[])?;
+        session.wait_for_output("succeeded: hello, world", 1).await?;
+        let bundles = |pid: &u32| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command.contains("build.js"))
+        };
+        let bundlers = Vec::from_iter(session.descendants().into_iter().filter(bundles));
+        assert_eq!(bundlers.len(), usize::from(cfg!(target_os = "linux")));
+
+        // An imported file outside the pack gets a syntax error, and then a type error, which is saved by rename.
+        std::fs::write(&shared, "export const word = ;")?;
+        session.wait_for_output("shared.ts:1:20", 1).await?;
+        session.wait_for_output("the previous version keeps serving", 1).await?;
+        std::fs::write(dir.join("saved"), "export const word: number = 'bye';")?;
+        std::fs::rename(dir.join("saved"), &shared)?;
+        session.wait_for_output("succeeded: bye, world", 1).await?;
+        session.wait_for_output("error TS2322", 1).await?;
+
+        // The code and its columns are the same, and so is the file, also when another process builds it.
+        std::fs::write(&shared, "export const word: string = 'bye';")?;
+        session.wait_for_output("orders@2 is active", 2).await?;
+        session.wait_for_output("the types are correct again", 1).await?;
+        assert_eq!(Vec::from_iter(session.descendants().into_iter().filter(bundles)), bundlers);
+        forebay(dir, &["pack", "build", "orders", "--output", "built.fpk"]);
+        assert!(std::fs::read(dir.join("built.fpk"))? == std::fs::read(dir.join("orders/.forebay/dev-0.fpk"))?);
+
+        // An import does not exist yet, and then a tsconfig outside the pack decides what it refers to.
+        std::fs::write(&shared, "export { word } from './later';")?;
+        session.wait_for_output("the previous version keeps serving", 2).await?;
+        std::fs::write(dir.join("later.ts"), "export { word } from 'alias';")?;
+        session.wait_for_output("Could not resolve \"alias\"", 1).await?;
+        for word in ["first", "second"] {
+            std::fs::write(dir.join(format!("{word}.ts")), format!("export const word = '{word}';"))?;
+            let base = json!({"compilerOptions": {"paths": {"alias": [format!("./{word}.ts")]}}});
+            std::fs::write(dir.join("tsconfig.json"), base.to_string())?;
+            if word == "first" {
+                std::fs::write(dir.join("orders/tsconfig.json"), r#"{"extends": "../tsconfig.json"}"#)?;
+            }
+            session.wait_for_output(&format!("succeeded: {word}, world"), 1).await?;
+        }
+
+        let descendants = session.descendants();
+        session.child.kill().await?;
+        let survivors = async || Ok(Vec::from_iter(descendants.iter().copied().filter(|pid| is_running(*pid))));
+        wait::until("the tools have ended", survivors, Vec::is_empty).await?;
         Ok(())
     }
 }

@@ -26,17 +26,6 @@ fn script(name: &str) -> Command {
     command
 }
 
-// SLP-2, STP-12, STP-15
-#[tokio::test]
-#[ignore = "needs node"]
-async fn fixtures_agree_with_node() -> anyhow::Result<()> {
-    let mut script = script("fixtures.js");
-    let dir = tempfile::tempdir()?;
-    script.arg(paths::binary()).arg(dir.path()).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
-    ensure!(script.status().await?.success(), "programs differ");
-    Ok(())
-}
-
 // SLP-2, STP-5, STP-11, STP-12, STP-15
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
@@ -68,7 +57,7 @@ async fn compare_on_host(mode: &str, replay_percent: u8) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// CI makes the same comparison under faults.
+/// CI makes the same comparison under faults, and `flows::runs::scenarios` compares fixtures with a host.
 mod extended {
     use super::*;
 
@@ -77,5 +66,16 @@ mod extended {
     #[ignore = "needs node"]
     async fn host_agrees_with_node() -> anyhow::Result<()> {
         compare_on_host("calm", 0).await
+    }
+
+    // SLP-2, STP-12, STP-15
+    #[tokio::test]
+    #[ignore = "needs node"]
+    async fn fixtures_agree_with_node() -> anyhow::Result<()> {
+        let mut script = script("fixtures.js");
+        let dir = tempfile::tempdir()?;
+        script.arg(paths::binary()).arg(dir.path()).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
+        ensure!(script.status().await?.success(), "programs differ");
+        Ok(())
     }
 }

@@ -62,7 +62,7 @@ impl TestEnv {
 }
 
 // QCL-7, STP-2
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -> anyhow::Result<()> {
     const LIMIT: usize = 2;
@@ -84,7 +84,7 @@ async fn interactive_run_passes_a_bulk_backlog_at_its_own_api_and_at_another() -
 }
 
 // STP-16
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_run_and_message_get_in_within_one_turn_of_each_long_run() -> anyhow::Result<()> {
     const LONG_RUNS: usize = 3;

@@ -126,7 +126,7 @@ async fn new_limit_covers_the_steps_that_all_hosts_have_queued() -> anyhow::Resu
 }
 
 // STP-10
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn limit_on_bytes_holds_on_each_host() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("in_flight_mib = 1", &[]).await?;
@@ -153,7 +153,7 @@ async fn rate_limit_covers_all_hosts() -> anyhow::Result<()> {
 }
 
 // STP-10
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_steps_open_the_circuit_of_each_host() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("", &[]).await?;
@@ -166,7 +166,7 @@ async fn failing_steps_open_the_circuit_of_each_host() -> anyhow::Result<()> {
 }
 
 // STP-10, STP-17, TEN-10
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn gate_and_hold_stop_the_loops_of_all_hosts() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("", &[]).await?;
@@ -197,7 +197,7 @@ async fn gate_and_hold_stop_the_loops_of_all_hosts() -> anyhow::Result<()> {
 }
 
 // DRR-1, STP-10
-#[apply(per_host_rule)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_with_a_slow_api_holds_its_weighted_share_of_each_host() -> anyhow::Result<()> {
     // Each request has a connection, and memory for its response. A tenant may hold three times what remains free,
@@ -225,7 +225,7 @@ async fn tenant_with_a_slow_api_holds_its_weighted_share_of_each_host() -> anyho
 }
 
 // LAN-1, STP-16
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ordered_lane_keeps_its_order_beside_steps() -> anyhow::Result<()> {
     const MESSAGES: usize = 20;

@@ -219,7 +219,7 @@ async fn old_generations_and_a_removed_pack_leave_nothing() -> anyhow::Result<()
 }
 
 // IDL-1
-#[apply(super::super::one_and_two_hosts)]
+#[apply(super::super::one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn code_is_loaded_only_while_it_has_work() -> anyhow::Result<()> {
     let mut host = Host::start_hosts().await?;

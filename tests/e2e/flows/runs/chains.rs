@@ -5,7 +5,7 @@ use forebay_testkit::http;
 use serde_json::{Value, json};
 
 use super::{Host, NEVER_MS, child, continue_with, id, post, sleep, start, wait};
-use crate::flows::{TestEnv, call, one_and_two_hosts, timer};
+use crate::flows::{TestEnv, call, one_and_two_hosts, one_host_in_ci, timer};
 use crate::support::wait::until;
 
 impl Host {
@@ -15,7 +15,7 @@ impl Host {
 }
 
 // CHD-2, CAN-3
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn family_that_multiplies_is_bounded_and_ends_by_force() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -63,7 +63,7 @@ async fn start_key_reaches_an_old_chain_and_the_children_of_its_pruned_runs() ->
 }
 
 // CAN-3, CHD-4
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_of_a_failed_successor_stays_in_its_chain() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;

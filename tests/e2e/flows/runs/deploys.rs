@@ -6,7 +6,7 @@ use forebay_testkit::apply;
 use serde_json::{Value, json};
 
 use super::{Host, NEVER_MS, continue_with, id, post, sleep, start, time, wait, wait_at_most};
-use crate::flows::{call, one_and_two_hosts, timer};
+use crate::flows::{call, one_and_two_hosts, one_host_in_ci, timer};
 use crate::support::wait::until;
 
 /// A chain whose runs each make one write, without a pause.
@@ -23,7 +23,7 @@ impl Host {
 }
 
 // GEN-1, GEN-3
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_chains_get_a_fix_without_a_drain() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -187,7 +187,7 @@ async fn drained_run_keeps_its_callback_and_drops_a_read_that_is_stuck() -> anyh
 }
 
 // STP-18, GEN-3, RPL-6
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn client_headers_pin_no_run_and_an_operator_can_accept_other_changes() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -235,7 +235,7 @@ async fn drain_does_not_succeed_while_a_run_is_left() -> anyhow::Result<()> {
 }
 
 // GEN-4
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_does_not_undo_what_time_has_decided() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
