@@ -50,14 +50,14 @@ async fn artifact_is_reused_and_private() {
 #[tokio::test]
 async fn corrupt_artifact_is_recompiled() {
     let cache = TempCache::new();
-    cache.engine().load("github", |_| ()).await;
+    load(&cache.engine(), unique_component(0)).await.unwrap();
     let artifact = cache.artifacts().remove(0);
     let original = std::fs::read(&artifact).unwrap();
     for corrupt in [truncate as fn(&mut Vec<u8>), |bytes| flip(bytes), replace] {
         let mut bytes = original.clone();
         corrupt(&mut bytes);
         std::fs::write(&artifact, &bytes).unwrap();
-        cache.engine().load("github", |_| ()).await;
+        load(&cache.engine(), unique_component(0)).await.unwrap();
         assert_eq!(std::fs::read(&artifact).unwrap(), original);
     }
 
@@ -76,13 +76,13 @@ async fn corrupt_artifact_is_recompiled() {
 #[tokio::test]
 async fn artifact_under_wrong_key_is_recompiled() {
     let cache = TempCache::new();
-    cache.engine().load("github", |_| ()).await;
-    let github = cache.artifacts().remove(0);
-    cache.engine().load("hostile", |_| ()).await;
-    let hostile = cache.artifacts().into_iter().find(|artifact| *artifact != github).unwrap();
-    std::fs::copy(&github, &hostile).unwrap();
-    assert!(runs_ok(&*cache.engine().load("hostile", |_| ()).await).await);
-    assert_ne!(std::fs::read(&github).unwrap(), std::fs::read(&hostile).unwrap());
+    load(&cache.engine(), unique_component(0)).await.unwrap();
+    let first = cache.artifacts().remove(0);
+    load(&cache.engine(), unique_component(1)).await.unwrap();
+    let second = cache.artifacts().into_iter().find(|artifact| *artifact != first).unwrap();
+    std::fs::copy(&first, &second).unwrap();
+    assert!(runs_ok(&load(&cache.engine(), unique_component(1)).await.unwrap()).await);
+    assert_ne!(std::fs::read(&first).unwrap(), std::fs::read(&second).unwrap());
 }
 
 /// Returns a no-op component made unique by a custom section.

@@ -26,6 +26,8 @@ pub(crate) struct WatGuest {
     pub(crate) run: &'static str,
     /// Body of the post-return function of `run`.
     pub(crate) post_return: &'static str,
+    /// The manifest's limit for each call.
+    pub(crate) fuel: u64,
 }
 
 /// Bump allocator that starts at 64 KiB.
@@ -54,11 +56,16 @@ pub(crate) const NOOP_GUEST: WatGuest = WatGuest {
     prepare: NO_READS,
     run: EMPTY_OUTPUT,
     post_return: "",
+    // Enough for a few milliseconds.
+    fuel: 10_000_000,
 };
+
+/// For a loop that calls the host, which takes far longer for each unit of fuel in an unoptimized build.
+const HOST_LOOP_FUEL: u64 = 250_000;
 
 impl WatGuest {
     pub(crate) fn component(&self) -> Bytes {
-        let WatGuest { imports, memory, extra, realloc, prepare, run, post_return } = self;
+        let WatGuest { imports, memory, extra, realloc, prepare, run, post_return, .. } = self;
         let flow = "forebay:connector/flow@0.1.0";
         let text = format!(
             r#"(module
@@ -84,8 +91,7 @@ impl WatGuest {
     async fn load(&self, engine: &TestEngine) -> Result<Arc<LoadedGeneration>, GenerationError> {
         let mut manifest = example("hostile").manifest;
         manifest.imports = ImportName::ALL.to_vec();
-        // Enough for a few milliseconds.
-        manifest.limits.fuel = 10_000_000;
+        manifest.limits.fuel = self.fuel;
         manifest.limits.deadline = LONG_TIMEOUT;
         engine.host.load(GenerationNumber(1), Arc::new(manifest), self.component()).await
     }
@@ -167,10 +173,10 @@ async fn start_function_evading_load_check_fails_only_its_call() {
     // The clock returns 0 during the trial instantiation.
     let imports = r#"(import "forebay:connector/clock@0.1.0" "now" (func $now (result i64)))"#;
     let extra = "(func $wait (loop $again (br_if $again (i64.ne (call $now) (i64.const 0))))) (start $wait)";
-    WatGuest { imports, extra, ..NOOP_GUEST }
+    WatGuest { imports, extra, fuel: HOST_LOOP_FUEL, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
-            expect!["out of fuel after 10000000 units in wait: reduce the work, or try `limits.fuel = 40000000`"],
+            expect!["out of fuel after 250000 units in wait: reduce the work, or try `limits.fuel = 1000000`"],
         )
         .await;
 }
@@ -211,10 +217,10 @@ async fn host_call_loop_runs_out_of_fuel() {
     let imports = r#"(import "forebay:connector/random@0.1.0" "next" (func $next (result i64)))
         (import "forebay:connector/log@0.1.0" "write" (func $write (param i32 i32 i32)))"#;
     let run = "(loop $again (drop (call $next)) (call $write (i32.const 2) (i32.const 0) (i32.const 64)) (br $again)) unreachable";
-    WatGuest { imports, run, ..NOOP_GUEST }
+    WatGuest { imports, run, fuel: HOST_LOOP_FUEL, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
-            expect!["out of fuel after 10000000 units: reduce the work, or try `limits.fuel = 40000000`"],
+            expect!["out of fuel after 250000 units: reduce the work, or try `limits.fuel = 1000000`"],
         )
         .await;
 }
@@ -230,10 +236,10 @@ async fn infinite_recursion_overflows_stack() {
 #[tokio::test]
 async fn memory_growth_is_limited() {
     let grow_forever = "(loop $again (drop (memory.grow (i32.const 1))) (br $again)) unreachable";
-    WatGuest { run: grow_forever, ..NOOP_GUEST }
+    WatGuest { run: grow_forever, fuel: HOST_LOOP_FUEL, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
-            expect!["out of fuel after 10000000 units: reduce the work, or try `limits.fuel = 40000000`"],
+            expect!["out of fuel after 250000 units: reduce the work, or try `limits.fuel = 1000000`"],
         )
         .await;
     // Grows until denied, then traps.
