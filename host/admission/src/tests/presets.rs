@@ -205,18 +205,22 @@ async fn assert_acknowledged_and_retrievable(name: &str, text: &str, mut bodies:
     }
 }
 
-// ADM-7
-#[test]
-fn any_signed_body_is_acknowledged_and_retrievable() {
-    let cases = std::env::var("PROPTEST_CASES").map_or(1, |cases| cases.parse().unwrap());
-    for (name, text) in PRESETS {
-        let config =
-            ProptestConfig { cases, max_shrink_iters: 64, failure_persistence: None, ..ProptestConfig::default() };
-        let result = TestRunner::new(config).run(&prop::collection::vec(bodies(), 32), |bodies| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(assert_acknowledged_and_retrievable(name, text, bodies));
-            Ok(())
-        });
-        result.unwrap();
+mod slow {
+    use super::*;
+
+    // ADM-7
+    #[test]
+    fn any_signed_body_is_acknowledged_and_retrievable() {
+        let cases = std::env::var("PROPTEST_CASES").map_or(1, |cases| cases.parse().unwrap());
+        for (name, text) in PRESETS {
+            let config =
+                ProptestConfig { cases, max_shrink_iters: 64, failure_persistence: None, ..ProptestConfig::default() };
+            let result = TestRunner::new(config).run(&prop::collection::vec(bodies(), 32), |bodies| {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+                runtime.block_on(assert_acknowledged_and_retrievable(name, text, bodies));
+                Ok(())
+            });
+            result.unwrap();
+        }
     }
 }

@@ -355,12 +355,6 @@ async fn endpoint() -> String {
     }
 }
 
-// TL-2
-#[tokio::test(flavor = "multi_thread")]
-async fn s3_multipart_upload_and_cleanup() {
-    check_upload_and_cleanup(endpoint().await).await;
-}
-
 async fn check_upload_and_cleanup(endpoint: String) {
     let location = fake_s3::location(endpoint);
     let bucket = S3Location { prefix: String::new(), ..location.clone() }.open().unwrap();
@@ -453,5 +447,15 @@ mod extended {
     async fn moto_multipart_upload_and_cleanup() {
         let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
         check_upload_and_cleanup(moto.endpoint()).await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    // TL-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn s3_multipart_upload_and_cleanup() {
+        check_upload_and_cleanup(endpoint().await).await;
     }
 }

@@ -80,15 +80,19 @@ async fn run_with_crash(batches: usize, phase: WritePhase) -> bool {
     crashed
 }
 
-// TL-2, TL-5: the publisher survives the crash, so every attempt has an outcome. See `recovery` for those without one.
-#[tokio::test(flavor = "multi_thread")]
-async fn crash_at_any_batch_causes_no_loss_or_duplicate() {
-    for phase in [WritePhase::Before, WritePhase::After] {
-        let mut batches = 0;
-        while run_with_crash(batches, phase).await {
-            batches += 1;
-            assert!(batches < BATCHES_MAX, "workload exceeded the batch limit");
+mod slow {
+    use super::*;
+
+    // TL-2, TL-5: the publisher survives the crash, so every attempt has an outcome. See `recovery` for those without one.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn crash_at_any_batch_causes_no_loss_or_duplicate() {
+        for phase in [WritePhase::Before, WritePhase::After] {
+            let mut batches = 0;
+            while run_with_crash(batches, phase).await {
+                batches += 1;
+                assert!(batches < BATCHES_MAX, "workload exceeded the batch limit");
+            }
+            assert!(batches >= 5, "only {batches} crash points were tested");
         }
-        assert!(batches >= 5, "only {batches} crash points were tested");
     }
 }

@@ -40,29 +40,6 @@ impl Harness {
 
 // LAN-5
 #[tokio::test(flavor = "multi_thread")]
-async fn outage_of_72_hours_costs_no_message() {
-    let mut harness = Harness::new().await;
-    let is_down = Arc::new(AtomicBool::new(true));
-    let (mut sinks, mut ids) = (Vec::new(), Vec::new());
-    for failure in [301, 401, 404, 429, 500, 503].map(SinkResponse::status).into_iter().chain([SinkResponse::Close]) {
-        // One message per destination is the worst case: it is every probe of the circuit.
-        let name = format!("flaky-{}", sinks.len());
-        sinks.push(harness.add_flaky(&name, failure, &is_down).await);
-        ids.push(harness.emit_one(&name, START).await);
-    }
-    let host = harness.start().await;
-    while harness.now() < START + 72 * 3_600 * SECOND {
-        harness.fail_after(&host, &ids, harness.now().since(START).min(1_800 * SECOND)).await;
-    }
-    assert!(sinks.iter().all(|sink| sink.received.len() >= 72), "expected at least one attempt per hour");
-    is_down.store(false, SeqCst);
-    host.advance(3_600 * SECOND);
-    harness.run_until(&host, &ids, |entry| entry.state == MessageState::Published).await;
-    host.stop().await;
-}
-
-// LAN-5
-#[tokio::test(flavor = "multi_thread")]
 async fn two_seconds_of_404_cost_no_message() {
     let mut harness = Harness::new().await;
     let is_down = Arc::new(AtomicBool::new(true));
@@ -91,4 +68,32 @@ async fn retries_of_poison_messages_leave_the_circuit_closed() {
         host.advance(SECOND + SECOND / 4);
     }
     host.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    // LAN-5
+    #[tokio::test(flavor = "multi_thread")]
+    async fn outage_of_72_hours_costs_no_message() {
+        let mut harness = Harness::new().await;
+        let is_down = Arc::new(AtomicBool::new(true));
+        let (mut sinks, mut ids) = (Vec::new(), Vec::new());
+        for failure in [301, 401, 404, 429, 500, 503].map(SinkResponse::status).into_iter().chain([SinkResponse::Close])
+        {
+            // One message per destination is the worst case: it is every probe of the circuit.
+            let name = format!("flaky-{}", sinks.len());
+            sinks.push(harness.add_flaky(&name, failure, &is_down).await);
+            ids.push(harness.emit_one(&name, START).await);
+        }
+        let host = harness.start().await;
+        while harness.now() < START + 72 * 3_600 * SECOND {
+            harness.fail_after(&host, &ids, harness.now().since(START).min(1_800 * SECOND)).await;
+        }
+        assert!(sinks.iter().all(|sink| sink.received.len() >= 72), "expected at least one attempt per hour");
+        is_down.store(false, SeqCst);
+        host.advance(3_600 * SECOND);
+        harness.run_until(&host, &ids, |entry| entry.state == MessageState::Published).await;
+        host.stop().await;
+    }
 }

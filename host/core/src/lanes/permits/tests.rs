@@ -108,45 +108,11 @@ fn mixed_sizes_are_charged_at_their_real_cost() {
     assert_ratio(sent[0], sent[1], 1);
 }
 
-// DRR-1, DRR-4
-#[test]
-fn shard_service_stays_within_drr_bound() {
-    for_random_configurations(|rng| {
-        let mut host = Host::new(rng.random_range(16..=64), 1 << 40);
-        let shards: [(u32, u32); 3] = [(); 3].map(|()| (rng.random_range(1..=8), rng.random_range(256..=4_096)));
-        let streams = [0, 1, 2].map(|n| host.weighted((n, shards[n].0), ("acme", 1), "sink"));
-        let sent = host.run(&streams, 30, |stream, _| shards[stream].1);
-        let quanta =
-            |n: usize, bytes: u64| bytes as f64 / (u64::from(shards[n].0) * MESSAGE_DRR_OPTIONS.quantum) as f64;
-        for (a, b) in [(0, 1), (1, 2), (0, 2)] {
-            let bound = 1.0 + quanta(a, shards[a].1.into()) + quanta(b, shards[b].1.into());
-            assert!((quanta(a, sent[a]) - quanta(b, sent[b])).abs() <= bound, "{sent:?} of {shards:?}");
-        }
-    });
-}
-
 /// Fills the destinations of hostile tenants one after another, and releases nothing.
 fn attack(host: &mut Host, tenants: usize, destinations: usize, bytes: u32) {
     for (tenant, destination) in (0..tenants).flat_map(|tenant| (0..destinations).map(move |n| (tenant, n))) {
         let id = host.weighted((0, 1), (&format!("t{tenant}"), 1), &format!("t{tenant}.slow-{destination}"));
         while host.acquire(id, bytes, 1) {}
-    }
-}
-
-// DRR-6, SHR-1, SHR-2
-#[test]
-fn slow_destinations_leave_another_tenant_half_of_its_fair_share() {
-    for (tenants, destinations, bytes) in [1, 5, 50].into_iter().flat_map(|tenants| {
-        [(8, 100), (16, MIB), (16, 16 * MIB)].map(|(destinations, bytes)| (tenants, destinations, bytes))
-    }) {
-        let mut host = Host::new(512, 256 << 20);
-        host.allocator.set_shard_limit(0, 1_024);
-        attack(&mut host, tenants, destinations, bytes);
-        let quiet = host.weighted((0, 1), ("quiet", 1), "quiet.hooks");
-        let permits = (0..).take_while(|_| host.acquire(quiet, 32 << 10, 1)).count();
-        assert!(permits >= 256 / (tenants + 1), "{permits} beside {tenants} tenants that send {bytes} bytes");
-        // The bound for 51 holders is 4.26 times the capacity.
-        assert!(host.allocator.in_flight() <= 2_181 && host.allocator.bytes.holders().total() <= 1_090 << 20);
     }
 }
 
@@ -259,4 +225,42 @@ fn unregistered_streams_free_their_queues() {
     }
     assert!(allocator.streams.is_empty() && allocator.stream_ids.is_empty() && allocator.tenants.is_empty());
     assert_eq!((allocator.queues.len(), allocator.in_flight()), (0, 0));
+}
+
+mod slow {
+    use super::*;
+
+    // DRR-1, DRR-4
+    #[test]
+    fn shard_service_stays_within_drr_bound() {
+        for_random_configurations(|rng| {
+            let mut host = Host::new(rng.random_range(16..=64), 1 << 40);
+            let shards: [(u32, u32); 3] = [(); 3].map(|()| (rng.random_range(1..=8), rng.random_range(256..=4_096)));
+            let streams = [0, 1, 2].map(|n| host.weighted((n, shards[n].0), ("acme", 1), "sink"));
+            let sent = host.run(&streams, 30, |stream, _| shards[stream].1);
+            let quanta =
+                |n: usize, bytes: u64| bytes as f64 / (u64::from(shards[n].0) * MESSAGE_DRR_OPTIONS.quantum) as f64;
+            for (a, b) in [(0, 1), (1, 2), (0, 2)] {
+                let bound = 1.0 + quanta(a, shards[a].1.into()) + quanta(b, shards[b].1.into());
+                assert!((quanta(a, sent[a]) - quanta(b, sent[b])).abs() <= bound, "{sent:?} of {shards:?}");
+            }
+        });
+    }
+
+    // DRR-6, SHR-1, SHR-2
+    #[test]
+    fn slow_destinations_leave_another_tenant_half_of_its_fair_share() {
+        for (tenants, destinations, bytes) in [1, 5, 50].into_iter().flat_map(|tenants| {
+            [(8, 100), (16, MIB), (16, 16 * MIB)].map(|(destinations, bytes)| (tenants, destinations, bytes))
+        }) {
+            let mut host = Host::new(512, 256 << 20);
+            host.allocator.set_shard_limit(0, 1_024);
+            attack(&mut host, tenants, destinations, bytes);
+            let quiet = host.weighted((0, 1), ("quiet", 1), "quiet.hooks");
+            let permits = (0..).take_while(|_| host.acquire(quiet, 32 << 10, 1)).count();
+            assert!(permits >= 256 / (tenants + 1), "{permits} beside {tenants} tenants that send {bytes} bytes");
+            // The bound for 51 holders is 4.26 times the capacity.
+            assert!(host.allocator.in_flight() <= 2_181 && host.allocator.bytes.holders().total() <= 1_090 << 20);
+        }
+    }
 }

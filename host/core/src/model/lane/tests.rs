@@ -447,17 +447,6 @@ fn two_items_keep_order_in_all_interleavings() {
     }
 }
 
-// CLM-3, CLM-8: three items, including one blocked by the heads of two different lanes.
-#[test]
-fn three_items_keep_order_in_all_interleavings() {
-    let failures = [Outcome::Dead { leaves: false }];
-    for items in [[ROUTE, SOURCE, BOTH], [BOTH, ROUTE, SOURCE], [SOURCE, BOTH, BOTH], [BOTH, BOTH, BOTH]] {
-        let scenario = Scenario { items: &items, failures: &failures, bug: None };
-        let states = explore(scenario).unwrap_or_else(|violation| panic!("{items:?}: {violation}"));
-        assert!(states > 10_000, "{items:?}: only {states} states");
-    }
-}
-
 #[test]
 fn model_check_detects_injected_bugs() {
     let items = [ROUTE, SOURCE, BOTH];
@@ -465,5 +454,20 @@ fn model_check_detects_injected_bugs() {
         let items = if bug == Bug::LockOrderReversed { vec![BOTH, BOTH] } else { items.to_vec() };
         let result = explore(Scenario { items: &items, failures: &[], bug: Some(bug) });
         assert!(result.is_err(), "{bug:?} was not detected");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    // CLM-3, CLM-8: three items, including one blocked by the heads of two different lanes.
+    #[test]
+    fn three_items_keep_order_in_all_interleavings() {
+        let failures = [Outcome::Dead { leaves: false }];
+        for items in [[ROUTE, SOURCE, BOTH], [BOTH, ROUTE, SOURCE], [SOURCE, BOTH, BOTH], [BOTH, BOTH, BOTH]] {
+            let scenario = Scenario { items: &items, failures: &failures, bug: None };
+            let states = explore(scenario).unwrap_or_else(|violation| panic!("{items:?}: {violation}"));
+            assert!(states > 10_000, "{items:?}: only {states} states");
+        }
     }
 }

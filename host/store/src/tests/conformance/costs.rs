@@ -101,34 +101,6 @@ async fn operation_cost_does_not_depend_on_statistics() {
     }
 }
 
-// CLM-9, QCL-1
-#[apply(all_but_oceanbase)]
-#[tokio::test]
-async fn claim_cost_ignores_backlog_of_other_classes() {
-    const BACKLOG: usize = 10_000;
-    let latency = QueueClasses::from_slice(&[QueueClass::Interactive, QueueClass::Default]);
-    let plain = start_measured().await;
-    fill_class(&plain, QueueClass::Interactive, 32).await;
-    let base = plain.claim_cost(latency).await;
-
-    let ready = start_measured().await;
-    fill_class(&ready, QueueClass::Bulk, BACKLOG).await;
-    fill_class(&ready, QueueClass::Interactive, 32).await;
-
-    // These rows are due, but only a claim for their class promotes them to ready.
-    let due = start_measured().await;
-    fill_class(&due, QueueClass::Bulk, BACKLOG).await;
-    let run_after = due.now() + Duration::from_secs(1);
-    finish_all(&due, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None }).await;
-    due.advance(Duration::from_secs(2));
-    fill_class(&due, QueueClass::Interactive, 32).await;
-
-    for (shape, fixture) in [("ready", ready), ("due", due)] {
-        let cost = fixture.claim_cost(latency).await;
-        assert!(cost * 10 <= base * 13, "{shape}: {cost} steps instead of {base}");
-    }
-}
-
 /// Measures one retention page per category, with a backlog of `rows` finished rows that have not expired.
 async fn retention_costs_with_backlog(rows: u32) -> [[u64; 2]; 2] {
     let fixture = start_measured().await;
@@ -220,5 +192,37 @@ mod extended {
     async fn costs_are_the_same_with_a_huge_backlog() {
         compare_operation_costs(200_000).await;
         compare_retention_costs(50_000).await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    // CLM-9, QCL-1
+    #[apply(all_but_oceanbase)]
+    #[tokio::test]
+    async fn claim_cost_ignores_backlog_of_other_classes() {
+        const BACKLOG: usize = 10_000;
+        let latency = QueueClasses::from_slice(&[QueueClass::Interactive, QueueClass::Default]);
+        let plain = start_measured().await;
+        fill_class(&plain, QueueClass::Interactive, 32).await;
+        let base = plain.claim_cost(latency).await;
+
+        let ready = start_measured().await;
+        fill_class(&ready, QueueClass::Bulk, BACKLOG).await;
+        fill_class(&ready, QueueClass::Interactive, 32).await;
+
+        // These rows are due, but only a claim for their class promotes them to ready.
+        let due = start_measured().await;
+        fill_class(&due, QueueClass::Bulk, BACKLOG).await;
+        let run_after = due.now() + Duration::from_secs(1);
+        finish_all(&due, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None }).await;
+        due.advance(Duration::from_secs(2));
+        fill_class(&due, QueueClass::Interactive, 32).await;
+
+        for (shape, fixture) in [("ready", ready), ("due", due)] {
+            let cost = fixture.claim_cost(latency).await;
+            assert!(cost * 10 <= base * 13, "{shape}: {cost} steps instead of {base}");
+        }
     }
 }

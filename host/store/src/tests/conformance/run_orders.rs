@@ -9,8 +9,8 @@ use super::*;
 
 /// Number of orders that run at once, each with a run and an address of its own. They share group commits.
 const CONCURRENT_ORDERS: usize = 64;
-/// A server runs one in this many orders.
-const SERVER_SAMPLING: usize = 13;
+/// Every engine runs one in this many orders. The extended tier runs them all on SQLite.
+const SAMPLING: usize = 13;
 /// More than any run needs.
 const EXECUTIONS_MAX: u32 = 10;
 
@@ -119,8 +119,11 @@ async fn check(fixture: &Fixture, lease: ShardLease, order: &[Event]) -> Option<
 #[apply(all_engines)]
 #[tokio::test]
 async fn no_order_loses_a_signal_or_leaves_a_run_waiting() {
+    check_orders(SAMPLING).await;
+}
+
+async fn check_orders(sampling: usize) {
     let (fixture, lease) = start_with_shard().await;
-    let sampling = if fixture.store.is_shared() { SERVER_SAMPLING } else { 1 };
     let mut ends = std::collections::BTreeSet::new();
     for batch in Vec::from_iter(orders().into_iter().step_by(sampling)).chunks(CONCURRENT_ORDERS) {
         ends.extend(join_all(batch.iter().map(|order| check(&fixture, lease, order))).await.into_iter().flatten());
@@ -128,4 +131,12 @@ async fn no_order_loses_a_signal_or_leaves_a_run_waiting() {
     assert_eq!(Vec::from_iter(ends), ["run_cancelled", "timed_out", "withdrawn", "yes"]);
     wind_down_later(&fixture).await;
     assert_settled(&fixture).await;
+}
+
+mod extended {
+    // SLP-1, SIG-1, SIG-3, CAN-1, CAN-2
+    #[tokio::test]
+    async fn no_order_loses_a_signal_or_leaves_a_run_waiting() {
+        super::check_orders(1).await;
+    }
 }

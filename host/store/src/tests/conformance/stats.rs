@@ -278,26 +278,6 @@ const QUEUED: &str = "\
     SELECT count(*) FROM work_item JOIN lane ON lane.id = work_item.waiting_source AND lane.kind = 3 \
     WHERE work_item.projection_key IS NOT NULL";
 
-// STA-1, STA-2
-#[apply(all_engines)]
-#[tokio::test]
-async fn counters_match_rows_under_random_workload() {
-    let mut seen = (BTreeSet::new(), BTreeSet::new());
-    for seed in 0..3 {
-        let mut workload = Workload::new(seed).await;
-        for step in 0..500 {
-            workload.step().await;
-            if step % 20 == 19 {
-                workload.check(step).await;
-            }
-        }
-        seen.0.append(&mut workload.seen.0);
-        seen.1.append(&mut workload.seen.1);
-    }
-    let all_states = (BTreeSet::from(WorkState::ALL), BTreeSet::from(MessageState::ALL));
-    assert_eq!(seen, all_states, "the workloads must reach every state");
-}
-
 /// Returns the ordinal and a content fingerprint of every Event.
 async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
     let mut connection = raw.connection();
@@ -523,5 +503,29 @@ async fn stats_apply_pack_due_time_and_lease_expiry() {
             (ClaimableCounts { ready, due, stale }, total)
         );
         assert_eq!(cheap, forebay_api::Stats { exact: None, ..exact.into() });
+    }
+}
+
+mod slow {
+    use super::*;
+
+    // STA-1, STA-2
+    #[apply(all_engines)]
+    #[tokio::test]
+    async fn counters_match_rows_under_random_workload() {
+        let mut seen = (BTreeSet::new(), BTreeSet::new());
+        for seed in 0..3 {
+            let mut workload = Workload::new(seed).await;
+            for step in 0..500 {
+                workload.step().await;
+                if step % 20 == 19 {
+                    workload.check(step).await;
+                }
+            }
+            seen.0.append(&mut workload.seen.0);
+            seen.1.append(&mut workload.seen.1);
+        }
+        let all_states = (BTreeSet::from(WorkState::ALL), BTreeSet::from(MessageState::ALL));
+        assert_eq!(seen, all_states, "the workloads must reach every state");
     }
 }

@@ -166,38 +166,6 @@ fn tenant_weights_apply_at_saturated_destination() {
     }
 }
 
-// DRR-1, DRR-2
-#[test]
-fn weights_apply_when_permits_are_scarce() {
-    const DESTINATIONS_PER_GROUP: usize = 10;
-    for by_tenant in [false, true] {
-        for bytes in [256, 1 << 10, 64 << 10] {
-            let make_destination = |number: usize| {
-                let weight = if number < DESTINATIONS_PER_GROUP && !by_tenant { 8 } else { 1 };
-                let limits = LaneLimits::exact(64, 64 << 20);
-                Destination { limits, weight, ..destination(&format!("sink-{number}")) }
-            };
-            let mut harness = Harness::with_destinations((0..2 * DESTINATIONS_PER_GROUP).map(make_destination), 1_024);
-            let weights = if by_tenant { vec![("heavy".parse().unwrap(), 8)] } else { Vec::new() };
-            harness.schedule = Schedule::new(weights.into_iter().collect());
-            // The lane limits add up to five times the available permits.
-            harness.set_limits(InFlightLimits { messages: 256, bytes: 64 << 20 });
-            let mut sim = Simulation::new(harness, 2);
-            for number in 0..2 * DESTINATIONS_PER_GROUP {
-                let (owner, tenant) = if number < DESTINATIONS_PER_GROUP { (0, "heavy") } else { (1, "light") };
-                let tenant = if by_tenant { tenant } else { "acme" };
-                sim.emit(owner, tenant, &format!("sink-{number}"), None, if owner == 0 { 400 } else { 80 }, bytes);
-            }
-            // The first permits go to whoever asks while there is no contention.
-            sim.run(1_000, usize::MAX, 8);
-            sim.served.fill(0);
-            sim.run(2_000, usize::MAX, 8);
-            let (heavy, light) = (sim.served[0], sim.served[1]);
-            assert!(heavy.abs_diff(8 * light) <= heavy / 8, "{bytes}, by tenant {by_tenant}: {heavy} to {light}");
-        }
-    }
-}
-
 // LAN-2, WRK-3
 #[test]
 fn hanging_destinations_do_not_starve_healthy_ones() {
@@ -230,6 +198,43 @@ fn hanging_destinations_do_not_starve_healthy_ones() {
                 sim.harness.settle_id(id, 1, PUBLISHED);
             }
             assert_eq!((sim.served[1], sim.in_flight.len()), (50, hanging), "{tarpits} of {bytes}");
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    // DRR-1, DRR-2
+    #[test]
+    fn weights_apply_when_permits_are_scarce() {
+        const DESTINATIONS_PER_GROUP: usize = 10;
+        for by_tenant in [false, true] {
+            for bytes in [256, 1 << 10, 64 << 10] {
+                let make_destination = |number: usize| {
+                    let weight = if number < DESTINATIONS_PER_GROUP && !by_tenant { 8 } else { 1 };
+                    let limits = LaneLimits::exact(64, 64 << 20);
+                    Destination { limits, weight, ..destination(&format!("sink-{number}")) }
+                };
+                let mut harness =
+                    Harness::with_destinations((0..2 * DESTINATIONS_PER_GROUP).map(make_destination), 1_024);
+                let weights = if by_tenant { vec![("heavy".parse().unwrap(), 8)] } else { Vec::new() };
+                harness.schedule = Schedule::new(weights.into_iter().collect());
+                // The lane limits add up to five times the available permits.
+                harness.set_limits(InFlightLimits { messages: 256, bytes: 64 << 20 });
+                let mut sim = Simulation::new(harness, 2);
+                for number in 0..2 * DESTINATIONS_PER_GROUP {
+                    let (owner, tenant) = if number < DESTINATIONS_PER_GROUP { (0, "heavy") } else { (1, "light") };
+                    let tenant = if by_tenant { tenant } else { "acme" };
+                    sim.emit(owner, tenant, &format!("sink-{number}"), None, if owner == 0 { 400 } else { 80 }, bytes);
+                }
+                // The first permits go to whoever asks while there is no contention.
+                sim.run(1_000, usize::MAX, 8);
+                sim.served.fill(0);
+                sim.run(2_000, usize::MAX, 8);
+                let (heavy, light) = (sim.served[0], sim.served[1]);
+                assert!(heavy.abs_diff(8 * light) <= heavy / 8, "{bytes}, by tenant {by_tenant}: {heavy} to {light}");
+            }
         }
     }
 }

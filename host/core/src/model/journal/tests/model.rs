@@ -319,18 +319,22 @@ fn short_flows_see_the_same_in_every_execution() {
     }
 }
 
-// STP-13
-#[test]
-fn long_flows_see_the_same_across_pages_and_commits() {
-    let flows = [
-        Flow { total: PAGE_STEPS, width: 1, low: 0, losers: 0 },
-        Flow { total: 2 * PAGE_STEPS + 1, width: 20, low: 19, losers: 0 },
-        Flow { total: 2_400, width: 1_200, low: 0, losers: 0 },
-        Flow { total: 2_400, width: 1_200, low: 100, losers: 1_200 },
-        Flow { total: 1_600, width: 1_100, low: 1_099, losers: 0 },
-    ];
-    for (seed, flow) in (0..).zip(flows) {
-        println!("seed {seed}: {flow:?}");
-        World::run(flow, StdRng::seed_from_u64(seed));
+mod slow {
+    use super::*;
+
+    // STP-13
+    #[test]
+    fn long_flows_see_the_same_across_pages_and_commits() {
+        let flows = [
+            Flow { total: PAGE_STEPS, width: 1, low: 0, losers: 0 },
+            Flow { total: 2 * PAGE_STEPS + 1, width: 20, low: 19, losers: 0 },
+            Flow { total: 2_400, width: 1_200, low: 0, losers: 0 },
+            Flow { total: 2_400, width: 1_200, low: 100, losers: 1_200 },
+            Flow { total: 1_600, width: 1_100, low: 1_099, losers: 0 },
+        ];
+        for (seed, flow) in (0..).zip(flows) {
+            println!("seed {seed}: {flow:?}");
+            World::run(flow, StdRng::seed_from_u64(seed));
+        }
     }
 }
