@@ -1,20 +1,49 @@
 //! Builds the packs of the tests, so that no test has to wait for one. `.ci/test` runs this.
 //!
-//! The arguments are the languages, `rust` and `typescript`, which are built side by side.
+//! The arguments are a profile of nextest, and then the languages, `rust` and `typescript`, which are built side by side.
 
 use anyhow::bail;
-use forebay_builder::testing::{Language, build_all};
+use forebay_builder::testing::{Language, common_packs, pack, pack_path};
+
+/// The packs that `make test` uses. One that is missing here only makes its first test slower.
+const FIRST_TIER: &[&str] = &[
+    "chains",
+    "github",
+    "hello",
+    "hostile",
+    "hubspot",
+    "ledger",
+    "lookup",
+    "ordinary",
+    "scripted",
+    "ts-hello",
+    "ts-scripted",
+];
 
 fn main() -> anyhow::Result<()> {
+    let mut arguments = std::env::args().skip(1);
+    let is_first_tier = arguments.next().as_deref() == Some("default");
     std::thread::scope(|scope| {
-        for argument in std::env::args().skip(1) {
-            let language = match argument.as_str() {
-                "rust" => Language::Rust,
-                "typescript" => Language::TypeScript,
+        for argument in arguments {
+            let mut names = match argument.as_str() {
+                "rust" => common_packs(Language::Rust),
+                "typescript" => common_packs(Language::TypeScript),
                 _ => bail!("there is no language `{argument}`: choose `rust` or `typescript`"),
             };
-            scope.spawn(move || build_all(language, |name| println!("building the pack {name}")));
+            if is_first_tier {
+                names.retain(|name| FIRST_TIER.contains(&name.as_str()));
+            }
+            scope.spawn(move || build(&names));
         }
         Ok(())
     })
+}
+
+fn build(names: &[String]) {
+    for name in names {
+        if !pack_path(name).exists() {
+            println!("building the pack {name}");
+        }
+        pack(name);
+    }
 }

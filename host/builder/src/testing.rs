@@ -1,7 +1,7 @@
 //! The example and test packs, built once for each content of their sources.
 //!
-//! `make test` calls [`build_all`] before it starts the tests. Under plain Cargo, the first test that needs a pack
-//! builds it. The results are in a cache that all checkouts share.
+//! `make test` builds them before it starts the tests, with the example `test-packs`. Otherwise the first test that needs
+//! a pack builds it. The results are in a cache that all checkouts share.
 
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -46,21 +46,18 @@ impl Language {
     }
 }
 
-/// Builds and compiles the packs of a language, and calls `starting` for each one that is not in the cache.
+/// Returns the names of the packs in a language.
 ///
-/// This leaves out the packs that lock dependencies of their own. They take long, and few tests use them.
-pub fn build_all(language: Language, starting: impl Fn(&str)) {
+/// This leaves out the packs that lock dependencies of their own. They take long to build, and few tests use them.
+pub fn common_packs(language: Language) -> Vec<String> {
+    let mut names = Vec::new();
     for dir in PARENTS.iter().flat_map(|parent| sorted_entries(&root().join(parent))) {
         let has_own_dependencies = dir.join("Cargo.lock").exists() || dir.join("package-lock.json").exists();
-        if !dir.join("pack.toml").exists() || Language::of(&dir) != language || has_own_dependencies {
-            continue;
+        if dir.join("pack.toml").exists() && Language::of(&dir) == language && !has_own_dependencies {
+            names.extend(dir.file_name().map(|name| name.to_string_lossy().into_owned()));
         }
-        let name = dir.file_name().unwrap_or_default().to_string_lossy();
-        if !pack_path(&name).exists() {
-            starting(&name);
-        }
-        pack(&name);
     }
+    names
 }
 
 /// Returns the file of a pack in `guest-examples` or `tests/packs`, after building it if it is not in the cache.
