@@ -23,7 +23,7 @@ use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::journal::{Cursor, Origin};
 use forebay_core::model::reading::Reading;
 use forebay_platform::env::Env;
-use forebay_testkit::paths::target_directory;
+use forebay_testkit::paths::cache_directory;
 use parking_lot::Mutex;
 
 use super::*;
@@ -44,7 +44,7 @@ fn example(name: &str) -> PackFile {
 
 /// Returns the compilation cache of these tests. Their many small components would evict packs from the shared one.
 fn cache() -> PathBuf {
-    target_directory().join("guest-cache")
+    cache_directory().join("guests/compiled-by-wasm-tests")
 }
 
 struct TestEngine {

@@ -71,22 +71,6 @@ fn seeds_break_no_rule() -> anyhow::Result<()> {
     Ok(())
 }
 
-// CAN-3, LAN-5, RET-1, RET-6, SLP-1
-#[test]
-fn days_pass_without_loss() -> anyhow::Result<()> {
-    let long = seeds(|scenario| scenario.lasts_days && scenario.rounds.len() == 1);
-    let summary = block_on(search::search(long.take(1), 1))?;
-    ensure!(summary.counts[families::PRUNED_FAMILIES] > 0, "retention has deleted no run of a live chain");
-    Ok(())
-}
-
-#[test]
-fn seed_repeats_its_trace() -> anyhow::Result<()> {
-    let is_suitable =
-        |scenario: &Scenario| scenario.has(FaultKind::PowerLoss) && scenario.makes_checkpoints() && scenario.is_short();
-    block_on(search::search(seeds(is_suitable).take(1), 2)).map(drop)
-}
-
 // STP-14
 #[test]
 fn request_keeps_its_key_after_a_rewind() -> anyhow::Result<()> {
@@ -116,4 +100,25 @@ async fn command() -> anyhow::Result<()> {
     ensure!(summary.seeds > 0, "inconclusive, because no seed has run. Raise MINUTES");
     ensure!(summary.gaps().is_empty(), "inconclusive, because no seed has reached {:?}", summary.gaps());
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    // CAN-3, LAN-5, RET-1, RET-6, SLP-1
+    #[test]
+    fn days_pass_without_loss() -> anyhow::Result<()> {
+        let long = seeds(|scenario| scenario.lasts_days && scenario.rounds.len() == 1);
+        let summary = block_on(search::search(long.take(1), 1))?;
+        ensure!(summary.counts[families::PRUNED_FAMILIES] > 0, "retention has deleted no run of a live chain");
+        Ok(())
+    }
+
+    #[test]
+    fn seed_repeats_its_trace() -> anyhow::Result<()> {
+        let is_suitable = |scenario: &Scenario| {
+            scenario.has(FaultKind::PowerLoss) && scenario.makes_checkpoints() && scenario.is_short()
+        };
+        block_on(search::search(seeds(is_suitable).take(1), 2)).map(drop)
+    }
 }

@@ -45,42 +45,6 @@ async fn note(flow: &TestFlow<'_>) -> String {
     completed(flow.run().await.unwrap()).note.unwrap()
 }
 
-// GST-1, GST-2, GST-3, GST-4, GST-5, GST-9, GST-7, GST-8, SLP-2, STP-12, STP-13
-#[tokio::test]
-#[ignore = "needs node"]
-async fn typescript_pack_has_the_whole_guest_interface() {
-    let hello_bytes = example("ts-hello").component.len();
-    assert!(hello_bytes < 2_500_000, "a pack without features has {hello_bytes} bytes");
-    let PackFile { manifest, component, .. } = build();
-    assert!(component.len() < 3_500_000, "{} bytes", component.len());
-    assert!(lowest_data_address(&component) < 4_096, "the stack is not part of the memory image");
-    let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
-    check_globals(&generation).await;
-    check_steps(&generation).await;
-    check_completion_order(&generation).await;
-    check_waits_and_children(&generation).await;
-    check_fetch_and_timers(&generation).await;
-    check_cost_per_step(&generation).await;
-    check_reads_and_effects(&generation).await;
-    for (name, body, expected) in [
-        ("throws", "{}", "exception: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
-        ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10, from pack.ts:136)"),
-        ("throwsDeep", "{}", "\n  at middle (pack.ts:116:"),
-        ("throwsDeep", "{", "(at pack.ts:113, from pack.ts:116, from pack.ts:121"),
-        ("overflowsLater", "", "\n  at recurse (pack.ts:127:"),
-        ("throwsNameless", "", "exception: ZodError: []"),
-        ("throwsObject", "", r#"exception: {"code":7}"#),
-        ("throwsWithoutPrototype", "", "exception: {}"),
-        ("unawaited", "", "rejected: lost"),
-        ("stuck", "", "use `ctx.sleep`"),
-        ("loop", "", "try `limits.fuel = 280000000`\n  at loop (pack.ts:92:"),
-        ("allocate", "", "(try `limits.memory_mib = 256`)\n  at pack.ts:95:"),
-        ("exhaust", "", "memory: needs more than 16 MiB"),
-    ] {
-        case(&generation, name, body.as_bytes()).assert_fails(expected).await;
-    }
-}
-
 /// Returns the address at which the image of the engine's memory starts.
 fn lowest_data_address(component: &[u8]) -> i32 {
     use wasmparser::{DataKind, Operator, Parser, Payload};
@@ -233,4 +197,45 @@ async fn check_reads_and_effects(generation: &LoadedGeneration) {
     assert_eq!(output.timers, [set, TimerChange::Cancel { name: "b".to_owned() }]);
     assert_eq!(output.messages[0].body, "a=b%20c");
     assert_eq!(output.messages[0].due, Due::After(Duration::from_millis(7)));
+}
+
+mod slow {
+    use super::*;
+
+    // GST-1, GST-2, GST-3, GST-4, GST-5, GST-9, GST-7, GST-8, SLP-2, STP-12, STP-13
+    #[tokio::test]
+    #[ignore = "needs node"]
+    async fn typescript_pack_has_the_whole_guest_interface() {
+        let hello_bytes = example("ts-hello").component.len();
+        assert!(hello_bytes < 2_500_000, "a pack without features has {hello_bytes} bytes");
+        let PackFile { manifest, component, .. } = build();
+        assert!(component.len() < 3_500_000, "{} bytes", component.len());
+        assert!(lowest_data_address(&component) < 4_096, "the stack is not part of the memory image");
+        let generation =
+            TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
+        check_globals(&generation).await;
+        check_steps(&generation).await;
+        check_completion_order(&generation).await;
+        check_waits_and_children(&generation).await;
+        check_fetch_and_timers(&generation).await;
+        check_cost_per_step(&generation).await;
+        check_reads_and_effects(&generation).await;
+        for (name, body, expected) in [
+            ("throws", "{}", "exception: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
+            ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10, from pack.ts:136)"),
+            ("throwsDeep", "{}", "\n  at middle (pack.ts:116:"),
+            ("throwsDeep", "{", "(at pack.ts:113, from pack.ts:116, from pack.ts:121"),
+            ("overflowsLater", "", "\n  at recurse (pack.ts:127:"),
+            ("throwsNameless", "", "exception: ZodError: []"),
+            ("throwsObject", "", r#"exception: {"code":7}"#),
+            ("throwsWithoutPrototype", "", "exception: {}"),
+            ("unawaited", "", "rejected: lost"),
+            ("stuck", "", "use `ctx.sleep`"),
+            ("loop", "", "try `limits.fuel = 280000000`\n  at loop (pack.ts:92:"),
+            ("allocate", "", "(try `limits.memory_mib = 256`)\n  at pack.ts:95:"),
+            ("exhaust", "", "memory: needs more than 16 MiB"),
+        ] {
+            case(&generation, name, body.as_bytes()).assert_fails(expected).await;
+        }
+    }
 }
