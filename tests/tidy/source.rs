@@ -30,6 +30,7 @@ impl Source {
             || self.path.contains("/tests/")
             || self.path.ends_with("/testing.rs")
             || self.path.contains("/testing/")
+            || self.path.starts_with("host/builder/examples/")
     }
 }
 

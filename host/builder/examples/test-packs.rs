@@ -6,19 +6,8 @@ use anyhow::bail;
 use forebay_builder::testing::{Language, common_packs, pack, pack_path};
 
 /// The packs that `make test` uses. One that is missing here only makes its first test slower.
-const FIRST_TIER: &[&str] = &[
-    "chains",
-    "github",
-    "hello",
-    "hostile",
-    "hubspot",
-    "ledger",
-    "lookup",
-    "ordinary",
-    "scripted",
-    "ts-hello",
-    "ts-scripted",
-];
+const FIRST_TIER: &[&str] =
+    &["chains", "github", "hello", "hostile", "hubspot", "ledger", "lookup", "scripted", "ts-scripted"];
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
