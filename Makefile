@@ -60,7 +60,7 @@ build: ## Build a debug binary
 # The tiers are the profiles of .config/nextest.toml. With ONLY, they run nothing but the matching tests.
 .PHONY: test
 test: ## Run the tests that need no database server or browser (ONLY=TEXT selects tests by name)
-	@$(if $(ONLY),.ci/test --only '$(ONLY)' default,.ci/test default && $(MAKE) test-sdk)
+	@$(if $(ONLY),.ci/test --only '$(ONLY)' default,$(MAKE) --keep-going test-quick test-sdk)
 
 .PHONY: check
 check: ## Run what CI runs: also the lints, PostgreSQL, MariaDB, the console, the tutorial and the built files
@@ -86,8 +86,10 @@ STEPS = $(foreach part,$(or $(PART),$(PARTS)),$(or $(PART_$(part)),$(error PART 
 test-all: ## Run every test (PART=1 to 12 runs one part)
 	@$(if $(ONLY),.ci/test --only '$(ONLY)' all,.ci/steps $(STEPS))
 
-# The Rust tests that the second tier adds to the first, and a fifth of those that the third adds to the second.
-.PHONY: test-ci
+# The Rust tests of the first tier, those that the second adds, and a fifth of those that the third adds.
+.PHONY: test-quick test-ci
+test-quick:
+	@.ci/test default
 test-ci:
 	@.ci/test --after default check
 test-extended-%:
