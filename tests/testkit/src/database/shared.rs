@@ -197,10 +197,13 @@ impl SharedServer {
     }
 }
 
-/// Lists the columns and triggers of the current database.
+/// Lists what a test may have altered in the current database: its columns, the engines of its tables, and its triggers.
 async fn objects(connection: &mut MySqlConnection) -> sqlx::Result<Vec<String>> {
     let sql = "SELECT CAST(CONCAT(table_name, '.', column_name) AS CHAR) FROM information_schema.columns \
-         WHERE table_schema = DATABASE() UNION ALL SELECT CAST(trigger_name AS CHAR) FROM information_schema.triggers \
+         WHERE table_schema = DATABASE() \
+         UNION ALL SELECT CAST(CONCAT_WS(' ', table_name, engine) AS CHAR) FROM information_schema.tables \
+         WHERE table_schema = DATABASE() \
+         UNION ALL SELECT CAST(trigger_name AS CHAR) FROM information_schema.triggers \
          WHERE event_object_schema = DATABASE() ORDER BY 1";
     sqlx::query_scalar(sql).fetch_all(connection).await
 }
