@@ -28,12 +28,12 @@ pub fn target_directory() -> PathBuf {
 
 /// Returns the directory of the current build profile, such as `target/debug`.
 pub fn profile_directory() -> PathBuf {
-    // Test executables are in `TARGET/PROFILE/deps`, and programs such as the chaos driver in `TARGET/PROFILE`.
+    // Programs such as the chaos driver are in `TARGET/PROFILE`, and tests and examples in a directory below that.
     let executable = std::env::current_exe().expect("failed to locate the test executable");
     executable
         .ancestors()
         .skip(1)
-        .find(|directory| !directory.ends_with("deps"))
+        .find(|directory| !directory.ends_with("deps") && !directory.ends_with("examples"))
         .expect("the test executable is not in a target directory")
         .to_owned()
 }
