@@ -1,4 +1,4 @@
-//! Checks that the patches of the campaigns `chaos-bugs`, `simulated-bugs` and `upgrade` still match the source.
+//! Checks that the patches of the campaigns `bugs` and `upgrade` still match the source.
 
 use super::source::{Source, assert_no_findings, files, root};
 
@@ -26,8 +26,19 @@ fn patches_still_apply() {
     patches.retain(|patch| patch.path.starts_with("tests/chaos/"));
     assert!(patches.len() > 1);
     let outdated = patches.into_iter().filter(|patch| !applies(patch)).map(|patch| patch.path);
-    assert_no_findings(
-        outdated.collect(),
-        "update these patches, and run their campaigns (`chaos-bugs`, `simulated-bugs` or `upgrade`):",
-    );
+    assert_no_findings(outdated.collect(), "update these patches, and run their campaigns (`bugs` or `upgrade`):");
+}
+
+/// All bugs are in one build, so a bug without its switch would be found in place of the others.
+#[test]
+fn each_bug_has_its_own_switch() {
+    let mut findings = Vec::new();
+    for patch in files("patch") {
+        let Some(file) = patch.path.strip_prefix("tests/chaos/bugs/") else { continue };
+        let switch = format!("is_planted({:?})", file.trim_end_matches(".patch"));
+        if !patch.text.split("\n@@").skip(1).all(|hunk| hunk.contains(&switch)) {
+            findings.push(format!("{}: {switch}", patch.path));
+        }
+    }
+    assert_no_findings(findings, "put each hunk of these patches behind its switch:");
 }
