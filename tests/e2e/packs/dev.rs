@@ -121,28 +121,23 @@ fn scripted_pack(dir: &Path, tables: &str) -> anyhow::Result<PathBuf> {
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    new_pack(dir.path());
-    let source = dir.path().join("orders/src/lib.rs");
-    let mut session = Session::start(dir.path(), &["--send", "greeting"])?;
+    let hello = prebuilt_example("hello", dir.path())?;
+    let mut session = Session::start_with_pack(&hello, dir.path(), &["--send", "greeting"])?;
     session.wait_for_output("succeeded: hello, world", 1).await?;
 
-    // Saving a source file rebuilds the pack and resends the fixture.
-    replace_in_file(&source, "hello, {subject}", "good evening, {subject}");
-    session.wait_for_output("succeeded: good evening, world", 1).await?;
-
-    // A build error is reported, and the previous version keeps serving.
-    replace_in_file(&source, "ctx.timer()", "ctx.object");
-    session.wait_for_output("no field `object`", 1).await?;
+    replace_in_file(&hello.join("pack.toml"), "ordering =", "misspelled =");
+    session.wait_for_output("misspelled", 1).await?;
     session.wait_for_output("the previous version keeps serving", 1).await?;
     session.send_line("").await?;
-    session.wait_for_output("succeeded: good evening, world", 2).await?;
+    session.wait_for_output("succeeded: hello, world", 2).await?;
 
-    replace_in_file(&source, "ctx.object", "ctx.timer()");
-    session.wait_for_output("succeeded: good evening, world", 3).await?;
+    // A successful build resends the fixture.
+    replace_in_file(&hello.join("pack.toml"), "misspelled =", "ordering =");
+    session.wait_for_output("succeeded: hello, world", 3).await?;
 
     // Saving a fixture resends it. Typing a name sends that fixture.
-    replace_in_file(&dir.path().join("orders/fixtures/greeting.request.json"), "world", "moon");
-    session.wait_for_output("succeeded: good evening, moon", 1).await?;
+    replace_in_file(&hello.join("fixtures/greeting.request.json"), "world", "moon");
+    session.wait_for_output("succeeded: hello, moon", 1).await?;
     session.send_line("other").await?;
     session.wait_for_output("ignored: `farewell` is not handled", 1).await?;
 
@@ -173,21 +168,16 @@ async fn unknown_fixture_error_lists_available_ones() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    new_pack(dir.path());
-    let orders = dir.path().join("orders");
-    replace_in_file(&orders.join("pack.toml"), "destinations = []", "destinations = [\"warehouse\"]");
-    replace_in_file(&orders.join("pack.toml"), "verify = \"plain\"", "verify = \"stripe\"\nsecret = \"shop\"");
-    replace_in_file(
-        &orders.join("src/lib.rs"),
-        "match kind.as_str()",
-        "ctx.send(forebay_sdk::Message::json(\"warehouse\", &subject)?); match kind.as_str()",
-    );
-    let fixture = orders.join("fixtures/greeting.request.json");
-    replace_in_file(&fixture, "\"kind\"", "\"id\": \"evt_1\", \"kind\"");
-    let session = Session::start(dir.path(), &[])?;
-    session.wait_for_output("succeeded: hello, world", 1).await?;
-    session.wait_for_output("-> warehouse now: \"world\"", 1).await?;
-    session.wait_for_output("published to warehouse: \"world\"", 1).await?;
+    let relay = prebuilt_example("relay", dir.path())?;
+    replace_in_file(&relay.join("pack.toml"), "standard-webhooks", "stripe");
+    let body = json!({"id": "evt_1", "type": "invoice.paid"});
+    std::fs::write(relay.join("fixtures/stripe.request.json"), json!({"body": body}).to_string())?;
+    let session = Session::start_with_pack(&relay, dir.path(), &["--send", "stripe"])?;
+    session.wait_for_output("succeeded: invoice.paid", 1).await?;
+    // The ID gets a suffix, so that a fixture can be sent again.
+    session.wait_for_output(r#"-> relayed now: {"id":"evt_1-"#, 1).await?;
+    session.wait_for_output(r#"published to relayed: {"id":"evt_1-"#, 1).await?;
+    session.wait_for_output(r#"","type":"invoice.paid"}"#, 2).await?;
     session.interrupt().await?;
     Ok(())
 }
@@ -331,7 +321,7 @@ mod smoke {
     }
 }
 
-/// This builds and compiles a pack after each of many edits. In CI, the tutorial edits one under `forebay dev`.
+/// These build and compile a pack after each of many edits. In CI, the tutorial edits one under `forebay dev`.
 mod extended {
     use super::*;
 
@@ -395,6 +385,33 @@ mod extended {
         session.child.kill().await?;
         let survivors = async || Ok(Vec::from_iter(descendants.iter().copied().filter(|pid| is_running(*pid))));
         wait::until("the tools have ended", survivors, Vec::is_empty).await?;
+        Ok(())
+    }
+
+    // GST-6
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rust_edits_are_rebuilt_and_their_errors_reported() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        new_pack(dir.path());
+        let source = dir.path().join("orders/src/lib.rs");
+        let mut session = Session::start(dir.path(), &["--send", "greeting"])?;
+        session.wait_for_output("succeeded: hello, world", 1).await?;
+
+        // Saving a source file rebuilds the pack and resends the fixture.
+        replace_in_file(&source, "hello, {subject}", "good evening, {subject}");
+        session.wait_for_output("succeeded: good evening, world", 1).await?;
+
+        // A build error is reported, and the previous version keeps serving.
+        replace_in_file(&source, "ctx.timer()", "ctx.object");
+        session.wait_for_output("no field `object`", 1).await?;
+        session.wait_for_output("the previous version keeps serving", 1).await?;
+        session.send_line("").await?;
+        session.wait_for_output("succeeded: good evening, world", 2).await?;
+
+        replace_in_file(&source, "ctx.object", "ctx.timer()");
+        session.wait_for_output("succeeded: good evening, world", 3).await?;
+
+        session.interrupt().await?;
         Ok(())
     }
 }

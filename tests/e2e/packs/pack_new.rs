@@ -14,56 +14,39 @@ fn forebay(dir: &Path, args: &[&str]) -> Output {
     programs::forebay(dir, args).output().expect("failed to run forebay")
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
-    let mut harness = Harness::prepare(&[], "").await?;
-    let dir = harness.deployment.path().to_owned();
-    let output = forebay(&dir, &["pack", "new", "orders", "--lang", "rust"]);
-    assert!(output.status.success(), "{output:?}");
-    assert_eq!(forebay(&dir, &["pack", "new", "orders"]).status.code(), Some(4), "already exists");
-
-    let test_output = forebay(&dir, &["pack", "test", "orders", "--json"]);
-    assert!(test_output.status.success(), "{test_output:?}");
-    let report: Value = serde_json::from_slice(&test_output.stdout)?;
-    assert_eq!(report["fixtures"].as_array().map(Vec::len), Some(3), "{report}");
+#[test]
+fn fixtures_are_compared_and_blessed() -> anyhow::Result<()> {
+    let temporary = tempfile::tempdir()?;
+    let dir = temporary.path();
+    prebuilt_example("hello", dir)?;
 
     // A wrong expectation prints a diff, and `--bless` corrects it.
-    let expected = dir.join("orders/fixtures/greeting.expected.json");
+    let expected = dir.join("hello/fixtures/greeting.expected.json");
     let original = std::fs::read_to_string(&expected)?;
     std::fs::write(&expected, original.replace("hello, world", "good bye"))?;
-    let mismatch = forebay(&dir, &["pack", "test", "orders"]);
+    let mismatch = forebay(dir, &["pack", "test", "hello"]);
     let stdout = String::from_utf8_lossy(&mismatch.stdout);
     assert_eq!(mismatch.status.code(), Some(6), "{mismatch:?}");
     assert!(stdout.contains("-       \"note\": \"good bye\"\n+       \"note\": \"hello, world\""), "{stdout}");
-    assert!(forebay(&dir, &["pack", "test", "orders", "--bless"]).status.success());
+    assert!(forebay(dir, &["pack", "test", "hello", "--bless"]).status.success());
     assert_eq!(std::fs::read_to_string(&expected)?, original);
 
     // A failure can be the expected result, but must not become that unnoticed.
-    std::fs::write(dir.join("orders/fixtures/bad.request.json"), r#"{"body": {"kind": "greeting", "subject": 7}}"#)?;
-    let stdout = String::from_utf8(forebay(&dir, &["pack", "test", "orders", "--bless"]).stdout)?;
-    assert!(stdout.ends_with("note: bad now expects a run to fail\n1 of 4 fixtures blessed for orders\n"), "{stdout}");
-
-    harness.deployment.host.packs = vec![dir.join("orders/orders-0.1.0.fpk")];
-    harness.restart().await?;
-    let delivery = signed("one", "greeting", r#"{"kind":"greeting","subject":"world"}"#);
-    let response = harness.deliver_to("orders", &delivery).await?;
-    let event = event_ids(&response)?.remove(0);
-    let done = |event: &Value| event["runs"][0]["status"] == "succeeded";
-    let detail = wait::until("the event is done", async || harness.admin().event(&event).await, done).await?;
-    assert_eq!(detail["runs"][0]["note"], "hello, world", "{detail}");
+    std::fs::write(dir.join("hello/fixtures/bad.request.json"), r#"{"body": {"kind": "greeting", "subject": 7}}"#)?;
+    let stdout = String::from_utf8(forebay(dir, &["pack", "test", "hello", "--bless"]).stdout)?;
+    assert!(stdout.ends_with("note: bad now expects a run to fail\n1 of 4 fixtures blessed for hello\n"), "{stdout}");
     Ok(())
 }
 
 // GST-12
 #[test]
 #[ignore = "needs node"]
-fn new_typescript_pack_passes_its_tests() -> anyhow::Result<()> {
+fn typescript_pack_reports_failed_unit_tests_and_syntax_errors() -> anyhow::Result<()> {
     needs::declared("node");
     let dir = tempfile::tempdir()?;
     let output = forebay(dir.path(), &["pack", "new", "orders"]);
     assert!(output.status.success(), "{output:?}");
-    let test_output = forebay(dir.path(), &["pack", "test", "orders", "--json"]);
-    assert!(test_output.status.success(), "{test_output:?}");
+    assert_eq!(forebay(dir.path(), &["pack", "new", "orders"]).status.code(), Some(4), "already exists");
     check_unit_tests(&dir.path().join("orders"))?;
     // A syntax error is reported with its file and line.
     std::fs::write(
@@ -137,24 +120,30 @@ fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn rust_examples_pass_their_fixtures() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
     // Its clients take minutes to compile, so `make test-crates` tests it.
     for name in examples_with("src/lib.rs")?.iter().filter(|name| *name != "refund-bot-rust") {
-        let output = forebay(&prebuilt_example(name, dir.path())?, &["pack", "test"]);
-        assert!(output.status.success(), "{name}: {output:?}");
+        check_fixtures(name)?;
     }
     Ok(())
 }
 
-/// Some of them use the unmodified clients of vendors, such as Octokit and Stripe's.
+/// Examples whose npm packages take long to install and bundle.
+const LARGE_EXAMPLES: [&str; 2] = ["agent", "csv-import"];
+
+/// One of them, `refund-bot`, uses the unmodified clients of GitHub and Stripe.
 #[test]
 #[ignore = "needs node"]
 fn typescript_examples_pass_their_fixtures() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    for name in examples_with("src/pack.ts")? {
-        let output = forebay(&prebuilt_example(&name, dir.path())?, &["pack", "test"]);
-        assert!(output.status.success(), "{name}: {output:?}");
+    for name in examples_with("src/pack.ts")?.iter().filter(|name| !LARGE_EXAMPLES.contains(&name.as_str())) {
+        check_fixtures(name)?;
     }
+    Ok(())
+}
+
+fn check_fixtures(example: &str) -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let output = forebay(&prebuilt_example(example, dir.path())?, &["pack", "test"]);
+    assert!(output.status.success(), "{example}: {output:?}");
     Ok(())
 }
 
@@ -171,7 +160,7 @@ fn examples_with(source_file: &str) -> anyhow::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Unit tests are a second pack to build and compile. CI runs those of a new project.
+/// Each of these builds and compiles packs. In CI, the tutorial and the Rust guide create and test a new project.
 mod extended {
     use super::*;
 
@@ -187,5 +176,46 @@ mod extended {
             assert!(output.status.success(), "{name}: {output:?}");
         }
         Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
+        let mut harness = Harness::prepare(&[], "").await?;
+        let dir = harness.deployment.path().to_owned();
+        let output = forebay(&dir, &["pack", "new", "orders", "--lang", "rust"]);
+        assert!(output.status.success(), "{output:?}");
+
+        let test_output = forebay(&dir, &["pack", "test", "orders", "--json"]);
+        assert!(test_output.status.success(), "{test_output:?}");
+        let report: Value = serde_json::from_slice(&test_output.stdout)?;
+        assert_eq!(report["fixtures"].as_array().map(Vec::len), Some(3), "{report}");
+
+        harness.deployment.host.packs = vec![dir.join("orders/orders-0.1.0.fpk")];
+        harness.restart().await?;
+        let delivery = signed("one", "greeting", r#"{"kind":"greeting","subject":"world"}"#);
+        let response = harness.deliver_to("orders", &delivery).await?;
+        let event = event_ids(&response)?.remove(0);
+        let done = |event: &Value| event["runs"][0]["status"] == "succeeded";
+        let detail = wait::until("the event is done", async || harness.admin().event(&event).await, done).await?;
+        assert_eq!(detail["runs"][0]["note"], "hello, world", "{detail}");
+        Ok(())
+    }
+
+    #[test]
+    #[ignore = "needs node"]
+    fn new_typescript_pack_passes_its_tests() -> anyhow::Result<()> {
+        needs::declared("node");
+        let dir = tempfile::tempdir()?;
+        let output = forebay(dir.path(), &["pack", "new", "orders"]);
+        assert!(output.status.success(), "{output:?}");
+        let test_output = forebay(dir.path(), &["pack", "test", "orders", "--json"]);
+        assert!(test_output.status.success(), "{test_output:?}");
+        Ok(())
+    }
+
+    #[test]
+    #[ignore = "needs node"]
+    fn large_examples_pass_their_fixtures() -> anyhow::Result<()> {
+        LARGE_EXAMPLES.into_iter().try_for_each(check_fixtures)
     }
 }
