@@ -97,58 +97,6 @@ async fn wait_for_message(harness: &Harness, state: &str) -> anyhow::Result<Valu
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
-async fn overview_leads_to_rejections_and_failed_runs() -> anyhow::Result<()> {
-    let browser = Browser::start().await?;
-    let harness = Harness::start(&["github"]).await?;
-    overview_links_to_rejections(&browser, &harness).await?;
-    failed_run_is_found_from_a_chart_and_replayed(&browser, &harness).await?;
-    browser.close().await
-}
-
-async fn overview_links_to_rejections(browser: &Browser, harness: &Harness) -> anyhow::Result<()> {
-    harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
-    browser.open(&console_url(harness)).await?;
-    browser.click("//a[contains(., 'demo/github was rejected')]").await?;
-    browser.wait_for_text("x-hub-signature-256").await?;
-    browser.wait_for_text("The secret github differs").await?;
-    browser.screenshot("rejections").await?;
-    assert_page_clean(browser, harness).await?;
-    Ok(())
-}
-
-async fn failed_run_is_found_from_a_chart_and_replayed(browser: &Browser, harness: &Harness) -> anyhow::Result<()> {
-    harness.deliver(&signed("bad", "push", r#"{"id":820982911946154508}"#)).await?;
-    harness.settle().await?;
-    browser.open(&console_url(harness)).await?;
-    browser.click("//div[@class='chart-columns']/a[1]").await?;
-    browser.wait_for_text("No runs match").await?;
-    browser.click("//a[.='Clear']").await?;
-    browser.wait_for_text("push").await?;
-
-    // A rejected filter can be corrected, and keeps the focus.
-    browser.fill("route", &format!("github!{}", Key::Enter)).await?;
-    browser.wait_for_text("not a valid route name").await?;
-    browser.send_keys(&format!("{}{}", Key::Backspace, Key::Enter)).await?;
-
-    // An explicit refresh ends the selection, which would block it.
-    browser.click("//td/input[@type='checkbox']").await?;
-    browser.wait_for_text("1 selected").await?;
-    browser.send_keys("r").await?;
-    browser.wait_until("deselected", "return document.querySelector('td :checked') === null").await?;
-
-    // A 64-bit ID is not rounded, and a link in a dialog closes it.
-    browser.click("//td/a[.='github']").await?;
-    browser.wait_for_text(r#""id": 820982911946154508"#).await?;
-    browser.click_button("Replay…").await?;
-    browser.click_dialog_button("Replay").await?;
-    browser.click("//dialog//a").await?;
-    browser.wait_for_text("Replay of").await?;
-    browser.wait_until("the dialog is closed", "return document.querySelector('dialog') === null").await?;
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs browser"]
 async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let mut harness = Harness::start(&["github"]).await?;
@@ -307,6 +255,11 @@ async fn untrusted_content_is_escaped_in_every_view() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> {
+    check_accessibility(&["#/"]).await
+}
+
+/// Signs in, uses the keyboard and opens every view. Checks the contrast and the phone layout of `views` and an event.
+async fn check_accessibility(views: &[&str]) -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let mut harness = Harness::start_with(&["github"], &format!("[admin]\ntoken = \"{TOKEN}\"\n")).await?;
     let opened = json!({
@@ -352,7 +305,11 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
     browser.wait_for_text("1 identical").await?;
     browser.send_keys(&Key::Escape).await?;
 
-    let mut views: BTreeSet<String> = VIEWS.map(str::to_owned).into();
+    for view in VIEWS.into_iter().filter(|view| !views.contains(view)) {
+        open_view(&browser, view).await?;
+        assert_eq!(browser.run(FIND_OVERFLOW).await?, json!([]), "{view}");
+    }
+    let mut views: BTreeSet<String> = views.iter().copied().map(str::to_owned).collect();
     views.insert(format!("#/events/{event}"));
     for view in &views {
         open_view(&browser, view).await?;
@@ -377,9 +334,8 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
     browser.close().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs browser"]
-async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow::Result<()> {
+/// Returns a host that has had a forged, a good and a bad delivery before each of two restarts.
+async fn host_with_history() -> anyhow::Result<Harness> {
     let mut harness = Harness::start(&["github"]).await?;
     for round in 0..2 {
         harness.deliver(&Webhook::signed(b"wrong", "forged", "ping", "{}")).await?;
@@ -389,6 +345,12 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
         harness.stop().await?;
         harness.restart().await?;
     }
+    Ok(harness)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_survives_restarts() -> anyhow::Result<()> {
+    let harness = host_with_history().await?;
     for (range, intervals) in [("hour", 60), ("day", 96), ("week", 84)] {
         let history = harness.admin().get(&format!("/api/v1/stats?history={range}")).await?["history"].take();
         let total = &history["total"];
@@ -399,87 +361,7 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
         }
         assert_eq!(history["items"].as_array().map(Vec::len), Some(intervals));
     }
-
-    let browser = Browser::start().await?;
-    browser.open(&console_url(&harness)).await?;
-    browser.wait_for_text("2 failed attempts").await?;
-    assert_eq!(browser.run("return document.querySelectorAll('.chart .bars').length").await?, 3);
-    // The charts cover the last minutes, until the user chooses a range.
-    let intervals = "document.querySelector('.chart-columns').children.length";
-    assert_eq!(browser.run(&format!("return {intervals}")).await?, 10);
-    browser.click("//a[.='24 hours']").await?;
-    browser.wait_until("a day is shown", &format!("return {intervals} === 96")).await?;
-    browser.fill("q", &format!("octo-org/repository-1{}", Key::Enter)).await?;
-    browser.click("//section[contains(., 'Events with this key')]//a[.='View all']").await?;
-    browser.click("//td/input[@type='checkbox']").await?;
-    submit(&browser, "Replay 1 run…", &[], "1 run replayed").await?;
-    let events = harness.admin().events().await?;
-    let replayed = events.iter().filter(|event| event["replayed_at"].is_string());
-    assert_eq!(Vec::from_iter(replayed.map(|event| event["dedup_key"].clone())), ["good-1"]);
-    assert_page_clean(&browser, &harness).await?;
-    browser.close().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs browser"]
-async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyhow::Result<()> {
-    let browser = Browser::start().await?;
-    let harness = Harness::start_with(&["github"], &format!("[admin]\ntoken = \"{TOKEN}\"\n")).await?;
-    let proxy = Nginx::start("/ops/forebay", harness.deployment.host.admin).await?;
-    harness.deliver(&signed("other", "push", push_body(1, 2_000))).await?;
-    browser.open(&proxy.url).await?;
-    sign_in(&browser, TOKEN).await?;
-
-    open_view(&browser, "#/tenants").await?;
-    submit(&browser, "New tenant…", &[("name", "acme")], "acme is active").await?;
-    browser.click("//a[.='acme']").await?;
-    browser.wait_for_text(&format!("http://{}/in/acme/github", harness.deployment.host.intake)).await?;
-    submit(&browser, "New secret…", &[("name", "github"), ("value", "hunter2")], "saved").await?;
-    let destination = [("name", "hooks"), ("url", "https://acme.example/in"), ("subscribe", "a.*, b")];
-    submit(&browser, "New destination…", &destination, "acme.hooks is saved").await?;
-    open_view(&browser, "#/destinations/acme.hooks").await?;
-    submit(&browser, "Edit…", &[("credential", "crm")], "saved").await?;
-    open_view(&browser, "#/credentials?tenant=acme").await?;
-    submit(&browser, "New credential…", &[("name", "crm"), ("token", "hunter2")], "saved").await?;
-    open_view(&browser, "#/tokens?tenant=acme").await?;
-    let outcome = submit(&browser, "New token…", &[("name", "viewer")], "Copy the token").await?;
-    let token = outcome.split_whitespace().max_by_key(|word| word.len()).unwrap_or_default();
-    open_view(&browser, "#/audit").await?;
-    browser.wait_for_text("patch_destination").await?;
-
-    // Every page offered to the tenant's read-only token loads, and has no actions.
-    browser.click_button("Sign out").await?;
-    sign_in(&browser, token).await?;
-    let links = browser.run("return [...document.querySelectorAll('.sidebar > a')].map((link) => link.hash)").await?;
-    let mut text = String::new();
-    for view in links
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .chain(["#/destinations/acme.hooks", "#/shards"])
-    {
-        open_view(&browser, view).await?;
-        let actions = "return [...document.querySelectorAll('button')].some((el) => el.innerText.endsWith('…'))";
-        assert_eq!(browser.run(actions).await?, false, "{view}");
-        text += &browser.text().await?;
-    }
-    for expected in ["/in/acme/github", "a.*, b", "bearer", "No access"] {
-        assert!(text.contains(expected), "{expected}: {text}");
-    }
-    for hidden in ["demo", "hunter2", "Audit log"] {
-        assert!(!text.contains(hidden), "{hidden}: {text}");
-    }
-
-    browser.click_button("Sign out").await?;
-    sign_in(&browser, TOKEN).await?;
-    open_view(&browser, "#/tenants/acme").await?;
-    submit(&browser, "Suspend…", &[], "acme is suspended").await?;
-    assert_eq!(browser.take_errors().await?, [""; 0]);
-    submit(&browser, "Delete…", &[("confirmation", "acme")], "Erasure has started").await?;
-    let requests = browser.take_requests().await?;
-    assert!(requests.iter().all(|url| url.starts_with(&proxy.url)), "{requests:?}");
-    browser.close().await
+    Ok(())
 }
 
 /// Returns the text of the cells of a table, by row.
@@ -580,6 +462,8 @@ async fn open_view(browser: &Browser, view: &str) -> anyhow::Result<()> {
     browser.wait_until("view loaded", "return document.querySelector('main:not([aria-busy]) h1') !== null").await
 }
 
+/// Long sessions in a browser are expensive. CI opens every view and submits some dialogs, and `tenancy::access` checks
+/// what a tenant's token can see.
 mod extended {
     use super::*;
 
@@ -588,5 +472,150 @@ mod extended {
     #[ignore = "needs browser"]
     async fn failures_are_found_by_flow_among_a_thousand_runs() -> anyhow::Result<()> {
         find_failures_by_flow(10).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs browser"]
+    async fn every_view_has_contrast_and_fits_a_phone() -> anyhow::Result<()> {
+        check_accessibility(&VIEWS).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs browser"]
+    async fn history_is_charted_and_selected_events_are_replayed() -> anyhow::Result<()> {
+        let harness = host_with_history().await?;
+        let browser = Browser::start().await?;
+        browser.open(&console_url(&harness)).await?;
+        browser.wait_for_text("2 failed attempts").await?;
+        assert_eq!(browser.run("return document.querySelectorAll('.chart .bars').length").await?, 3);
+        // The charts cover the last minutes, until the user chooses a range.
+        let intervals = "document.querySelector('.chart-columns').children.length";
+        assert_eq!(browser.run(&format!("return {intervals}")).await?, 10);
+        browser.click("//a[.='24 hours']").await?;
+        browser.wait_until("a day is shown", &format!("return {intervals} === 96")).await?;
+        browser.fill("q", &format!("octo-org/repository-1{}", Key::Enter)).await?;
+        browser.click("//section[contains(., 'Events with this key')]//a[.='View all']").await?;
+        browser.click("//td/input[@type='checkbox']").await?;
+        submit(&browser, "Replay 1 run…", &[], "1 run replayed").await?;
+        let events = harness.admin().events().await?;
+        let replayed = events.iter().filter(|event| event["replayed_at"].is_string());
+        assert_eq!(Vec::from_iter(replayed.map(|event| event["dedup_key"].clone())), ["good-1"]);
+        assert_page_clean(&browser, &harness).await?;
+        browser.close().await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs browser"]
+    async fn overview_leads_to_rejections_and_failed_runs() -> anyhow::Result<()> {
+        let browser = Browser::start().await?;
+        let harness = Harness::start(&["github"]).await?;
+        overview_links_to_rejections(&browser, &harness).await?;
+        failed_run_is_found_from_a_chart_and_replayed(&browser, &harness).await?;
+        browser.close().await
+    }
+
+    async fn overview_links_to_rejections(browser: &Browser, harness: &Harness) -> anyhow::Result<()> {
+        harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
+        browser.open(&console_url(harness)).await?;
+        browser.click("//a[contains(., 'demo/github was rejected')]").await?;
+        browser.wait_for_text("x-hub-signature-256").await?;
+        browser.wait_for_text("The secret github differs").await?;
+        browser.screenshot("rejections").await?;
+        assert_page_clean(browser, harness).await?;
+        Ok(())
+    }
+
+    async fn failed_run_is_found_from_a_chart_and_replayed(browser: &Browser, harness: &Harness) -> anyhow::Result<()> {
+        harness.deliver(&signed("bad", "push", r#"{"id":820982911946154508}"#)).await?;
+        harness.settle().await?;
+        browser.open(&console_url(harness)).await?;
+        browser.click("//div[@class='chart-columns']/a[1]").await?;
+        browser.wait_for_text("No runs match").await?;
+        browser.click("//a[.='Clear']").await?;
+        browser.wait_for_text("push").await?;
+
+        // A rejected filter can be corrected, and keeps the focus.
+        browser.fill("route", &format!("github!{}", Key::Enter)).await?;
+        browser.wait_for_text("not a valid route name").await?;
+        browser.send_keys(&format!("{}{}", Key::Backspace, Key::Enter)).await?;
+
+        // An explicit refresh ends the selection, which would block it.
+        browser.click("//td/input[@type='checkbox']").await?;
+        browser.wait_for_text("1 selected").await?;
+        browser.send_keys("r").await?;
+        browser.wait_until("deselected", "return document.querySelector('td :checked') === null").await?;
+
+        // A 64-bit ID is not rounded, and a link in a dialog closes it.
+        browser.click("//td/a[.='github']").await?;
+        browser.wait_for_text(r#""id": 820982911946154508"#).await?;
+        browser.click_button("Replay…").await?;
+        browser.click_dialog_button("Replay").await?;
+        browser.click("//dialog//a").await?;
+        browser.wait_for_text("Replay of").await?;
+        browser.wait_until("the dialog is closed", "return document.querySelector('dialog') === null").await?;
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs browser"]
+    async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyhow::Result<()> {
+        let browser = Browser::start().await?;
+        let harness = Harness::start_with(&["github"], &format!("[admin]\ntoken = \"{TOKEN}\"\n")).await?;
+        let proxy = Nginx::start("/ops/forebay", harness.deployment.host.admin).await?;
+        harness.deliver(&signed("other", "push", push_body(1, 2_000))).await?;
+        browser.open(&proxy.url).await?;
+        sign_in(&browser, TOKEN).await?;
+
+        open_view(&browser, "#/tenants").await?;
+        submit(&browser, "New tenant…", &[("name", "acme")], "acme is active").await?;
+        browser.click("//a[.='acme']").await?;
+        browser.wait_for_text(&format!("http://{}/in/acme/github", harness.deployment.host.intake)).await?;
+        submit(&browser, "New secret…", &[("name", "github"), ("value", "hunter2")], "saved").await?;
+        let destination = [("name", "hooks"), ("url", "https://acme.example/in"), ("subscribe", "a.*, b")];
+        submit(&browser, "New destination…", &destination, "acme.hooks is saved").await?;
+        open_view(&browser, "#/destinations/acme.hooks").await?;
+        submit(&browser, "Edit…", &[("credential", "crm")], "saved").await?;
+        open_view(&browser, "#/credentials?tenant=acme").await?;
+        submit(&browser, "New credential…", &[("name", "crm"), ("token", "hunter2")], "saved").await?;
+        open_view(&browser, "#/tokens?tenant=acme").await?;
+        let outcome = submit(&browser, "New token…", &[("name", "viewer")], "Copy the token").await?;
+        let token = outcome.split_whitespace().max_by_key(|word| word.len()).unwrap_or_default();
+        open_view(&browser, "#/audit").await?;
+        browser.wait_for_text("patch_destination").await?;
+
+        // Every page offered to the tenant's read-only token loads, and has no actions.
+        browser.click_button("Sign out").await?;
+        sign_in(&browser, token).await?;
+        let links =
+            browser.run("return [...document.querySelectorAll('.sidebar > a')].map((link) => link.hash)").await?;
+        let mut text = String::new();
+        for view in links
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .chain(["#/destinations/acme.hooks", "#/shards"])
+        {
+            open_view(&browser, view).await?;
+            let actions = "return [...document.querySelectorAll('button')].some((el) => el.innerText.endsWith('…'))";
+            assert_eq!(browser.run(actions).await?, false, "{view}");
+            text += &browser.text().await?;
+        }
+        for expected in ["/in/acme/github", "a.*, b", "bearer", "No access"] {
+            assert!(text.contains(expected), "{expected}: {text}");
+        }
+        for hidden in ["demo", "hunter2", "Audit log"] {
+            assert!(!text.contains(hidden), "{hidden}: {text}");
+        }
+
+        browser.click_button("Sign out").await?;
+        sign_in(&browser, TOKEN).await?;
+        open_view(&browser, "#/tenants/acme").await?;
+        submit(&browser, "Suspend…", &[], "acme is suspended").await?;
+        assert_eq!(browser.take_errors().await?, [""; 0]);
+        submit(&browser, "Delete…", &[("confirmation", "acme")], "Erasure has started").await?;
+        let requests = browser.take_requests().await?;
+        assert!(requests.iter().all(|url| url.starts_with(&proxy.url)), "{requests:?}");
+        browser.close().await
     }
 }

@@ -142,65 +142,76 @@ fn application_has_fewer_than_40_lines() -> anyhow::Result<()> {
     Ok(())
 }
 
-// APP-1, APP-3, APP-6, APP-10, APP-15, APP-17, APP-19
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs browser node oauth"]
-async fn customers_connect_share_one_url_and_disconnect() -> anyhow::Result<()> {
-    let mut example = Example::start().await?;
-    example.connect_successfully("one", "ada@initech").await?;
-    example.connect_successfully("two", "bob@hooli").await?;
-    example.browser.screenshot("application").await?;
-    assert_eq!(example.crm.subscribers().await?, ["hooli", "initech"]);
+/// In CI, `attacks`, `parked` and `flows::connections` take these steps without a browser.
+mod extended {
+    use super::*;
 
-    // The host dies right after it has acknowledged a batch, which has an event for an account that is not connected.
-    assert_eq!(example.crm.send_batch(&["initech", "hooli", "globex", "initech"]).await?, 1);
-    example.host.harness.kill().await?;
-    example.host.harness.restart().await?;
-    let Example { browser, crm, host, .. } = &example;
-    crm.wait_for_changes(0, json!(["ada@initech", "bob@hooli", null, "ada@initech"])).await?;
-    let parked = host.get("parked").await?["items"].take();
-    assert_eq!((&parked[0]["account"], &parked[0]["events"], &parked[1]), (&json!("globex"), &json!(1), &Value::Null));
+    // APP-1, APP-3, APP-6, APP-10, APP-15, APP-17, APP-19
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs browser node oauth"]
+    async fn customers_connect_share_one_url_and_disconnect() -> anyhow::Result<()> {
+        let mut example = Example::start().await?;
+        example.connect_successfully("one", "ada@initech").await?;
+        example.connect_successfully("two", "bob@hooli").await?;
+        example.browser.screenshot("application").await?;
+        assert_eq!(example.crm.subscribers().await?, ["hooli", "initech"]);
 
-    // The connect flow finds that this user's account belongs to another tenant.
-    example.connect("three", "eve@initech").await?;
-    let refused = host.wait_for("crm", "three", Some("needs_authorization")).await?;
-    assert!(refused["account"].is_null() && refused["error"].to_string().contains("another tenant"), "{refused}");
-    example.connect_successfully("three", "cy@globex").await?;
-    crm.wait_for_changes(2, json!(["cy@globex", "ada@initech"])).await?;
-    assert_eq!([example.events("one").await?, example.events("two").await?, example.events("three").await?], [2, 1, 1]);
+        // The host dies right after it has acknowledged a batch with an event for an account that is not connected.
+        assert_eq!(example.crm.send_batch(&["initech", "hooli", "globex", "initech"]).await?, 1);
+        example.host.harness.kill().await?;
+        example.host.harness.restart().await?;
+        let Example { browser, crm, host, .. } = &example;
+        crm.wait_for_changes(0, json!(["ada@initech", "bob@hooli", null, "ada@initech"])).await?;
+        let parked = host.get("parked").await?["items"].take();
+        assert_eq!(
+            (&parked[0]["account"], &parked[0]["events"], &parked[1]),
+            (&json!("globex"), &json!(1), &Value::Null)
+        );
 
-    // One command rotates the secret for all tenants, for both webhooks and token requests.
-    crm.control("secret", json!("second-client-secret")).await?;
-    host.cli("credential set crm --shared", "second-client-secret").await?;
-    crm.control("expire", Value::Null).await?;
-    assert_eq!(crm.send_batch(&["globex", "hooli", "initech"]).await?, 0);
-    crm.wait_for_changes(4, json!(["cy@globex", "bob@hooli", "ada@initech"])).await?;
-    let counts = crm.state().await?["counts"].take();
-    assert!(counts["refresh_token"] == 3 && counts["errors"] == 0, "{counts}");
+        // The connect flow finds that this user's account belongs to another tenant.
+        example.connect("three", "eve@initech").await?;
+        let refused = host.wait_for("crm", "three", Some("needs_authorization")).await?;
+        assert!(refused["account"].is_null() && refused["error"].to_string().contains("another tenant"), "{refused}");
+        example.connect_successfully("three", "cy@globex").await?;
+        crm.wait_for_changes(2, json!(["cy@globex", "ada@initech"])).await?;
+        assert_eq!(
+            [example.events("one").await?, example.events("two").await?, example.events("three").await?],
+            [2, 1, 1]
+        );
 
-    // A run waits while its tenant's grant is revoked, and continues with the grant of whoever reconnects.
-    crm.control("withdraw", json!("hooli")).await?;
-    assert_eq!(crm.send_batch(&["hooli", "initech"]).await?, 0);
-    host.wait_for("crm", "two", Some("needs_authorization")).await?;
-    crm.wait_for_changes(7, json!([null, "ada@initech"])).await?;
-    example.connect_successfully("two", "dee@hooli").await?;
-    crm.wait_for_changes(7, json!(["dee@hooli", "ada@initech"])).await?;
+        // One command rotates the secret for all tenants, for both webhooks and token requests.
+        crm.control("secret", json!("second-client-secret")).await?;
+        host.cli("credential set crm --shared", "second-client-secret").await?;
+        crm.control("expire", Value::Null).await?;
+        assert_eq!(crm.send_batch(&["globex", "hooli", "initech"]).await?, 0);
+        crm.wait_for_changes(4, json!(["cy@globex", "bob@hooli", "ada@initech"])).await?;
+        let counts = crm.state().await?["counts"].take();
+        assert!(counts["refresh_token"] == 3 && counts["errors"] == 0, "{counts}");
 
-    let revoked = crm.state().await?["counts"]["revoked"].as_u64().context("no count")?;
-    example.sign_in("one").await?;
-    browser.click_button("Disconnect").await?;
-    host.wait_for("crm", "one", None).await?;
-    example.wait_for_page("Status: not connected").await?;
-    assert_eq!(crm.subscribers().await?, ["globex", "hooli"]);
-    assert_eq!(crm.send_batch(&["initech"]).await?, 1);
-    let counts = crm.state().await?["counts"].take();
-    assert!(counts["revoked"] == revoked + 1 && counts["foreign_contacts"] == 0, "{counts}");
+        // A run waits while its tenant's grant is revoked, and continues with the grant of whoever reconnects.
+        crm.control("withdraw", json!("hooli")).await?;
+        assert_eq!(crm.send_batch(&["hooli", "initech"]).await?, 0);
+        host.wait_for("crm", "two", Some("needs_authorization")).await?;
+        crm.wait_for_changes(7, json!([null, "ada@initech"])).await?;
+        example.connect_successfully("two", "dee@hooli").await?;
+        crm.wait_for_changes(7, json!(["dee@hooli", "ada@initech"])).await?;
 
-    // A customer who gets hold of their own link cannot have someone else open it.
-    let request = json!({"origin": example.application.origin});
-    let link = host.call("POST credentials/crm/links?tenant=one", request).await?;
-    browser.open(link["url"].as_str().context("no URL")?).await?;
-    browser.wait_for_text("wrong_origin").await?;
-    browser.screenshot("link-refused").await?;
-    example.browser.close().await
+        let revoked = crm.state().await?["counts"]["revoked"].as_u64().context("no count")?;
+        example.sign_in("one").await?;
+        browser.click_button("Disconnect").await?;
+        host.wait_for("crm", "one", None).await?;
+        example.wait_for_page("Status: not connected").await?;
+        assert_eq!(crm.subscribers().await?, ["globex", "hooli"]);
+        assert_eq!(crm.send_batch(&["initech"]).await?, 1);
+        let counts = crm.state().await?["counts"].take();
+        assert!(counts["revoked"] == revoked + 1 && counts["foreign_contacts"] == 0, "{counts}");
+
+        // A customer who gets hold of their own link cannot have someone else open it.
+        let request = json!({"origin": example.application.origin});
+        let link = host.call("POST credentials/crm/links?tenant=one", request).await?;
+        browser.open(link["url"].as_str().context("no URL")?).await?;
+        browser.wait_for_text("wrong_origin").await?;
+        browser.screenshot("link-refused").await?;
+        example.browser.close().await
+    }
 }
