@@ -230,7 +230,7 @@ mod tests {
     use super::workload::Capacity;
     use super::*;
 
-    mod slow {
+    mod extended {
         use super::*;
 
         #[tokio::test]

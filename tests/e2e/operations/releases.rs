@@ -80,25 +80,6 @@ fn pack_format_is_unchanged() -> anyhow::Result<()> {
     Ok(())
 }
 
-// COM-3
-#[tokio::test(flavor = "multi_thread")]
-async fn pack_for_another_patch_version_of_the_interface_is_loaded() -> anyhow::Result<()> {
-    let pack = PackFile::parse(&fs::read(pack_file(&release::directories()[0], PACKS[0]))?)?;
-    let directory = tempfile::tempdir()?;
-    for (version, is_compatible) in [(b"@0.1.9", true), (b"@0.2.0", false)] {
-        let mut component = pack.component.to_vec();
-        let names = pack.component.windows(version.len()).enumerate().filter(|(_, text)| text == b"@0.1.0");
-        names.for_each(|(start, _)| component[start..][..version.len()].copy_from_slice(version));
-        let file = directory.path().join("relabelled.fpk");
-        fs::write(&file, PackFile::encode(&pack.manifest_text, &component)?)?;
-        match run(Command::new(paths::binary()).args(["pack", "check"]).arg(file)).await {
-            Ok(report) => assert!(is_compatible && report.contains("@0.1.9"), "{report}"),
-            Err(error) => assert!(!is_compatible && error.to_string().contains("unsupported version"), "{error}"),
-        }
-    }
-    Ok(())
-}
-
 // MIG-3
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_refuses_the_schema_of_another_build() -> anyhow::Result<()> {
@@ -138,5 +119,29 @@ mod smoke {
         async fn database_is_opened_and_finished() -> anyhow::Result<()> {
             finish_databases(Backend::current().product()).await
         }
+    }
+}
+
+/// This compiles a pack without a cache. In CI, `forebay-wasm` checks the versions of small components.
+mod extended {
+    use super::*;
+
+    // COM-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pack_for_another_patch_version_of_the_interface_is_loaded() -> anyhow::Result<()> {
+        let pack = PackFile::parse(&fs::read(pack_file(&release::directories()[0], PACKS[0]))?)?;
+        let directory = tempfile::tempdir()?;
+        for (version, is_compatible) in [(b"@0.1.9", true), (b"@0.2.0", false)] {
+            let mut component = pack.component.to_vec();
+            let names = pack.component.windows(version.len()).enumerate().filter(|(_, text)| text == b"@0.1.0");
+            names.for_each(|(start, _)| component[start..][..version.len()].copy_from_slice(version));
+            let file = directory.path().join("relabelled.fpk");
+            fs::write(&file, PackFile::encode(&pack.manifest_text, &component)?)?;
+            match run(Command::new(paths::binary()).args(["pack", "check"]).arg(file)).await {
+                Ok(report) => assert!(is_compatible && report.contains("@0.1.9"), "{report}"),
+                Err(error) => assert!(!is_compatible && error.to_string().contains("unsupported version"), "{error}"),
+            }
+        }
+        Ok(())
     }
 }

@@ -30,11 +30,14 @@ fn script(name: &str) -> Command {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
 async fn host_agrees_with_node_despite_faults() -> anyhow::Result<()> {
-    compare_on_host("faults", 100).await
+    compare_on_host("faults", 100, 25).await
 }
 
-async fn compare_on_host(mode: &str, replay_percent: u8) -> anyhow::Result<()> {
+async fn compare_on_host(mode: &str, replay_percent: u8, programs: u32) -> anyhow::Result<()> {
     let mut script = script("host.js");
+    if std::env::var_os("FOREBAY_PROGRAMS").is_none() {
+        script.env("FOREBAY_PROGRAMS", programs.to_string());
+    }
     let server = free_address()?;
     let settings = destination("api", server, &format!("{DESTINATION_SETTINGS}\n{API_SETTINGS}"));
     let mut harness = Harness::prepare(&[PACK], &settings).await?;
@@ -65,7 +68,7 @@ mod extended {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node"]
     async fn host_agrees_with_node() -> anyhow::Result<()> {
-        compare_on_host("calm", 0).await
+        compare_on_host("calm", 0, 50).await
     }
 
     // SLP-2, STP-12, STP-15
@@ -77,5 +80,12 @@ mod extended {
         script.arg(paths::binary()).arg(dir.path()).env("FOREBAY_GUEST_TARGET_DIR", paths::tools_directory());
         ensure!(script.status().await?.success(), "programs differ");
         Ok(())
+    }
+
+    // SLP-2, STP-5, STP-11, STP-12, STP-15
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn fifty_programs_agree_with_node_despite_faults() -> anyhow::Result<()> {
+        compare_on_host("faults", 100, 50).await
     }
 }

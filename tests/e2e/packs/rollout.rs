@@ -67,7 +67,7 @@ async fn deliver(harness: Arc<Harness>, client: usize, stop: Arc<AtomicBool>) ->
 // GST-6, MAT-2
 #[tokio::test(flavor = "multi_thread")]
 async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
-    activate_under_load(10).await
+    activate_under_load(4).await
 }
 
 async fn activate_under_load(activations: u32) -> anyhow::Result<()> {

@@ -177,8 +177,18 @@ async fn tools_reproduce_clocks_timers_aborts_records_and_successors() -> anyhow
     Ok(())
 }
 
+/// Like `all_but_oceanbase`, for a test that is too heavy for CI to repeat on a server.
+macro_rules! servers_in_extended {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! {
+            [on_sqlite Sqlite; extended: on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres,
+             on_pgbouncer PgBouncer, on_external External] $($test)*
+        }
+    };
+}
+
 // STP-8, STP-13
-#[apply(all_but_oceanbase)]
+#[apply(servers_in_extended)]
 #[tokio::test(flavor = "multi_thread")]
 async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::current(), "").await?;
