@@ -146,6 +146,21 @@ impl Fixture {
         order
     }
 
+    /// Claims and finishes items in batches until none is claimable. Returns their number.
+    async fn finish_all(&self, disposition: Disposition) -> usize {
+        let mut count = 0;
+        loop {
+            let items = self.claim(CLAIM_ROWS_MAX).await;
+            if items.is_empty() {
+                return count;
+            }
+            let finishes = items.iter().map(|item| self.finish(item, disposition.clone()));
+            let outcomes = futures_util::future::join_all(finishes).await;
+            assert!(outcomes.iter().all(|outcome| *outcome == FinishOutcome::Applied), "{outcomes:?}");
+            count += items.len();
+        }
+    }
+
     async fn assert_counters_match(&self) {
         self.store.assert_counters_match().await;
     }

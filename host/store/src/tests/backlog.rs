@@ -9,7 +9,7 @@ use crate::queue::ordinal::WORK_TYPES_PER_EVENT;
 const FIRST_ORDINAL: u32 = 10_000_000;
 
 /// Returns a portable CTE that generates at least `rows` integers, starting at 0.
-fn numbers(rows: u32) -> String {
+pub(super) fn numbers(rows: u32) -> String {
     let list = |count: u32| (0..count).map(|n| format!("SELECT {n}")).collect::<Vec<_>>().join(" UNION ALL ");
     format!(
         "WITH low (n) AS ({}), high (n) AS ({}), number (n) AS \

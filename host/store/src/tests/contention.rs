@@ -237,7 +237,7 @@ async fn contending_writers_never_fail() {
     let followed: usize = followed.iter().map(BTreeSet::len).sum();
     assert_eq!(followed as u64, scheduled, "a feed consumer skipped a message");
 
-    let drained = first.drain().await.len();
+    let drained = first.finish_all(done(vec![])).await;
     assert_eq!(tally.finished + drained, tally.stored + tally.replays, "each WorkItem should finish once");
     let stats = first.store.queries().stats().await.unwrap();
     first.assert_counters_match().await;

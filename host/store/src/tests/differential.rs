@@ -94,33 +94,20 @@ fn env_u64(name: &str, default: u64) -> u64 {
     value.parse().unwrap_or_else(|_| panic!("{name} is not a number: {value}"))
 }
 
-/// Like `server_dialects`, with only one of them in CI.
-macro_rules! compared_dialects {
-    ($($test:tt)*) => {
-        forebay_testkit::on_backends! {
-            [on_postgres Postgres; extended: on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_pgbouncer PgBouncer,
-             on_oceanbase OceanBase, on_external External] $($test)*
-        }
-    };
+// ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
+#[apply(only_postgres)]
+#[tokio::test]
+async fn engines_agree_on_a_short_history() {
+    check_history(1, 120).await;
 }
 
-// ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
-#[apply(compared_dialects)]
-#[tokio::test]
-async fn engines_agree_after_every_step() {
-    // A history is slow, so only one server gets a second one by default.
-    let is_reference = matches!(Backend::current(), Backend::MariaDb);
-    let histories = env_u64("FOREBAY_DIFFERENTIAL_HISTORIES", if is_reference { 2 } else { 1 });
-    let steps = env_u64("FOREBAY_DIFFERENTIAL_STEPS", 300);
-    let first = env_u64("FOREBAY_DIFFERENTIAL_SEED", 1);
-    for seed in first..first + histories {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let history: Vec<Step> = (0..steps).map(|_| Step::random(&mut rng)).collect();
-        if let Err(difference) = run_history(&history).await {
-            let (history, difference) = shrink(history, difference).await;
-            let steps: Vec<String> = history.iter().map(|step| format!("  {step:?}")).collect();
-            panic!("seed {seed}: after\n{}\nthe engines differ in {}", steps.join("\n"), difference.description);
-        }
+async fn check_history(seed: u64, steps: u64) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let history: Vec<Step> = (0..steps).map(|_| Step::random(&mut rng)).collect();
+    if let Err(difference) = run_history(&history).await {
+        let (history, difference) = shrink(history, difference).await;
+        let steps: Vec<String> = history.iter().map(|step| format!("  {step:?}")).collect();
+        panic!("seed {seed}: after\n{}\nthe engines differ in {}", steps.join("\n"), difference.description);
     }
 }
 
@@ -181,5 +168,19 @@ mod extended {
             "no step produced {missing:?}: {:?}",
             runner.fixture.store.queries().stats().await.unwrap()
         );
+    }
+
+    // ADM-5, MAT-1, CLM-1, CLM-3, CLM-5, CLM-7, CLM-8, COA-1, RPL-1, STA-1, RET-2, RET-3
+    #[apply(server_dialects)]
+    #[tokio::test]
+    async fn engines_agree_after_every_step() {
+        // A history is slow, so only one server gets a second one by default.
+        let is_reference = matches!(Backend::current(), Backend::MariaDb);
+        let histories = env_u64("FOREBAY_DIFFERENTIAL_HISTORIES", if is_reference { 2 } else { 1 });
+        let steps = env_u64("FOREBAY_DIFFERENTIAL_STEPS", 300);
+        let first = env_u64("FOREBAY_DIFFERENTIAL_SEED", 1);
+        for seed in first..first + histories {
+            check_history(seed, steps).await;
+        }
     }
 }

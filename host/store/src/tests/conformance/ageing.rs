@@ -80,7 +80,7 @@ async fn webhook_that_races_with_the_deletion_of_its_lane_is_run() {
 async fn hosts_delete_disjoint_shares() {
     let fixture = start().await;
     fixture.enqueue((0..384).map(|n| fixture.event(&n.to_string(), None, "body")).collect()).await;
-    fixture.drain().await;
+    fixture.finish_all(done(vec![])).await;
     fixture.advance(31 * DAY);
     for index in 0..3 {
         let scan = PurgeScan { from: None, limit: 128, share: HostShare { index, hosts: 3 } };

@@ -3,7 +3,6 @@
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_sql::query;
-use futures_util::future::join_all;
 
 use super::backlog::BacklogShape;
 use super::measure::{Costs, start_measured};
@@ -17,17 +16,6 @@ async fn fill(fixture: &Fixture, name: &str, rows: usize, source: impl Fn(usize)
         let last = (first + 1_000).min(rows);
         let events = (first..last).map(|n| fixture.event(&format!("{name}-{n}"), source(n).as_deref(), "{}")).collect();
         fixture.store.work().enqueue(fixture.webhook(events)).await.unwrap();
-    }
-}
-
-async fn finish_all(fixture: &Fixture, disposition: Disposition) {
-    loop {
-        let items = fixture.claim(CLAIM_ROWS_MAX).await;
-        if items.is_empty() {
-            return;
-        }
-        let finishes = items.iter().map(|item| fixture.finish(item, disposition.clone()));
-        assert!(join_all(finishes).await.iter().all(|finished| *finished == FinishOutcome::Applied));
     }
 }
 
@@ -51,13 +39,14 @@ async fn costs_with_backlog(fixture: Fixture, shape: BacklogShape, rows: u32) ->
 }
 
 const SMALL_BACKLOG: u32 = 1_000;
+const MEDIUM_BACKLOG: u32 = 3_000;
 const LARGE_BACKLOG: u32 = 10_000;
 
 // CLM-9
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn operation_cost_is_independent_of_backlog_size() {
-    compare_operation_costs(LARGE_BACKLOG).await;
+    compare_operation_costs(MEDIUM_BACKLOG).await;
 }
 
 async fn compare_operation_costs(rows: u32) {
@@ -130,7 +119,7 @@ async fn retention_costs_with_backlog(rows: u32) -> [[u64; 2]; 2] {
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn retention_cost_is_independent_of_store_size() {
-    compare_retention_costs(LARGE_BACKLOG).await;
+    compare_retention_costs(MEDIUM_BACKLOG).await;
 }
 
 async fn compare_retention_costs(rows: u32) {
@@ -178,6 +167,30 @@ async fn child_is_found_without_reading_other_events() {
     assert!(cost < 500, "{cost}");
 }
 
+async fn compare_claim_costs(bulk_rows: usize) {
+    let latency = QueueClasses::from_slice(&[QueueClass::Interactive, QueueClass::Default]);
+    let plain = start_measured().await;
+    fill_class(&plain, QueueClass::Interactive, 32).await;
+    let base = plain.claim_cost(latency).await;
+
+    let ready = start_measured().await;
+    fill_class(&ready, QueueClass::Bulk, bulk_rows).await;
+    fill_class(&ready, QueueClass::Interactive, 32).await;
+
+    // These rows are due, but only a claim for their class promotes them to ready.
+    let due = start_measured().await;
+    fill_class(&due, QueueClass::Bulk, bulk_rows).await;
+    let run_after = due.now() + Duration::from_secs(1);
+    due.finish_all(Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None }).await;
+    due.advance(Duration::from_secs(2));
+    fill_class(&due, QueueClass::Interactive, 32).await;
+
+    for (shape, fixture) in [("ready", ready), ("due", due)] {
+        let cost = fixture.claim_cost(latency).await;
+        assert!(cost * 10 <= base * 13, "{shape}: {cost} steps instead of {base}");
+    }
+}
+
 mod extended {
     use super::*;
 
@@ -193,6 +206,21 @@ mod extended {
         compare_operation_costs(200_000).await;
         compare_retention_costs(50_000).await;
     }
+
+    // CLM-9, RET-5
+    #[apply(all_but_oceanbase)]
+    #[tokio::test]
+    async fn costs_are_the_same_with_a_large_backlog() {
+        compare_operation_costs(LARGE_BACKLOG).await;
+        compare_retention_costs(LARGE_BACKLOG).await;
+    }
+
+    // CLM-9, QCL-1
+    #[apply(all_but_oceanbase)]
+    #[tokio::test]
+    async fn claim_cost_ignores_large_backlog_of_other_classes() {
+        compare_claim_costs(10_000).await;
+    }
 }
 
 mod slow {
@@ -202,27 +230,6 @@ mod slow {
     #[apply(all_but_oceanbase)]
     #[tokio::test]
     async fn claim_cost_ignores_backlog_of_other_classes() {
-        const BACKLOG: usize = 10_000;
-        let latency = QueueClasses::from_slice(&[QueueClass::Interactive, QueueClass::Default]);
-        let plain = start_measured().await;
-        fill_class(&plain, QueueClass::Interactive, 32).await;
-        let base = plain.claim_cost(latency).await;
-
-        let ready = start_measured().await;
-        fill_class(&ready, QueueClass::Bulk, BACKLOG).await;
-        fill_class(&ready, QueueClass::Interactive, 32).await;
-
-        // These rows are due, but only a claim for their class promotes them to ready.
-        let due = start_measured().await;
-        fill_class(&due, QueueClass::Bulk, BACKLOG).await;
-        let run_after = due.now() + Duration::from_secs(1);
-        finish_all(&due, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None }).await;
-        due.advance(Duration::from_secs(2));
-        fill_class(&due, QueueClass::Interactive, 32).await;
-
-        for (shape, fixture) in [("ready", ready), ("due", due)] {
-            let cost = fixture.claim_cost(latency).await;
-            assert!(cost * 10 <= base * 13, "{shape}: {cost} steps instead of {base}");
-        }
+        compare_claim_costs(1_500).await;
     }
 }

@@ -3,6 +3,7 @@
 use forebay_api::PendingMessages;
 use forebay_core::model::destination::API_DESTINATIONS_MAX;
 
+use super::backlog::numbers;
 use super::*;
 use crate::{DestinationChange, DestinationRow, RateReservation, ResourceOp, ResourceOutcome};
 
@@ -58,12 +59,20 @@ async fn destination_versions_are_checked_and_never_reused() {
 #[tokio::test]
 async fn destination_count_is_limited() {
     let fixture = start().await;
-    for number in 0..API_DESTINATIONS_MAX {
-        let changed = change(&fixture, &format!("to-{number}"), set("{}"), None).await;
-        assert_eq!(changed, ResourceOutcome::Applied(number as u64 + 1));
-    }
+    assert_eq!(change(&fixture, "first", set("{}"), None).await, ResourceOutcome::Applied(1));
+    let copies = API_DESTINATIONS_MAX as u32 - 2;
+    let copy = format!(
+        "INSERT INTO resource (kind, tenant, name, document, id, version, removed, created_at, changed_at) {} \
+         SELECT kind, tenant, concat('to-', n), document, 100 + n, 100 + n, removed, created_at, changed_at \
+         FROM resource CROSS JOIN number WHERE name = 'first' AND n < {copies}",
+        numbers(copies)
+    );
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute(&copy).await;
+    raw.close().await;
+    assert_eq!(change(&fixture, "last", set("{}"), None).await, ResourceOutcome::Applied(2));
     assert_eq!(change(&fixture, "one-more", set("{}"), None).await, ResourceOutcome::TooMany);
-    assert!(matches!(change(&fixture, "to-7", set("{}"), None).await, ResourceOutcome::Applied(_)));
+    assert!(matches!(change(&fixture, "first", set("{}"), None).await, ResourceOutcome::Applied(_)));
     assert_eq!(fixture.store.destinations().list(None).await.unwrap().len(), API_DESTINATIONS_MAX);
 }
 

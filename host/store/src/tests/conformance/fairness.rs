@@ -134,12 +134,27 @@ async fn with_tenants(tenants: u32, rows: u32) -> Fixture {
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn claim_cost_is_independent_of_tenants_and_their_backlogs() {
+    compare_claim_costs(2_500, 1_000).await;
+}
+
+async fn compare_claim_costs(many_tenants: u32, many_rows: u32) {
     // Ten claims search about 650 tenants. With fewer, the search ends early and costs less than its bound.
-    for sizes in [[(1_000, 2), (10_000, 2)], [(3, 300), (3, 5_000)]] {
+    for sizes in [[(1_000, 2), (many_tenants, 2)], [(3, 300), (3, many_rows)]] {
         let mut costs = Vec::new();
         for (tenants, rows) in sizes {
             costs.push(with_tenants(tenants, rows).await.highest_claim_cost(10).await);
         }
         assert!(costs[1] * 20 <= costs[0] * 21, "(tenants, rows each) of {sizes:?} cost {costs:?}");
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // CLM-9, CLM-10
+    #[apply(all_but_oceanbase)]
+    #[tokio::test]
+    async fn claim_cost_is_the_same_with_ten_thousand_tenants() {
+        compare_claim_costs(10_000, 5_000).await;
     }
 }

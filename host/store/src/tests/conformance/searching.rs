@@ -114,28 +114,18 @@ async fn costs(rows: u32) -> Vec<(String, u64)> {
     costs
 }
 
-// FND-1, RPL-5: `make campaign NAME=recovery` compares 30,000 runs with a million.
+// FND-1, RPL-5
 #[apply(all_but_oceanbase)]
 #[tokio::test]
-async fn search_costs_the_same_at_any_age() {
-    let rows: u32 = std::env::var("FOREBAY_SEARCH_ROWS").map_or(33_334, |rows| rows.parse().unwrap());
-    let young = costs(rows * 3 / 100).await;
-    for ((name, young), (_, old)) in young.into_iter().zip(costs(rows).await) {
-        assert!(old <= young + young / 10 + 10, "{name}: {young} and then {old}");
-    }
+async fn search_cost_is_independent_of_history_size() {
+    compare_costs(1_000, 6_000).await;
 }
 
-// RPL-5
-#[tokio::test]
-async fn common_filters_that_never_match_together_are_searched_in_bounded_pages() {
-    let fixture = start_measured().await;
-    let mut raw = RawConnection::open(&fixture).await;
-    raw.add_history(2 * SCAN_ROWS_MAX as u32 + 2_000).await;
-    raw.execute("UPDATE event SET tenant = 'rare' WHERE ordinal % 2 = 1").await;
-    raw.execute("UPDATE event SET route = 'rare' WHERE ordinal % 2 = 0 OR ordinal = 1").await;
-    let (found, costs) =
-        fixture.event_search_costs(&EventFilter { tenant: rare(), route: rare(), ..EventFilter::default() }).await;
-    assert_eq!((found, costs.len()), (1, 2));
+async fn compare_costs(young_rows: u32, old_rows: u32) {
+    let young = costs(young_rows).await;
+    for ((name, young), (_, old)) in young.into_iter().zip(costs(old_rows).await) {
+        assert!(old <= young + young / 10 + 10, "{name}: {young} and then {old}");
+    }
 }
 
 // FND-2: each host numbers its rows from a block of its own.
@@ -156,4 +146,33 @@ async fn rows_of_several_hosts_are_listed_in_the_order_of_time() {
     let events =
         queries.list_events(&EventFilter::default(), PageRequest { after: None, limit: 9 }).await.unwrap().items;
     assert!(events.iter().map(|event| Some(event.id)).eq(listed.iter().map(|message| message.event_id)));
+}
+
+mod slow {
+    use super::*;
+
+    // RPL-5
+    #[tokio::test]
+    async fn common_filters_that_never_match_together_are_searched_in_bounded_pages() {
+        let fixture = start_measured().await;
+        let mut raw = RawConnection::open(&fixture).await;
+        raw.add_history(2 * SCAN_ROWS_MAX as u32 + 2_000).await;
+        raw.execute("UPDATE event SET tenant = 'rare' WHERE ordinal % 2 = 1").await;
+        raw.execute("UPDATE event SET route = 'rare' WHERE ordinal % 2 = 0 OR ordinal = 1").await;
+        let (found, costs) =
+            fixture.event_search_costs(&EventFilter { tenant: rare(), route: rare(), ..EventFilter::default() }).await;
+        assert_eq!((found, costs.len()), (1, 2));
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // FND-1, RPL-5: `make campaign NAME=recovery` compares 30,000 runs with a million.
+    #[apply(all_but_oceanbase)]
+    #[tokio::test]
+    async fn search_costs_the_same_at_any_age() {
+        let rows: u32 = std::env::var("FOREBAY_SEARCH_ROWS").map_or(33_334, |rows| rows.parse().unwrap());
+        compare_costs(rows * 3 / 100, rows).await;
+    }
 }

@@ -290,43 +290,6 @@ async fn events(raw: &mut RawConnection) -> Vec<(i64, String)> {
     connection.query_all(Query::unchecked(&digest)).await.unwrap()
 }
 
-// COA-4: includes replays and supersession. Triggers turn any attempt to modify an Event into an error.
-#[apply(all_engines)]
-#[tokio::test]
-async fn events_are_immutable() {
-    let mut workload = Workload::new(7).await;
-    let mut raw = RawConnection::open(&workload.fixture).await;
-    if raw.connection().engine() == Engine::Postgres {
-        let body = "BEGIN RAISE 'events are immutable'; END";
-        raw.execute(&format!("CREATE OR REPLACE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $${body}$$"))
-            .await;
-    }
-    for (name, write) in [("event_updated", "UPDATE"), ("event_deleted", "DELETE")] {
-        let trigger_body = raw.connection().engine().select(
-            "BEGIN SELECT RAISE(ABORT, 'events are immutable'); END",
-            "FOR EACH ROW SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'events are immutable'",
-            "FOR EACH ROW EXECUTE FUNCTION reject()",
-        );
-        raw.execute(&format!("CREATE TRIGGER {name} BEFORE {write} ON event {trigger_body}")).await;
-    }
-    let mut before: Vec<(i64, String)> = Vec::new();
-    for step in 0..400 {
-        workload.step().await;
-        if step % 100 == 99 {
-            let after = events(&mut raw).await;
-            assert!(after.len() > before.len(), "step {step}: expected new events");
-            let existing: Vec<_> =
-                after.iter().filter(|(ordinal, _)| before.iter().any(|(old, _)| old == ordinal)).collect();
-            assert!(existing.into_iter().eq(&before), "step {step}");
-            before = after;
-        }
-    }
-    for state in [WorkState::Done, WorkState::Dead] {
-        assert!(workload.fixture.store.queries().stats().await.unwrap().work_items[&state] > 0, "{state:?}");
-    }
-    raw.close().await;
-}
-
 // STA-1: a sum can be briefly negative if a snapshot includes a claim but misses the webhook it waited for. Persistent
 // drift shows up in a metric and in the counter check.
 #[apply(all_engines)]
@@ -509,8 +472,18 @@ async fn stats_apply_pack_due_time_and_lease_expiry() {
 mod slow {
     use super::*;
 
+    /// Like `all_engines`, with only SQLite in CI.
+    macro_rules! sqlite_before_servers {
+        ($($test:tt)*) => {
+            forebay_testkit::on_backends! {
+                [on_sqlite Sqlite; extended: on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres,
+                 on_pgbouncer PgBouncer, on_oceanbase OceanBase, on_external External] $($test)*
+            }
+        };
+    }
+
     // STA-1, STA-2
-    #[apply(all_engines)]
+    #[apply(sqlite_before_servers)]
     #[tokio::test]
     async fn counters_match_rows_under_random_workload() {
         let mut seen = (BTreeSet::new(), BTreeSet::new());
@@ -527,5 +500,43 @@ mod slow {
         }
         let all_states = (BTreeSet::from(WorkState::ALL), BTreeSet::from(MessageState::ALL));
         assert_eq!(seen, all_states, "the workloads must reach every state");
+    }
+
+    // COA-4, STA-1, STA-2: includes replays and supersession. Triggers turn any change of an Event into an error.
+    #[apply(all_engines)]
+    #[tokio::test]
+    async fn events_are_immutable_and_counters_match() {
+        let mut workload = Workload::new(7).await;
+        let mut raw = RawConnection::open(&workload.fixture).await;
+        if raw.connection().engine() == Engine::Postgres {
+            let body = "BEGIN RAISE 'events are immutable'; END";
+            raw.execute(&format!("CREATE OR REPLACE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $${body}$$"))
+                .await;
+        }
+        for (name, write) in [("event_updated", "UPDATE"), ("event_deleted", "DELETE")] {
+            let trigger_body = raw.connection().engine().select(
+                "BEGIN SELECT RAISE(ABORT, 'events are immutable'); END",
+                "FOR EACH ROW SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'events are immutable'",
+                "FOR EACH ROW EXECUTE FUNCTION reject()",
+            );
+            raw.execute(&format!("CREATE TRIGGER {name} BEFORE {write} ON event {trigger_body}")).await;
+        }
+        let mut before: Vec<(i64, String)> = Vec::new();
+        for step in 0..400 {
+            workload.step().await;
+            if step % 100 == 99 {
+                workload.check(step).await;
+                let after = events(&mut raw).await;
+                assert!(after.len() > before.len(), "step {step}: expected new events");
+                let existing: Vec<_> =
+                    after.iter().filter(|(ordinal, _)| before.iter().any(|(old, _)| old == ordinal)).collect();
+                assert!(existing.into_iter().eq(&before), "step {step}");
+                before = after;
+            }
+        }
+        for state in [WorkState::Done, WorkState::Dead] {
+            assert!(workload.fixture.store.queries().stats().await.unwrap().work_items[&state] > 0, "{state:?}");
+        }
+        raw.close().await;
     }
 }
