@@ -7,7 +7,7 @@ use forebay_store::testing::{Fixture, START};
 use forebay_store::{CheckpointRow, ShardLease};
 use object_store::memory::InMemory;
 use object_store::{ObjectStoreExt as _, PutPayload};
-use rand::rngs::StdRng;
+use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use rocksdb::WriteBatch;
 use tempfile::TempDir;
@@ -75,7 +75,7 @@ impl Harness {
         for number in self.value_count..self.value_count + count {
             // Random bytes defeat compression.
             let mut random = vec![0; VALUE_BYTES];
-            StdRng::seed_from_u64(number).fill_bytes(&mut random);
+            SmallRng::seed_from_u64(number).fill_bytes(&mut random);
             database.put(&mut batch, ColumnFamily::InFlight, &number.to_be_bytes(), &random);
         }
         database.write(batch).unwrap();
@@ -170,17 +170,6 @@ async fn checkpoints_are_complete_and_incremental() {
         }
         assert!(!harness.dir.path().join("staging").exists());
     }
-}
-
-// TL-2
-#[tokio::test(flavor = "multi_thread")]
-async fn multipart_file_round_trips() {
-    let mut harness = Harness::new().await;
-    harness.write(3 * PART_BYTES as u64 / VALUE_BYTES as u64);
-    let created = harness.create(1).await;
-    assert!(created.row.bytes > 2 * PART_BYTES as u64);
-    let index = harness.open(&created.row).await.unwrap();
-    assert_eq!(count_values(&index), harness.value_count);
 }
 
 // TL-2

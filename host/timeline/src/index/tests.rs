@@ -433,11 +433,15 @@ fn vacant_lane_is_reused_within_its_destination() {
     assert_eq!((queued_seqs(&index, busy), queued_seqs(&index, reused)), (vec![7], vec![8]));
 }
 
-/// Checks the head cache against a model under random inserts, removals and restarts, in ordered and unordered lanes.
 // TL-1
 #[test]
 fn cached_head_matches_model() {
-    for seed in 0..8 {
+    compare_head_with_model(2);
+}
+
+/// Checks the head cache against a model under random inserts, removals and restarts, in ordered and unordered lanes.
+fn compare_head_with_model(seeds: u64) {
+    for seed in 0..seeds {
         let dir = TempDir::new().unwrap();
         let mut index = create_index(&dir);
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -498,5 +502,15 @@ fn cached_head_matches_model() {
                 "seed {seed}: eligibility of the cached head"
             );
         }
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // TL-1
+    #[test]
+    fn cached_head_matches_model_with_more_seeds() {
+        compare_head_with_model(8);
     }
 }

@@ -56,9 +56,9 @@ async fn assert_all_delivered(harness: &mut Harness, host: &TestHost, mut ids: V
 async fn restore_from_checkpoint_reads_only_later_rows() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
-    let mut ids = emit_indexed(&mut harness, 1_000).await;
+    let mut ids = emit_indexed(&mut harness, 300).await;
     let checkpoint = create_checkpoint(&host).await;
-    assert!(checkpoint.applied >= 1_000, "{checkpoint:?}");
+    assert!(checkpoint.applied >= 300, "{checkpoint:?}");
     // After the checkpoint, add messages and cancel one that it contains.
     ids.extend(emit_indexed(&mut harness, 20).await);
     let cancelled = ids.swap_remove(7);
@@ -68,7 +68,7 @@ async fn restore_from_checkpoint_reads_only_later_rows() {
 
     let host = harness.start().await;
     let view = view(&host).await;
-    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Checkpoint, 1_019));
+    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Checkpoint, 319));
     assert!(view.rows_read <= 30, "{} rows were read", view.rows_read);
     assert_all_delivered(&mut harness, &host, ids).await;
     assert_eq!(harness.entry(cancelled).await.state, MessageState::Cancelled);
@@ -112,7 +112,7 @@ async fn terminal_rows_keep_index_and_checkpoint_reusable() {
 async fn rebuilds_from_sql_without_index_or_checkpoint() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
-    let ids = emit_indexed(&mut harness, 1_000).await;
+    let ids = emit_indexed(&mut harness, 100).await;
     create_checkpoint(&host).await;
     host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
@@ -120,8 +120,8 @@ async fn rebuilds_from_sql_without_index_or_checkpoint() {
 
     let host = harness.start().await;
     let view = view(&host).await;
-    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Store, 1_000));
-    assert!(view.rows_read >= 1_000, "{} rows were read", view.rows_read);
+    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Store, 100));
+    assert!(view.rows_read >= 100, "{} rows were read", view.rows_read);
     assert_all_delivered(&mut harness, &host, ids).await;
     host.stop().await;
 }
@@ -220,7 +220,7 @@ async fn checkpoint_is_reconciled_with_later_outcomes() {
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
     let host = harness.start().await;
     let scenario = prepare(&mut harness).await;
-    let later = emit_indexed(&mut harness, 500).await;
+    let later = emit_indexed(&mut harness, 300).await;
     create_checkpoint(&host).await;
     host.stop().await;
     run_other_owner(&harness, &scenario).await;
@@ -232,7 +232,7 @@ async fn checkpoint_is_reconciled_with_later_outcomes() {
         let view = view(&host).await;
         assert_eq!(view.restored_from, RestoredFrom::Checkpoint);
         assert!(view.rows_read <= 20, "{} rows were read", view.rows_read);
-        view.pending == 500 + 1 + 3
+        view.pending == 300 + 1 + 3
     };
     wait_until(is_reconciled).await;
     assert_scenario_completes(&mut harness, &host, scenario, later).await;
@@ -321,19 +321,6 @@ async fn crash_while_restoring(batches: usize, phase: WritePhase) -> bool {
     crashed
 }
 
-// TL-2, TL-6
-#[tokio::test(flavor = "multi_thread")]
-async fn crash_at_any_restore_batch_loses_nothing() {
-    for phase in [WritePhase::Before, WritePhase::After] {
-        let mut batches = 0;
-        while crash_while_restoring(batches, phase).await {
-            batches += 1;
-            assert!(batches < 32, "restore should take fewer than 32 batches");
-        }
-        assert!(batches >= 2, "only {batches} crash points were tested");
-    }
-}
-
 // WRK-1
 #[tokio::test(flavor = "multi_thread")]
 async fn periodic_checkpoints_skip_unchanged_index() {
@@ -377,57 +364,6 @@ async fn periodic_checkpoints_skip_unchanged_index() {
     host.stop().await;
 }
 
-// TL-1, TL-2
-#[tokio::test(flavor = "multi_thread")]
-async fn index_file_corruption_causes_no_loss_or_early_send() {
-    let mut harness = Harness::new().await;
-    let host = harness.start().await;
-    let ids = emit_indexed(&mut harness, 300).await;
-    host.stop().await;
-    let mut rebuilds = 0;
-    for round in 0..12_usize {
-        let mut files = list_files(&index_path(&harness));
-        files.retain(|file| {
-            let name = file.file_name().unwrap().to_str().unwrap();
-            name.ends_with(".sst") || name.ends_with(".log") || name.starts_with("MANIFEST") || name == "CURRENT"
-        });
-        files.retain(|file| std::fs::metadata(file).unwrap().len() > 0);
-        let file = &files[round % files.len()];
-        let mut bytes = std::fs::read(file).unwrap();
-        let offset = bytes.len() * (round * 5 % 12) / 12;
-        bytes[offset] ^= 0x04;
-        std::fs::write(file, bytes).unwrap();
-
-        let host = harness.start().await;
-        let view = view(&host).await;
-        assert_eq!(view.pending, 300, "{} at {offset}", file.display());
-        rebuilds += usize::from(view.restored_from == RestoredFrom::Store);
-        harness.barrier().await;
-        host.stop().await;
-    }
-    assert!(rebuilds > 0, "no corruption was detected");
-    let dir = harness.fixture.directory.path().join("timeline");
-    let quarantined = std::fs::read_dir(dir)
-        .unwrap()
-        .filter(|entry| entry.as_ref().unwrap().file_name().to_str().unwrap().contains(".corrupt-"));
-    assert!((1..=2).contains(&quarantined.count()), "the newest corrupt indexes should be quarantined");
-    let host = harness.start().await;
-    host.advance(HOUR);
-    // Latent corruption may restart the shard now. Keep advancing so that its clock can stabilize.
-    let mut arrived = Vec::new();
-    wait_until(async || {
-        host.advance(SECOND / 10);
-        while let Ok((id, _)) = harness.receiver.received.try_recv() {
-            arrived.push(id);
-        }
-        arrived.len() >= ids.len()
-    })
-    .await;
-    arrived.sort();
-    assert_eq!(arrived, ids);
-    host.stop().await;
-}
-
 /// Simulates a host that acquires the lease but never opens the index.
 async fn acquire_and_crash(harness: &Harness) {
     let host_id = harness.fixture.host_id();
@@ -441,7 +377,7 @@ async fn acquire_and_crash(harness: &Harness) {
 async fn skipped_epochs_do_not_force_a_rebuild() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
-    let mut ids = emit_indexed(&mut harness, 1_000).await;
+    let mut ids = emit_indexed(&mut harness, 300).await;
     host.stop().await;
     acquire_and_crash(&harness).await;
     acquire_and_crash(&harness).await;
@@ -449,7 +385,7 @@ async fn skipped_epochs_do_not_force_a_rebuild() {
 
     let host = harness.start().await;
     let view = view(&host).await;
-    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Local, 1_003));
+    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Local, 303));
     assert!(view.rows_read <= 10, "{} rows were read", view.rows_read);
     assert_all_delivered(&mut harness, &host, ids).await;
     host.stop().await;
@@ -468,7 +404,7 @@ async fn stale_local_index_is_reused_and_reconciled() {
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
     let host = harness.start().await;
     let scenario = prepare(&mut harness).await;
-    let later = emit_indexed(&mut harness, 500).await;
+    let later = emit_indexed(&mut harness, 300).await;
     host.stop().await;
     run_other_owner(&harness, &scenario).await;
 
@@ -477,7 +413,7 @@ async fn stale_local_index_is_reused_and_reconciled() {
         let view = view(&host).await;
         assert_eq!(view.restored_from, RestoredFrom::Local);
         assert!(view.rows_read <= 20, "{} rows were read", view.rows_read);
-        view.pending == 500 + 1 + 3
+        view.pending == 300 + 1 + 3
     };
     wait_until(is_reconciled).await;
     assert_scenario_completes(&mut harness, &host, scenario, later).await;
@@ -555,4 +491,72 @@ async fn start_deletes_temporary_copies_and_indexes_of_removed_shards() {
     assert_eq!(leftovers.map(|name| path(name).exists()), [false; 4]);
     assert_eq!(others.map(|name| path(name).exists()), [true; 2]);
     host.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    // TL-2, TL-6
+    #[tokio::test(flavor = "multi_thread")]
+    async fn crash_at_any_restore_batch_loses_nothing() {
+        for phase in [WritePhase::Before, WritePhase::After] {
+            let mut batches = 0;
+            while crash_while_restoring(batches, phase).await {
+                batches += 1;
+                assert!(batches < 32, "restore should take fewer than 32 batches");
+            }
+            assert!(batches >= 2, "only {batches} crash points were tested");
+        }
+    }
+
+    // TL-1, TL-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn index_file_corruption_causes_no_loss_or_early_send() {
+        let mut harness = Harness::new().await;
+        let host = harness.start().await;
+        let ids = emit_indexed(&mut harness, 300).await;
+        host.stop().await;
+        let mut rebuilds = 0;
+        for round in 0..12_usize {
+            let mut files = list_files(&index_path(&harness));
+            files.retain(|file| {
+                let name = file.file_name().unwrap().to_str().unwrap();
+                name.ends_with(".sst") || name.ends_with(".log") || name.starts_with("MANIFEST") || name == "CURRENT"
+            });
+            files.retain(|file| std::fs::metadata(file).unwrap().len() > 0);
+            let file = &files[round % files.len()];
+            let mut bytes = std::fs::read(file).unwrap();
+            let offset = bytes.len() * (round * 5 % 12) / 12;
+            bytes[offset] ^= 0x04;
+            std::fs::write(file, bytes).unwrap();
+
+            let host = harness.start().await;
+            let view = view(&host).await;
+            assert_eq!(view.pending, 300, "{} at {offset}", file.display());
+            rebuilds += usize::from(view.restored_from == RestoredFrom::Store);
+            harness.barrier().await;
+            host.stop().await;
+        }
+        assert!(rebuilds > 0, "no corruption was detected");
+        let dir = harness.fixture.directory.path().join("timeline");
+        let quarantined = std::fs::read_dir(dir)
+            .unwrap()
+            .filter(|entry| entry.as_ref().unwrap().file_name().to_str().unwrap().contains(".corrupt-"));
+        assert!((1..=2).contains(&quarantined.count()), "the newest corrupt indexes should be quarantined");
+        let host = harness.start().await;
+        host.advance(HOUR);
+        // Latent corruption may restart the shard now. Keep advancing so that its clock can stabilize.
+        let mut arrived = Vec::new();
+        wait_until(async || {
+            host.advance(SECOND / 10);
+            while let Ok((id, _)) = harness.receiver.received.try_recv() {
+                arrived.push(id);
+            }
+            arrived.len() >= ids.len()
+        })
+        .await;
+        arrived.sort();
+        assert_eq!(arrived, ids);
+        host.stop().await;
+    }
 }

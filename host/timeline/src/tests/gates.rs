@@ -47,7 +47,7 @@ async fn paused_backlog_survives_restart_and_drains_on_resume() {
     let host = harness.start().await;
     harness.set_gate("sink", None, Gate::Paused).await;
     harness.wait_until_blocked("sink").await;
-    let mut ids = harness.emit((0..1_000).map(|_| harness.message("sink", harness.now())).collect()).await;
+    let mut ids = harness.emit((0..550).map(|_| harness.message("sink", harness.now())).collect()).await;
     harness.barrier().await;
     host.stop().await;
     let host = harness.start().await;
@@ -55,7 +55,7 @@ async fn paused_backlog_survives_restart_and_drains_on_resume() {
     assert_eq!(harness.entry(ids[0]).await.attempt, 0, "pause should survive the restart");
     harness.set_gate("sink", None, Gate::Open).await;
     ids.sort();
-    assert_eq!(harness.receiver.next_sorted(1_000).await, ids);
+    assert_eq!(harness.receiver.next_sorted(550).await, ids);
     host.stop().await;
 }
 

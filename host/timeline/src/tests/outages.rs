@@ -70,7 +70,7 @@ async fn retries_of_poison_messages_leave_the_circuit_closed() {
     host.stop().await;
 }
 
-mod slow {
+mod extended {
     use super::*;
 
     // LAN-5

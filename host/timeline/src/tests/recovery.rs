@@ -27,13 +27,14 @@ async fn emit_indexed(harness: &mut Harness, host: &TestHost, count: usize) -> V
 async fn deleted_index_is_rebuilt_without_loss() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
-    let ids = emit_indexed(&mut harness, &host, 1_000).await;
+    let count = crate::feed::PAGE_ROWS_MAX as usize + 50;
+    let ids = emit_indexed(&mut harness, &host, count).await;
     host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
     let host = harness.start().await;
     harness.barrier().await;
     host.advance(3_600 * SECOND);
-    assert_eq!(harness.receiver.next_sorted(1_000).await, ids);
+    assert_eq!(harness.receiver.next_sorted(count).await, ids);
     harness.barrier().await;
     host.stop().await;
 }

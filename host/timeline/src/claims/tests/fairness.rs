@@ -111,9 +111,13 @@ fn capped(destination: Destination, permits: usize, weights: &[(&str, u32)]) -> 
 // DRR-1, DRR-3, LAN-2
 #[test]
 fn saturated_destination_serves_every_tenant() {
+    check_saturated_destination(&[3]);
+}
+
+fn check_saturated_destination(batch_sizes: &[usize]) {
     const TENANTS: usize = 20;
     const LIMIT: usize = 4;
-    for settled_max in [1, 3, 64] {
+    for &settled_max in batch_sizes {
         // The host has capacity for 16 of the 20 tenants.
         let sink = Destination { limits: LaneLimits::exact(4, 1 << 20), ..destination("sink") };
         let mut sim = Simulation { is_in_order: true, ..Simulation::new(capped(sink, 16 * LIMIT, &[]), TENANTS) };
@@ -202,39 +206,58 @@ fn hanging_destinations_do_not_starve_healthy_ones() {
     }
 }
 
+fn check_weights_with_scarce_permits(sizes: &[u32]) {
+    const DESTINATIONS_PER_GROUP: usize = 10;
+    for by_tenant in [false, true] {
+        for &bytes in sizes {
+            let make_destination = |number: usize| {
+                let weight = if number < DESTINATIONS_PER_GROUP && !by_tenant { 8 } else { 1 };
+                let limits = LaneLimits::exact(64, 64 << 20);
+                Destination { limits, weight, ..destination(&format!("sink-{number}")) }
+            };
+            let mut harness = Harness::with_destinations((0..2 * DESTINATIONS_PER_GROUP).map(make_destination), 1_024);
+            let weights = if by_tenant { vec![("heavy".parse().unwrap(), 8)] } else { Vec::new() };
+            harness.schedule = Schedule::new(weights.into_iter().collect());
+            // The lane limits add up to five times the available permits.
+            harness.set_limits(InFlightLimits { messages: 256, bytes: 64 << 20 });
+            let mut sim = Simulation::new(harness, 2);
+            for number in 0..2 * DESTINATIONS_PER_GROUP {
+                let (owner, tenant) = if number < DESTINATIONS_PER_GROUP { (0, "heavy") } else { (1, "light") };
+                let tenant = if by_tenant { tenant } else { "acme" };
+                sim.emit(owner, tenant, &format!("sink-{number}"), None, if owner == 0 { 400 } else { 80 }, bytes);
+            }
+            // The first permits go to whoever asks while there is no contention.
+            sim.run(1_000, usize::MAX, 8);
+            sim.served.fill(0);
+            sim.run(2_000, usize::MAX, 8);
+            let (heavy, light) = (sim.served[0], sim.served[1]);
+            assert!(heavy.abs_diff(8 * light) <= heavy / 8, "{bytes}, by tenant {by_tenant}: {heavy} to {light}");
+        }
+    }
+}
+
 mod slow {
     use super::*;
 
     // DRR-1, DRR-2
     #[test]
     fn weights_apply_when_permits_are_scarce() {
-        const DESTINATIONS_PER_GROUP: usize = 10;
-        for by_tenant in [false, true] {
-            for bytes in [256, 1 << 10, 64 << 10] {
-                let make_destination = |number: usize| {
-                    let weight = if number < DESTINATIONS_PER_GROUP && !by_tenant { 8 } else { 1 };
-                    let limits = LaneLimits::exact(64, 64 << 20);
-                    Destination { limits, weight, ..destination(&format!("sink-{number}")) }
-                };
-                let mut harness =
-                    Harness::with_destinations((0..2 * DESTINATIONS_PER_GROUP).map(make_destination), 1_024);
-                let weights = if by_tenant { vec![("heavy".parse().unwrap(), 8)] } else { Vec::new() };
-                harness.schedule = Schedule::new(weights.into_iter().collect());
-                // The lane limits add up to five times the available permits.
-                harness.set_limits(InFlightLimits { messages: 256, bytes: 64 << 20 });
-                let mut sim = Simulation::new(harness, 2);
-                for number in 0..2 * DESTINATIONS_PER_GROUP {
-                    let (owner, tenant) = if number < DESTINATIONS_PER_GROUP { (0, "heavy") } else { (1, "light") };
-                    let tenant = if by_tenant { tenant } else { "acme" };
-                    sim.emit(owner, tenant, &format!("sink-{number}"), None, if owner == 0 { 400 } else { 80 }, bytes);
-                }
-                // The first permits go to whoever asks while there is no contention.
-                sim.run(1_000, usize::MAX, 8);
-                sim.served.fill(0);
-                sim.run(2_000, usize::MAX, 8);
-                let (heavy, light) = (sim.served[0], sim.served[1]);
-                assert!(heavy.abs_diff(8 * light) <= heavy / 8, "{bytes}, by tenant {by_tenant}: {heavy} to {light}");
-            }
-        }
+        check_weights_with_scarce_permits(&[1 << 10]);
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // DRR-1, DRR-2
+    #[test]
+    fn weights_apply_to_small_and_large_messages_when_permits_are_scarce() {
+        check_weights_with_scarce_permits(&[256, 64 << 10]);
+    }
+
+    // DRR-1, DRR-3, LAN-2
+    #[test]
+    fn saturated_destination_serves_every_tenant_however_attempts_settle() {
+        check_saturated_destination(&[1, 64]);
     }
 }

@@ -61,11 +61,15 @@ impl Harness {
     }
 }
 
-/// After any history, exactly the due first messages of the keys without a claim are claimed.
 // LAN-4, LAN-7
 #[test]
 fn each_key_is_independent_and_in_order_across_restarts() {
-    for seed in 0..6 {
+    check_random_histories(2);
+}
+
+/// After any history, exactly the due first messages of the keys without a claim are claimed.
+fn check_random_histories(seeds: u64) {
+    for seed in 0..seeds {
         let (mut harness, mut rng) = (harness(), SmallRng::seed_from_u64(seed));
         let (mut live, mut claimed) = (BTreeMap::<MessageId, MessageEntry>::new(), Vec::<MessageEntry>::new());
         let (mut seq, mut epoch, mut now) = (0, 1, NOW);
@@ -128,5 +132,15 @@ fn each_key_is_independent_and_in_order_across_restarts() {
             assert_eq!(pending, (live.len() - in_flight.count()) as u64);
         }
         assert!(harness.index.lanes().iter().any(|lane| lane.name.to_string() == "acme/sink#*"));
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // LAN-4, LAN-7
+    #[test]
+    fn each_key_is_independent_and_in_order_with_more_seeds() {
+        check_random_histories(6);
     }
 }

@@ -127,7 +127,12 @@ impl Simulation {
 // LAN-8
 #[test]
 fn good_messages_overtake_a_backlog_of_poison() {
-    for (keys, poison) in ALL_KEYS.into_iter().flat_map(|keys| [Kind::Invalid, Kind::Error].map(|kind| (keys, kind))) {
+    check_backlog_of_poison([Kind::Invalid, Kind::Error, Kind::Invalid]);
+}
+
+/// `kinds` has the poison for each of [`ALL_KEYS`].
+fn check_backlog_of_poison(kinds: [Kind; 3]) {
+    for (keys, poison) in ALL_KEYS.into_iter().zip(kinds) {
         let mut sim = Simulation::new(keys);
         sim.emit(poison, 1_000);
         sim.emit(Kind::Good, 20);
@@ -175,7 +180,12 @@ fn good_messages_are_found_in_the_middle_of_poison() {
 // LAN-8
 #[test]
 fn poison_that_keeps_arriving_does_not_stop_good_messages() {
-    for (keys, poison) in ALL_KEYS.into_iter().flat_map(|keys| [Kind::Invalid, Kind::Error].map(|kind| (keys, kind))) {
+    check_arriving_poison([Kind::Error, Kind::Invalid, Kind::Error]);
+}
+
+/// `kinds` has the poison for each of [`ALL_KEYS`].
+fn check_arriving_poison(kinds: [Kind; 3]) {
+    for (keys, poison) in ALL_KEYS.into_iter().zip(kinds) {
         let mut sim = Simulation::new(keys);
         for tick in 0..5 * TICKS_PER_SECOND {
             sim.emit(if tick % 20 == 19 { Kind::Good } else { poison }, 1);
@@ -202,5 +212,21 @@ fn outage_is_probed_slowly_and_ends_with_everything_delivered() {
         sim.messages.values_mut().for_each(|(kind, _)| *kind = Kind::Good);
         sim.deliver_within(3 * TICKS_PER_SECOND, Kind::Error);
         sim.harness.assert_empty();
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // LAN-8
+    #[test]
+    fn good_messages_overtake_a_backlog_of_other_poison() {
+        check_backlog_of_poison([Kind::Error, Kind::Invalid, Kind::Error]);
+    }
+
+    // LAN-8
+    #[test]
+    fn other_poison_that_keeps_arriving_does_not_stop_good_messages() {
+        check_arriving_poison([Kind::Invalid, Kind::Error, Kind::Invalid]);
     }
 }
