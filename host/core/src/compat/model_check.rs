@@ -384,18 +384,6 @@ impl Model for Protocol {
     }
 }
 
-// OWN-1, OWN-2, OWN-3, OWN-4, OWN-5, OWN-6, OWN-8, COA-1, RPL-2, STA-2
-#[test]
-fn protocol_holds_in_every_interleaving() {
-    for coalescing in [Coalescing::None, Coalescing::LatestBySource, Coalescing::SourceProjection] {
-        for worker in [WorkerKind::PlainSql, WorkerKind::Guarded] {
-            let checker = Protocol { coalescing, worker, removed: None }.checker().spawn_bfs().join();
-            println!("{coalescing:?}, {worker:?}: {} states", checker.unique_state_count());
-            checker.assert_properties();
-        }
-    }
-}
-
 // OWN-8
 #[test]
 fn removing_any_fence_yields_a_counterexample() {
@@ -416,5 +404,21 @@ fn removing_any_fence_yields_a_counterexample() {
         let checker = checker.finish_when(HasDiscoveries::AnyOf([violated].into())).spawn_bfs().join();
         let path = checker.discovery(violated).unwrap_or_else(|| panic!("{fence:?} is not needed"));
         println!("without {fence:?}: {:?}", path.into_actions());
+    }
+}
+
+mod slow {
+    use super::*;
+
+    // OWN-1, OWN-2, OWN-3, OWN-4, OWN-5, OWN-6, OWN-8, COA-1, RPL-2, STA-2
+    #[test]
+    fn protocol_holds_in_every_interleaving() {
+        for coalescing in [Coalescing::None, Coalescing::LatestBySource, Coalescing::SourceProjection] {
+            for worker in [WorkerKind::PlainSql, WorkerKind::Guarded] {
+                let checker = Protocol { coalescing, worker, removed: None }.checker().spawn_bfs().join();
+                println!("{coalescing:?}, {worker:?}: {} states", checker.unique_state_count());
+                checker.assert_properties();
+            }
+        }
     }
 }

@@ -12,7 +12,9 @@ pub(in crate::lanes) use crate::lanes::testing::{Share, work_until};
 use crate::lanes::turn::{Offer, Turn, TurnLimits};
 
 /// Number of configurations per test.
-const CONFIGURATIONS: u64 = 1_000;
+const CONFIGURATIONS: u64 = 200;
+/// How often the extended tier repeats such a test, each time with new configurations.
+pub(in crate::lanes) const EXTENDED_REPEATS: usize = 5;
 
 /// Offsets that keep the keys of groups and subgroups apart from those of leaves.
 pub(super) const GROUP: usize = 1_000;

@@ -325,3 +325,20 @@ fn deactivation_keeps_ring_linked() {
     drr.activate(1);
     assert_eq!(drr.next(&mut UNLIMITED.begin()), Some(1));
 }
+
+mod extended {
+    use super::*;
+    use crate::lanes::drr::oracle::EXTENDED_REPEATS;
+
+    #[test]
+    fn properties_hold_in_more_configurations() {
+        for _ in 0..EXTENDED_REPEATS {
+            latency_stays_within_bound();
+            fairness_bound_holds_over_any_interval();
+            service_per_visit_stays_within_bound();
+            turn_limits_do_not_change_service_order();
+            key_churn_does_not_starve_steady_key();
+            first_pass_serves_each_key_once();
+        }
+    }
+}

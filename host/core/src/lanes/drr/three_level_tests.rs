@@ -128,3 +128,15 @@ fn unserved_offer_is_not_charged() {
     drr.serve(&mut turn, 256);
     assert_eq!((drr.next(&mut turn), drr.offer(&mut turn, 256)), (Some(0), Offer::VisitOver));
 }
+
+mod extended {
+    use super::*;
+    use crate::lanes::drr::oracle::EXTENDED_REPEATS;
+
+    #[test]
+    fn properties_hold_in_more_configurations() {
+        for _ in 0..EXTENDED_REPEATS {
+            latency_stays_within_nested_bounds();
+        }
+    }
+}

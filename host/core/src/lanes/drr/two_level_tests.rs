@@ -206,3 +206,15 @@ fn groups_share_by_weight() {
         assert_eq!(group_total(0), 8 * group_total(1), "{size}");
     }
 }
+
+mod extended {
+    use super::*;
+    use crate::lanes::drr::oracle::EXTENDED_REPEATS;
+
+    #[test]
+    fn properties_hold_in_more_configurations() {
+        for _ in 0..EXTENDED_REPEATS {
+            latency_stays_within_nested_bounds();
+        }
+    }
+}

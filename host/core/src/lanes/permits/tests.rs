@@ -232,7 +232,7 @@ mod slow {
 
     // DRR-1, DRR-4
     #[test]
-    fn shard_service_stays_within_drr_bound() {
+    pub(super) fn shard_service_stays_within_drr_bound() {
         for_random_configurations(|rng| {
             let mut host = Host::new(rng.random_range(16..=64), 1 << 40);
             let shards: [(u32, u32); 3] = [(); 3].map(|()| (rng.random_range(1..=8), rng.random_range(256..=4_096)));
@@ -261,6 +261,19 @@ mod slow {
             assert!(permits >= 256 / (tenants + 1), "{permits} beside {tenants} tenants that send {bytes} bytes");
             // The bound for 51 holders is 4.26 times the capacity.
             assert!(host.allocator.in_flight() <= 2_181 && host.allocator.bytes.holders().total() <= 1_090 << 20);
+        }
+    }
+}
+
+mod extended {
+    use super::*;
+    use crate::lanes::drr::oracle::EXTENDED_REPEATS;
+
+    #[test]
+    fn properties_hold_in_more_configurations() {
+        for _ in 0..EXTENDED_REPEATS {
+            random_operations_neither_exceed_the_bound_nor_leak();
+            slow::shard_service_stays_within_drr_bound();
         }
     }
 }

@@ -174,48 +174,62 @@ fn idle_class_accumulates_no_credit() {
     assert_eq!(scheduler.next(|_| false), None);
 }
 
+fn check_wait_bounds(plans: usize) {
+    let seed = SysRng.try_next_u64().unwrap();
+    println!("seed {seed}");
+    let mut rng = StdRng::seed_from_u64(seed);
+    for _ in 0..plans {
+        let plan = plan(std::array::from_fn(|_| share(rng.random_range(1..8), rng.random_range(1..600))));
+        let mut scheduler = WorkScheduler::new(plan);
+        let mut work = [false; WORK_CLASS_COUNT];
+        let mut waited: [Option<u64>; WORK_CLASS_COUNT] = [None; WORK_CLASS_COUNT];
+        for _ in 0..400 {
+            for class in WorkClass::ALL {
+                // The due scheduler is always backlogged.
+                let has_work = class == WorkClass::DueScheduler || rng.random_bool(0.6);
+                if has_work && !work[class as usize] && scheduler.drr.deficit(class as usize) >= 0 {
+                    waited[class as usize] = Some(0);
+                }
+                work[class as usize] |= has_work;
+            }
+            let class = scheduler.next(|class| work[class as usize]).unwrap();
+            let done = rng.random_range(1..=plan.share(class).turn.records);
+            scheduler.record_turn(class, Amount::from_records(done, KIB));
+            for other in WorkClass::ALL.into_iter().filter(|other| *other != class) {
+                let Some(records) = &mut waited[other as usize] else { continue };
+                *records += done as u64;
+                assert!(
+                    *records <= plan.wait_bound(other),
+                    "{other:?} waited {records}, bound is {}",
+                    plan.wait_bound(other)
+                );
+                assert!(scheduler.longest_wait(other) >= *records, "the wait should be recorded");
+            }
+            waited[class as usize] = None;
+            work[class as usize] = class == WorkClass::DueScheduler || rng.random_bool(0.5);
+        }
+        for class in WorkClass::ALL {
+            assert!(scheduler.longest_wait(class) <= plan.wait_bound(class), "{class:?}");
+        }
+    }
+}
+
 mod slow {
     use super::*;
 
     // WRK-1, WRK-2
     #[test]
     fn ready_class_gets_turn_within_bound() {
-        let seed = SysRng.try_next_u64().unwrap();
-        println!("seed {seed}");
-        let mut rng = StdRng::seed_from_u64(seed);
-        for _ in 0..1_000 {
-            let plan = plan(std::array::from_fn(|_| share(rng.random_range(1..8), rng.random_range(1..600))));
-            let mut scheduler = WorkScheduler::new(plan);
-            let mut work = [false; WORK_CLASS_COUNT];
-            let mut waited: [Option<u64>; WORK_CLASS_COUNT] = [None; WORK_CLASS_COUNT];
-            for _ in 0..400 {
-                for class in WorkClass::ALL {
-                    // The due scheduler is always backlogged.
-                    let has_work = class == WorkClass::DueScheduler || rng.random_bool(0.6);
-                    if has_work && !work[class as usize] && scheduler.drr.deficit(class as usize) >= 0 {
-                        waited[class as usize] = Some(0);
-                    }
-                    work[class as usize] |= has_work;
-                }
-                let class = scheduler.next(|class| work[class as usize]).unwrap();
-                let done = rng.random_range(1..=plan.share(class).turn.records);
-                scheduler.record_turn(class, Amount::from_records(done, KIB));
-                for other in WorkClass::ALL.into_iter().filter(|other| *other != class) {
-                    let Some(records) = &mut waited[other as usize] else { continue };
-                    *records += done as u64;
-                    assert!(
-                        *records <= plan.wait_bound(other),
-                        "{other:?} waited {records}, bound is {}",
-                        plan.wait_bound(other)
-                    );
-                    assert!(scheduler.longest_wait(other) >= *records, "the wait should be recorded");
-                }
-                waited[class as usize] = None;
-                work[class as usize] = class == WorkClass::DueScheduler || rng.random_bool(0.5);
-            }
-            for class in WorkClass::ALL {
-                assert!(scheduler.longest_wait(class) <= plan.wait_bound(class), "{class:?}");
-            }
-        }
+        check_wait_bounds(200);
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // WRK-1, WRK-2
+    #[test]
+    fn ready_class_gets_turn_within_bound_in_more_plans() {
+        check_wait_bounds(1_000);
     }
 }

@@ -309,7 +309,11 @@ impl World {
 // STP-4, STP-7, STP-11, STP-12
 #[test]
 fn short_flows_see_the_same_in_every_execution() {
-    for seed in 0..600 {
+    check_short_flows(200);
+}
+
+fn check_short_flows(seeds: u64) {
+    for seed in 0..seeds {
         let mut rng = StdRng::seed_from_u64(seed);
         let width = rng.random_range(1..8);
         let (low, losers) = (rng.random_range(0..width), rng.random_range(0..width) * rng.random_range(0..2));
@@ -336,5 +340,15 @@ mod slow {
             println!("seed {seed}: {flow:?}");
             World::run(flow, StdRng::seed_from_u64(seed));
         }
+    }
+}
+
+mod extended {
+    use super::*;
+
+    // STP-4, STP-7, STP-11, STP-12
+    #[test]
+    fn short_flows_see_the_same_with_more_seeds() {
+        check_short_flows(600);
     }
 }
