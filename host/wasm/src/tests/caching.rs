@@ -37,13 +37,13 @@ async fn runs_ok(generation: &LoadedGeneration) -> bool {
 #[tokio::test]
 async fn artifact_is_reused_and_private() {
     let cache = TempCache::new();
-    cache.engine().load("hostile", |_| ()).await;
+    load(&cache.engine(), unique_component(0)).await.unwrap();
     let artifacts = cache.artifacts();
     assert_eq!(artifacts.len(), 1);
     assert_eq!(std::fs::metadata(cache.path()).unwrap().permissions().mode() & 0o777, 0o700);
     // A new artifact would be renamed into its place.
     let inode = std::fs::metadata(&artifacts[0]).unwrap().ino();
-    assert!(runs_ok(&*cache.engine().load("hostile", |_| ()).await).await);
+    assert!(runs_ok(&load(&cache.engine(), unique_component(0)).await.unwrap()).await);
     assert_eq!(std::fs::metadata(&artifacts[0]).unwrap().ino(), inode);
 }
 
@@ -101,13 +101,17 @@ async fn load(engine: &TestEngine, component: Bytes) -> Result<Arc<LoadedGenerat
 // GST-6
 #[tokio::test]
 async fn warm_cache_avoids_compilation() {
+    check_warm_cache(3).await;
+}
+
+async fn check_warm_cache(components: u8) {
     let cache = TempCache::new();
-    for expected in [20, 0] {
+    for expected in [components, 0] {
         let engine = cache.engine();
-        for number in 0..20 {
+        for number in 0..components {
             load(&engine, unique_component(number)).await.unwrap();
         }
-        assert_eq!(engine.host.compilation_count(), expected);
+        assert_eq!(engine.host.compilation_count(), u64::from(expected));
     }
 }
 
@@ -122,4 +126,14 @@ async fn cached_component_is_checked_against_each_manifest() {
     let error = engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap_err();
     assert!(error.to_string().contains("which pack.toml does not declare"), "{error}");
     assert_eq!(engine.host.compilation_count(), compilations);
+}
+
+mod extended {
+    use super::*;
+
+    // GST-6
+    #[tokio::test]
+    async fn warm_cache_avoids_compilation_of_many_packs() {
+        check_warm_cache(20).await;
+    }
 }
