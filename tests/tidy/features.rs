@@ -45,7 +45,7 @@ fn release_lacks_only_the_test_features() {
     assert_no_findings(differences(&release, &workspace), "add the missing features to host/shims/features:");
 }
 
-mod slow {
+mod extended {
     use super::*;
 
     #[test]

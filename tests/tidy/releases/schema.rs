@@ -242,26 +242,6 @@ fn assert_planted(path: &str, compare: Comparison, changes: &[(&str, Value, &str
 }
 
 #[test]
-fn planted_api_changes_are_found() {
-    let filter = json!([{"in": "query", "name": "why", "required": true, "schema": {"type": "string"}}]);
-    let changes = [
-        ("/paths/~1api~1v1~1runs/post", json!(null), "POST /api/v1/runs was removed"),
-        ("/paths/~1api~1v1~1runs/post/parameters", json!([]), "query wait_ms was removed"),
-        ("/paths/~1api~1v1~1runs/post/security", json!([{"token": ["admin"]}]), r#"{"token":["send"]} was removed"#),
-        ("/paths/~1api~1v1~1whoami/get/parameters", filter, "query why is now required"),
-        ("/components/schemas/StartRun/properties/source_key", json!(null), "source_key was removed"),
-        ("/components/schemas/StartRun/required", json!(["pack", "flow", "input"]), "input is now required"),
-        ("/components/schemas/Role/enum", json!(["admin"]), r#""read" was removed"#),
-        ("/components/schemas/Token/properties/created_by", json!(null), "created_by was removed"),
-        ("/components/schemas/Token/properties/created_by/type", json!(["string", "null"]), "may now be null"),
-        ("/components/schemas/Token/required", json!([]), "name may now be absent"),
-        ("/components/schemas/Token/properties/later", json!({"type": "string"}), ""),
-        ("/components/schemas/StartRun/properties/later", json!({"type": "string"}), ""),
-    ];
-    assert_planted(API, compare_apis, &changes);
-}
-
-#[test]
 fn planted_key_changes_are_found() {
     let changes = [
         ("/properties/log/properties/level", json!(null), "log > level was removed"),
@@ -277,4 +257,32 @@ fn planted_key_changes_are_found() {
         ("/properties/limits/properties/later", json!({"type": "integer"}), ""),
     ];
     assert_planted(MANIFEST, compare_inputs, &changes);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn planted_api_changes_are_found() {
+        let filter = json!([{"in": "query", "name": "why", "required": true, "schema": {"type": "string"}}]);
+        let changes = [
+            ("/paths/~1api~1v1~1runs/post", json!(null), "POST /api/v1/runs was removed"),
+            ("/paths/~1api~1v1~1runs/post/parameters", json!([]), "query wait_ms was removed"),
+            (
+                "/paths/~1api~1v1~1runs/post/security",
+                json!([{"token": ["admin"]}]),
+                r#"{"token":["send"]} was removed"#,
+            ),
+            ("/paths/~1api~1v1~1whoami/get/parameters", filter, "query why is now required"),
+            ("/components/schemas/StartRun/properties/source_key", json!(null), "source_key was removed"),
+            ("/components/schemas/StartRun/required", json!(["pack", "flow", "input"]), "input is now required"),
+            ("/components/schemas/Role/enum", json!(["admin"]), r#""read" was removed"#),
+            ("/components/schemas/Token/properties/created_by", json!(null), "created_by was removed"),
+            ("/components/schemas/Token/properties/created_by/type", json!(["string", "null"]), "may now be null"),
+            ("/components/schemas/Token/required", json!([]), "name may now be absent"),
+            ("/components/schemas/Token/properties/later", json!({"type": "string"}), ""),
+            ("/components/schemas/StartRun/properties/later", json!({"type": "string"}), ""),
+        ];
+        assert_planted(API, compare_apis, &changes);
+    }
 }
