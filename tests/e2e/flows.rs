@@ -31,7 +31,7 @@ use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{TENANT, destination};
 use forebay_testkit::http::{Connection, HttpResponse};
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
-use forebay_testkit::{all_but_oceanbase, apply, servers_but_oceanbase};
+use forebay_testkit::{apply, servers_but_oceanbase};
 use forebay_wasm::PackFile;
 use http::header::SET_COOKIE;
 use http::{HeaderMap, StatusCode};
@@ -57,6 +57,26 @@ macro_rules! one_host_in_ci {
     };
 }
 use one_host_in_ci;
+
+/// Like [`one_and_two_hosts`], but CI runs only PostgreSQL. This suits a scenario to which SQLite adds nothing that other
+/// tests do not see.
+macro_rules! only_server_in_ci {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! { [on_postgres Postgres; extended: on_sqlite Sqlite, on_mariadb MariaDb] $($test)* }
+    };
+}
+use only_server_in_ci;
+
+/// Runs a test on every engine but OceanBase, of which CI runs only SQLite.
+macro_rules! dialects_outside_ci {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! {
+            [on_sqlite Sqlite; extended: on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres,
+             on_pgbouncer PgBouncer, on_external External] $($test)*
+        }
+    };
+}
+use dialects_outside_ci;
 
 use crate::support::browser::Browser;
 use crate::support::harness::{Harness, event_ids};
@@ -477,7 +497,7 @@ async fn ticks(env: &TestEnv, schedule: &str, at_least: usize) -> anyhow::Result
 }
 
 // TMR-3
-#[apply(all_but_oceanbase)]
+#[apply(dialects_outside_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_tick_waits_behind_a_failing_run() -> anyhow::Result<()> {
     let database = match Backend::current() {

@@ -21,6 +21,13 @@ macro_rules! each_clock {
     };
 }
 
+/// Leaves the server's clock to `make test-all`. `core::clock` makes the same decisions for both.
+macro_rules! host_clock_in_ci {
+    ($($test:tt)*) => {
+        forebay_testkit::on_backends! { [on_sqlite Sqlite; extended: on_postgres Postgres] $($test)* }
+    };
+}
+
 struct ClockEnv {
     env: TestEnv,
     _server: Option<DatabaseServer>,
@@ -121,7 +128,7 @@ async fn clock_that_is_ahead_for_a_while_fires_and_expires_nothing() -> anyhow::
 }
 
 // TL-3, TL-14
-#[apply(each_clock)]
+#[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn delay_that_begins_while_the_clock_is_behind_keeps_its_length() -> anyhow::Result<()> {
     let test = ClockEnv::start(&[]).await?;
@@ -138,7 +145,7 @@ async fn delay_that_begins_while_the_clock_is_behind_keeps_its_length() -> anyho
 }
 
 // TL-14
-#[apply(each_clock)]
+#[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn step_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Result<()> {
     for accept_after in ["3600", "2"] {
@@ -160,7 +167,7 @@ async fn step_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Resu
 }
 
 // TL-14
-#[apply(each_clock)]
+#[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_host_believes_its_clock_unless_heartbeats_contradict_it() -> anyhow::Result<()> {
     let mut test = ClockEnv::start(&[("FOREBAY_TIMELINE_CLOCK_STEP_SECONDS", "3600")]).await?;
@@ -177,7 +184,7 @@ async fn restarted_host_believes_its_clock_unless_heartbeats_contradict_it() -> 
 }
 
 // TL-14
-#[apply(each_clock)]
+#[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn step_that_is_undone_during_a_restart_is_forgotten() -> anyhow::Result<()> {
     let mut test = ClockEnv::start(&[]).await?;

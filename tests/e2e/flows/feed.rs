@@ -60,7 +60,7 @@ impl Reader {
 }
 
 // REC-2, REC-3
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn feed_has_each_change_and_a_sweep_spares_what_was_written() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;

@@ -245,7 +245,7 @@ async fn templates_use_the_parameters_of_a_callback() -> anyhow::Result<()> {
 }
 
 // APP-23
-#[apply(one_and_two_hosts)]
+#[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn route_gets_a_secret_that_no_flow_sees() -> anyhow::Result<()> {
     const CHOSEN: &str = "the-secret-of-the-provider";

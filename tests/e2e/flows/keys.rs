@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::Context;
+use forebay_testkit::apply;
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::TENANT;
-use forebay_testkit::{all_but_oceanbase, apply};
 use forebay_wasm::PackFile;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{TestEnv, timer};
+use super::{TestEnv, dialects_outside_ci, timer};
 use crate::support::harness::{event_ids, signed};
 use crate::support::programs::run;
 use crate::support::{paths, wait};
@@ -148,7 +148,7 @@ async fn run_and_replay_repeat_the_keys_of_the_steps_that_a_restore_has_lost() -
 }
 
 // RND-2
-#[apply(all_but_oceanbase)]
+#[apply(dialects_outside_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     let env = start().await?;

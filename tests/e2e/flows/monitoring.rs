@@ -67,7 +67,7 @@ async fn due_messages_are_counted_by_reason_without_future_ones() -> anyhow::Res
 }
 
 // OBS-1
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn ages_of_retries_and_uncertainty_last_from_the_first_attempt_to_the_end() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;
@@ -187,7 +187,7 @@ async fn console_shows_a_breach() -> anyhow::Result<()> {
 }
 
 // DRR-5, DRR-9
-#[apply(one_and_two_hosts)]
+#[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Result<()> {
     let mut env = start_with_breach().await?;
@@ -206,7 +206,7 @@ async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Re
 }
 
 // DRR-9: `make campaign NAME=envelope` certifies the real envelope, on a release build.
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn certify_judges_the_bounds_and_leaves_a_used_database_alone() -> anyhow::Result<()> {
     let certify = async |bound_ms: &str, database: &[&str]| {

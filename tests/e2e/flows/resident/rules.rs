@@ -56,7 +56,7 @@ impl TestEnv {
 }
 
 // STP-4, STP-10, STP-17
-#[apply(one_and_two_hosts)]
+#[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn request_that_was_sent_is_known_after_a_crash() -> anyhow::Result<()> {
     let mut env = TestEnv::with_hosts("", &[]).await?;
@@ -77,7 +77,7 @@ async fn request_that_was_sent_is_known_after_a_crash() -> anyhow::Result<()> {
 }
 
 // LAN-9, STP-17
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn configured_limit_on_messages_covers_all_hosts() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("in_flight_messages = 3", &[]).await?;
@@ -91,7 +91,7 @@ async fn configured_limit_on_messages_covers_all_hosts() -> anyhow::Result<()> {
 }
 
 // LAN-9, STP-17
-#[apply(one_and_two_hosts)]
+#[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn new_limit_covers_the_steps_that_all_hosts_have_queued() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("", &[]).await?;
@@ -142,7 +142,7 @@ async fn limit_on_bytes_holds_on_each_host() -> anyhow::Result<()> {
 }
 
 // STP-10, STP-17
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_covers_all_hosts() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("rate_limit = '3/h'", &[]).await?;

@@ -5,7 +5,7 @@ use forebay_testkit::http;
 use serde_json::{Value, json};
 
 use super::{Host, NEVER_MS, child, continue_with, id, post, sleep, start, wait};
-use crate::flows::{TestEnv, call, one_and_two_hosts, one_host_in_ci, timer};
+use crate::flows::{TestEnv, call, one_host_in_ci, timer};
 use crate::support::wait::until;
 
 impl Host {
@@ -153,7 +153,7 @@ async fn cancelled_flow_that_catches_every_error_ends() -> anyhow::Result<()> {
 }
 
 // CAN-3
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -172,7 +172,7 @@ async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<(
 }
 
 // RPL-1, RPL-6
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn run_is_not_replayed_while_its_write_is_in_flight() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;

@@ -6,7 +6,7 @@ use forebay_testkit::apply;
 use serde_json::{Value, json};
 
 use super::{Host, NEVER_MS, continue_with, id, post, sleep, start, time, wait, wait_at_most};
-use crate::flows::{call, one_and_two_hosts, one_host_in_ci, timer};
+use crate::flows::{call, one_host_in_ci, only_server_in_ci, timer};
 use crate::support::wait::until;
 
 /// A chain whose runs each make one write, without a pause.
@@ -46,7 +46,7 @@ async fn busy_chains_get_a_fix_without_a_drain() -> anyhow::Result<()> {
 }
 
 // GEN-2, GEN-3
-#[apply(one_and_two_hosts)]
+#[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_drain_moves_runs_that_never_rest() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -80,7 +80,7 @@ async fn run_that_continues_during_its_check_is_not_reported_as_staying() -> any
 }
 
 // GEN-1, GEN-2
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_moves_queued_events_and_timers() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -140,7 +140,7 @@ async fn chain_from_before_a_rewind_stays_until_that_is_acknowledged() -> anyhow
 }
 
 // GEN-4
-#[apply(one_and_two_hosts)]
+#[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_run_repeats_its_read_and_keeps_its_id_place_and_due_time() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
@@ -167,7 +167,7 @@ async fn drained_run_repeats_its_read_and_keeps_its_id_place_and_due_time() -> a
 }
 
 // GEN-4, SIG-4
-#[apply(one_and_two_hosts)]
+#[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_run_keeps_its_callback_and_drops_a_read_that_is_stuck() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;

@@ -57,7 +57,7 @@ fn spread() -> Value {
 }
 
 // ERA-1, ERA-2, ERA-3
-#[apply(crate::flows::one_and_two_hosts)]
+#[apply(crate::flows::only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_leaves_no_trace_even_if_its_host_is_killed() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare(&[LIMITS, ROUTES].concat(), "").await?;
