@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use forebay_store::testing::create_database_url;
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{TENANT, destination};
 use forebay_testkit::http::{Connection, HttpResponse};
@@ -78,7 +79,6 @@ macro_rules! dialects_outside_ci {
 }
 use dialects_outside_ci;
 
-use crate::support::browser::Browser;
 use crate::support::harness::{Harness, event_ids};
 use crate::support::{paths, wait};
 
@@ -177,7 +177,7 @@ impl TestEnv {
         if Backend::current() == Backend::Sqlite {
             return self.harness.restart().await;
         }
-        self.start_two_hosts(Backend::current().create_database()).await
+        self.start_two_hosts(create_database_url()).await
     }
 
     async fn start_two_hosts(&mut self, database_url: String) -> anyhow::Result<()> {
@@ -368,7 +368,7 @@ async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
 #[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn second_host_finishes_the_flows_of_a_killed_one() -> anyhow::Result<()> {
-    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 4\n", Backend::current().create_database());
+    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 4\n", create_database_url());
     let mut first = TestEnv::start_with("", &settings).await?;
     let second = TestEnv::start_with("", &settings).await?;
     let join = json!({"join": [{"path": "/b"}, {"to": "sink"}, {"path": "/c"}]});
@@ -529,32 +529,6 @@ async fn new_cadence_does_not_fire_a_past_tick() -> anyhow::Result<()> {
     assert_eq!(ticks(&env, "poll", 0).await?, 0);
     activate(schedule("every_seconds = 1", &json!([]))).await?;
     ticks(&env, "poll", 1).await.map(drop)
-}
-
-// STP-8
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs browser"]
-async fn console_shows_what_a_flow_waits_for() -> anyhow::Result<()> {
-    let browser = Browser::start().await?;
-    let env = TestEnv::start("").await?;
-    env.forebay("lane set sink paused").await?;
-    let event = env.send("k", json!([call("/ok"), call("/huge"), {"call": {"to": "sink", "path": "/held"}}])).await?;
-    let step = env.waiting_at(&event, 2).await?;
-    browser.open(&format!("http://{}/console/#/events/{event}", env.harness.deployment.host.admin)).await?;
-    browser.wait_for_text("GET /held").await?;
-    browser.click("//summary[contains(., 'GET /huge')]").await?;
-    browser.wait_for_text("blob_").await?;
-    browser.click("//summary[contains(., 'GET /huge')]").await?;
-    browser.screenshot("steps").await?;
-    browser.click("//summary[contains(., 'GET /ok')]").await?;
-    browser.click_button("Inspect").await?;
-    browser.wait_for_text("Response 200").await?;
-    browser.click_dialog_button("Close").await?;
-    browser.click("//summary[contains(., 'GET /held')]").await?;
-    browser.click(&format!("//a[@title={}]", step["message_id"])).await?;
-    browser.wait_for_text("paused").await?;
-    assert_eq!(browser.take_errors().await?, [""; 0]);
-    browser.close().await
 }
 
 // ACC-12

@@ -106,10 +106,11 @@ async fn worst_lanes_of_runtime_tenants_have_a_bounded_number_of_series() -> any
     let admin = env.harness.admin();
     env.forebay("lane set sink paused").await?;
     for number in 1..=TENANTS {
-        env.forebay(&format!("tenant create t{number}")).await?;
-        env.send_messages(&format!("t{number}"), number as usize, json!({"destination": "sink"})).await?;
+        env.api("PATCH", &format!("tenants/t{number}"), json!({})).await?;
+        let count = if number == TENANTS { 70 } else { 1 };
+        env.send_messages(&format!("t{number}"), count, json!({"destination": "sink"})).await?;
     }
-    env.await_sum(PENDING, "", TENANTS * (TENANTS + 1) / 2).await?;
+    env.await_sum(PENDING, "", TENANTS - 1 + 70).await?;
     assert_eq!(admin.series(PENDING, r#"tenant="t70""#).await?, [70.0]);
     assert_eq!(admin.series(PENDING, "").await?.len(), 64 + 1);
     let bytes = admin.get("/api/v1/lanes?tenant=t70").await?["items"][0]["pending_bytes"].take();
@@ -159,7 +160,7 @@ async fn start_with_breach() -> anyhow::Result<TestEnv> {
     let mut env = TestEnv::prepare("", "ordering = 'exact'").await?;
     env.set_env(&[("FOREBAY_ENVELOPE_DISCOVERY_MS", "500"), ("FOREBAY_ENVELOPE_CORES", "1")]);
     if Backend::current() != Backend::Sqlite {
-        env.set_env(&[("FOREBAY_DATABASE_URL", &Backend::current().create_database()), ("FOREBAY_STORE_SHARDS", "2")]);
+        env.set_env(&[("FOREBAY_DATABASE_URL", &create_database_url()), ("FOREBAY_STORE_SHARDS", "2")]);
     }
     env.set_env(&[("FOREBAY_TIMELINE_LEASE_SECONDS", "60")]);
     env.harness.restart().await?;

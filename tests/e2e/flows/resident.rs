@@ -13,7 +13,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
-use forebay_testkit::database::Backend;
+use forebay_store::testing::create_database_url;
 use forebay_testkit::deployment::{LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
@@ -261,7 +261,7 @@ async fn long_loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn sequential_step_takes_three_round_trips() -> anyhow::Result<()> {
     const WINDOW: usize = 4;
-    let (proxy, url) = Proxy::for_url(&Backend::current().create_database())?;
+    let (proxy, url) = Proxy::for_url(&create_database_url())?;
     let counts = Arc::<Mutex<Vec<u64>>>::default();
     let log = Arc::clone(&counts);
     let sink = Receiver::start(move |_| {

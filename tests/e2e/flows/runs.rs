@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
-use forebay_testkit::database::Backend;
+use forebay_store::testing::create_database_url;
 use forebay_testkit::deployment::TENANT;
 use forebay_testkit::http::{self, HttpResponse};
 use forebay_testkit::{apply, local_servers};
@@ -384,7 +384,7 @@ async fn half_of_a_surrogate_pair_survives(host: &Host) -> anyhow::Result<()> {
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn two_hosts_share_signals_children_and_answers() -> anyhow::Result<()> {
-    let database = format!("[database]\nurl = '{}'\n[store]\nshards = 4\n", Backend::current().create_database());
+    let database = format!("[database]\nurl = '{}'\n[store]\nshards = 4\n", create_database_url());
     let mut host = Host::launch(TestEnv::prepare(&[LIMITS, ROUTES].concat(), &database).await?, "scripted").await?;
     let (first, mut peer) = (&host.env.harness.deployment.host, Harness::prepare(&[], "").await?);
     let second = &mut peer.deployment.host;

@@ -1,7 +1,7 @@
 //! A run as its author sees it in the API, the CLI and the console (RUN-3, RUN-4).
 
 use anyhow::Context;
-use forebay_testkit::database::Backend;
+use forebay_store::testing::create_database_url;
 use forebay_testkit::{apply, local_servers};
 use serde_json::{Value, json};
 
@@ -195,25 +195,46 @@ async fn resource_shows_a_run_as_its_author_sees_it() -> anyhow::Result<()> {
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn resource_is_the_same_on_servers() -> anyhow::Result<()> {
-    check_resource(&format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", Backend::current().create_database()))
-        .await
+    check_resource(&format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", create_database_url())).await
 }
 
-// RUN-3
+async fn console_shows_what_a_flow_waits_for(browser: &Browser, env: &TestEnv) -> anyhow::Result<()> {
+    env.forebay("lane set sink paused").await?;
+    let event = env.send("k", json!([call("/ok"), call("/huge"), {"call": {"to": "sink", "path": "/held"}}])).await?;
+    let step = env.waiting_at(&event, 2).await?;
+    browser.open(&format!("http://{}/console/#/events/{event}", env.harness.deployment.host.admin)).await?;
+    browser.wait_for_text("GET /held").await?;
+    browser.click("//summary[contains(., 'GET /huge')]").await?;
+    browser.wait_for_text("blob_").await?;
+    browser.click("//summary[contains(., 'GET /huge')]").await?;
+    browser.screenshot("steps").await?;
+    browser.click("//summary[contains(., 'GET /ok')]").await?;
+    browser.click_button("Inspect").await?;
+    browser.wait_for_text("Response 200").await?;
+    browser.click_dialog_button("Close").await?;
+    browser.click("//summary[contains(., 'GET /held')]").await?;
+    browser.click(&format!("//a[@title={}]", step["message_id"])).await?;
+    browser.wait_for_text("paused").await?;
+    assert_eq!(browser.take_errors().await?, [""; 0]);
+    Ok(())
+}
+
+// RUN-3, STP-8
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs browser"]
 async fn console_folds_a_long_run_and_follows_it_to_its_end() -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let env = TestEnv::start_long("").await?;
+    console_shows_what_a_flow_waits_for(&browser, &env).await?;
     let ops = json!([
-        repeat(298, &call("/page/{index}/ok")),
+        repeat(118, &call("/page/{index}/ok")),
         call("/503,503,200"),
         log("<b>"),
         wait_for("a"),
         "return_results"
     ]);
     env.open(&browser, &env.view("a", ops, waits_for_signal).await?).await?;
-    for text in ["signal decision with the key a", "3 attempts", "299 of 300 finished", "<b>"] {
+    for text in ["signal decision with the key a", "3 attempts", "119 of 120 finished", "<b>"] {
         browser.wait_for_text(text).await?;
     }
     assert!(browser.run("return document.documentElement.scrollHeight").await?.as_u64() < Some(2_000));

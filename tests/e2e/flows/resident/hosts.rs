@@ -11,7 +11,7 @@ struct Hosts([TestEnv; 2]);
 impl Hosts {
     /// Starts two hosts, each of which owns the home shard of one of `api` and `api1`.
     async fn start(api_settings: &str) -> anyhow::Result<Self> {
-        let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 2\n", Backend::current().create_database());
+        let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 2\n", create_database_url());
         let start = async || TestEnv::with_api_settings(api_settings, &settings).await;
         let hosts = Self([start().await?, start().await?]);
         for host in &hosts.0 {
@@ -65,8 +65,14 @@ const STEPS: usize = 20;
 // STP-10, STP-17
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
-async fn steps_stay_on_the_host_of_their_run() -> anyhow::Result<()> {
+async fn each_host_sends_the_steps_of_its_runs_until_the_lane_stops() -> anyhow::Result<()> {
     let hosts = Hosts::start("").await?;
+    steps_stay_on_the_host_of_their_run(&hosts).await?;
+    hosts.0.iter().for_each(|host| host.requests.lock().clear());
+    pause_and_retry_after_stop_the_steps_of_both_hosts(&hosts).await
+}
+
+async fn steps_stay_on_the_host_of_their_run(hosts: &Hosts) -> anyhow::Result<()> {
     // A run moves if the publisher has had to record a response, which a busy machine can cause.
     let run = async || {
         hosts.0.iter().for_each(|host| host.requests.lock().clear());
@@ -74,6 +80,18 @@ async fn steps_stay_on_the_host_of_their_run() -> anyhow::Result<()> {
         Ok(hosts.sent("/"))
     };
     wait::until("one host sends all steps", run, |sent| sent.contains(&STEPS)).await.map(drop)
+}
+
+async fn pause_and_retry_after_stop_the_steps_of_both_hosts(hosts: &Hosts) -> anyhow::Result<()> {
+    let runs = hosts.start_loops_on_both().await?;
+    hosts.0[0].forebay("lane set api paused").await?;
+    hosts.await_queued(runs, |lane| lane["gate"] == "paused").await?;
+
+    // Only the first host's API asks for a pause.
+    let headers = HeaderMap::from_iter([(RETRY_AFTER, "600".parse()?)]);
+    hosts.0[0].answer("/api/", Reply::Custom { status: StatusCode::TOO_MANY_REQUESTS, headers, body: "".into() });
+    hosts.0[1].forebay("lane set api open").await?;
+    hosts.await_queued(runs, |lane| lane["gate"] == "open" && lane["throttled_until"].is_string()).await
 }
 
 // LAN-9, STP-11, STP-13, STP-17
@@ -91,25 +109,9 @@ async fn configured_limit_keeps_a_lane_on_its_shard_without_a_replay_for_every_s
 // STP-17
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
-async fn pause_and_retry_after_stop_the_steps_of_both_hosts() -> anyhow::Result<()> {
-    let hosts = Hosts::start("").await?;
-    let runs = hosts.start_loops_on_both().await?;
-    hosts.0[0].forebay("lane set api paused").await?;
-    hosts.await_queued(runs, |lane| lane["gate"] == "paused").await?;
-
-    // Only the first host's API asks for a pause.
-    let headers = HeaderMap::from_iter([(RETRY_AFTER, "600".parse()?)]);
-    hosts.0[0].answer("/api/", Reply::Custom { status: StatusCode::TOO_MANY_REQUESTS, headers, body: "".into() });
-    hosts.0[1].forebay("lane set api open").await?;
-    hosts.await_queued(runs, |lane| lane["gate"] == "open" && lane["throttled_until"].is_string()).await
-}
-
-// STP-17
-#[apply(local_servers)]
-#[tokio::test(flavor = "multi_thread")]
 async fn new_steps_avoid_a_shard_whose_handover_waits_for_a_slow_request() -> anyhow::Result<()> {
     let api = "partitions = 2\ndeadline_ms = 300_000";
-    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 2\n", Backend::current().create_database());
+    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 2\n", create_database_url());
     let old = TestEnv::with_api_settings(api, &settings).await?;
     // Each shard gets some of these.
     old.send("slow", json!([{"join": vec![json!({"path": "/hang"}); 40]}])).await?;

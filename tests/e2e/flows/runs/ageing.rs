@@ -4,7 +4,7 @@ mod campaign;
 mod erasure;
 
 use forebay_testkit::clock::ShiftedClock;
-use forebay_testkit::database::{self, DatabaseServer, Product, ServerOptions};
+use forebay_testkit::database::{self, Backend, DatabaseServer, Product, ServerOptions};
 
 use super::*;
 use crate::operations::doctor::await_finding;

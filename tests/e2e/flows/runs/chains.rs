@@ -31,7 +31,8 @@ async fn family_that_multiplies_is_bounded_and_ends_by_force() -> anyhow::Result
 async fn children_that_have_ended_do_not_count_against_their_chain() -> anyhow::Result<()> {
     let host = Host::start().await?;
     host.begin(json!([{"try": {"ops": [child(&json!([call("/child")]))]}}, {"continue": {}}])).await?;
-    host.env.await_requests("/api/child", 30).await
+    // The limit is 12.
+    host.env.await_requests("/api/child", 15).await
 }
 
 // CAN-3, RET-6

@@ -62,7 +62,7 @@ fn spread() -> Value {
 async fn erasure_leaves_no_trace_even_if_its_host_is_killed() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare(&[LIMITS, ROUTES].concat(), "").await?;
     if Backend::current() != Backend::Sqlite {
-        env.set_env(&[("FOREBAY_DATABASE_URL", &Backend::current().create_database())]);
+        env.set_env(&[("FOREBAY_DATABASE_URL", &create_database_url())]);
     }
     let mut host = Host::launch(env, "scripted").await?;
     let bystander = host.begin(json!([tag("bystander"), wait("bystander")])).await?;

@@ -76,7 +76,7 @@ impl Stage {
     }
 
     async fn create_tenant(&self) -> anyhow::Result<()> {
-        self.host.env.forebay("tenant create acme").await?;
+        self.api("PATCH", "tenants/acme", json!({})).await?;
         let url = "https://crm.example/oauth";
         let app = json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c", "webhook_secrets": [SECRET]});
         self.api("PUT", "credentials/crm?shared=true", app).await?;
