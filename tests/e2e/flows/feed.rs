@@ -122,8 +122,8 @@ async fn replay_keeps_its_round_and_a_restore_ends_cursors() -> anyhow::Result<(
     Ok(())
 }
 
-/// Three hosts run rounds over `shares` of 2,000 records, and are killed in turn, while a reader follows the feed.
-async fn follow_three_hosts(shares: usize) -> anyhow::Result<()> {
+/// Three hosts run rounds over `shares` of twice `size` records and are killed in turn, while a reader follows.
+async fn follow_three_hosts(shares: usize, size: usize) -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("", "").await?;
     env.start_hosts().await?;
     let mut third = Harness::prepare(&[], "").await?;
@@ -133,11 +133,11 @@ async fn follow_three_hosts(shares: usize) -> anyhow::Result<()> {
     let mut hosts = [env.harness, env.peer.unwrap(), third];
     let (admin, mut reader) = (&hosts[0].admin(), Reader::default());
     // The last round repeats the one before it.
-    for (round, (count, value)) in [(1_000, 1), (900, 2), (900, 2)].into_iter().enumerate() {
+    for (round, (count, value)) in [(size, 1), (size * 9 / 10, 2), (size * 9 / 10, 2)].into_iter().enumerate() {
         let (cursor, is_done) = (reader.cursor.clone(), Cell::new(false));
         let write = async {
             for share in 0..shares {
-                let ops = [fill(&format!("{share}/a"), 1_000, 1), fill(&format!("{share}/b"), count, value)];
+                let ops = [fill(&format!("{share}/a"), size, 1), fill(&format!("{share}/b"), count, value)];
                 let body = json!({"key": share, "ops": [{"round": {"prefix": format!("{share}/"), "ops": ops}}]});
                 let (intake, path) = (hosts[share % 3].deployment.host.intake, format!("/in/{TENANT}/ordered"));
                 let post = async || event_ids(&forebay_testkit::http::post(intake, &path, &body).await?);
@@ -152,7 +152,7 @@ async fn follow_three_hosts(shares: usize) -> anyhow::Result<()> {
         let read = wait::until("the round ends", async || Ok(reader.catch_up(admin).await?.len()), |_| is_done.get());
         tokio::try_join!(write, read)?;
         reader.assert_equal(admin).await?;
-        assert_eq!((reader.copy.len(), reader.cursor == cursor), (shares * (1_000 + count), round == 2));
+        assert_eq!((reader.copy.len(), reader.cursor == cursor), (shares * (size + count), round == 2));
     }
     Ok(())
 }
@@ -161,7 +161,7 @@ async fn follow_three_hosts(shares: usize) -> anyhow::Result<()> {
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_follows_three_hosts_through_kills() -> anyhow::Result<()> {
-    follow_three_hosts(3).await
+    follow_three_hosts(3, 150).await
 }
 
 mod campaign {
@@ -170,6 +170,18 @@ mod campaign {
     #[apply(local_servers)]
     #[tokio::test(flavor = "multi_thread")]
     async fn sync_copies_a_hundred_thousand_records() -> anyhow::Result<()> {
-        follow_three_hosts(50).await
+        follow_three_hosts(50, 1_000).await
+    }
+}
+
+/// Longer rounds are more likely to be under way at a kill.
+mod extended {
+    use super::*;
+
+    // REC-2
+    #[apply(local_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn reader_follows_three_hosts_through_kills() -> anyhow::Result<()> {
+        follow_three_hosts(3, 1_000).await
     }
 }

@@ -176,17 +176,6 @@ async fn start_with_breach() -> anyhow::Result<TestEnv> {
     Ok(env)
 }
 
-// DRR-9
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs browser"]
-async fn console_shows_a_breach() -> anyhow::Result<()> {
-    let browser = Browser::start().await?;
-    let env = start_with_breach().await?;
-    browser.open(&format!("http://{}/console/", env.harness.deployment.host.admin)).await?;
-    browser.wait_for_text("The load was within the envelope").await?;
-    browser.close().await
-}
-
 // DRR-5, DRR-9
 #[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
@@ -411,4 +400,20 @@ async fn busy_object_store_holds_only_the_lanes_that_use_it() -> anyhow::Result<
     latch.open();
     assert_eq!(env.results(&held).await?, ["200 blob 4"]);
     Ok(())
+}
+
+/// In CI, the API reports the breach, and other tests open the console's overview.
+mod extended {
+    use super::*;
+
+    // DRR-9
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs browser"]
+    async fn console_shows_a_breach() -> anyhow::Result<()> {
+        let browser = Browser::start().await?;
+        let env = start_with_breach().await?;
+        browser.open(&format!("http://{}/console/", env.harness.deployment.host.admin)).await?;
+        browser.wait_for_text("The load was within the envelope").await?;
+        browser.close().await
+    }
 }

@@ -221,12 +221,9 @@ impl Case {
     }
 }
 
-// STP-4, STP-10, STP-13
-#[tokio::test(flavor = "multi_thread")]
-async fn long_loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Result<()> {
+/// Runs a loop whose journal exceeds a page of 256 steps, and kills its host shortly before the end.
+async fn loop_across_a_kill(steps: usize) -> anyhow::Result<()> {
     const WINDOW: usize = 10;
-    // More than two pages of the journal.
-    let steps = size("FOREBAY_LOOP_STEPS", 530)?;
     let mut env = TestEnv::with_defaults("").await?;
     let path = |step: usize| format!("/api/loop/{step}/ok");
     let windows = (1..=20).map(|window| window * WINDOW);
@@ -254,6 +251,12 @@ async fn long_loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Res
     // Only the step that was in flight is repeated.
     assert_eq!([env.sent("/api/loop/"), env.sent(&path(steps - 5))], [(steps + 1, steps), (2, 1)]);
     Ok(())
+}
+
+// STP-4, STP-10, STP-13
+#[tokio::test(flavor = "multi_thread")]
+async fn loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Result<()> {
+    loop_across_a_kill(270).await
 }
 
 // STP-10
@@ -434,5 +437,16 @@ mod smoke {
         // The first wait was for the reservation of the hour's one request.
         assert!(env.sent("/sink/").0 <= limited_at + 1);
         Ok(())
+    }
+}
+
+/// The journal has two pages in CI, and at least three here.
+mod extended {
+    use super::*;
+
+    // STP-4, STP-10, STP-13
+    #[tokio::test(flavor = "multi_thread")]
+    async fn long_loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Result<()> {
+        loop_across_a_kill(size("FOREBAY_LOOP_STEPS", 530)?).await
     }
 }

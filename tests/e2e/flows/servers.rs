@@ -159,23 +159,39 @@ async fn redirect_keeps_the_credential_only_if_the_operator_allows_it() -> anyho
     Ok(())
 }
 
-// HTP-10
-#[tokio::test(flavor = "multi_thread")]
-async fn origin_that_hangs_leaves_half_of_the_lane() -> anyhow::Result<()> {
+async fn fill_lane_with_one_origin(limit: usize, settings: &str) -> anyhow::Result<()> {
     let server = Receiver::start(|request| reply(&request.path, &[])).await?;
-    let mut env = prepare(&format!("http://{}", server.address), "deadline_ms = 300000").await?;
+    let mut env = prepare(&format!("http://{}", server.address), &format!("deadline_ms = 300000\n{settings}")).await?;
     env.harness.restart().await?;
     let latch = env.hold("/callback");
     let post =
         json!([{"call": {"to": "server", "method": "POST", "path": format!("http://{}/callback", env.api.address)}}]);
-    for key in 0..130 {
+    let runs = 2 * limit + 2;
+    for key in 0..runs {
         env.send(&key.to_string(), post.clone()).await?;
     }
-    env.await_requests("/callback", 32).await?;
+    env.await_requests("/callback", limit / 2).await?;
     assert_eq!(env.run("k", json!(vec![call_server("/ok"); 5])).await?, ["200 ok"; 5]);
-    assert_eq!(env.requests.lock().len(), 32);
+    assert_eq!(env.requests.lock().len(), limit / 2);
     latch.open();
     env.harness.settle_all().await?;
-    assert_eq!(env.requests.lock().len(), 130);
+    assert_eq!(env.requests.lock().len(), runs);
     Ok(())
+}
+
+// HTP-10
+#[tokio::test(flavor = "multi_thread")]
+async fn origin_that_hangs_leaves_half_of_the_lane() -> anyhow::Result<()> {
+    fill_lane_with_one_origin(8, "in_flight_messages = 8").await
+}
+
+/// In CI, the lane has a small configured limit.
+mod extended {
+    use super::*;
+
+    // HTP-10
+    #[tokio::test(flavor = "multi_thread")]
+    async fn origin_that_hangs_leaves_half_of_the_initial_limit() -> anyhow::Result<()> {
+        fill_lane_with_one_origin(64, "").await
+    }
 }

@@ -12,7 +12,7 @@ use forebay_wasm::{PackFile, turns_max};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{TestEnv, call, one_and_two_hosts, one_host_in_ci};
+use super::{TestEnv, call, one_and_two_hosts};
 use crate::support::admin::count;
 use crate::support::harness::event_ids;
 use crate::support::{paths, wait};
@@ -118,13 +118,10 @@ impl TestEnv {
     }
 }
 
-// SCH-6, QCL-6
-#[apply(one_host_in_ci)]
-#[tokio::test(flavor = "multi_thread")]
-async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
+async fn check_reserved_slots(entries: &[Entry]) -> anyhow::Result<()> {
     let settings = &[(SLOTS, "8"), (DEADLINE, "300000")];
-    let cases = ENTRIES.map(|entry| (entry, "bulk", "interactive"));
-    for (entry, looping, other) in cases.into_iter().chain([(Entry::Response, "interactive", "bulk")]) {
+    let cases = entries.iter().map(|&entry| (entry, "bulk", "interactive"));
+    for (entry, looping, other) in cases.chain([(Entry::Response, "interactive", "bulk")]) {
         let env = TestEnv::with_packs(&["a"], entry, settings).await?;
         env.crowd(entry, looping, 12, compute(ENDLESS)).await?;
         wait::until("the loops fill their slots", async || env.peak(), |peak| *peak >= 6).await?;
@@ -134,16 +131,26 @@ async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SCH-6, PRS-2
+// SCH-6, QCL-6
 #[tokio::test(flavor = "multi_thread")]
-async fn drain_budget_and_slots_bound_the_guests_that_compute() -> anyhow::Result<()> {
-    let cases = ENTRIES.map(|entry| (entry, BUDGET));
-    for (entry, limit) in cases.into_iter().chain([(Entry::Response, SLOTS)]) {
+async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
+    check_reserved_slots(&[Entry::Response]).await
+}
+
+async fn check_budget_and_slots(entries: &[Entry]) -> anyhow::Result<()> {
+    let cases = entries.iter().map(|&entry| (entry, BUDGET));
+    for (entry, limit) in cases.chain([(Entry::Response, SLOTS)]) {
         let env = TestEnv::with_packs(&["a"], entry, &[(limit, "2")]).await?;
         env.assert_done_in_one_attempt(&env.crowd(entry, "interactive", 12, compute(BRIEF)).await?).await?;
         assert!((1..=2).contains(&env.peak()?), "{} at once after a {entry:?}, with {limit}", env.peak()?);
     }
     Ok(())
+}
+
+// SCH-6, PRS-2
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_budget_and_slots_bound_the_guests_that_compute() -> anyhow::Result<()> {
+    check_budget_and_slots(&[Entry::Response]).await
 }
 
 // SCH-6, PRS-2
@@ -158,25 +165,8 @@ async fn budget_that_hosts_share_counts_every_segment() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GST-2
-#[apply(one_host_in_ci)]
-#[tokio::test(flavor = "multi_thread")]
-async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
-    let env = TestEnv::with_packs(&["a"], Entry::Response, &[(DEADLINE, "50")]).await?;
-    let host_calls = json!({"repeat": {"times": u32::MAX, "op": "now"}});
-    for op in [compute(ENDLESS), host_calls] {
-        for event in env.crowd(Entry::Response, "interactive", 8, op).await? {
-            assert_eq!(env.item(&event, 0, |run| run["status"] == "failed").await?["failure"]["class"], "deadline");
-        }
-    }
-    Ok(())
-}
-
-// SHR-6
-#[apply(one_host_in_ci)]
-#[tokio::test(flavor = "multi_thread")]
-async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result<()> {
-    for entry in ENTRIES {
+async fn check_crowd_of_loops(entries: &[Entry]) -> anyhow::Result<()> {
+    for &entry in entries {
         let settings = [(DEADLINE, "300"), (SLOTS, "1024"), ("FOREBAY_INBOUND_RETRY_MAX_MS", "60000")];
         let env = TestEnv::with_packs(&["a"], entry, &settings).await?;
         let events = env.crowd(entry, "interactive", (16 * turns_max()).min(64), compute(ENDLESS)).await?;
@@ -194,7 +184,14 @@ async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result
     Ok(())
 }
 
-/// These keep all cores busy. The unit tests of `wasm::cores` check the same rules.
+// SHR-6
+#[tokio::test(flavor = "multi_thread")]
+async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result<()> {
+    check_crowd_of_loops(&[Entry::Response]).await
+}
+
+/// These keep all cores busy. The unit tests of `wasm::cores` check the same rules, and CI has those of slots for
+/// a segment that follows a response.
 mod extended {
     use super::*;
 
@@ -234,6 +231,40 @@ mod extended {
         for entry in [Entry::Claim, Entry::Response] {
             let env = TestEnv::with_packs(&["a"], entry, &[(DEADLINE, "700")]).await?;
             env.assert_done_in_one_attempt(&env.crowd(entry, "interactive", 48, compute(BRIEF)).await?).await?;
+        }
+        Ok(())
+    }
+
+    // SCH-6, QCL-6
+    #[apply(one_and_two_hosts)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
+        check_reserved_slots(&ENTRIES).await
+    }
+
+    // SCH-6, PRS-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn drain_budget_and_slots_bound_the_guests_that_compute() -> anyhow::Result<()> {
+        check_budget_and_slots(&ENTRIES).await
+    }
+
+    // SHR-6
+    #[apply(one_and_two_hosts)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn crowd_of_loops_gives_its_slots_back_without_failing() -> anyhow::Result<()> {
+        check_crowd_of_loops(&ENTRIES).await
+    }
+
+    // GST-2
+    #[apply(one_and_two_hosts)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
+        let env = TestEnv::with_packs(&["a"], Entry::Response, &[(DEADLINE, "50")]).await?;
+        let host_calls = json!({"repeat": {"times": u32::MAX, "op": "now"}});
+        for op in [compute(ENDLESS), host_calls] {
+            for event in env.crowd(Entry::Response, "interactive", 8, op).await? {
+                assert_eq!(env.item(&event, 0, |run| run["status"] == "failed").await?["failure"]["class"], "deadline");
+            }
         }
         Ok(())
     }

@@ -70,7 +70,7 @@ fn waits_for_signal(run: &Value) -> bool {
     run["status"] == "waiting" && run["waiting_for"][0]["kind"] == "wait"
 }
 
-async fn check_resource(settings: &str) -> anyhow::Result<()> {
+async fn check_resource(settings: &str, child_count: usize) -> anyhow::Result<()> {
     let env = TestEnv::start_long(settings).await?;
     let race = json!({"race": [{"sleep": NEVER_MS}, call("/fast")]});
     let child = json!({"child": {"ops": [{"result": 7}]}});
@@ -119,17 +119,23 @@ async fn check_resource(settings: &str) -> anyhow::Result<()> {
     assert_eq!(column(&env.list("status=failed").await?, "id"), json!([failed["event_id"]]));
 
     let op = json!({"seq": [{"start": {"ops": []}}, log("line {index}")]});
-    let event = env.send("d", json!([repeat(250, &op)])).await?;
+    let event = env.send("d", json!([repeat(child_count, &op)])).await?;
     // With RESIDENCY=never, each step replays all earlier ones, which is too much for one wait on a busy machine.
-    for count in [100, 150, 200] {
+    for count in (100..child_count as u64).step_by(50) {
         env.item(&event, 0, |run| run["child_count"].as_u64() >= Some(count)).await?;
     }
     let long = env.resource(&env.item(&event, 0, has_ended).await?["id"], "").await?;
     let lines = long["logs"]["lines"].as_array().context("no lines")?;
-    assert_eq!((lines.len(), &lines[0]["message"], &long["logs"]["truncated"]), (200, &json!("line 50"), &json!(true)));
-    assert_eq!((&long["child_count"], &long["next_child"]), (&json!(250), &json!(100)));
-    let last = env.resource(&long["id"], "?from_child=200").await?;
-    assert_eq!((column(&last["children"], "step"), &last["next_child"]), (Value::from_iter(200..250), &Value::Null));
+    let dropped = child_count.saturating_sub(200);
+    assert_eq!((lines.len(), &lines[0]["message"]), (child_count - dropped, &json!(format!("line {dropped}"))));
+    assert_eq!(long["logs"]["truncated"], dropped > 0);
+    assert_eq!((&long["child_count"], &long["next_child"]), (&json!(child_count), &json!(100)));
+    let last_page = child_count / 100 * 100;
+    let last = env.resource(&long["id"], &format!("?from_child={last_page}")).await?;
+    assert_eq!(
+        (column(&last["children"], "step"), &last["next_child"]),
+        (Value::from_iter(last_page..child_count), &Value::Null)
+    );
     check_timers_records_and_successors(&env).await?;
     env.forebay("status --exact").await.map(drop)
 }
@@ -188,14 +194,7 @@ async fn check_timers_records_and_successors(env: &TestEnv) -> anyhow::Result<()
 // RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
 #[tokio::test(flavor = "multi_thread")]
 async fn resource_shows_a_run_as_its_author_sees_it() -> anyhow::Result<()> {
-    check_resource("").await
-}
-
-// RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
-#[apply(local_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn resource_is_the_same_on_servers() -> anyhow::Result<()> {
-    check_resource(&format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", create_database_url())).await
+    check_resource("", 105).await
 }
 
 async fn console_shows_what_a_flow_waits_for(browser: &Browser, env: &TestEnv) -> anyhow::Result<()> {
@@ -332,4 +331,22 @@ async fn console_lists_runs_with_their_tenants_whole_names(browser: &Browser, en
     );
     assert_eq!(browser.run(&is_cut).await?, false);
     Ok(())
+}
+
+/// These runs have more segments than their logs keep.
+mod extended {
+    use super::*;
+
+    // RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
+    #[tokio::test(flavor = "multi_thread")]
+    async fn resource_shows_a_run_as_its_author_sees_it() -> anyhow::Result<()> {
+        check_resource("", 250).await
+    }
+
+    // RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
+    #[apply(local_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn resource_is_the_same_on_servers() -> anyhow::Result<()> {
+        check_resource(&format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", create_database_url()), 250).await
+    }
 }

@@ -94,18 +94,6 @@ async fn pause_and_retry_after_stop_the_steps_of_both_hosts(hosts: &Hosts) -> an
     hosts.await_queued(runs, |lane| lane["gate"] == "open" && lane["throttled_until"].is_string()).await
 }
 
-// LAN-9, STP-11, STP-13, STP-17
-#[apply(local_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn configured_limit_keeps_a_lane_on_its_shard_without_a_replay_for_every_step() -> anyhow::Result<()> {
-    let hosts = Hosts::start("in_flight_messages = 8").await?;
-    assert_eq!(hosts.0[0].run("k", repeat("loop", STEPS, &["api", "api1"])).await?, [STEPS.to_string()]);
-    assert_eq!(hosts.sent("/"), [STEPS / 2; 2], "each host sends to one destination");
-    let replays = hosts.replays().await?;
-    assert!(replays <= 2.0, "{replays}");
-    Ok(())
-}
-
 // STP-17
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
@@ -129,4 +117,21 @@ async fn new_steps_avoid_a_shard_whose_handover_waits_for_a_slow_request() -> an
     assert_eq!(old.run("quick", repeat("quick", STEPS, &["api"])).await?, [STEPS.to_string()]);
     assert_eq!(old.sent("/api/quick/").0, STEPS);
     Ok(())
+}
+
+/// In CI, `rules` has a limit on two hosts, and the executor's tests a step that another host has stored.
+mod extended {
+    use super::*;
+
+    // LAN-9, STP-11, STP-13, STP-17
+    #[apply(local_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn configured_limit_keeps_a_lane_on_its_shard_without_a_replay_for_every_step() -> anyhow::Result<()> {
+        let hosts = Hosts::start("in_flight_messages = 8").await?;
+        assert_eq!(hosts.0[0].run("k", repeat("loop", STEPS, &["api", "api1"])).await?, [STEPS.to_string()]);
+        assert_eq!(hosts.sent("/"), [STEPS / 2; 2], "each host sends to one destination");
+        let replays = hosts.replays().await?;
+        assert!(replays <= 2.0, "{replays}");
+        Ok(())
+    }
 }

@@ -51,9 +51,8 @@ async fn first_commit_of_a_replay_is_bounded() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SHR-10, STP-7
-#[tokio::test(flavor = "multi_thread")]
-async fn replay_replaces_steps_between_reused_ones_over_several_commits() -> anyhow::Result<()> {
+/// Replays a join of which every other step has failed. A commit is full at 1,024 new steps, or at 4 MiB of them.
+async fn replace_every_other_step(pairs: usize, body_bytes: usize) -> anyhow::Result<()> {
     let mut host = Host::start().await?;
     // Each commit is followed by a replay, which must find out what has yet to be replaced.
     host.env.harness.deployment.host.env.push(("FOREBAY_MEMORY_RESIDENT_MIB", "0".to_owned()));
@@ -63,8 +62,10 @@ async fn replay_replaces_steps_between_reused_ones_over_several_commits() -> any
     host.deploy_unlimited("bad").await?;
     let answer = |status| Reply::Custom { status, headers: Default::default(), body: Default::default() };
     host.env.answer("/api/flaky", answer(StatusCode::CONFLICT));
-    let pair = json!({"join": [post("/flaky/{index}/ok"), post("/fine/{index}/ok")]});
-    let run = host.begin(json!([at_once(1_100, &pair), {"reject_unless": "fixed"}])).await?;
+    let mut flaky = post("/flaky/{index}/ok");
+    flaky["call"]["body"] = "x".repeat(body_bytes).into();
+    let pair = json!({"join": [flaky, post("/fine/{index}/ok")]});
+    let run = host.begin(json!([at_once(pairs, &pair), {"reject_unless": "fixed"}])).await?;
     let failed = host.ended(&run, "failed").await?;
     assert_eq!(failed["failure"]["class"], "rejected", "{}", failed["failure"]);
     let event = id(&failed["event_id"])?;
@@ -73,8 +74,14 @@ async fn replay_replaces_steps_between_reused_ones_over_several_commits() -> any
     host.env.forebay(&format!("event replay {event}")).await?;
     let replay = host.env.finished(&event, 1).await?;
     assert_eq!(replay["status"], "succeeded", "{}", replay["failure"]);
-    assert_eq!([host.env.count("/flaky"), host.env.count("/fine")], [(2_200, 1_100), (1_100, 1_100)]);
+    assert_eq!([host.env.count("/flaky"), host.env.count("/fine")], [(2 * pairs, pairs), (pairs, pairs)]);
     Ok(())
+}
+
+// SHR-10, STP-7
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_replaces_steps_between_reused_ones_over_several_commits() -> anyhow::Result<()> {
+    replace_every_other_step(48, 100_000).await
 }
 
 // SHR-10
@@ -123,4 +130,15 @@ async fn concurrent_reads_stop_at_the_limit_of_the_journal() -> anyhow::Result<(
     assert!(run["failure"].to_string().contains("journal_kib"), "{}", run["failure"]);
     assert!(run["step_count"].as_u64().is_some_and(|steps| steps <= 32), "{}", run["step_count"]);
     Ok(())
+}
+
+/// In CI, fewer steps fill the commit with their size.
+mod extended {
+    use super::*;
+
+    // SHR-10, STP-7
+    #[tokio::test(flavor = "multi_thread")]
+    async fn replay_replaces_more_steps_than_fit_in_a_commit() -> anyhow::Result<()> {
+        replace_every_other_step(1_100, 0).await
+    }
 }

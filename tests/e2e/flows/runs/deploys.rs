@@ -63,20 +63,24 @@ async fn one_drain_moves_runs_that_never_rest() -> anyhow::Result<()> {
     Ok(())
 }
 
-// GEN-3
-#[tokio::test(flavor = "multi_thread")]
-async fn run_that_continues_during_its_check_is_not_reported_as_staying() -> anyhow::Result<()> {
+async fn drain_polling_chains(drains: u32) -> anyhow::Result<()> {
     let host = Host::start().await?;
     // Continuing is a write, and follows the read that differs.
     let polling = start(&json!([call("/poll?v{setting}"), {"continue": {}}]));
     host.run(vec![polling; 8].into()).await?;
-    for to in 2..8 {
+    for to in 2..2 + drains {
         host.deploy_value(&to.to_string()).await?;
         let report = host.api("packs/scripted/drain", json!({"generation": to - 1, "to": to})).await?.json()?;
         assert!(report["would_repeat"] == 0 && report["failing"] == 0, "{report}");
         host.env.forebay(&format!("pack drain scripted@{} --to {to}", to - 1)).await?;
     }
     Ok(())
+}
+
+// GEN-3
+#[tokio::test(flavor = "multi_thread")]
+async fn run_that_continues_during_its_check_is_not_reported_as_staying() -> anyhow::Result<()> {
+    drain_polling_chains(2).await
 }
 
 // GEN-1, GEN-2
@@ -275,4 +279,15 @@ async fn drain_leaves_a_timer_whose_route_the_target_lacks() -> anyhow::Result<(
     let (code, text) = host.drain_first("").await?;
     assert!(code == Some(4) && text.contains("no route"), "{text}");
     Ok(())
+}
+
+/// More drains are more likely to meet the race.
+mod extended {
+    use super::*;
+
+    // GEN-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn run_that_continues_during_its_check_is_not_reported_as_staying() -> anyhow::Result<()> {
+        drain_polling_chains(6).await
+    }
 }

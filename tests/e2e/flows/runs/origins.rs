@@ -159,22 +159,26 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
 /// Returns whether the host treats this origin differently under this rule, or it stands for those that are alike.
 fn has_own_code(origin: Origin, rule: Rule) -> bool {
     use Origin::{Drained, New};
-    use RunOrigin::{Child, Replay, Route, Successor, Timer};
+    use RunOrigin::{App, Child, Replay, Route, Schedule, Successor, Timer};
 
     match rule {
-        // These cause a run of every origin, and check who may do so.
-        Rule::Generation | Rule::Role | Rule::Audit => true,
+        // These check who may cause a run.
+        Rule::Role | Rule::Audit => true,
+        // `deploys` has the runs of routes, of the API and of timers, as well as successors and drained runs.
+        Rule::Generation => matches!(origin, New(App | Schedule | Child | Replay)),
         // `TenantDirectory::holds_runs` decides these five, and its unit test has every origin.
         Rule::Suspended => matches!(origin, New(Route | Successor)),
         Rule::Disabled => origin == Drained,
         Rule::OverQuota => origin == New(Successor),
         Rule::LostPack => origin == New(Timer),
         Rule::Hold => origin == New(Child),
-        // A run that derives from another gets these from that one, and not from a webhook.
-        Rule::Ordering => matches!(origin, New(Timer | Child | Successor | Replay) | Drained),
+        // A run that derives from another gets these from that one, and not from a webhook. `ordinary_code` and
+        // `deploys` have the order of successors and of drained runs.
+        Rule::Ordering => matches!(origin, New(Timer | Child | Replay)),
         Rule::QueueClass => matches!(origin, New(Timer | Child | Successor | Replay)),
         Rule::FailedHead => matches!(origin, New(Timer | Successor | Replay)),
-        Rule::Cancellation | Rule::Descendants => matches!(origin, New(Child | Successor | Replay)),
+        // `chains` has both for children and successors.
+        Rule::Cancellation | Rule::Descendants => origin == New(Replay),
         // Only a successor takes the place of another run.
         Rule::Erased | Rule::Coalescing | Rule::ExecutorQueue | Rule::Retention | Rule::Metrics => {
             origin == New(Successor)
