@@ -59,11 +59,13 @@ macro_rules! one_host_in_ci {
 }
 use one_host_in_ci;
 
-/// Like [`one_and_two_hosts`], but CI runs only PostgreSQL. This suits a scenario to which SQLite adds nothing that other
-/// tests do not see.
+/// Like [`one_and_two_hosts`], but CI runs only PostgreSQL. This suits a scenario to which SQLite adds nothing that
+/// other tests do not see.
 macro_rules! only_server_in_ci {
     ($($test:tt)*) => {
-        forebay_testkit::on_backends! { [on_postgres Postgres; extended: on_sqlite Sqlite, on_mariadb MariaDb] $($test)* }
+        forebay_testkit::on_backends! {
+            [on_postgres Postgres; extended: on_sqlite Sqlite, on_mariadb MariaDb] $($test)*
+        }
     };
 }
 use only_server_in_ci;

@@ -10,10 +10,12 @@ use super::{Host, id, post};
 use crate::flows::call;
 
 impl Host {
-    /// Activates a generation with the default limits, in which `{setting}` stands for `value`.
+    /// Activates a generation with wide limits, in which `{setting}` stands for `value`.
     async fn deploy_unlimited(&self, value: &str) -> anyhow::Result<String> {
         let limits = "steps = 20\nresponse_kib = 64";
-        self.deploy("", |manifest| format!("{}\n[settings]\nvalue = '{value}'", manifest.replace(limits, ""))).await
+        // By default, a segment cannot start more bytes than fit in a commit.
+        let output = "output_kib = 8192";
+        self.deploy("", |manifest| format!("{}\n[settings]\nvalue = '{value}'", manifest.replace(limits, output))).await
     }
 
     /// Returns the most steps on records that one commit has carried out. They all have its time.
