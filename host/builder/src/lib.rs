@@ -4,6 +4,8 @@
 //! TypeScript packs are built with Node.js. The host's load-time checks run before the pack file is written.
 
 mod javascript;
+mod metadata;
+mod module_lock;
 mod npm;
 mod source_paths;
 mod stack;
@@ -31,6 +33,8 @@ use sha2::{Digest, Sha256};
 
 use self::javascript::Job;
 pub use self::javascript::{Bundler, TYPESCRIPT_SDK};
+use self::metadata::Metadata;
+use self::module_lock::ModuleLock;
 use self::toolchain::{TARGET, Toolchain};
 use self::typescript::TypeCheck;
 pub use self::unit_tests::build_unit_tests;
@@ -243,13 +247,26 @@ fn compile(
     progress: &mut dyn FnMut(&str),
 ) -> Result<Vec<u8>, LoadError> {
     let crate_manifest = canonicalize(&crate_dir.join("Cargo.toml"), "crate")?;
-    // In a shared target directory, cargo confuses crates with the same name and version and reuses the wrong artifact.
-    // An unused `--cfg` derived from the path, passed only to the final crate, tells them apart.
+    let mut command = toolchain.cargo();
+    command.args(["metadata", "--format-version", "1", "--filter-platform", TARGET, "--manifest-path"]);
+    command.arg(&crate_manifest);
+    let json = run_command(command, "resolve the dependencies", progress)?;
+    let metadata = Metadata::parse(&json)?;
+
+    let name = metadata.module_name(&crate_manifest).ok_or_else(|| no_module(&crate_manifest))?;
+    // The metadata has the crate's path, its version and the versions of its dependencies.
+    let lock = ModuleLock::acquire(target_directory, name, fnv1a(json))
+        .map_err(|error| LoadError(format!("failed to lock a file in {}: {error}", target_directory.display())))?;
+
+    let mut flags = source_paths::dependency_flags(metadata, target_directory);
+    flags.extend(toolchain.flags());
+    // A JSON array of strings is also valid TOML.
+    let flags = format!("target.{TARGET}.rustflags = {}", serde_json::Value::from(flags));
+    let options = [&["--config", &flags], cargo_options].concat();
     let path_hash = fnv1a(crate_manifest.as_os_str().as_bytes().iter().copied());
-    let path_cfg = format!("--cfg=forebay_path=\"{path_hash:016x}\"");
     stack::link_with_enough(&target_directory.join(format!("stack-{path_hash:016x}")), |stack_bytes| {
-        let own_flags = [&format!("-Clink-arg=-zstack-size={stack_bytes}"), &path_cfg];
-        run_cargo(toolchain, &crate_manifest, target_directory, cargo_options, own_flags.map(String::as_str), progress)
+        let own_flags = [format!("-Clink-arg=-zstack-size={stack_bytes}"), lock.flag()];
+        run_cargo(toolchain, &crate_manifest, target_directory, &options, &own_flags, progress)
     })
 }
 
@@ -259,16 +276,12 @@ fn run_cargo(
     crate_manifest: &Path,
     target_directory: &Path,
     cargo_options: &[&str],
-    own_flags: [&str; 2],
+    own_flags: &[String],
     progress: &mut dyn FnMut(&str),
 ) -> Result<Vec<u8>, LoadError> {
-    let mut flags = source_paths::dependency_flags(toolchain, crate_manifest, target_directory, progress)?;
-    flags.extend(toolchain.flags());
     let mut command = toolchain.cargo();
     command
         .args(["rustc", "--release", "--lib", "--target", TARGET, "--message-format", "json-render-diagnostics"])
-        // A JSON array of strings is also valid TOML.
-        .args(["--config", &format!("target.{TARGET}.rustflags = {}", serde_json::Value::from(flags))])
         .args(cargo_options)
         .arg("--manifest-path")
         .arg(crate_manifest)
@@ -342,12 +355,14 @@ fn find_module(cargo_output: &[u8], crate_manifest: &Path) -> Result<PathBuf, Lo
     let module = artifacts.find_map(|artifact| {
         artifact.filenames.into_iter().find(|file| file.extension().is_some_and(|extension| extension == "wasm"))
     });
-    module.ok_or_else(|| {
-        LoadError(format!(
-            "cargo produced no WebAssembly module for {}: add `crate-type = [\"cdylib\"]` to its `[lib]`",
-            crate_manifest.display()
-        ))
-    })
+    module.ok_or_else(|| no_module(crate_manifest))
+}
+
+fn no_module(crate_manifest: &Path) -> LoadError {
+    LoadError(format!(
+        "cargo produces no WebAssembly module for {}: add `crate-type = [\"cdylib\"]` to its `[lib]`",
+        crate_manifest.display()
+    ))
 }
 
 #[cfg(test)]
@@ -388,20 +403,33 @@ mod tests {
     fn same_named_crates_can_share_target_directory() {
         let directory = tempfile::TempDir::new().unwrap();
         let target = directory.path().join("target");
-        let create_crate = |name: &str, answer: u32| {
-            let dir = directory.path().join(name);
+        // Cargo keeps one fingerprint for the first two, and one for each of the others.
+        let packages = [("same", "1.0.0"), ("same", "1.0.0"), ("same", "2.0.0"), ("renamed", "1.0.0")];
+        let mut crates = Vec::new();
+        // Create all crates before building any, so that mtimes alone do not trigger a rebuild.
+        for (index, (name, version)) in packages.iter().enumerate() {
+            let dir = directory.path().join(index.to_string());
             std::fs::create_dir_all(dir.join("src")).unwrap();
-            let manifest = "[package]\nname = \"same\"\nversion = \"1.0.0\"\nedition = \"2021\"\n[lib]\ncrate-type = [\"cdylib\"]\n";
+            let manifest = format!(
+                "[package]\nname = '{name}'\nversion = '{version}'\nedition = '2021'\n\
+                 [lib]\nname = 'same'\ncrate-type = ['cdylib']\n"
+            );
             std::fs::write(dir.join("Cargo.toml"), manifest).unwrap();
-            let code = format!("#[no_mangle]\npub extern \"C\" fn answer() -> u32 {{ {answer} }}\n");
-            std::fs::write(dir.join("src/lib.rs"), code).unwrap();
-            dir
-        };
-        // Create both crates before building either, so that mtimes alone do not trigger a rebuild.
-        let dirs = [create_crate("one", 1_000_001), create_crate("other", 2_000_002)];
+            let export = format!("export_of_crate_{index}");
+            std::fs::write(dir.join("src/lib.rs"), format!("#[no_mangle] extern \"C\" fn {export}() {{}}")).unwrap();
+            crates.push((dir, export));
+        }
         let toolchain = Toolchain::find(&mut |_| {}).unwrap();
-        let compiled = dirs.each_ref().map(|dir| compile(&toolchain, dir, &target, &[], &mut |_| {}).unwrap());
-        assert_ne!(compiled[0], compiled[1]);
-        assert_eq!(compile(&toolchain, &dirs[0], &target, &[], &mut |_| {}).unwrap(), compiled[0]);
+        let is_compiled_again = |index: usize| {
+            let (dir, export) = &crates[index];
+            let mut output = String::new();
+            let module = compile(&toolchain, dir, &target, &[], &mut |line| output += line).unwrap();
+            assert!(String::from_utf8_lossy(&module).contains(export), "crate {index} got the module of another");
+            output.contains("Compiling")
+        };
+        for index in [0, 1, 0, 2, 0, 3, 0] {
+            assert!(is_compiled_again(index));
+        }
+        assert!(!is_compiled_again(0));
     }
 }

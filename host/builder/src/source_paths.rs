@@ -4,57 +4,20 @@
 //! inside the workspace's directory, but absolute ones for all others, and those name the user and the registry.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use serde::Deserialize;
-
-use crate::run_command;
-use crate::toolchain::{TARGET, Toolchain};
-use forebay_wasm::LoadError;
-
-/// The part of `cargo metadata` that locates the sources.
-#[derive(Deserialize)]
-struct Metadata {
-    workspace_root: PathBuf,
-    packages: Vec<Package>,
-}
-
-#[derive(Deserialize)]
-struct Package {
-    name: String,
-    /// The registry or repository. A local crate has none.
-    source: Option<String>,
-    manifest_path: PathBuf,
-    dependencies: Vec<Dependency>,
-}
-
-#[derive(Deserialize)]
-struct Dependency {
-    name: String,
-    path: Option<PathBuf>,
-}
+use crate::metadata::{Metadata, Package};
 
 /// Returns the compiler flags that shorten the paths of a crate's dependencies.
 ///
 /// They do not depend on the crate itself, so that the packs of a workspace still share compiled dependencies.
-pub(crate) fn dependency_flags(
-    toolchain: &Toolchain,
-    crate_manifest: &Path,
-    target_directory: &Path,
-    progress: &mut dyn FnMut(&str),
-) -> Result<Vec<String>, LoadError> {
-    let mut command = toolchain.cargo();
-    command.args(["metadata", "--format-version", "1", "--filter-platform", TARGET, "--manifest-path"]);
-    command.arg(crate_manifest);
-    let stdout = run_command(command, "resolve the dependencies", progress)?;
-    let Metadata { workspace_root, packages } = serde_json::from_slice(&stdout)
-        .map_err(|error| LoadError(format!("failed to parse the output of `cargo metadata`: {error}")))?;
-
+pub(crate) fn dependency_flags(metadata: Metadata, target_directory: &Path) -> Vec<String> {
+    let Metadata { workspace_root, packages } = metadata;
     // The last flag that matches a path applies, and this map puts a directory before those inside it.
     let mut names = BTreeMap::new();
     names.extend(std::env::home_dir().map(|home| (home, "~".to_owned())));
     names.extend(std::path::absolute(target_directory).map(|directory| (directory, "target".to_owned())));
-    for Package { name, source, manifest_path, dependencies } in packages {
+    for Package { name, source, manifest_path, dependencies, .. } in packages {
         let Some(directory) = manifest_path.parent() else { continue };
         match source {
             Some(source) if source.starts_with("git+") => names.extend([(directory.to_owned(), name)]),
@@ -65,7 +28,7 @@ pub(crate) fn dependency_flags(
             }
         }
     }
-    Ok(names.iter().map(|(directory, name)| flag(directory, name)).collect())
+    names.iter().map(|(directory, name)| flag(directory, name)).collect()
 }
 
 /// Returns the flag that replaces `directory` with `name`.
