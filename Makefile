@@ -96,18 +96,17 @@ test-extended-%:
 	@.ci/test --after check all 'all()' --partition hash:$*/5
 
 # A `TestHost` in Rust runs the `forebay` on the PATH.
-test-sdk test-crates: export PATH := $(CARGO_TARGET_DIR)/debug:$(PATH)
+test-sdk: export PATH := $(CURDIR)/tests/testkit/prebuilt:$(PATH)
+test-crates: export PATH := $(CARGO_TARGET_DIR)/debug:$(PATH)
 
-# A `TestHost` builds its pack as the other tests do, and reuses their build. See host/builder/src/testing.rs.
 .PHONY: test-sdk
 test-sdk: build ## Test the Rust and TypeScript SDKs
-	cd guest-examples && FOREBAY_GUEST_TARGET_DIR=$(CARGO_TARGET_DIR)/test-packs CARGO_PROFILE_RELEASE_LTO=off \
-	  cargo test --locked --workspace --quiet --target-dir $(FOREBAY_GUEST_TARGET_DIR)
+	@.ci/setup packs
+	cargo build --locked --quiet --package forebay-builder --example test-packs
+	cd guest-examples && cargo test --locked --workspace --quiet --target-dir $(FOREBAY_GUEST_TARGET_DIR)
 	@if $(call provides,node); then sdk/typescript/test/run; fi
 
-# See `crates_target_directory` in host/builder/src/testing.rs.
 .PHONY: test-crates
-test-crates: FOREBAY_GUEST_TARGET_DIR = $(CARGO_TARGET_DIR)/guests
 test-crates: build ## Use common crates and API clients in Rust packs
 	@.ci/setup packs
 	for pack in tests/packs/crates guest-examples/refund-bot-rust; do forebay pack test $$pack; done

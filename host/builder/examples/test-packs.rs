@@ -1,8 +1,9 @@
 //! Builds the packs of the tests, so that no test has to wait for one. `.ci/test` runs this.
 //!
 //! The arguments are a profile of nextest, and then the languages, `rust` and `typescript`, which are built side by side.
+//! With `--path NAME`, it builds one pack and prints its file.
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use forebay_builder::testing::{Language, common_packs, pack, pack_path};
 
 /// The packs that `make test` uses. One that is missing here only makes its first test slower.
@@ -11,7 +12,12 @@ const FIRST_TIER: &[&str] =
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let is_first_tier = arguments.next().as_deref() == Some("default");
+    let first = arguments.next().context("expected a profile or `--path`")?;
+    if first == "--path" {
+        println!("{}", pack(&arguments.next().context("expected the name of a pack")?).display());
+        return Ok(());
+    }
+    let is_first_tier = first == "default";
     std::thread::scope(|scope| {
         for argument in arguments {
             let mut names = match argument.as_str() {

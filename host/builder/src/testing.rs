@@ -14,7 +14,7 @@ use data_encoding::HEXLOWER;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_platform::env::Env;
 use forebay_testkit::needs;
-use forebay_testkit::paths::{cache_directory, root, target_directory};
+use forebay_testkit::paths::{cache_directory, root};
 use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, PackFile};
 use sha2::{Digest, Sha256};
 
@@ -90,8 +90,7 @@ fn build(dir: &Path, file: &Path, progress: &mut dyn FnMut(&str)) -> anyhow::Res
         PackBuildOptions { dir, output: Some(file), target_directory: Some(&tools), checks: BuildChecks::Types };
     match Language::of(dir) {
         Language::Rust => {
-            let module =
-                crate::compile(&Toolchain::find(progress)?, dir, &crates_target_directory(), &WITHOUT_LTO, progress)?;
+            let module = crate::compile(&Toolchain::find(progress)?, dir, &tools, &WITHOUT_LTO, progress)?;
             let component = crate::componentize(&module, progress)?;
             crate::write_atomically(file, &PackFile::encode(&options.read_manifest()?, &component)?)?;
         }
@@ -176,7 +175,7 @@ pub fn example(name: &str) -> PackFile {
 pub fn example_from_debians_toolchain(name: &str) -> PackFile {
     needs::declared("debian_rust");
     let toolchain = Toolchain::from_source().expect("failed to run rustc").expect("Debian's toolchain is missing");
-    let target = crates_target_directory().join("debian");
+    let target = tools_directory().join("debian");
     let progress = &mut |line: &str| eprintln!("{line}");
     let module =
         crate::compile(&toolchain, &source_directory(name), &target, &[], progress).expect("failed to compile");
@@ -188,15 +187,7 @@ fn read(file: &Path) -> PackFile {
     PackFile::parse(&fs::read(file).expect("failed to read the pack")).expect("the pack is invalid")
 }
 
-/// Returns the target directory of the repository's Rust packs.
-///
-/// It is not shared with other checkouts or with optimized builds. Cargo would keep a fingerprint for each of those, but
-/// write all their modules to the same file.
-fn crates_target_directory() -> PathBuf {
-    target_directory().join("test-packs")
-}
-
-/// Returns the target directory that all other builds of packs share.
+/// Returns the target directory that all builds of packs share, so that their macros are compiled only once.
 pub fn tools_directory() -> PathBuf {
     cache_directory().join("guests")
 }

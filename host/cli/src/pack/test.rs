@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
     /// Update the expected results
     #[arg(long)]
     bless: bool,
-    /// Act as the host of the Rust SDK's `TestHost`
+    /// Act as the host of the Rust SDK's `TestHost`; DIR may also be a pack file
     #[arg(long, hide = true, conflicts_with = "bless")]
     serve: bool,
 }
@@ -112,11 +112,14 @@ async fn build_and_load(build: PackBuildOptions<'_>) -> anyhow::Result<(PathBuf,
 
 /// Answers each line of standard input, until the tests that have started this process close it.
 async fn serve(args: &Arguments) -> anyhow::Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let file = scratch.path().join("tested.fpk");
-    let (_, pack) =
-        build_and_load(PackBuildOptions { output: Some(&file), ..args.build.options(BuildChecks::None) }).await?;
-    drop(scratch);
+    let build = args.build.options(BuildChecks::None);
+    let pack = if build.dir.is_file() {
+        scenario::load(PackFile::parse(&fs::read(build.dir)?)?, &build.cache_dir()).await?
+    } else {
+        let scratch = tempfile::tempdir()?;
+        let file = scratch.path().join("tested.fpk");
+        build_and_load(PackBuildOptions { output: Some(&file), ..build }).await?.1
+    };
     let mut hosts = TestHosts::new(&pack);
     let mut line = String::new();
     // Nothing has to run between requests, so this may block.
