@@ -22,6 +22,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{Env, ManualClock, SeededEntropy};
 use forebay_testkit::database::Backend;
+use forebay_testkit::paths::scratch_directory;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
@@ -145,7 +146,7 @@ impl Fixture {
     }
 
     async fn in_env(env: Env, clock: Arc<ManualClock>, adjust: impl FnOnce(&mut StoreOptions)) -> Self {
-        let directory = TempDir::new().unwrap();
+        let directory = scratch_directory();
         let mut options = options(&directory);
         adjust(&mut options);
         let store = Store::open(options.clone(), env.clone()).await.unwrap();
@@ -163,7 +164,7 @@ impl Fixture {
 
     /// Like [`Fixture::peer`], but with adjusted options.
     pub async fn peer_with(&self, skew_ms: i64, adjust: impl FnOnce(&mut StoreOptions)) -> Self {
-        let directory = TempDir::new().unwrap();
+        let directory = scratch_directory();
         let mut options = StoreOptions { data: directory.path().join("data"), ..self.options.clone() };
         adjust(&mut options);
         let clock = Arc::new(ManualClock::at(Timestamp::from_millis(self.now().as_millis() + skew_ms)));

@@ -2,6 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use tempfile::TempDir;
+
+const TMPFS: &str = "/dev/shm";
+/// Free space below which tmpfs is not used. Containers often have only 64 MiB.
+const TMPFS_BYTES_MIN: u64 = 6 << 30;
+
 /// Returns the repository root.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tests/testkit").to_owned()
@@ -19,6 +25,17 @@ pub fn cache_directory() -> PathBuf {
 /// Returns where `.ci/setup` installs the programs that do not come from the system's packages.
 pub fn programs_directory() -> PathBuf {
     cache_directory().join("programs")
+}
+
+/// Returns a directory on tmpfs if there is enough space, and the default temporary directory otherwise.
+pub fn fast_temp_dir() -> PathBuf {
+    let has_space = rustix::fs::statvfs(TMPFS).is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= TMPFS_BYTES_MIN);
+    if has_space { TMPFS.into() } else { std::env::temp_dir() }
+}
+
+/// Creates a temporary directory in [`fast_temp_dir`], for a test that syncs often but is not about the disk.
+pub fn scratch_directory() -> TempDir {
+    TempDir::new_in(fast_temp_dir()).expect("failed to create a temporary directory")
 }
 
 /// Returns Cargo's target directory.

@@ -11,6 +11,7 @@ use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::ManualClock;
 use forebay_store::ShardId;
+use forebay_testkit::paths::scratch_directory;
 use tempfile::TempDir;
 
 use super::*;
@@ -114,7 +115,7 @@ impl Harness {
     }
 
     fn with_destinations(destinations: impl IntoIterator<Item = Destination>, claims_max: usize) -> Self {
-        let dir = TempDir::new().unwrap();
+        let dir = scratch_directory();
         let index = Index::create(
             &dir.path().join("shard"),
             &MemoryBudget::new(1 << 20),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use forebay_core::model::destination_lane::{LaneName, OrderingDomain};
 use forebay_store::ShardId;
+use forebay_testkit::paths::scratch_directory;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rocksdb::WriteBatch;
@@ -102,7 +103,7 @@ fn ready(index: &Index) -> Vec<(Timestamp, LaneNumber)> {
 // TL-1
 #[test]
 fn writes_per_message_are_independent_of_backlog() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let mut index = create_index(&dir);
     let mut changes_before = None;
     for backlog in [0, 1_000, 10_000] {
@@ -130,7 +131,7 @@ fn writes_per_message_are_independent_of_backlog() {
 // TL-1
 #[test]
 fn memory_scales_with_lanes_not_messages() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let mut index = create_index(&dir);
     for chunk in 0..10 {
         schedule(&mut index, chunk * 1_000..(chunk + 1) * 1_000);
@@ -146,7 +147,7 @@ fn memory_scales_with_lanes_not_messages() {
 // TL-1
 #[test]
 fn queue_is_sorted_by_eligibility_and_survives_reopen() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let mut index = create_index(&dir);
     let lane = schedule(&mut index, [5, 2, 9, 1].into_iter());
     let mut batch = index.begin();
@@ -166,7 +167,7 @@ fn queue_is_sorted_by_eligibility_and_survives_reopen() {
 // TL-1
 #[test]
 fn nonempty_lane_is_in_ready_set_exactly_once() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let mut index = create_index(&dir);
     let lane = schedule(&mut index, [4, 3].into_iter());
     assert_eq!(ready(&index), [(entry(lane, 3).eligible_at, lane)]);
@@ -185,7 +186,7 @@ fn nonempty_lane_is_in_ready_set_exactly_once() {
 // TL-1
 #[test]
 fn expiry_scan_is_bounded_and_reports_more() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let mut index = create_index(&dir);
     schedule(&mut index, 0..10);
     let until = DUE_AT + Duration::from_secs(7);
@@ -199,7 +200,7 @@ fn expiry_scan_is_bounded_and_reports_more() {
 
 #[test]
 fn empty_batch_writes_nothing() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let mut index = create_index(&dir);
     let lane = schedule(&mut index, 0..1);
     let mut batch = index.begin();
@@ -216,7 +217,7 @@ fn empty_batch_writes_nothing() {
 // TL-2
 #[test]
 fn empty_lanes_keep_their_numbers_after_reopen() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let mut index = create_index(&dir);
     let mut batch = index.begin();
     let numbers = ["first", "second", "third"].map(|destination| batch.get_or_create_lane(&name(destination)));
@@ -240,7 +241,7 @@ fn corrupt_values_are_detected() {
         (ColumnFamily::Meta, keys::lane),
     ];
     for (family, key) in cases {
-        let dir = TempDir::new().unwrap();
+        let dir = scratch_directory();
         let mut index = create_index(&dir);
         let lane = schedule(&mut index, 1..2);
         // Flip one bit in the last byte of the frame.
@@ -274,7 +275,7 @@ fn corrupt_values_are_detected() {
 // TL-2, TL-7
 #[test]
 fn open_rejects_incompatible_index() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     assert_eq!(reopen(&dir, 1, 0).err(), Some(RebuildReason::Missing));
     let mut index = create_index(&dir);
     let mut batch = index.begin();
@@ -333,7 +334,7 @@ fn record_deletions(path: &Path) -> Vec<String> {
 #[test]
 fn partly_deleted_index_counts_as_missing() {
     let create_files = || {
-        let dir = TempDir::new().unwrap();
+        let dir = scratch_directory();
         drop(create_index(&dir));
         // Opening an index moves its log to a table file.
         drop(reopen(&dir, 2, 0).unwrap());
@@ -360,7 +361,7 @@ fn partly_deleted_index_counts_as_missing() {
 // TL-2
 #[test]
 fn clean_marker_is_valid_only_for_next_epoch() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let index = create_index(&dir);
     drop(index);
     assert!(!reopen(&dir, 2, 0).unwrap().is_clean(), "no marker was written");
@@ -380,7 +381,7 @@ fn clean_marker_is_valid_only_for_next_epoch() {
 #[test]
 fn clean_marker_write_is_atomic() {
     for (phase, is_marked) in [(WritePhase::Before, false), (WritePhase::After, true)] {
-        let dir = TempDir::new().unwrap();
+        let dir = scratch_directory();
         let path = dir.path().join("shard");
         let index = create_index(&dir);
         let (database, batches_before) = (index.database(), index.database().batches_written());
@@ -396,7 +397,7 @@ fn clean_marker_write_is_atomic() {
 // LAN-1
 #[test]
 fn vacant_lane_is_reused_within_its_destination() {
-    let dir = TempDir::new().unwrap();
+    let dir = scratch_directory();
     let mut index = create_index(&dir);
     let key =
         |destination: &str, key: &str| LaneName { ordering: OrderingDomain::Key(key.into()), ..name(destination) };
@@ -442,7 +443,7 @@ fn cached_head_matches_model() {
 /// Checks the head cache against a model under random inserts, removals and restarts, in ordered and unordered lanes.
 fn compare_head_with_model(seeds: u64) {
     for seed in 0..seeds {
-        let dir = TempDir::new().unwrap();
+        let dir = scratch_directory();
         let mut index = create_index(&dir);
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut epoch, mut next) = (1, 0);

@@ -19,10 +19,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Owner of servers that refuse to run as root.
 const NOBODY: u32 = 65_534;
 
-const TMPFS: &str = "/dev/shm";
-/// Free space below which tmpfs is not used. Containers often have only 64 MiB.
-const TMPFS_BYTES_MIN: u64 = 6 << 30;
-
 /// A stopped process handles the signal only once it continues.
 const STOP_SCRIPT: &str = r#"signal=$1; shift; "$@" & read -r _; kill -s "$signal" $!; kill -s CONT $! 2>&-; wait"#;
 /// Retries once, because the server may still have been writing.
@@ -155,12 +151,6 @@ pub(super) fn wait_until(mut attempt: impl FnMut() -> anyhow::Result<()>) -> any
             result => return result,
         }
     }
-}
-
-/// Returns a directory on tmpfs if there is enough space, and the default temporary directory otherwise.
-pub(super) fn fast_temp_dir() -> PathBuf {
-    let has_space = rustix::fs::statvfs(TMPFS).is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= TMPFS_BYTES_MIN);
-    if has_space { TMPFS.into() } else { std::env::temp_dir() }
 }
 
 /// Searches `PATH` and the directories where Debian installs servers.

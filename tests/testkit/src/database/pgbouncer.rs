@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 
 use anyhow::Context;
 
-use super::daemon::{Guard, Home, fast_temp_dir};
+use super::daemon::{Guard, Home};
 use super::server::{DatabaseServer, SCRAM_VERIFIER, USER};
+use crate::paths::fast_temp_dir;
 use crate::process::free_address;
 
 /// A running PgBouncer, stopped on drop.

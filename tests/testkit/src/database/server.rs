@@ -10,8 +10,9 @@ use anyhow::{Context, ensure};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, DnValue, IsCa, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::daemon::{Guard, Home, fast_temp_dir, find_binary, wait_until};
+use super::daemon::{Guard, Home, find_binary, wait_until};
 use crate::needs;
+use crate::paths::fast_temp_dir;
 use crate::process::free_address;
 
 pub(super) const USER: &str = "forebay";

@@ -8,9 +8,10 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{Node, Replication, Replicator, Started, free_addresses, postgres};
-use crate::database::daemon::{Guard, Home, fast_temp_dir, find_binary, wait_until};
+use crate::database::daemon::{Guard, Home, find_binary, wait_until};
 use crate::database::{Product, block_on};
 use crate::http::Connection;
+use crate::paths::fast_temp_dir;
 
 const CONTROLLER: &str = "patroni_raft_controller";
 const LAUNCH: &str = "echo $$ > patroni.pid; exec patroni patroni.yml";
