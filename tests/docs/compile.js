@@ -44,6 +44,10 @@ forebay-sdk = { path = ${JSON.stringify(join(ROOT, "sdk/rust"))} }
 serde = { version = "1", features = ["derive"] }
 serde_json = "1"
 
+# As in guest-examples, whose compiled dependencies this reuses.
+[profile.dev]
+debug = false
+
 [lints.rust]
 unused = { level = "allow", priority = -1 }
 unused_must_use = "deny"
