@@ -56,9 +56,9 @@ async fn assert_all_delivered(harness: &mut Harness, host: &TestHost, mut ids: V
 async fn restore_from_checkpoint_reads_only_later_rows() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
-    let mut ids = emit_indexed(&mut harness, 300).await;
+    let mut ids = emit_indexed(&mut harness, 1_000).await;
     let checkpoint = create_checkpoint(&host).await;
-    assert!(checkpoint.applied >= 300, "{checkpoint:?}");
+    assert!(checkpoint.applied >= 1_000, "{checkpoint:?}");
     // After the checkpoint, add messages and cancel one that it contains.
     ids.extend(emit_indexed(&mut harness, 20).await);
     let cancelled = ids.swap_remove(7);
@@ -68,7 +68,7 @@ async fn restore_from_checkpoint_reads_only_later_rows() {
 
     let host = harness.start().await;
     let view = view(&host).await;
-    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Checkpoint, 319));
+    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Checkpoint, 1_019));
     assert!(view.rows_read <= 30, "{} rows were read", view.rows_read);
     assert_all_delivered(&mut harness, &host, ids).await;
     assert_eq!(harness.entry(cancelled).await.state, MessageState::Cancelled);
@@ -112,7 +112,7 @@ async fn terminal_rows_keep_index_and_checkpoint_reusable() {
 async fn rebuilds_from_sql_without_index_or_checkpoint() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
-    let ids = emit_indexed(&mut harness, 100).await;
+    let ids = emit_indexed(&mut harness, 1_000).await;
     create_checkpoint(&host).await;
     host.stop().await;
     std::fs::remove_dir_all(index_path(&harness)).unwrap();
@@ -120,8 +120,8 @@ async fn rebuilds_from_sql_without_index_or_checkpoint() {
 
     let host = harness.start().await;
     let view = view(&host).await;
-    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Store, 100));
-    assert!(view.rows_read >= 100, "{} rows were read", view.rows_read);
+    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Store, 1_000));
+    assert!(view.rows_read >= 1_000, "{} rows were read", view.rows_read);
     assert_all_delivered(&mut harness, &host, ids).await;
     host.stop().await;
 }
@@ -220,7 +220,7 @@ async fn checkpoint_is_reconciled_with_later_outcomes() {
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
     let host = harness.start().await;
     let scenario = prepare(&mut harness).await;
-    let later = emit_indexed(&mut harness, 300).await;
+    let later = emit_indexed(&mut harness, 500).await;
     create_checkpoint(&host).await;
     host.stop().await;
     run_other_owner(&harness, &scenario).await;
@@ -232,7 +232,7 @@ async fn checkpoint_is_reconciled_with_later_outcomes() {
         let view = view(&host).await;
         assert_eq!(view.restored_from, RestoredFrom::Checkpoint);
         assert!(view.rows_read <= 20, "{} rows were read", view.rows_read);
-        view.pending == 300 + 1 + 3
+        view.pending == 500 + 1 + 3
     };
     wait_until(is_reconciled).await;
     assert_scenario_completes(&mut harness, &host, scenario, later).await;
@@ -377,7 +377,7 @@ async fn acquire_and_crash(harness: &Harness) {
 async fn skipped_epochs_do_not_force_a_rebuild() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
-    let mut ids = emit_indexed(&mut harness, 300).await;
+    let mut ids = emit_indexed(&mut harness, 1_000).await;
     host.stop().await;
     acquire_and_crash(&harness).await;
     acquire_and_crash(&harness).await;
@@ -385,7 +385,7 @@ async fn skipped_epochs_do_not_force_a_rebuild() {
 
     let host = harness.start().await;
     let view = view(&host).await;
-    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Local, 303));
+    assert_eq!((view.restored_from, view.pending), (RestoredFrom::Local, 1_003));
     assert!(view.rows_read <= 10, "{} rows were read", view.rows_read);
     assert_all_delivered(&mut harness, &host, ids).await;
     host.stop().await;
@@ -404,7 +404,7 @@ async fn stale_local_index_is_reused_and_reconciled() {
     harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
     let host = harness.start().await;
     let scenario = prepare(&mut harness).await;
-    let later = emit_indexed(&mut harness, 300).await;
+    let later = emit_indexed(&mut harness, 500).await;
     host.stop().await;
     run_other_owner(&harness, &scenario).await;
 
@@ -413,7 +413,7 @@ async fn stale_local_index_is_reused_and_reconciled() {
         let view = view(&host).await;
         assert_eq!(view.restored_from, RestoredFrom::Local);
         assert!(view.rows_read <= 20, "{} rows were read", view.rows_read);
-        view.pending == 300 + 1 + 3
+        view.pending == 500 + 1 + 3
     };
     wait_until(is_reconciled).await;
     assert_scenario_completes(&mut harness, &host, scenario, later).await;
