@@ -38,35 +38,34 @@ async fn runs_that_grow_before_they_end_leave_no_more_than_the_budget_in_the_poo
     Ok(())
 }
 
-/// Answers the requests of `runs` runs at once. Returns by how many MiB the host's memory has grown at its peak.
-async fn receive_large_responses(runs: usize) -> anyhow::Result<u64> {
+// SHR-9
+#[tokio::test(flavor = "multi_thread")]
+async fn large_responses_that_arrive_together_wait_for_memory() -> anyhow::Result<()> {
+    const RUNS: usize = 300;
     // This leaves 32 MiB for responses.
     let memory = "[memory]\nguests_mib = 16\nbuffers_mib = 128";
     let env =
-        TestEnv::with_api_settings(&format!("in_flight_messages = {runs}\ndeadline_ms = 300_000"), memory).await?;
+        TestEnv::with_api_settings(&format!("in_flight_messages = {RUNS}\ndeadline_ms = 300_000"), memory).await?;
     let latch = Latch::default();
     env.answer("/api/", Reply::After(latch.clone(), Box::new(large_reply())));
     let mut events = Vec::new();
-    for key in 0..runs {
+    for key in 0..RUNS {
         events.push(env.send(&key.to_string(), repeat(&key.to_string(), 1, &["api"])).await?);
     }
-    env.await_requests("/api/", runs).await?;
+    env.await_requests("/api/", RUNS).await?;
     let before = memory_mib(&env, "VmRSS")?;
     latch.open();
     for event in &events {
         assert_eq!(env.results(event).await?, ["1"]);
     }
-    assert_eq!(env.sent("/api/"), (runs, runs));
-    Ok(memory_mib(&env, "VmHWM")?.saturating_sub(before))
+    assert_eq!(env.sent("/api/"), (RUNS, RUNS));
+    // The bodies alone have 257 MiB.
+    let growth = memory_mib(&env, "VmHWM")? - before;
+    assert!(growth < 257, "{growth} MiB");
+    Ok(())
 }
 
-// SHR-9
-#[tokio::test(flavor = "multi_thread")]
-async fn large_responses_beyond_the_budget_take_one_attempt_each() -> anyhow::Result<()> {
-    receive_large_responses(48).await.map(drop)
-}
-
-/// These fill hundreds of megabytes. The unit tests of `forebay-wasm` check the guests' budget without that.
+/// The unit tests of `forebay-wasm` check the budget without filling gigabytes.
 mod extended {
     use super::*;
 
@@ -102,15 +101,6 @@ mod extended {
         // The budget, one guest's limit, and the stacks and pool slots of the instances.
         let growth = memory_mib(&env, "VmHWM")? - before;
         assert!(growth <= 128 + 64 + 2 * FLOWS, "{growth} MiB");
-        Ok(())
-    }
-
-    // SHR-9
-    #[tokio::test(flavor = "multi_thread")]
-    async fn large_responses_that_arrive_together_wait_for_memory() -> anyhow::Result<()> {
-        let growth = receive_large_responses(300).await?;
-        // The bodies alone have 257 MiB.
-        assert!(growth < 257, "{growth} MiB");
         Ok(())
     }
 }
