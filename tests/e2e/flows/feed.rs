@@ -24,8 +24,9 @@ fn fill(prefix: &str, count: usize, value: usize) -> Value {
 }
 
 impl Reader {
+    /// A page is smaller than what one commit of [`follow_three_hosts`] writes.
     fn path(&self) -> String {
-        format!("records/changes?{}&limit=700{}", owner(), self.cursor)
+        format!("records/changes?{}&limit=140{}", owner(), self.cursor)
     }
 
     /// Reads to the end of the feed, and returns each change as `KIND KEY`.

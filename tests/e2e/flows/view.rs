@@ -194,7 +194,7 @@ async fn check_timers_records_and_successors(env: &TestEnv) -> anyhow::Result<()
 // RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
 #[tokio::test(flavor = "multi_thread")]
 async fn resource_shows_a_run_as_its_author_sees_it() -> anyhow::Result<()> {
-    check_resource("", 105).await
+    check_resource("", 205).await
 }
 
 async fn console_shows_what_a_flow_waits_for(browser: &Browser, env: &TestEnv) -> anyhow::Result<()> {
@@ -333,7 +333,7 @@ async fn console_lists_runs_with_their_tenants_whole_names(browser: &Browser, en
     Ok(())
 }
 
-/// These runs have more segments than their logs keep.
+/// CI has a shorter run, on SQLite.
 mod extended {
     use super::*;
 
