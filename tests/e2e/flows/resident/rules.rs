@@ -56,7 +56,7 @@ impl TestEnv {
 }
 
 // STP-4, STP-10, STP-17
-#[apply(only_server_in_ci)]
+#[apply(crate::flows::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn request_that_was_sent_is_known_after_a_crash() -> anyhow::Result<()> {
     let mut env = TestEnv::with_hosts("", &[]).await?;
@@ -142,7 +142,7 @@ async fn limit_on_bytes_holds_on_each_host() -> anyhow::Result<()> {
 }
 
 // STP-10, STP-17
-#[apply(one_host_in_ci)]
+#[apply(crate::flows::one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_covers_all_hosts() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("rate_limit = '3/h'", &[]).await?;
