@@ -163,3 +163,28 @@ fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
         .pagemap_scan(Enabled::No);
     Ok(pool)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::*;
+    use crate::tests::options;
+
+    // GST-13
+    #[test]
+    fn all_slots_together_keep_no_more_than_the_budget() {
+        // There are also four slots for calls, and two for trials.
+        for (budget_mib, parked_max, kept_kib) in
+            [(1_024, 4, 2_048), (128, 58, 2_048), (128, 59, 1_984), (128, 1_018, 128), (16, 1_018, 0)]
+        {
+            let options = GuestOptions {
+                instances_max: 4,
+                parked_max,
+                budget_bytes: budget_mib * 1_024 * 1_024,
+                ..options(PathBuf::new())
+            };
+            assert_eq!(kept_bytes(&options), kept_kib * 1_024, "{budget_mib} MiB, {parked_max} parked");
+        }
+    }
+}

@@ -77,7 +77,7 @@ impl TestEngine {
     }
 }
 
-fn options(cache: PathBuf) -> GuestOptions {
+pub(crate) fn options(cache: PathBuf) -> GuestOptions {
     GuestOptions {
         cache_dir: cache,
         instances_max: 4,

@@ -13,31 +13,6 @@ fn large_reply() -> Reply {
     Reply::Custom { status: StatusCode::OK, headers: Default::default(), body: vec![b'x'; 900_000].into() }
 }
 
-// GST-13
-#[tokio::test(flavor = "multi_thread")]
-async fn runs_that_grow_before_they_end_leave_no_more_than_the_budget_in_the_pool() -> anyhow::Result<()> {
-    const RUNS: usize = 100;
-    const BUDGET_MIB: u64 = 128;
-    let api = "in_flight_messages = 128\ndeadline_ms = 300_000";
-    let env = TestEnv::with_api_settings(api, &format!("[memory]\nguests_mib = {BUDGET_MIB}")).await?;
-    let mut runs = Vec::new();
-    for key in 0..RUNS {
-        let latch = Latch::default();
-        env.answer(&format!("/api/{key}/"), Reply::After(latch.clone(), Box::new(large_reply())));
-        runs.push((env.send(&key.to_string(), repeat(&key.to_string(), 1, &["api"])).await?, latch));
-    }
-    env.await_requests("/api/", RUNS).await?;
-    let before = memory_mib(&env, "RssAnon")?;
-    // One at a time, so that the budget never has a reason to evict any.
-    for (event, latch) in runs {
-        latch.open();
-        assert_eq!(env.results(&event).await?, ["1"]);
-    }
-    let growth = memory_mib(&env, "RssAnon")?.saturating_sub(before);
-    assert!(growth <= BUDGET_MIB, "{growth} MiB");
-    Ok(())
-}
-
 // SHR-9
 #[tokio::test(flavor = "multi_thread")]
 async fn large_responses_that_arrive_together_wait_for_memory() -> anyhow::Result<()> {
@@ -101,6 +76,31 @@ mod extended {
         // The budget, one guest's limit, and the stacks and pool slots of the instances.
         let growth = memory_mib(&env, "VmHWM")? - before;
         assert!(growth <= 128 + 64 + 2 * FLOWS, "{growth} MiB");
+        Ok(())
+    }
+
+    // GST-13
+    #[tokio::test(flavor = "multi_thread")]
+    async fn runs_that_grow_before_they_end_leave_no_more_than_the_budget_in_the_pool() -> anyhow::Result<()> {
+        const RUNS: usize = 100;
+        const BUDGET_MIB: u64 = 128;
+        let api = "in_flight_messages = 128\ndeadline_ms = 300_000";
+        let env = TestEnv::with_api_settings(api, &format!("[memory]\nguests_mib = {BUDGET_MIB}")).await?;
+        let mut runs = Vec::new();
+        for key in 0..RUNS {
+            let latch = Latch::default();
+            env.answer(&format!("/api/{key}/"), Reply::After(latch.clone(), Box::new(large_reply())));
+            runs.push((env.send(&key.to_string(), repeat(&key.to_string(), 1, &["api"])).await?, latch));
+        }
+        env.await_requests("/api/", RUNS).await?;
+        let before = memory_mib(&env, "RssAnon")?;
+        // One at a time, so that the budget never has a reason to evict any.
+        for (event, latch) in runs {
+            latch.open();
+            assert_eq!(env.results(&event).await?, ["1"]);
+        }
+        let growth = memory_mib(&env, "RssAnon")?.saturating_sub(before);
+        assert!(growth <= BUDGET_MIB, "{growth} MiB");
         Ok(())
     }
 }
