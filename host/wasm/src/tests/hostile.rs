@@ -154,6 +154,26 @@ async fn noop_guest_returns_empty_output() {
     assert_eq!(output, FlowOutput::EMPTY);
 }
 
+// COM-3
+#[tokio::test]
+async fn guest_for_another_patch_version_is_linked_and_runs() {
+    let imports = r#"(import "forebay:connector/diagnostics@0.1.0" "reached" (func (param i32 i32)))"#;
+    let original = WatGuest { imports, ..NOOP_GUEST }.component();
+    let mut component = original.to_vec();
+    let version = b"@0.1.9";
+    for (start, text) in original.windows(version.len()).enumerate() {
+        if text == b"@0.1.0" {
+            component[start..][..version.len()].copy_from_slice(version);
+        }
+    }
+    assert!(String::from_utf8_lossy(&component).contains("diagnostics@0.1.9"));
+    let engine = TestEngine::with_instances(1);
+    let mut manifest = example("hostile").manifest;
+    manifest.limits.deadline = LONG_TIMEOUT;
+    let generation = engine.host.load(GenerationNumber(1), Arc::new(manifest), Bytes::from(component)).await.unwrap();
+    assert_eq!(run_flow(&generation, &event("hostile", &[], "{}")).await.unwrap(), Some(FlowOutput::EMPTY));
+}
+
 // GST-2, GST-6
 #[tokio::test]
 async fn failing_start_function_is_rejected_at_load() {
