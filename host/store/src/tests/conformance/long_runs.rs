@@ -1,10 +1,11 @@
 //! Journals that span several pages and transactions.
 
 use forebay_core::model::journal::{JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception, Step};
+use forebay_core::model::run_log::{LogLevel, RunLog};
 use forebay_core::model::step::StepResponse;
 
 use super::direct::Resident;
-use super::execution::{run_with, send_signal, wait_for};
+use super::execution::{Execution, run_with, send_signal, spawn, wait_for};
 use super::flows::{errors, purge_everything, request, response, wait};
 use super::measure::start_measured;
 use super::*;
@@ -151,4 +152,30 @@ async fn wide_join_reads_only_the_steps_that_have_changed() {
     send_signal(&fixture, "500", "1").await;
     let changed = async |epoch| fixture.store.journals().changed_steps(id, epoch).await.unwrap().map(Vec::from_iter);
     assert_eq!([changed(epoch - 1).await, changed(epoch).await], [Some(vec![300, 500]), Some(vec![500])]);
+}
+
+// RUN-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn log_keeps_its_latest_segments_and_reports_the_loss_of_others() {
+    let fixture = start().await;
+    let (_, id) = fixture.deliver("logs", None).await;
+    let mut raw = RawConnection::open(&fixture).await;
+    for (commit, logged, shown, rows) in
+        [(1, 0..200, 0..200, 200), (2, 199..201, 1..201, 201), (3, 201..210, 10..210, 201)]
+    {
+        let mut log = RunLog::default();
+        for number in logged {
+            log.push(number, START, LogLevel::Info, "line");
+        }
+        // Each commit adds a step that ends at once, which makes the run ready again.
+        let mut finish = Execution::claim(&fixture, id).await.start(vec![spawn(None); commit]).suspension();
+        finish.disposition.set_diagnostics(Some(START), log, Default::default(), None);
+        assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Applied);
+        let stored = fixture.store.journals().logs(id).await.unwrap();
+        assert_eq!(Vec::from_iter(stored.lines.iter().map(|line| line.completed_steps)), Vec::<u32>::from_iter(shown));
+        assert_eq!(stored.truncated, commit > 1);
+        assert_eq!(raw.count("SELECT count(*) FROM run_log").await, rows);
+    }
+    fixture.assert_counters_match().await;
 }
