@@ -176,6 +176,17 @@ async fn start_with_breach() -> anyhow::Result<TestEnv> {
     Ok(env)
 }
 
+/// Runs `certify` with a small load.
+async fn certify(bound_ms: &str, database: &[&str]) -> std::io::Result<Output> {
+    let mut command = Command::new(paths::binary());
+    let load = [("LANES", "20"), ("TENANTS", "2"), ("MESSAGES_PER_SECOND", "1"), ("MESSAGE_KIB", "1")];
+    for (key, value) in load.into_iter().chain([("DISCOVERY_MS", bound_ms), ("SERVICE_GAP_MS", bound_ms)]) {
+        command.env(format!("FOREBAY_ENVELOPE_{key}"), value);
+    }
+    command.env("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "8").env("FOREBAY_STORE_SHARDS", "2");
+    command.args(["certify", "--seconds", "6"]).args(database).output().await
+}
+
 // DRR-5, DRR-9
 #[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
@@ -192,6 +203,15 @@ async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Re
     let url = format!("http://{}", env.harness.deployment.host.admin);
     let (_, report) = doctor(&env.harness, &["--admin", &url]).await?;
     assert!(finding(&report, "envelope").contains("of 1024 cores"), "{report}");
+
+    // `certify` must not join the database of this host.
+    if Backend::current() != Backend::Sqlite {
+        let mut variables = env.harness.deployment.host.env.iter();
+        let (_, database) = variables.find(|(name, _)| *name == "FOREBAY_DATABASE_URL").context("no database")?;
+        let refused = certify("60000", &["--empty-database", database.as_str()]).await?;
+        assert_eq!(refused.status.code(), Some(2), "{refused:?}");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("has tables"), "{refused:?}");
+    }
     Ok(())
 }
 
@@ -199,15 +219,6 @@ async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Re
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn certify_judges_the_bounds_and_leaves_a_used_database_alone() -> anyhow::Result<()> {
-    let certify = async |bound_ms: &str, database: &[&str]| {
-        let mut command = Command::new(paths::binary());
-        let load = [("LANES", "20"), ("TENANTS", "2"), ("MESSAGES_PER_SECOND", "1"), ("MESSAGE_KIB", "1")];
-        for (key, value) in load.into_iter().chain([("DISCOVERY_MS", bound_ms), ("SERVICE_GAP_MS", bound_ms)]) {
-            command.env(format!("FOREBAY_ENVELOPE_{key}"), value);
-        }
-        command.env("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "8").env("FOREBAY_STORE_SHARDS", "2");
-        command.args(["certify", "--seconds", "6"]).args(database).output().await
-    };
     let url = (Backend::current() != Backend::Sqlite).then(|| Backend::current().create_database());
     let database = Vec::from_iter(url.iter().flat_map(|url| ["--empty-database", url]));
     let passed = certify("60000", &database).await?;
