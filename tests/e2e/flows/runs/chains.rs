@@ -4,8 +4,8 @@ use forebay_testkit::apply;
 use forebay_testkit::http;
 use serde_json::{Value, json};
 
-use super::{Host, NEVER_MS, child, continue_with, id, post, sleep, start, wait};
-use crate::flows::{TestEnv, call, one_host_in_ci, timer};
+use super::{Host, NEVER_MS, continue_with, id, post, sleep, start, wait};
+use crate::flows::{TestEnv, call, one_host_in_ci};
 use crate::support::wait::until;
 
 impl Host {
@@ -24,82 +24,6 @@ async fn family_that_multiplies_is_bounded_and_ends_by_force() -> anyhow::Result
     assert_eq!(host.await_unfinished(|count| *count >= 13).await?, 13);
     host.env.forebay(&format!("run cancel {first} --force")).await?;
     host.await_unfinished(|count| *count == 0).await.map(drop)
-}
-
-// CHD-2
-#[tokio::test(flavor = "multi_thread")]
-async fn children_that_have_ended_do_not_count_against_their_chain() -> anyhow::Result<()> {
-    let host = Host::start().await?;
-    host.begin(json!([{"try": {"ops": [child(&json!([call("/child")]))]}}, {"continue": {}}])).await?;
-    // The limit is 12.
-    host.env.await_requests("/api/child", 15).await
-}
-
-// CAN-3, RET-6
-#[tokio::test(flavor = "multi_thread")]
-async fn start_key_reaches_an_old_chain_and_the_children_of_its_pruned_runs() -> anyhow::Result<()> {
-    let mut host = Host::start().await?;
-    let mail = start(&json!([{"try": {"ops": [wait("never"), post("/mail")]}}]));
-    let mut ops = json!([mail, {"compensate": [start(&json!([wait("spared")]))]}, wait("never")]);
-    for _ in 0..4 {
-        ops = json!([start(&json!([mail])), continue_with(&ops)]);
-    }
-    let request = json!({"pack": "scripted", "flow": "child", "input": {"ops": ops}, "idempotency_key": "sync"});
-    let first = id(&host.api("runs?tenant=demo", request.clone()).await?.json()?["id"])?;
-    let waiting = async || Ok(host.env.harness.admin().stats().await?["runs"]["waiting"].take());
-    until("all runs wait", waiting, |count| *count == 7).await?;
-    let second = host.successor(&first).await?;
-    host.age().await?;
-    assert!(!host.exists(&second).await?);
-    assert_eq!(host.api("runs?tenant=demo", request).await?.json()?["chain_id"], first);
-    host.env.forebay(&format!("run cancel {first}")).await?;
-    host.await_unfinished(|count| *count == 1).await?;
-    host.env.forebay(&format!("run cancel {first} --force")).await?;
-    assert_eq!((host.unfinished().await?, host.paths().len()), (0, 0));
-    // One pass deletes the chain's last run, and the next one its first.
-    host.age().await?;
-    host.age().await?;
-    assert!(!host.exists(&first).await?);
-    Ok(())
-}
-
-// CAN-3, CHD-4
-#[apply(one_host_in_ci)]
-#[tokio::test(flavor = "multi_thread")]
-async fn replay_of_a_failed_successor_stays_in_its_chain() -> anyhow::Result<()> {
-    let host = Host::start_hosts().await?;
-    let forever = json!([wait("never")]);
-    let first = host
-        .begin(json!([start(&forever), continue_with(&json!([{"reject_unless": "2"}, continue_with(&forever)]))]))
-        .await?;
-    let event = id(&host.ended(&host.successor(&first).await?, "failed").await?["event_id"])?;
-    host.deploy_value("2").await?;
-    host.env.forebay(&format!("event replay {event}")).await?;
-    let last = host.successor(&id(&host.env.finished(&event, 1).await?["id"])?).await?;
-    assert_eq!(host.show(&first).await?["last_successor"], last);
-    host.env.forebay(&format!("run cancel {first} --force")).await?;
-    host.await_unfinished(|count| *count == 0).await.map(drop)
-}
-
-// RET-6, CHD-1
-#[tokio::test(flavor = "multi_thread")]
-async fn old_failed_parent_does_not_start_its_child_again() -> anyhow::Result<()> {
-    let mut host = Host::start().await?;
-    let payout = child(&json!([post("/payout"), {"reject_unless": "2"}]));
-    let parent = host.begin(json!([{"try": {"ops": [payout]}}])).await?;
-    let parent = host.ended(&parent, "failed").await?;
-    let child = id(&host.show(&id(&parent["children"][0]["id"])?).await?["event_id"])?;
-    host.deploy_value("2").await?;
-    host.env.forebay(&format!("event replay {child}")).await?;
-    host.env.finished(&child, 1).await?;
-    // The newest replay is never deleted.
-    host.env.finished(&host.env.send("k", json!([timer("t", 0, &json!([]))])).await?, 1).await?;
-    host.age().await?;
-    let event = id(&parent["event_id"])?;
-    host.env.forebay(&format!("event replay {event}")).await?;
-    assert_eq!(host.env.finished(&event, 1).await?["status"], "succeeded");
-    assert_eq!(host.paths(), ["/payout"]);
-    Ok(())
 }
 
 // RET-6, SIG-4
@@ -187,4 +111,37 @@ async fn run_is_not_replayed_while_its_write_is_in_flight() -> anyhow::Result<()
     host.until(&run, "the write has ended", |run| run["steps"][0]["finished_at"].is_string()).await?;
     assert_eq!(replay().await?["skipped"][0]["error"]["code"], "would_repeat");
     Ok(())
+}
+
+/// In CI, the store's `successors` check the cancellation and the retention, and the simulation the start key.
+mod extended {
+    use super::*;
+
+    // CAN-3, RET-6
+    #[tokio::test(flavor = "multi_thread")]
+    async fn start_key_reaches_an_old_chain_and_the_children_of_its_pruned_runs() -> anyhow::Result<()> {
+        let mut host = Host::start().await?;
+        let mail = start(&json!([{"try": {"ops": [wait("never"), post("/mail")]}}]));
+        let mut ops = json!([mail, {"compensate": [start(&json!([wait("spared")]))]}, wait("never")]);
+        for _ in 0..4 {
+            ops = json!([start(&json!([mail])), continue_with(&ops)]);
+        }
+        let request = json!({"pack": "scripted", "flow": "child", "input": {"ops": ops}, "idempotency_key": "sync"});
+        let first = id(&host.api("runs?tenant=demo", request.clone()).await?.json()?["id"])?;
+        let waiting = async || Ok(host.env.harness.admin().stats().await?["runs"]["waiting"].take());
+        until("all runs wait", waiting, |count| *count == 7).await?;
+        let second = host.successor(&first).await?;
+        host.age().await?;
+        assert!(!host.exists(&second).await?);
+        assert_eq!(host.api("runs?tenant=demo", request).await?.json()?["chain_id"], first);
+        host.env.forebay(&format!("run cancel {first}")).await?;
+        host.await_unfinished(|count| *count == 1).await?;
+        host.env.forebay(&format!("run cancel {first} --force")).await?;
+        assert_eq!((host.unfinished().await?, host.paths().len()), (0, 0));
+        // One pass deletes the chain's last run, and the next one its first.
+        host.age().await?;
+        host.age().await?;
+        assert!(!host.exists(&first).await?);
+        Ok(())
+    }
 }

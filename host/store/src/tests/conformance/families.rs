@@ -4,7 +4,7 @@ use forebay_core::model::step::{Operation, StepRequest};
 use futures_util::future::join_all;
 
 use super::execution::*;
-use super::flows::{request, respond};
+use super::flows::{purge_everything, request, respond};
 use super::*;
 use crate::queue::contention::{Attempt, Attempted};
 use crate::queue::finalize;
@@ -111,6 +111,24 @@ async fn replayed_parent_continues_with_its_children() {
     assert_eq!(outcomes(&fixture, id).await[..3], ["late", "meanwhile", "at last"]);
     assert_eq!(fixture.drain().await, [id], "no child was started twice");
     assert_settled(&fixture).await;
+}
+
+// CHD-1, RET-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn old_failed_parent_does_not_start_its_child_again() {
+    let fixture = start().await;
+    let parent = run_with(&fixture, [call(None)]).await;
+    let child = Execution::claim(&fixture, children(&fixture, parent).await[0]).await.fail().await;
+    Execution::resume(&fixture, parent).await.fail().await;
+    Execution::claim(&fixture, fixture.replay_first(child).await).await.complete("paid").await;
+    let unrelated = Execution::begin(&fixture, None).await.complete("1").await;
+    purge_everything(&fixture).await;
+    assert!(fixture.store.queries().work_item(unrelated).await.unwrap().is_none());
+
+    let replay = Execution::resume(&fixture, fixture.replay_first(parent).await).await.suspend().await;
+    assert_eq!(outcomes(&fixture, replay).await, ["paid"]);
+    assert_eq!(fixture.drain().await, [replay], "no child was started twice");
 }
 
 // CHD-2

@@ -224,3 +224,68 @@ async fn first_and_last_run_outlast_those_in_between() {
     assert_eq!(fixture.state(queued).await, WorkState::Ready);
     fixture.assert_counters_match().await;
 }
+
+// CHD-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn only_unfinished_children_count_against_their_chain() {
+    let fixture = start().await;
+    let (_, mut id) = fixture.deliver("first", None).await;
+    // Three children end, the next two reach the limit, and the last is refused.
+    for round in 0..6 {
+        let mut run = Execution::claim(&fixture, id).await;
+        run.limits.children = 2;
+        run.start([spawn(None), successor(None)]).complete("null").await;
+        assert_eq!(outcomes(&fixture, id).await[0] == "refused", round == 5, "round {round}");
+        if round < 3 {
+            Execution::claim(&fixture, children(&fixture, id).await[0]).await.complete("1").await;
+        }
+        id = fixture.store.runs().last_successor(id).await.unwrap();
+    }
+    assert_settled(&fixture).await;
+}
+
+// CAN-3, CHD-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn replay_of_a_failed_successor_stays_in_its_chain() {
+    let fixture = start().await;
+    let first = Execution::begin(&fixture, None).await.start([spawn(None), successor(None)]).complete("null").await;
+    let [child, failed] = children(&fixture, first).await[..] else { panic!("expected two runs") };
+    Execution::claim(&fixture, failed).await.fail().await;
+    let last = continue_run(&fixture, fixture.replay_first(failed).await, None).await;
+    assert_eq!(fixture.store.runs().last_successor(first).await.unwrap(), last);
+    cancel(&fixture, first, CancelMode::Force).await;
+    wind_down(&fixture).await;
+    assert_eq!([fixture.state(child).await, fixture.state(last).await], [WorkState::Done; 2]);
+    assert_settled(&fixture).await;
+}
+
+// CAN-3, RET-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn cancellation_reaches_the_descendants_of_a_deleted_run() {
+    let fixture = start().await;
+    let exists = async |id: WorkItemId| fixture.store.queries().work_item(id).await.unwrap().is_some();
+    let (_, first) = fixture.deliver("first", None).await;
+    let middle = continue_run(&fixture, first, None).await;
+    let run = Execution::claim(&fixture, middle).await.start_shielded([spawn(None)]);
+    run.start([spawn(None), successor(None)]).complete("null").await;
+    let [shielded, child, last] = children(&fixture, middle).await[..] else { panic!("expected three runs") };
+    Execution::claim(&fixture, child).await.start([spawn(None)]).complete("1").await;
+    let grandchild = children(&fixture, child).await[0];
+    assert_eq!(fixture.claim(8).await.len(), 3);
+    purge_everything(&fixture).await;
+    assert_eq!([exists(first).await, exists(middle).await], [true, false]);
+
+    for (mode, state) in [(CancelMode::Compensate, WorkState::Processing), (CancelMode::Force, WorkState::Done)] {
+        cancel(&fixture, first, mode).await;
+        wind_down(&fixture).await;
+        assert_eq!([fixture.state(last).await, fixture.state(grandchild).await], [WorkState::Done; 2]);
+        assert_eq!(fixture.state(shielded).await, state);
+    }
+    // One pass deletes the chain's last run, and the next one its first.
+    purge_everything(&fixture).await;
+    purge_everything(&fixture).await;
+    assert!(!exists(first).await);
+}
