@@ -147,13 +147,17 @@ async fn run_and_replay_repeat_the_keys_of_the_steps_that_a_restore_has_lost() -
     Ok(())
 }
 
+/// Returns for each path of `after` whether it is also in `before`.
+fn is_same(before: &[String], after: &[String]) -> Vec<bool> {
+    after.iter().map(|path| before.contains(path)).collect()
+}
+
 // RND-2
 #[apply(dialects_outside_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     let env = start().await?;
     let fail = json!({"reject_unless": "fixed"});
-    let is_same = |before: &[String], after: &[String]| Vec::from_iter(after.iter().map(|path| before.contains(path)));
 
     // A value in any form changes in each replay, also in one that starts over.
     let event = env.send("a", json!([post("/1/{random}/200"), post("/2/{random}/400"), fail])).await?;
@@ -176,23 +180,6 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     paths.dedup();
     assert_eq!(is_same(&seen, &paths), [false, true], "{seen:?}, {paths:?}");
 
-    // A rejection that the flow has handled is taken over, unless the replay starts over.
-    let event = env.send("c", json!([post_drawn("/1", 400), post_drawn("/2", 200), fail])).await?;
-    let seen = env.paths_of(&event, 0, 2).await?;
-    env.forebay(&format!("event replay {event}")).await?;
-    assert_eq!(env.paths_of(&event, 1, 0).await?, [""; 0]);
-    env.forebay(&format!("event replay {event} --from-start --allow-repeats")).await?;
-    assert_eq!(is_same(&seen, &env.paths_of(&event, 2, 2).await?), [false, true]);
-
-    // A 409 can mean that an earlier attempt is still running, so neither the drawn key nor the host's changes.
-    let event = env.send("e", json!([post_drawn("/1", 409), fail])).await?;
-    let run = env.finished(&event, 0).await?;
-    let first = env.take_requests(1).await?;
-    assert_eq!(run["steps"][0]["idempotency_key"], first[0].1);
-    env.forebay(&format!("event replay {event}")).await?;
-    env.finished(&event, 1).await?;
-    assert_eq!(env.take_requests(1).await?, first);
-
     // The tools that repeat a replay give it the values that it had.
     let event = env.send("d", json!([post_drawn("/1", 400)])).await?;
     let original = env.finished(&event, 0).await?;
@@ -208,4 +195,34 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     let expected: Value = serde_json::from_slice(&fs::read(dir.join("fixtures/run.expected.json"))?)?;
     assert_eq!(expected[0]["events"][0]["note"], replay["note"]);
     Ok(())
+}
+
+/// In CI, the store's `redraws` have these cases.
+mod extended {
+    use super::*;
+
+    // RND-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn replay_keeps_the_values_of_handled_rejections_and_of_conflicts() -> anyhow::Result<()> {
+        let env = start().await?;
+        let fail = json!({"reject_unless": "fixed"});
+
+        // A rejection that the flow has handled is taken over, unless the replay starts over.
+        let event = env.send("c", json!([post_drawn("/1", 400), post_drawn("/2", 200), fail])).await?;
+        let seen = env.paths_of(&event, 0, 2).await?;
+        env.forebay(&format!("event replay {event}")).await?;
+        assert_eq!(env.paths_of(&event, 1, 0).await?, [""; 0]);
+        env.forebay(&format!("event replay {event} --from-start --allow-repeats")).await?;
+        assert_eq!(is_same(&seen, &env.paths_of(&event, 2, 2).await?), [false, true]);
+
+        // A 409 can mean that an earlier attempt is still running, so neither the drawn key nor the host's changes.
+        let event = env.send("e", json!([post_drawn("/1", 409), fail])).await?;
+        let run = env.finished(&event, 0).await?;
+        let first = env.take_requests(1).await?;
+        assert_eq!(run["steps"][0]["idempotency_key"], first[0].1);
+        env.forebay(&format!("event replay {event}")).await?;
+        env.finished(&event, 1).await?;
+        assert_eq!(env.take_requests(1).await?, first);
+        Ok(())
+    }
 }

@@ -44,6 +44,7 @@ mod publishing;
 mod quotas;
 mod readiness;
 mod records;
+mod redraws;
 mod replaying;
 mod resizing;
 mod retention;
