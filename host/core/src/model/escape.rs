@@ -23,3 +23,20 @@ pub fn escape_controls(text: &str, line_break: &str) -> String {
     }
     escaped
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // OBS-12
+    #[test]
+    fn text_cannot_forge_a_line_or_control_a_terminal() {
+        for (text, expected) in [
+            ("a\tb\nc", "a\tb|c"),
+            ("\r\u{1b}[2J\u{9b}", r"\u000d\u001b[2J\u009b"),
+            ("\u{2028}\u{202e}\u{2066}\u{2069}", r"\u2028\u202e\u2066\u2069"),
+        ] {
+            assert_eq!(escape_controls(text, "|"), expected);
+        }
+    }
+}

@@ -306,4 +306,14 @@ mod tests {
             assert!(invalid.parse::<DestinationName>().is_err(), "{invalid:?}");
         }
     }
+
+    #[test]
+    fn owned_destination_is_usable_only_by_its_owner() {
+        let tenant: TenantName = "acme".parse().unwrap();
+        for (name, is_usable) in
+            [("crm", true), ("acme.crm", true), ("acme2.crm", false), ("ac.crm", false), ("crm.acme", false)]
+        {
+            assert_eq!(name.parse::<DestinationName>().unwrap().is_usable_by(&tenant), is_usable, "{name}");
+        }
+    }
 }

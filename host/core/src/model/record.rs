@@ -240,3 +240,37 @@ pub fn read_bytes_max(call: &[u8], response_bytes_max: u64) -> u64 {
     };
     response_bytes_max.min(records * VALUE_BYTES_MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sweep(round: u64) -> RecordCall {
+        RecordCall::Delete { range: RecordRange { prefix: String::new(), after: None, limit: 9 }, round: Some(round) }
+    }
+
+    // REC-3
+    #[test]
+    fn sweep_needs_a_round_that_has_begun() {
+        let found = [("a".to_owned(), 0), ("b".to_owned(), 1), ("c".to_owned(), 2)];
+        for (round, expected) in [(0, None), (1, Some("a")), (2, Some("ab")), (3, None)] {
+            let deleted = sweep(round).decide_deletion(&found, 2, 1_024).ok().map(|(_, keys)| keys.concat());
+            assert_eq!(deleted.as_deref(), expected, "round {round}");
+        }
+    }
+
+    #[test]
+    fn state_belongs_to_one_tenant_pack_and_source() {
+        crate::testing::assert_parts_matter(|[tenant, pack, source]| {
+            let event = Event {
+                tenant: tenant.parse().unwrap(),
+                pack: pack.parse().unwrap(),
+                source_key: Some(source.to_owned()),
+                ..crate::testing::event()
+            };
+            let id = RecordId::state_of(&event).unwrap();
+            assert_eq!(id.kind, RecordKind::State, "steps could reach it");
+            id
+        });
+    }
+}

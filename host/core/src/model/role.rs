@@ -32,3 +32,23 @@ impl Role {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn role_includes_exactly_its_lesser_roles() {
+        let cases: [(Role, &[Role]); 6] = [
+            (Role::Monitor, &[Role::Monitor]),
+            (Role::Read, &[Role::Monitor, Role::Read]),
+            (Role::Send, &[Role::Send]),
+            (Role::Connect, &[Role::Connect]),
+            (Role::Operate, &[Role::Monitor, Role::Read, Role::Send, Role::Operate]),
+            (Role::Admin, &Role::ALL),
+        ];
+        for (role, expected) in cases {
+            assert_eq!(Vec::from_iter(Role::ALL.into_iter().filter(|&other| role.includes(other))), expected, "{role}");
+        }
+    }
+}
