@@ -105,9 +105,11 @@ fn save(tx: &mut Transaction<'_>, loaded: &BTreeMap<String, Bucket>, buckets: BT
 
 #[cfg(test)]
 mod tests {
+    use forebay_core::testing::assert_parts_matter;
     use forebay_testkit::{all_engines, apply};
 
-    use super::{lock, query, save};
+    use super::{RateReservation, lock, query, save};
+    use crate::testing::START;
     use crate::tests::start;
 
     // CRD-6
@@ -127,5 +129,20 @@ mod tests {
             });
             assert_eq!(reservation.await.is_err(), is_overtaken);
         }
+    }
+
+    // CRD-6
+    #[test]
+    fn bucket_depends_on_the_tenant_and_the_destination() {
+        assert_parts_matter(|[tenant, destination]| {
+            let reservation = RateReservation {
+                destination: destination.parse().unwrap(),
+                tenant: Some(tenant.parse().unwrap()),
+                limit: "1/s".parse().unwrap(),
+                requests: 1,
+                now: START,
+            };
+            reservation.bucket_id()
+        });
     }
 }

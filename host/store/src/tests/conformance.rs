@@ -32,6 +32,7 @@ mod generations;
 mod history;
 mod hosts;
 mod incidents;
+mod isolation;
 mod keys;
 mod lanes;
 mod listing;

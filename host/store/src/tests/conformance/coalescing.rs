@@ -201,3 +201,15 @@ async fn strict_order_coalesces_only_up_to_another_source() {
     assert_eq!(fixture.drain().await, items[3..]);
     fixture.assert_counters_match().await;
 }
+
+// TEN-10
+#[tokio::test]
+async fn finish_claims_no_successor_during_a_hold() {
+    let fixture = start().await;
+    deliver(&fixture, "d-1").await;
+    let item = fixture.claim(1).await.pop().unwrap();
+    let latest = deliver(&fixture, "d-2").await;
+    fixture.store.tenants().directory().set_hold(true);
+    assert_eq!(finish_with_successor(&fixture, &item).await, FinishOutcome::Applied);
+    assert_eq!(fixture.state(latest).await, WorkState::Ready);
+}

@@ -132,3 +132,15 @@ async fn resolving_uncertain_message_keeps_its_position() {
         fixture.store.assert_counters_match().await;
     }
 }
+
+// LAN-3
+#[tokio::test]
+async fn opening_a_gate_opens_no_other_destination() {
+    let fixture = start().await;
+    let destinations = fixture.store.destinations();
+    destinations.set_gate(change("sink", Some("acme"), Gate::Paused, GateOrigin::Operator)).await.unwrap();
+    for tenant in [Some("acme"), None] {
+        destinations.set_gate(change("other", tenant, Gate::Open, GateOrigin::Operator)).await.unwrap();
+        assert_eq!(gates(&fixture).await.len(), 1, "{tenant:?}");
+    }
+}

@@ -46,7 +46,12 @@ impl<'f> Execution<'f> {
     pub(super) async fn try_claim(fixture: &'f Fixture, id: WorkItemId, now: Timestamp) -> Option<Self> {
         let request = ClaimRequest { only: Some(id), now, ..fixture.claim_request(1) };
         let item = fixture.store.leases().claim(request).await.unwrap().pop()?;
-        let head = fixture.store.journals().head(id).await.unwrap();
+        Some(Self::load(fixture, item).await)
+    }
+
+    /// Loads the journal of a run that has been claimed.
+    pub(super) async fn load(fixture: &'f Fixture, item: ClaimedWorkItem) -> Self {
+        let head = fixture.store.journals().head(item.id).await.unwrap();
         let origin = if head.input.is_some() || head.steps.is_empty() {
             Origin::Own
         } else {
@@ -54,7 +59,7 @@ impl<'f> Execution<'f> {
         };
         let began_at = head.began_at.unwrap_or(fixture.now());
         let cursor = Cursor::new(origin, head.steps, began_at).with_cancellation(item.cancellation);
-        Some(Self { fixture, item, cursor, limits: LIMITS, has_input: head.input.is_some(), began_at })
+        Self { fixture, item, cursor, limits: LIMITS, has_input: head.input.is_some(), began_at }
     }
 
     /// Claims a run, and starts the steps that it has stored. They must all have preceded its first completion.

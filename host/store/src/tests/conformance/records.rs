@@ -270,3 +270,25 @@ async fn cursor_ends_only_when_a_deletion_that_it_needs_has_expired() {
     assert_eq!(read(&read("").await.unwrap().cursor).await.unwrap().items[0].key, "c");
     assert_settled(&fixture).await;
 }
+
+// REC-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn sweep_spares_what_its_round_has_written_even_if_unchanged() {
+    let fixture = start().await;
+    perform(&fixture, write(["a/changed", "a/same", "a/unseen", "b"].map(|key| (key, Some("1"), None)))).await;
+    let round = perform(&fixture, operation(&RecordCall::BeginRound)).await["round"].as_u64();
+    run_with(&fixture, [set("a/changed", "2"), set("a/new", "1"), set("a/same", "1")]).await;
+    let range = RecordRange { prefix: "a/".to_owned(), after: None, limit: 9 };
+    perform(&fixture, operation(&RecordCall::Delete { range, round })).await;
+    assert_eq!(keys(&perform(&fixture, list("", None, 9)).await), ["a/changed", "a/new", "a/same", "b"]);
+}
+
+// REC-1
+#[tokio::test]
+async fn deletion_of_a_prefix_spares_the_keys_around_it() {
+    let fixture = start().await;
+    perform(&fixture, write(["a", "a/1", "a/2", "b"].map(|key| (key, Some("1"), None)))).await;
+    assert_eq!(fixture.store.records().delete_prefix(&record_id("a/"), 9, START).await.unwrap(), 2);
+    assert_eq!(keys(&perform(&fixture, list("", None, 9)).await), ["a", "b"]);
+}
