@@ -60,30 +60,38 @@ build: ## Build a debug binary
 # The tiers are the profiles of .config/nextest.toml. With ONLY, they run nothing but the matching tests.
 .PHONY: test
 test: ## Run the tests that need no database server or browser (ONLY=TEXT selects tests by name)
-	@$(if $(ONLY),.ci/test --only '$(ONLY)' default,$(MAKE) --keep-going test-quick test-sdk)
+ifdef ONLY
+	@.ci/test --only '$(ONLY)' default
+else
+	@.ci/setup debug packs node nextest
+	@$(MAKE) build
+	@# The SDKs' tests use only one core.
+	@.ci/beside test-quick test-sdk
+endif
 
 .PHONY: check
 check: ## Run what CI runs: also the lints, PostgreSQL, MariaDB, the console, the tutorial and the built files
-	@$(if $(ONLY),.ci/test --only '$(ONLY)' check,.ci/steps $(PART_1))
+	@$(if $(ONLY),.ci/test --only '$(ONLY)' check,.ci/steps $(PART_1) $(PART_2))
 
 # The parts of `make test-all`. Keep each within 30 minutes on two cores, apart from the last one's release build.
-PARTS := 1 2 3 4 5 6 7 8 9 10 11 12
-PART_1 := test test-ci test-tutorial check-binaries lint docs doctests
-PART_2 := test-extended-1
-PART_3 := test-extended-2
-PART_4 := test-extended-3
-PART_5 := test-extended-4
-PART_6 := test-extended-5
-PART_7 := test-residency
-PART_8 := test-faults-sqlite test-faults-mariadb test-faults-oceanbase
-PART_9 := test-faults-patroni test-faults-mariadb-replication test-faults-galera
-PART_10 := test-crates rustdoc
-PART_11 := test-deploy
-PART_12 := test-packages
+PARTS := 1 2 3 4 5 6 7 8 9 10 11 12 13
+PART_1 := test lint docs doctests
+PART_2 := test-ci test-tutorial check-binaries
+PART_3 := test-extended-1
+PART_4 := test-extended-2
+PART_5 := test-extended-3
+PART_6 := test-extended-4
+PART_7 := test-extended-5
+PART_8 := test-residency
+PART_9 := test-faults-sqlite test-faults-mariadb test-faults-oceanbase
+PART_10 := test-faults-patroni test-faults-mariadb-replication test-faults-galera
+PART_11 := test-crates rustdoc
+PART_12 := test-deploy
+PART_13 := test-packages
 STEPS = $(foreach part,$(or $(PART),$(PARTS)),$(or $(PART_$(part)),$(error PART must be one of $(PARTS))))
 
 .PHONY: test-all
-test-all: ## Run every test (PART=1 to 12 runs one part)
+test-all: ## Run every test (PART=1 to 13 runs one part)
 	@$(if $(ONLY),.ci/test --only '$(ONLY)' all,.ci/steps $(STEPS))
 
 # The Rust tests of the first tier, those that the second adds, and a fifth of those that the third adds.
