@@ -4,8 +4,10 @@
 //! first accepted, and a repetition must be identical.
 
 mod compensation;
+mod excuses;
 mod expiry;
 mod families;
+mod liveness;
 mod rollback;
 mod steps;
 
@@ -133,6 +135,14 @@ pub(crate) enum Violation {
     OverLimit,
     /// An acknowledgement or a request left a simulated host before its cause was durable.
     NotDurable,
+    /// A canary stood still for longer than the registered bounds and the faults allow.
+    Stalled,
+    /// Work was not tried again soon after an outage of its API.
+    LateRetry,
+    /// A run failed, although no outage lasted for over an hour.
+    FailedRun,
+    /// A request was accepted and then sent again, and no fault explains that.
+    Repeated,
 }
 
 impl Violation {
@@ -157,6 +167,9 @@ impl Violation {
             Self::Malfunction | Self::Degraded => "RDY-5",
             Self::OverLimit => "ADM-1, SCH-6, QCL-6, PRS-2, LAN-1, SHR-2",
             Self::NotDurable => "ADM-3, SCH-4, TL-6, STP-10",
+            Self::Stalled => "DRR-3",
+            Self::LateRetry | Self::FailedRun => "LAN-5, HTP-5",
+            Self::Repeated => "TL-7, STP-4",
         }
     }
 }
@@ -173,6 +186,7 @@ pub(crate) struct Checker {
     is_finished: bool,
     clock: TrustedClock,
     fault_times: FaultTimes,
+    liveness: liveness::Liveness,
     deploys: families::Deploys,
     progress: Progress,
     window: Option<Window>,
@@ -247,6 +261,8 @@ struct TrustedClock {
 struct Attempts {
     first: Receipt,
     since: i64,
+    /// When the last one arrived.
+    latest: i64,
     responses: Vec<Response>,
 }
 
@@ -345,6 +361,7 @@ impl Checker {
             && matches!(entry, Entry::FaultStarted(fault) | Entry::FaultEnded { fault, .. } if fault.is_large_step());
         if !is_ignored_step {
             self.fault_times.observe(entry, *at);
+            self.check_liveness(entry, *at);
         }
         match entry {
             Entry::Started { engine, campaign, .. } => {
@@ -381,17 +398,12 @@ impl Checker {
                     self.report(Violation::WrongReport, format!("{key} reported a loss that did not happen"));
                 }
             }
-            Entry::Probed { are_ready } => {
-                self.ready_since = are_ready.then(|| self.ready_since.unwrap_or(*at));
-                let limit = at - SILENT_STALL_MS;
-                if self.ready_since.is_some_and(|since| since < limit) && self.is_behind(limit) {
-                    self.report(Violation::SilentStall, "all hosts are ready, but work does not arrive".to_owned());
-                }
-            }
+            Entry::Probed { are_ready } => self.check_readiness(*are_ready, *at),
             Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.stepped_by && !is_ignored_step => {
                 self.clock.lead_ms = fault.step_ms.max(0);
             }
             Entry::FaultStarted(_) | Entry::Read { .. } => {}
+            Entry::Watching(_) | Entry::RunsFailed(_) | Entry::OutageBegan(_) | Entry::OutageEnded(_) => {}
             Entry::FaultEnded { fault, evidence } => {
                 self.ready_since = None;
                 if Some(fault.kind) == self.clock.stepped_by {
@@ -421,6 +433,14 @@ impl Checker {
         }
     }
 
+    fn check_readiness(&mut self, are_ready: bool, at: i64) {
+        self.ready_since = are_ready.then(|| self.ready_since.unwrap_or(at));
+        let limit = at - SILENT_STALL_MS;
+        if self.ready_since.is_some_and(|since| since < limit) && self.is_behind(limit) {
+            self.report(Violation::SilentStall, "all hosts are ready, but work does not arrive".to_owned());
+        }
+    }
+
     /// Applies what a client did or was told. Ignores other entries.
     fn apply_request(&mut self, entry: &Entry, at: i64) {
         match entry {
@@ -430,9 +450,12 @@ impl Checker {
             }
             Entry::Acknowledged(id) => {
                 self.count("acknowledged operations");
-                // Such a run may be cancelled before it has done anything.
-                if self.progress.operations.get(id).is_none_or(|operation| operation.feature != Feature::Cancellable) {
-                    self.require(id, Cause::Request, at);
+                match self.progress.operations.get(id).map(|operation| operation.feature) {
+                    // Such a run may be cancelled before it has done anything.
+                    Some(Feature::Cancellable) => {}
+                    // The call can take longer than a recovery, so only the end of the run requires it.
+                    Some(Feature::LongCall) => self.require(id, Cause::Request, i64::MAX - 1),
+                    _ => self.require(id, Cause::Request, at),
                 }
             }
             Entry::Cancelling(id) => _ = self.progress.outstanding.remove(&(id.clone(), Cause::Request)),
@@ -527,10 +550,15 @@ impl Checker {
             self.first_keys.insert(receipt.effect.clone(), receipt.key.clone());
         }
         let attempts = self.progress.effects.entry((id.clone(), *cause));
-        let attempts =
-            attempts.or_insert_with(|| Attempts { first: receipt.clone(), since: at, responses: Vec::new() });
+        let attempts = attempts.or_insert_with(|| Attempts {
+            first: receipt.clone(),
+            since: at,
+            latest: at,
+            responses: Vec::new(),
+        });
         let is_retry = !attempts.responses.is_empty();
         attempts.responses.push(receipt.response);
+        attempts.latest = at;
         if (&attempts.first.key, &attempts.first.effect) != (&receipt.key, &receipt.effect) {
             self.report(Violation::Duplicated, format!("{id} ({cause:?}) was repeated with another key or body"));
         } else if is_retry {
@@ -586,7 +614,7 @@ impl Checker {
         if cause == Cause::Request {
             for stage in stages {
                 match stage {
-                    Stage::Single | Stage::Timeout | Stage::Increments => {}
+                    Stage::Single | Stage::Timeout | Stage::Increments | Stage::Sql => {}
                     Stage::Join => self.count("joins"),
                     Stage::Race => self.count("races"),
                     Stage::Children => self.count("children"),
@@ -626,6 +654,13 @@ impl Checker {
             (_, Feature::Read) => "flows with batch reads",
             (_, Feature::Authorized) => "flows with OAuth2",
             (_, Feature::App) => "events of apps",
+            (_, Feature::DirectCanary) => "canaries with direct steps",
+            (_, Feature::QueuedCanary) => "canaries with queued steps",
+            (_, Feature::OrderedCanary) => "canaries with ordered messages",
+            (_, Feature::SqlCanary) => "canaries with SQL writes",
+            (_, Feature::SleepCanary) => "canaries with sleeps",
+            (_, Feature::LongCall) => "long calls",
+            (_, Feature::Patient) => "calls of an API with outages",
         });
         let timers = &mut self.progress.streams.entry(id.stream.clone()).or_default().timers;
         if cause == Cause::Timer {
@@ -703,6 +738,7 @@ impl fmt::Display for Checker {
         for (name, count) in &self.counts {
             writeln!(f, "{count:8} {name}")?;
         }
+        write!(f, "{}", self.liveness)?;
         self.findings().values().try_for_each(|finding| writeln!(f, "{finding}"))?;
         self.gaps().iter().try_for_each(|gap| writeln!(f, "inconclusive: {gap}"))?;
         if !self.is_finished {

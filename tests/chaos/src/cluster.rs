@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::Mutex;
 
+use crate::canaries::{self, CANARY_TENANT};
 use crate::client::ADMIN_TOKEN;
 use crate::driver::Listeners;
 use crate::failover::Replicas;
@@ -44,9 +45,9 @@ inbound.retry_initial_ms = 50
 inbound.retry_max_ms = 200
 timeline.lease_seconds = 2
 timeline.clock_step_seconds = 5
-shutdown.timeout_seconds = 3
-store.shards = 2
 ";
+const SHARDS_FOR_FAULTS: usize = 2;
+pub(crate) const SHUTDOWN_SECONDS_FOR_FAULTS: i64 = 3;
 
 /// The default number of shards on a database server.
 const PARTITIONS: usize = 16;
@@ -124,11 +125,14 @@ impl Cluster {
         };
         let mut settings = format!(
             "{SETTINGS}admin.token = '{ADMIN_TOKEN}'\n\
-             operational_events = {{ destination = '{OPERATIONS}', interval_seconds = 1 }}\n\
+             operational_events = {{ destination = '{OPERATIONS}@{TENANT}', interval_seconds = 1 }}\n\
              objects.location = {dir:?}\n"
         );
         if campaign.has_faults() {
             settings += SETTINGS_FOR_FAULTS;
+            settings += &format!("shutdown.timeout_seconds = {SHUTDOWN_SECONDS_FOR_FAULTS}\n");
+            settings += &format!("store.shards = {SHARDS_FOR_FAULTS}\n");
+            settings += &canaries::destinations(receiver, SHARDS_FOR_FAULTS);
         }
         let mut packs = vec![setup.options.pack.clone()];
         if let Script::Soak(soak) = &setup.script {
@@ -224,7 +228,10 @@ impl Host {
             residency = &RESIDENCY;
         }
         deployment.host.log = dir.join(format!("host-{index}.log"));
-        let config = std::fs::read_to_string(&deployment.host.config)?;
+        let mut config = std::fs::read_to_string(&deployment.host.config)?;
+        if campaign.has_faults() {
+            config = config.replacen("tenants = [", &format!("tenants = ['{CANARY_TENANT}', "), 1);
+        }
         let launcher = Launcher { config, residency, turn: (2 * index).into() };
         let process = Mutex::new(Process { child: launcher.spawn(&deployment.host)?, may_fail_to_start: true });
         Ok(Self { process, proxies: Mutex::new(proxies), machine, deployment, launcher })

@@ -20,10 +20,11 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::OwnedMutexGuard;
 
+use crate::canaries::FRAGILE;
 use crate::client::{ADMIN_TOKEN, Client, api};
 use crate::cluster::{Database, Host, Process};
 use crate::driver::Driver;
-use crate::history::{Engine, Entry, Fault, FaultKind};
+use crate::history::{Engine, Entry, Fault, FaultKind, Outage, OutageKind};
 use crate::machine::Machine;
 use crate::receiver::Behaviour;
 use crate::run::Run;
@@ -163,7 +164,11 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::FullDisk => fill_disk(&host.machine, duration).await,
         FaultKind::ClockStep => step_clock(&host.machine, fault.step_ms, duration).await,
         FaultKind::Rollout => roll_out(&run.driver).await,
-        FaultKind::ReceiverOutage => Ok(disturb_receiver(&run.driver, Behaviour::FAILING, duration).await),
+        FaultKind::ReceiverOutage => {
+            let outage = Outage { kind: OutageKind::ServerError, destinations: vec![FRAGILE.to_owned()] };
+            let failing = disturb_receiver(&run.driver, Behaviour::FAILING, duration);
+            Ok(run.driver.receiver.during_outage(outage, failing).await)
+        }
         FaultKind::Partition => Ok(partition(&host.proxies.lock().await, duration).await),
         FaultKind::UnconfirmedCommit => Ok(drop_commit_response(&host.proxies.lock().await).await),
         FaultKind::DatabaseCrash => crash_database(Arc::clone(&database()?.server).lock_owned().await).await,

@@ -70,6 +70,8 @@ pub(crate) enum Entry {
         seed: u64,
         campaign: Campaign,
     },
+    /// The hosts are ready, and the rules of progress apply from now on.
+    Watching(Terms),
     /// A client is about to send an operation for the first time.
     Submitted(Operation),
     /// A host acknowledged an operation.
@@ -124,6 +126,10 @@ pub(crate) enum Entry {
     Probed {
         are_ready: bool,
     },
+    /// The receiver got the operational event that runs of a tenant have failed for good.
+    RunsFailed(String),
+    OutageBegan(Outage),
+    OutageEnded(Outage),
     FaultStarted(Fault),
     /// `evidence` shows that the fault took effect. Without it, the fault does not count.
     FaultEnded {
@@ -164,6 +170,49 @@ impl Entry {
     /// Returns whether the entry shows that a run is about to continue.
     pub(crate) fn is_step(&self) -> bool {
         matches!(self, Self::Received(receipt) if receipt.effect.cause.is_step())
+    }
+}
+
+/// What the rules of progress need to know about a deployment.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Terms {
+    pub(crate) hosts: usize,
+    pub(crate) shutdown_timeout_ms: i64,
+    /// Multiplies the registered bounds and the time that a fault may cost. It is 1 unless the machine is overloaded.
+    pub(crate) slowdown: i64,
+}
+
+/// An outage of the API behind some destinations, which have the default policies.
+///
+/// It concerns the operations whose [`Target`] is one of them, and excuses nothing else.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Outage {
+    pub(crate) kind: OutageKind,
+    pub(crate) destinations: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum OutageKind {
+    /// No request is answered.
+    Hang,
+    /// Connections are refused. That is up to the network, since the receiver keeps listening.
+    Refused,
+    /// Every request gets `503`.
+    ServerError,
+    /// The connection is closed before the response is complete.
+    CutResponse,
+    /// Half of the requests get `503`.
+    Partial,
+    /// Each request hangs, is cut off or gets `503`.
+    Mixture,
+    /// Every request gets `401`.
+    BadCredential,
+}
+
+impl OutageKind {
+    pub(crate) fn can_hang(self) -> bool {
+        matches!(self, Self::Hang | Self::Mixture)
     }
 }
 
@@ -233,6 +282,20 @@ pub(crate) enum Feature {
     Authorized,
     /// A webhook of an app, for an account that connects later or has just done so.
     App,
+    /// A canary's flow with sequential steps on an idle lane.
+    DirectCanary,
+    /// A canary's flow with more concurrent steps than its lane sends at once.
+    QueuedCanary,
+    /// A canary's ordered message.
+    OrderedCanary,
+    /// A canary's flow that writes to a SQL destination.
+    SqlCanary,
+    /// A canary's flow that sleeps.
+    SleepCanary,
+    /// A flow whose step takes up to minutes.
+    LongCall,
+    /// A flow whose step must outlast each [`Outage`] of its API.
+    Patient,
 }
 
 /// The pack that runs the flow of an operation.
@@ -259,6 +322,15 @@ impl Feature {
     /// Returns whether the operations of a stream must arrive in order.
     pub(crate) fn is_ordered(self) -> bool {
         matches!(self, Self::Flow | Self::Bulk | Self::Plain | Self::Forward | Self::Send | Self::Tenant | Self::App)
+            || self == Self::Patient
+            || self.is_canary()
+    }
+
+    pub(crate) fn is_canary(self) -> bool {
+        matches!(
+            self,
+            Self::DirectCanary | Self::QueuedCanary | Self::OrderedCanary | Self::SqlCanary | Self::SleepCanary
+        )
     }
 }
 
@@ -279,13 +351,40 @@ pub(crate) struct Operation {
     /// The timeout of the steps of `Single` and `Join`. Only some faults can make one attempt take as long.
     pub(crate) timeout_ms: Option<i64>,
     pub(crate) timer: Option<Timer>,
+    pub(crate) target: Option<Target>,
+}
+
+/// The destination of a message, or of the steps of `Single` and `Join`, that fails only during an [`Outage`].
+///
+/// The checker measures the waits of the operations that have one.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Target {
+    pub(crate) destination: String,
+    /// Time that the receiver takes to answer a step.
+    pub(crate) call_ms: i64,
+}
+
+impl Target {
+    pub(crate) fn new(destination: &str) -> Self {
+        Self { destination: destination.to_owned(), call_ms: 0 }
+    }
 }
 
 impl Operation {
     pub(crate) fn new(feature: Feature, stream: &str, seq: u64) -> Self {
         let id = OperationId { stream: stream.to_owned(), seq };
         let stages = Vec::new();
-        Self { id, feature, language: None, due: None, takes_signals: false, stages, timeout_ms: None, timer: None }
+        Self {
+            id,
+            feature,
+            language: None,
+            due: None,
+            takes_signals: false,
+            stages,
+            timeout_ms: None,
+            timer: None,
+            target: None,
+        }
     }
 
     /// Returns the stage of each step.
@@ -323,12 +422,14 @@ pub(crate) enum Stage {
     Continue,
     /// No step. The flow waits for the signal `release`, whose key is the stream.
     Hold,
+    /// No step that the receiver sees. The flow inserts a row through a SQL destination.
+    Sql,
 }
 
 impl Stage {
     fn steps(self) -> usize {
         match self {
-            Self::Increments | Self::Continue | Self::Hold => 0,
+            Self::Increments | Self::Continue | Self::Hold | Self::Sql => 0,
             Self::Single | Self::Timeout => 1,
             Self::Join | Self::Race | Self::Abort | Self::Children => 2,
         }
@@ -442,7 +543,7 @@ pub(crate) enum Response {
     Accepted(u64),
     /// `500`.
     Refused,
-    /// The connection was closed, so the host cannot know whether the request was processed.
+    /// The response never came in full, so the host cannot know whether the request was processed.
     Dropped,
 }
 

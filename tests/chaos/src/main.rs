@@ -5,6 +5,7 @@
 //! reads only that file. The test binary runs the same parts against a simulated host: see `simulation`, and
 //! `docs/reference/reliability.md`.
 
+mod canaries;
 mod check;
 mod client;
 mod cluster;
@@ -54,6 +55,8 @@ enum Command {
         /// kind of fault once
         #[arg(long, default_value = "15")]
         minutes: u32,
+        #[command(flatten)]
+        pace: Pace,
     },
     /// Run hosts under a steady load, and check that their memory, descriptors and latency stay flat
     Soak {
@@ -95,10 +98,20 @@ struct RunOptions {
     seed: Option<u64>,
 }
 
+#[derive(Args, Clone, Copy)]
+struct Pace {
+    /// Duration of the longest call of the canaries' neighbours
+    #[arg(long, default_value = "90", value_parser = clap::value_parser!(i64).range(1..=240))]
+    call_seconds: i64,
+    /// Multiplies the time for which a canary may wait, for unoptimized hosts on a busy machine
+    #[arg(long, default_value = "1", value_parser = clap::value_parser!(i64).range(1..=100))]
+    slowdown: i64,
+}
+
 /// What the driver does to the hosts while the workload runs.
 #[derive(Clone)]
 enum Script {
-    Chaos { duration: Duration },
+    Chaos { duration: Duration, pace: Pace },
     Soak(Soak),
     Upgrade(Upgrade),
 }
@@ -113,7 +126,9 @@ struct Setup {
 async fn main() -> anyhow::Result<ExitCode> {
     let (options, script) = match Command::parse() {
         Command::Check { history } => return check_file(&history).map(exit_code),
-        Command::Run { options, minutes } => (options, Script::Chaos { duration: Duration::from_secs(60) * minutes }),
+        Command::Run { options, minutes, pace } => {
+            (options, Script::Chaos { duration: Duration::from_secs(60) * minutes, pace })
+        }
         Command::Soak { options, soak } => (options, Script::Soak(soak)),
         Command::Upgrade { options, upgrade } => (options, Script::Upgrade(upgrade)),
     };
@@ -153,7 +168,7 @@ async fn run_all(mut options: RunOptions, mut script: Script) -> anyhow::Result<
     for &engine in &options.engines {
         groups.entry(engine.nodes()).or_default().push(engine);
     }
-    if let Script::Chaos { duration } = &mut script {
+    if let Script::Chaos { duration, .. } = &mut script {
         *duration /= u32::try_from(groups.len())?;
     }
     let setup = &Setup { options, script };

@@ -12,10 +12,14 @@ use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use serde_json::Value;
 
+use crate::canaries::TARGET_PREFIX;
 use crate::faults::HOSTILE_PREFIX;
-use crate::history::{Cause, Effect, Entry, FamilyRequest, HANG_MS, History, Receipt, Response, TIMED_OUT, now};
+use crate::history::{
+    Cause, Effect, Entry, FamilyRequest, HANG_MS, History, Outage, OutageKind, Receipt, Response, TIMED_OUT, now,
+};
 use crate::soak::{PROBE_PREFIX, provider};
 
 /// Keeps attempts in flight long enough for faults to hit them.
@@ -28,6 +32,9 @@ const HANG_FAILURE_RATE: f64 = 0.4;
 const FLAKY_OUTAGE_MS: i64 = 5_000;
 const FLAKY_PERIOD_MS: i64 = 30_000;
 
+/// Time after which an API that hangs closes the connection. It exceeds the default deadline of an attempt.
+const OUTAGE_HANG: Duration = Duration::from_secs(60);
+
 /// The capacity of a receiver with an [`Overload`].
 const WORKERS: usize = 2;
 const SERVICE_TIME_MS: i64 = 200;
@@ -38,9 +45,11 @@ pub(crate) const OPERATIONS: &str = "operations";
 pub(crate) struct RecordingReceiver {
     server: Receiver,
     pub(crate) behaviour: Arc<Mutex<Behaviour>>,
+    outages: Arc<Mutex<Vec<Outage>>>,
+    history: Arc<History>,
 }
 
-/// How the receiver treats messages, steps and the reads of `lookup`.
+/// How the receiver treats messages, steps and the reads of `lookup`, unless their operation has a target.
 #[derive(Clone, Copy)]
 pub(crate) struct Behaviour {
     pub(crate) failure_rate: f64,
@@ -85,8 +94,19 @@ impl RecordingReceiver {
         let current = Arc::clone(&behaviour);
         let rng = Mutex::new(rng);
         let workers = Mutex::new(Workers::default());
+        let outages = Arc::new(Mutex::new(Vec::<Outage>::new()));
+        let current_outages = Arc::clone(&outages);
+        let own_history = Arc::clone(&history);
         let server = Receiver::start(move |request| {
             if let Some(reply) = respond_to_other(&request, &history) {
+                return reply;
+            }
+            if let Some(name) = request.path.split('/').nth(1).filter(|name| name.starts_with(TARGET_PREFIX)) {
+                let outages = current_outages.lock();
+                let outage = outages.iter().find(|outage| outage.destinations.iter().any(|down| down == name));
+                let (entry, reply) = respond_as_target(&request, outage.map(|outage| outage.kind), &mut rng.lock())
+                    .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));
+                history.record(entry);
                 return reply;
             }
             let is_flaking = request.path == "/flaky" && now() % FLAKY_PERIOD_MS < FLAKY_OUTAGE_MS;
@@ -103,7 +123,17 @@ impl RecordingReceiver {
             history.record(entry);
             if delay.is_zero() { reply } else { hold_back(reply, delay) }
         });
-        Ok(Self { server: server.await?, behaviour })
+        Ok(Self { server: server.await?, behaviour, outages, history: own_history })
+    }
+
+    /// Has an outage for as long as `period` takes, and records both of its ends.
+    pub(crate) async fn during_outage<T>(&self, outage: Outage, period: impl Future<Output = T>) -> T {
+        self.history.record(Entry::OutageBegan(outage.clone()));
+        self.outages.lock().push(outage.clone());
+        let output = period.await;
+        self.outages.lock().retain(|other| *other != outage);
+        self.history.record(Entry::OutageEnded(outage));
+        output
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -117,6 +147,13 @@ fn respond_to_other(request: &ReceivedRequest, history: &History) -> Option<Repl
         let event: Value = serde_json::from_slice(&request.body).unwrap_or_default();
         if event["type"] == "forebay.database.rewound" {
             history.record(Entry::RewindReported { key: request.id.clone() });
+        }
+        if event["type"] == "forebay.run.failed" {
+            for item in event["data"]["items"].as_array().into_iter().flatten() {
+                if item["tenant"].as_str().is_some_and(|tenant| !tenant.starts_with(HOSTILE_PREFIX)) {
+                    history.record(Entry::RunsFailed(item.to_string()));
+                }
+            }
         }
         return Some(Reply::OK);
     }
@@ -135,6 +172,37 @@ fn hold_back(reply: Reply, delay: Duration) -> Reply {
         latch.open();
     });
     held
+}
+
+/// Accepts a request after the time that its path asks for, unless its destination has an outage.
+fn respond_as_target(
+    request: &ReceivedRequest,
+    outage: Option<OutageKind>,
+    rng: &mut StdRng,
+) -> anyhow::Result<(Entry, Reply)> {
+    use OutageKind::*;
+    let effect: Effect = serde_json::from_slice(&request.body)?;
+    let key_header = if effect.cause.is_step() { "idempotency-key" } else { "webhook-id" };
+    let key = request.headers.get(key_header).context("no idempotency key")?.to_str()?.to_owned();
+    let failure = match outage {
+        Some(Partial) if rng.random_bool(0.5) => None,
+        Some(Mixture) => [Hang, CutResponse, ServerError].choose(rng).copied(),
+        other => other,
+    };
+    let (response, reply) = match failure {
+        Some(Hang) => (Response::Dropped, hold_back(Reply::Hangup, OUTAGE_HANG)),
+        Some(CutResponse | Refused) => (Response::Dropped, Reply::Hangup),
+        Some(ServerError | Partial | Mixture) => (Response::Refused, Reply::Status(StatusCode::SERVICE_UNAVAILABLE)),
+        Some(BadCredential) => (Response::Refused, Reply::Status(StatusCode::UNAUTHORIZED)),
+        None => {
+            let call_ms = request.path.split_once("/wait/").map_or("0", |(_, call_ms)| call_ms);
+            let answer = TIMED_OUT + 1 + u64::from(rng.random::<u32>());
+            let body = answer.to_string().into();
+            let reply = Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body };
+            (Response::Accepted(answer), hold_back(reply, Duration::from_millis(call_ms.parse()?)))
+        }
+    };
+    Ok((Entry::Received(Receipt { effect, key, response }), reply))
 }
 
 /// Fails a part of the requests, half of them with the status `failure`.

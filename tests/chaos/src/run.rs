@@ -10,14 +10,15 @@ use futures_util::future::try_join_all;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use crate::canaries::CANARIES;
 use crate::check::{Checker, Violation};
-use crate::cluster::{Cluster, Host};
+use crate::cluster::{Cluster, Host, SHUTDOWN_SECONDS_FOR_FAULTS};
 use crate::driver::Driver;
 use crate::faults::{self, Plan};
-use crate::history::{Campaign, Engine, Entry, Fault, History, now};
+use crate::history::{Campaign, Engine, Entry, Fault, Feature, History, Language, Terms, now};
 use crate::receiver::RecordingReceiver;
-use crate::workload::Workload;
-use crate::{RECOVERY_TIMEOUT, Script, Setup, within};
+use crate::workload::{FEATURES, Stream, Workload};
+use crate::{Pace, RECOVERY_TIMEOUT, Script, Setup, within};
 
 pub(crate) const HISTORY_FILE: &str = "history.jsonl";
 
@@ -63,9 +64,11 @@ impl Run {
         self.cluster.wait_until_serving().await?;
         self.driver.wait_until_ready().await?;
         let result = match &setup.script {
-            Script::Chaos { duration } => {
+            Script::Chaos { duration, pace } => {
                 let plan = Plan::new(self.engine, self.cluster.hosts.len(), StdRng::from_rng(&mut rng));
-                self.driver.under_load(&Workload::default(), rng, self.inject_faults(plan, *duration)).await
+                let neighbours = [&FEATURES[..], &[Feature::LongCall, Feature::LongCall, Feature::Patient]].concat();
+                let workload = self.watch(neighbours, *pace, SHUTDOWN_SECONDS_FOR_FAULTS, &mut rng).await?;
+                self.driver.under_load(&workload, rng, self.inject_faults(plan, *duration)).await
             }
             Script::Soak(soak) => soak.run(self, rng).await,
             Script::Upgrade(upgrade) => upgrade.run(self, &setup.options.binary, rng).await,
@@ -79,6 +82,28 @@ impl Run {
         let (logged, rollbacks) = (self.cluster.logged_rewinds()?, self.driver.rollbacks());
         ensure!(logged >= rollbacks, "the hosts logged only {logged} of {rollbacks} rewinds");
         Ok(())
+    }
+
+    /// Puts the rules of progress in force. Returns a workload of the canaries and of the clients in `features`.
+    pub(crate) async fn watch(
+        &self,
+        mut features: Vec<Feature>,
+        pace: Pace,
+        shutdown_seconds: i64,
+        rng: &mut StdRng,
+    ) -> anyhow::Result<Workload> {
+        features.extend(CANARIES);
+        if let Some(database) = self.cluster.database.as_ref().filter(|_| self.engine != Engine::Oceanbase) {
+            let server = Arc::clone(&database.server).lock_owned().await;
+            let url = env::spawn_blocking(move || server.create_database()).await??;
+            Stream::new(&self.driver, Language::Rust, rng).create_sql_destination(url).await?;
+            features.push(Feature::SqlCanary);
+        }
+        let hosts = self.cluster.hosts.len();
+        let terms = Terms { hosts, shutdown_timeout_ms: shutdown_seconds * 1_000, slowdown: pace.slowdown };
+        self.driver.history.record(Entry::Watching(terms));
+        let clients = features.into_iter().map(|feature| (feature, Language::Rust)).collect();
+        Ok(Workload { clients, call_ms_max: pace.call_seconds * 1_000, ..Workload::default() })
     }
 
     async fn inject_faults(&self, mut plan: Plan, duration: Duration) -> anyhow::Result<()> {

@@ -14,6 +14,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use crate::canaries::CANARY_TENANT;
 use crate::client::{Client, Outcome, api};
 use crate::driver::Driver;
 use crate::history::{Entry, Feature, Language, Operation, OperationId, Stage, Timer, now};
@@ -28,6 +29,8 @@ pub(crate) const FEATURES: [Feature; 10] = {
 const PAUSE_MS_MAX: u64 = 1_500;
 /// Default of the steps' timeout. It exceeds the deadline of an attempt, and the takeover from a host that has died.
 const TIMEOUT_MS: i64 = 30_000;
+/// Default of the longest call of [`Feature::LongCall`].
+const CALL_MS_MAX: i64 = 90_000;
 /// Number of operations that some clients submit without a pause, so that they queue in their lane.
 const BURST: u64 = 6;
 /// Delay of messages and timers. Similar to the pause, so that cancellations race with deliveries.
@@ -51,6 +54,8 @@ pub(crate) struct Workload {
     pub(crate) pause_ms_max: u64,
     /// See [`Operation::timeout_ms`].
     pub(crate) timeout_ms: i64,
+    /// Longest call of [`Feature::LongCall`].
+    pub(crate) call_ms_max: i64,
 }
 
 impl Default for Workload {
@@ -62,6 +67,7 @@ impl Default for Workload {
             tenants: &[TENANT],
             pause_ms_max: PAUSE_MS_MAX,
             timeout_ms: TIMEOUT_MS,
+            call_ms_max: CALL_MS_MAX,
         }
     }
 }
@@ -70,9 +76,10 @@ impl Workload {
     /// Runs the clients. After `stop`, each completes its current operation.
     pub(crate) async fn run(&self, driver: &Driver, mut rng: StdRng, stop: &CancellationToken) -> anyhow::Result<()> {
         let clients = self.clients.iter().enumerate().map(|(index, &(feature, language))| {
-            let tenant = self.tenants[index % self.tenants.len()];
-            let Self { pause_ms_max, timeout_ms, .. } = *self;
-            let mut stream = Stream { tenant, pause_ms_max, timeout_ms, ..Stream::new(driver, language, &mut rng) };
+            let tenant = if feature.is_canary() { CANARY_TENANT } else { self.tenants[index % self.tenants.len()] };
+            let Self { pause_ms_max, timeout_ms, call_ms_max, .. } = *self;
+            let mut stream =
+                Stream { tenant, pause_ms_max, timeout_ms, call_ms_max, ..Stream::new(driver, language, &mut rng) };
             async move {
                 for round in (0_u64..).take_while(|_| !stop.is_cancelled()) {
                     let name = format!("{feature:?}-{index}-{round}").to_lowercase();
@@ -93,6 +100,7 @@ pub(crate) struct Stream<'a> {
     tenant: &'static str,
     pause_ms_max: u64,
     timeout_ms: i64,
+    pub(crate) call_ms_max: i64,
     rng: StdRng,
 }
 
@@ -100,7 +108,16 @@ impl<'a> Stream<'a> {
     pub(crate) fn new(driver: &'a Driver, language: Language, rng: &mut StdRng) -> Self {
         let client = Client { driver, rng: StdRng::from_rng(rng) };
         let rng = StdRng::from_rng(rng);
-        Self { driver, client, language, tenant: TENANT, pause_ms_max: PAUSE_MS_MAX, timeout_ms: TIMEOUT_MS, rng }
+        Self {
+            driver,
+            client,
+            language,
+            tenant: TENANT,
+            pause_ms_max: PAUSE_MS_MAX,
+            timeout_ms: TIMEOUT_MS,
+            call_ms_max: CALL_MS_MAX,
+            rng,
+        }
     }
 
     async fn submit(
@@ -134,6 +151,13 @@ impl<'a> Stream<'a> {
                 Feature::Answer => self.await_answer(operation).await?,
                 Feature::Blob | Feature::Read | Feature::Authorized => self.post_to_pack("ledger", operation).await?,
                 Feature::App => self.cycle_account(&format!("{name}-{seq}")).await?,
+                Feature::DirectCanary
+                | Feature::QueuedCanary
+                | Feature::OrderedCanary
+                | Feature::SqlCanary
+                | Feature::SleepCanary
+                | Feature::LongCall
+                | Feature::Patient => self.watch(operation, stop).await?,
             }
             seq += 1;
             if !matches!(feature, Feature::Plain | Feature::Coalesced) || seq.is_multiple_of(BURST) {

@@ -1,3 +1,5 @@
+mod progress;
+
 use super::Violation::*;
 use super::*;
 use crate::history::Stage::{Abort, Children, Continue, Join, Race, Single, Timeout};

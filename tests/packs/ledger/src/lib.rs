@@ -34,6 +34,7 @@ struct Input {
     stages: Vec<Stage>,
     timeout_ms: Option<u64>,
     timer: Option<Timer>,
+    target: Option<Target>,
     /// The number of steps of the run's predecessors, and the responses that they have seen.
     #[serde(default)]
     inherited: (u32, Vec<(u32, u64)>),
@@ -51,6 +52,14 @@ enum Stage {
     Increments,
     Continue,
     Hold,
+    Sql,
+}
+
+/// Where the steps go instead of `api`, and how long the receiver is to take for each.
+#[derive(Deserialize)]
+struct Target {
+    destination: String,
+    call_ms: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -75,7 +84,7 @@ impl Connector for Ledger {
 }
 
 async fn record(ctx: &Context, input: Input) -> Result<(), Failure> {
-    let Input { stream, seq, due, takes_signals, stages, timeout_ms, timer, inherited } = input;
+    let Input { stream, seq, due, takes_signals, stages, timeout_ms, timer, target, inherited } = input;
     match due.map(Timestamp::from_millis) {
         Some(due) if takes_signals => {
             while let Some(signal) = ctx.wait_for("entry", "signal").timeout(due).await? {
@@ -91,7 +100,12 @@ async fn record(ctx: &Context, input: Input) -> Result<(), Failure> {
     let call = async |stage: Stage, path: &str| {
         let step = started.replace(started.get() + 1);
         let body = json!({"stream": stream, "seq": seq, "cause": {"step": step}, "answers": answers});
-        let request = async || post(ctx, path, &body).await?.json();
+        let request = async || match &target {
+            Some(Target { destination, call_ms }) => {
+                ctx.destination(destination).post(format!("/wait/{call_ms}")).json(&body).await?.json::<u64>()
+            }
+            None => post(ctx, path, &body).await?.json::<u64>(),
+        };
         let answer = match (stage, timeout_ms.map(Duration::from_millis)) {
             (Stage::Children, _) if step.is_multiple_of(2) => ctx.call("step", &body).await,
             (Stage::Children, _) => ctx.call("relay", &("relay", ("step", &body))).await,
@@ -120,6 +134,7 @@ async fn record(ctx: &Context, input: Input) -> Result<(), Failure> {
                 return ctx.continue_as("resume", &rest);
             }
             Stage::Hold => _ = ctx.wait_for("release", &stream).await?,
+            Stage::Sql => _ = ctx.destination("watched-sql").execute("insert", &json!({"seq": seq})).await?,
         }
     }
     match timer {
@@ -137,7 +152,8 @@ async fn record(ctx: &Context, input: Input) -> Result<(), Failure> {
         Trigger::Schedule => "tick",
     };
     let report = json!({"stream": stream, "seq": seq, "cause": cause, "count": count, "answers": answers});
-    ctx.send(Message::json("ordered", &report)?.ordering_key(stream));
+    let destination = if target.is_some() { "watched-ordered" } else { "ordered" };
+    ctx.send(Message::json(destination, &report)?.ordering_key(stream));
     Ok(())
 }
 
