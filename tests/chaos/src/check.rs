@@ -72,6 +72,16 @@ const SOAK_COUNTS: [&str; 9] = [
 /// The further counts of an upgrade.
 const UPGRADE_COUNTS: [&str; 1] = ["runs that waited across a replacement"];
 
+/// The only counts of a deploy, whose workload is small.
+const DEPLOY_COUNTS: [&str; 6] = [
+    "canaries with direct steps",
+    "canaries with queued steps",
+    "canaries with ordered messages",
+    "canaries with SQL writes",
+    "canaries with sleeps",
+    "long calls",
+];
+
 /// The further counts of a simulation, over all of its seeds.
 const SIMULATION_COUNTS: [&str; 12] = [
     families::MOVED_ROUNDS,
@@ -143,6 +153,8 @@ pub(crate) enum Violation {
     FailedRun,
     /// A request was accepted and then sent again, and no fault explains that.
     Repeated,
+    /// A ready host did not accept a webhook or a message, and no fault explains that.
+    TurnedAway,
 }
 
 impl Violation {
@@ -164,7 +176,7 @@ impl Violation {
             Self::Phantom => "ADM-5, CAN-1",
             Self::SilentStall => "RDY-7",
             Self::WrongReport => "REW-4",
-            Self::Malfunction | Self::Degraded => "RDY-5",
+            Self::Malfunction | Self::Degraded | Self::TurnedAway => "RDY-5",
             Self::OverLimit => "ADM-1, SCH-6, QCL-6, PRS-2, LAN-1, SHR-2",
             Self::NotDurable => "ADM-3, SCH-4, TL-6, STP-10",
             Self::Stalled => "DRR-3",
@@ -232,16 +244,29 @@ struct Progress {
 
 struct Requirements {
     kinds: Vec<FaultKind>,
-    counts: &'static [&'static str],
+    counts: Vec<&'static str>,
 }
 
 impl Requirements {
     fn of(campaign: Campaign, engine: Engine) -> Self {
         match campaign {
-            Campaign::Chaos => Self { kinds: engine.required_faults(), counts: &[] },
-            Campaign::Soak => Self { kinds: Vec::new(), counts: &SOAK_COUNTS },
-            Campaign::Upgrade => Self { kinds: Vec::new(), counts: &UPGRADE_COUNTS },
-            Campaign::Simulation => Self { kinds: Vec::new(), counts: &SIMULATION_COUNTS },
+            Campaign::Chaos => Self { kinds: engine.required_faults(), counts: REQUIRED_COUNTS.to_vec() },
+            Campaign::Soak => Self { kinds: Vec::new(), counts: [&REQUIRED_COUNTS[..], &SOAK_COUNTS[..]].concat() },
+            Campaign::Upgrade => {
+                Self { kinds: Vec::new(), counts: [&REQUIRED_COUNTS[..], &UPGRADE_COUNTS[..]].concat() }
+            }
+            Campaign::Deploy => Self {
+                kinds: vec![
+                    FaultKind::RollingRestart,
+                    FaultKind::HostLeaves,
+                    FaultKind::HostJoins,
+                    FaultKind::DatabaseOutage,
+                ],
+                counts: DEPLOY_COUNTS.to_vec(),
+            },
+            Campaign::Simulation => {
+                Self { kinds: Vec::new(), counts: [&REQUIRED_COUNTS[..], &SIMULATION_COUNTS[..]].concat() }
+            }
         }
     }
 }
@@ -327,7 +352,7 @@ impl Checker {
 
     /// Returns how often each thing that the run must exercise has happened, and what else was counted.
     pub(crate) fn counts(&self) -> BTreeMap<String, usize> {
-        let required = REQUIRED_COUNTS.iter().chain(self.requirements.iter().flat_map(|required| required.counts));
+        let required = self.requirements.iter().flat_map(|required| &required.counts);
         required.map(|name| ((*name).to_owned(), 0)).chain(self.counts.clone()).collect()
     }
 
@@ -402,7 +427,7 @@ impl Checker {
             Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.stepped_by && !is_ignored_step => {
                 self.clock.lead_ms = fault.step_ms.max(0);
             }
-            Entry::FaultStarted(_) | Entry::Read { .. } => {}
+            Entry::FaultStarted(_) | Entry::Read { .. } | Entry::TurnedAway(_) => {}
             Entry::Watching(_) | Entry::RunsFailed(_) | Entry::OutageBegan(_) | Entry::OutageEnded(_) => {}
             Entry::FaultEnded { fault, evidence } => {
                 self.ready_since = None;

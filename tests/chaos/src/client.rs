@@ -14,6 +14,7 @@ use rand::seq::IndexedRandom;
 use serde_json::Value;
 
 use crate::driver::Driver;
+use crate::history::{Campaign, Entry};
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
 pub(crate) const ADMIN_TOKEN: &str = "admin-token-of-the-chaos-driver";
@@ -71,7 +72,8 @@ impl Client<'_> {
         let mut timeout = if self.driver.campaign.has_faults() { ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT_MAX };
         let attempts = within(RECOVERY_TIMEOUT, async {
             loop {
-                let host = self.driver.hosts.choose(&mut self.rng).context("no hosts")?;
+                let index = *self.driver.balancer.targets().choose(&mut self.rng).context("no hosts")?;
+                let host = self.driver.hosts[index];
                 let address = if is_for_api { host.admin } else { host.intake };
                 let attempt = async { Connection::open(address).await?.send(request.clone()).await };
                 let rollbacks = self.driver.rollbacks();
@@ -86,7 +88,13 @@ impl Client<'_> {
                         return Ok(Outcome { response, was_retried: last.is_some() });
                     }
                     Ok(response) if !asks_for_retry(&response) => bail!("{response:?}"),
-                    failure => last = Some(failure),
+                    failure => {
+                        if self.driver.campaign == Campaign::Deploy {
+                            let description = format!("{} on host {index}: {failure:?}", request.uri());
+                            self.driver.history.record(Entry::TurnedAway(description));
+                        }
+                        last = Some(failure);
+                    }
                 }
                 env::sleep(POLL_INTERVAL).await;
             }

@@ -1,10 +1,13 @@
 //! The system under test: one host on SQLite, or several that reach a database through proxies.
 
+use std::fs::DirBuilder;
 use std::net::SocketAddr;
+use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
@@ -24,7 +27,7 @@ use crate::failover::Replicas;
 use crate::history::{Campaign, Engine};
 use crate::machine::Machine;
 use crate::receiver::OPERATIONS;
-use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, within};
+use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, deploy, within};
 
 /// Part of the line that a host logs when the database has lost commits.
 const REWIND_LOG: &str = "back in time";
@@ -134,6 +137,10 @@ impl Cluster {
             settings += &format!("store.shards = {SHARDS_FOR_FAULTS}\n");
             settings += &canaries::destinations(receiver, SHARDS_FOR_FAULTS);
         }
+        if let Script::Deploy(pace) = &setup.script {
+            settings += &format!("shutdown.timeout_seconds = {}\n", deploy::shutdown_seconds(*pace));
+            settings += &canaries::destinations(receiver, PARTITIONS);
+        }
         let mut packs = vec![setup.options.pack.clone()];
         if let Script::Soak(soak) = &setup.script {
             settings += &soak.settings(receiver);
@@ -168,8 +175,12 @@ impl Cluster {
 
     /// Waits until every host serves webhooks. Its shards and leases may still be recovering.
     pub(crate) async fn wait_until_serving(&self) -> anyhow::Result<()> {
+        self.wait_until_serving_within(RECOVERY_TIMEOUT).await
+    }
+
+    pub(crate) async fn wait_until_serving_within(&self, timeout: Duration) -> anyhow::Result<()> {
         for (index, host) in self.hosts.iter().enumerate() {
-            let serving = within(RECOVERY_TIMEOUT, host.wait_until_serving()).await.flatten();
+            let serving = within(timeout, host.wait_until_serving()).await.flatten();
             serving.with_context(|| format!("host {index} does not serve webhooks"))?;
         }
         Ok(())
@@ -222,6 +233,10 @@ impl Host {
         };
         let mut deployment = Deployment::new(binary.to_path_buf(), packs.clone(), &settings)?;
         let machine = Machine::new(&deployment.host.data)?;
+        // An unoptimized host needs about a minute to compile a pack, so all runs in an output directory share a cache.
+        let cache = dir.with_file_name("compiled-packs");
+        DirBuilder::new().recursive(true).mode(0o700).create(&cache)?;
+        symlink(cache, deployment.host.data.join("cache"))?;
         let mut residency: &[&str] = &[""];
         if campaign.has_faults() {
             deployment.host.env = machine.env();
@@ -229,7 +244,7 @@ impl Host {
         }
         deployment.host.log = dir.join(format!("host-{index}.log"));
         let mut config = std::fs::read_to_string(&deployment.host.config)?;
-        if campaign.has_faults() {
+        if campaign.has_faults() || *campaign == Campaign::Deploy {
             config = config.replacen("tenants = [", &format!("tenants = ['{CANARY_TENANT}', "), 1);
         }
         let launcher = Launcher { config, residency, turn: (2 * index).into() };

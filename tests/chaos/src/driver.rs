@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use tokio_util::sync::CancellationToken;
 
+use crate::balancer::Balancer;
 use crate::check::Checker;
 use crate::client::{ATTEMPT_TIMEOUT, authorize};
 use crate::history::{Campaign, Entry, History, Loss, OperationId, Receipt, now};
@@ -32,6 +33,7 @@ pub(crate) struct Driver {
     pub(crate) history: Arc<History>,
     pub(crate) receiver: RecordingReceiver,
     pub(crate) hosts: Vec<Listeners>,
+    pub(crate) balancer: Balancer,
     /// The file of the `ledger` pack.
     pub(crate) pack: Vec<u8>,
     /// Its newest generation.
@@ -68,6 +70,7 @@ impl Driver {
             campaign,
             history,
             receiver,
+            balancer: Balancer::new(hosts.len()),
             hosts,
             pack,
             generation: 1.into(),

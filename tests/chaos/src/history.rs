@@ -43,6 +43,8 @@ pub(crate) enum Campaign {
     Soak,
     /// They are replaced by another binary, and back.
     Upgrade,
+    /// They have default leases, and are restarted, removed and added as an operator would.
+    Deploy,
     /// One host suffers the faults that a seed has chosen, on a simulated machine.
     Simulation,
 }
@@ -76,6 +78,8 @@ pub(crate) enum Entry {
     Submitted(Operation),
     /// A host acknowledged an operation.
     Acknowledged(OperationId),
+    /// A host that the load balancer had chosen did not accept a request. Only a deploy records this.
+    TurnedAway(String),
     /// A cancellation is about to be sent.
     Cancelling(OperationId),
     /// A host acknowledged a cancellation. If it was retried, an earlier attempt may still be on its way.
@@ -596,6 +600,10 @@ pub(crate) enum FaultKind {
     AsynchronousFailover,
     WriterLoss,
     NodeLoss,
+    RollingRestart,
+    HostLeaves,
+    HostJoins,
+    DatabaseOutage,
     PowerLoss,
     Stall,
     FailedSync,

@@ -1,14 +1,16 @@
-//! Runs real hosts under a seeded mix of faults, through a [`soak`] or through an [`upgrade`], and checks
+//! Runs real hosts under a seeded mix of faults, through a [`deploy`], a [`soak`] or an [`upgrade`], and checks
 //! what their clients observed.
 //!
 //! The [`workload`], the [`receiver`] and the [`faults`] write a [`history`]. The verdict comes from [`check`], which
 //! reads only that file. The test binary runs the same parts against a simulated host: see `simulation`, and
 //! `docs/reference/reliability.md`.
 
+mod balancer;
 mod canaries;
 mod check;
 mod client;
 mod cluster;
+mod deploy;
 mod driver;
 mod failover;
 mod faults;
@@ -55,6 +57,13 @@ enum Command {
         /// kind of fault once
         #[arg(long, default_value = "15")]
         minutes: u32,
+        #[command(flatten)]
+        pace: Pace,
+    },
+    /// Restart, remove and add hosts beside long calls, and check that nobody notices
+    Deploy {
+        #[command(flatten)]
+        options: RunOptions,
         #[command(flatten)]
         pace: Pace,
     },
@@ -112,6 +121,7 @@ struct Pace {
 #[derive(Clone)]
 enum Script {
     Chaos { duration: Duration, pace: Pace },
+    Deploy(Pace),
     Soak(Soak),
     Upgrade(Upgrade),
 }
@@ -129,6 +139,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         Command::Run { options, minutes, pace } => {
             (options, Script::Chaos { duration: Duration::from_secs(60) * minutes, pace })
         }
+        Command::Deploy { options, pace } => (options, Script::Deploy(pace)),
         Command::Soak { options, soak } => (options, Script::Soak(soak)),
         Command::Upgrade { options, upgrade } => (options, Script::Upgrade(upgrade)),
     };
@@ -148,6 +159,7 @@ async fn run_all(mut options: RunOptions, mut script: Script) -> anyhow::Result<
         Script::Chaos { .. } => {
             (&[Sqlite, Postgres, Mariadb, Patroni, MariadbReplication, Galera], Engine::value_variants())
         }
+        Script::Deploy(_) => (&[Postgres, Mariadb], &[Postgres, Mariadb, Mysql]),
         Script::Soak(_) => (&[Sqlite, Postgres], &SINGLE_ENGINES),
         Script::Upgrade(_) => (&SINGLE_ENGINES, &SINGLE_ENGINES),
     };
@@ -165,8 +177,10 @@ async fn run_all(mut options: RunOptions, mut script: Script) -> anyhow::Result<
     ensure!(!options.engines.is_empty(), "no engine can be tested");
     // Two cores can keep up with only one group at a time. Under load, Galera's nodes need most of both.
     let mut groups = BTreeMap::<usize, Vec<Engine>>::new();
-    for &engine in &options.engines {
-        groups.entry(engine.nodes()).or_default().push(engine);
+    for (index, &engine) in options.engines.iter().enumerate() {
+        // A deploy measures waits, so each engine has the machine to itself.
+        let group = if matches!(script, Script::Deploy(_)) { index } else { engine.nodes() };
+        groups.entry(group).or_default().push(engine);
     }
     if let Script::Chaos { duration, .. } = &mut script {
         *duration /= u32::try_from(groups.len())?;

@@ -1,4 +1,4 @@
-//! One run on one engine: a continuous workload during rounds of overlapping faults, a soak or an upgrade.
+//! One run on one engine: a continuous workload during rounds of overlapping faults, a deploy, a soak or an upgrade.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,10 +18,12 @@ use crate::faults::{self, Plan};
 use crate::history::{Campaign, Engine, Entry, Fault, Feature, History, Language, Terms, now};
 use crate::receiver::RecordingReceiver;
 use crate::workload::{FEATURES, Stream, Workload};
-use crate::{Pace, RECOVERY_TIMEOUT, Script, Setup, within};
+use crate::{Pace, RECOVERY_TIMEOUT, Script, Setup, deploy, within};
 
 pub(crate) const HISTORY_FILE: &str = "history.jsonl";
 
+/// With an empty cache, all hosts compile the pack at once.
+const FIRST_START_TIMEOUT: Duration = Duration::from_secs(300);
 /// Rounds between full recoveries. Without those, the next restart would hide a host that is stuck.
 const ROUNDS_PER_RECOVERY: usize = 8;
 /// Rounds that may be added at the end, for faults and features that the run has not exercised.
@@ -42,6 +44,7 @@ pub(crate) async fn run(setup: &Setup, engine: Engine, seed: u64, dir: &Path) ->
     let history = Arc::new(History::create(&dir.join(HISTORY_FILE))?);
     let campaign = match setup.script {
         Script::Chaos { .. } => Campaign::Chaos,
+        Script::Deploy(_) => Campaign::Deploy,
         Script::Soak(_) => Campaign::Soak,
         Script::Upgrade(_) => Campaign::Upgrade,
     };
@@ -61,15 +64,16 @@ pub(crate) async fn run(setup: &Setup, engine: Engine, seed: u64, dir: &Path) ->
 
 impl Run {
     async fn drive(&self, setup: &Setup, mut rng: StdRng) -> anyhow::Result<()> {
-        self.cluster.wait_until_serving().await?;
+        self.cluster.wait_until_serving_within(FIRST_START_TIMEOUT).await?;
         self.driver.wait_until_ready().await?;
         let result = match &setup.script {
             Script::Chaos { duration, pace } => {
                 let plan = Plan::new(self.engine, self.cluster.hosts.len(), StdRng::from_rng(&mut rng));
                 let neighbours = [&FEATURES[..], &[Feature::LongCall, Feature::LongCall, Feature::Patient]].concat();
                 let workload = self.watch(neighbours, *pace, SHUTDOWN_SECONDS_FOR_FAULTS, &mut rng).await?;
-                self.driver.under_load(&workload, rng, self.inject_faults(plan, *duration)).await
+                self.driver.under_load(&workload, rng, self.inject_faults(plan, *duration, *pace)).await
             }
+            Script::Deploy(pace) => deploy::run(self, *pace, rng).await,
             Script::Soak(soak) => soak.run(self, rng).await,
             Script::Upgrade(upgrade) => upgrade.run(self, &setup.options.binary, rng).await,
         };
@@ -106,7 +110,7 @@ impl Run {
         Ok(Workload { clients, call_ms_max: pace.call_seconds * 1_000, ..Workload::default() })
     }
 
-    async fn inject_faults(&self, mut plan: Plan, duration: Duration) -> anyhow::Result<()> {
+    async fn inject_faults(&self, mut plan: Plan, duration: Duration, pace: Pace) -> anyhow::Result<()> {
         let end = env::deadline(duration);
         for round in (1..).take_while(|_| !self.driver.has_failed()) {
             if plan.has_tried_all() && env::has_passed(end) {
@@ -125,6 +129,12 @@ impl Run {
                 Some(kind) => self.inject_round(vec![plan.fault(kind)]).await?,
                 None => self.recover().await?,
             }
+        }
+        // These take minutes, so the shortest run leaves them out.
+        let shares_server = self.cluster.database.is_some() && self.cluster.hosts.len() > 1;
+        if shares_server && !duration.is_zero() && !self.driver.has_failed() {
+            self.recover().await?;
+            deploy::make_changes(self, pace).await?;
         }
         Ok(())
     }

@@ -32,7 +32,8 @@ fn excuse(kind: FaultKind) -> (Waits, Repeats, i64) {
     use FaultKind::*;
     match kind {
         // Planned changes.
-        Rollout | Drain => (Waits::Nobody, Repeats::None, 0),
+        Rollout | Drain | HostJoins => (Waits::Nobody, Repeats::None, 0),
+        RollingRestart | HostLeaves => (Waits::Nobody, Repeats::Unfinished, 0),
         Restart => (Waits::OnOnlyHost, Repeats::Unfinished, TAKEOVER_MS),
         // The trouble of other tenants and other APIs.
         HostileTenant | PausedLanes | ReceiverOutage | RefusingReceiver => (Waits::Nobody, Repeats::None, 0),
@@ -42,7 +43,7 @@ fn excuse(kind: FaultKind) -> (Waits, Repeats, i64) {
             (Waits::Everybody, Repeats::All, TAKEOVER_MS)
         }
         // Nothing can be recorded for a while, but the hosts live and keep their responses.
-        DatabaseCrash | DatabaseFullDisk | FailedCommit | UnconfirmedCommit | Pressure => {
+        DatabaseCrash | DatabaseOutage | DatabaseFullDisk | FailedCommit | UnconfirmedCommit | Pressure => {
             (Waits::Everybody, Repeats::None, TAKEOVER_MS)
         }
         // Responses or commits are lost.

@@ -154,6 +154,9 @@ impl Checker {
                     self.report(Violation::FailedRun, description.clone());
                 }
             }
+            Entry::TurnedAway(description) if self.liveness.excuses.unexcused_ms(at, at + 1, terms) > 0 => {
+                self.report(Violation::TurnedAway, description.clone());
+            }
             Entry::RolledBack(loss) => self.liveness.waiting.retain(|id, _| !loss.operations.contains(id)),
             Entry::Settled { .. } | Entry::Finished {} => self.check_open_waits(at),
             _ => {}

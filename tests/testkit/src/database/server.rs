@@ -188,6 +188,13 @@ impl DatabaseServer {
         Ok(String::from_utf8_lossy(&log).lines().find(|line| line.contains("[Replay Tx]")).map(str::to_owned))
     }
 
+    /// Like [`Self::kill_and_restart`], and blocks for `absence` in between.
+    pub fn kill_for(&mut self, absence: std::time::Duration) -> anyhow::Result<()> {
+        self.kill();
+        std::thread::sleep(absence);
+        self.launch()
+    }
+
     /// Copies the data of all databases. The server keeps its connections.
     pub fn snapshot(&self) -> anyhow::Result<Snapshot> {
         let copy = self.home.sibling()?;

@@ -2,7 +2,7 @@
 
 use super::{OK, Script, fault, on};
 use crate::check::Checker;
-use crate::check::Violation::{FailedRun, LateRetry, Lost, Repeated, Stalled};
+use crate::check::Violation::{FailedRun, LateRetry, Lost, Repeated, Stalled, TurnedAway};
 use crate::check::liveness::BOUND_MS;
 use crate::history::{Cause, Engine, Entry, FaultKind, Feature, Outage, OutageKind, Response, Stage, Target, Terms};
 
@@ -135,4 +135,13 @@ fn stop_repeats_only_what_it_cannot_record_within_its_timeout() {
     let stopped = calling.at(70_000).heal(FaultKind::Restart);
     stopped.clone().answer_call().assert(&[Repeated]);
     stopped.heal(FaultKind::DatabaseCrash).answer_call().assert(&[]);
+}
+
+#[test]
+fn webhook_may_be_refused_only_without_a_database() {
+    let refused = || Entry::TurnedAway(String::new());
+    watching(3).then(Entry::FaultStarted(fault(FaultKind::RollingRestart))).then(refused()).assert(&[TurnedAway]);
+    let returned = watching(3).fault_until(FaultKind::DatabaseOutage, 60_000);
+    returned.clone().at(69_999).then(refused()).assert(&[]);
+    returned.at(70_000).then(refused()).assert(&[TurnedAway]);
 }
