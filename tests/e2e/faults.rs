@@ -2,6 +2,7 @@
 
 mod crash;
 mod full_disk;
+mod handover;
 pub(crate) mod outages;
 mod power_loss;
 mod rewind;

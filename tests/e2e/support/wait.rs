@@ -39,7 +39,12 @@ pub(crate) async fn until_built<T: Debug>(
     within(BUILD_TIMEOUT, description, poll, condition).await
 }
 
-async fn within<T: Debug>(
+/// Like [`until`], for what a longer timeout of the host would also bring about.
+///
+/// # Errors
+///
+/// Fails after `timeout`, reporting `description` and the last result of `poll`.
+pub(crate) async fn within<T: Debug>(
     timeout: Duration,
     description: &str,
     mut poll: impl AsyncFnMut() -> anyhow::Result<T>,

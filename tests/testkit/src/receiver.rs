@@ -72,6 +72,11 @@ impl Latch {
     pub fn open(&self) {
         self.0.cancel();
     }
+
+    /// Returns `true` while a clone exists. A reply drops its clone when it is sent, or its client disconnects.
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
 }
 
 impl PartialEq for Latch {
