@@ -5,7 +5,7 @@
 //! - [`DestinationLane`] decides whether a lane may send; [`Endpoint`] holds the circuit and backoff that lanes share.
 //! - [`SharedLimits`] bound the unordered lanes of an endpoint, and follow its API unless a limit is configured.
 //! - [`Layout`] assigns executors to queue classes.
-//! - [`assign_shards`] assigns shards to hosts.
+//! - [`assign_shards`] assigns shards to hosts; [`ShardEpoch`] keeps an attempt with its sender when one moves.
 //! - [`WorkScheduler`] picks a shard's next work class; [`ResourcePressure`] limits its claims when resources run low.
 //!
 //! Invariants:
@@ -20,6 +20,7 @@ mod drr;
 mod endpoint;
 mod envelope;
 mod fair_share;
+mod handover;
 mod lane;
 mod permits;
 mod placement;
@@ -38,6 +39,7 @@ pub use drr::{Drr, DrrOptions, DrrStart, MESSAGE_DRR_OPTIONS, WEIGHT_MAX};
 pub use endpoint::{Endpoint, Pick};
 pub use envelope::{Envelope, HostLoad};
 pub use fair_share::FairShare;
+pub use handover::{Liveness, ShardEpoch};
 pub use lane::{DestinationLane, Permit};
 pub use permits::{InFlightLimits, POLL_INTERVAL, PermitAllocator, StreamId, StreamSpec};
 pub use placement::assign_shards;

@@ -1,0 +1,71 @@
+//! The rules that let a shard move while its attempts stay with the host that sends them (TL-7).
+//!
+//! An attempt names the [`ShardEpoch`] under which it was admitted, and only one process ever holds that epoch. A host's
+//! heartbeat lists the epochs in which it has claims, or may still make some. Such an epoch is *live*, whoever owns the
+//! shard by now. The owner waits for the attempts of live epochs, and recovers the others.
+//!
+//! A host that has restarted or has seen a rewind lists none of its former epochs, so that needs no rule of its own.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::ids::ShardId;
+use crate::model::time::Timestamp;
+
+/// One period of a shard's ownership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ShardEpoch {
+    /// The shard.
+    pub shard: ShardId,
+    /// Increases with every acquisition of the shard.
+    pub epoch: u64,
+}
+
+impl ShardEpoch {
+    /// Returns `true` if the holder of this epoch may recover an attempt for which it has no claim.
+    ///
+    /// `live` must have been read after this epoch began. It then covers all earlier epochs, but says nothing about
+    /// later ones, which a host can meet before it notices that it has lost the shard.
+    pub fn may_recover(self, admitted_epoch: u64, live: &BTreeSet<Self>) -> bool {
+        if admitted_epoch < self.epoch {
+            return !live.contains(&Self { epoch: admitted_epoch, ..self });
+        }
+        admitted_epoch == self.epoch
+    }
+}
+
+/// The recent heartbeats of a host, by the database's clock.
+///
+/// Every heartbeat expires during an outage of the database, so that alone does not show that a host has died. It does
+/// only if another host has been able to write its own all along (TL-16).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Liveness {
+    /// The first of the heartbeats that have followed each other without a long gap.
+    pub steady_since: Timestamp,
+    /// The expiry of the latest.
+    pub live_until: Timestamp,
+}
+
+impl Liveness {
+    /// Returns the state after a heartbeat at `now` that lasts for `lease`.
+    pub fn after_heartbeat(previous: Option<Self>, now: Timestamp, lease: Duration) -> Self {
+        let steady_since = match previous {
+            // The heartbeats of two hosts are up to half a lease apart, so a longer gap may have expired another's.
+            Some(previous) if now + lease / 2 <= previous.live_until => previous.steady_since.min(now),
+            Some(_) | None => now,
+        };
+        Self { steady_since, live_until: now + lease }
+    }
+
+    /// Returns the time of the latest heartbeat, if the host had been steady for a whole `lease` by then. Any host whose
+    /// heartbeat had expired at that time is dead.
+    pub fn vouches_until(self, lease: Duration) -> Option<Timestamp> {
+        let latest = self.live_until - lease;
+        (self.steady_since + lease <= latest).then_some(latest)
+    }
+}
+
+#[cfg(test)]
+mod model_check;
