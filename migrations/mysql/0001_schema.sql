@@ -366,6 +366,7 @@ CREATE TABLE step (
     is_direct        BIGINT NOT NULL,
     changed_epoch    BIGINT,
     shard            BIGINT,
+    admitted_epoch   BIGINT,
     expire_at        BIGINT,
     response_max     BIGINT,
     blob_max         BIGINT,
@@ -566,6 +567,7 @@ CREATE TABLE message (
     bytes               BIGINT NOT NULL,
     created_at          BIGINT NOT NULL,
     admitted_at         BIGINT,
+    admitted_epoch      BIGINT NOT NULL DEFAULT 0,
     finished_at         BIGINT,
     status              BIGINT,
     error               VARCHAR(2048),
@@ -764,6 +766,9 @@ CREATE TABLE shard_withdrawal (
 CREATE TABLE host (
     id            BINARY(16) NOT NULL PRIMARY KEY,
     live_until    BIGINT NOT NULL,
+    steady_since  BIGINT NOT NULL DEFAULT 0,
+    is_leaving    BIGINT NOT NULL DEFAULT 0,
+    live_epochs   TEXT,
     clock_step_ms BIGINT NOT NULL DEFAULT 0,
     blocked_lanes TEXT
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;

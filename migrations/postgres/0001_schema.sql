@@ -376,6 +376,7 @@ CREATE TABLE step (
     is_direct        BIGINT NOT NULL,
     changed_epoch    BIGINT,
     shard            BIGINT,
+    admitted_epoch   BIGINT,
     expire_at        BIGINT,
     response_max     BIGINT,
     blob_max         BIGINT,
@@ -584,6 +585,7 @@ CREATE TABLE message (
     bytes               BIGINT NOT NULL,
     created_at          BIGINT NOT NULL,
     admitted_at         BIGINT,
+    admitted_epoch      BIGINT NOT NULL DEFAULT 0,
     finished_at         BIGINT,
     status              BIGINT,
     error               TEXT,
@@ -785,6 +787,9 @@ CREATE TABLE shard_withdrawal (
 CREATE TABLE host (
     id            BYTEA NOT NULL PRIMARY KEY,
     live_until    BIGINT NOT NULL,
+    steady_since  BIGINT NOT NULL DEFAULT 0,
+    is_leaving    BIGINT NOT NULL DEFAULT 0,
+    live_epochs   TEXT,
     clock_step_ms BIGINT NOT NULL DEFAULT 0,
     blocked_lanes TEXT
 ) WITH (fillfactor = 20, vacuum_truncate = off);

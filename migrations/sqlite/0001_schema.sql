@@ -510,6 +510,7 @@ CREATE TABLE step (
     changed_epoch    INTEGER,
     -- Only set while that attempt has no outcome: the shard that has admitted it, and what its message would need.
     shard            INTEGER,
+    admitted_epoch   INTEGER,
     expire_at        INTEGER,
     response_max     INTEGER,
     blob_max         INTEGER,
@@ -769,6 +770,8 @@ CREATE TABLE message (
     bytes               INTEGER NOT NULL,
     created_at          INTEGER NOT NULL,
     admitted_at         INTEGER,
+    -- The shard's epoch at the latest Publish Admission. Its holder sends the request and records the outcome.
+    admitted_epoch      INTEGER NOT NULL DEFAULT 0,
     finished_at         INTEGER,
     status              INTEGER,
     error               TEXT,
@@ -1017,10 +1020,16 @@ CREATE TABLE shard_withdrawal (
     PRIMARY KEY (shard, host)
 ) STRICT, WITHOUT ROWID;
 
--- Heartbeats of the hosts that run the timeline. Only used for shard placement; leases decide ownership.
+-- Heartbeats of the hosts that run the timeline. They decide placement and recovery, and leases decide ownership.
 CREATE TABLE host (
     id            BLOB NOT NULL PRIMARY KEY,
     live_until    INTEGER NOT NULL,
+    -- The first of the heartbeats that have followed each other without a long gap.
+    steady_since  INTEGER NOT NULL DEFAULT 0,
+    -- 1 if the host is stopping, and takes no shards.
+    is_leaving    INTEGER NOT NULL DEFAULT 0,
+    -- JSON: the epochs of shards in which the host may have attempts.
+    live_epochs   TEXT,
     -- The step of the database's clock that the host has not accepted, or 0.
     clock_step_ms INTEGER NOT NULL DEFAULT 0,
     -- JSON: the host's lanes that have waited longest, and why.

@@ -40,7 +40,7 @@ pub use endpoint::{Endpoint, Pick};
 pub use envelope::{Envelope, HostLoad};
 pub use fair_share::FairShare;
 pub use handover::{Liveness, ShardEpoch};
-pub use lane::{DestinationLane, Permit};
+pub use lane::{DestinationLane, InheritedPermit, Permit};
 pub use permits::{InFlightLimits, POLL_INTERVAL, PermitAllocator, StreamId, StreamSpec};
 pub use placement::assign_shards;
 pub use pressure::{

@@ -12,11 +12,11 @@
 //!
 //! Expiry: publishing requires `latest < expire_at`, which is rechecked before admission. A message that fails the
 //! check is returned unchanged. Only its shard can expire it, because that needs the lower bound on the current time.
-//! After admission, expiry is checked together with the lease.
+//! After admission, expiry is checked together with the heartbeat.
 //!
-//! Ownership: the store fences the admission. The lease is checked again after loading payloads and immediately before
-//! writing the request (see `send_deadline`). An attempt stopped by these checks was definitely not sent. That is
-//! recorded if this host still owns the shard; otherwise the next owner recovers the message.
+//! Ownership: the store fences the admission. From then on the attempt belongs to this host, even if the shard moves.
+//! The host's heartbeat is checked after loading payloads and immediately before writing the request (see
+//! `send_deadline`). An attempt stopped by these checks was definitely not sent, which is recorded as its outcome.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -97,7 +97,7 @@ impl Engine {
             let claims = batches.iter().flat_map(|batch| &batch.claims);
             let ids =
                 claims.filter(|claim| claim.route.adapter.needs_payload()).map(|claim| claim.message.id).collect();
-            let payloads = self.payloads(batches[0].lease, ids);
+            let payloads = self.payloads(ids);
             let engine = &*self;
             let admissions = join_all(batches.into_iter().map(|AdmissionBatch { lease, latest, claims }| async move {
                 (lease, latest, engine.admit(lease, claims, latest).await)
@@ -220,7 +220,7 @@ impl Engine {
         requests: &[AdmissionRequest],
         latest: TimeUpperBound,
     ) -> Result<Vec<Admission>, ClaimResult> {
-        let mut retry = StoreRetry::new(lease.shard);
+        let mut retry = StoreRetry::until_closed(&self.store);
         let mut unconfirmed = false;
         loop {
             let now = latest.now(&*self.env.clock);
@@ -248,26 +248,27 @@ impl Engine {
 
     /// Identifies the admissions that an earlier, unconfirmed call committed.
     ///
-    /// A message that is now `publishing` in the claimed generation must have been admitted by that call: only the
-    /// shard's owner admits, and the retry was not fenced.
+    /// A message that is now `publishing` in the claimed generation and epoch must have been admitted by that call,
+    /// even if the lease has expired or was lost before the retry.
     async fn reconcile(
         &self,
         lease: ShardLease,
         requests: &[AdmissionRequest],
         mut admissions: Vec<Admission>,
     ) -> Result<Vec<Admission>, StoreError> {
-        let moved: Vec<MessageId> = requests
+        let refused: Vec<MessageId> = requests
             .iter()
             .zip(&admissions)
-            .filter(|(_, admission)| **admission == Admission::Stale)
+            .filter(|(_, admission)| !matches!(admission, Admission::Admitted { .. }))
             .map(|(request, _)| request.id)
             .collect();
-        let entries = self.store.messages().witnessed_entries(lease.shard, &moved).await?;
+        let entries = self.store.messages().witnessed_entries(lease.shard, &refused).await?;
         let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
         for (request, admission) in requests.iter().zip(&mut admissions) {
             if let Some(entry) = entries.get(&request.id)
                 && entry.state == MessageState::Publishing
                 && entry.generation == request.generation
+                && entry.admitted_epoch == lease.epoch
             {
                 let span = forebay_platform::trace::message_span(request.id, None, None);
                 tracing::trace!(parent: &span, "an unconfirmed commit had admitted the message");
@@ -278,11 +279,11 @@ impl Engine {
     }
 
     /// Loads payloads. Returns an empty map if the store keeps failing.
-    async fn payloads(&self, lease: ShardLease, ids: Vec<MessageId>) -> HashMap<MessageId, Payload> {
+    async fn payloads(&self, ids: Vec<MessageId>) -> HashMap<MessageId, Payload> {
         if ids.is_empty() {
             return HashMap::new();
         }
-        let mut retry = StoreRetry::new(lease.shard);
+        let mut retry = StoreRetry::brief(&self.store);
         loop {
             match self.store.messages().payloads(&ids).await {
                 Ok(payloads) => return payloads.into_iter().map(|payload| (payload.id, payload)).collect(),
@@ -351,7 +352,7 @@ impl Engine {
         let finished_at = latest.now(&*self.env.clock);
         let gone = report.result == AttemptResult::Gone;
         if gone {
-            self.pause(lease, &claim.message).await;
+            self.pause(&claim.message).await;
         }
 
         // The lane learns of the result from `claim_result`, and the store from `record`.
@@ -404,7 +405,7 @@ impl Engine {
     ) -> Option<AttemptReport> {
         let ClaimedMessage { id, tenant, destination, .. } = &claim.message;
         let _sending = tracing::trace_span!("attempt", message_id = %id, attempt, %tenant, %destination);
-        // The lease or the message can expire during admission or payload loading. In the latter case a retry would be
+        // The heartbeat or the message can expire during admission or payload loading. In the latter case a retry would be
         // too late as well, so `after_attempt` expires the message.
         if let Err(reason) = send_deadline.remaining() {
             return Some(AttemptResult::Aborted(reason.to_string()).into());
@@ -447,7 +448,7 @@ impl Engine {
     /// Pauses the tenant's lanes to a destination that returned 410, until an operator resumes them.
     ///
     /// The gate is written to the store, where shards pick it up like any operator change.
-    async fn pause(&self, lease: ShardLease, message: &ClaimedMessage) {
+    async fn pause(&self, message: &ClaimedMessage) {
         let tenant = &message.tenant;
         let destination = &message.destination;
         tracing::error!("destination returned 410 Gone; pausing its lanes");
@@ -459,7 +460,7 @@ impl Engine {
             origin: GateOrigin::Destination,
             now: self.env.now(),
         };
-        let mut retry = StoreRetry::new(lease.shard);
+        let mut retry = StoreRetry::brief(&self.store);
         while let Err(error) = self.store.destinations().set_gate(change.clone()).await {
             if !retry.wait(&error).await {
                 // The next 410 response triggers another try.

@@ -58,7 +58,7 @@ pub(super) struct Claim {
     pub(super) route: Arc<Route>,
     /// Base URL and credential, granted just before admission.
     pub(super) access: Access,
-    /// Deadline for starting to send.
+    /// Deadline for starting to send. While a claim holds it, no later owner of the shard recovers the attempt.
     pub(super) send_deadline: SendDeadline,
     /// Monotonic time of the claim.
     pub(super) claimed_at: Duration,
@@ -100,7 +100,7 @@ pub(super) fn send_settlement(
 ) {
     let settlement = Settlement { id: message.id, kind: message.kind, result, permit };
     match settlements.try_send(settlement) {
-        // A closed channel means that the shard has stopped. Its next owner recovers the message from SQL.
+        // A closed channel means that the shard has stopped. Its next owner finds the outcome in SQL.
         Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}
         Err(mpsc::error::TrySendError::Full(_)) => {
             tracing::error!(parent: &message.log_span(None), "settlement channel is full; dropping settlement");

@@ -56,9 +56,9 @@ impl StepPermit {
         (self.claim.message.id, self.lease)
     }
 
-    /// Returns the attempt that this permits.
-    pub fn attempt(&self) -> DirectAttempt {
-        self.claim.message.direct().expect("the claim is that of a step")
+    /// Returns the attempt that this permits, and the lease under which it does.
+    pub fn attempt(&self) -> (DirectAttempt, ShardLease) {
+        (self.claim.message.direct().expect("the claim is that of a step"), self.lease)
     }
 
     /// Sends the step if it is among those that are durably `admitted`, and otherwise gives the permit back.

@@ -6,8 +6,8 @@
 //! read in `step` and offered to its run in `answer`. `outcomes` records whatever no run has recorded.
 //!
 //! Invariants:
-//! - A destination is called only after the admission is durable, and only while the shard's lease is valid.
-//! - Every admitted attempt gets a recorded outcome, or stays `publishing` until the shard's owner recovers it.
+//! - A destination is called only after the admission is durable, and only while the host's heartbeat is valid.
+//! - An outcome is kept until it is recorded or refused, wherever the shard is and however long the database is away.
 //! - Every claim settles exactly once.
 //! - Every attempt uses a connection whose address was checked when it was dialled.
 //!

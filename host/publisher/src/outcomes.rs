@@ -3,6 +3,10 @@
 //! Each shard has a queue and a flush lock per [`SizeClass`]. A finished attempt enqueues its outcome. If it is the
 //! first in the queue, it takes the lock and writes everything that is queued by then. This needs no timer or
 //! background task, and the in-flight limit bounds the queue.
+//!
+//! The outcomes of a batch that fails are *kept*: each is written again by itself, until the store takes or refuses it
+//! (TL-16). That happens outside the lock, so one that cannot be written holds up no other. A kept outcome still has its
+//! permits, which bound the memory.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -10,10 +14,12 @@ use std::sync::Arc;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
 use forebay_platform::semaphore::FairPermit;
 use forebay_store::{OutcomeRecord, ShardId, ShardLease, Store, StoreError};
 use futures_util::future::join;
 use parking_lot::Mutex;
+use tokio_util::task::TaskTracker;
 
 use super::admission::SizeClass;
 use super::claim::Claim;
@@ -32,7 +38,7 @@ pub(super) struct FinishedAttempt {
     /// Lease under which the attempt was admitted.
     pub(super) lease: ShardLease,
     pub(super) record: OutcomeRecord,
-    /// Whether the step's run may have committed the outcome without learning of it.
+    /// Whether an unconfirmed commit may have recorded the outcome.
     pub(super) may_be_recorded: bool,
     /// Result to report once the outcome is durable.
     pub(super) claim_result: ClaimResult,
@@ -57,6 +63,7 @@ pub(super) struct OutcomeRecorder {
     store: Store,
     /// The queues of each shard that this host has ever owned.
     queues: Mutex<HashMap<(ShardId, SizeClass), Arc<Queue>>>,
+    kept: TaskTracker,
 }
 
 #[derive(Default)]
@@ -74,7 +81,7 @@ impl Queue {
     }
 }
 
-/// Removes the next batch. All of its outcomes share one epoch, because a call is fenced by a single lease.
+/// Removes the next batch. All of its outcomes share one epoch, because a call names only one.
 fn pop_batch(pending: &mut VecDeque<FinishedAttempt>) -> Option<Vec<FinishedAttempt>> {
     let epoch = pending.front()?.lease.epoch;
     let mut bytes = 0;
@@ -90,22 +97,17 @@ fn pop_batch(pending: &mut VecDeque<FinishedAttempt>) -> Option<Vec<FinishedAtte
     Some(pending.drain(..count).collect())
 }
 
-/// Returns the lease and the time with which to write a batch, unless it is empty.
-fn fence(batch: &[FinishedAttempt]) -> Option<(ShardLease, Timestamp)> {
-    Some((batch.last()?.lease, batch.iter().map(|finished| finished.finished_at).max()?))
-}
-
 impl OutcomeRecorder {
     /// Creates a recorder that writes to `store`.
     pub(super) fn new(store: Store) -> Self {
-        Self { store, queues: Mutex::default() }
+        Self { store, queues: Mutex::default(), kept: TaskTracker::new() }
     }
 
-    /// Returns the number of queued outcomes.
+    /// Returns the number of queued and kept outcomes.
     pub(super) fn pending(&self) -> usize {
         let queues = self.queues.lock();
         let pending = |queue: &Arc<Queue>| queue.pending.lock().len();
-        queues.values().map(pending).sum()
+        queues.values().map(pending).sum::<usize>() + self.kept.len()
     }
 
     /// Records an outcome, or leaves it to a concurrent call that batches it with its own.
@@ -119,7 +121,7 @@ impl OutcomeRecorder {
         let mut pending = std::mem::take(&mut *queue.pending.lock());
         while let Some(batch) = pop_batch(&mut pending) {
             let (direct, queued) = batch.into_iter().partition(|finished| finished.claim.message.direct().is_some());
-            join(self.record_direct(direct), self.record_queued(queued)).await;
+            join(self.flush(direct), self.flush(queued)).await;
         }
     }
 
@@ -128,84 +130,80 @@ impl OutcomeRecorder {
         Arc::clone(queues.entry((shard, class)).or_default())
     }
 
-    /// The write is idempotent, so it needs no reconciliation after an unconfirmed commit.
-    async fn record_direct(&self, batch: Vec<FinishedAttempt>) {
-        let Some((lease, now)) = fence(&batch) else { return };
-        let outcome =
-            |finished: &FinishedAttempt| Some((finished.claim.message.direct()?, Some(finished.record.clone())));
-        let mut retry = StoreRetry::new(lease.shard);
-        while let Err(error) =
-            self.store.messages().record_direct_outcomes(lease, batch.iter().filter_map(outcome).collect(), now).await
-        {
-            if !retry.wait(&error).await {
-                return tracing::warn!(outcomes = batch.len(), %error, "failed to record publish outcomes");
-            }
+    async fn flush(&self, mut batch: Vec<FinishedAttempt>) {
+        let Err(error) = write(&self.store, &mut batch).await else { return };
+        tracing::warn!(outcomes = batch.len(), %error, "failed to record publish outcomes; retrying");
+        for finished in batch {
+            env::spawn("kept outcome", self.kept.track_future(keep(self.store.clone(), finished)));
         }
-        batch.into_iter().for_each(FinishedAttempt::settle);
     }
+}
 
-    async fn record_queued(&self, batch: Vec<FinishedAttempt>) {
-        match self.write(&batch).await {
-            Ok(applied) => {
-                assert_eq!(applied.len(), batch.len(), "expected one result per outcome");
-                for (mut finished, applied) in batch.into_iter().zip(applied) {
-                    if !applied {
-                        finished.claim_result = ClaimResult::Unrecorded;
-                    }
-                    finished.settle();
-                }
-            }
-            // The dropped claims settle as `Unrecorded`. Their rows stay `publishing` until the shard recovers them.
-            Err(error) => tracing::warn!(outcomes = batch.len(), %error, "failed to record publish outcomes"),
+/// Writes an outcome until that succeeds, or never can.
+async fn keep(store: Store, finished: FinishedAttempt) {
+    let span = finished.claim.message.log_span(None);
+    let mut batch = vec![finished];
+    let mut retry = StoreRetry::until_closed(&store);
+    while let Err(error) = write(&store, &mut batch).await {
+        if !retry.wait(&error).await {
+            // The dropped claim settles as `Unrecorded`, and the shard's owner recovers the attempt.
+            return tracing::warn!(parent: &span, %error, "a publish outcome cannot be recorded");
         }
     }
+}
 
-    /// Writes a batch with bounded retries. Returns whether each outcome was applied, in order.
-    async fn write(&self, batch: &[FinishedAttempt]) -> Result<Vec<bool>, StoreError> {
-        let records: Vec<OutcomeRecord> = batch.iter().map(|finished| finished.record.clone()).collect();
-        let Some((lease, now)) = fence(batch) else { return Ok(Vec::new()) };
-        let mut retry = StoreRetry::new(lease.shard);
-        let mut unconfirmed = batch.iter().any(|finished| finished.may_be_recorded);
-        loop {
-            let result = self.store.messages().record_outcomes(lease, records.clone(), now).await;
-            let error = match result {
-                Ok(applied) if !unconfirmed => return Ok(applied),
-                Ok(applied) => match self.reconcile(lease.shard, &records, applied).await {
-                    Ok(applied) => return Ok(applied),
-                    Err(error) => error,
-                },
-                Err(error) => error,
-            };
-            unconfirmed |= matches!(error, StoreError::Unknown(_));
-            if !retry.wait(&error).await {
-                return Err(error);
-            }
+/// Writes outcomes of one epoch, which are all direct or all queued. Settles and removes them, unless it fails.
+async fn write(store: &Store, batch: &mut Vec<FinishedAttempt>) -> Result<(), StoreError> {
+    let Some(now) = batch.iter().map(|finished| finished.finished_at).max() else { return Ok(()) };
+    let lease = batch[0].lease;
+    let mut direct = Vec::new();
+    for finished in &*batch {
+        if let Some(attempt) = finished.claim.message.direct() {
+            direct.push((attempt, Some(finished.record.clone())));
         }
     }
+    if direct.is_empty() {
+        write_queued(store, lease, batch, now).await?;
+    } else {
+        // This write is idempotent, so it needs no reconciliation after an unconfirmed commit.
+        store.messages().record_direct_outcomes(lease, direct, now).await?;
+    }
+    batch.drain(..).for_each(FinishedAttempt::settle);
+    Ok(())
+}
 
-    /// After an unconfirmed write, treats an outcome as applied if its row already has the expected state.
-    async fn reconcile(
-        &self,
-        shard: ShardId,
-        records: &[OutcomeRecord],
-        mut applied: Vec<bool>,
-    ) -> Result<Vec<bool>, StoreError> {
-        if applied.iter().all(|applied| *applied) {
-            return Ok(applied);
-        }
-        let ids: Vec<MessageId> = records.iter().map(|record| record.id).collect();
-        let entries = self.store.messages().witnessed_entries(shard, &ids).await?;
-        let entries: HashMap<MessageId, MessageEntry> = entries.into_iter().map(|entry| (entry.id, entry)).collect();
-        for (record, applied) in records.iter().zip(&mut applied) {
-            let attempt = record.attempt - u32::from(record.refunded);
-            if let Some(entry) = entries.get(&record.id)
-                && entry.generation == record.generation
-                && entry.attempt == attempt
-                && entry.state == record.after.state()
-            {
-                *applied = true;
-            }
-        }
-        Ok(applied)
+/// Writes the outcomes of messages, and marks those that the store refuses as [`ClaimResult::Unrecorded`].
+async fn write_queued(
+    store: &Store,
+    lease: ShardLease,
+    batch: &mut [FinishedAttempt],
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let is_repetition = batch.iter().any(|finished| finished.may_be_recorded);
+    let mut records = Vec::with_capacity(batch.len());
+    for finished in &mut *batch {
+        records.push(finished.record.clone());
+        finished.may_be_recorded = true;
     }
+    let applied = store.messages().record_outcomes(lease, records, now).await?;
+    assert_eq!(applied.len(), batch.len(), "expected one result per outcome");
+    let mut rows = Vec::new();
+    if is_repetition && applied.contains(&false) {
+        let ids: Vec<MessageId> = batch.iter().map(|finished| finished.record.id).collect();
+        rows = store.messages().witnessed_entries(lease.shard, &ids).await?;
+    }
+    for (finished, is_applied) in batch.iter_mut().zip(applied) {
+        if !is_applied && !rows.iter().any(|row| shows_outcome(row, &finished.record)) {
+            finished.claim_result = ClaimResult::Unrecorded;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `true` if `row` is what recording `outcome` would have left.
+fn shows_outcome(row: &MessageEntry, outcome: &OutcomeRecord) -> bool {
+    row.id == outcome.id
+        && row.generation == outcome.generation
+        && row.attempt == outcome.attempt - u32::from(outcome.refunded)
+        && row.state == outcome.after.state()
 }

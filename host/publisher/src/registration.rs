@@ -16,8 +16,8 @@ use forebay_tenants::{Access, CredentialId, TenantError, Tenants};
 
 use super::attempt_result::AttemptReport;
 
-/// A provider shows its secret only once, so saving it is tried for a minute.
-const SAVE_ATTEMPTS_MAX: u32 = 60;
+/// A provider shows its secret only once, so saving it is tried for longer than an outage of an hour.
+const SAVE_ATTEMPTS_MAX: u32 = 4_000;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// What the flow sees in place of the provider's secret.
 const MASK: &str = "********";

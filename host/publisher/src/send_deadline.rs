@@ -1,8 +1,8 @@
-//! The final lease and expiry check before a request is written.
+//! The final heartbeat and expiry check before a request is written.
 //!
-//! The store fences admission, but payload loading, DNS and connecting come afterwards. An owner that stalls there
-//! beyond its lease must not send: the next owner has marked the attempt uncertain, and an operator may have cancelled
-//! the message since. A message that expired during the stall must not be sent either.
+//! The store fences admission, but payload loading, DNS and connecting come afterwards. A host that stalls there beyond
+//! its heartbeat must not send: the next owner has marked the attempt uncertain, and an operator may have cancelled the
+//! message since. A message that expired during the stall must not be sent either.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -18,9 +18,9 @@ use hyper::body::{Body, Frame, SizeHint};
 
 use super::upload::UploadBody;
 
-/// The earlier of a shard's lease deadline and a message's expiry, measured by [`Clock::monotonic`].
+/// The earlier of the end of the host's heartbeat and a message's expiry, measured by [`Clock::monotonic`].
 ///
-/// Renewals extend the lease, so its deadline is read again on every check.
+/// Each heartbeat extends the deadline, so that is read again on every check.
 #[derive(Clone)]
 pub struct SendDeadline {
     lease_deadline: Arc<dyn Fn() -> Duration + Send + Sync>,
@@ -32,7 +32,7 @@ pub struct SendDeadline {
 /// Reason why a message may no longer be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DeadlineExceeded {
-    /// The shard's lease may have expired.
+    /// The host's heartbeat may have expired, and with it its leases.
     #[error("shard lease expired before the request was sent")]
     Lease,
     /// The message may have expired.

@@ -1,25 +1,33 @@
-//! Bounded retries with backoff for transient store errors.
+//! Retries with backoff for transient store errors.
 
 use std::time::Duration;
 
-use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::retry::Backoff;
 use forebay_platform::env;
-use forebay_store::{ShardId, StoreError};
+use forebay_store::{Store, StoreError};
 
+const DELAY_INITIAL: Duration = Duration::from_millis(50);
+/// This is also how long an operation may lag behind the database's return.
+const DELAY_MAX: Duration = Duration::from_secs(1);
 /// About six seconds in total: enough to outlast lock contention or a full queue without stalling the shard for long.
-const STORE_RETRY: RetryPolicy =
-    RetryPolicy { initial: Duration::from_millis(50), max: Duration::from_secs(2), failures_max: 9 };
+const BRIEF_RETRIES_MAX: u32 = 9;
 
 /// Retry state of one store operation.
-pub(super) struct StoreRetry {
-    shard: ShardId,
-    failures: u32,
+pub(super) struct StoreRetry<'a> {
+    store: &'a Store,
+    backoff: Backoff,
+    retries_left: u32,
 }
 
-impl StoreRetry {
-    /// Creates the retry state. `shard` seeds the jitter.
-    pub(super) fn new(shard: ShardId) -> Self {
-        Self { shard, failures: 0 }
+impl<'a> StoreRetry<'a> {
+    /// For an operation that can be given up without harm.
+    pub(super) fn brief(store: &'a Store) -> Self {
+        Self { retries_left: BRIEF_RETRIES_MAX, ..Self::until_closed(store) }
+    }
+
+    /// For an operation without which an attempt would be left uncertain (TL-16).
+    pub(super) fn until_closed(store: &'a Store) -> Self {
+        Self { store, backoff: Backoff::new(DELAY_INITIAL, DELAY_MAX), retries_left: u32::MAX }
     }
 
     /// Sleeps until the next retry. Returns `false` immediately if `error` is permanent or retries are exhausted.
@@ -28,13 +36,11 @@ impl StoreRetry {
             StoreError::Busy { .. } | StoreError::Unavailable(_) | StoreError::Unknown(_) => {}
             StoreError::Rejected(_) | StoreError::Unstorable(_) | StoreError::InvalidState(_) => return false,
         }
-        self.failures += 1;
-        match STORE_RETRY.delay_after(self.failures, &self.shard.0.to_be_bytes()) {
-            Some(delay) => {
-                env::sleep(delay).await;
-                true
-            }
-            None => false,
+        if self.retries_left == 0 || self.store.is_closed() {
+            return false;
         }
+        self.retries_left -= 1;
+        env::sleep(self.backoff.next_delay()).await;
+        true
     }
 }

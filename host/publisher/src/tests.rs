@@ -229,7 +229,7 @@ async fn cancelled_or_rescheduled_message_is_not_sent() {
 
 // TL-4, TL-7
 #[tokio::test]
-async fn fenced_owner_cannot_send_or_record() {
+async fn former_owner_admits_nothing_but_records_what_it_has_sent() {
     let (mut sink, permits) = held_sink("200 OK").await;
     let fixture = Fixture::new(&sink).await;
     let batch = fixture.emit(2).await;
@@ -243,8 +243,8 @@ async fn fenced_owner_cannot_send_or_record() {
     assert_eq!(fenced.recv().await.unwrap().result, ClaimResult::Fenced);
 
     permits.add_permits(1);
-    assert_eq!(in_flight.recv().await.unwrap().result, ClaimResult::Unrecorded);
-    assert_eq!(fixture.state(batch[0].id).await, MessageState::Publishing, "left for the next owner");
+    assert_eq!(after(in_flight.recv().await.unwrap().result), AfterAttempt::Published);
+    assert_eq!(fixture.state(batch[0].id).await, MessageState::Published);
     assert!(sink.received.try_recv().is_err(), "the second message must not be sent");
 }
 
@@ -390,7 +390,7 @@ async fn run_with_faults(seed: u64) {
         let is_consistent = match settlements[&message.id] {
             ClaimResult::Outcome { after, .. } => state == after.state(),
             ClaimResult::Stale => state == MessageState::Cancelled,
-            ClaimResult::Unrecorded => state == MessageState::Publishing,
+            ClaimResult::Unrecorded => false,
             ClaimResult::Fenced
             | ClaimResult::MaybeExpired
             | ClaimResult::NotAdmitted

@@ -3,10 +3,10 @@
 //! ```text
 //!  start   data directory ─> listeners ─> store ─> admin ─> secrets ─> guests ─> destinations ─> publisher ─> timeline ─>
 //!          supervisor ─> intake ─> retention
-//!  stop    intake ─> retention ─> supervisor ─> timeline ─> publisher ─> admin ─> store
+//!  stop    shards ─> intake ─> retention ─> supervisor ─> requests in flight ─> admin ─> store
 //! ```
 //!
-//! Intake opens after the pipeline behind it and closes first, so that admitted webhooks can be processed. The admin
+//! Intake opens after the pipeline behind it and closes early, so that admitted webhooks can be processed. The admin
 //! listener opens early and closes late, so that a stuck startup or shutdown can be diagnosed.
 //!
 //! If the database goes back in time, `restart` replaces everything from the store onwards.

@@ -34,6 +34,9 @@ use super::checks::repeated::RepeatedChecks;
 use super::descriptors::ConnectionLimits;
 use super::{Launcher, StartError, checks, options};
 
+/// A stopping host serves its shards for at most this part of the shutdown timeout, while the others prepare to take them.
+const NOTICE_DIVISOR: u32 = 10;
+
 /// Handle to a running host. Created once the store is open; other components are added as they start.
 pub struct RunningApp {
     /// Keeps the listening sockets open across a restart of the components.
@@ -386,7 +389,7 @@ impl RunningApp {
         let credentials = self.started_credentials();
         credentials.iter().for_each(|credentials| credentials.stop_refreshing());
         let step = watch::Sender::new("starting shutdown");
-        let result = tokio::time::timeout(timeout, self.stop_in_order(&step)).await;
+        let result = tokio::time::timeout(timeout, self.stop_in_order(timeout, &step)).await;
         // Unlike any other work, a token request cannot be reclaimed: its answer may hold the only refresh token.
         if let Some(credentials) = credentials {
             credentials.finish_requests().await;
@@ -413,20 +416,29 @@ impl RunningApp {
         self.store.close().await;
         drop(env::spawn("abandoned components", async move {
             let step = watch::Sender::new("starting shutdown");
-            let _ = tokio::time::timeout(timeout, self.stop_in_order(&step)).await;
+            let _ = tokio::time::timeout(timeout, self.stop_in_order(timeout, &step)).await;
         }));
     }
 
-    async fn stop_in_order(&mut self, step: &watch::Sender<&'static str>) {
+    async fn stop_in_order(&mut self, timeout: Duration, step: &watch::Sender<&'static str>) {
         self.launcher = None;
         self.stage.send_replace(Stage::Stopping);
         self.started.operational_events = None;
         self.started.watchdog = None;
         self.started.checks = None;
+        // The shards stop as early as possible, because a request that begins later has less of the timeout left.
+        let (timeline, mut shards) = self.started.timeline.take().unzip();
+        if let Some(notice_period) = timeline.as_ref().and_then(Timeline::give_notice) {
+            step.send_replace("handing over shards");
+            env::sleep(notice_period.min(timeout / NOTICE_DIVISOR)).await;
+            drop(shards.take());
+        }
         if let Some(intake) = self.started.intake.take() {
             step.send_replace("draining intake requests");
             intake.shutdown().await;
         }
+        // The only host has kept them for the flows that had yet to answer their webhooks.
+        drop(shards);
         if let Some(retention) = self.started.retention.take() {
             step.send_replace("stopping retention");
             retention.shutdown().await;
@@ -435,10 +447,10 @@ impl RunningApp {
             step.send_replace("finishing executions");
             supervisor.drain().await;
         }
-        if let Some((timeline, stop)) = self.started.timeline.take() {
+        if let Some(timeline) = timeline {
             step.send_replace("settling claimed messages");
-            drop(stop);
             timeline.stopped().await;
+            timeline.drained().await;
         }
         self.started.destinations = None;
         if let Some(publisher) = self.started.publisher.take() {

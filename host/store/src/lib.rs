@@ -72,7 +72,7 @@ pub use delivery::sharding::ShardId;
 pub use delivery::shards::checkpoints::CheckpointRow;
 pub use delivery::shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX};
 pub use delivery::shards::gates::{Backoff, GateChange, GateOrigin};
-pub use delivery::shards::hosts::{BlockedLane, HOSTS_MAX, Heartbeat, Membership};
+pub use delivery::shards::hosts::{BlockedLane, HOSTS_MAX, Heartbeat, Membership, Presence};
 pub use delivery::shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use delivery::shards::{ShardLease, ShardRow};
 pub use error::StoreError;
@@ -375,6 +375,11 @@ impl Store {
             self.guard.save();
         }
         self.writer.close().await;
+    }
+
+    /// Returns `true` if no write will succeed again, because the store is closed or its database has gone back in time.
+    pub fn is_closed(&self) -> bool {
+        self.writer.is_closed() || *self.guard.witness.is_rewound.borrow()
     }
 
     /// Returns and resets the read pool's wait statistics. Intended for a single consumer.

@@ -32,7 +32,7 @@ use super::{
     LeaseClock, NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreOptions,
     TENANT_KIND, TenantShares, TransactionTimeouts, Webhook,
 };
-use super::{Heartbeat, Membership, ShardLease, StoreError};
+use super::{Heartbeat, Membership, Presence, ShardLease, StoreError};
 use forebay_sql::read_pool::ReadConnection;
 
 /// Initial time of the manual clock.
@@ -436,24 +436,28 @@ pub struct ReadPoolGuard {
     _held: Vec<ReadConnection>,
 }
 
+/// Returns a heartbeat of [`LEASE`] from a host that has no shards.
+pub fn heartbeat(host: HostId, presence: Presence, now: Timestamp) -> Heartbeat {
+    Heartbeat {
+        host: Some((host, presence)),
+        epochs: vec![],
+        leases: vec![],
+        lease_duration: LEASE,
+        blocked: vec![],
+        now,
+    }
+}
+
 /// The parts of [`Shards::heartbeat`](crate::handles::Shards::heartbeat).
 impl Store {
     /// Marks `host` as live for `duration`.
     pub async fn list_host(&self, host: HostId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
-        self.shards()
-            .heartbeat(Heartbeat {
-                host: Some((host, duration)),
-                leases: vec![],
-                lease_duration: duration,
-                blocked: vec![],
-                now,
-            })
-            .await
+        self.shards().heartbeat(Heartbeat { lease_duration: duration, ..heartbeat(host, Presence::Serving, now) }).await
     }
 
     /// Removes `host` from the membership.
     pub async fn leave(&self, host: HostId, now: Timestamp) -> Result<(), StoreError> {
-        self.list_host(host, Duration::ZERO, now).await.map(drop)
+        self.shards().heartbeat(heartbeat(host, Presence::Gone, now)).await.map(drop)
     }
 
     /// Extends a lease. Returns `None` if it has been lost.
@@ -465,7 +469,14 @@ impl Store {
     ) -> Result<Option<ShardLease>, StoreError> {
         Ok(self
             .shards()
-            .heartbeat(Heartbeat { host: None, leases: vec![lease], lease_duration, blocked: vec![], now })
+            .heartbeat(Heartbeat {
+                host: None,
+                epochs: vec![],
+                leases: vec![lease],
+                lease_duration,
+                blocked: vec![],
+                now,
+            })
             .await?
             .renewed[0])
     }

@@ -10,8 +10,7 @@
 //! and use exponential backoff.
 //!
 //! Invariant: a shard has at most one actor. The replacement starts on the same thread, after the panicked actor has
-//! unwound, its tasks have exited and its claims have settled. By then the index is closed and nothing runs under the
-//! old epoch.
+//! unwound and its tasks have exited. By then the index is closed. It inherits the attempts that are still in flight.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
@@ -93,7 +92,7 @@ impl Actor {
             if delay.is_some() { FaultRecovery::RestartAt(restart_at) } else { FaultRecovery::Down },
         );
         if let Some(lease) = shard.resources.lease() {
-            // Recall claims that have not started admission instead of waiting for them.
+            // Leave the claims that have not started admission to the next session.
             publisher.recall(lease, |_| true);
         }
         // Not cancellable: shutdown guarantees that the index is closed.

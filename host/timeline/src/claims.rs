@@ -7,13 +7,16 @@
 //! A claim is *active* until the publisher settles it, regardless of feed updates. It is *unresolved* if it settled
 //! without a known outcome. It is *superseded* once the feed delivers a newer row for the message, in which case its
 //! settlement no longer affects the message's index entry. A [`direct`] claim has no index entry at all.
+//!
+//! An *inherited* claim is an unresolved one that this session has not made. Its request may still be in flight, on this
+//! host or another, so it counts against its lane's limits. It takes nothing from the shard's, which other lanes share.
 
 mod direct;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use forebay_core::lanes::{AttemptHealth, Load, Offer, Permit, Pick, Turn, message_cost};
+use forebay_core::lanes::{AttemptHealth, InheritedPermit, Load, Offer, Permit, Pick, Turn, message_cost};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
@@ -51,6 +54,8 @@ enum ClaimState {
     Active(Option<Permit>),
     /// The claim settled without a known outcome.
     Unresolved,
+    /// The attempt was found in the store or in the index.
+    Inherited(InheritedPermit),
 }
 
 /// The claim of a step that has no message. It is active for as long as it exists.
@@ -84,6 +89,8 @@ pub(super) struct Claims {
     direct: HashMap<MessageId, DirectClaim>,
     /// Number of unresolved claims.
     unresolved: usize,
+    /// How many of those are inherited.
+    inherited: usize,
     /// Last key returned by `next_unresolved`.
     resolve_cursor: Option<ClaimKey>,
     /// Bound on all claims, including the overdraft.
@@ -150,6 +157,7 @@ impl Claims {
             claims: HashMap::new(),
             direct: HashMap::new(),
             unresolved: 0,
+            inherited: 0,
             resolve_cursor: None,
             max: max * OVERDRAFT_MAX,
             limit: max,
@@ -157,28 +165,38 @@ impl Claims {
     }
 
     /// Returns the number of claims that the publisher has not settled yet.
+    #[cfg(test)]
     pub(super) fn active_count(&self) -> usize {
         self.len() - self.unresolved
     }
 
-    /// Returns the number of claims that settled without a known outcome.
+    /// Returns the number of claims whose outcome has to be looked up in the store.
     pub(super) fn unresolved(&self) -> usize {
         self.unresolved
     }
 
-    /// Returns the claim time of the oldest unresolved claim.
-    pub(super) fn oldest_unresolved(&self) -> Option<Timestamp> {
-        if self.unresolved == 0 {
-            return None;
-        }
-        self.claims.values().filter(|claim| !claim.is_active()).map(|claim| claim.claimed_at).min()
+    /// Returns the number of inherited claims.
+    pub(super) fn inherited(&self) -> usize {
+        self.inherited
     }
 
-    /// Returns the message and the lane of each active claim.
-    pub(super) fn active(&self) -> HashSet<(MessageId, LaneNumber)> {
-        let queued = self.claims.values().filter(|claim| claim.is_active());
-        let direct = self.direct.iter().map(|(id, claim)| (*id, claim.lane));
-        queued.map(|claim| (claim.entry.id, claim.entry.lane)).chain(direct).collect()
+    /// Returns the number of this session's own claims that settled without a known outcome.
+    pub(super) fn unrecorded(&self) -> usize {
+        self.unresolved - self.inherited
+    }
+
+    /// Returns the claim time of the oldest of those.
+    pub(super) fn oldest_unrecorded(&self) -> Option<Timestamp> {
+        if self.unrecorded() == 0 {
+            return None;
+        }
+        let unrecorded = self.claims.values().filter(|claim| matches!(claim.state, ClaimState::Unresolved));
+        unrecorded.map(|claim| claim.claimed_at).min()
+    }
+
+    /// Returns the messages that have an active claim.
+    pub(super) fn active(&self) -> HashSet<MessageId> {
+        self.claims.values().filter(|claim| claim.is_active()).map(|claim| claim.entry.id).collect()
     }
 
     /// Returns the lane of each active claim that was made before `time`.
@@ -210,10 +228,10 @@ impl Claims {
 
     /// Returns `true` if another claim fits on top of `pending` uncommitted ones.
     pub(super) fn has_capacity(&self, pending: usize) -> bool {
-        self.limit > 0 && self.len() + pending < self.max
+        self.limit > 0 && self.len() - self.inherited + pending < self.max
     }
 
-    /// Loads the claims that previous owners left in the index, as unresolved. Their lanes must be registered.
+    /// Loads the claims that previous owners left in the index. Their lanes must be registered.
     pub(super) fn inherit(&mut self, index: &mut Index, schedule: &mut Schedule) -> Result<(), IndexError> {
         let in_flight = index.in_flight()?;
         let mut batch = index.begin();
@@ -221,7 +239,7 @@ impl Claims {
             match batch.entry(key.id)? {
                 Some(entry) if entry.claim_key() == key => {
                     batch.mark_dirty(entry.lane);
-                    self.insert_unresolved(schedule, entry, epoch);
+                    self.insert_inherited(schedule, entry, epoch);
                 }
                 // A superseded claim was never admitted, so there is nothing to resolve.
                 Some(_) | None => batch.delete_claim(epoch, key),
@@ -240,21 +258,21 @@ impl Claims {
         entry: &Entry,
     ) -> Result<(), IndexError> {
         batch.adopt_admitted(entry)?;
-        self.insert_unresolved(schedule, Entry { state: values::EntryState::Queued, ..*entry }, batch.epoch());
+        self.insert_inherited(schedule, Entry { state: values::EntryState::Queued, ..*entry }, batch.epoch());
         Ok(())
     }
 
-    fn insert_unresolved(&mut self, schedule: &mut Schedule, entry: Entry, epoch: u64) {
-        schedule.inherit(entry.lane);
-        let claim = Claim::new(entry, epoch, entry.eligible_at, ClaimState::Unresolved);
+    fn insert_inherited(&mut self, schedule: &mut Schedule, entry: Entry, epoch: u64) {
+        let claim = Claim::new(entry, epoch, entry.eligible_at, ClaimState::Inherited(schedule.inherit(&entry)));
         self.claims.insert(entry.claim_key(), claim);
+        self.inherited += 1;
         self.unresolved += 1;
     }
 
     /// Applies a feed row idempotently. `lane` is `None` if the message does not belong in a queue.
     ///
-    /// A row that is `publishing` without a claim becomes an unresolved one, because the feed will not deliver the
-    /// attempt's outcome. A host that has not noticed the loss of its lease reads such rows (TL-13).
+    /// A row that is `publishing` without a claim is inherited, because the feed will not deliver the attempt's outcome.
+    /// It may even be that of a later owner, if this host has not noticed the loss of its lease (TL-13).
     pub(super) fn apply(
         &mut self,
         batch: &mut IndexBatch<'_>,
@@ -287,7 +305,7 @@ impl Claims {
                 batch.schedule(&entry);
             } else if !self.contains(&entry.claim_key()) {
                 batch.insert_claimed(&entry);
-                self.insert_unresolved(schedule, entry, batch.epoch());
+                self.insert_inherited(schedule, entry, batch.epoch());
             }
         }
         Ok(())
@@ -363,7 +381,7 @@ impl Claims {
         now: Timestamp,
         summary: &mut SettlementSummary,
     ) -> Option<(LaneNumber, Option<Permit>)> {
-        let claim = self.claims.get_mut(&key)?;
+        let claim = self.claims.get_mut(&key).filter(|claim| claim.is_active())?;
         let Claim { entry, superseded, .. } = *claim;
         let ClaimState::Active(permit) = std::mem::replace(&mut claim.state, ClaimState::Unresolved) else {
             return None;
@@ -439,7 +457,12 @@ impl Claims {
 
     /// Removes a claim that is no longer active and, unless it is superseded, applies `disposition` to its message.
     fn finish(&mut self, batch: &mut IndexBatch<'_>, schedule: &mut Schedule, key: ClaimKey, disposition: Disposition) {
-        let Claim { entry, epoch, superseded, .. } = self.claims.remove(&key).expect("the caller has found the claim");
+        let Claim { entry, epoch, superseded, state, .. } =
+            self.claims.remove(&key).expect("the caller has found the claim");
+        if let ClaimState::Inherited(permit) = state {
+            self.inherited -= 1;
+            schedule.release_inherited(entry.lane, permit);
+        }
         self.unresolved -= 1;
         schedule.finish_claim(entry.lane);
         batch.mark_dirty(entry.lane);

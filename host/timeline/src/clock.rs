@@ -17,6 +17,7 @@
 //!   latest   = sample.latest   + elapsed + divergence       divergence = elapsed x DRIFT
 //! ```
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use forebay_core::clock::WallTime;
@@ -202,6 +203,22 @@ impl TrustedClock {
     pub(super) fn estimate_interval(&mut self) -> Interval {
         let now = self.estimate();
         Interval { earliest: now, latest: now, at: self.monotonic(), step_ms: self.step_ms }
+    }
+
+    /// Follows the database's clock for as long as it is polled, so that a shard that moves here need not wait for
+    /// [`STABILIZATION`].
+    pub(super) async fn warm_up(&mut self) -> Infallible {
+        while let TimeSource::Database(samples) = &mut self.source
+            && samples.changed().await.is_ok()
+        {
+            let sample = *samples.borrow_and_update();
+            if let Some(sample) = sample {
+                self.observe(sample);
+                // Nothing has been computed from the earlier times yet.
+                self.peak = sample.0.earliest;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Returns `true` if the clock is trusted, without taking a new sample.

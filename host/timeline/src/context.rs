@@ -20,6 +20,7 @@ use super::capacity::ResourceFloors;
 use super::checkpoint::{CheckpointOptions, Checkpoints};
 use super::clock::{self, TimeSource};
 use super::database::MemoryBudget;
+use super::epochs::Epochs;
 use super::evidence::ServiceEvidence;
 use super::feed;
 use super::gates::{self, Gates};
@@ -74,6 +75,7 @@ pub(super) struct ShardContext {
     pub backoffs: Arc<BackoffWriter>,
     pub placement: Placement,
     pub renewals: Arc<Renewals>,
+    pub epochs: Arc<Epochs>,
     /// Per-shard work class budgets.
     pub work: WorkPlan,
     /// Cancelled on host shutdown.

@@ -195,6 +195,7 @@ mod tests {
             state: MessageState::Scheduled,
             generation: 1,
             attempt: 0,
+            admitted_epoch: 0,
             due_at: now,
             eligible_at: now,
             expire_at: None,

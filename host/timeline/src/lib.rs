@@ -18,8 +18,8 @@
 //! Invariants:
 //! - The index is derived from SQL, so deleting it loses nothing. A corrupt index is quarantined and rebuilt.
 //! - An index restored from disk or from a checkpoint catches up with SQL before anything is claimed from it.
-//! - A shard has one owner. Claims are admitted under the owner's lease epoch, so an owner that has lost its lease can
-//!   neither publish nor record outcomes.
+//! - A shard has one owner. Claims are admitted under the owner's lease epoch, so an owner that has lost its lease admits
+//!   nothing. An attempt that it has admitted stays its own for as long as its heartbeat lasts (`epochs`).
 //! - No message is published before it is due, allowing for clock uncertainty.
 //! - Memory use depends on the number of lanes and claims, not on the number of queued messages.
 //!
@@ -35,6 +35,7 @@ mod clock;
 mod context;
 mod database;
 mod directory;
+mod epochs;
 mod evidence;
 mod feed;
 mod frame;
@@ -111,6 +112,8 @@ pub struct Timeline {
     reports: Arc<LaneReports>,
     pressure: watch::Receiver<ResourcePressure>,
     lease: Duration,
+    placement: Placement,
+    leaving: CancellationToken,
     store: Store,
 }
 
@@ -185,12 +188,15 @@ impl Timeline {
             feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
             wake: wake_rx.clone(),
         };
+        let leaving = stop.child_token();
         let heartbeat = HostHeartbeat {
             store: store.clone(),
             env: env.clone(),
             host_id,
             ttl: options.lease,
             renewals: Arc::default(),
+            epochs: Arc::default(),
+            leaving: leaving.clone(),
             reports: Arc::clone(&reports),
             wake: wake_rx,
         };
@@ -207,6 +213,7 @@ impl Timeline {
             reports: Arc::clone(&reports),
             time: context::time_source(&store, &stop),
             renewals: Arc::clone(&heartbeat.renewals),
+            epochs: Arc::clone(&heartbeat.epochs),
             placement: Placement::start(heartbeat, &stop),
             options: options.clone(),
             host_id,
@@ -227,7 +234,18 @@ impl Timeline {
             shards.push(ShardHandle { status, done });
         }
         let store = ctx.store.clone();
-        Ok(Self { shards: shards.into(), destinations, wake, evidence, reports, pressure, lease: options.lease, store })
+        Ok(Self {
+            shards: shards.into(),
+            destinations,
+            wake,
+            evidence,
+            reports,
+            pressure,
+            lease: options.lease,
+            placement: ctx.placement.clone(),
+            leaving,
+            store,
+        })
     }
 
     /// Returns the lanes from which runs get permits for their new steps.
@@ -356,7 +374,20 @@ impl Timeline {
         }
     }
 
-    /// Waits until every actor has drained its claims, flushed its index and released its lease.
+    /// Asks the other hosts to take this one's shards. Returns for how long it should still serve them, or `None` if
+    /// there are no other hosts.
+    pub fn give_notice(&self) -> Option<Duration> {
+        self.leaving.cancel();
+        let has_peers = self.store.shards().subscribe_hosts().borrow().len() > 1;
+        has_peers.then(|| placement::notice_period(self.lease))
+    }
+
+    /// Waits until the attempts of a stopped timeline have their outcomes, and it has written its last heartbeat.
+    pub async fn drained(&self) {
+        self.placement.clone().ended().await;
+    }
+
+    /// Waits until every actor has flushed its index and released its lease. Attempts may still be in flight.
     pub async fn stopped(&self) {
         for shard in self.shards.iter() {
             let mut done = shard.done.clone();

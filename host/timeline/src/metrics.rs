@@ -29,6 +29,7 @@ const OLDEST_UNRESOLVED: &str = "forebay_timeline_oldest_unresolved_seconds";
 const CLOCK_UNTRUSTED: &str = "forebay_timeline_clock_untrusted";
 const AT_CAPACITY: &str = "forebay_timeline_at_capacity";
 const UNRESOLVED: &str = "forebay_timeline_unresolved";
+const INHERITED: &str = "forebay_timeline_inherited";
 const REBUILDS: &str = "forebay_timeline_rebuilds_total";
 const RESTORES: &str = "forebay_timeline_restores_total";
 const CHECKPOINTS: &str = "forebay_timeline_checkpoints_total";
@@ -62,6 +63,7 @@ pub fn describe() {
     describe_gauge!(CLOCK_UNTRUSTED, "1 while publishing is suspended because the clock is not trusted");
     describe_gauge!(AT_CAPACITY, "1 while the shard is at its claim limit or admissions are failing");
     describe_gauge!(UNRESOLVED, "Admitted messages whose outcome could not be recorded yet");
+    describe_gauge!(INHERITED, "Attempts of previous owners that have no outcome yet");
     describe_counter!(REBUILDS, "Local indexes that could not be reused, by reason");
     describe_counter!(RESTORES, "Indexes restored from a checkpoint or rebuilt from the store");
     describe_counter!(CHECKPOINTS, "Checkpoint attempts, by result");
@@ -96,6 +98,7 @@ pub(super) struct ShardMetrics {
     checkpoint_bytes: Gauge,
     at_capacity: Gauge,
     unresolved: Gauge,
+    inherited: Gauge,
     pressure: [Gauge; RESOURCE_COUNT],
     level0_files: Gauge,
     memtables: Gauge,
@@ -123,6 +126,7 @@ impl ShardMetrics {
             checkpoint_bytes: gauge!(CHECKPOINT_BYTES, "shard" => name()),
             at_capacity: gauge!(AT_CAPACITY, "shard" => name()),
             unresolved: gauge!(UNRESOLVED, "shard" => name()),
+            inherited: gauge!(INHERITED, "shard" => name()),
             pressure: Resource::ALL
                 .map(|resource| gauge!(PRESSURE, "shard" => name(), "resource" => resource.as_str())),
             level0_files: gauge!(LEVEL0_FILES, "shard" => name()),
@@ -232,7 +236,7 @@ impl ShardMetrics {
     pub(super) fn reset(&self) {
         self.applied_lag.set(0.0);
         self.set_clock_untrusted(false);
-        self.set_capacity(false, 0, Duration::ZERO);
+        self.set_capacity(false, 0, 0, Duration::ZERO);
         self.set_newest_checkpoint(None);
         self.set_pressure(&ResourcePressure::default(), &IndexStats::default());
         self.set_lane_totals(LaneTotals::default());
@@ -250,7 +254,8 @@ impl ShardMetrics {
     }
 
     /// Sets the capacity and unresolved claim gauges.
-    pub(super) fn set_capacity(&self, at_capacity: bool, unresolved: usize, oldest: Duration) {
+    pub(super) fn set_capacity(&self, at_capacity: bool, unresolved: usize, inherited: usize, oldest: Duration) {
+        self.inherited.set(inherited as f64);
         self.oldest_unresolved.set(oldest.as_secs_f64());
         self.at_capacity.set(f64::from(u8::from(at_capacity)));
         self.unresolved.set(unresolved as f64);

@@ -1,8 +1,10 @@
 //! Writes the heartbeats that renew this host's leases, and determines which shards are assigned to it.
 //!
 //! Hosts that share a database write periodic heartbeats, and each computes the same assignment from the set of live
-//! hosts. A host releases a reassigned shard once its claims have settled. On shutdown it deregisters before draining.
-//! Ownership is enforced by leases, so a stale assignment only causes delay.
+//! hosts. Ownership is enforced by leases, so a stale assignment only causes delay.
+//!
+//! A host releases a reassigned shard after a [`notice_period`], whatever is in flight. One that stops gives up all of its
+//! shards in the same way, and then keeps its heartbeat until its last attempt has an outcome.
 //!
 //! A host that cannot open a shard records a withdrawal, which every host takes into account. A host that has run out
 //! of disk space or file descriptors withdraws from all shards.
@@ -14,12 +16,13 @@ use std::time::Duration;
 use forebay_core::lanes::{self, PressureLevel, Resource, ResourcePressure};
 use forebay_core::model::ids::HostId;
 use forebay_platform::env::{self, Env};
-use forebay_store::{Heartbeat, Membership, ShardId, Store};
-use futures_util::future::{join_all, try_join_all};
+use forebay_store::{Heartbeat, Membership, Presence, ShardId, Store};
+use futures_util::future::try_join_all;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::renewals::{HeldLease, LeaseState, Renewals};
+use crate::epochs::Epochs;
+use crate::renewals::{HeldLease, LeaseState, Renewals, valid_until};
 use crate::reports::LaneReports;
 use crate::watchers::spawn_watcher;
 
@@ -34,6 +37,13 @@ const OUTAGE_FRACTION: f64 = 1.0 / 2.0;
 
 /// Interval at which a host that cannot deliver repeats its withdrawals. They last three times as long.
 const WITHDRAWAL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Returns for how long a host goes on serving a shard that it is giving away.
+///
+/// The next owner learns of the change with its own next heartbeat, and nobody would serve the shard until then.
+pub(super) fn notice_period(lease: Duration) -> Duration {
+    lease.mul_f64(HEARTBEAT_FRACTION)
+}
 
 /// A cloneable view of the shards assigned to this host.
 #[derive(Clone)]
@@ -52,6 +62,9 @@ pub(super) struct HostHeartbeat {
     pub host_id: HostId,
     pub ttl: Duration,
     pub renewals: Arc<Renewals>,
+    pub epochs: Arc<Epochs>,
+    /// Cancelled when the host is about to stop, or has been told to.
+    pub leaving: CancellationToken,
     pub reports: Arc<LaneReports>,
     /// Notified when the clock may have advanced.
     pub wake: watch::Receiver<u64>,
@@ -86,6 +99,11 @@ impl Placement {
         }
     }
 
+    /// Waits until the host has written its last heartbeat.
+    pub(super) async fn ended(mut self) {
+        while self.shards.changed().await.is_ok() {}
+    }
+
     /// Waits until the assignment may have changed.
     pub(super) async fn changed(&mut self) {
         if self.shards.changed().await.is_err() {
@@ -95,8 +113,7 @@ impl Placement {
 }
 
 /// Keeps a database outage from moving shards. All heartbeats expire during one, and the first host to return would
-/// otherwise take the shards of the others, and with them their attempts in flight. A step of the database's clock has
-/// the same effect, and so has its end.
+/// otherwise take the shards of the others. A step of the database's clock has the same effect, and so has its end.
 #[derive(Default)]
 struct OutageGrace {
     last_heartbeat: Option<Duration>,
@@ -155,30 +172,49 @@ impl HostHeartbeat {
         }
     }
 
-    /// Runs until `stop` is cancelled and the shards have drained.
+    /// Runs until `stop` is cancelled and the host has no live epoch.
     async fn run(mut self, assignment_tx: watch::Sender<AssignedShards>, stop: CancellationToken) {
         let mut outage = OutageGrace::default();
         let mut is_failing = false;
         loop {
-            let is_leaving = stop.is_cancelled();
+            let is_stopping = stop.is_cancelled();
+            let is_leaving = self.leaving.is_cancelled();
             let requested_at = self.env.clock.monotonic();
             let (leases, holders) = self.renewals.wanted();
-            let live_for = if is_leaving { Duration::ZERO } else { self.ttl };
-            let host = self.store.is_shared().then_some((self.host_id, live_for));
+            let epochs = self.epochs.own();
+            let presence = match (is_leaving, is_stopping && epochs.is_empty()) {
+                (_, true) => Presence::Gone,
+                (true, false) => Presence::Leaving,
+                (false, false) => Presence::Serving,
+            };
+            let host = self.store.is_shared().then_some((self.host_id, presence));
             let result = if host.is_none() && leases.is_empty() {
                 Ok(Membership::default())
             } else {
                 let blocked = self.reports.blocked_lanes();
-                let heartbeat = Heartbeat { host, leases, lease_duration: self.ttl, blocked, now: self.env.now() };
+                let heartbeat = Heartbeat {
+                    host,
+                    epochs: epochs.clone(),
+                    leases,
+                    lease_duration: self.ttl,
+                    blocked,
+                    now: self.env.now(),
+                };
                 self.store.shards().heartbeat(heartbeat).await
             };
+            if presence == Presence::Gone || (is_stopping && self.store.is_closed()) {
+                return;
+            }
             let was_failing = std::mem::replace(&mut is_failing, result.is_err());
             let now = self.env.clock.monotonic();
             let after = |fraction| requested_at + self.ttl.mul_f64(fraction);
             let (earliest, latest) = match result {
                 Ok(hosts) => {
+                    let deadline = valid_until(requested_at, self.ttl);
+                    // A session relies on this as soon as it sees its lease renewed.
+                    self.epochs.record_heartbeat(&epochs, &hosts, deadline, now);
                     for (holder, lease) in holders.iter().zip(&hosts.renewed) {
-                        let held = lease.map(|lease| HeldLease::new(lease, self.ttl, requested_at));
+                        let held = lease.map(|lease| HeldLease { lease, deadline });
                         holder.send_replace(held.map_or(LeaseState::Lost, LeaseState::Held));
                     }
                     let grace = self.ttl.mul_f64(OUTAGE_FRACTION);
@@ -202,8 +238,9 @@ impl HostHeartbeat {
                 let now = self.env.clock.monotonic();
                 tokio::select! {
                     biased;
-                    _ = join_all(holders.iter().map(watch::Sender::closed)), if is_leaving => return,
-                    () = stop.cancelled(), if !is_leaving => break,
+                    () = stop.cancelled(), if !is_stopping => break,
+                    () = self.leaving.cancelled(), if !is_leaving => break,
+                    () = self.epochs.ended.notified() => break,
                     () = self.renewals.heartbeat_now.notified() => break,
                     () = self.store.pause_between(earliest.saturating_sub(now), latest.saturating_sub(now)) => {}
                     Ok(()) = self.wake.changed() => {}

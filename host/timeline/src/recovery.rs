@@ -1,4 +1,4 @@
-//! Recovers attempts that were admitted but have no recorded outcome, for example after a crash.
+//! Recovers attempts that were admitted but whose outcome no host will record, for example after a crash.
 //!
 //! Such an attempt may or may not have reached its destination, so the destination's uncertain policy applies. The
 //! result is recorded in SQL before the index is updated.
@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use forebay_core::model::destination::{Destinations, delivery_policy};
-use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, Outcome, UncertainPolicy, after_attempt};
+use forebay_core::model::message::{AfterAttempt, MessageEntry, Outcome, UncertainPolicy, after_attempt};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_store::{OutcomeRecord, ShardLease, Store, StoreError};
@@ -25,33 +25,40 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Placeholder for unknown destinations. Never applied, because their messages wait for an operator.
 const NO_RETRY: RetryPolicy = RetryPolicy { initial: Duration::ZERO, max: Duration::ZERO, failures_max: 1 };
 
-/// Records an outcome for each `publishing` row and returns the updated rows.
+/// Records an outcome for each of the `publishing` `rows` of the lease's shard, and updates them.
 ///
-/// A row whose outcome the store rejects is returned unchanged. `now` must come from a trusted clock, or a delivered
+/// A row stays as it is if its sender has recorded an outcome first. `now` must come from a trusted clock, or a delivered
 /// message could be marked as expired.
 pub(super) async fn recover_attempts(
     store: &Store,
     lease: ShardLease,
     destinations: &Destinations,
-    mut rows: Vec<MessageEntry>,
+    mut rows: Vec<&mut MessageEntry>,
     now: Interval,
-) -> Result<Vec<MessageEntry>, StoreError> {
-    let uncertain: Vec<_> = rows.iter_mut().filter(|row| row.state == MessageState::Publishing).collect();
-    if uncertain.is_empty() {
-        return Ok(rows);
-    }
-    let outcomes: Vec<_> = uncertain.iter().map(|row| outcome(row, destinations, now.latest)).collect();
-    let transitions: Vec<_> = outcomes.iter().map(|outcome| outcome.after).collect();
-    let recorded = store.messages().record_outcomes(lease, outcomes, now.latest).await?;
-    for ((row, transition), recorded) in uncertain.into_iter().zip(transitions).zip(recorded) {
-        if recorded {
-            row.state = transition.state();
-            if let AfterAttempt::RetryAt(eligible_at) = transition {
-                row.eligible_at = eligible_at;
+) -> Result<(), StoreError> {
+    rows.sort_by_key(|row| row.admitted_epoch);
+    for rows in rows.chunk_by_mut(|a, b| a.admitted_epoch == b.admitted_epoch) {
+        let epoch = rows[0].admitted_epoch;
+        tracing::info!(
+            shard = lease.shard.0,
+            epoch,
+            messages = rows.len(),
+            "recovering attempts without a recorded outcome"
+        );
+        let outcomes: Vec<_> = rows.iter().map(|row| outcome(row, destinations, now.latest)).collect();
+        let transitions: Vec<_> = outcomes.iter().map(|outcome| outcome.after).collect();
+        // Like the sender's own outcome, this one names the attempt's epoch, so it cannot end any later attempt.
+        let recorded = store.messages().record_outcomes(ShardLease { epoch, ..lease }, outcomes, now.latest).await?;
+        for ((row, transition), recorded) in rows.iter_mut().zip(transitions).zip(recorded) {
+            if recorded {
+                row.state = transition.state();
+                if let AfterAttempt::RetryAt(eligible_at) = transition {
+                    row.eligible_at = eligible_at;
+                }
             }
         }
     }
-    Ok(rows)
+    Ok(())
 }
 
 fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> OutcomeRecord {

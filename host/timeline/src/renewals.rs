@@ -29,15 +29,13 @@ pub(super) enum LeaseState {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HeldLease {
     pub lease: ShardLease,
-    /// Monotonic time after which the lease must not be used.
+    /// Monotonic time after which the lease must not be used. It is zero until a heartbeat has listed the epoch.
     pub deadline: Duration,
 }
 
-impl HeldLease {
-    /// Returns a lease of `duration` that was requested at the monotonic time `requested_at`.
-    pub(super) fn new(lease: ShardLease, duration: Duration, requested_at: Duration) -> Self {
-        Self { lease, deadline: requested_at + duration.mul_f64(VALID_FRACTION) }
-    }
+/// Returns the local deadline of a lease or heartbeat of `duration` that was requested at the monotonic time `requested_at`.
+pub(super) fn valid_until(requested_at: Duration, duration: Duration) -> Duration {
+    requested_at + duration.mul_f64(VALID_FRACTION)
 }
 
 /// The leases that the shards want renewed, each with the time at which that wish lapses.

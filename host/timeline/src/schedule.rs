@@ -23,8 +23,8 @@ pub(super) use changes::PendingChanges;
 pub(super) use doubt::Choice;
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, LimitReason, Load, MESSAGE_COST_MAX, Offer,
-    Permit, Pick, StreamSpec, Turn, TurnLimits, message_cost,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, InheritedPermit, LimitReason, Load,
+    MESSAGE_COST_MAX, Offer, Permit, Pick, StreamSpec, Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
@@ -199,9 +199,7 @@ impl Schedule {
 
     fn reason_if_reconciled(&self, number: LaneNumber, now: Timestamp) -> Option<BlockReason> {
         let endpoint = self.lane_endpoint(number);
-        let closed_reason = self.endpoints.is_closed(endpoint).then_some(BlockReason::Recovering);
-        let destination_reason =
-            closed_reason.or(self.endpoints.is_waiting_for_permit(endpoint).then_some(BlockReason::Capacity));
+        let destination_reason = self.endpoints.is_waiting_for_permit(endpoint).then_some(BlockReason::Capacity);
         let lane_reason = self.lanes[number].lane.block_reason(self.endpoints.endpoint(endpoint), now);
         [lane_reason, destination_reason].into_iter().flatten().min()
     }
@@ -390,9 +388,16 @@ impl Schedule {
         self.endpoints.update(*endpoint, now, |endpoint| lane.release(endpoint, permit, health, load, now));
     }
 
-    /// Accounts for a claim made by a previous owner.
-    pub(super) fn inherit(&mut self, number: LaneNumber) {
-        self.lanes[number].lane.inherit_claim();
+    /// Counts the claim of a previous owner against its lane's limits.
+    pub(super) fn inherit(&mut self, entry: &Entry) -> InheritedPermit {
+        let ScheduledLane { lane, endpoint, .. } = &mut self.lanes[entry.lane];
+        lane.inherit_claim(self.endpoints.endpoint_mut(*endpoint), entry.bytes)
+    }
+
+    /// Undoes [`Self::inherit`], except that the message remains claimed.
+    pub(super) fn release_inherited(&mut self, number: LaneNumber, permit: InheritedPermit) {
+        let ScheduledLane { lane, endpoint, .. } = &mut self.lanes[number];
+        lane.release_inherited(self.endpoints.endpoint_mut(*endpoint), permit);
     }
 
     /// Accounts for the end of a claim.

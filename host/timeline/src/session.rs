@@ -41,7 +41,6 @@ use forebay_api::{RestoredFrom, ShardPressure, ShardView, WorkWait};
 use forebay_core::lanes::{Amount, BlockReason, WorkClass, WorkScheduler};
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_core::model::step::TIMEOUT_MAX;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::ShardLease;
@@ -66,17 +65,9 @@ use super::context::ShardContext;
 use super::database::IndexError;
 use super::index::Index;
 use super::metrics::ShardMetrics;
-use super::recovery;
 use super::request::{Audit, REQUESTS_MAX, ShardRequest};
 use super::status::{BackpressureStatus, Repair, ShardStatus};
 use forebay_publisher::{ClaimedMessage, DIRECT_STEPS_MAX, Settlement};
-
-/// Attempt duration after which a destination counts as slow.
-const SLOW_AFTER: Duration = Duration::from_millis(500);
-/// Maximum wait for claims to settle at the end of a session. The next owner recovers the rest.
-pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Shorter drain timeout after losing the lease, when the store may reject outcomes anyway.
-const FENCED_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An opened index and its source.
 pub(super) struct RestoredIndex {
@@ -140,12 +131,12 @@ impl<'s> Session<'s> {
     pub(super) fn new(
         SessionDeps { ctx, status, metrics }: SessionDeps<'s>,
         lease: SessionLease,
+        mut clock: TrustedClock,
         config: LiveConfig,
         restored: RestoredIndex,
         checkpointer: Checkpointer,
         inbox: Inbox,
     ) -> Result<Self, IndexError> {
-        let mut clock = TrustedClock::new(ctx.env.clone(), ctx.time.clone(), ctx.options.clock_uncertainty_max);
         let queues = Queues::load(restored.index, &ctx.options, config.destinations(), clock.estimate())?;
         let shard = lease.lease().shard;
         let claimer = Claimer::new(shard, ctx, metrics, inbox.settlement_tx.clone());
@@ -165,7 +156,7 @@ impl<'s> Session<'s> {
             claimed: 0,
             claimer,
             expirer: Expirer::new(&ctx.store, metrics),
-            resolver: Resolver::new(&ctx.store),
+            resolver: Resolver::new(&ctx.store, &ctx.epochs),
             reconciler: Reconciler::new(&ctx.store, shard),
             sweep: Sweep::default(),
             checkpointer,
@@ -175,7 +166,8 @@ impl<'s> Session<'s> {
         })
     }
 
-    /// Recovers the attempts that a previous owner left in flight, then writes this owner's epoch to the index.
+    /// Inherits the attempts of previous owners, recovers those that no host is sending, and writes this owner's epoch to
+    /// the index.
     ///
     /// If the index `may_be_stale`, also schedules lazy reconciliation of its queues.
     pub(super) async fn recover(&mut self, may_be_stale: bool) -> Result<(), SessionEnd> {
@@ -183,22 +175,10 @@ impl<'s> Session<'s> {
         if may_be_stale {
             self.reconciler.start(&mut self.queues, &self.ctx.env).await?;
         }
-        let mut cursor = None;
-        loop {
-            let rows = self.ctx.store.messages().publishing_entries(lease.shard, cursor, recovery::ROWS_MAX).await?;
-            let Some(last) = rows.last() else { break };
-            cursor = Some(last.id);
-            tracing::info!(
-                shard = lease.shard.0,
-                messages = rows.len(),
-                "recovering attempts without a recorded outcome"
-            );
-            let now = self.trusted_time().await?;
-            let store = &self.ctx.store;
-            let destinations = self.config.destinations();
-            let rows = recovery::recover_attempts(store, lease, destinations, rows, now).await?;
-            self.queues.apply(&rows, None, destinations, self.clock.estimate())?;
-        }
+        let attempts = self.resolver.inherited_attempts(&self.queues.claims, lease, self.ctx.env.now()).await?;
+        self.queues.apply(&attempts, None, self.config.destinations(), self.clock.estimate())?;
+        // The first heartbeat of this epoch tells which of the earlier ones are live.
+        self.lease.first_renewal().await?;
         while self.queues.claims.unresolved() > 0 {
             let unresolved_before = self.queues.claims.unresolved();
             let now = self.trusted_time().await?;
@@ -224,7 +204,7 @@ impl<'s> Session<'s> {
         }
     }
 
-    /// Runs until stopped or failed, then drains outstanding claims.
+    /// Runs until stopped or failed.
     pub(super) async fn run(mut self, stop: &CancellationToken) -> SessionEnd {
         let end = loop {
             if stop.is_cancelled() {
@@ -237,18 +217,9 @@ impl<'s> Session<'s> {
                 Err(end) => break end,
             }
         };
-        let end = match end {
-            SessionEnd::Stopped | SessionEnd::OrderingChanged => self.wind_down(end).await,
-            // Stop ticking. In particular, no feed page may be applied after one was skipped.
-            SessionEnd::Trimmed
-            | SessionEnd::Fenced
-            | SessionEnd::Index(_)
-            | SessionEnd::Store(_)
-            | SessionEnd::TaskExited => end,
-        };
         self.status.set_active(false);
         *self.status.backpressure.lock() = BackpressureStatus::default();
-        self.drain(end).await
+        self.close(end).await
     }
 
     async fn tick(&mut self) -> Result<NextAction, SessionEnd> {
@@ -361,7 +332,7 @@ impl<'s> Session<'s> {
                 amount(self.expirer.turn(&mut self.queues, self.config.destinations(), &self.clock, lease, now).await?)
             }
             (WorkClass::DueScheduler, Some(now)) => {
-                let deadline = self.lease.deadline(lease, &self.ctx.env.clock);
+                let deadline = self.lease.send_deadline.clone();
                 self.claimer.turn(&mut self.queues, &self.backpressure.pressure, lease, deadline, now)?
             }
             (WorkClass::Query, _) => amount(self.query_turn()?),
@@ -428,7 +399,7 @@ impl<'s> Session<'s> {
             && may_claim
             && !arrived.is_empty()
         {
-            let lease = (lease, &self.lease.deadline(lease, &self.ctx.env.clock));
+            let lease = (lease, &self.lease.send_deadline);
             let destinations = self.config.destinations();
             let pressure = &self.backpressure.pressure;
             self.claimed +=
@@ -544,10 +515,16 @@ impl<'s> Session<'s> {
     }
 
     fn update_shard_gauges(&self, now: Timestamp) {
-        let oldest = self.queues.claims.oldest_unresolved().map_or(Duration::ZERO, |since| now.since(since));
+        let claims = &self.queues.claims;
+        let oldest = claims.oldest_unrecorded().map_or(Duration::ZERO, |since| now.since(since));
         let metrics = self.metrics;
         metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
-        metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims.unresolved(), oldest);
+        metrics.set_capacity(
+            self.blocked == Some(BlockReason::Capacity),
+            claims.unrecorded(),
+            claims.inherited(),
+            oldest,
+        );
         *self.status.backpressure.lock() =
             BackpressureStatus { pressure: self.backpressure.pressure, blocked: self.blocked };
         metrics.set_pressure(&self.backpressure.pressure, &self.backpressure.stats);
@@ -593,7 +570,8 @@ impl<'s> Session<'s> {
     fn idle_timeout(&self, earliest: Timestamp) -> Duration {
         let monotonic = self.clock.monotonic();
         let delays = [&self.claimer.timer, &self.expirer.timer].map(|timer| timer.ready_in(earliest, monotonic));
-        delays.into_iter().flatten().min().unwrap_or(self.ctx.options.poll)
+        let resolve_in = self.resolver.due_in(&self.queues.claims, monotonic);
+        delays.into_iter().flatten().chain(resolve_in).min().unwrap_or(self.ctx.options.poll)
     }
 
     async fn wait(&mut self, next: NextAction, stop: &CancellationToken) {
@@ -619,68 +597,16 @@ impl<'s> Session<'s> {
         self.wake_timers();
     }
 
-    /// Keeps running until no slow attempts remain. Returns `end`, unless another failure occurs in the meantime.
-    ///
-    /// Claiming stops for slow destinations and continues for the others, so a slow one delays only its own lanes.
-    async fn wind_down(&mut self, end: SessionEnd) -> SessionEnd {
-        // New steps go to the host's other shards, where they need not wait for a slow attempt of this one (STP-17).
-        self.ctx.store.shards().set_local(self.lease.lease().shard, false);
-        let stop = &self.ctx.stop;
-        let started_at = env::instant();
-        let mut slow_deadline = env::deadline(SLOW_AFTER);
-        let mut active = self.queues.claims.active();
-        loop {
-            active = &active & &self.queues.claims.active();
-            // The next owner would repeat a request that is left behind, so each gets all of its time. That does not hold
-            // for a shard that needs repair, whose claims may never settle.
-            let wait_max = if self.status.is_repairing() { DRAIN_TIMEOUT } else { TIMEOUT_MAX };
-            if active.is_empty() || env::has_passed(started_at + wait_max) || stop.is_cancelled() {
-                return end;
-            }
-            if env::has_passed(slow_deadline) {
-                for (_, lane) in &active {
-                    self.queues.schedule.endpoints.close(&self.queues.index.lane(*lane).name.destination);
-                }
-                active = self.queues.claims.active();
-                slow_deadline = env::deadline(SLOW_AFTER);
-            }
-            match self.tick().await {
-                Ok(next) => self.wait(next, stop).await,
-                // The index is about to be rebuilt or handed over anyway.
-                Err(SessionEnd::OrderingChanged) => {}
-                Err(SessionEnd::TaskExited) => return end,
-                Err(other) => return other,
-            }
-        }
-    }
-
-    /// Waits for outstanding claims to settle, so that the next owner does not have to recover them.
-    async fn drain(mut self, mut end: SessionEnd) -> SessionEnd {
+    /// Closes the index without waiting for the attempts in flight, which the next owner inherits (TL-7).
+    async fn close(mut self, mut end: SessionEnd) -> SessionEnd {
         // Leave claims that have not started admission to the next owner.
         self.ctx.publisher.recall(self.lease.lease(), |_| true);
         self.inbox.steps.close();
         self.claimer.cancel_waits();
-        let deadline = env::sleep(if matches!(end, SessionEnd::Fenced) { FENCED_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT });
-        tokio::pin!(deadline);
-        let mut remaining = self.queues.claims.active_count();
-        while remaining > 0 {
-            let received = tokio::select! {
-                received = self.inbox.recv_settlements() => received,
-                () = &mut deadline => break,
-                // No outcome can be recorded any more.
-                () = self.ctx.store.rewinds().rewound() => break,
-            };
-            remaining = remaining.saturating_sub(received);
-            if matches!(end, SessionEnd::Index(_)) {
-                self.inbox.drop_settlements();
-            } else if let Err(SessionEnd::Index(error)) = self.apply_settlements() {
-                end = SessionEnd::Index(error);
-            } else {
-                remaining = self.queues.claims.active_count();
+        while matches!(end, SessionEnd::Stopped) && self.inbox.has_settlements() {
+            if let Err(other) = self.apply_settlements() {
+                end = other;
             }
-        }
-        if remaining > 0 {
-            tracing::warn!(messages = remaining, "shard drain timed out with messages in flight");
         }
         self.checkpointer.shutdown().await;
         if matches!(end, SessionEnd::Stopped)

@@ -1,7 +1,7 @@
 //! Lifecycle of a Delay Shard: acquire the lease, restore the index, run a session, release, repeat.
 //!
 //! ```text
-//!   acquiring ──> restoring ──> running ──(stop)──> draining ──> released
+//!   acquiring ──> restoring ──> running ──(stop)──> released
 //!       ^             │            │
 //!       └─────────────┴────────────┘ (store error, lease lost, index error)
 //! ```
@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::actor_resources::ActorResources;
 use super::checkpoint::CheckpointRejection;
+use super::clock::TrustedClock;
 use super::context::{ShardContext, Subscriptions};
 use super::database::Database;
 use super::directory::{self, STAGING_EXTENSION};
@@ -35,6 +36,7 @@ use super::feed::FeedReader;
 use super::index::{FeedBounds, Index, Owner, RebuildReason};
 use super::lease;
 use super::metrics::ShardMetrics;
+use super::placement::notice_period;
 use super::quarantine;
 use super::renewals::{HeldLease, LeaseState};
 use super::session::{Checkpointer, Inbox, LiveConfig, RestoredIndex, Session, SessionDeps, SessionEnd, SessionLease};
@@ -95,21 +97,32 @@ impl Shard {
     /// Acquires the shard and runs sessions in a loop until shutdown.
     pub(super) async fn run(&self) {
         let mut failures = Failures::new();
-        while let Some(held) = lease::acquire(&self.ctx, self.subscriptions.wake.clone(), self.id, &self.status).await {
+        while let Some((lease, clock)) = self.acquire().await {
             let started_at = self.ctx.env.clock.monotonic();
-            let end = self.run_with_lease(held).await;
+            let end = self.run_with_lease(lease, clock).await;
             if self.ctx.env.clock.monotonic() - started_at > RESTART_BACKOFF_MAX {
                 failures = Failures::new();
             }
             self.metrics.record_exit(end.as_str());
             self.metrics.reset();
-            if self.handle_session_end(end, held.lease, &mut failures).await {
+            if self.handle_session_end(end, lease, &mut failures).await {
                 self.ctx.stop.run_until_cancelled(env::sleep(failures.backoff.next_delay())).await;
             }
             if self.ctx.stop.is_cancelled() {
                 break;
             }
         }
+    }
+
+    /// Waits for the shard's lease, and returns it with a clock for the session. Returns `None` on shutdown.
+    async fn acquire(&self) -> Option<(ShardLease, TrustedClock)> {
+        let ctx = &self.ctx;
+        let mut clock = TrustedClock::new(ctx.env.clone(), ctx.time.clone(), ctx.options.clock_uncertainty_max);
+        let lease = tokio::select! {
+            lease = lease::acquire(ctx, self.subscriptions.wake.clone(), self.id, &self.status) => lease?,
+            never = clock.warm_up() => match never {},
+        };
+        Some((lease, clock))
     }
 
     /// Reports `end`, and releases or withdraws from the shard if it requires that. Returns `true` if the next session
@@ -189,21 +202,28 @@ impl Shard {
     }
 
     /// Runs one session while renewing the lease. Stops the session if the shard is reassigned or needs repair.
-    async fn run_with_lease(&self, held: HeldLease) -> SessionEnd {
-        self.resources.track_lease(held.lease);
-        let (lease_tx, lease_rx) = watch::channel(LeaseState::Held(held));
-        // Renewal continues until the session drops its receivers, which covers restore and drain.
+    async fn run_with_lease(&self, lease: ShardLease, clock: TrustedClock) -> SessionEnd {
+        self.resources.track_lease(lease);
+        // This precedes the renewal, so that every heartbeat that renews the lease also lists the epoch.
+        let send_deadline = self.ctx.epochs.begin(lease.shard_epoch(), Arc::clone(&self.ctx.env.clock));
+        let (lease_tx, lease_rx) = watch::channel(LeaseState::Held(HeldLease { lease, deadline: Duration::ZERO }));
+        // Renewal continues until the session drops its receiver.
         let renewal = self.resources.tasks.track_future(lease::keep(Arc::clone(&self.ctx), lease_tx));
         let renewal_task = env::spawn("shard lease", renewal);
         let stop = self.ctx.stop.child_token();
-        let reassigned = self.ctx.placement.clone().reassigned(self.id);
+        let reassigned = async {
+            self.ctx.placement.clone().reassigned(self.id).await;
+            // New steps go to the host's other shards, where they can stay (STP-17).
+            self.ctx.store.shards().set_local(self.id, false);
+            env::sleep(notice_period(self.ctx.options.lease)).await;
+        };
         let interrupted = async {
             tokio::select! {
                 () = reassigned => {}
                 () = self.status.repair_requested() => {}
             }
         };
-        let session = self.run_session(held.lease, lease_rx, &stop);
+        let session = self.run_session(SessionLease::new(lease, lease_rx, send_deadline), clock, &stop);
         tokio::pin!(session);
         let (Ok(end) | Err(end)) = tokio::select! {
             end = &mut session => end,
@@ -213,14 +233,14 @@ impl Shard {
             }
         };
         match &end {
-            SessionEnd::Index(error) if error.is_corruption() => self.quarantine(held.lease).await,
+            SessionEnd::Index(error) if error.is_corruption() => self.quarantine(lease).await,
             SessionEnd::Index(_) => self.delete_index(),
             _ => {}
         }
         self.status.set_request_sender(None);
         if self.status.take_repair() == Some(Repair::Rebuild) {
             // The index disagrees with SQL, and so do the checkpoints that were made from it.
-            self.clear_checkpoints(held.lease).await;
+            self.clear_checkpoints(lease).await;
             self.delete_index();
         }
         let _ = renewal_task.await;
@@ -232,11 +252,12 @@ impl Shard {
     /// Returns an error if the session ended before it started to run.
     async fn run_session(
         &self,
-        lease: ShardLease,
-        lease_rx: watch::Receiver<LeaseState>,
+        session_lease: SessionLease,
+        clock: TrustedClock,
         stop: &CancellationToken,
     ) -> Result<SessionEnd, SessionEnd> {
         let ShardContext { store, checkpoints, options, env, .. } = &*self.ctx;
+        let lease = session_lease.lease();
         let feed_end = store.messages().feed_end(self.id).await?;
         let trimmed = store.messages().feed_trimmed(self.id).await?;
         let feed = FeedBounds { trimmed, end: feed_end };
@@ -260,11 +281,9 @@ impl Shard {
             self.resources.tasks.clone(),
         );
         let (inbox, pages, requests) = Inbox::new(options.claimed_max);
-        self.resources.track_settlements(&inbox.settlement_tx);
         self.status.permit_channel.connect(inbox.step_tx.clone());
         let deps = SessionDeps { ctx: &self.ctx, status: &self.status, metrics: &self.metrics };
-        let mut session =
-            Session::new(deps, SessionLease::new(lease, lease_rx), config, restored, checkpointer, inbox)?;
+        let mut session = Session::new(deps, session_lease, clock, config, restored, checkpointer, inbox)?;
         self.status.set_request_sender(Some(requests));
         // Recovery may wait for a trusted clock, so it must be cancellable.
         tokio::select! {

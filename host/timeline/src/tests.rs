@@ -13,6 +13,7 @@ mod due;
 mod expiry;
 pub(super) mod failpoint;
 mod gates;
+mod handover;
 mod lanes;
 mod outages;
 mod ownership;
@@ -311,6 +312,7 @@ impl TestHost {
         self.stop.cancel();
         self.timeline.stopped().await;
         self.publisher.drain().await;
+        self.timeline.drained().await;
     }
 }
 

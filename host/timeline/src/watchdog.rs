@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
-use forebay_core::model::step::TIMEOUT_MAX;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, STALL_AFTER, Stage, Stopwatch};
 use forebay_store::{MessageScan, Overview, ShardId, ShardProgress, Store, StoreError, StoreTime, WatchedMessage};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
+use super::epochs::ATTEMPT_TIME_MAX;
 use super::request::{Audit, ShardRequest, Verdict};
 use super::shard::WITHDRAWAL_TTL;
 use super::status::{Repair, ShardStatus};
@@ -30,8 +30,6 @@ use super::{REQUEST_TIMEOUT, Timeline};
 const BACKLOG_ROWS: u32 = 1_024;
 /// Number of messages in any other page, and of suspects per shard.
 const PAGE_ROWS: u32 = 64;
-/// Longest life of an attempt: the highest timeout of a step, and time to record the outcome.
-const ATTEMPT_TIME_MAX: Duration = TIMEOUT_MAX.saturating_add(Duration::from_secs(60));
 
 /// Watches the shards of one host.
 pub struct ShardWatchdog {
@@ -227,7 +225,7 @@ impl Check<'_> {
         } else if let Some(suspects) = &mut watch.suspects
             && self.status.is_repairing()
         {
-            // A repair waits for the attempts in flight, and the suspects stay overdue in the meantime.
+            // The suspects stay overdue until the session has ended.
             suspects.age += ROUND_INTERVAL;
         }
         watch.previous = audit;

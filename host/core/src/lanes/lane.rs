@@ -29,6 +29,13 @@ pub struct Permit {
     shared: Option<SharedPermit>,
 }
 
+/// The part of a lane's limits that an attempt of a previous owner takes.
+#[derive(Debug)]
+#[must_use = "dropping a permit without releasing it leaks lane capacity"]
+pub struct InheritedPermit {
+    bytes: u64,
+}
+
 /// Gate, limits and in-flight counters of one lane.
 #[derive(Debug)]
 pub struct DestinationLane {
@@ -187,9 +194,28 @@ impl DestinationLane {
         endpoint.end(&permit.ticket, health, now);
     }
 
-    /// Registers an unresolved claim left by the shard's previous owner.
-    pub fn inherit_claim(&mut self) {
+    /// Registers an attempt that the shard's previous owner has admitted, and may still be sending.
+    ///
+    /// It counts against the limits even if it exceeds them, and tells the circuit nothing.
+    pub fn inherit_claim(&mut self, endpoint: &mut Endpoint, bytes: u32) -> InheritedPermit {
+        let bytes = u64::from(bytes);
         self.unresolved += 1;
+        self.in_flight_messages += 1;
+        self.in_flight_bytes += bytes;
+        if self.class.is_some() {
+            endpoint.shared.inherit(bytes);
+        }
+        InheritedPermit { bytes }
+    }
+
+    /// Releases the permit of an inherited attempt that has ended.
+    pub fn release_inherited(&mut self, endpoint: &mut Endpoint, permit: InheritedPermit) {
+        self.in_flight_messages -= 1;
+        self.in_flight_bytes -= permit.bytes;
+        self.waiting_for_bytes = false;
+        if self.class.is_some() {
+            endpoint.shared.release_inherited(permit.bytes);
+        }
     }
 
     /// Records that the outcome of a claimed or inherited message is known.

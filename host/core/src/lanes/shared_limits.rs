@@ -17,6 +17,8 @@ pub struct SharedLimits {
     adaptive: AdaptiveLimit,
     /// Indexed by class.
     messages: [u32; 2],
+    /// The attempts of the shard's previous owners.
+    inherited: u32,
     bytes: u64,
     /// Set when a message exceeds the remaining bytes. Blocks both lanes until a permit is released.
     is_waiting_for_bytes: bool,
@@ -38,6 +40,7 @@ impl SharedLimits {
             limits: LaneLimits::ZERO,
             adaptive: AdaptiveLimit::new(0, 0),
             messages: [0; 2],
+            inherited: 0,
             bytes: 0,
             is_waiting_for_bytes: false,
             served_last: LaneClass::Bulk,
@@ -73,7 +76,10 @@ impl SharedLimits {
             return 0;
         }
         let (limit, _reason) = self.limit();
-        limit.saturating_sub(self.in_flight())
+        // An adaptive limit belongs to one host. The previous owner's may have been many times the initial one, so its
+        // attempts would block a healthy lane for as long as they take.
+        let inherited = if self.is_adaptive() { 0 } else { self.inherited };
+        limit.saturating_sub(self.in_flight() + inherited)
     }
 
     /// Returns the lane that gets the next permit if both have a message.
@@ -110,6 +116,17 @@ impl SharedLimits {
 
     pub(super) fn note_no_backlog(&mut self) {
         self.adaptive.note_no_backlog(self.in_flight());
+    }
+
+    pub(super) fn inherit(&mut self, bytes: u64) {
+        self.inherited += 1;
+        self.bytes += bytes;
+    }
+
+    pub(super) fn release_inherited(&mut self, bytes: u64) {
+        self.inherited -= 1;
+        self.bytes -= bytes;
+        self.is_waiting_for_bytes = false;
     }
 
     fn in_flight(&self) -> u32 {

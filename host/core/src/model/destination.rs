@@ -123,14 +123,6 @@ impl Destinations {
         }
     }
 
-    /// Overrides the ordering of a destination, whether it is active or removed.
-    pub fn override_ordering(&mut self, name: &DestinationName, ordering: Ordering) {
-        match self.get_mut(name) {
-            Some(destination) => destination.ordering = ordering,
-            None => self.remove(name, ordering),
-        }
-    }
-
     /// Returns the ordering of a destination, or [`Ordering::None`] if it is shared and unknown.
     pub fn ordering_of(&self, name: &DestinationName) -> Ordering {
         if name.is_owned() {

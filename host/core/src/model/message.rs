@@ -345,6 +345,8 @@ pub struct MessageEntry {
     pub generation: u32,
     /// Number of admitted attempts.
     pub attempt: u32,
+    /// The shard's epoch at the latest Publish Admission, or 0 if there has been none.
+    pub admitted_epoch: u64,
     /// Scheduled delivery time.
     pub due_at: Timestamp,
     /// Earliest time of the next attempt: `due_at`, or later in `RetryWait`.

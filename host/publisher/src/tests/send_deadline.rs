@@ -73,6 +73,7 @@ async fn paused_owner_does_not_send_after_takeover() {
         fixture.shared.advance(LEASE);
         let now = fixture.shared.env.now();
         let successor = HostId::new(START, [u8::try_from(pause_at).unwrap() + 2; 10]);
+        let lost = lease;
         lease = fixture.store.shards().acquire(ShardId(0), successor, LEASE, now).await.unwrap().unwrap();
         let (id, generation, attempt) = (message.id, message.generation(), 1);
         let after = AfterAttempt::RetryAt(now + LEASE);
@@ -89,7 +90,7 @@ async fn paused_owner_does_not_send_after_takeover() {
             step_outcome: None,
             ended_at: forebay_store::testing::START,
         };
-        assert_eq!(fixture.store.messages().record_outcomes(lease, vec![outcome], now).await.unwrap(), [true]);
+        assert_eq!(fixture.store.messages().record_outcomes(lost, vec![outcome], now).await.unwrap(), [true]);
         assert_eq!(fixture.store.messages().cancel(id, now).await.unwrap(), CancelOutcome::Cancelled);
 
         resume_tx.send(()).unwrap();

@@ -278,6 +278,10 @@ impl Writer {
         self.closing.send_replace(true);
         self.closing.closed().await;
     }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        *self.closing.borrow()
+    }
 }
 
 fn no_reply_error() -> StoreError {

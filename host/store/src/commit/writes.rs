@@ -25,7 +25,7 @@ use crate::delivery::messages::sequencer::Sequence;
 use crate::delivery::messages::transitions::{MessageSet, OwnerRequest};
 use crate::delivery::shards::ShardRequest;
 use crate::delivery::shards::checkpoints::CheckpointRequest;
-use crate::delivery::shards::hosts::Heartbeat;
+use crate::delivery::shards::hosts::{Heartbeat, Presence};
 use crate::flows::direct::DirectOutcome;
 use crate::handles::{Journals, Leases, Messages, RateLimits, Shards, Work};
 use crate::operations::retention::HostShare;
@@ -139,8 +139,12 @@ impl Messages<'_> {
         self.store.writer.submit(Request::Send, request).await
     }
 
-    /// Moves up to `rows_max` messages from a shard's outbox to its feed.
-    pub(crate) async fn sequence(self, shard: ShardId, rows_max: u32) -> Result<Option<FeedSegment>, StoreError> {
+    /// Moves up to `rows_max` messages from a shard's outbox to its feed. Returns them, unless one was deleted.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn sequence(self, shard: ShardId, rows_max: u32) -> Result<Option<FeedSegment>, StoreError> {
         self.store.writer.submit(Request::Sequence, Sequence { shard, rows_max }).await
     }
 
@@ -158,8 +162,8 @@ impl Messages<'_> {
         self.store.writer.submit(Request::Admit, OwnerRequest { lease, items: requests, now }).await
     }
 
-    /// Records Publish Outcomes, fenced by the shard's epoch and the attempt number. Returns whether each one was
-    /// applied, in order.
+    /// Records the Publish Outcomes of attempts that were admitted under `lease`, which may have been lost since. Each
+    /// applies only while its attempt is the message's open one. Returns whether it has applied, in order.
     ///
     /// # Errors
     ///
@@ -173,9 +177,10 @@ impl Messages<'_> {
         self.store.writer.submit(Request::Record, OwnerRequest { lease, items: outcomes, now }).await
     }
 
-    /// Records the outcomes of direct attempts, fenced by the shard's epoch. Idempotent.
+    /// Records the outcomes of direct attempts that were admitted under `lease`. Idempotent.
     ///
-    /// A step that has no response becomes a message. If its outcome is lost, that message is left `publishing`.
+    /// A step that has no response becomes a message. Without an outcome, that message is left `publishing`. Only the
+    /// shard's owner can ask for this, for the attempts of any epoch.
     ///
     /// # Errors
     ///
@@ -312,7 +317,7 @@ impl Shards<'_> {
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn heartbeat(self, heartbeat: Heartbeat) -> Result<Membership, StoreError> {
-        let is_listed = heartbeat.host.is_some_and(|(_, duration)| !duration.is_zero());
+        let is_listed = matches!(heartbeat.host, Some((_, Presence::Serving)));
         let own = heartbeat.host.map(|(id, _)| id);
         let request = (heartbeat, Arc::clone(&self.store.guard.witness));
         let mut response = pin!(self.store.writer.submit(Request::Heartbeat, request));

@@ -235,8 +235,7 @@ impl Messages<'_> {
         Ok(rows.into_iter().filter(|row| row.shard == shard).map(|row| row.entry).collect())
     }
 
-    /// Returns a page of `publishing` entries, ordered by id. Used to recover attempts for which a previous owner
-    /// recorded no outcome.
+    /// Returns a page of `publishing` entries, ordered by id. These are the attempts that a new owner inherits.
     ///
     /// # Errors
     ///
@@ -364,6 +363,7 @@ from_row!(|row| MessageEntry {
     state,
     generation,
     attempt,
+    admitted_epoch,
     due_at,
     eligible_at,
     expire_at,

@@ -1,7 +1,7 @@
 //! Delay Shard ownership.
 //!
 //! A lease is lost when the shard is acquired again or released. Expiry alone does not lose it, so a slow owner can
-//! still record outcomes. Publish Admission additionally requires an unexpired lease (see `messages`).
+//! still renew it. Publish Admission requires an unexpired lease, and a Publish Outcome needs none (see `messages`).
 
 pub(crate) mod checkpoints;
 pub(crate) mod destinations;
@@ -14,6 +14,7 @@ pub(crate) mod withdrawals;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forebay_core::lanes::ShardEpoch;
 use forebay_core::model::destination::Spread;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::message::NewMessage;
@@ -52,6 +53,13 @@ pub struct ShardLease {
     pub epoch: u64,
     /// Lease expiry on the owner's clock, unless renewed.
     pub until: Timestamp,
+}
+
+impl ShardLease {
+    /// Returns the epoch to which the attempts belong that are admitted under this lease.
+    pub fn shard_epoch(self) -> ShardEpoch {
+        ShardEpoch { shard: self.shard, epoch: self.epoch }
+    }
 }
 
 impl Store {

@@ -8,16 +8,19 @@
 //! `publisher::direct` sends the request. The outcome comes back to `queue::finalize` if the run records it with its
 //! next steps, and to [`end`] otherwise.
 //!
-//! The lock on the WorkItem protects the row, and the shard's lease fences it.
+//! A shard's new owner also turns the direct attempts that it inherits into messages, while they are still in flight.
+//!
+//! The lock on the WorkItem protects the row. An outcome must name the epoch that has admitted its attempt.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use forebay_core::lanes::ShardEpoch;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::step::{StepCall, StepRequest, StepTag};
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, query, row_struct};
+use forebay_sql::{ReadBatch, ReadHandle, ReadResults, Row, SqlError, corrupt, query, row_struct};
 
 use super::journal::FinishedStep;
 use super::resume::LockedRuns;
@@ -31,7 +34,7 @@ use crate::delivery::shards::{ShardLease, ShardSet};
 use crate::handles::Journals;
 
 const SELECT: &str = "
-    SELECT work_item_id AS run, number, message_id AS id, shard
+    SELECT work_item_id AS run, number, message_id AS id, shard, admitted_epoch
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number";
 
 pub(crate) const OF_SHARD: &str = "
@@ -42,14 +45,14 @@ pub(crate) const OF_SHARD: &str = "
 const MESSAGE: &str = "
     SELECT work_item_id, number, message_id, idempotency_key, started_at, target, method, path, content_type,
         request_headers, request_body, report_uncertain, call_options AS request_options, expire_at, response_max,
-        blob_max, traceparent, event_id, tenant, queue_class, step.shard AS shard
+        blob_max, traceparent, event_id, tenant, queue_class, step.shard AS shard, admitted_epoch
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number
     {join} work_item {index:work_item_id} ON work_item.id = work_item_id";
 
 const HAND_OVER: &str = "
     UPDATE step {index:PRIMARY}
     SET is_direct = 0, shard = NULL, expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL,
-        traceparent = NULL, sent_at = NULL
+        traceparent = NULL, sent_at = NULL, admitted_epoch = NULL
     FROM {batch} WHERE (work_item_id = :run AND number = :number) AND message_id = :id";
 
 row_struct! {
@@ -65,11 +68,11 @@ row_struct! {
     }
 }
 
-/// A direct attempt and its outcome, unless that is lost.
+/// A direct attempt and its outcome, unless the caller does not have that.
 pub type DirectOutcome = (DirectAttempt, Option<OutcomeRecord>);
 
-/// Those of some direct attempts that have no outcome yet, each with the shard that has admitted it.
-pub(crate) struct InFlight(HashMap<DirectAttempt, Option<ShardId>>);
+/// Those of some direct attempts that have no outcome yet, each with the epoch that has admitted it.
+pub(crate) struct InFlight(HashMap<DirectAttempt, Option<ShardEpoch>>);
 
 impl InFlight {
     /// Adds the query to `reads`, after the one that locks the runs.
@@ -78,12 +81,18 @@ impl InFlight {
     }
 
     pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, SqlError> {
-        Ok(Self(results.read_with(handle, columns!(attempt, shard))?.into_iter().collect()))
+        let attempts = results.read_with(handle, |row| Ok((row.read()?, decode_epoch(row)?)))?;
+        Ok(Self(attempts.into_iter().collect()))
     }
 
-    /// Returns `true` if `attempt` is in flight in the shard of `lease`, but only the first time that it is asked.
+    /// Returns `true` if `attempt` is in flight under `lease`, but only the first time that it is asked.
     pub(crate) fn take(&mut self, attempt: &DirectAttempt, lease: &ShardLease) -> bool {
-        self.0.remove(attempt) == Some(Some(lease.shard))
+        self.take_if(attempt, |epoch| epoch == lease.shard_epoch())
+    }
+
+    fn take_if(&mut self, attempt: &DirectAttempt, condition: impl FnOnce(ShardEpoch) -> bool) -> bool {
+        let Some(admitted) = self.0.get_mut(attempt) else { return false };
+        admitted.take_if(|epoch| condition(*epoch)).is_some()
     }
 }
 
@@ -101,7 +110,7 @@ impl Journals<'_> {
             .await
     }
 
-    /// Returns those of `attempts` that are durably admitted and have no outcome.
+    /// Returns those of `attempts` that are durably admitted under their leases, and have no outcome.
     ///
     /// The caller sends requests because of the result, so what the read sees must be durable (see `read_witnessed`).
     ///
@@ -109,23 +118,26 @@ impl Journals<'_> {
     ///
     /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
     /// the read.
-    pub async fn admitted_attempts(self, attempts: Vec<DirectAttempt>) -> Result<Vec<MessageId>, StoreError> {
+    pub async fn admitted_attempts(
+        self,
+        attempts: Vec<(DirectAttempt, ShardLease)>,
+    ) -> Result<Vec<MessageId>, StoreError> {
         self.store
             .read_witnessed("admitted_attempts", move |connection| {
                 let attempts = attempts.clone();
                 Box::pin(async move {
                     let mut reads = ReadBatch::default();
-                    let handle = InFlight::read(&mut reads, attempts.iter().copied());
-                    let InFlight(shards) = InFlight::receive(&reads.fetch(connection).await?, handle)?;
-                    let admitted = attempts.iter().filter(|attempt| shards.get(attempt).is_some_and(Option::is_some));
-                    Ok(admitted.map(|attempt| attempt.id).collect())
+                    let handle = InFlight::read(&mut reads, attempts.iter().map(|(attempt, _)| *attempt));
+                    let mut in_flight = InFlight::receive(&reads.fetch(connection).await?, handle)?;
+                    let admitted = attempts.iter().filter(|(attempt, lease)| in_flight.take(attempt, lease));
+                    Ok(admitted.map(|(attempt, _)| attempt.id).collect())
                 })
             })
             .await
     }
 }
 
-/// Records the responses, and turns the other steps into messages. Returns the outcomes to record for those.
+/// Records the responses, and turns the other steps into messages. Returns the outcomes to record for messages.
 pub(crate) async fn end(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
@@ -145,15 +157,20 @@ pub(crate) async fn end(
     for OwnerRequest { lease, items, now } in requests {
         let mut records = Vec::new();
         for (attempt, record) in items {
-            if shards.fence(&lease).is_none() || !in_flight.take(&attempt, &lease) {
-                continue;
-            }
-            match record.as_ref().and_then(|record| attempt.finished_by(record)) {
-                Some(step) => finished.push(step),
-                None => {
+            let Some(record) = record else {
+                if shards.fence(&lease).is_some() && in_flight.take_if(&attempt, |epoch| epoch.shard == lease.shard) {
                     unfinished.push(attempt);
-                    records.extend(record);
                 }
+                continue;
+            };
+            if !in_flight.take(&attempt, &lease) {
+                // The shard's next owner may have made it a message.
+                records.push(record);
+            } else if let Some(step) = attempt.finished_by(&record) {
+                finished.push(step);
+            } else {
+                unfinished.push(attempt);
+                records.push(record);
             }
         }
         outcomes.push(OwnerRequest { lease, items: records, now });
@@ -174,6 +191,11 @@ impl DirectAttempt {
         let Self { run: work_item, number, id: message } = self;
         Some(FinishedStep { work_item, number, message, outcome, sent_at: Some(record.sent_at()), at: record.ended_at })
     }
+}
+
+fn decode_epoch(row: &Row) -> Result<Option<ShardEpoch>, SqlError> {
+    let Some(shard) = row.get("shard")? else { return Ok(None) };
+    Ok(Some(ShardEpoch { shard, epoch: row.get("admitted_epoch")? }))
 }
 
 /// Restores the message that the step would have had if its lane had not admitted it at once.
@@ -206,7 +228,7 @@ fn decode_message(row: &Row) -> Result<EmittedMessage, SqlError> {
         tenant: row.get("tenant")?,
         queue_class: row.get("queue_class")?,
         message,
-        admitted_in: row.get("shard")?,
+        admitted_in: decode_epoch(row)?,
         now: started_at,
     })
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::lanes::ShardEpoch;
 use forebay_core::model::blob::Blob;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -27,7 +28,6 @@ use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, colu
 use super::FlowQuery;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
-use crate::delivery::sharding::ShardId;
 use crate::handles::Journals;
 
 pub(crate) const STEPS: &str = "
@@ -87,8 +87,8 @@ const INSERT_STEP: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, received_at, elapsed_ms,
         digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, is_direct, shard, expire_at,
-        response_max, blob_max, call_options, traceparent)
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, is_direct, shard, admitted_epoch,
+        expire_at, response_max, blob_max, call_options, traceparent)
     VALUES {batch}";
 
 pub(crate) const RECORD: &str = "
@@ -96,8 +96,9 @@ pub(crate) const RECORD: &str = "
     SET finished_at = :finished_at, sent_at = :sent_at, completion = :completion, received_at = :received_at,
         elapsed_ms = :elapsed_ms, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
         error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
-        response_headers = :response_headers, response_body = :response_body, shard = NULL, expire_at = NULL,
-        response_max = NULL, blob_max = NULL, call_options = NULL, traceparent = NULL, changed_epoch = {changed_epoch}
+        response_headers = :response_headers, response_body = :response_body, shard = NULL, admitted_epoch = NULL,
+        expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL, traceparent = NULL,
+        changed_epoch = {changed_epoch}
     FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
@@ -121,7 +122,7 @@ const MARK_CHANGED: &str =
 pub(crate) type Admissions = HashMap<MessageId, DirectAdmission>;
 
 pub(crate) struct DirectAdmission {
-    pub(crate) shard: ShardId,
+    pub(crate) epoch: ShardEpoch,
     /// Later than the start of the step if the run has waited for its lane. Timers run from here on (SLP-2).
     pub(crate) at: Timestamp,
     pub(crate) message: NewMessage,
@@ -363,7 +364,7 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), SqlError> {
 
 fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, step: Step) -> Query {
     let sent_at = admission.as_ref().map(|admission| admission.at).or(step.sent_at);
-    let (shard, message) = admission.map(|admission| (admission.shard, admission.message)).unzip();
+    let (admitted, message) = admission.map(|admission| (admission.epoch, admission.message)).unzip();
     let call = message.as_ref().and_then(|message| message.step.as_ref());
     let operation = &step.operation;
     let request = step.operation.request();
@@ -412,8 +413,9 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, ste
         redirected_to = outcome.redirected_to,
         response_headers = outcome.response_headers.as_deref(),
         response_body = outcome.response_body,
-        is_direct = shard.is_some(),
-        shard,
+        is_direct = admitted.is_some(),
+        shard = admitted.map(|admitted| admitted.shard),
+        admitted_epoch = admitted.map(|admitted| admitted.epoch),
         expire_at = message.as_ref().and_then(|message| message.expire_at),
         response_max = call.map(|call| call.response_bytes_max),
         blob_max = call.map(|call| call.blob_bytes_max),

@@ -438,8 +438,8 @@ impl Plan<'_> {
             return false;
         }
         match direct {
-            Some(attempt) => attempt.run == run && self.messages.fence(lease) && self.direct.take(attempt, lease),
-            None => self.messages.fence_outcome(run, lease, record),
+            Some(attempt) => attempt.run == run && self.direct.take(attempt, lease),
+            None => self.messages.accepts_outcome(run, lease, record),
         }
     }
 
@@ -456,7 +456,8 @@ impl Plan<'_> {
                 && self.messages.fence_admission(lease, finish.now)
             {
                 admitted.push(message.id);
-                self.admissions.insert(message.id, DirectAdmission { shard: lease.shard, at: finish.now, message });
+                self.admissions
+                    .insert(message.id, DirectAdmission { epoch: lease.shard_epoch(), at: finish.now, message });
             } else {
                 messages.push(message);
             }

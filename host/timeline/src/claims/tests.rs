@@ -61,6 +61,7 @@ fn row(number: u8, seq: u64, generation: u32, state: MessageState) -> MessageEnt
         state,
         generation,
         attempt: 0,
+        admitted_epoch: 0,
         due_at: NOW,
         eligible_at: NOW,
         expire_at: None,

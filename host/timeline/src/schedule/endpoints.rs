@@ -1,9 +1,8 @@
 //! Scheduling state per endpoint (one destination for one tenant), and the shard's round robin.
 //!
-//! Invariant: an endpoint is parked if and only if it is suspended, its destination is closed, or it is waiting for an
-//! in-flight permit.
+//! Invariant: an endpoint is parked if and only if it is suspended or is waiting for an in-flight permit.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, MESSAGE_DRR_OPTIONS, StreamId, StreamSpec};
 use forebay_core::model::destination_lane::LaneClass;
@@ -65,8 +64,6 @@ pub(crate) struct Endpoints {
     by_destination: BTreeSet<(DestinationName, EndpointNumber)>,
     /// Endpoints that have a stream, but neither requests nor active lanes.
     idle: BTreeSet<EndpointNumber>,
-    /// Destinations for which claiming has stopped for the rest of the session.
-    closed: HashSet<DestinationName>,
     /// Endpoints that may have requests or grants in the allocator.
     requesters: HashMap<StreamId, EndpointNumber>,
     /// Requesters that have nothing to send any more. The next poll cancels their requests.
@@ -88,7 +85,6 @@ impl Endpoints {
             by_tenant: BTreeSet::new(),
             by_destination: BTreeSet::new(),
             idle: BTreeSet::new(),
-            closed: HashSet::new(),
             requesters: HashMap::new(),
             withdrawn: BTreeSet::new(),
             resume_times: BTreeSet::new(),
@@ -276,10 +272,10 @@ impl Endpoints {
         &self.endpoints[number.0].spec.destination
     }
 
-    /// Returns the end of the endpoint's last suspension, or `None` while it is suspended or closed.
+    /// Returns the end of the endpoint's last suspension, or `None` while it is suspended.
     pub(super) fn open_since(&self, number: EndpointNumber) -> Option<Timestamp> {
         let state = &self.endpoints[number.0];
-        (!state.is_suspended && !self.is_closed(number)).then_some(state.resumed_at)
+        (!state.is_suspended).then_some(state.resumed_at)
     }
 
     /// Notes that the endpoint has a slow attempt. If it needs more permits meanwhile, it is waiting for its destination.
@@ -349,19 +345,6 @@ impl Endpoints {
         }
     }
 
-    /// Returns `true` if [`Self::close`] was called for the endpoint's destination.
-    pub(super) fn is_closed(&self, number: EndpointNumber) -> bool {
-        self.closed.contains(self.destination(number))
-    }
-
-    /// Stops claiming for a destination for the rest of the session.
-    pub(crate) fn close(&mut self, destination: &DestinationName) {
-        for number in Vec::from_iter(self.of_destination(destination)) {
-            self.closed.insert(destination.clone());
-            self.sync_parking(number);
-        }
-    }
-
     /// Returns the endpoints that became blocked since the last call, whose claims should be recalled.
     pub(crate) fn take_pending_recalls(&mut self) -> Vec<(TenantName, DestinationName)> {
         let mut pending_recalls = std::mem::take(&mut self.pending_recalls);
@@ -377,7 +360,7 @@ impl Endpoints {
 
     pub(super) fn is_parked(&self, number: EndpointNumber) -> bool {
         let state = &self.endpoints[number.0];
-        state.is_waiting_for_permit || state.is_suspended || self.is_closed(number)
+        state.is_waiting_for_permit || state.is_suspended
     }
 
     /// Parks or unparks the endpoint to match its state, and tracks whether it still needs permits.
@@ -391,7 +374,7 @@ impl Endpoints {
             self.idle.insert(number);
         }
         let Some(stream) = state.requested else { return };
-        if state.is_suspended || self.is_closed(number) || self.drr.active_children(key) == 0 {
+        if state.is_suspended || self.drr.active_children(key) == 0 {
             self.withdrawn.insert(stream);
         } else {
             self.withdrawn.remove(&stream);

@@ -35,7 +35,7 @@ impl Backpressure {
             self.next_sample_at = monotonic + SAMPLE_INTERVAL;
             self.stats = IndexStats::read(&queues.index.database())?;
         }
-        let unresolved_level = unrecorded_attempts_level(queues.claims.unresolved(), claimed_max);
+        let unresolved_level = unrecorded_attempts_level(queues.claims.unrecorded(), claimed_max);
         self.pressure = host_pressure
             .with(Resource::Index, self.stats.level())
             .with(Resource::UnrecordedAttempts, unresolved_level);

@@ -65,7 +65,7 @@ impl<'s> Claimer<'s> {
         queues: &mut Queues,
         pressure: &ResourcePressure,
         lease: ShardLease,
-        lease_deadline: SendDeadline,
+        send_deadline: SendDeadline,
         now: Interval,
     ) -> Result<Amount, IndexError> {
         self.activate_due_lanes(queues, now);
@@ -102,7 +102,7 @@ impl<'s> Claimer<'s> {
             ctx.evidence.record_claims(lease.shard, &pending, now.earliest);
             let messages = queues.claims.activate(pending);
             let latest = TimeUpperBound::new(now.latest, now.at);
-            ctx.publisher.publish(lease, lease_deadline, messages, latest, self.settlement_tx.clone());
+            ctx.publisher.publish(lease, send_deadline, messages, latest, self.settlement_tx.clone());
         }
         Ok(claimed)
     }
@@ -114,7 +114,7 @@ impl<'s> Claimer<'s> {
         arrived: Vec<PermitRequest>,
         destinations: &Destinations,
         pressure: &ResourcePressure,
-        (lease, lease_deadline): (ShardLease, &SendDeadline),
+        (lease, send_deadline): (ShardLease, &SendDeadline),
         now: Interval,
     ) -> Result<usize, IndexError> {
         let ShardContext { publisher, evidence, .. } = self.ctx;
@@ -142,7 +142,7 @@ impl<'s> Claimer<'s> {
         for (reply, count) in replies {
             let steps = queues.claims.activate(pending.drain(..count).collect());
             // If the run has stopped waiting, the claims are dropped, which releases them.
-            _ = reply.send(publisher.hold_steps(lease, lease_deadline, steps, latest, &self.settlement_tx));
+            _ = reply.send(publisher.hold_steps(lease, send_deadline, steps, latest, &self.settlement_tx));
         }
         Ok(claimed)
     }
@@ -187,7 +187,7 @@ impl<'s> Claimer<'s> {
 
     /// Returns the number of active claims that the work plan and backpressure allow.
     fn limit(&self, claims: &Claims, pressure: &ResourcePressure) -> usize {
-        let unresolved = Amount::from_records(claims.unresolved(), CLAIM_BYTES);
+        let unresolved = Amount::from_records(claims.unrecorded(), CLAIM_BYTES);
         let available = self.ctx.work.available(WorkClass::DueScheduler, unresolved);
         available.records.min(available.bytes / CLAIM_BYTES).min(pressure.claims_max(self.ctx.options.claimed_max))
     }

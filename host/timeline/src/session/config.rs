@@ -88,25 +88,12 @@ impl LiveConfig {
             self.has_gates = true;
         }
         if subscriptions.destinations.has_changed().unwrap_or(false) {
-            let mut latest = Arc::clone(&subscriptions.destinations.borrow_and_update());
-            let has_conflict = queues.schedule.has_ordering_conflict(&queues.index, &latest);
-            if has_conflict {
-                // For the rest of the session, keep the old ordering of the affected destinations and stop claiming for
-                // them.
-                let mut pinned = Destinations::clone(&latest);
-                let changed = queues.index.changed_orderings(&latest);
-                let changed: Vec<_> = changed.map(|(name, ordering)| (name.clone(), *ordering)).collect();
-                for (destination, previous_ordering) in changed {
-                    pinned.override_ordering(&destination, previous_ordering);
-                    queues.schedule.endpoints.close(&destination);
-                }
-                latest = Arc::new(pinned);
+            let latest = Arc::clone(&subscriptions.destinations.borrow_and_update());
+            if queues.schedule.has_ordering_conflict(&queues.index, &latest) {
+                return Err(SessionEnd::OrderingChanged);
             }
             queues.schedule.queue_changes(changes, destinations, &latest);
             *destinations = latest;
-            if has_conflict {
-                return Err(SessionEnd::OrderingChanged);
-            }
         }
         let updates = queues.update(now, |batch, schedule, _| {
             Ok(schedule.apply_changes(batch, &mut self.changes, &self.destinations, RECONFIGURE_BATCH_MAX, now))

@@ -119,40 +119,4 @@ impl Inbox {
             Some(()) = self.requests.fill() => {}
         }
     }
-
-    /// Waits until settlements are buffered, and returns their number. [`Self::recv_any`] may have buffered the last one.
-    pub(super) async fn recv_settlements(&mut self) -> usize {
-        if self.settlements.is_empty() {
-            self.settlement_rx.recv_many(&mut self.settlements, SETTLEMENTS_MAX).await;
-        }
-        self.settlements.len()
-    }
-
-    /// Discards the buffered settlements. Used after the index has failed.
-    pub(super) fn drop_settlements(&mut self) {
-        self.settlements.clear();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use forebay_core::model::ids::MessageId;
-    use futures_util::FutureExt;
-
-    use super::*;
-    use forebay_publisher::{ClaimKind, ClaimResult};
-
-    #[tokio::test]
-    async fn drain_sees_a_settlement_that_is_already_buffered() {
-        let (mut inbox, _pages, _requests) = Inbox::new(1);
-        let (id, result) = (MessageId::from_bytes([0; 16]), ClaimResult::Recalled);
-        assert!(
-            inbox
-                .settlement_tx
-                .try_send(Settlement { id, kind: ClaimKind::Queued { generation: 1, seq: 1 }, result, permit: None })
-                .is_ok()
-        );
-        inbox.recv_any().await;
-        assert_eq!(inbox.recv_settlements().now_or_never(), Some(1));
-    }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 use forebay_core::lanes::BlockReason;
 use forebay_store::ShardId;
 
-use super::SLOW_AFTER;
 use super::queues::Queues;
 use crate::clock::{Interval, TrustedClock};
 use crate::database::IndexError;
 use crate::evidence::{ServiceEvidence, Wait};
 use crate::metrics::{LaneTotals, ShardMetrics};
 
+/// Attempt duration after which a destination counts as slow.
+const SLOW_AFTER: Duration = Duration::from_millis(500);
 /// Interval between gauge updates.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// After summing up the lanes, the session pauses for this many times as long as that took.

@@ -2,31 +2,71 @@
 //!
 //! A direct attempt that has no claim is an *orphan*. It becomes a message, which the feed then delivers as
 //! `publishing`, so that it is resolved like any other.
+//!
+//! An attempt whose epoch is live is left to its sender, and its row is read until it has an outcome. That outcome is not
+//! put into the feed, where it could arrive after the next attempt has begun.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forebay_core::model::destination::Destinations;
-use forebay_store::{ShardLease, Store, StoreError};
+use forebay_core::model::message::{MessageEntry, MessageState};
+use forebay_core::model::time::Timestamp;
+use forebay_store::{ShardLease, Store, StoreError, UNSEQUENCED};
 
 use super::queues::Queues;
 use super::time::{RETRY_DELAY, with_timeout};
 use crate::claims::Claims;
 use crate::clock::{Interval, TrustedClock};
 use crate::database::IndexError;
-use crate::recovery;
+use crate::epochs::Epochs;
+use crate::{feed, recovery};
+
+/// Interval at which the rows of inherited attempts are read. An ordered lane loses up to this much behind one.
+const INHERITED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Looks up unresolved claims in the store, at a limited rate.
 pub(super) struct Resolver<'s> {
     store: &'s Store,
+    epochs: &'s Epochs,
     /// Earliest monotonic time for the next turn.
     retry_at: Duration,
     may_have_orphans: bool,
 }
 
 impl<'s> Resolver<'s> {
-    pub(super) fn new(store: &'s Store) -> Self {
-        Self { store, retry_at: Duration::ZERO, may_have_orphans: true }
+    pub(super) fn new(store: &'s Store, epochs: &'s Epochs) -> Self {
+        Self { store, epochs, retry_at: Duration::ZERO, may_have_orphans: false }
+    }
+
+    /// Returns all attempts that previous owners have left without an outcome, as messages that are in the feed.
+    pub(super) async fn inherited_attempts(
+        &self,
+        claims: &Claims,
+        lease: ShardLease,
+        now: Timestamp,
+    ) -> Result<Vec<MessageEntry>, StoreError> {
+        while self.adopt_orphans(claims, lease, now).await? == recovery::ROWS_MAX as usize {}
+        let messages = self.store.messages();
+        let mut attempts: Vec<MessageEntry> = Vec::new();
+        loop {
+            let after = attempts.last().map(|row| row.id);
+            let rows = messages.publishing_entries(lease.shard, after, recovery::ROWS_MAX).await?;
+            if rows.is_empty() {
+                return Ok(attempts);
+            }
+            // The index cannot hold a message that is still in the outbox, so its lane would not count it.
+            if rows.iter().any(|row| row.seq == UNSEQUENCED) && messages.outbox_len(lease.shard).await? > 0 {
+                messages.sequence(lease.shard, feed::PAGE_ROWS_MAX).await?;
+            } else {
+                attempts.extend(rows);
+            }
+        }
+    }
+
+    /// Returns the time until the next turn, if one is needed.
+    pub(super) fn due_in(&self, claims: &Claims, monotonic: Duration) -> Option<Duration> {
+        (claims.unresolved() > 0 || self.may_have_orphans).then(|| self.retry_at.saturating_sub(monotonic))
     }
 
     /// Cancels the retry delay.
@@ -40,7 +80,7 @@ impl<'s> Resolver<'s> {
     }
 
     pub(super) fn is_due(&self, claims: &Claims, clock: &TrustedClock) -> bool {
-        (claims.unresolved() > 0 || self.may_have_orphans) && clock.monotonic() >= self.retry_at && clock.is_trusted()
+        self.due_in(claims, clock.monotonic()) == Some(Duration::ZERO) && clock.is_trusted()
     }
 
     /// Resolves one batch unless the clock is untrusted, and returns its size.
@@ -53,7 +93,7 @@ impl<'s> Resolver<'s> {
     ) -> Result<usize, IndexError> {
         let Ok(now) = clock.read() else { return Ok(0) };
         if self.may_have_orphans {
-            let adopted = with_timeout(self.adopt_orphans(&queues.claims, lease, now)).await;
+            let adopted = with_timeout(self.adopt_orphans(&queues.claims, lease, now.latest)).await;
             let adopted = adopted.inspect_err(|error| tracing::warn!(%error, "failed to recover direct attempts"));
             self.may_have_orphans = !adopted.as_ref().is_ok_and(|count| *count < recovery::ROWS_MAX as usize);
             // The messages that this has made are resolved without the usual delay.
@@ -63,7 +103,8 @@ impl<'s> Resolver<'s> {
                 return Ok(count);
             }
         }
-        self.retry_at = clock.monotonic() + RETRY_DELAY;
+        self.retry_at =
+            clock.monotonic() + if queues.claims.inherited() > 0 { INHERITED_POLL_INTERVAL } else { RETRY_DELAY };
         let records = queues.claims.unresolved().min(recovery::ROWS_MAX as usize);
         self.resolve(queues, destinations, clock, lease, now).await?;
         Ok(records)
@@ -73,21 +114,21 @@ impl<'s> Resolver<'s> {
     ///
     /// A claim lasts from before the admission until after the outcome. An attempt that has none after the read is
     /// therefore an orphan, or has ended since, and then the store ignores it.
-    async fn adopt_orphans(&self, claims: &Claims, lease: ShardLease, now: Interval) -> Result<usize, StoreError> {
+    async fn adopt_orphans(&self, claims: &Claims, lease: ShardLease, now: Timestamp) -> Result<usize, StoreError> {
         let attempts = self.store.journals().direct_attempts(lease.shard).await?;
         let orphans = attempts.into_iter().filter(|attempt| !claims.has_direct(attempt.id));
         let orphans: Vec<_> = orphans.take(recovery::ROWS_MAX as usize).map(|attempt| (attempt, None)).collect();
         let count = orphans.len();
         if count > 0 {
             tracing::info!(shard = lease.shard.0, steps = count, "recovering direct attempts without an outcome");
-            self.store.messages().record_direct_outcomes(lease, orphans, now.latest).await?;
+            self.store.messages().record_direct_outcomes(lease, orphans, now).await?;
         }
         Ok(count)
     }
 
     /// Resolves one batch of unresolved claims against the store. Store errors are logged and retried later.
     pub(super) async fn resolve(
-        &self,
+        &mut self,
         queues: &mut Queues,
         destinations: &Destinations,
         clock: &mut TrustedClock,
@@ -96,14 +137,24 @@ impl<'s> Resolver<'s> {
     ) -> Result<(), IndexError> {
         let keys = queues.claims.next_unresolved(recovery::ROWS_MAX as usize);
         let ids = Vec::from_iter(keys.iter().map(|key| key.id).collect::<BTreeSet<_>>());
+        let live = self.epochs.live();
+        // A command can give a message a second claim while the first is still being sent.
+        let active = queues.claims.active();
         let request = async {
-            let rows = self.store.messages().witnessed_entries(lease.shard, &ids).await?;
-            recovery::recover_attempts(self.store, lease, destinations, rows, now).await
+            let mut rows = self.store.messages().witnessed_entries(lease.shard, &ids).await?;
+            let abandoned = rows.iter_mut().filter(|row| {
+                row.state == MessageState::Publishing
+                    && lease.shard_epoch().may_recover(row.admitted_epoch, &live)
+                    && !active.contains(&row.id)
+            });
+            recovery::recover_attempts(self.store, lease, destinations, abandoned.collect(), now).await?;
+            Ok(rows)
         };
         let rows = match with_timeout(request).await {
             Ok(rows) => rows,
             Err(error) => {
                 tracing::warn!(%error, "failed to resolve attempts without a recorded outcome");
+                self.retry_at = clock.monotonic() + RETRY_DELAY;
                 return Ok(());
             }
         };

@@ -1,13 +1,9 @@
 //! A session's view of its shard lease.
 
-use std::sync::Arc;
-
-use forebay_platform::env::Clock;
 use forebay_store::ShardLease;
 use tokio::sync::watch;
 
 use super::end::SessionEnd;
-use crate::lease::deadline_fn;
 use crate::renewals::{HeldLease, LeaseState};
 use forebay_publisher::SendDeadline;
 
@@ -15,19 +11,19 @@ use forebay_publisher::SendDeadline;
 pub(crate) struct SessionLease {
     /// Latest renewal result. Closed when the renewal task exits.
     state: watch::Receiver<LeaseState>,
-    /// Receiver for attempts, which reference it weakly so that they cannot use the lease after the session ends.
-    attempt_state: Arc<watch::Receiver<LeaseState>>,
+    /// Each claim gets a clone, which keeps the epoch live after the session has ended.
+    pub(super) send_deadline: SendDeadline,
     /// The lease as it was acquired.
     lease: ShardLease,
 }
 
 impl SessionLease {
-    pub(crate) fn new(lease: ShardLease, state: watch::Receiver<LeaseState>) -> Self {
-        Self { attempt_state: Arc::new(state.clone()), state, lease }
+    pub(crate) fn new(lease: ShardLease, state: watch::Receiver<LeaseState>, send_deadline: SendDeadline) -> Self {
+        Self { state, send_deadline, lease }
     }
 
     /// Returns the lease used for claims.
-    pub(super) fn lease(&self) -> ShardLease {
+    pub(crate) fn lease(&self) -> ShardLease {
         self.lease
     }
 
@@ -37,6 +33,14 @@ impl SessionLease {
             LeaseState::Held(held) => Ok(held),
             LeaseState::Lost => Err(SessionEnd::Fenced),
         }
+    }
+
+    /// Waits until a heartbeat has renewed the lease at least once.
+    pub(super) async fn first_renewal(&mut self) -> Result<(), SessionEnd> {
+        while self.current()?.deadline.is_zero() {
+            self.state.changed().await.map_err(|_| SessionEnd::TaskExited)?;
+        }
+        Ok(())
     }
 
     /// Returns `true` while the renewal task is running.
@@ -59,10 +63,5 @@ impl SessionLease {
             Ok(()) => self.state.mark_changed(),
             Err(_closed) => std::future::pending().await,
         }
-    }
-
-    /// Returns a handle through which attempts check the current deadline of `lease`.
-    pub(super) fn deadline(&self, lease: ShardLease, clock: &Arc<dyn Clock>) -> SendDeadline {
-        SendDeadline::new(deadline_fn(&self.attempt_state, lease), Arc::clone(clock))
     }
 }

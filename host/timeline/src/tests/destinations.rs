@@ -183,7 +183,7 @@ async fn stored_destination_and_index_survive_restart() {
 
 // LAN-2, LAN-6
 #[tokio::test(flavor = "multi_thread")]
-async fn hanging_destination_does_not_block_others_in_wind_down() {
+async fn change_of_ordering_does_not_wait_for_a_hanging_destination() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
     let hanging = harness.emit_one("hold", harness.now()).await;
@@ -192,36 +192,17 @@ async fn hanging_destination_does_not_block_others_in_wind_down() {
     harness.wait_for_block_reason(&host, ordered_ids[0], BlockReason::Capability).await;
     let epoch = harness.store.shards().list().await.unwrap()[0].epoch;
     harness.set_destination("ordered", "ok", json!({"ordering": "exact"})).await;
-    wait_until(async || host.timeline.can_deliver_to(&"ordered".parse().unwrap())).await;
-    // During wind-down, only the reordered and the hanging destination are blocked.
-    for _ in 0..3 {
-        harness.barrier().await;
+    wait_until(async || harness.store.shards().list().await.unwrap()[0].epoch > epoch).await;
+    host.wait_until_active().await;
+    for id in ordered_ids {
+        assert_eq!(harness.receiver.next().await, id, "order should be preserved");
     }
-    wait_until(async || {
-        let lanes = host.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes);
-        let mut matching = lanes.filter(|lane| lane.destination.as_str() == "hold");
-        matching.all(|lane| lane.blocked_by == Some(BlockReason::Recovering))
-    })
-    .await;
-    let second = harness.emit_one("hold", harness.now()).await;
-    harness.barrier().await;
-    assert_eq!(
-        (harness.receiver.hanging(), harness.entry(second).await.attempt),
-        (Some(1), 0),
-        "message should wait for the next session"
-    );
-    assert_eq!(harness.store.shards().list().await.unwrap()[0].epoch, epoch);
+    let second = harness.emit_one("hold", START).await;
+    harness.receiver.wait_for_hanging(2).await;
     harness.receiver.release();
-    let mut arrived = Vec::new();
-    while arrived.len() < 4 {
-        tokio::select! {
-            id = harness.receiver.next() => arrived.push(id),
-            () = env::sleep(Duration::from_millis(20)) => host.advance(SECOND / 20),
-        }
-    }
-    assert!(arrived.contains(&hanging) && arrived.contains(&second));
-    arrived.retain(|id| ordered_ids.contains(id));
-    assert_eq!(arrived, ordered_ids, "order should be preserved");
+    assert_eq!(harness.receiver.next_sorted(2).await, [hanging, second]);
+    harness.wait_for_state(hanging, MessageState::Published).await;
+    assert_eq!(harness.entry(hanging).await.attempt, 1);
     host.stop().await;
 }
 

@@ -59,7 +59,7 @@ async fn actor_restarts_after_panic_without_loss() {
 
 // TL-7, TL-6
 #[tokio::test(flavor = "multi_thread")]
-async fn restart_waits_for_in_flight_attempts() {
+async fn restart_neither_waits_for_attempts_in_flight_nor_repeats_them() {
     let mut harness = Harness::new().await;
     let host = harness.start().await;
     let hanging = harness.emit_one("hold", harness.now()).await;
@@ -67,23 +67,11 @@ async fn restart_waits_for_in_flight_attempts() {
     let initial_epoch = epoch(&harness).await;
     failpoint::arm_panics(&index_path(&harness), WritePhase::Before, 1);
     let other = harness.emit_one("ok", harness.now()).await;
-    let fault = wait_for_fault(&host, |_| true).await;
-    assert!(matches!(fault.recovery, FaultRecovery::RestartAt(_)), "{fault:?}");
-    let faults = host.timeline.active_faults();
-    assert_eq!((faults.len(), faults[0].panics), (1, 1), "fault should be reported");
-    assert!(!host.timeline.all_shards_owned());
-    for _ in 0..20 {
-        host.advance(LEASE);
-        env::sleep(Duration::from_millis(5)).await;
-    }
-    assert_eq!(epoch(&harness).await, initial_epoch, "no new session should start yet");
-    harness.receiver.release();
+    wait_for_fault(&host, |fault| fault.recovery == FaultRecovery::Restarted).await;
     host.wait_until_active().await;
-    assert_eq!(harness.receiver.next_sorted(2).await, {
-        let mut both = [hanging, other];
-        both.sort_unstable();
-        both
-    });
+    assert_eq!(harness.receiver.next().await, other);
+    assert_eq!(epoch(&harness).await, initial_epoch + 1);
+    harness.receiver.release();
     harness.wait_for_state(hanging, MessageState::Published).await;
     let message = harness.store.queries().message(hanging).await.unwrap().unwrap();
     assert_eq!((message.entry.attempt, message.detail.uncertain_attempts), (1, 0), "outcome should be recorded");

@@ -564,3 +564,18 @@ async fn watchdog_accounts_for_a_direct_attempt() {
     assert_eq!(executor.harness.store.journals().direct_attempts(ShardId(0)).await.unwrap().len(), 1);
     executor.stop().await;
 }
+
+// TL-7, STP-10
+#[tokio::test(flavor = "multi_thread")]
+async fn inherited_direct_attempt_counts_against_its_lane_and_is_not_repeated() {
+    let (executor, _run, answer) = Executor::with_busy_lane().await;
+    executor.harness.replace_session(&executor.host, crate::status::Repair::Restart).await;
+    wait_until(async || executor.admits(&[executor.harness.step("ok")]).await).await;
+    assert!(!executor.admits(&[executor.harness.step("narrow")]).await);
+    let id = answer.outcome.record.id;
+    drop(answer);
+    executor.harness.wait_for_state(id, MessageState::Published).await;
+    executor.host.advance(SECOND);
+    wait_until(async || executor.admits(&[executor.harness.step("narrow")]).await).await;
+    assert!(executor.stop().await.receiver.received.is_empty());
+}

@@ -165,7 +165,7 @@ fn ordered_lane_waits_for_outcome_of_head() {
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::OrderingHead), "the outcome is not recorded yet");
     lane.lane.resolve_claim();
     assert_eq!(lane.block_reason(NOW), None);
-    lane.lane.inherit_claim();
+    let _permit = lane.lane.inherit_claim(&mut lane.endpoint, 1);
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::OrderingHead));
 }
 
@@ -179,7 +179,7 @@ fn block_reasons_follow_precedence() {
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::CircuitOpen));
     lane.lane.capable = false;
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::Capability));
-    lane.lane.inherit_claim();
+    let _permit = lane.lane.inherit_claim(&mut lane.endpoint, 1);
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::OrderingHead));
     lane.lane.set_gate(Gate::Paused);
     assert_eq!(lane.block_reason(NOW), Some(BlockReason::LanePaused));

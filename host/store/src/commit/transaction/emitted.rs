@@ -1,6 +1,7 @@
 //! New messages that a transaction has accepted but not stored yet.
 
-use forebay_core::model::ids::{EventId, ShardId, WorkItemId};
+use forebay_core::lanes::ShardEpoch;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::{MessageState, NewMessage};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
@@ -18,8 +19,8 @@ pub(crate) struct EmittedMessage {
     /// Queue class of the emitting WorkItem, which actions inherit.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
-    /// If the message takes over the direct attempt of a step, the shard that has admitted that.
-    pub(crate) admitted_in: Option<ShardId>,
+    /// If the message takes over the direct attempt of a step, the epoch that has admitted that.
+    pub(crate) admitted_in: Option<ShardEpoch>,
     pub(crate) now: Timestamp,
 }
 

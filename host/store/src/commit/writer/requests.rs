@@ -339,15 +339,15 @@ impl Group {
         shards: &mut ShardSet,
         retry: RetryMode,
     ) -> Result<(), SqlError> {
-        let failed = direct::end(tx, shards, self.direct_outcomes.requests(retry)).await?;
+        let direct = direct::end(tx, shards, self.direct_outcomes.requests(retry)).await?;
         self.direct_outcomes.results = vec![Ok(()); self.direct_outcomes.callers.len()];
         let mut ids = self.message_ids();
-        ids.extend(failed.iter().flat_map(|request| &request.items).map(|record| record.id));
+        ids.extend(direct.iter().flat_map(|request| &request.items).map(|record| record.id));
         ids.extend(tx.obsolete_messages.iter().chain(&tx.abandoned_steps).map(|(id, _)| *id));
         let mut messages = MessageSet::load(tx, shards, ids).await?;
         // Outcomes run first because they can make a message reschedulable. Commands run before admissions, so that a
         // cancel wins over an admission in the same group.
-        failed.into_iter().for_each(|request| _ = messages.record(request));
+        direct.into_iter().for_each(|request| messages.record_direct(request));
         self.outcomes.decide(retry, |request| Ok(messages.record(request)));
         for (id, now) in tx.obsolete_messages.drain(..) {
             messages.cancel(id, now);

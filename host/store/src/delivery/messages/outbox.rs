@@ -24,7 +24,7 @@ const SELECT_EXISTING: &str = "SELECT id FROM {batch} {join} message ON id = :id
 const INSERT: &str = "
     INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, ordering_key, due_at,
         eligible_at, expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation,
-        queue_class, head_start_ms, step, event_type, queued_at, admitted_at)
+        queue_class, head_start_ms, step, event_type, queued_at, admitted_at, admitted_epoch)
     VALUES {batch}";
 
 const INSERT_PAYLOAD: &str = "
@@ -75,7 +75,7 @@ pub(crate) async fn emit(
             queued_at = (delay.is_zero() || is_backoff).then_some(time.now);
         }
         let shard = match emitted.admitted_in {
-            Some(shard) => shard,
+            Some(epoch) => epoch.shard,
             None => tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count),
         };
         let ordinal = tx.sequences.message();
@@ -116,6 +116,7 @@ fn feed_entry(emitted: &EmittedMessage, seq: u64, bytes: u32) -> MessageEntry {
         state: MessageState::Scheduled,
         generation: 1,
         attempt: 0,
+        admitted_epoch: 0,
         due_at: message.due_at,
         eligible_at: message.due_at,
         expire_at: message.expire_at,
@@ -166,6 +167,7 @@ fn insert_message(
         event_type = message.event_type(),
         queued_at,
         admitted_at = emitted.admitted_in.map(|_| emitted.now),
+        admitted_epoch = emitted.admitted_in.map_or(0, |admitted| admitted.epoch),
     )
 }
 

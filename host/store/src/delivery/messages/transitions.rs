@@ -8,7 +8,7 @@
 //! | `scheduled`, `retry_wait` | `publishing` | admission, under an unexpired lease |
 //! | `scheduled`, `retry_wait` | the same, in a new generation and its home shard | admission of a step that may no longer be in its shard |
 //! | none | `publishing` | a [direct attempt](crate::DirectAttempt) that has not completed its step |
-//! | `publishing` | depends on the attempt | outcome, from the current owner |
+//! | `publishing` | depends on the attempt | outcome, in the name of the epoch that has admitted it |
 //! | `publishing` | `handed_off`, plus a new WorkItem | outcome of an action |
 //! | `scheduled`, `retry_wait` | `expired` | expiry, from the current owner |
 //! | `scheduled`, `retry_wait` with no uncertain attempt | `cancelled`, or `scheduled` in a new generation | cancel, reschedule |
@@ -48,7 +48,7 @@ use crate::delivery::shards::{ShardLease, ShardSet};
 use crate::flows::journal::FinishedStep;
 use crate::flows::resume::{self, EndedTimer};
 
-/// A batch of message operations, fenced by a shard lease.
+/// A batch of message operations under a shard lease.
 #[derive(Debug, Clone)]
 pub(crate) struct OwnerRequest<T> {
     pub(crate) lease: ShardLease,
@@ -59,7 +59,7 @@ pub(crate) struct OwnerRequest<T> {
 const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
-        CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id,
+        CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id, admitted_epoch,
         logged_attempts, queued_at, failing_since, uncertain_since, tenant, destination, event_id IS NULL AS is_sent,
         CASE WHEN step IS NOT NULL THEN (
             SELECT own.is_aborted FROM step AS own
@@ -72,6 +72,7 @@ const UPDATE: &str = "
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
+        admitted_epoch = :admitted_epoch,
         success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
         uncertain_since = :uncertain_since
     FROM {batch}
@@ -83,6 +84,7 @@ const RESEQUENCE: &str = "
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
+        admitted_epoch = :admitted_epoch,
         success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
         uncertain_since = :uncertain_since, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
         generation = :generation, due_at = :due_at, shard = :shard
@@ -101,6 +103,7 @@ struct Entry {
     /// The lifecycle as loaded, which the compare-and-swap checks.
     original: Lifecycle,
     lifecycle: Lifecycle,
+    admitted_epoch: u64,
     status: Option<u16>,
     error: Option<String>,
     failed_attempts: u32,
@@ -229,6 +232,7 @@ impl FromRow<Self> for Entry {
             shard: row.get("shard")?,
             original: lifecycle,
             lifecycle,
+            admitted_epoch: row.get("admitted_epoch")?,
             status: row.get("status")?,
             error: row.get("error")?,
             failed_attempts: row.get("failed_attempts")?,
@@ -272,6 +276,7 @@ macro_rules! update {
             attempt = $entry.lifecycle.attempt,
             eligible_at = $entry.lifecycle.eligible_at,
             admitted_at = $entry.lifecycle.admitted_at,
+            admitted_epoch = $entry.admitted_epoch,
             status = $entry.status,
             error = $entry.error,
             finished_at = $entry.lifecycle.finished_at,
@@ -360,21 +365,27 @@ impl<'s> MessageSet<'s> {
         self.entries.get_mut(&id).filter(|entry| entry.shard == lease.shard)
     }
 
+    /// Returns the message if its latest attempt was admitted under `lease`, whoever owns the shard now.
+    ///
+    /// The number of an attempt would not identify it, because the next owner reuses one that was refunded.
+    fn get_admitted(&mut self, id: MessageId, lease: &ShardLease) -> Option<&mut Entry> {
+        self.entries.get_mut(&id).filter(|entry| entry.shard == lease.shard && entry.admitted_epoch == lease.epoch)
+    }
+
     /// Returns `true` if `lease` allows Publish Admission. The transaction then commits only if it is still current.
     pub(crate) fn fence_admission(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
         let shared_now = self.is_shared.then(|| self.database_time.map_or(now, |time| time.lease));
         self.shards.fence(lease).is_some_and(|shard| shard.can_admit(lease, shared_now))
     }
 
-    /// Returns `true` if `lease` has not been lost. The transaction then commits only if that still holds.
-    pub(crate) fn fence(&mut self, lease: &ShardLease) -> bool {
-        self.shards.fence(lease).is_some()
-    }
-
-    /// Returns `true` if [`Self::record`] would apply `outcome` to a step of `work_item`. The transaction then
-    /// commits only if `lease` is still current.
-    pub(crate) fn fence_outcome(&mut self, work_item: WorkItemId, lease: &ShardLease, outcome: &OutcomeRecord) -> bool {
-        self.get_owned(outcome.id, lease).is_some_and(|entry| {
+    /// Returns `true` if [`Self::record`] would apply `outcome` to a step of `work_item`.
+    pub(crate) fn accepts_outcome(
+        &mut self,
+        work_item: WorkItemId,
+        lease: &ShardLease,
+        outcome: &OutcomeRecord,
+    ) -> bool {
+        self.get_admitted(outcome.id, lease).is_some_and(|entry| {
             let Lifecycle { state, generation, attempt, .. } = entry.lifecycle;
             (state, generation, attempt) == (MessageState::Publishing, outcome.generation, outcome.attempt)
                 && entry.step.is_some_and(|(_, owner)| owner == work_item)
@@ -417,6 +428,7 @@ impl<'s> MessageSet<'s> {
                 return Admission::Stale;
             }
             let Some(attempt) = entry.lifecycle.admit(item.generation, now) else { return Admission::Stale };
+            entry.admitted_epoch = lease.epoch;
             entry.mark_updated();
             Admission::Admitted { attempt }
         };
@@ -429,7 +441,14 @@ impl<'s> MessageSet<'s> {
         items.into_iter().map(|outcome| self.record_one(outcome, &lease, &tenants, now)).collect()
     }
 
-    /// Returns `false` if the lease is lost, or if the attempt is not the one that the message has in flight.
+    /// Records the outcomes of direct attempts whose steps have become messages.
+    pub(crate) fn record_direct(&mut self, mut request: OwnerRequest<OutcomeRecord>) {
+        // A direct attempt is its step's first. If that has already failed, the request is a repetition.
+        request.items.retain(|outcome| self.entries.get(&outcome.id).is_some_and(|entry| entry.failed_attempts == 0));
+        self.record(request);
+    }
+
+    /// Returns `false` if the attempt is not the one that the message has in flight.
     fn record_one(
         &mut self,
         outcome: OutcomeRecord,
@@ -437,7 +456,7 @@ impl<'s> MessageSet<'s> {
         tenants: &TenantDirectory,
         now: Timestamp,
     ) -> bool {
-        let Some(entry) = self.get_owned(outcome.id, lease) else { return false };
+        let Some(entry) = self.get_admitted(outcome.id, lease) else { return false };
         let sent_at = outcome.sent_at();
         let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
         if !entry.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now)

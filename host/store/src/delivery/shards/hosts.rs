@@ -2,21 +2,22 @@
 //!
 //! A heartbeat renews the host's shard leases, keeps it in the list of live hosts and returns that list. On a server it
 //! is also the store's beat (see `rewind` and `activity`). It tells the other hosts what only this one knows: whether it
-//! trusts the database's clock, and why its lanes wait.
+//! trusts the database's clock, in which epochs it has attempts, and why its lanes wait.
 //!
 //! Membership is not a lease. At worst, a host with an outdated view tries to acquire an owned shard and is rejected.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::clock::{ClockName, Reading, WallTime, step_before_start};
-use forebay_core::lanes::BlockReason;
+use forebay_core::lanes::{BlockReason, Liveness, ShardEpoch};
 use forebay_core::model::ids::HostId;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_sql::witness::LiveWitness;
-use forebay_sql::{Connection, LeaseClock, SqlError, database_now, query, row_struct};
+use forebay_sql::{Connection, LeaseClock, SqlError, corrupt, database_now, query, row_struct};
 use serde::{Deserialize, Serialize};
 
 use super::{ShardLease, ShardRequest, ShardSet, layout, withdrawals};
@@ -31,8 +32,10 @@ pub const HOSTS_MAX: u32 = 1_024;
 /// The hosts that participate in the timeline, and what the caller still owns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Live hosts, ordered by id.
+    /// The live hosts that take shards, ordered by id.
     pub live: Vec<HostId>,
+    /// The live epochs of the other hosts, including those that may only have been cut off together with this one.
+    pub epochs: BTreeSet<ShardEpoch>,
     /// Time until the first of the other hosts' heartbeats expires.
     pub next_expiry: Option<Duration>,
     /// Whether a step of the database's clock is pending.
@@ -43,14 +46,27 @@ pub struct Membership {
     pub renewed: Vec<Option<ShardLease>>,
 }
 
+/// What a host does for the timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    /// It takes its share of the shards.
+    Serving,
+    /// It takes no shards, but finishes its attempts.
+    Leaving,
+    /// This is its last heartbeat.
+    Gone,
+}
+
 /// A host's liveness report.
 #[derive(Debug, Clone)]
 pub struct Heartbeat {
-    /// The host and how long it counts as live, which is zero if it is leaving. `None` if it has no peers to tell.
-    pub host: Option<(HostId, Duration)>,
+    /// The host, unless it has no peers to tell.
+    pub host: Option<(HostId, Presence)>,
+    /// The epochs in which it has attempts, or may still admit some.
+    pub epochs: Vec<ShardEpoch>,
     /// The leases to extend.
     pub leases: Vec<ShardLease>,
-    /// Their new duration.
+    /// Their new duration, and that of the heartbeat.
     pub lease_duration: Duration,
     /// The lanes of the host that have waited longest, at most [`BlockedLane::REPORTED_MAX`].
     pub blocked: Vec<BlockedLane>,
@@ -80,16 +96,38 @@ row_struct! {
     struct HostRow {
         id: HostId,
         live_until: Timestamp,
+        steady_since: Timestamp,
+        is_leaving: bool,
+        live_epochs: Option<String>,
         clock_step_ms: i64,
     }
 }
 
-const UPSERT: &str = "
-    INSERT INTO host (id, live_until, clock_step_ms, blocked_lanes) VALUES {batch}
-    ON CONFLICT (id) DO UPDATE
-    SET live_until = excluded.live_until, clock_step_ms = excluded.clock_step_ms, blocked_lanes = excluded.blocked_lanes";
+impl HostRow {
+    fn liveness(&self) -> Liveness {
+        Liveness { steady_since: self.steady_since, live_until: self.live_until }
+    }
 
-const SELECT_ALL: &str = "SELECT id, live_until, clock_step_ms FROM host ORDER BY id LIMIT :limit";
+    fn is_serving(&self, now: Timestamp) -> bool {
+        self.live_until > now && !self.is_leaving
+    }
+
+    fn epochs(&self) -> Result<Vec<ShardEpoch>, SqlError> {
+        let Some(json) = &self.live_epochs else { return Ok(Vec::new()) };
+        serde_json::from_str(json).map_err(|_| corrupt("live epochs of a host", "not a list of epochs"))
+    }
+}
+
+const UPSERT: &str = "
+    INSERT INTO host (id, live_until, steady_since, is_leaving, live_epochs, clock_step_ms, blocked_lanes)
+    VALUES {batch}
+    ON CONFLICT (id) DO UPDATE
+    SET live_until = excluded.live_until, steady_since = excluded.steady_since, is_leaving = excluded.is_leaving,
+        live_epochs = excluded.live_epochs, clock_step_ms = excluded.clock_step_ms,
+        blocked_lanes = excluded.blocked_lanes";
+
+const SELECT_ALL: &str = "
+    SELECT id, live_until, steady_since, is_leaving, live_epochs, clock_step_ms FROM host ORDER BY id LIMIT :limit";
 
 const BLOCKED_LANES: &str = "SELECT blocked_lanes FROM host WHERE id = :id AND blocked_lanes IS NOT NULL";
 
@@ -135,42 +173,55 @@ pub(crate) async fn apply(
     heartbeats: Vec<(Heartbeat, Arc<LiveWitness>)>,
 ) -> Result<Results<(Membership, Option<Beat>)>, SqlError> {
     let mut results = Vec::with_capacity(heartbeats.len());
-    for (Heartbeat { host, leases, lease_duration, blocked, now }, witness) in heartbeats {
+    for (heartbeat, witness) in heartbeats {
+        let Heartbeat { host, ref leases, lease_duration, now, .. } = heartbeat;
         if !leases.is_empty() {
             shards.load_with(tx, |_| ()).await?;
             layout::verify(tx).await?;
         }
         let beat = if tx.connection.engine().is_server() { Some(rewind::beat(tx, witness).await?) } else { None };
         let mut membership = match host {
-            Some((id, duration)) => list(tx, id, duration, &blocked, now).await?,
+            Some((id, presence)) => list(tx, id, presence, &heartbeat).await?,
             None => Membership::default(),
         };
         let renew = |lease| shards.apply(tx, ShardRequest::Renew { lease, lease_duration, now }).ok().flatten();
-        membership.renewed = leases.into_iter().map(renew).collect();
+        membership.renewed = leases.iter().copied().map(renew).collect();
         results.push(Ok((membership, beat)));
     }
     Ok(results)
 }
 
-/// Lists the host `id` as live for `duration`.
+/// Writes the row of the host `id`, and reads those of the others.
 async fn list(
     tx: &mut Transaction<'_>,
     id: HostId,
-    duration: Duration,
-    blocked: &[BlockedLane],
-    now: Timestamp,
+    presence: Presence,
+    heartbeat: &Heartbeat,
 ) -> Result<Membership, SqlError> {
+    let Heartbeat { ref epochs, lease_duration: lease, ref blocked, now, .. } = *heartbeat;
     let hosts: Vec<HostRow> = tx.connection.query_all(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
     let StoreTime { now: trusted, lease: now, .. } = tx.time(now);
     let clock_step_ms = WallTime { trusted, shown: now }.step_ms();
     let mut membership = Membership { withdrawn: withdrawals::current(tx, now).await?, ..Membership::default() };
-    let live_until = now + duration;
-    let is_live = live_until > now;
-    let was_live = hosts.iter().any(|host| host.id == id && host.live_until > now);
+    let previous = hosts.iter().find(|host| host.id == id);
+    let own = Liveness::after_heartbeat(previous.map(HostRow::liveness), now, lease);
+    let live_until = if presence == Presence::Gone { now } else { own.live_until };
+    let is_serving = presence == Presence::Serving;
+    let was_serving = previous.is_some_and(|host| host.is_serving(now));
+    let live_epochs = (!epochs.is_empty()).then(|| serde_json::to_string(epochs).expect("numbers are serializable"));
     let blocked_lanes = (!blocked.is_empty()).then(|| serde_json::to_string(blocked).expect("names are serializable"));
-    let upsert = query!(UPSERT, id, live_until, clock_step_ms, blocked_lanes);
-    tx.connection.buffer(if is_live == was_live { upsert.upkeep() } else { upsert });
-    membership.live.extend(is_live.then_some(id));
+    let upsert = query!(
+        UPSERT,
+        id,
+        live_until,
+        steady_since = own.steady_since,
+        is_leaving = !is_serving,
+        live_epochs,
+        clock_step_ms,
+        blocked_lanes
+    );
+    tx.connection.buffer(if is_serving == was_serving { upsert.upkeep() } else { upsert });
+    membership.live.extend(is_serving.then_some(id));
     membership.has_clock_step = clock_step_ms != 0;
     if let TxClock::Database { env, .. } = &tx.context.clock
         && membership.has_clock_step
@@ -179,12 +230,20 @@ async fn list(
         let heartbeats = peers.map(|host| (host.id, host.live_until)).collect();
         env.guard.update(|steps| steps.compare_with_peers(heartbeats, live_until, env.clock.monotonic()));
     }
-    for HostRow { id: host, live_until: until, .. } in hosts.into_iter().filter(|host| host.id != id) {
-        if until > now {
-            membership.live.push(host);
-            membership.next_expiry = membership.next_expiry.into_iter().chain([until.since(now)]).min();
-        } else if until + duration * PRUNE_AFTER_PERIODS < now {
-            tx.connection.buffer(query!(DELETE, id = host).upkeep());
+    let all = hosts.iter().map(HostRow::liveness).chain([own]);
+    let vouched_until = all.filter_map(|host| host.vouches_until(lease)).filter(|until| *until <= now).max();
+    for host in hosts.iter().filter(|host| host.id != id) {
+        if host.is_serving(now) {
+            membership.live.push(host.id);
+        }
+        if host.live_until > now {
+            membership.next_expiry = membership.next_expiry.into_iter().chain([host.live_until.since(now)]).min();
+        }
+        let is_dead = vouched_until.is_some_and(|until| host.live_until <= until);
+        if !is_dead && host.live_epochs.is_some() {
+            membership.epochs.extend(host.epochs()?);
+        } else if host.live_until + lease * PRUNE_AFTER_PERIODS < now {
+            tx.connection.buffer(query!(DELETE, id = host.id).upkeep());
         }
     }
     membership.live.sort_unstable();

@@ -400,11 +400,13 @@ async fn step_becomes_a_message_unless_its_attempt_completes_it() {
 
     fixture.advance(2 * LEASE);
     let next_lease = acquire(&fixture, run.lease.shard.0).await;
-    run.respond(&fixture, 4).await;
-    assert_eq!(run.in_flight(&fixture).await, [4], "the former owner is fenced");
-    assert_eq!(store.journals().admitted_attempts(vec![run.attempt(0), run.attempt(4)]).await.unwrap(), [orphan]);
-    run.lease = next_lease;
     run.record(&fixture, 4, None).await;
+    assert_eq!(run.in_flight(&fixture).await, [4], "only the owner takes over an attempt");
+    for (lease, admitted) in [(run.lease, vec![orphan]), (next_lease, vec![])] {
+        let attempts = vec![(run.attempt(0), lease), (run.attempt(4), lease)];
+        assert_eq!(store.journals().admitted_attempts(attempts).await.unwrap(), admitted);
+    }
+    store.messages().record_direct_outcomes(next_lease, vec![(run.attempt(4), None)], START).await.unwrap();
     assert_eq!(run.in_flight(&fixture).await, [0; 0]);
     assert_eq!(run.feed(&fixture).await.last(), Some(&(orphan, MessageState::Publishing)));
     assert!(record(&fixture, run.lease, orphan, 1, retry).await);
@@ -527,5 +529,27 @@ async fn erasure_ends_a_resident_run() {
     for table in ["step", "deleted_journal", "message"] {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, 0, "{table}");
     }
+    fixture.assert_counters_match().await;
+}
+
+// TL-7, STP-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn former_owner_records_its_responses_until_they_are_recovered() {
+    let fixture = start().await;
+    let run = Resident::waiting(&fixture, 3).await;
+    fixture.store.shards().release(run.lease).await.unwrap();
+    let next = acquire(&fixture, run.lease.shard.0).await;
+    let inherited = vec![(run.attempt(1), None), (run.attempt(2), None)];
+    fixture.store.messages().record_direct_outcomes(next, inherited, START).await.unwrap();
+    assert!(record(&fixture, run.lease, run.steps[2], 1, AfterAttempt::Uncertain).await);
+    for number in 0..3 {
+        run.respond(&fixture, number).await;
+    }
+    assert_eq!(errors(&fixture, run.item.id).await, [None, None]);
+    assert_eq!(
+        run.feed(&fixture).await,
+        [(run.steps[1], MessageState::Published), (run.steps[2], MessageState::Uncertain)]
+    );
     fixture.assert_counters_match().await;
 }

@@ -46,3 +46,32 @@ async fn withdrawal_is_reported_until_it_expires() {
     assert_eq!(store.list_host(second, LEASE, START + LEASE * 2).await.unwrap().withdrawn, []);
     assert_eq!(store.shards().withdrawals().await.unwrap(), []);
 }
+
+// TL-7, TL-16
+#[apply(all_engines)]
+#[tokio::test]
+async fn epoch_is_live_until_its_host_is_silent_while_another_is_not() {
+    let fixture = start().await;
+    let [sender, owner, newcomer] = [(); 3].map(|()| fixture.host_id());
+    let epoch = forebay_core::lanes::ShardEpoch { shard: ShardId(0), epoch: 7 };
+    let report = async |epochs, now| {
+        let heartbeat = Heartbeat { epochs, ..crate::testing::heartbeat(sender, Presence::Leaving, now) };
+        fixture.store.shards().heartbeat(heartbeat).await.unwrap();
+    };
+    let is_live = async |host, now| fixture.store.list_host(host, LEASE, now).await.unwrap().epochs.contains(&epoch);
+    report(vec![epoch], START).await;
+    assert_eq!(fixture.store.list_host(owner, LEASE, START).await.unwrap().live, [owner], "the sender takes no shards");
+
+    // The database has been away for so long that the row of a dead host would be deleted.
+    let back = START + 100 * LEASE;
+    for (half_leases, expected) in [(0, true), (1, true), (2, false)] {
+        assert_eq!(is_live(owner, back + half_leases * LEASE / 2).await, expected, "{half_leases}");
+    }
+    let now = back + LEASE;
+    report(vec![epoch], now).await;
+    assert!(is_live(owner, now + LEASE / 2).await);
+    assert!(!is_live(owner, now + LEASE).await, "without an outage, there is no further wait");
+    assert!(!is_live(newcomer, now + LEASE).await, "a new host relies on one that was there");
+    report(vec![], now + LEASE).await;
+    assert!(!is_live(owner, now + LEASE).await, "a host that has restarted no longer lists the epoch");
+}

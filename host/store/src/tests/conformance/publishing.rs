@@ -362,15 +362,16 @@ async fn new_owner_settles_abandoned_attempts() {
     assert_eq!(abandoned.iter().map(|entry| entry.id).collect::<Vec<_>>(), message_ids[..2]);
     let abandoned = fixture.store.messages().publishing_entries(next.shard, Some(message_ids[1]), 2).await.unwrap();
     assert_eq!(abandoned.iter().map(|entry| (entry.id, entry.attempt)).collect::<Vec<_>>(), [(message_ids[2], 1)]);
-    assert!(record(&fixture, next, message_ids[0], 1, AfterAttempt::RetryAt(NOW)).await);
-    assert!(record(&fixture, next, message_ids[1], 1, AfterAttempt::Uncertain).await);
+    assert_eq!(abandoned[0].admitted_epoch, crashed.epoch);
+    assert!(record(&fixture, crashed, message_ids[0], 1, AfterAttempt::RetryAt(NOW)).await);
+    assert!(record(&fixture, crashed, message_ids[1], 1, AfterAttempt::Uncertain).await);
     assert_eq!(fixture.message_state(message_ids[1]).await, MessageState::Uncertain);
 }
 
 // TL-7
 #[apply(all_engines)]
 #[tokio::test]
-async fn stale_shard_lease_cannot_admit_or_record() {
+async fn former_owner_can_only_record_its_own_open_attempt() {
     let fixture = start().await;
     let (id, old) = schedule_message(&fixture).await;
     let other = fixture.message("sink", NOW);
@@ -387,7 +388,11 @@ async fn stale_shard_lease_cannot_admit_or_record() {
     let new = fixture.store.shards().acquire(old.shard, contender, LEASE, fixture.now()).await.unwrap().unwrap();
     assert_eq!(new.epoch, old.epoch + 1);
     assert_eq!(admit(&fixture, old, other.id, 1).await, Admission::Fenced);
-    assert!(!record(&fixture, old, id, 1, AfterAttempt::Published).await);
+    let refund = OutcomeRecord { refunded: true, ..outcome(id, 1, 1, AfterAttempt::RetryAt(NOW)) };
+    assert_eq!(fixture.store.messages().record_outcomes(old, vec![refund.clone()], NOW).await.unwrap(), [true]);
+    assert_eq!(admit(&fixture, new, id, 1).await, Admission::Admitted { attempt: 1 });
+    let repeated = fixture.store.messages().record_outcomes(old, vec![refund], NOW).await.unwrap();
+    assert_eq!(repeated, [false], "the attempt with this number is now the new owner's");
     assert!(!expire(&fixture, old, other.id).await);
     assert_eq!(fixture.store.renew_shard(old, LEASE, fixture.now()).await.unwrap(), None);
     fixture.store.shards().release(old).await.unwrap();

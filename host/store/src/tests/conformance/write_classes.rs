@@ -135,13 +135,7 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     let fixture = start().await;
     let (_, lease) = schedule_message(&fixture).await;
     let renewal = ShardRequest::Renew { lease, lease_duration: 4 * LEASE, now: START };
-    let heartbeat = Heartbeat {
-        host: Some((fixture.host_id(), LEASE)),
-        leases: vec![],
-        lease_duration: LEASE,
-        blocked: vec![],
-        now: START,
-    };
+    let heartbeat = crate::testing::heartbeat(fixture.host_id(), Presence::Serving, START);
     let mut group = Group::default();
     group.push(Request::Shard(renewal, Reply::channel(None).0));
     group.push(Request::Heartbeat((heartbeat, Arc::clone(&fixture.store.guard.witness)), Reply::channel(None).0));
