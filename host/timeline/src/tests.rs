@@ -22,6 +22,7 @@ mod permits;
 mod placement;
 mod receiver;
 mod recovery;
+mod rejections;
 mod resizing;
 mod steps;
 mod tenants;

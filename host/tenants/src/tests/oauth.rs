@@ -207,3 +207,84 @@ async fn token_in_the_query_is_masked_and_stays_below_the_base_url() {
         ["/v1/list?token=T", "/v1/list?token=T&page=2", "/v1/away?token=T", "/files?a=1", "/v1/leak?token=T"]
     );
 }
+
+// CRD-24
+#[tokio::test]
+async fn failing_token_endpoint_is_tried_within_a_tenth_of_its_outage() {
+    let cluster = Cluster::new().await;
+    let endpoint = Sink::start(|_| reply(503, "")).await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    let mut outage = Duration::ZERO;
+    let mut requests = 0;
+    while outage < HOUR {
+        // A held lane takes up to 2 s to ask for a token, and as long to notice that there is one.
+        let wait = (outage / 10).max(10 * SECOND) - 4 * SECOND;
+        cluster.header_after(wait).await;
+        outage += wait;
+        requests += 1;
+        assert_eq!(endpoint.received.len(), requests, "after {outage:?}");
+        assert_eq!(cluster.state("acme"), CredentialState::Failing);
+    }
+}
+
+// CRD-24
+#[tokio::test]
+async fn hanging_token_request_is_repeated_unless_its_grant_may_rotate() {
+    for (first, is_repeated) in [("access_token=a1", true), ("access_token=a1&refresh_token=r1", false)] {
+        let cluster = Cluster::new().await;
+        let latch = Arc::new(Semaphore::new(0));
+        let slow = SinkResponse::Held(Arc::clone(&latch), http_response(200, "access_token=slow"));
+        let mut endpoint = token_endpoint([reply(200, first), slow, reply(200, "access_token=quick")]).await;
+        cluster.set("acme", oauth(&endpoint)).await;
+        assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
+        endpoint.next().await;
+        cluster.fixture.clock.advance(HOUR);
+        drop(cluster.access(0));
+        endpoint.next().await;
+        tokio::time::pause();
+        tokio::time::advance(6 * SECOND).await;
+        tokio::time::resume();
+        latch.add_permits(usize::from(!is_repeated));
+        tokio::time::timeout(30 * SECOND, cluster.settle()).await.expect("the refresh should end");
+        assert_eq!(cluster.header(), if is_repeated { "Bearer quick" } else { "Bearer slow" });
+        assert_eq!(endpoint.received.len(), usize::from(is_repeated));
+    }
+}
+
+// CRD-23
+#[tokio::test]
+async fn new_secret_of_an_app_ends_the_backoff_of_its_connections() {
+    let cluster = Cluster::new().await;
+    let refusal = reply(400, r#"{"error":"invalid_grant"}"#);
+    let endpoint = token_endpoint([refusal, reply(200, "access_token=a1")]).await;
+    let app = |secret: &str| with(oauth(&endpoint), json!({"refresh_token": null, "client_secret": secret}));
+    cluster.set("", app("wrong")).await;
+    cluster.set("acme", json!({"type": "connection", "refresh_token": "r0"})).await;
+    for _ in 0..2 {
+        assert!(cluster.header_after(Duration::ZERO).await.contains("needs authorization"));
+    }
+    cluster.set("", app("right")).await;
+    assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
+}
+
+// CRD-5
+#[tokio::test]
+async fn rotated_token_outlasts_a_failing_database_during_a_shutdown() {
+    let (cluster, mut endpoint, latch) = slow_refresh().await;
+    let host = &cluster.hosts[0];
+    let mut raw = forebay_store::testing::RawConnection::open(&cluster.fixture).await;
+    raw.execute("CREATE TRIGGER outage BEFORE UPDATE ON resource BEGIN SELECT RAISE(ABORT, 'outage'); END").await;
+    cluster.fixture.clock.advance(SECOND);
+    host.credentials.stop_refreshing();
+    latch.add_permits(1);
+    while host.resources.failed_at().is_zero() {
+        forebay_platform::env::sleep(Duration::from_millis(2)).await;
+    }
+    assert!(cluster.access(0).is_err(), "the new token is not durable yet");
+    raw.execute("DROP TRIGGER outage").await;
+    host.credentials.finish_requests().await;
+    cluster.hosts[1].resources.sync().await.unwrap();
+    assert_eq!(cluster.header(), "Bearer a1");
+    assert_eq!(cluster.header_after(HOUR).await, "Bearer a2");
+    assert_eq!(spent_tokens(&mut endpoint), ["r1"]);
+}
