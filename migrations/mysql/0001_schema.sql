@@ -585,6 +585,7 @@ CREATE TABLE message (
     queued_at           BIGINT,
     failing_since       BIGINT,
     uncertain_since     BIGINT,
+    rejected_with       BIGINT,
     open_action         BIGINT AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
     kind_key            BIGINT AS (
         CASE WHEN step IS NULL THEN 0 WHEN (step & 4) = 0 THEN 1 ELSE 2 END
@@ -605,6 +606,7 @@ CREATE TABLE message (
     KEY message_publishing (shard, state, id),
     KEY message_failing (failing_since),
     KEY message_uncertain (uncertain_since),
+    KEY message_rejected (shard, rejected_with),
     KEY message_actions (action_pack, open_action),
     KEY message_retention (retention_key),
     KEY message_timers (action_pack, action_generation),

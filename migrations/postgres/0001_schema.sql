@@ -603,6 +603,7 @@ CREATE TABLE message (
     queued_at           BIGINT,
     failing_since       BIGINT,
     uncertain_since     BIGINT,
+    rejected_with       BIGINT,
     open_action         BIGINT GENERATED ALWAYS AS (CASE WHEN state < 4 THEN action_generation END) STORED,
     kind_key            BIGINT GENERATED ALWAYS AS (
         CASE WHEN step IS NULL THEN 0 WHEN (step & 4) = 0 THEN 1 ELSE 2 END
@@ -625,6 +626,7 @@ CREATE INDEX message_publishing ON message (shard, id) WHERE state = 1;
 CREATE INDEX message_actions ON message (action_pack, open_action, ordinal) WHERE open_action IS NOT NULL;
 CREATE INDEX message_failing ON message (failing_since) WHERE failing_since IS NOT NULL;
 CREATE INDEX message_uncertain ON message (uncertain_since) WHERE uncertain_since IS NOT NULL;
+CREATE INDEX message_rejected ON message (shard, rejected_with) WHERE rejected_with IS NOT NULL;
 CREATE INDEX message_retention ON message (retention_key, ordinal) WHERE retention_key IS NOT NULL;
 CREATE INDEX message_timers ON message (action_pack, action_generation) WHERE action_pack IS NOT NULL;
 CREATE INDEX message_by_event ON message (event_id, created_at, ordinal) WHERE event_id IS NOT NULL;

@@ -799,6 +799,8 @@ CREATE TABLE message (
     -- Start of the first failed attempt, and of the first with an unknown outcome. NULL once the message is terminal.
     failing_since       INTEGER,
     uncertain_since     INTEGER,
+    -- While a rejected request waits for its retry: the fingerprint of the credential that it was sent with.
+    rejected_with       INTEGER,
     -- The generation that the action keeps in use until it is terminal.
     open_action         INTEGER AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,
     -- As `message_counter.kind`.
@@ -826,6 +828,9 @@ CREATE INDEX message_open ON message (shard, seq) WHERE state < 4;
 
 -- Finds messages that a crashed owner admitted without recording an outcome.
 CREATE INDEX message_publishing ON message (shard, id) WHERE state = 1;
+
+-- Finds the requests that a new credential makes due.
+CREATE INDEX message_rejected ON message (shard, rejected_with) WHERE rejected_with IS NOT NULL;
 
 -- For rollouts, statistics and retention.
 CREATE INDEX message_actions ON message (action_pack, open_action) WHERE open_action IS NOT NULL;

@@ -58,6 +58,11 @@ pub(super) trait Adapter: Send + Sync {
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport>;
 
+    /// Returns the fingerprint of the credential that the tenant's next attempt would use, if that is known.
+    fn next_fingerprint(&self, _tenant: &TenantName) -> Option<u64> {
+        None
+    }
+
     /// Returns the local configuration problem, such as a missing secret, that prevents all attempts for the tenant.
     fn config_error(&self, _tenant: &TenantName) -> Option<String> {
         None
@@ -109,16 +114,23 @@ impl Adapter for HttpDestination {
             {
                 return AttemptResult::Aborted("this host had not loaded the tenant's binding yet".to_owned()).into();
             }
+            let marked = move |mut report: AttemptReport, secrets: &[Secret]| {
+                if report.may_blame_credential(access) {
+                    report.rejected_with = tenants.fingerprint(tenant, destination, access, secrets);
+                }
+                report
+            };
             let secrets = match signing_secrets(destination, tenant, secrets) {
                 Ok(secrets) => secrets,
                 // Never fall back to sending unsigned.
-                Err(error) => return AttemptResult::Misconfigured(error.to_string()).into(),
+                Err(error) => return marked(AttemptResult::Misconfigured(error.to_string()).into(), &[]),
             };
             let Some(registration) = payload.step.as_ref().and_then(|call| call.options.registers.clone()) else {
-                return http.call(destination, tenant, access, &secrets, payload, send_deadline).await;
+                let report = http.call(destination, tenant, access, &secrets, payload, send_deadline).await;
+                return marked(report, &secrets);
             };
             // Boxed, so that other attempts do not carry its state.
-            Box::pin(async {
+            let report = Box::pin(async {
                 let credential = destination.access.credential.as_ref();
                 let registrar = Registrar { tenants, tenant, credential, registration: *registration };
                 let mut access = access.clone();
@@ -133,9 +145,15 @@ impl Adapter for HttpDestination {
                     .conclude(http.call(destination, tenant, &access, &secrets, payload, send_deadline).await)
                     .await
             })
-            .await
+            .await;
+            marked(report, &secrets)
         }
         .boxed()
+    }
+
+    fn next_fingerprint(&self, tenant: &TenantName) -> Option<u64> {
+        let secrets = signing_secrets(&self.destination, tenant, &self.secrets).ok()?;
+        self.tenants.next_fingerprint(tenant, &self.destination, &secrets)
     }
 
     fn config_error(&self, tenant: &TenantName) -> Option<String> {

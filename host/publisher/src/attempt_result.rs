@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::http::ResponseMeaning;
 use forebay_core::lanes;
 use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::failure;
@@ -13,10 +14,12 @@ use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::semaphore::FairPermit;
-use forebay_tenants::MatchedRule;
+use forebay_tenants::{Access, MatchedRule};
 
 /// `410 Gone` (RFC 9110, 15.5.11).
 pub(super) const GONE: u16 = 410;
+/// Statuses besides `401` with which APIs answer a wrong key or signature, or one that lacks a permission.
+const WRONG_KEY: [u16; 4] = [400, 402, 403, 404];
 /// Statuses with which a working receiver refuses the content of a request (RFC 9110, 15.5).
 const INVALID_CONTENT: [u16; 5] = [400, 409, 413, 415, 422];
 /// Statuses with which a server or its gateway says that it has too many requests. Anthropic's API uses `529`.
@@ -54,6 +57,8 @@ pub(super) struct AttemptReport {
     pub(super) is_last: bool,
     /// The rule that has decided what the response means.
     pub(super) rule: Option<MatchedRule>,
+    /// The fingerprint of the credential, if the result [may be its fault](Self::may_blame_credential).
+    pub(super) rejected_with: Option<u64>,
 }
 
 impl From<AttemptResult> for AttemptReport {
@@ -67,6 +72,7 @@ impl From<AttemptResult> for AttemptReport {
             is_unrelated: false,
             is_last: false,
             rule: None,
+            rejected_with: None,
         }
     }
 }
@@ -77,6 +83,23 @@ impl AttemptReport {
         // A refunded attempt does not advance the destination's backoff.
         let delay = Duration::from_secs(1 << failed_attempts.min(WAIT_EXPONENT_MAX));
         Self { delay: Some(delay), ..AttemptResult::Aborted(reason.into()).into() }
+    }
+
+    /// Returns `true` if the request has had no effect, and might succeed with another credential than that of `access`.
+    pub(super) fn may_blame_credential(&self, access: &Access) -> bool {
+        if self.is_unrelated {
+            return false;
+        }
+        match (&self.result, self.rule) {
+            (AttemptResult::Misconfigured(_), _) => true,
+            (AttemptResult::Failed { .. }, Some(rule)) => rule.means == ResponseMeaning::Unauthorized,
+            (AttemptResult::Failed { status: Some(status), .. }, None) => {
+                *status == 401 || (WRONG_KEY.contains(status) && self.delay.is_none())
+            }
+            // A server refuses a client certificate by ending the handshake.
+            (AttemptResult::Failed { status: None, .. }, None) => access.has_certificate(),
+            _ => false,
+        }
     }
 
     /// Returns the error message, unless the attempt succeeded.

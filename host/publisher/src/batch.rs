@@ -373,6 +373,7 @@ impl Engine {
             error: report.error(),
             trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response: report.response }),
             step_outcome: report.step_outcome,
+            rejected_with: report.rejected_with,
             ended_at: finished_at,
         };
         if let Some(error) = &record.error

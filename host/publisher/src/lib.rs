@@ -361,6 +361,11 @@ impl Publisher {
         self.engine.routes.get(destination)?.adapter.config_error(tenant)
     }
 
+    /// Returns the fingerprint of the credential that `tenant` would now send to `destination`, if that is known.
+    pub fn next_fingerprint(&self, tenant: &TenantName, destination: &DestinationName) -> Option<u64> {
+        self.engine.routes.get(destination)?.adapter.next_fingerprint(tenant)
+    }
+
     /// Returns the current resource usage.
     pub fn load(&self) -> PublishLoad {
         let outcomes_waiting = self.engine.outcomes.pending();

@@ -303,17 +303,28 @@ impl Adapter for SqlDestination {
     fn attempt<'a>(
         &'a self,
         message: &'a ClaimedMessage,
-        _: &'a Access,
+        access: &'a Access,
         payload: Option<Payload>,
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
         async move {
-            match payload {
+            let mut report = match payload {
                 Some(payload) => self.send(&message.tenant, &payload, send_deadline).await,
                 None => AttemptResult::Aborted("failed to load the message body".to_owned()).into(),
+            };
+            // A statement for which the account lacks a privilege waits, like one that does not fit its table.
+            let is_waiting = matches!(report.result, AttemptResult::Aborted(_)) && report.delay.is_some();
+            if is_waiting || report.may_blame_credential(access) {
+                let Pool { tenants, destination, .. } = &*self.pool;
+                report.rejected_with = tenants.fingerprint(&message.tenant, destination, access, &[]);
             }
+            report
         }
         .boxed()
+    }
+
+    fn next_fingerprint(&self, tenant: &TenantName) -> Option<u64> {
+        self.pool.tenants.next_fingerprint(tenant, &self.pool.destination, &[])
     }
 
     fn config_error(&self, tenant: &TenantName) -> Option<String> {

@@ -61,6 +61,7 @@ pub use commit::transaction::incidents::{IncidentKey, IncidentKind, Occurrences}
 pub use commit::transaction::usage::UsageByTenant;
 pub use commit::writer::commit::describe_metrics;
 pub use delivery::messages::feed::FeedPage;
+pub use delivery::messages::rejected::RejectedMessage;
 pub use delivery::messages::send::{SendItem, SendOutcome, SendRequest};
 pub use delivery::messages::sequencer::UNSEQUENCED;
 pub use delivery::messages::{

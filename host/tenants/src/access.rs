@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, Verdict};
-use forebay_core::model::destination::{Destination, HttpTarget};
+use forebay_core::model::destination::{Destination, HttpTarget, Target};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::fold_header;
 use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::url::{self, decode_fully};
 use forebay_platform::offload;
+use forebay_platform::secrets::Secret;
 use forebay_platform::semaphore::FairSemaphore;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use memchr::memmem;
@@ -36,8 +37,8 @@ pub struct Access {
     is_renewable: bool,
     /// Set if the access token cannot be refreshed, so that its rejections are counted.
     observer: Option<Arc<Credentials>>,
-    /// Whether the tenant has a binding for the destination.
-    is_bound: bool,
+    /// The tenant's binding for the destination.
+    binding: Option<Arc<Binding>>,
     /// The memory for decoding the response, and the tenant whose share of it is used.
     pub(crate) windows: Option<(Arc<FairSemaphore>, TenantName)>,
 }
@@ -151,24 +152,25 @@ impl Tenants {
             return Err(Hold::unusable(format!("tenant `{tenant}` is in the state `{state}`")));
         }
         let policy = &destination.access;
-        let binding = self.resources.binding(tenant, &destination.name)?;
-        let binding = binding.as_deref();
+        let bound = self.resources.binding(tenant, &destination.name)?;
+        let binding = bound.as_deref();
         let rate_limit = binding.and_then(|binding| binding.rate_limit);
         let limits = Limits { tenant: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
         let windows = Some((Arc::clone(&self.windows), tenant.clone()));
-        let is_bound = binding.is_some();
         let Some(target) = destination.http() else {
             if binding.is_some_and(|binding| binding.url.is_some() || binding.credential.is_some()) {
                 return Err(Hold::unusable(
                     "a binding to a database can only have a `rate_limit`: bind it again".to_owned(),
                 ));
             }
-            return self.database_account(destination).map(|_| (Access { is_bound, ..Access::default() }, limits));
+            self.database_account(destination)?;
+            let credential = database_credential(destination).and_then(|id| self.credentials.peek(&id));
+            return Ok((Access { credential, binding: bound, ..Access::default() }, limits));
         };
         let route_secrets = self.registered_secrets(tenant);
         let Some(id) = self.credential_id(tenant, destination, binding)? else {
             let url = Some(effective_url(target, binding, None));
-            return Ok((Access { url, route_secrets, is_bound, windows, ..Access::default() }, limits));
+            return Ok((Access { url, route_secrets, binding: bound, windows, ..Access::default() }, limits));
         };
         let credential = self.credentials.try_use(&id)?;
         credential.check_user(run)?;
@@ -186,7 +188,7 @@ impl Tenants {
         let is_renewable = self.credentials.is_renewable(&credential);
         let observer = credential.is_unrefreshable().then(|| Arc::clone(&self.credentials));
         let access = Access::with_credential(&self.credentials, &id.name, credential, url)?;
-        Ok((Access { route_secrets, is_renewable, observer, is_bound, windows, ..access }, limits))
+        Ok((Access { route_secrets, is_renewable, observer, binding: bound, windows, ..access }, limits))
     }
 
     /// Returns the user name and password with which the host logs in to a SQL destination, if it has a credential.
@@ -195,13 +197,48 @@ impl Tenants {
     ///
     /// Fails unless that is a shared credential of the type `basic`. A tenant's own is never used (DST-1).
     pub fn database_account(&self, destination: &Destination) -> Result<Option<(String, String)>, Hold> {
-        let Some(name) = &destination.access.credential else { return Ok(None) };
-        let account = self.credentials.try_use(&CredentialId { tenant: None, name: name.clone() })?.account();
+        let Some(id) = database_credential(destination) else { return Ok(None) };
+        let name = &id.name;
+        let account = self.credentials.try_use(&id)?.account();
         account.map(Some).ok_or_else(|| {
             Hold::unusable(format!(
                 "a database needs a user and a password: run forebay credential set {name} --shared basic"
             ))
         })
+    }
+
+    /// Returns a number that identifies how a request was authenticated, or `None` if the host has no encryption key.
+    ///
+    /// It covers the tenant and the destination, the credential, the signing `secrets`, and the URL, which may contain a
+    /// key. It is the same on every host, and does not change when a token is refreshed (CRD-23).
+    pub fn fingerprint(
+        &self,
+        tenant: &TenantName,
+        destination: &Destination,
+        access: &Access,
+        secrets: &[Secret],
+    ) -> Option<u64> {
+        let url = match &destination.target {
+            Target::Http(target) => effective_url(target, access.binding.as_deref(), None).to_string(),
+            Target::Sql(target) => target.url.clone(),
+        };
+        let credential = access.credential.as_deref().map(ActiveCredential::definition);
+        let secrets = Vec::from_iter(secrets.iter().map(Secret::expose));
+        self.keyring.fingerprint(&(tenant.as_str(), destination.name.as_str(), url, credential, secrets))
+    }
+
+    /// Returns the [fingerprint](Self::fingerprint) of the next request, or `None` if its credential is not available.
+    pub fn next_fingerprint(&self, tenant: &TenantName, destination: &Destination, secrets: &[Secret]) -> Option<u64> {
+        let binding = self.resources.binding(tenant, &destination.name).ok()?;
+        let id = match &destination.target {
+            Target::Http(_) => self.credential_id(tenant, destination, binding.as_deref()).ok()?,
+            Target::Sql(_) => database_credential(destination),
+        };
+        let credential = match id {
+            Some(id) => Some(self.credentials.peek(&id)?),
+            None => None,
+        };
+        self.fingerprint(tenant, destination, &Access { credential, binding, ..Access::default() }, secrets)
     }
 
     /// Returns the base URL at which `tenant` reaches `destination`, unless its binding is unusable.
@@ -238,6 +275,10 @@ impl Tenants {
         let is_shared = may_share && !self.credentials.exists(&own) && self.credentials.exists(&shared);
         Ok(Some(if is_shared { shared } else { own }))
     }
+}
+
+fn database_credential(destination: &Destination) -> Option<CredentialId> {
+    Some(CredentialId { tenant: None, name: destination.access.credential.clone()? })
 }
 
 fn effective_url(destination: &HttpTarget, binding: Option<&Binding>, api_url: Option<&Uri>) -> Uri {
@@ -306,12 +347,17 @@ impl Access {
 
     /// Returns `true` if the tenant has a binding for the destination.
     pub fn is_bound(&self) -> bool {
-        self.is_bound
+        self.binding.is_some()
     }
 
     /// Returns `true` if the host adds a credential to the requests below the base URL.
     pub fn has_credential(&self) -> bool {
         self.credential.is_some() || self.signer.is_some()
+    }
+
+    /// Returns `true` if the credential has a client certificate.
+    pub fn has_certificate(&self) -> bool {
+        self.credential.as_ref().is_some_and(|credential| credential.rendered.identity.is_some())
     }
 
     /// Returns `true` if a `401` is the answer that a connection's flow is waiting for, and no retry would change it.
@@ -326,7 +372,7 @@ impl Access {
 
     /// Removes [`Self::REQUIRES_BINDING`], and fails if it was there although the binding is gone.
     pub(crate) fn check_binding(&self, headers: &mut HeaderMap) -> Result<(), String> {
-        if headers.remove(Self::REQUIRES_BINDING).is_some() && !self.is_bound {
+        if headers.remove(Self::REQUIRES_BINDING).is_some() && !self.is_bound() {
             return Err("the tenant is not bound to this destination: bind it, then redrive the message".to_owned());
         }
         Ok(())

@@ -72,7 +72,8 @@ pub struct Judgement {
 #[derive(Debug, Clone, Copy)]
 pub struct MatchedRule {
     index: usize,
-    means: ResponseMeaning,
+    /// What the rule says of the response.
+    pub means: ResponseMeaning,
 }
 
 impl fmt::Display for MatchedRule {

@@ -33,6 +33,7 @@ struct Sealed {
 pub(crate) struct Key {
     pub(crate) id: String,
     cipher: LessSafeKey,
+    fingerprints: hmac::Key,
 }
 
 /// The keys, current one first, or what is wrong with their file. There are none if it does not exist.
@@ -116,6 +117,15 @@ impl Keyring {
         })
     }
 
+    /// Returns a digest of `value` that fits a signed column, or `None` if the host has no key. It is keyed, so that a
+    /// reader of the database cannot use it to guess a password.
+    pub(crate) fn fingerprint(&self, value: &impl Serialize) -> Option<u64> {
+        let keys = self.keys().ok()?;
+        let tag = hmac::sign(&keys[0].fingerprints, &serde_json::to_vec(value).expect("documents are valid JSON"));
+        let bytes: [u8; 8] = *tag.as_ref().first_chunk()?;
+        Some(u64::from_be_bytes(bytes) >> 2)
+    }
+
     /// Returns the keys, which are at most [`RECHECK_AFTER`] old.
     pub(crate) fn current(&self) -> Keys {
         let now = self.env.clock.monotonic();
@@ -169,7 +179,12 @@ fn derive_key(line: &Secret) -> Result<Key, String> {
     }
     let derive = |label: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, line), label.as_bytes());
     let key = UnboundKey::new(&AES_256_GCM, derive("forebay encryption key").as_ref()).expect("the tag has 256 bits");
-    Ok(Key { id: HEXLOWER.encode(&derive("forebay key id").as_ref()[..4]), cipher: LessSafeKey::new(key) })
+    let fingerprints = hmac::Key::new(hmac::HMAC_SHA256, derive("forebay fingerprint key").as_ref());
+    Ok(Key {
+        id: HEXLOWER.encode(&derive("forebay key id").as_ref()[..4]),
+        cipher: LessSafeKey::new(key),
+        fingerprints,
+    })
 }
 
 fn identity(ResourceKey { kind, tenant, name }: &ResourceKey) -> Aad<String> {

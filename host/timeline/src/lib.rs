@@ -49,6 +49,7 @@ mod placement;
 mod quarantine;
 mod reconcile_progress;
 mod recovery;
+mod rejections;
 mod renewals;
 mod reports;
 mod request;
@@ -233,6 +234,7 @@ impl Timeline {
             let done = actor::spawn(shard).map_err(|error| start_error(&error))?;
             shards.push(ShardHandle { status, done });
         }
+        rejections::spawn(&ctx, &shards);
         let store = ctx.store.clone();
         Ok(Self {
             shards: shards.into(),

@@ -85,6 +85,7 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
         error,
         trace: None,
         step_outcome: None,
+        rejected_with: None,
         ended_at: now,
     }
 }

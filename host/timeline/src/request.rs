@@ -7,6 +7,7 @@ use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_store::CheckpointRow;
 use tokio::sync::{mpsc, oneshot};
 
@@ -18,6 +19,8 @@ pub(super) const REQUESTS_MAX: usize = 16;
 pub(super) enum ShardRequest {
     /// Returns views of the shard and its lanes.
     Inspect(oneshot::Sender<(ShardView, Vec<LaneView>)>),
+    /// Closes a circuit, because the credential that was rejected has been replaced.
+    CloseCircuit(TenantName, DestinationName),
     /// Creates a checkpoint immediately.
     Checkpoint(CheckpointReply),
     /// Returns the reason why a queued message would be blocked if it were due.

@@ -489,6 +489,10 @@ impl<'s> Session<'s> {
                     self.inbox.requests.put_back(ShardRequest::Inspect(reply));
                     break;
                 }
+                ShardRequest::CloseCircuit(tenant, destination) => {
+                    self.queues.schedule.endpoints.close_circuit(&tenant, destination, now.earliest);
+                    self.wake_timers();
+                }
                 ShardRequest::Checkpoint(reply) => self.checkpointer.request(reply),
                 ShardRequest::BlockReason(message, reply) => {
                     let _ = reply.send(view::block_reason(&mut self.queues, &message, self.blocked, now)?);

@@ -169,6 +169,7 @@ impl Harness {
             error: None,
             trace: None,
             step_outcome: None,
+            rejected_with: None,
             ended_at: START,
         };
         assert_eq!(self.store.messages().record_outcomes(lease, vec![outcome], self.now()).await.unwrap(), [true]);

@@ -50,6 +50,7 @@ impl TestServer {
             error,
             trace: None,
             step_outcome: None,
+            rejected_with: None,
             ended_at: forebay_store::testing::START,
         };
         assert_eq!(self.store.messages().record_outcomes(lease, vec![record], NOW).await.unwrap(), [true]);

@@ -152,6 +152,16 @@ impl Endpoint {
         self.follow_limit();
     }
 
+    /// Forgets the failures after a change of credential. The limit stays, as does a pause that the destination asked for.
+    pub fn close_circuit(&mut self) {
+        let closed = Self::new(self.policy);
+        let Self { epoch, in_flight, backoff_until, shared, .. } = std::mem::replace(self, closed);
+        self.epoch = epoch + 1;
+        self.in_flight = in_flight;
+        self.backoff_until = backoff_until;
+        self.shared = shared;
+    }
+
     /// Returns the circuit state.
     pub fn circuit(&self) -> Circuit {
         self.circuit

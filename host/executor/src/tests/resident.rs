@@ -141,6 +141,7 @@ impl TestEnv {
             error: None,
             trace: None,
             step_outcome: Some(Ok(response)),
+            rejected_with: None,
             ended_at: self.harness.now(),
         }
     }

@@ -171,6 +171,7 @@ impl TestEnv {
             error: None,
             trace: None,
             step_outcome: Some(Ok(StepResponse::ok(""))),
+            rejected_with: None,
             ended_at: now,
         };
         assert_eq!(self.harness.store.messages().record_outcomes(self.lease, vec![record], now).await.unwrap(), [true]);

@@ -88,6 +88,7 @@ async fn paused_owner_does_not_send_after_takeover() {
             error: None,
             trace: None,
             step_outcome: None,
+            rejected_with: None,
             ended_at: forebay_store::testing::START,
         };
         assert_eq!(fixture.store.messages().record_outcomes(lost, vec![outcome], now).await.unwrap(), [true]);

@@ -5,6 +5,7 @@ pub(crate) mod attempts;
 pub(crate) mod bodies;
 pub(crate) mod feed;
 pub(crate) mod outbox;
+pub(crate) mod rejected;
 pub(crate) mod send;
 pub(crate) mod sequencer;
 pub(crate) mod transitions;
@@ -79,6 +80,8 @@ pub struct OutcomeRecord {
     pub trace: Option<AttemptTrace>,
     /// The outcome passed to the flow, if the destination responded to a step.
     pub step_outcome: Option<StepOutcome>,
+    /// The fingerprint of the attempt's credential, if another one might have been accepted (CRD-23).
+    pub rejected_with: Option<u64>,
     /// The time at which the attempt ended, from which a retry's delay counts.
     pub ended_at: Timestamp,
 }

@@ -423,6 +423,7 @@ async fn relative_due_times_use_database_clock() {
                     error,
                     trace: None,
                     step_outcome: None,
+                    rejected_with: None,
                     ended_at: START,
                 };
                 assert_eq!(host.store.messages().record_outcomes(lease, vec![outcome], before).await.unwrap(), [true]);

@@ -7,11 +7,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use forebay_api::CredentialSpec;
 use forebay_core::http::Verdict;
 use forebay_platform::env;
 use forebay_store::ResourceKey;
 
-use super::{ActiveCredential, Credentials, Document};
+use super::{ActiveCredential, CredentialId, Credentials, Document};
 use crate::entry::Entry;
 use crate::resources::STORE_RETRY_INTERVAL;
 
@@ -48,6 +49,13 @@ impl Rejections {
 }
 
 impl ActiveCredential {
+    /// Returns what only a user changes: the keys, and the time of the grant.
+    ///
+    /// Tokens are left out. A rejection causes a refresh, which must not cause another attempt in turn.
+    pub(crate) fn definition(&self) -> (&CredentialSpec, Option<i64>) {
+        (self.document.effective_spec(), self.document.authorized_at)
+    }
+
     /// Returns `true` for a key or an OAuth2 token that only a user can replace.
     pub(crate) fn is_unrefreshable(&self) -> bool {
         !self.document.can_refresh()
@@ -55,6 +63,12 @@ impl ActiveCredential {
 }
 
 impl Credentials {
+    /// Returns a credential unless it is missing, unreadable or reserved for connect flows. Starts no refresh.
+    pub(crate) fn peek(&self, id: &CredentialId) -> Option<Arc<ActiveCredential>> {
+        let entry = self.resources.get(&id.key())?;
+        self.active(&entry).ok().filter(|active| active.check_user(None).is_ok())
+    }
+
     /// Counts a response to a token that [cannot be refreshed](ActiveCredential::is_unrefreshable). Never waits.
     pub(crate) fn count_response(self: &Arc<Self>, active: &Arc<ActiveCredential>, verdict: Verdict) {
         let rejections = &active.rejections;

@@ -208,6 +208,22 @@ async fn token_in_the_query_is_masked_and_stays_below_the_base_url() {
     );
 }
 
+// CRD-23
+#[tokio::test]
+async fn fingerprint_changes_with_a_new_grant_but_not_with_a_refresh() {
+    let cluster = Cluster::new().await;
+    let endpoint = token_endpoint([reply(200, "access_token=a1"), reply(200, "access_token=a2")]).await;
+    cluster.set("", with(oauth(&endpoint), json!({"refresh_token": null}))).await;
+    cluster.set("acme", json!({"type": "connection", "refresh_token": "r0"})).await;
+    cluster.header_after(Duration::ZERO).await;
+    let sent = cluster.hosts[0].fingerprint(&tenant(), &cluster.destination, &cluster.access(0).unwrap(), &[]).unwrap();
+    let next = || cluster.hosts[1].next_fingerprint(&tenant(), &cluster.destination, &[]).unwrap();
+    assert_eq!(cluster.header_after(HOUR).await, "Bearer a2");
+    assert_eq!(next(), sent);
+    cluster.set("acme", json!({"type": "connection", "refresh_token": "r1"})).await;
+    assert_ne!(next(), sent);
+}
+
 // CRD-24
 #[tokio::test]
 async fn failing_token_endpoint_is_tried_within_a_tenth_of_its_outage() {

@@ -208,6 +208,14 @@ impl Endpoints {
         self.update_suspension(number, now);
     }
 
+    /// Closes the circuit of an endpoint, if the shard has it.
+    pub(crate) fn close_circuit(&mut self, tenant: &TenantName, destination: DestinationName, now: Timestamp) {
+        let Some(&tenant) = self.tenants.get(tenant) else { return };
+        if let Some(&number) = self.numbers.get(&(tenant, destination)) {
+            self.update(number, now, Endpoint::close_circuit);
+        }
+    }
+
     /// Suspends an endpoint until a stored backoff ends, unless that one has been applied before.
     pub(super) fn adopt_backoff(&mut self, number: EndpointNumber, until: Timestamp, now: Timestamp) {
         if self.endpoints[number.0].adopted_backoff.replace(until) != Some(until) {

@@ -206,6 +206,7 @@ async fn run_other_owner(harness: &Harness, scenario: &Scenario) {
         error: None,
         trace: None,
         step_outcome: None,
+        rejected_with: None,
         ended_at: START,
     });
     let recorded = harness.store.messages().record_outcomes(lease, outcomes.collect(), harness.now()).await.unwrap();

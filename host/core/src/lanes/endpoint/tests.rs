@@ -17,6 +17,22 @@ fn attempt(endpoint: &mut Endpoint, health: AttemptHealth, now: Timestamp) {
     endpoint.end(&ticket, health, now);
 }
 
+// CRD-23
+#[test]
+fn new_credential_closes_the_circuit_but_keeps_a_requested_pause() {
+    let mut endpoint = Endpoint::new(POLICY);
+    let slow = endpoint.begin(Pick::Oldest, NOW).unwrap();
+    attempt(&mut endpoint, AttemptHealth::Rejected, NOW);
+    attempt(&mut endpoint, AttemptHealth::Rejected, NOW);
+    assert_ne!(endpoint.circuit(), Circuit::CLOSED);
+    let until = NOW + Duration::from_secs(30);
+    endpoint.back_off(until);
+    endpoint.close_circuit();
+    endpoint.end(&slow, AttemptHealth::Failed, NOW);
+    assert_eq!((endpoint.circuit(), endpoint.in_doubt_since()), (Circuit::CLOSED, None));
+    assert_eq!(endpoint.throttled_until(NOW), Some(until));
+}
+
 // LAN-3
 #[test]
 fn stale_attempts_do_not_affect_ramp() {

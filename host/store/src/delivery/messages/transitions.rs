@@ -14,6 +14,7 @@
 //! | `scheduled`, `retry_wait` with no uncertain attempt | `cancelled`, or `scheduled` in a new generation | cancel, reschedule |
 //! | any that is not terminal | `cancelled` | erasure of the tenant |
 //! | `scheduled`, `retry_wait`, `uncertain` | `cancelled` | a step that is aborted, or whose run is cancelled or dead-lettered |
+//! | `retry_wait` after a rejection | the same, but due and in a new generation | replacement of its credential |
 //! | `dead` | `scheduled` in a new generation | redrive |
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
 //!
@@ -74,7 +75,7 @@ const UPDATE: &str = "
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
         admitted_epoch = :admitted_epoch,
         success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
-        uncertain_since = :uncertain_since
+        uncertain_since = :uncertain_since, rejected_with = :rejected_with
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
@@ -87,7 +88,7 @@ const RESEQUENCE: &str = "
         admitted_epoch = :admitted_epoch,
         success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
         uncertain_since = :uncertain_since, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
-        generation = :generation, due_at = :due_at, shard = :shard
+        generation = :generation, due_at = :due_at, shard = :shard, rejected_with = :rejected_with
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
@@ -115,6 +116,8 @@ struct Entry {
     /// The start of the first attempt that failed, and of the first whose outcome is unknown.
     failing_since: Option<Timestamp>,
     uncertain_since: Option<Timestamp>,
+    /// See [`OutcomeRecord::rejected_with`]. Never loaded, because the next transition ends the wait that it describes.
+    rejected_with: Option<u64>,
     /// The attempt that succeeded in this transaction. Never loaded, because such a row does not change again.
     success: Option<AttemptTrace>,
     /// Position in an ordered lane. Negative until the generation is sequenced.
@@ -241,6 +244,7 @@ impl FromRow<Self> for Entry {
             queued_at: row.get("queued_at")?,
             failing_since: row.get("failing_since")?,
             uncertain_since: row.get("uncertain_since")?,
+            rejected_with: None,
             success: None,
             lane_seq: row.get("lane_seq")?,
             action_generation: row.get("action_generation")?,
@@ -266,6 +270,7 @@ macro_rules! update {
         let is_held = $entry.lifecycle.state == MessageState::Uncertain;
         let failing_since = if is_finished || is_held { None } else { $entry.failing_since };
         let uncertain_since = if is_finished { None } else { $entry.uncertain_since };
+        let rejected_with = if $entry.lifecycle.state == MessageState::RetryWait { $entry.rejected_with } else { None };
         query!(
             $sql,
             ordinal = $entry.ordinal,
@@ -286,6 +291,7 @@ macro_rules! update {
             queued_at = $entry.queued_at,
             failing_since,
             uncertain_since,
+            rejected_with,
             duration_ms,
             response,
             $($name = $value,)*
@@ -465,6 +471,7 @@ impl<'s> MessageSet<'s> {
         }
         entry.mark_updated();
         entry.status = status;
+        entry.rejected_with = outcome.rejected_with;
         entry.queued_at = Some(outcome.ended_at);
         entry.error = error.clone();
         if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
@@ -568,6 +575,16 @@ impl<'s> MessageSet<'s> {
         lifecycle.due_at = lifecycle.due_at.min(now);
         lifecycle.eligible_at = lifecycle.eligible_at.min(now);
         *change = Change::Resequenced;
+        true
+    }
+
+    /// Like [`Self::requeue`], for a message that its shard may be claiming at this moment.
+    pub(super) fn retry_now(&mut self, seen: &MessageEntry, now: Timestamp) -> bool {
+        if !self.requeue(seen, now) {
+            return false;
+        }
+        // The feed will queue the message again, so a claim that has not been admitted yet must become stale.
+        self.entries.get_mut(&seen.id).expect("it has been requeued").lifecycle.generation += 1;
         true
     }
 

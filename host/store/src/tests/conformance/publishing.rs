@@ -56,6 +56,7 @@ pub(super) fn outcome(id: MessageId, generation: u32, attempt: u32, after: After
         error,
         trace: None,
         step_outcome: None,
+        rejected_with: None,
         ended_at: START,
     }
 }
@@ -207,6 +208,31 @@ async fn commands_after_admission_are_too_late() {
         CancelOutcome::TooLate(TooLate::NotPending(MessageState::Uncertain))
     );
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Stale, "an operator must resolve it first");
+}
+
+// CRD-23
+#[apply(all_engines)]
+#[tokio::test]
+async fn rejected_message_is_made_due_once_and_keeps_its_place() {
+    let fixture = start().await;
+    let (id, lease) = schedule_message(&fixture).await;
+    fixture.sequence_all().await;
+    admit(&fixture, lease, id, 1).await;
+    let retry_at = NOW + 100 * LEASE;
+    let rejection = OutcomeRecord { rejected_with: Some(7), ..outcome(id, 1, 1, AfterAttempt::RetryAt(retry_at)) };
+    assert!(record_outcome(&fixture, lease, rejection).await);
+    let cursors = [(lease.shard, 7), (lease.shard, 8), (ShardId(lease.shard.0 + 1), 0)];
+    let rows = fixture.store.messages().rejected(&cursors, 10).await.unwrap();
+    assert_eq!(Vec::from_iter(rows.iter().map(|row| (row.entry.id, row.rejected_with))), [(id, 7)]);
+
+    for expected in [1, 0] {
+        assert_eq!(fixture.store.messages().retry_now(vec![rows[0].entry.clone()], NOW).await.unwrap(), expected);
+    }
+    assert!(fixture.store.messages().rejected(&cursors, 10).await.unwrap().is_empty());
+    let fed = fixture.store.messages().feed(lease.shard, rows[0].entry.seq, false, 10).await.unwrap().entries.remove(0);
+    assert!(fed.eligible_at < retry_at && fed.position == rows[0].entry.position, "{fed:?}");
+    assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Stale, "an earlier claim must not send it too");
+    assert_eq!(admit(&fixture, lease, id, 2).await, Admission::Admitted { attempt: 2 });
 }
 
 /// Creates a message that awaits a retry after an uncertain attempt, as under the `retry` policy.

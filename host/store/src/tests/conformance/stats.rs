@@ -160,6 +160,7 @@ impl Workload {
                 error: None,
                 trace: None,
                 step_outcome: None,
+                rejected_with: None,
                 ended_at: START,
             };
             self.fixture.store.messages().record_outcomes(lease, vec![outcome], now).await.unwrap();

@@ -386,6 +386,7 @@ impl Runner {
                     error: matches!(after, AfterAttempt::Dead).then(|| "gone".to_owned()),
                     trace: None,
                     step_outcome: None,
+                    rejected_with: None,
                     ended_at: START,
                 };
                 format!("{admitted:?} {:?}", store.messages().record_outcomes(lease, vec![outcome], now).await)

@@ -1,0 +1,132 @@
+//! Makes rejected messages due once their credential has been replaced (CRD-23).
+//!
+//! The row of such a message has the fingerprint of the credential that it was sent with. The shard's owner compares
+//! that with the one that it would send now. So it does not matter how, where or when the credential was replaced.
+//!
+//! Invariant: only the host that would make the next attempt compares. Hosts may differ in their configuration or
+//! secret files, and would otherwise keep retrying each other's messages.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::message::MessageEntry;
+use forebay_platform::env::{self, Env};
+use forebay_publisher::Publisher;
+use forebay_store::{RejectedMessage, ShardId, Store, StoreError};
+
+use super::ShardHandle;
+use super::context::ShardContext;
+use super::request::ShardRequest;
+use super::status::ShardStatus;
+
+/// Time between two scans.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Rows per shard and query. A scan skips the rest of those that have the same, unchanged credential.
+const PAGE_ROWS_MAX: u32 = 64;
+/// Time between two queries of a scan, which bounds its load on the database.
+const PAGE_PAUSE: Duration = Duration::from_millis(20);
+
+/// Scans the shards that are active on this host, until it stops.
+pub(super) fn spawn(ctx: &ShardContext, shards: &[ShardHandle]) {
+    let scanner = Arc::new(Scanner {
+        store: ctx.store.clone(),
+        publisher: ctx.publisher.clone(),
+        env: ctx.env.clone(),
+        shards: shards.iter().map(|shard| Arc::clone(&shard.status)).collect(),
+    });
+    let stop = ctx.stop.clone();
+    env::spawn("rejected messages", async move {
+        let task = || {
+            let scans = stop.clone().run_until_cancelled_owned(Arc::clone(&scanner).run());
+            async move {
+                scans.await;
+            }
+        };
+        if let Err(error) = env::restart_on_panic("rejected messages", env::RESTART_DELAY, &stop, task).await {
+            tracing::error!(%error, "rejected messages will wait for their retries even after a new credential");
+        }
+    });
+}
+
+struct Scanner {
+    store: Store,
+    publisher: Publisher,
+    env: Env,
+    /// Indexed by shard.
+    shards: Vec<Arc<ShardStatus>>,
+}
+
+impl Scanner {
+    async fn run(self: Arc<Self>) {
+        loop {
+            match self.scan().await {
+                Ok(0) => self.store.pause(SCAN_INTERVAL).await,
+                // A secret's file can change while the store is quiet.
+                Ok(_) => env::sleep(SCAN_INTERVAL).await,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to look for rejected messages");
+                    env::sleep(SCAN_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Visits every fingerprint of the active shards, and returns the number of rows read.
+    async fn scan(&self) -> Result<usize, StoreError> {
+        let mut cursors = Vec::from_iter((0..self.store.shard_count()).map(|id| (ShardId(id), 0)));
+        let mut rows_read = 0;
+        loop {
+            cursors.retain(|(shard, _)| self.status(*shard).is_active());
+            if cursors.is_empty() {
+                return Ok(rows_read);
+            }
+            if rows_read > 0 {
+                env::sleep(PAGE_PAUSE).await;
+            }
+            let mut pages: BTreeMap<ShardId, Vec<RejectedMessage>> = BTreeMap::new();
+            for row in self.store.messages().rejected(&cursors, PAGE_ROWS_MAX).await? {
+                rows_read += 1;
+                pages.entry(row.shard).or_default().push(row);
+            }
+            cursors.clear();
+            for (shard, page) in pages {
+                if let Some(next) = self.retry_outdated(shard, page).await? {
+                    cursors.push((shard, next));
+                }
+            }
+        }
+    }
+
+    /// Makes those messages due whose credential has been replaced. Returns the start of the next page, if any.
+    async fn retry_outdated(&self, shard: ShardId, mut page: Vec<RejectedMessage>) -> Result<Option<u64>, StoreError> {
+        page.sort_by_key(|row| row.rejected_with);
+        let outdated = self.close_circuits(shard, &page);
+        let has_retried = !outdated.is_empty() && self.store.messages().retry_now(outdated, self.env.now()).await? > 0;
+        let Some(last) = page.get(PAGE_ROWS_MAX as usize - 1) else { return Ok(None) };
+        // A retried message loses its fingerprint, so the same one then finds those that did not fit the page.
+        Ok(Some(if has_retried { last.rejected_with } else { last.rejected_with + 1 }))
+    }
+
+    /// Closes the circuit of each replaced credential in a sorted page, and returns the messages that were sent with one.
+    fn close_circuits(&self, shard: ShardId, page: &[RejectedMessage]) -> Vec<MessageEntry> {
+        let mut outdated = Vec::new();
+        // A fingerprint belongs to one tenant and destination.
+        for rows in page.chunk_by(|left, right| left.rejected_with == right.rejected_with) {
+            let MessageEntry { tenant, destination, .. } = &rows[0].entry;
+            if self.publisher.next_fingerprint(tenant, destination).is_none_or(|next| next == rows[0].rejected_with) {
+                continue;
+            }
+            if let Some(session) = self.status(shard).request_sender() {
+                // If the session is too busy, the circuit's next probe closes it.
+                _ = session.try_send(ShardRequest::CloseCircuit(tenant.clone(), destination.clone()));
+            }
+            outdated.extend(rows.iter().map(|row| row.entry.clone()));
+        }
+        outdated
+    }
+
+    fn status(&self, shard: ShardId) -> &ShardStatus {
+        &self.shards[usize::from(shard.0)]
+    }
+}
