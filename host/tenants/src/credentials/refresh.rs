@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::aws::AwsKey;
-use super::oauth::{self, Cause, Grant, TokenError, Tokens};
+use super::oauth::{self, Caller, Cause, Grant, TokenError, Tokens};
 use super::rejections::Rejections;
 use super::render::{Rendered, render};
 use super::{CredentialId, Credentials, Document};
@@ -56,6 +56,11 @@ const RENEWABLE_AGE_MIN: Duration = Duration::from_secs(10);
 /// Age at which an unused grant is refreshed, because providers expire idle refresh tokens.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(86_400);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Time after which a failed token request is repeated early in an outage, as is an unanswered one if that is safe. The
+/// holds of a lane add up to 4 s, and the sum must stay below 10 s (CRD-24).
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Later, the interval is this much for each failure so far, which stays near or below a twentieth of the outage.
+const RETRY_GROWTH: Duration = Duration::from_millis(250);
 /// Failed refreshes back off for up to `2^n` seconds.
 const BACKOFF_EXPONENT_MAX: u32 = 6;
 /// Longest `Retry-After` of a token endpoint that is obeyed.
@@ -90,6 +95,11 @@ pub(super) struct Session {
     pub(super) refusals: u32,
     /// The delay that the last refresh was told to wait for.
     pub(super) retry_after: Option<Duration>,
+    /// For a connection whose last refresh has failed, the version of the app that it used.
+    pub(super) failed_app_version: Option<u64>,
+    /// Whether the last successful refresh has left the refresh token as it was.
+    #[serde(default)]
+    pub(super) is_reusable: bool,
     /// Error of the last refresh.
     pub(super) error: Option<String>,
 }
@@ -118,14 +128,18 @@ impl Session {
     }
 
     /// Returns the time for which this session must stay unchanged before a host refreshes it.
-    fn backoff(&self) -> Duration {
+    fn backoff(&self, app_version: Option<u64>) -> Duration {
         let backoff = match self.failures {
             _ if self.phase == Phase::Refreshing => return LEASE,
             0 => return Duration::ZERO,
+            // The operator may have corrected the app's secret (CRD-23).
+            _ if self.failed_app_version.is_some_and(|failed| app_version > Some(failed)) => Duration::ZERO,
             failures if self.is_revoked => {
                 PROBE_INTERVAL_MIN.saturating_mul(2_u32.saturating_pow(failures - 1)).min(PROBE_INTERVAL_MAX)
             }
-            failures => Duration::from_secs(1 << failures.min(BACKOFF_EXPONENT_MAX)),
+            // Refusals end in a revoked grant, so they must not be counted faster.
+            _ if self.refusals > 0 => doubled(self.refusals),
+            failures => doubled(failures).min((RETRY_GROWTH * failures).max(RETRY_INTERVAL)),
         };
         backoff.max(self.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
     }
@@ -162,6 +176,25 @@ impl Session {
             error: Some(error.to_string()),
             ..self
         }
+    }
+}
+
+/// Returns the exponential backoff after a number of failures.
+fn doubled(failures: u32) -> Duration {
+    Duration::from_secs(1 << failures.min(BACKOFF_EXPONENT_MAX))
+}
+
+/// Repeats a token request that has not been answered, one at a time and beside the first, until it gets tokens.
+async fn repeat_request(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>) -> Tokens {
+    let mut pause = RETRY_INTERVAL;
+    loop {
+        env::sleep(pause).await;
+        let deadline = env::deadline(RETRY_INTERVAL);
+        let requested = match oauth::exchange(Caller { deadline, ..caller }, spec, grant).await {
+            Ok(tokens) => return tokens,
+            Err(error) => error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX),
+        };
+        pause = requested.max(deadline.saturating_duration_since(env::instant()));
     }
 }
 
@@ -276,6 +309,11 @@ impl ActiveCredential {
         self.document.check_user(run)
     }
 
+    /// For a connection, returns the version of its app.
+    fn app_version(&self) -> Option<u64> {
+        self.document.resolved.as_ref()?.app_version
+    }
+
     /// Stops using the access token.
     pub(crate) fn reject(&self) {
         self.is_rejected.store(true, Ordering::Relaxed);
@@ -295,7 +333,7 @@ impl Credentials {
         let load = |entry: &Entry| ActiveCredential::new(&entry.resource.key, self.open(entry)?).map(Arc::new);
         let cached = entry.derived(|entry| load(entry).map(RwLock::new))?;
         let active = Arc::clone(&cached.read());
-        let Some(version) = active.document.resolved.as_ref().and_then(|resolved| resolved.app_version) else {
+        let Some(version) = active.app_version() else {
             return Ok(active);
         };
         if self.app_entry(&entry.resource.key.name)?.resource.version == version {
@@ -402,7 +440,7 @@ impl Credentials {
     fn start_refresh(self: &Arc<Self>, entry: &Arc<Entry>, active: &Arc<ActiveCredential>) {
         let session = &active.document.session;
         let has_grant = active.document.oauth2().is_some_and(|spec| session.grant(spec).is_some());
-        let is_allowed = has_grant && self.resources.unchanged_for(entry) >= session.backoff();
+        let is_allowed = has_grant && self.resources.unchanged_for(entry) >= session.backoff(active.app_version());
         let tenants = self.resources.tenants();
         let is_disabled = entry.resource.key.tenant.as_ref().is_some_and(|name| tenants.is_disabled(name));
         if !is_allowed || is_disabled || tenants.is_on_hold() {
@@ -443,9 +481,12 @@ impl Credentials {
             return Ok(self.resources.sync().await?);
         }
         let requested_at = self.env.now();
+        // A slow provider may still be rotating the refresh token, and a second use of it could revoke the grant.
+        let may_repeat = session.is_reusable || !matches!(grant, Grant::RefreshToken(_));
         let mut result = tokio::select! {
             biased;
             result = oauth::exchange(caller, spec, grant) => result,
+            tokens = repeat_request(caller, spec, grant), if may_repeat => Ok(tokens),
             never = self.keep_marked(key, &session.id, started_at) => match never {},
         };
         if let Err(error) = &mut result {
@@ -458,7 +499,12 @@ impl Credentials {
             }
         }
         let response = result.as_ref().ok().map(|tokens| tokens.response.clone());
-        let next = self.next_session(marked.session, result, requested_at);
+        let mut next = self.next_session(marked.session, result, requested_at);
+        if response.is_some() {
+            next.is_reusable = next.refresh_token == session.refresh_token;
+        } else {
+            next.failed_app_version = active.app_version();
+        }
         let failure = if next.is_revoked { "revoked" } else { "failed" };
         counter!("forebay_credential_refreshes_total", "outcome" => if response.is_some() { "ok" } else { failure })
             .increment(1);
