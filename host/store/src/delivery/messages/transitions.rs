@@ -580,7 +580,8 @@ impl<'s> MessageSet<'s> {
 
     /// Like [`Self::requeue`], for a message that its shard may be claiming at this moment.
     pub(super) fn retry_now(&mut self, seen: &MessageEntry, now: Timestamp) -> bool {
-        if !self.requeue(seen, now) {
+        // A new generation keeps only a position that the sequencer has already assigned.
+        if seen.position == sequencer::UNSEQUENCED || !self.requeue(seen, now) {
             return false;
         }
         // The feed will queue the message again, so a claim that has not been admitted yet must become stale.
