@@ -331,4 +331,6 @@ fn scale(limit: u32, factor: f64) -> u32 {
 }
 
 #[cfg(test)]
+mod lane_tests;
+#[cfg(test)]
 mod tests;

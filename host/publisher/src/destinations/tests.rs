@@ -194,3 +194,18 @@ async fn changes_leave_the_other_destinations_in_place() {
     harness.set("acme.b", r#"{"url":"https://b.example/"}"#).await;
     assert_eq!(harness.names(), ["crm", "fixed", "acme.b"]);
 }
+
+// LAN-9
+#[test]
+fn destination_or_preset_gives_the_starting_limit() {
+    for (document, host_max, expected) in [
+        (r#"{"url":"https://a.example/","in_flight_initial":8}"#, 2_048, (8, Some(1_024))),
+        (r#"{"preset":"openai"}"#, 2_048, (256, Some(1_024))),
+        (r#"{"preset":"openai"}"#, 200, (100, Some(100))),
+        (r#"{"preset":"openai","in_flight_messages":5}"#, 2_048, (5, None)),
+    ] {
+        let host = InFlightMax { messages: host_max, bytes: 64 << 20 };
+        let limits = parse_destination(&"api".parse().unwrap(), document, host).unwrap().limits;
+        assert_eq!((limits.messages, limits.adaptive_max), expected, "{document}");
+    }
+}

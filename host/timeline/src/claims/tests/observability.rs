@@ -317,3 +317,12 @@ fn reports_lag_capacity_rebuilds_and_overruns() {
     ];
     assert_has_lines(&output, &lines.map(str::to_owned));
 }
+
+// LAN-9
+#[test]
+fn reports_the_limit_of_a_lane() {
+    let mut harness = harness_with_blocked_lanes();
+    let output = render(|metrics| harness.report(metrics, None, NOW));
+    let line = |name| format!("forebay_timeline_lane_{name}{{shard=\"7\",tenant=\"acme\",destination=\"full\"}} 1");
+    assert_has_lines(&output, &["limit", "write_limit"].map(line));
+}
