@@ -598,6 +598,7 @@ CREATE TABLE message (
     action_pack         TEXT COLLATE "C",
     action_generation   BIGINT,
     queue_class         BIGINT NOT NULL DEFAULT 1,
+    is_read             BIGINT NOT NULL DEFAULT 0,
     head_start_ms       BIGINT NOT NULL DEFAULT 0,
     step                BIGINT,
     queued_at           BIGINT,

@@ -47,7 +47,7 @@ pub use pressure::{
     DESCRIPTORS_FLOOR, DISK_FLOOR, PressureLevel, RESOURCE_COUNT, Resource, ResourcePressure, unrecorded_attempts_level,
 };
 pub use shape::{Layout, Profile, Rotation, Shape};
-pub use shared_limits::SharedLimits;
+pub use shared_limits::{Demand, SharedLimits};
 #[cfg(any(test, feature = "test-util"))]
 pub use testing::{Share, work_until};
 pub use turn::{MESSAGE_COST_MAX, Offer, Turn, TurnLimits, message_cost};

@@ -131,12 +131,13 @@ impl AttemptReport {
         if self.is_unrelated {
             return lanes::Load::Unknown;
         }
+        // A message that fails again is more likely to be the cause itself.
+        let overload = if attempt == 1 { lanes::Load::Overloaded } else { lanes::Load::Unknown };
         match (&self.result, self.result.status()) {
             (AttemptResult::Busy { .. }, _) => lanes::Load::Overloaded,
-            (_, Some(status)) if OVERLOAD.contains(&status) => lanes::Load::Overloaded,
+            (_, Some(status)) if OVERLOAD.contains(&status) => overload,
             (AttemptResult::Accepted(_), _) | (_, Some(_)) => lanes::Load::Answered { elapsed, timeout },
-            // A message that times out again is more likely to be the cause itself.
-            (AttemptResult::Unknown { .. }, None) if attempt == 1 && elapsed >= timeout => lanes::Load::Overloaded,
+            (AttemptResult::Unknown { .. }, None) if elapsed >= timeout => overload,
             (_, None) => lanes::Load::Unknown,
         }
     }

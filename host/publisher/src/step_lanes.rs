@@ -47,6 +47,8 @@ pub struct NewStep {
     pub message: ClaimedMessage,
     /// The time since its run began its turn.
     pub head_start: Duration,
+    /// Whether its method is safe.
+    pub is_read: bool,
 }
 
 /// The way from runs to the session of one shard. It outlives the sessions, and is closed at first.
@@ -159,7 +161,7 @@ impl StepLanes {
                 expire_at: message.expire_at,
                 lateness: Duration::ZERO,
             };
-            let step = NewStep { message: claim, head_start: message.head_start };
+            let step = NewStep { message: claim, head_start: message.head_start, is_read: message.is_read() };
             shards.entry(self.store.shard_of_new(tenant, message)).or_default().push(step);
         }
         shards

@@ -211,7 +211,7 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "message_entry",
         "message.id, seq, event_id, work_item_id, tenant, destination, state, message.generation, attempt, due_at, \
             eligible_at, expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, \
-            message.queue_class, head_start_ms, message.admitted_epoch",
+            message.queue_class, is_read, head_start_ms, message.admitted_epoch",
     ),
     // A message has its own type, or else that of its Event.
     (

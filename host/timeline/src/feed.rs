@@ -204,6 +204,7 @@ mod tests {
             position: 1,
             step: None,
             queue_class: QueueClass::Default,
+            is_read: false,
             head_start: Duration::ZERO,
         }
     }

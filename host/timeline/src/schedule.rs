@@ -23,8 +23,8 @@ pub(super) use changes::PendingChanges;
 pub(super) use doubt::Choice;
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, InheritedPermit, LimitReason, Load,
-    MESSAGE_COST_MAX, Offer, Permit, Pick, StreamSpec, Turn, TurnLimits, message_cost,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, Demand, DestinationLane, InheritedPermit, LimitReason, Load, MESSAGE_COST_MAX, Offer,
+    Permit, Pick, StreamSpec, Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
@@ -282,17 +282,18 @@ impl Schedule {
         turn: &mut Turn,
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
-        let acquired = self.acquire(head.lane, head.bytes, pick, queued, permits, now)?;
+        let demand = Demand { bytes: head.bytes, is_read: head.is_read };
+        let acquired = self.acquire(head.lane, demand, pick, queued, permits, now)?;
         self.charge(turn, message_cost(head.bytes));
         self.endpoints.update_suspension(self.lane_endpoint(head.lane), now);
         Some(acquired)
     }
 
-    /// Acquires both permits for a step of `bytes` that is in no queue, unless its lane is blocked.
+    /// Acquires both permits for a step that is in no queue, unless its lane is blocked.
     pub(super) fn claim_arrival(
         &mut self,
         number: LaneNumber,
-        bytes: u32,
+        demand: Demand,
         permits: &ShardPermits,
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
@@ -300,7 +301,7 @@ impl Schedule {
             return None;
         }
         let pick = if self.is_in_doubt(number) { Pick::Arrival } else { Pick::Oldest };
-        let acquired = self.acquire(number, bytes, pick, 1, permits, now)?;
+        let acquired = self.acquire(number, demand, pick, 1, permits, now)?;
         self.endpoints.update_suspension(self.lane_endpoint(number), now);
         Some(acquired)
     }
@@ -354,7 +355,7 @@ impl Schedule {
     fn acquire(
         &mut self,
         number: LaneNumber,
-        bytes: u32,
+        demand: Demand,
         pick: Pick,
         queued: u64,
         permits: &ShardPermits,
@@ -363,11 +364,11 @@ impl Schedule {
         let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[number];
         let backlog =
             lane.available(self.endpoints.endpoint(endpoint)).min(u32::try_from(queued).unwrap_or(u32::MAX)) as usize;
-        let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, bytes, now) else {
+        let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, demand, now) else {
             self.deactivate(number);
             return None;
         };
-        let Some(in_flight_permit) = self.endpoints.acquire_permit(endpoint, permits, bytes, backlog) else {
+        let Some(in_flight_permit) = self.endpoints.acquire_permit(endpoint, permits, demand.bytes, backlog) else {
             self.settle(number, permit, AttemptHealth::NotCalled, Load::Unknown, now);
             self.finish_claim(number);
             return None;

@@ -17,6 +17,7 @@ use super::keys::{self, ClaimKey, LaneNumber, OverflowKey, Position};
 const EXPIRES: u8 = 1;
 const RETRIED: u8 = 2;
 const OVERFLOW_MEMBER: u8 = 4;
+const READ: u8 = 8;
 
 /// Index entry of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +28,7 @@ pub(super) struct Entry {
     pub generation: u32,
     /// Combined size of body and headers.
     pub bytes: u32,
+    pub is_read: bool,
     pub eligible_at: Timestamp,
     /// Milliseconds by which the message ranks ahead of `eligible_at`. Only a message that was due when it was stored
     /// has any, because nothing is sent past the head of a queue.
@@ -78,6 +80,7 @@ impl Entry {
             seq: message.seq,
             generation: message.generation,
             bytes: message.bytes,
+            is_read: message.is_read,
             eligible_at: message.eligible_at,
             head_start_ms: u32::try_from(head_start.as_millis()).unwrap_or(u32::MAX),
             expire_at: message.expire_at,
@@ -164,7 +167,9 @@ impl Entry {
         let mut value = Vec::with_capacity(51);
         value.extend_from_slice(&self.generation.to_be_bytes());
         value.extend_from_slice(&self.bytes.to_be_bytes());
-        let flags = u8::from(self.expire_at.is_some()) * EXPIRES + u8::from(self.retried) * RETRIED;
+        let flags = u8::from(self.expire_at.is_some()) * EXPIRES
+            + u8::from(self.retried) * RETRIED
+            + u8::from(self.is_read) * READ;
         value.push(flags + u8::from(self.fingerprint.is_some()) * OVERFLOW_MEMBER);
         value.extend_from_slice(&encode_time(self.expire_at.unwrap_or(Timestamp::MAX)));
         value.extend_from_slice(&self.seq.to_be_bytes());
@@ -199,6 +204,7 @@ impl Entry {
             seq,
             generation,
             bytes,
+            is_read: flags & READ != 0,
             eligible_at,
             head_start_ms,
             expire_at,

@@ -8,7 +8,9 @@
 //! |---------------------------------------------------------|--------------------------------------------------------|
 //! | The limit is in use                                     | Try a higher one that cannot cause timeouts            |
 //! | Latency has grown with the limit, so throughput has not | Go back, and wait longer before each further trial     |
-//! | Requests are refused, or time out                       | Lower the limit at once, and then grow in small steps  |
+//! | Requests are refused, or time out                       | Try half the limit, and then grow in small steps       |
+//! | As large a share is refused at the lower limit          | Go back, and put up with that share                    |
+//! | The API answers again after an outage                   | Go back                                                |
 //! | Requests take more than half of their timeout           | Try half the limit, and keep it if they become quicker |
 //! | Hardly any of a raised limit is in use                  | Return to the initial limit                            |
 //!
@@ -52,6 +54,17 @@ const OVERLOADS_MIN: u32 = 12;
 const OVERLOAD_DIVISOR: u32 = 8;
 /// Older attempts count half whenever there are this many, or twice the limit.
 const ATTEMPTS_REMEMBERED_MIN: u32 = 256;
+/// A [`Lowering`] is judged by as many attempts as would have brought this many overloads before, up to a maximum.
+const EXPECTED_OVERLOADS: u32 = 20;
+const LOWERING_SAMPLES_MAX: u32 = EXPECTED_OVERLOADS * OVERLOAD_DIVISOR;
+/// With this many overloads for each answer, it halves the limit again without waiting for its round.
+const URGENT_ODDS: f64 = 1.0;
+/// If an API refuses what exceeds its capacity, twice the limit brings more than twice the overloads for each answer.
+const ODDS_FACTOR: f64 = 2.0;
+/// With more overloads than this for each answer, too few attempts are answered to compare two limits.
+const COMPARABLE_ODDS_MAX: f64 = 9.0;
+/// An API has had an outage if the first attempt that it answers has started this long after it began to fail.
+const OUTAGE_MIN: Duration = Duration::from_secs(1);
 /// The most rounds between two trials.
 const REST_ROUNDS_MAX: u32 = 32;
 /// A raised limit lapses when no more than one in this many of its permits is in use, and nothing waits.
@@ -98,7 +111,7 @@ pub enum Load {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LimitTicket {
     started_at: Timestamp,
-    decreases: u64,
+    epoch: u64,
     /// The round that waits for the attempt, if any.
     sampled_in: Option<u64>,
 }
@@ -110,8 +123,17 @@ pub(super) struct AdaptiveLimit {
     max: u32,
     limit: u32,
     reason: LimitReason,
-    /// Attempts that started before the latest decrease say nothing about the present limit.
-    decreases: u64,
+    /// Counts the changes of the limit. Attempts that started before the latest say nothing about the present limit.
+    epoch: u64,
+    /// The recent attempts of this epoch. They count from their start, because refusals end long before answers do.
+    recent: Tally,
+    /// The overloads for each answer that a lower limit has not removed.
+    tolerated_odds: f64,
+    lowering: Option<Lowering>,
+    /// When the latest answer arrived, and the part of its timeout that it took.
+    last_answer: Option<(Timestamp, f64)>,
+    /// Set from a failure until the next answer.
+    failing_since: Option<Timestamp>,
     round: Round,
     /// What to compare the round with, if the limit has just been changed on trial.
     trial: Option<Baseline>,
@@ -136,9 +158,8 @@ struct Round {
     held: SelfWeightedMean,
     /// The part of their timeouts that they took.
     timeout_share: SelfWeightedMean,
-    /// All attempts that have ended during the round, and how many of them were overloads.
-    attempts: u32,
-    overloads: u32,
+    /// Those of them that have shown anything, during a [`Lowering`].
+    ended: Tally,
 }
 
 impl Round {
@@ -152,6 +173,45 @@ impl Round {
 struct Baseline {
     limit: u32,
     held_seconds: f64,
+}
+
+/// The trial of a lower limit after overloads. It may halve the limit several times before it is judged.
+#[derive(Debug, Clone, Copy)]
+struct Lowering {
+    /// The limit to go back to, with its reason, its epoch and its attempts.
+    limit: u32,
+    reason: LimitReason,
+    epoch: u64,
+    before: Tally,
+}
+
+impl Lowering {
+    fn samples(&self) -> u32 {
+        (EXPECTED_OVERLOADS * self.before.attempts / self.before.overloads).clamp(SAMPLES_ENOUGH, LOWERING_SAMPLES_MAX)
+    }
+}
+
+/// A number of attempts, and how many of them were overloads.
+#[derive(Debug, Default, Clone, Copy)]
+struct Tally {
+    attempts: u32,
+    overloads: u32,
+}
+
+impl Tally {
+    /// Records the end of an attempt that has been counted.
+    fn end(&mut self, load: Load) {
+        match load {
+            Load::Answered { .. } => {}
+            Load::Overloaded => self.overloads += 1,
+            Load::Unknown => self.attempts = self.attempts.saturating_sub(1),
+        }
+    }
+
+    /// Returns the overloads for each other attempt. Unlike their share, that still follows the limit when most fail.
+    fn odds(self) -> f64 {
+        f64::from(self.overloads) / f64::from(self.attempts.saturating_sub(self.overloads).max(1))
+    }
 }
 
 /// A mean in which each value counts in proportion to its size.
@@ -180,7 +240,12 @@ impl AdaptiveLimit {
             max,
             limit: initial,
             reason: LimitReason::Initial,
-            decreases: 0,
+            epoch: 0,
+            recent: Tally::default(),
+            tolerated_odds: 0.0,
+            lowering: None,
+            last_answer: None,
+            failing_since: None,
             round: Round::default(),
             trial: None,
             step: STEP_MAX,
@@ -197,76 +262,181 @@ impl AdaptiveLimit {
     /// Forgets what is known about the API, and starts at `initial` again. Attempts in flight are ignored.
     pub(super) fn restart(&mut self, initial: u32, max: u32) {
         let round = Round { number: self.round.number + 1, ..Round::default() };
-        *self = Self { decreases: self.decreases + 1, round, ..Self::new(initial, max) };
+        *self = Self { epoch: self.epoch + 1, round, ..Self::new(initial, max) };
     }
 
     /// Starts an attempt, with which `in_flight` are under way.
     pub(super) fn begin(&mut self, in_flight: u32, now: Timestamp) -> LimitTicket {
+        self.recent.attempts += 1;
         let round = &mut self.round;
-        // Light traffic says nothing about the limit, and may be hours old when the round ends.
-        let is_sampled = in_flight > self.limit / 2 && round.is_sampling(self.limit, now);
-        round.samples = round.samples.saturating_add(u32::from(is_sampled));
-        round.outstanding += u32::from(is_sampled);
         if in_flight >= self.limit {
             round.full_at.get_or_insert(now);
         }
-        LimitTicket { started_at: now, decreases: self.decreases, sampled_in: is_sampled.then_some(round.number) }
+        // Light traffic says nothing about the limit, and may be hours old when the round ends.
+        let is_sampled = match self.lowering {
+            Some(lowering) => round.full_at.is_some() && round.ended.attempts + round.outstanding < lowering.samples(),
+            None => in_flight > self.limit / 2 && round.is_sampling(self.limit, now),
+        };
+        round.samples = round.samples.saturating_add(u32::from(is_sampled));
+        round.outstanding += u32::from(is_sampled);
+        LimitTicket { started_at: now, epoch: self.epoch, sampled_in: is_sampled.then_some(round.number) }
+    }
+
+    /// Notes that the endpoint allows no more attempts of some kind. A doubted backlog gets only a part of the limit, so a
+    /// lower one holds it back without ever being full.
+    pub(super) fn note_held_back(&mut self, now: Timestamp) {
+        if self.lowering.is_some() || self.limit < self.initial {
+            self.round.full_at.get_or_insert(now);
+        }
     }
 
     /// Ends an attempt, which may change the limit.
     pub(super) fn end(&mut self, ticket: LimitTicket, load: Load, now: Timestamp) {
-        if ticket.decreases != self.decreases {
+        match load {
+            Load::Answered { elapsed, timeout } => self.note_answer(ticket, share_of(elapsed, timeout), now),
+            Load::Overloaded => self.note_failure(ticket),
+            Load::Unknown => {}
+        }
+        if ticket.epoch != self.epoch {
+            if let Some(lowering) = self.lowering.as_mut().filter(|lowering| lowering.epoch == ticket.epoch) {
+                lowering.before.end(load);
+            }
             return;
         }
+        self.recent.end(load);
         let round = &mut self.round;
         if ticket.sampled_in == Some(round.number) {
             round.outstanding -= 1;
-            if let Load::Answered { elapsed, timeout } = load {
-                // The clock counts whole milliseconds, and a value of zero would have no weight.
-                let at_least_a_tick = |time: Duration| time.max(Duration::from_millis(1));
+            if self.lowering.is_some() {
+                round.ended.attempts += 1;
+                round.ended.end(load);
+            } else if let Load::Answered { elapsed, timeout } = load {
                 round.held.add(at_least_a_tick(now.since(ticket.started_at)).as_secs_f64());
-                round.timeout_share.add(at_least_a_tick(elapsed).div_duration_f64(at_least_a_tick(timeout)));
+                round.timeout_share.add(share_of(elapsed, timeout));
             }
         }
-        round.attempts += u32::from(load != Load::Unknown);
-        round.overloads += u32::from(load == Load::Overloaded);
-        if round.overloads >= OVERLOADS_MIN && round.overloads * OVERLOAD_DIVISOR >= round.attempts {
+        if self.is_overloaded() {
             return self.relieve_overload();
         }
-        if round.attempts >= ATTEMPTS_REMEMBERED_MIN.max(2 * self.limit) {
-            round.attempts /= 2;
-            round.overloads /= 2;
-        }
-        if !round.is_sampling(self.limit, now) && round.outstanding <= self.limit / STRAGGLER_DIVISOR {
+        let round = &self.round;
+        if let Some(lowering) = self.lowering {
+            self.judge_lowering(lowering);
+        } else if !round.is_sampling(self.limit, now) && round.outstanding <= self.limit / STRAGGLER_DIVISOR {
             if let Some((held_seconds, timeout_share)) = round.held.get().zip(round.timeout_share.get()) {
                 self.judge_round(held_seconds.max(HARMLESS_LATENCY.as_secs_f64()), timeout_share);
             }
             self.start_round();
         }
+        if self.recent.attempts >= ATTEMPTS_REMEMBERED_MIN.max(2 * self.limit) {
+            self.tolerated_odds = self.tolerated_odds.min(ODDS_FACTOR * self.recent.odds());
+            self.recent.attempts /= 2;
+            self.recent.overloads /= 2;
+        }
+    }
+
+    /// Ends a probe of the circuit. Only one or two are in flight, so a failure shows an outage and no overload.
+    pub(super) fn end_probe(&mut self, ticket: LimitTicket, load: Load, now: Timestamp) {
+        if matches!(load, Load::Answered { .. }) {
+            return self.end(ticket, load, now);
+        }
+        self.note_failure(ticket);
+        self.end(ticket, Load::Unknown, now);
     }
 
     /// Notes that no message waits while `in_flight` are under way.
     ///
     /// The next burst may be for other endpoints, so it must not start with a limit that was found for this one.
     pub(super) fn note_no_backlog(&mut self, in_flight: u32) {
+        if in_flight > self.limit / UNUSED_DIVISOR {
+            return;
+        }
         let is_lowered =
             self.limit < self.initial || (self.limit == self.initial && self.reason == LimitReason::Overload);
-        if !is_lowered && in_flight <= self.limit / UNUSED_DIVISOR {
+        if !is_lowered {
             self.restart(self.initial, self.max);
+        } else if let Some(lowering) = self.lowering.as_mut().filter(|lowering| lowering.limit > self.initial) {
+            lowering.limit = self.initial;
+            lowering.reason = LimitReason::Initial;
         }
     }
 
+    fn note_failure(&mut self, ticket: LimitTicket) {
+        let since = self.last_answer.map_or(ticket.started_at, |(at, _)| at.max(ticket.started_at));
+        self.failing_since.get_or_insert(since);
+    }
+
+    fn note_answer(&mut self, ticket: LimitTicket, timeout_share: f64, now: Timestamp) {
+        self.last_answer = Some((now, timeout_share));
+        let ends_outage = self.failing_since.take().is_some_and(|since| ticket.started_at >= since + OUTAGE_MIN);
+        if ends_outage && let Some(lowering) = self.lowering {
+            self.undo(lowering);
+        }
+    }
+
+    /// Returns `true` if the recent overloads call for a lower limit.
+    fn is_overloaded(&self) -> bool {
+        let Tally { attempts, overloads } = self.recent;
+        let is_on_trial = self.lowering.is_some() && self.round.full_at.is_some();
+        self.limit > self.floor()
+            && overloads >= OVERLOADS_MIN
+            && overloads * OVERLOAD_DIVISOR >= attempts
+            && (!is_on_trial || self.recent.odds() >= URGENT_ODDS)
+            && self.recent.odds() >= ODDS_FACTOR * self.tolerated_odds
+    }
+
     fn relieve_overload(&mut self) {
-        let limit = match self.trial.take() {
-            Some(baseline) if baseline.limit < self.limit => baseline.limit,
-            Some(_) | None => {
-                let accepted_share = 1.0 - f64::from(self.round.overloads) / f64::from(self.round.attempts);
-                scale(self.limit, accepted_share.max(0.5))
+        if self.lowering.is_none() {
+            self.step = STEP_MIN;
+            self.start_rest();
+        }
+        match self.trial.take() {
+            Some(baseline) if baseline.limit < self.limit => self.set(baseline.limit, LimitReason::Overload),
+            // A queue that has outgrown the timeout needs no trial, and would pass for an outage.
+            _ if self.last_answer.is_some_and(|(_, timeout_share)| timeout_share > TRIAL_TIMEOUT_SHARE_MAX) => {
+                self.lowering = None;
+                self.set(self.limit / 2, LimitReason::Overload);
             }
-        };
-        self.set(limit, LimitReason::Overload);
-        self.step = STEP_MIN;
-        self.start_rest();
+            Some(_) | None => {
+                let Self { limit, reason, epoch, recent, .. } = *self;
+                self.lowering.get_or_insert(Lowering { limit, reason, epoch, before: recent });
+                self.set(limit / 2, LimitReason::Overload);
+            }
+        }
+        self.start_round();
+    }
+
+    /// Keeps or undoes a lowering, if there is enough to judge it by.
+    fn judge_lowering(&mut self, lowering: Lowering) {
+        if self.round.full_at.is_none() && self.recent.attempts >= ATTEMPTS_REMEMBERED_MIN {
+            // The lower limit has held nothing back, so it has not helped.
+            self.tolerated_odds = self.recent.odds().min(COMPARABLE_ODDS_MAX);
+            return self.undo(lowering);
+        }
+        if self.round.ended.attempts < lowering.samples() - lowering.samples() / STRAGGLER_DIVISOR {
+            return;
+        }
+        let odds = self.round.ended.odds();
+        self.start_round();
+        if odds > COMPARABLE_ODDS_MAX {
+            return;
+        }
+        // Overloads that are due to load fall at least as steeply as the limit.
+        if odds * f64::from(lowering.limit) / f64::from(self.limit) >= lowering.before.odds() {
+            self.tolerated_odds = odds;
+            self.undo(lowering);
+        } else {
+            self.tolerated_odds = 0.0;
+            self.lowering = None;
+        }
+    }
+
+    /// Goes back to the limit from before overloads that load has not caused.
+    fn undo(&mut self, lowering: Lowering) {
+        self.lowering = None;
+        self.step = STEP_AFTER_NO_GAIN;
+        self.rest = 0;
+        self.next_rest = 1;
+        self.set(lowering.limit, lowering.reason);
         self.start_round();
     }
 
@@ -311,9 +481,16 @@ impl AdaptiveLimit {
     }
 
     fn set(&mut self, limit: u32, reason: LimitReason) {
-        let limit = limit.max(LIMIT_MIN).min(self.max);
-        self.decreases += u64::from(limit < self.limit);
+        let limit = limit.max(self.floor()).min(self.max);
+        if limit != self.limit {
+            self.epoch += 1;
+            self.recent = Tally::default();
+        }
         (self.limit, self.reason) = (limit, reason);
+    }
+
+    fn floor(&self) -> u32 {
+        LIMIT_MIN.min(self.initial)
     }
 
     fn start_rest(&mut self) {
@@ -324,6 +501,15 @@ impl AdaptiveLimit {
     fn start_round(&mut self) {
         self.round = Round { number: self.round.number + 1, ..Round::default() };
     }
+}
+
+/// The clock counts whole milliseconds, and a value of zero would have no weight.
+fn at_least_a_tick(time: Duration) -> Duration {
+    time.max(Duration::from_millis(1))
+}
+
+fn share_of(elapsed: Duration, timeout: Duration) -> f64 {
+    at_least_a_tick(elapsed).div_duration_f64(at_least_a_tick(timeout))
 }
 
 fn scale(limit: u32, factor: f64) -> u32 {

@@ -130,9 +130,7 @@ impl Endpoint {
 
     /// Returns the permit of an unordered lane. This must precede the [end](Self::end) of its attempt.
     pub(super) fn release_shared(&mut self, permit: SharedPermit, ticket: &AttemptTicket, load: Load, now: Timestamp) {
-        // Only one or two probes are in flight, so their failures are not due to the limit.
-        let load = if ticket.attempt == AttemptKind::Probe { Load::Unknown } else { load };
-        self.shared.release(permit, load, now);
+        self.shared.release(permit, ticket.attempt, load, now);
         self.follow_limit();
     }
 

@@ -15,7 +15,7 @@ use super::adaptive::{LimitReason, Load};
 use super::block_reason::BlockReason;
 use super::circuit::AttemptHealth;
 use super::endpoint::{AttemptTicket, Endpoint, Pick};
-use super::shared_limits::SharedPermit;
+use super::shared_limits::{Demand, SharedPermit};
 use crate::model::destination::LaneLimits;
 use crate::model::destination_lane::{Gate, LaneClass};
 use crate::model::time::Timestamp;
@@ -124,7 +124,7 @@ impl DestinationLane {
     /// Returns the present limit on messages in flight, and why it has that value.
     pub fn limit(&self, endpoint: &Endpoint) -> (u32, LimitReason) {
         let reason = match self.class {
-            Some(_) => return endpoint.shared.limit(),
+            Some(_) => return endpoint.shared.binding_limit(),
             None if self.ordered => LimitReason::Ordered,
             None if self.limits.adaptive_max.is_some() => LimitReason::Initial,
             None => LimitReason::Configured,
@@ -137,25 +137,25 @@ impl DestinationLane {
         self.in_flight_bytes
     }
 
-    /// Acquires a permit for a message of size `bytes`.
+    /// Acquires a permit for a message.
     ///
     /// # Errors
     ///
-    /// The reason why the lane or its endpoint is blocked. A message that does not fit the limit on bytes gets
-    /// [`BlockReason::LaneFull`], and leaves the lane waiting for bytes.
+    /// The reason why the lane or its endpoint is blocked. A message that does not fit the limit on bytes or writes
+    /// gets [`BlockReason::LaneFull`], and leaves the lane waiting for room.
     pub fn claim(
         &mut self,
         endpoint: &mut Endpoint,
         pick: Pick,
-        bytes: u32,
+        demand: Demand,
         now: Timestamp,
     ) -> Result<Permit, BlockReason> {
         if self.local_block_reason(endpoint).is_some() || endpoint.room(pick, now) == 0 {
             return Err(self.block_reason(endpoint, now).unwrap_or(BlockReason::LaneFull));
         }
-        let accounted_bytes = self.accounted_bytes(bytes);
+        let accounted_bytes = self.accounted_bytes(demand.bytes);
         let fits = match self.class {
-            Some(_) => endpoint.shared.make_room(bytes),
+            Some(_) => endpoint.shared.make_room(demand),
             None => {
                 self.waiting_for_bytes = self.in_flight_bytes + accounted_bytes > self.limits.bytes;
                 !self.waiting_for_bytes
@@ -165,7 +165,10 @@ impl DestinationLane {
             return Err(BlockReason::LaneFull);
         }
         let ticket = endpoint.begin(pick, now)?;
-        let shared = self.class.map(|class| endpoint.shared.take(class, bytes, now));
+        let shared = self.class.map(|class| endpoint.shared.take(class, demand, now));
+        if shared.is_some() && endpoint.room(pick, now) == 0 {
+            endpoint.shared.note_held_back(now);
+        }
         self.in_flight_messages += 1;
         self.unresolved += 1;
         self.in_flight_bytes += accounted_bytes;

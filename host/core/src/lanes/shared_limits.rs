@@ -3,25 +3,40 @@
 //! Bulk work has a lane of its own, so that its backlog is ahead of nothing else. The destination must not notice that,
 //! so both lanes count against one limit. If both have messages, the next permit goes to the one that holds fewer, and
 //! they alternate if they hold equally many.
+//!
+//! An adaptive limit has a second one within it, which counts and learns from writes alone. An API often takes far more
+//! reads than writes, and a write that times out in its queue may take effect twice.
 
 use super::adaptive::{AdaptiveLimit, LimitReason, LimitTicket, Load};
+use super::circuit::AttemptKind;
 use crate::model::destination::LaneLimits;
 use crate::model::destination_lane::LaneClass;
 use crate::model::time::Timestamp;
+
+/// What one attempt needs of a lane's limits.
+#[derive(Debug, Clone, Copy)]
+pub struct Demand {
+    /// Size of the body and the headers.
+    pub bytes: u32,
+    /// Whether it changes nothing at the destination.
+    pub is_read: bool,
+}
 
 /// The limits of an endpoint's unordered lanes, and what is in flight in each.
 #[derive(Debug)]
 pub struct SharedLimits {
     limits: LaneLimits,
-    /// Applies only if `limits` allow that.
+    /// These apply only if `limits` allow that.
     adaptive: AdaptiveLimit,
+    adaptive_writes: AdaptiveLimit,
     /// Indexed by class.
     messages: [u32; 2],
     /// The attempts of the shard's previous owners.
     inherited: u32,
+    writes: u32,
     bytes: u64,
-    /// Set when a message exceeds the remaining bytes. Blocks both lanes until a permit is released.
-    is_waiting_for_bytes: bool,
+    /// Set when a message exceeds the remaining bytes or writes. Blocks both lanes until a permit is released.
+    is_waiting_for_room: bool,
     served_last: LaneClass,
 }
 
@@ -30,7 +45,9 @@ pub struct SharedLimits {
 pub(super) struct SharedPermit {
     class: LaneClass,
     bytes: u64,
+    is_write: bool,
     ticket: Option<LimitTicket>,
+    write_ticket: Option<LimitTicket>,
 }
 
 impl SharedLimits {
@@ -39,10 +56,12 @@ impl SharedLimits {
         Self {
             limits: LaneLimits::ZERO,
             adaptive: AdaptiveLimit::new(0, 0),
+            adaptive_writes: AdaptiveLimit::new(0, 0),
             messages: [0; 2],
             inherited: 0,
+            writes: 0,
             bytes: 0,
-            is_waiting_for_bytes: false,
+            is_waiting_for_room: false,
             served_last: LaneClass::Bulk,
         }
     }
@@ -50,7 +69,7 @@ impl SharedLimits {
     /// Replaces the limits. What is in flight counts against the new ones.
     pub(super) fn set(&mut self, limits: LaneLimits) {
         if std::mem::replace(&mut self.limits, limits) != limits {
-            self.is_waiting_for_bytes = false;
+            self.is_waiting_for_room = false;
             self.forget_api();
         }
     }
@@ -59,11 +78,29 @@ impl SharedLimits {
     pub(super) fn forget_api(&mut self) {
         let LaneLimits { messages, adaptive_max, .. } = self.limits;
         self.adaptive.restart(messages, adaptive_max.unwrap_or(messages));
+        self.adaptive_writes.restart(messages, adaptive_max.unwrap_or(messages));
     }
 
     /// Returns the present limit on messages, and why it has that value.
     pub fn limit(&self) -> (u32, LimitReason) {
         if self.is_adaptive() { self.adaptive.get() } else { (self.limits.messages, LimitReason::Configured) }
+    }
+
+    /// Returns how many of those messages may be writes, and why.
+    pub fn write_limit(&self) -> (u32, LimitReason) {
+        let all = self.limit();
+        let writes = self.adaptive_writes.get();
+        if self.is_adaptive() && writes.0 < all.0 { writes } else { all }
+    }
+
+    /// Returns the limit on writes while that has been reached, and otherwise the limit on all messages.
+    pub(super) fn binding_limit(&self) -> (u32, LimitReason) {
+        if self.has_room_for_write() { self.limit() } else { self.write_limit() }
+    }
+
+    fn has_room_for_write(&self) -> bool {
+        let (limit, _reason) = self.write_limit();
+        self.writes < limit
     }
 
     pub(super) fn is_adaptive(&self) -> bool {
@@ -72,7 +109,7 @@ impl SharedLimits {
 
     /// Returns how many more messages may be in flight.
     pub fn available(&self) -> u32 {
-        if self.is_waiting_for_bytes {
+        if self.is_waiting_for_room {
             return 0;
         }
         let (limit, _reason) = self.limit();
@@ -89,33 +126,49 @@ impl SharedLimits {
         if is_regular_next { LaneClass::Regular } else { LaneClass::Bulk }
     }
 
-    /// Returns `true` if a message of `bytes` fits. If it does not, no other is admitted until a permit is released.
-    pub(super) fn make_room(&mut self, bytes: u32) -> bool {
-        self.is_waiting_for_bytes |= self.bytes + self.accounted_bytes(bytes) > self.limits.bytes;
+    /// Returns `true` if a message fits. If it does not, no other is admitted until a permit is released.
+    pub(super) fn make_room(&mut self, demand: Demand) -> bool {
+        self.is_waiting_for_room |= self.bytes + self.accounted_bytes(demand.bytes) > self.limits.bytes;
+        self.is_waiting_for_room |= !demand.is_read && !self.has_room_for_write();
         self.available() > 0
     }
 
     /// Takes a permit, for which the caller has [made room](Self::make_room).
-    pub(super) fn take(&mut self, class: LaneClass, bytes: u32, now: Timestamp) -> SharedPermit {
-        let bytes = self.accounted_bytes(bytes);
+    pub(super) fn take(&mut self, class: LaneClass, demand: Demand, now: Timestamp) -> SharedPermit {
+        let bytes = self.accounted_bytes(demand.bytes);
+        let is_write = !demand.is_read;
         self.messages[class as usize] += 1;
+        self.writes += u32::from(is_write);
         self.bytes += bytes;
         self.served_last = class;
         let in_flight = self.in_flight();
-        SharedPermit { class, bytes, ticket: self.is_adaptive().then(|| self.adaptive.begin(in_flight, now)) }
+        let ticket = self.is_adaptive().then(|| self.adaptive.begin(in_flight, now));
+        let write_ticket = (self.is_adaptive() && is_write).then(|| self.adaptive_writes.begin(self.writes, now));
+        SharedPermit { class, bytes, is_write, ticket, write_ticket }
     }
 
-    pub(super) fn release(&mut self, permit: SharedPermit, load: Load, now: Timestamp) {
+    pub(super) fn release(&mut self, permit: SharedPermit, attempt: AttemptKind, load: Load, now: Timestamp) {
         self.messages[permit.class as usize] -= 1;
+        self.writes -= u32::from(permit.is_write);
         self.bytes -= permit.bytes;
-        self.is_waiting_for_bytes = false;
-        if let Some(ticket) = permit.ticket {
-            self.adaptive.end(ticket, load, now);
+        self.is_waiting_for_room = false;
+        for (limit, ticket) in [(&mut self.adaptive, permit.ticket), (&mut self.adaptive_writes, permit.write_ticket)] {
+            let Some(ticket) = ticket else { continue };
+            match attempt {
+                AttemptKind::Ordinary => limit.end(ticket, load, now),
+                AttemptKind::Probe => limit.end_probe(ticket, load, now),
+            }
         }
+    }
+
+    pub(super) fn note_held_back(&mut self, now: Timestamp) {
+        self.adaptive.note_held_back(now);
+        self.adaptive_writes.note_held_back(now);
     }
 
     pub(super) fn note_no_backlog(&mut self) {
         self.adaptive.note_no_backlog(self.in_flight());
+        self.adaptive_writes.note_no_backlog(self.writes);
     }
 
     pub(super) fn inherit(&mut self, bytes: u64) {

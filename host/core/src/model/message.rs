@@ -279,6 +279,11 @@ impl NewMessage {
         }
     }
 
+    /// Returns `true` for a step with a safe method, which does not count against its lane's limit on writes (LAN-9).
+    pub fn is_read(&self) -> bool {
+        self.step.as_ref().is_some_and(|call| call.method.is_safe())
+    }
+
     /// Returns the type in the message's [`TYPE_HEADER`], unless it is missing or malformed.
     pub fn event_type(&self) -> Option<&str> {
         let header = self.headers.iter().find(|header| header.name == TYPE_HEADER)?;
@@ -355,6 +360,8 @@ pub struct MessageEntry {
     pub expire_at: Option<Timestamp>,
     /// Size of body and headers, in bytes.
     pub bytes: u32,
+    /// See [`NewMessage::is_read`].
+    pub is_read: bool,
     /// Set if a flow is waiting for the response.
     pub step: Option<StepTag>,
     /// Class of the run that emitted the message.

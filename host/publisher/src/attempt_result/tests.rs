@@ -125,3 +125,11 @@ fn repeated_failures_count_only_if_the_message_cannot_be_the_cause() {
     assert_eq!(AttemptResult::no_response("timeout").health(2), lanes::AttemptHealth::Repeated);
     assert_eq!(AttemptResult::not_sent("refused").health(2), lanes::AttemptHealth::Failed);
 }
+
+// LAN-9
+#[test]
+fn message_that_fails_again_shows_no_overload() {
+    let load = |status, attempt| AttemptReport::from(classify(status, None)).load(attempt, Duration::ZERO, RETRY.max);
+    assert_eq!([load(503, 1), load(429, 2)], [lanes::Load::Overloaded; 2]);
+    assert_eq!(load(503, 2), lanes::Load::Unknown);
+}

@@ -375,6 +375,7 @@ from_row!(|row| MessageEntry {
     position: feed_position(row.get("lane_seq")?),
     step,
     queue_class,
+    is_read,
     head_start: Duration::from_millis(row.get("head_start_ms")?),
 });
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use forebay_core::lanes::{AttemptHealth, BlockReason, Permit};
+use forebay_core::lanes::{AttemptHealth, BlockReason, Demand, Permit};
 use forebay_core::model::destination::{Destinations, delivery_policy};
 use forebay_core::model::destination_lane::LaneName;
 use forebay_core::model::queue::QueueClass;
@@ -58,7 +58,7 @@ impl Claims {
     ) {
         turn.permits.set_limit(self.limit);
         let now = turn.now.earliest;
-        for NewStep { message, head_start } in steps {
+        for NewStep { message, head_start, is_read } in steps {
             let is_claimed =
                 self.has_direct(message.id) || turn.pending.iter().any(|pending| pending.message.id == message.id);
             if is_claimed || !self.has_capacity(turn.pending.len()) {
@@ -82,8 +82,8 @@ impl Claims {
             if turn.is_behind_sibling(lane) {
                 continue;
             }
-            let Some((permit, in_flight_permit)) = turn.schedule.claim_arrival(lane, message.bytes, turn.permits, now)
-            else {
+            let demand = Demand { bytes: message.bytes, is_read };
+            let Some((permit, in_flight_permit)) = turn.schedule.claim_arrival(lane, demand, turn.permits, now) else {
                 continue;
             };
             let claim = NewClaim::Direct(DirectClaim { lane, claimed_at: now, permit: Some(permit) });

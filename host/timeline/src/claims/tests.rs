@@ -70,6 +70,7 @@ fn row(number: u8, seq: u64, generation: u32, state: MessageState) -> MessageEnt
         position: seq,
         step: None,
         queue_class: QueueClass::Default,
+        is_read: false,
         head_start: Duration::ZERO,
     }
 }

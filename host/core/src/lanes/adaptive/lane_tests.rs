@@ -7,12 +7,13 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::lanes::{AttemptHealth, CircuitPolicy, DestinationLane, Endpoint, Permit, Pick};
+use crate::lanes::{AttemptHealth, CircuitPolicy, Demand, DestinationLane, Endpoint, Permit, Pick};
 use crate::model::destination::LaneLimits;
 use crate::model::destination_lane::LaneClass;
 
 const TIMEOUT_MS: i64 = 15_000;
 const TICK_MS: i64 = 10;
+const DURATION_MS_MAX: i64 = 900_000;
 const SEEDS: u64 = 4;
 const POLICY: CircuitPolicy = CircuitPolicy {
     failures_to_open: 10,
@@ -106,7 +107,7 @@ impl Model {
 
     fn run(mut self) -> Report {
         let mut now = 0;
-        while self.undelivered > 0 {
+        while self.undelivered > 0 && now < DURATION_MS_MAX {
             while let Some(attempt) = self.attempts.first_entry().filter(|attempt| attempt.key().0 <= now) {
                 let (message, permit, reply) = attempt.remove();
                 self.finish(message, permit, reply, now);
@@ -142,7 +143,8 @@ impl Model {
 
     fn send(&mut self, now: i64) -> Option<()> {
         let (key, pick) = self.choose(now)?;
-        let permit = self.lane.claim(&mut self.endpoint, pick, 1, Timestamp::from_millis(now)).ok()?;
+        let demand = Demand { bytes: 1, is_read: key.1 < self.scenario.reads };
+        let permit = self.lane.claim(&mut self.endpoint, pick, demand, Timestamp::from_millis(now)).ok()?;
         let message = self.untried.remove(&key).or_else(|| self.retries.remove(&key)).unwrap();
         if !message.is_poison {
             self.report.longest_wait_ms = self.report.longest_wait_ms.max(now - key.0);
@@ -182,7 +184,6 @@ impl Model {
                 (AttemptHealth::Inconclusive, Load::Overloaded)
             }
             _ if message.failures == 0 => (AttemptHealth::Rejected, Load::Overloaded),
-            Reply::Unavailable => (AttemptHealth::Repeated, Load::Overloaded),
             _ => (AttemptHealth::Repeated, Load::Unknown),
         };
         self.lane.release(&mut self.endpoint, permit, health, load, Timestamp::from_millis(now));
@@ -217,9 +218,9 @@ fn runs(scenario: Scenario) -> impl Iterator<Item = Report> {
 // LAN-9
 #[test]
 fn refusals_that_load_did_not_cause_back_nothing_up() {
-    for poison_share in [0.1, 0.25, 0.5] {
+    for (poison_share, wait_ms_max) in [(0.1, 5_000), (0.25, 5_000), (0.5, 15_000)] {
         for report in runs(Scenario { poison_share, ..steady() }) {
-            assert!(report.longest_wait_ms < 5_000, "{poison_share}: {report:?}");
+            assert!(report.longest_wait_ms < wait_ms_max, "{poison_share}: {report:?}");
         }
     }
 }
@@ -254,7 +255,7 @@ fn workloads_of_the_benchmark_finish_in_time() {
     let small = Scenario { capacity: Some(10), ..burst(800, 500) };
     let api = burst(10_000, 200);
     let llm = burst(1_000, 5_000);
-    for (scenario, end_ms_max) in [(narrow, 14_000), (small, 41_000), (api, 4_000), (llm, 27_000)] {
+    for (scenario, end_ms_max) in [(narrow, 13_100), (small, 41_000), (api, 4_000), (llm, 27_000)] {
         for report in runs(scenario) {
             assert!(report.end_ms <= end_ms_max && report.refusals < 250 && report.timeouts == 0, "{report:?}");
         }

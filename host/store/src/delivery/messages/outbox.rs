@@ -24,7 +24,7 @@ const SELECT_EXISTING: &str = "SELECT id FROM {batch} {join} message ON id = :id
 const INSERT: &str = "
     INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, ordering_key, due_at,
         eligible_at, expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation,
-        queue_class, head_start_ms, step, event_type, queued_at, admitted_at, admitted_epoch)
+        queue_class, is_read, head_start_ms, step, event_type, queued_at, admitted_at, admitted_epoch)
     VALUES {batch}";
 
 const INSERT_PAYLOAD: &str = "
@@ -125,6 +125,7 @@ fn feed_entry(emitted: &EmittedMessage, seq: u64, bytes: u32) -> MessageEntry {
         position: seq,
         step: message.step.as_ref().map(|step| step.tag),
         queue_class: emitted.queue_class,
+        is_read: message.is_read(),
         head_start: message.head_start,
     }
 }
@@ -162,6 +163,7 @@ fn insert_message(
         action_pack = action.map(|action| &action.pack),
         action_generation = action.map(|action| action.generation),
         queue_class = emitted.queue_class,
+        is_read = message.is_read(),
         head_start_ms = u64::try_from(message.head_start.as_millis()).unwrap_or(0),
         step = message.step.as_ref().map(|step| encode_tag(step.tag)),
         event_type = message.event_type(),
