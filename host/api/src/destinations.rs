@@ -118,6 +118,9 @@ pub struct DestinationSettings {
     pub connections: Option<u16>,
     /// Exact limit on each tenant's unordered messages in flight, or null if the limit follows the destination.
     pub in_flight_messages: Option<u32>,
+    /// The value at which a limit that follows the destination starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_flight_initial: Option<u32>,
     /// Maximum in-flight data per lane, in MiB.
     pub in_flight_mib: u64,
     /// Ordering mode: `none`, `exact` or `hashed`.
@@ -209,6 +212,7 @@ impl From<&Destination> for DestinationSettings {
             receipt_days: sql.map(|sql| sql.receipts.unwrap_or_default().as_secs() / 86_400),
             connections: sql.map(|sql| sql.connections),
             in_flight_messages: destination.limits.adaptive_max.is_none().then_some(destination.limits.messages),
+            in_flight_initial: destination.limits.adaptive_max.is_some().then_some(destination.limits.messages),
             in_flight_mib: destination.limits.bytes >> 20,
             ordering: ordering.to_owned(),
             ordering_domains,

@@ -313,6 +313,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("response_rules", optional(&rules)),
             ("headers", optional(&headers)),
             ("in_flight_messages", optional(&settings.in_flight_messages)),
+            ("in_flight_initial", optional(&settings.in_flight_initial)),
             ("in_flight_mib", Some(&settings.in_flight_mib)),
             ("ordering", Some(&settings.ordering)),
             ("ordering_domains", optional(&settings.ordering_domains)),

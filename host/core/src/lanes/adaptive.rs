@@ -377,7 +377,7 @@ impl AdaptiveLimit {
     fn is_overloaded(&self) -> bool {
         let Tally { attempts, overloads } = self.recent;
         let is_on_trial = self.lowering.is_some() && self.round.full_at.is_some();
-        self.limit > self.floor()
+        self.limit > LIMIT_MIN
             && overloads >= OVERLOADS_MIN
             && overloads * OVERLOAD_DIVISOR >= attempts
             && (!is_on_trial || self.recent.odds() >= URGENT_ODDS)
@@ -481,16 +481,12 @@ impl AdaptiveLimit {
     }
 
     fn set(&mut self, limit: u32, reason: LimitReason) {
-        let limit = limit.max(self.floor()).min(self.max);
+        let limit = limit.max(LIMIT_MIN).min(self.max);
         if limit != self.limit {
             self.epoch += 1;
             self.recent = Tally::default();
         }
         (self.limit, self.reason) = (limit, reason);
-    }
-
-    fn floor(&self) -> u32 {
-        LIMIT_MIN.min(self.initial)
     }
 
     fn start_rest(&mut self) {

@@ -118,10 +118,14 @@ section! {
         #[schemars(range(min = 1, max = 64))]
         connections: u16 = 16,
         /// Exact limit on each tenant's unordered messages and steps in flight. Must not exceed half of
-        /// `publish.in_flight_max`. By default the limit follows the destination: it starts at 64, grows up to 1,024
+        /// `publish.in_flight_max`. By default the limit follows the destination: it grows up to 1,024
         /// while that raises throughput, and shrinks when requests are refused or come near their timeout.
         #[schemars(range(min = 1, max = 32_768))]
         in_flight_messages: Option<u32> = None,
+        /// The value at which a limit that follows the destination starts. Raise it for a slow API that takes many
+        /// requests at once. It is capped at half of `publish.in_flight_max`, and ignored with `in_flight_messages`.
+        #[schemars(range(min = 4, max = 1_024))]
+        in_flight_initial: u32 = DEFAULT_DELIVERY_POLICY.limits.messages,
         /// Maximum in-flight bytes per lane. Must not exceed an eighth of `memory.buffers_mib`. A message larger than
         /// the limit is sent alone.
         #[serde(rename = "in_flight_mib", with = "Mib")]
@@ -220,7 +224,7 @@ impl RawDestination {
                 RawOrdering::Exact => Ordering::Exact,
                 RawOrdering::Hashed => Ordering::Hashed { domains: self.ordering_domains },
             },
-            limits: lane_limits(self.in_flight_messages, self.in_flight_bytes as u64, limits),
+            limits: lane_limits(self.in_flight_messages, self.in_flight_initial, self.in_flight_bytes as u64, limits),
             weight: self.weight,
             partitions: self.partitions,
         })
@@ -374,13 +378,13 @@ pub fn expand_preset(name: &str, document: &mut Value, report: &mut Report) {
 }
 
 /// Returns the limits of a destination's lanes. Unless `messages` is configured, it adapts within the `host`'s limit.
-fn lane_limits(messages: Option<u32>, bytes: u64, host: InFlightMax) -> LaneLimits {
+fn lane_limits(messages: Option<u32>, initial: u32, bytes: u64, host: InFlightMax) -> LaneLimits {
     if let Some(messages) = messages {
         return LaneLimits::exact(messages, bytes);
     }
     let share = u32::try_from(host.messages / DESTINATION_SHARE_DIVISOR).unwrap_or(u32::MAX);
     let max = share.clamp(1, ADAPTIVE_LIMIT_MAX);
-    LaneLimits { messages: DEFAULT_DELIVERY_POLICY.limits.messages.min(max), adaptive_max: Some(max), bytes }
+    LaneLimits { messages: initial.min(max), adaptive_max: Some(max), bytes }
 }
 
 /// Rejects the settings with which a tenant could affect others (TEN-3), and fits the defaults to the host's limits.
