@@ -28,6 +28,7 @@ use super::request::{self, Identity, WEBHOOK_SIGNATURE};
 use super::send_deadline::SendDeadline;
 use super::timer::Timer;
 use super::upload::{Incomplete, Interruption, Upload};
+use super::waits::{WaitReason, Waits};
 use crate::blobs::{AttachError, Blobs, Unavailable};
 
 /// Longest wait for the memory to decode a response.
@@ -46,6 +47,7 @@ pub(super) struct Attempt<'a> {
     /// The memory for the large responses of all attempts, and what this one holds of it.
     pub(super) response_memory: &'a Arc<FairSemaphore>,
     pub(super) response_permit: Mutex<Option<FairPermit>>,
+    pub(super) waits: &'a Waits,
     pub(super) access: &'a Access,
     pub(super) identity: Identity<'a>,
     pub(super) payload: &'a Payload,
@@ -186,7 +188,8 @@ impl Attempt<'_> {
             return Ok(());
         }
         let _pause = self.timer.pause();
-        timeout_at(env::deadline(WINDOW_WAIT_MAX), reply.body.reserve()).await.map_err(|_| Unavailable::Busy)
+        let window = Box::pin(self.waits.observe(WaitReason::Memory, &self.destination.name, reply.body.reserve()));
+        timeout_at(env::deadline(WINDOW_WAIT_MAX), window).await.map_err(|_| Unavailable::Busy)
     }
 
     /// Waits for the memory to buffer up to `bytes_max` of a body, if it has turned out not to be small (SHR-9).
@@ -199,7 +202,8 @@ impl Attempt<'_> {
         }
         let bytes = body.remaining_bytes().unwrap_or(bytes_max).min(bytes_max);
         let _pause = self.timer.pause();
-        let permit = self.response_memory.acquire(Some(self.identity.tenant), bytes).await;
+        let memory = self.response_memory.acquire(Some(self.identity.tenant), bytes);
+        let permit = Box::pin(self.waits.observe(WaitReason::Memory, &self.destination.name, memory)).await;
         *self.response_permit.lock() = Some(permit);
     }
 

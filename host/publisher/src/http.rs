@@ -47,6 +47,7 @@ use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
 use super::step;
 use super::timer::Timer;
 use super::upload::Upload;
+use super::waits::{WaitReason, Waits};
 use crate::blobs::Blobs;
 
 /// Maximum number of bytes to read of a response that no flow awaits.
@@ -72,6 +73,7 @@ pub(super) struct HttpAdapter {
     /// The client for requests outside the base URL, unless that is this one.
     outside: Option<Arc<HttpAdapter>>,
     origins: OriginShares,
+    waits: Arc<Waits>,
     pub(super) blobs: Option<Arc<Blobs>>,
     response_memory: Arc<FairSemaphore>,
     env: Env,
@@ -94,6 +96,7 @@ impl HttpAdapter {
             dialer,
             outside: None,
             origins: OriginShares::default(),
+            waits: Arc::default(),
             blobs: None,
             response_memory,
             env,
@@ -108,6 +111,11 @@ impl HttpAdapter {
     /// Lets steps store their responses in `blobs`, and attach those to requests.
     pub(super) fn with_blobs(self, blobs: Option<Arc<Blobs>>) -> Self {
         Self { blobs, ..self }
+    }
+
+    /// Reports to `waits` what attempts wait for.
+    pub(super) fn with_waits(self, waits: Arc<Waits>) -> Self {
+        Self { waits, ..self }
     }
 
     /// Keeps at most `connections_max` idle connections.
@@ -140,6 +148,7 @@ impl HttpAdapter {
             blobs: self.blobs.as_ref(),
             response_memory: &self.response_memory,
             response_permit: Mutex::default(),
+            waits: &self.waits,
             access,
             identity: Identity { tenant, idempotency_header: &target.idempotency_header, secrets },
             payload: &payload,
@@ -262,7 +271,9 @@ impl HttpAdapter {
         drop(attempt.origin_permit.lock().take());
         let Destination { name, limits, .. } = attempt.destination;
         let lane = (attempt.identity.tenant.clone(), name.clone());
-        let Some(permit) = self.origins.acquire(lane, limits.messages, url::origin(&hop.url)).await else {
+        let share = self.origins.acquire(lane, limits.messages, url::origin(&hop.url));
+        let Some(permit) = self.waits.observe(WaitReason::Origin, name, share).await else {
+            self.waits.record_postponed(WaitReason::Origin, name, attempt.payload.failed_attempts);
             let reason = "the URL's host is slow, and has its share of the destination's `in_flight_messages`";
             return Err(Box::new(AttemptReport::waiting(reason, attempt.payload.failed_attempts)));
         };

@@ -48,6 +48,7 @@ mod upload;
 
 mod metrics;
 mod span;
+mod waits;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
@@ -90,6 +91,7 @@ pub use step_lanes::{DIRECT_STEPS_MAX, NewStep, PermitChannel, PermitRequest, St
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
+pub use waits::Waits;
 
 use crate::blobs::Blobs;
 
@@ -178,11 +180,12 @@ impl Publisher {
         let ClientOptions { allow_networks, ca_file, deny_addresses, pool, proxy } = &options.outbound;
         let tls = outbound::client_config("publish.ca_file", ca_file.as_deref())?;
         let response_memory = FairSemaphore::new(options.response_bytes_max, tenants);
+        let waits = Arc::<Waits>::default();
         let client = |networks: &[String]| -> Result<_, String> {
             let guard = Guard::new(networks, deny_addresses)?;
             let dialer = Dialer::new(guard, proxy.clone());
             let adapter = HttpAdapter::new(dialer, tls.clone(), *pool, Arc::clone(&response_memory), env.clone());
-            Ok(adapter.with_blobs(options.blobs.clone()))
+            Ok(adapter.with_blobs(options.blobs.clone()).with_waits(Arc::clone(&waits)))
         };
         let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
         let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));
@@ -193,6 +196,7 @@ impl Publisher {
             guard,
             channels: http.dialer.channels(),
             response_memory,
+            waits,
             pools: Default::default(),
             env: env.clone(),
         });
@@ -364,6 +368,11 @@ impl Publisher {
     /// Returns the fingerprint of the credential that `tenant` would now send to `destination`, if that is known.
     pub fn next_fingerprint(&self, tenant: &TenantName, destination: &DestinationName) -> Option<u64> {
         self.engine.routes.get(destination)?.adapter.next_fingerprint(tenant)
+    }
+
+    /// Returns the record of what admitted attempts wait for.
+    pub fn waits(&self) -> Arc<Waits> {
+        Arc::clone(&self.sql.waits)
     }
 
     /// Returns the current resource usage.

@@ -17,6 +17,8 @@ pub(super) const ADMISSION_WAIT: &str = "forebay_publish_admission_wait_seconds"
 pub(super) const LATENESS: &str = "forebay_timeline_lateness_seconds";
 pub(super) const DIRECT_STEPS: &str = "forebay_direct_steps_total";
 pub(super) const IN_FLIGHT: &str = "forebay_publish_in_flight";
+pub(super) const WAITS: &str = "forebay_publish_waits_total";
+pub(super) const POSTPONED: &str = "forebay_publish_postponed_total";
 
 /// Registers the descriptions of the publisher's metrics.
 pub fn describe() {
@@ -26,6 +28,8 @@ pub fn describe() {
     describe_gauge!(IN_FLIGHT, "Messages between claim and outcome");
     describe_histogram!(LATENESS, metrics::Unit::Seconds, "Time from being eligible to the claim that was admitted");
     describe_histogram!(ADMISSION_WAIT, metrics::Unit::Seconds, "Time from claim to Publish Admission");
+    describe_counter!(WAITS, "Times that an admitted attempt waited for a resource of the host, by reason");
+    describe_counter!(POSTPONED, "Admitted attempts that returned to their lanes without that resource, by reason");
     describe_counter!(DIRECT_STEPS, "Steps that were admitted as they were stored, and sent without queueing");
 }
 

@@ -43,6 +43,7 @@ use super::attempt_result::{AttemptReport, AttemptResult};
 use super::http::timeout_of;
 use super::message::ClaimedMessage;
 use super::send_deadline::SendDeadline;
+use super::waits::{WaitReason, Waits};
 
 /// Time allowed for checking a destination that an operator has just set.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,6 +55,7 @@ pub(super) struct SqlContext {
     pub(super) guard: Guard,
     pub(super) channels: Channels,
     pub(super) response_memory: Arc<FairSemaphore>,
+    pub(super) waits: Arc<Waits>,
     pub(super) pools: Pools,
     pub(super) env: Env,
 }
@@ -173,7 +175,11 @@ struct SqlAttempt<'a> {
 impl SqlAttempt<'_> {
     async fn run(&self) -> AttemptReport {
         let tenant = Some(self.call.tenant);
-        let Ok(mut reservation) = timeout_at(env::deadline(self.call.timeout), self.pool.reserve(tenant)).await else {
+        let waits = &self.pool.context.waits;
+        let destination = &self.pool.destination.name;
+        let connection = waits.observe(WaitReason::Connection, destination, self.pool.reserve(tenant));
+        let Ok(mut reservation) = timeout_at(env::deadline(self.call.timeout), connection).await else {
+            waits.record_postponed(WaitReason::Connection, destination, self.failed_attempts);
             return AttemptReport::waiting("the destination's `connections` are busy", self.failed_attempts);
         };
         let deadline = env::deadline(self.call.timeout);
@@ -195,7 +201,8 @@ impl SqlAttempt<'_> {
         if let Some(Ok(StepResponse { body, .. })) = &report.step_outcome
             && body.len() as u64 > SMALL_RESPONSE_BYTES
         {
-            report.response_permit = Some(self.pool.context.response_memory.acquire(tenant, body.len() as u64).await);
+            let memory = self.pool.context.response_memory.acquire(tenant, body.len() as u64);
+            report.response_permit = Some(waits.observe(WaitReason::Memory, destination, memory).await);
         }
         report
     }

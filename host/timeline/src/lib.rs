@@ -95,7 +95,7 @@ use self::reports::LaneReports;
 use self::request::ShardRequest;
 use self::shard::Shard;
 use self::status::ShardStatus;
-use forebay_publisher::{Publisher, StepLanes};
+use forebay_publisher::{Publisher, StepLanes, Waits};
 
 /// Timeout for a request to a session, which may first have to finish an index batch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -111,6 +111,7 @@ pub struct Timeline {
     wake: watch::Sender<u64>,
     evidence: Arc<ServiceEvidence>,
     reports: Arc<LaneReports>,
+    waits: Arc<Waits>,
     pressure: watch::Receiver<ResourcePressure>,
     lease: Duration,
     placement: Placement,
@@ -236,18 +237,10 @@ impl Timeline {
         }
         rejections::spawn(&ctx, &shards);
         let store = ctx.store.clone();
-        Ok(Self {
-            shards: shards.into(),
-            destinations,
-            wake,
-            evidence,
-            reports,
-            pressure,
-            lease: options.lease,
+        let waits = ctx.publisher.waits();
+        let shards = shards.into();        Ok(Self { shards, destinations, wake, evidence, reports, waits, pressure, lease: options.lease,
             placement: ctx.placement.clone(),
-            leaving,
-            store,
-        })
+            leaving, store, })
     }
 
     /// Returns the lanes from which runs get permits for their new steps.
@@ -308,9 +301,10 @@ impl Timeline {
         Resource::ALL.into_iter().filter(is_exhausted).map(describe).collect()
     }
 
-    /// Describes the waits of the last hour that exceeded their registered bounds, on any host (DRR-9).
+    /// Describes the waits of the last hour that exceeded their registered bounds, on any host (DRR-9), and the
+    /// lasting waits on this one (OBS-16).
     pub fn service_findings(&self) -> Vec<Finding> {
-        self.evidence.findings()
+        [self.evidence.findings(), self.reports.findings(), self.waits.findings()].concat()
     }
 
     /// Returns up to `windows_max` of the periods since a time in which ready lanes waited longest.

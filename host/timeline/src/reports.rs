@@ -1,4 +1,4 @@
-//! The latest report of each shard on its lanes, for the metrics, the heartbeat and the evidence.
+//! The latest report of each shard on its lanes, for the metrics, the findings, the heartbeat and the evidence.
 //!
 //! The recorder never forgets a series, and any number of tenants may be among the worst at some time. The series of
 //! lanes are therefore made anew for each scrape, from the reports.
@@ -7,23 +7,29 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forebay_core::lanes::BlockReason;
+use forebay_core::health::Finding;
+use forebay_core::lanes::{BlockReason, LimitReason};
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_platform::recorder;
+use forebay_platform::{env, recorder};
 use forebay_store::{BlockedLane, ShardId};
 use metrics::{Unit, describe_gauge, gauge};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Number of endpoints per shard that have their own series. The rest are summed as `other`.
 const LABELED_ENDPOINTS_MAX: usize = 64;
 /// Other hosts are told why a lane waits once a message has been due for this long.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
+/// A lag of this length is a finding once a shard has had one for as long again. A message can be late when it arrives.
+const LASTING_LAG: Duration = Duration::from_secs(10);
 
 const PENDING: &str = "forebay_timeline_lane_pending";
 const IN_FLIGHT: &str = "forebay_timeline_lane_in_flight";
 const PENDING_BYTES: &str = "forebay_timeline_lane_pending_bytes";
 const IN_FLIGHT_BYTES: &str = "forebay_timeline_lane_in_flight_bytes";
 const LAG: &str = "forebay_timeline_lane_lag_seconds";
+const LIMIT: &str = "forebay_timeline_lane_limit";
+const WRITE_LIMIT: &str = "forebay_timeline_lane_write_limit";
 
 /// The reports of a host's shards.
 #[derive(Default)]
@@ -34,6 +40,8 @@ struct ShardReport {
     other: Option<LaneSums>,
     busy_lanes: u32,
     busy_tenants: BTreeSet<TenantName>,
+    /// When its long lags become findings, if it has any.
+    findings_from: Option<Instant>,
 }
 
 /// The lanes of one tenant and destination.
@@ -41,7 +49,37 @@ struct ShardReport {
 pub(super) struct EndpointReport {
     pub tenant: TenantName,
     pub destination: DestinationName,
+    /// The limits of the unordered lanes, on all messages and on writes.
+    pub limit: (u32, LimitReason),
+    pub write_limit: (u32, LimitReason),
     pub sums: LaneSums,
+}
+
+impl EndpointReport {
+    /// Returns a lag of at least [`LASTING_LAG`] that needs a finding, with its reason and its remedy.
+    fn long_lag(&self) -> Option<(Duration, BlockReason, &'static str)> {
+        let (lag, reason) = self.sums.lag.filter(|(lag, _)| *lag >= LASTING_LAG)?;
+        let remedy = match reason {
+            // An operator has asked for these.
+            BlockReason::LaneClosed | BlockReason::LanePaused => return None,
+            // These lanes are not healthy, and their causes are reported by themselves.
+            BlockReason::ClockUntrusted
+            | BlockReason::Capability
+            | BlockReason::CircuitOpen
+            | BlockReason::RetryBackoff => return None,
+            BlockReason::OrderingHead => "see `forebay message why` for the first message of the lane",
+            BlockReason::Recovering => "see `forebay status shards`",
+            BlockReason::Throttled => "check the destination's rate limits and its credential",
+            BlockReason::LaneFull => "see `forebay lane show`, and set `in_flight_messages` if the API can take more",
+            BlockReason::Capacity => "check the database, raise `publish.in_flight_max`, or add hosts",
+            BlockReason::Fairness => "check the CPU, or add hosts",
+        };
+        Some((lag, reason, remedy))
+    }
+}
+
+fn labels(shard: ShardId, tenant: &str, destination: &str) -> [(&'static str, String); 3] {
+    [("shard", shard.0.to_string()), ("tenant", tenant.to_owned()), ("destination", destination.to_owned())]
 }
 
 /// The state of one lane, or of several together.
@@ -72,8 +110,7 @@ impl LaneSums {
     }
 
     fn record(&self, shard: ShardId, tenant: &str, destination: &str) {
-        let labels =
-            [("shard", shard.0.to_string()), ("tenant", tenant.to_owned()), ("destination", destination.to_owned())];
+        let labels = labels(shard, tenant, destination);
         gauge!(PENDING, &labels).increment(self.pending as f64);
         gauge!(IN_FLIGHT, &labels).increment(self.in_flight);
         gauge!(PENDING_BYTES, &labels).increment(self.pending_bytes as f64);
@@ -97,7 +134,35 @@ impl LaneReports {
                 other.get_or_insert_default().add(endpoint.sums);
             }
         }
-        self.0.lock().insert(shard, ShardReport { worst: endpoints, other, busy_lanes, busy_tenants });
+        let has_long_lag = endpoints.iter().any(|endpoint| endpoint.long_lag().is_some());
+        let mut reports = self.0.lock();
+        let previous = reports.get(&shard).and_then(|report| report.findings_from);
+        let findings_from = has_long_lag.then(|| previous.unwrap_or_else(|| env::deadline(LASTING_LAG)));
+        reports.insert(shard, ShardReport { worst: endpoints, other, busy_lanes, busy_tenants, findings_from });
+    }
+
+    /// Describes the longest lasting wait for each reason (OBS-16).
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let reports = self.0.lock();
+        let mut waits = Vec::new();
+        for report in reports.values().filter(|report| report.findings_from.is_some_and(env::has_passed)) {
+            waits.extend(report.worst.iter().filter_map(|endpoint| Some((endpoint.long_lag()?, endpoint))));
+        }
+        waits.sort_by_key(|((lag, reason, _), _)| (*reason, Reverse(*lag)));
+        waits.dedup_by_key(|((_, reason, _), _)| *reason);
+        let mut findings = Vec::new();
+        for ((lag, reason, remedy), EndpointReport { tenant, destination, limit, write_limit, .. }) in waits {
+            let seconds = lag.as_secs();
+            let mut detail = format!("work for `{tenant}/{destination}` has been due for {seconds} s ({reason})");
+            if reason == BlockReason::LaneFull {
+                detail += &format!(", with a limit of {} ({})", limit.0, limit.1);
+                if write_limit != limit {
+                    detail += &format!(", and of {} for writes ({})", write_limit.0, write_limit.1);
+                }
+            }
+            findings.push(Finding::warning("waiting lanes", detail).with_remedy(remedy));
+        }
+        findings
     }
 
     /// Counts the lanes with messages that are due or in flight, and their tenants.
@@ -111,7 +176,7 @@ impl LaneReports {
     pub(super) fn blocked_lanes(&self) -> Vec<BlockedLane> {
         let mut lanes = Vec::new();
         for (&shard, report) in self.0.lock().iter() {
-            for EndpointReport { tenant, destination, sums } in &report.worst {
+            for EndpointReport { tenant, destination, sums, .. } in &report.worst {
                 // Gates are in the database, and the head of one ordering key says nothing about the others.
                 if let Some((lag, reason)) = sums.lag
                     && lag >= BLOCKED_AFTER
@@ -140,12 +205,17 @@ impl LaneReports {
                 "Size of the claimed messages in a lane that have no outcome yet"
             );
             describe_gauge!(LAG, Unit::Seconds, "Time for which the oldest message of a lane has been eligible");
+            describe_gauge!(LIMIT, "Present limit on unordered messages in flight");
+            describe_gauge!(WRITE_LIMIT, "Present limit on unordered writes in flight");
             for (&shard, report) in self.0.lock().iter() {
                 if let Some(other) = report.other {
                     other.record(shard, "other", "other");
                 }
-                for EndpointReport { tenant, destination, sums } in &report.worst {
+                for EndpointReport { tenant, destination, limit, write_limit, sums } in &report.worst {
                     sums.record(shard, tenant.as_str(), destination.as_str());
+                    let labels = labels(shard, tenant.as_str(), destination.as_str());
+                    gauge!(LIMIT, &labels).set(limit.0);
+                    gauge!(WRITE_LIMIT, &labels).set(write_limit.0);
                 }
             }
         })

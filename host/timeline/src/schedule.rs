@@ -23,8 +23,8 @@ pub(super) use changes::PendingChanges;
 pub(super) use doubt::Choice;
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, Demand, DestinationLane, InheritedPermit, LimitReason, Load, MESSAGE_COST_MAX, Offer,
-    Permit, Pick, StreamSpec, Turn, TurnLimits, message_cost,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, Demand, DestinationLane, InheritedPermit, LimitReason, Load, MESSAGE_COST_MAX,
+    Offer, Permit, Pick, SharedLimits, StreamSpec, Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
@@ -334,6 +334,11 @@ impl Schedule {
     /// Returns a lane's present limit on messages in flight, and why it has that value.
     pub(super) fn limit(&self, number: LaneNumber) -> (u32, LimitReason) {
         self.lanes[number].lane.limit(self.endpoints.endpoint(self.lane_endpoint(number)))
+    }
+
+    /// Returns the limits of the unordered lanes of a lane's endpoint.
+    pub(super) fn shared_limits(&self, number: LaneNumber) -> &SharedLimits {
+        self.endpoints.endpoint(self.lane_endpoint(number)).shared_limits()
     }
 
     /// Returns `true` if the lane's endpoint doubts its backlog.

@@ -112,9 +112,12 @@ impl LaneTotals {
         if lane.pending() == 0 && in_flight == 0 && schedule.is_transient(&lane.name) {
             return;
         }
+        let limits = schedule.shared_limits(number);
         let endpoint = self.endpoints.entry(schedule.lane_endpoint(number)).or_insert_with(|| EndpointReport {
             tenant: lane.name.tenant.clone(),
             destination: lane.name.destination.clone(),
+            limit: limits.limit(),
+            write_limit: limits.write_limit(),
             sums: LaneSums::default(),
         });
         endpoint.sums.add(LaneSums {

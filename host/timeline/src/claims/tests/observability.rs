@@ -326,3 +326,22 @@ fn reports_the_limit_of_a_lane() {
     let line = |name| format!("forebay_timeline_lane_{name}{{shard=\"7\",tenant=\"acme\",destination=\"full\"}} 1");
     assert_has_lines(&output, &["limit", "write_limit"].map(line));
 }
+
+// OBS-16
+#[tokio::test(start_paused = true)]
+async fn lasting_wait_is_a_finding_until_it_ends() {
+    let mut harness = harness_with_blocked_lanes();
+    let reports = std::sync::Arc::<LaneReports>::default();
+    let metrics = ShardMetrics::new(ShardId(7), reports.clone());
+    harness.report(&metrics, None, NOW + 10 * SECOND);
+    assert!(reports.findings().is_empty());
+    tokio::time::advance(10 * SECOND).await;
+    harness.report(&metrics, None, NOW + 20 * SECOND);
+    let findings = format!("{:?}", reports.findings());
+    for text in ["(ordering_head)", "(throttled)", "(lane_full), with a limit of 1 (configured)", "(fairness)"] {
+        assert_eq!(findings.matches(text).count(), 1, "{text}: {findings}");
+    }
+    assert!(!findings.contains("paused"), "{findings}");
+    metrics.reset();
+    assert!(reports.findings().is_empty());
+}
