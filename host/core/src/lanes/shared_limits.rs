@@ -89,7 +89,9 @@ impl SharedLimits {
     /// Returns how many of those messages may be writes, and why.
     pub fn write_limit(&self) -> (u32, LimitReason) {
         let all = self.limit();
-        let writes = self.adaptive_writes.get();
+        let (earned, reason) = self.adaptive_writes.get();
+        // Reads wait behind a write that has no room, so a few writes that hang must not be enough to stop them.
+        let writes = (earned.max(self.limits.messages), reason);
         if self.is_adaptive() && writes.0 < all.0 { writes } else { all }
     }
 

@@ -54,7 +54,7 @@ fn entry(lane: LaneNumber, number: u64) -> Entry {
         eligible_at: DUE_AT + Duration::from_millis(number),
         expire_at: Some(DUE_AT + Duration::from_secs(number)),
         order: None,
-        is_read: false,
+        is_read: number.is_multiple_of(2),
         head_start_ms: 0,
         fingerprint: None,
         state: EntryState::Queued,

@@ -261,3 +261,18 @@ fn workloads_of_the_benchmark_finish_in_time() {
         }
     }
 }
+
+// LAN-9
+#[test]
+fn failing_writes_among_many_reads_do_not_narrow_the_lane() {
+    let Model { mut lane, mut endpoint, .. } = Model::new(Scenario::default(), 0);
+    let now = Timestamp::from_millis(0);
+    let answered = Load::Answered { elapsed: Duration::ZERO, timeout: Duration::from_secs(1) };
+    for number in 0..2_000 {
+        let is_read = number % 20 > 0;
+        let permit = lane.claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read }, now).unwrap();
+        let load = if is_read { answered } else { Load::Overloaded };
+        lane.release(&mut endpoint, permit, AttemptHealth::Inconclusive, load, now);
+    }
+    assert_eq!(endpoint.shared_limits().write_limit().0, 64);
+}
