@@ -181,7 +181,7 @@ impl SharedLimits {
     pub(super) fn release_inherited(&mut self, bytes: u64) {
         self.inherited -= 1;
         self.bytes -= bytes;
-        self.is_waiting_for_bytes = false;
+        self.is_waiting_for_room = false;
     }
 
     fn in_flight(&self) -> u32 {
