@@ -75,10 +75,16 @@ impl ClockEnv {
 
     /// Passes later work through the same lanes, and then checks that nothing of `scheduled` has happened.
     async fn assert_untouched(&self, [sleep, delayed, expiring]: &[String; 3]) -> anyhow::Result<()> {
+        self.assert_waiting(sleep, &[delayed, expiring]).await
+    }
+
+    async fn assert_waiting(&self, sleep: &str, messages: &[&String]) -> anyhow::Result<()> {
         self.await_state(&self.send(json!({"destination": "sink", "delay_ms": 1_000})).await?, "published").await?;
         let key = Env::system().now().to_string();
         assert_eq!(self.env.run(&key, json!([{"sleep": 100}, call("/a")])).await?, ["slept", "200 a"]);
-        assert_eq!([self.state(delayed).await?, self.state(expiring).await?], ["scheduled"; 2]);
+        for message in messages {
+            assert_eq!(self.state(message).await?, "scheduled");
+        }
         assert_eq!(self.env.harness.admin().event(sleep).await?["runs"][0]["status"], "waiting");
         Ok(())
     }
@@ -88,6 +94,12 @@ impl ClockEnv {
         self.clock.set_offset(seconds)?;
         let expected = (seconds * self.env.hosts().count() as i64) as f64;
         wait::until(STEP, async || self.env.sum(STEP, "").await, |sum| (sum - expected).abs() < 1.0).await.map(drop)
+    }
+
+    /// Accepts the step on one host, and waits until all have followed.
+    async fn accept(&self) -> anyhow::Result<()> {
+        self.env.forebay("clock --accept").await?;
+        wait::until(STEP, async || self.env.sum(STEP, "").await, |sum| sum.abs() < 1.0).await.map(drop)
     }
 
     async fn epochs(&self) -> anyhow::Result<Vec<Value>> {
@@ -151,6 +163,7 @@ async fn step_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Resu
     for accept_after in ["3600", "2"] {
         let test = ClockEnv::start(&[("FOREBAY_TIMELINE_CLOCK_STEP_SECONDS", accept_after)]).await?;
         let [sleep, delayed, expiring] = test.schedule("before").await?;
+        let dated = test.send(json!({"destination": "sink", "due_at": Env::system().now() + HOUR})).await?;
         if accept_after == "2" {
             test.clock.set_offset(DAY_SECONDS)?;
         } else {
@@ -158,11 +171,42 @@ async fn step_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Resu
             assert!(test.env.forebay("clock").await?.contains("+86400 s, which is accepted in at most"));
             assert!(test.env.forebay("clock --accept").await?.contains("accepted now"));
         }
-        test.await_state(&delayed, "published").await?;
+        test.await_state(&dated, "published").await?;
         test.await_state(&expiring, "expired").await?;
-        assert_eq!(test.env.results(&sleep).await?, ["slept"]);
         test.env.await_sum(STEP, "", 0).await?;
+        test.assert_waiting(&sleep, &[&delayed]).await?;
     }
+    Ok(())
+}
+
+// TL-15
+#[apply(each_clock)]
+#[tokio::test(flavor = "multi_thread")]
+async fn accepted_step_forward_ends_no_delay() -> anyhow::Result<()> {
+    let test = ClockEnv::start(&[]).await?;
+    let before = test.schedule("before").await?;
+    test.step(5_400).await?;
+    let during = test.schedule("during").await?;
+    test.accept().await?;
+    test.assert_untouched(&before).await?;
+    test.assert_untouched(&during).await
+}
+
+// TL-15
+#[apply(host_clock_in_ci)]
+#[tokio::test(flavor = "multi_thread")]
+async fn short_delays_end_during_and_after_a_step_back() -> anyhow::Result<()> {
+    let test = ClockEnv::start(&[]).await?;
+    let scheduled = test.schedule("before").await?;
+    test.step(-DAY_SECONDS).await?;
+    let dated = test.send(json!({"destination": "sink", "due_at": Env::system().now()})).await?;
+    test.assert_untouched(&scheduled).await?;
+
+    let spanning = test.send(json!({"destination": "sink", "delay_ms": 2_000})).await?;
+    test.accept().await?;
+    test.await_state(&spanning, "published").await?;
+    test.assert_untouched(&scheduled).await?;
+    assert_eq!(test.state(&dated).await?, "scheduled");
     Ok(())
 }
 
