@@ -68,7 +68,15 @@ CREATE TABLE mark (
 
 INSERT INTO mark (name, value)
 VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0),
-    ('request_ms', 30000);
+    ('request_ms', 30000), ('clock_steps', 0);
+
+CREATE TABLE clock_step (
+    number        BIGINT NOT NULL PRIMARY KEY,
+    step_ms       BIGINT NOT NULL,
+    accepted_at   BIGINT NOT NULL,
+    moves_from    BIGINT NOT NULL,
+    includes_host BIGINT NOT NULL
+);
 
 CREATE TABLE receipt (
     ordinal       BIGINT PRIMARY KEY,
@@ -602,6 +610,7 @@ CREATE TABLE message (
     head_start_ms       BIGINT NOT NULL DEFAULT 0,
     step                BIGINT,
     queued_at           BIGINT,
+    delayed_at          BIGINT,
     failing_since       BIGINT,
     uncertain_since     BIGINT,
     rejected_with       BIGINT,

@@ -83,6 +83,7 @@ INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 
 -- - parked: the ordinal of the latest parked event. Every change to parked events locks it first.
 -- - request_ms: the longest time that any host has allowed a webhook, from its first byte to its response.
 -- - resources: the version of the latest change to a resource.
+-- - clock_steps: counts the accepted steps of the clock.
 -- - rewinds: counts the times that the database is known to have gone back in time.
 CREATE TABLE mark (
     name  TEXT NOT NULL PRIMARY KEY,
@@ -91,7 +92,16 @@ CREATE TABLE mark (
 
 INSERT INTO mark (name, value)
 VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0),
-    ('request_ms', 30000);
+    ('request_ms', 30000), ('clock_steps', 0);
+
+-- The latest steps of the clock by which delays have been moved. See `AcceptedStep`.
+CREATE TABLE clock_step (
+    number        INTEGER NOT NULL PRIMARY KEY,
+    step_ms       INTEGER NOT NULL,
+    accepted_at   INTEGER NOT NULL,
+    moves_from    INTEGER NOT NULL,
+    includes_host INTEGER NOT NULL
+) STRICT;
 
 -- Request metadata shared by all Events of one webhook.
 CREATE TABLE receipt (
@@ -798,6 +808,8 @@ CREATE TABLE message (
     step                INTEGER,
     -- Start of the present wait, unless the sender chose the due time. A value in the future reveals a wrong clock.
     queued_at           INTEGER,
+    -- The time from which `due_at` was computed, unless the sender named it.
+    delayed_at          INTEGER,
     -- Start of the first failed attempt, and of the first with an unknown outcome. NULL once the message is terminal.
     failing_since       INTEGER,
     uncertain_since     INTEGER,

@@ -9,9 +9,9 @@ use super::client::{Client, HostArguments};
 use super::exit::CliError;
 
 const HELP: &str = "\
-After a step of its own clock or the database's, a host sends, expires and deletes only what both the old and the new \
-time allow. It accepts the new time by itself after `timeline.clock_step_seconds`. If that time is wrong, correct the \
-clock before then, and do not restart the host.
+After a step of its own clock or the database's, delays keep their length, and a named time must be reached by both \
+the old and the new time. The host accepts the new time by itself after `timeline.clock_step_seconds`. If that time \
+is wrong, correct the clock before then, and do not restart the host.
 
 Examples:
   forebay clock

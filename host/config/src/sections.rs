@@ -155,7 +155,8 @@ section! {
         #[schemars(range(min = 2, max = 3_600))]
         pub lease: Duration = Duration::from_secs(6),
         /// Time for which a step of the host's or the database's clock must last before the new time is trusted.
-        /// Until then, work is sent, expired and deleted only if both times allow it. With `0`, every step is trusted.
+        /// Until then, a named time must be reached by both times. Delays keep their length. With `0`, every step is
+        /// trusted at once, and counts as time that has passed.
         #[serde(rename = "clock_step_seconds", with = "Seconds")]
         #[schemars(range(min = 0, max = 86_400))]
         pub clock_step: Duration = Duration::from_secs(300),

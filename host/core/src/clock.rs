@@ -7,7 +7,10 @@
 //!   undone leaves no trace.
 //! - The *shown* time is what the clock says.
 //!
-//! What cannot be taken back, such as sending, expiring or deleting, must be right by both.
+//! A delay goes by the trusted time. Whatever happens at a named time and cannot be taken back must be right by both.
+//!
+//! A step of the clock that the store uses is only *approved* here. It is accepted once the store has moved its delays by
+//! as much, and has recorded that (TL-15).
 //!
 //! ```text
 //!            the clock steps                    it has lasted, a second clock agrees, or an operator accepts it
@@ -16,10 +19,13 @@
 //!      └──── the clock returns ─────┘
 //! ```
 
+mod history;
+
 use std::time::Duration;
 
 use macro_rules_attribute::apply;
 
+pub use self::history::{AcceptedStep, StepHistory};
 use crate::health::Finding;
 use crate::model::ids::HostId;
 use crate::model::time::Timestamp;
@@ -37,6 +43,8 @@ const JOINT_STEP_DIVISOR: u32 = 10;
 const DRIFT_DIVISOR: u32 = 2_000;
 /// After a longer silence, a heartbeat no longer says which of two clocks is right.
 const REBOOT_MAX: Duration = Duration::from_secs(600);
+/// The longest pause between two tries of the store to accept a step.
+const RETRY_MAX: Duration = Duration::from_secs(300);
 
 /// A wall clock that a host reads.
 #[apply(named_enum!)]
@@ -96,12 +104,19 @@ pub struct ClockSteps {
     /// Indexed by [`ClockName`]. `None` until the clock is first read.
     clocks: [Option<WatchedClock>; 2],
     events: Vec<(ClockName, i64, StepEvent)>,
+    /// The clock whose steps the store accepts.
+    store_clock: Option<ClockName>,
+    history: StepHistory,
+    /// The size of a step of that clock which the store may have accepted, even if it has been undone since.
+    unsettled_ms: Option<i64>,
 }
 
 #[derive(Debug)]
 struct WatchedClock {
     trusted: Offset,
     step: Option<Step>,
+    /// The monotonic time of the first reading.
+    watched_from: Duration,
     /// The monotonic time of the latest reading.
     read_at: Duration,
     /// The monotonic time at which a step last began or ended.
@@ -113,6 +128,15 @@ struct Step {
     shown: Offset,
     /// The heartbeats of the other hosts, as they were first seen after the step.
     heartbeats: Option<Vec<(HostId, Timestamp)>>,
+    approval: Option<Approval>,
+}
+
+/// The decision to accept a step, which the store has yet to carry out. Its times are monotonic.
+#[derive(Debug, Clone, Copy)]
+struct Approval {
+    reason: &'static str,
+    given_at: Duration,
+    try_at: Duration,
 }
 
 /// Bounds on a wall clock's time minus the monotonic time, in milliseconds.
@@ -156,8 +180,8 @@ impl PendingStep {
         let direction = if self.step_ms > 0 { "forward" } else { "back" };
         let seconds = (self.step_ms.unsigned_abs() + 500) / 1_000;
         let detail = format!(
-            "the {}'s clock has stepped {direction} by {seconds} s, so work is sent, expired and deleted only if both \
-             the old and the new time allow it. The new time is accepted in at most {} s",
+            "the {}'s clock has stepped {direction} by {seconds} s, so a named time counts as reached only if both \
+             the old and the new time say so. The new time is accepted in at most {} s",
             self.clock,
             self.accepted_in.as_secs()
         );
@@ -169,7 +193,14 @@ impl PendingStep {
 impl ClockSteps {
     /// Creates the state of a host that accepts any step once it has lasted for `accept_after`.
     pub fn new(accept_after: Duration) -> Self {
-        Self { accept_after, clocks: [None, None], events: Vec::new() }
+        Self {
+            accept_after,
+            clocks: [None, None],
+            events: Vec::new(),
+            store_clock: None,
+            history: StepHistory::default(),
+            unsettled_ms: None,
+        }
     }
 
     /// Judges a reading. The first one of each clock is believed.
@@ -179,6 +210,9 @@ impl ClockSteps {
         // A slow query can return a reading from before the latest change, which must not reverse it.
         if reading.before >= clock.changed_at {
             self.events.extend(clock.follow(seen, reading.after).map(|(step_ms, event)| (name, step_ms, event)));
+            if self.store_clock == Some(name) {
+                self.unsettled_ms = clock.step_ms().or(self.unsettled_ms);
+            }
             let age = reading.after.saturating_sub(clock.changed_at);
             if let Some((wait, reason)) = self.acceptance(name)
                 && age >= wait
@@ -215,8 +249,18 @@ impl ClockSteps {
         }
     }
 
-    /// Trusts the time that a clock shows, if it has a step pending.
+    /// Trusts the time that a clock shows, if it has a step pending. For the store's clock, this only approves the step.
     pub fn accept(&mut self, name: ClockName, reason: &'static str, monotonic: Duration) {
+        if self.store_clock == Some(name) {
+            if let Some(WatchedClock { step: Some(step), .. }) = &mut self.clocks[name as usize] {
+                step.approval.get_or_insert(Approval { reason, given_at: monotonic, try_at: monotonic });
+            }
+            return;
+        }
+        // Records expire by the host's clock, so it must not get ahead of the store. It follows as soon as that agrees.
+        if self.store_clock.is_some() && self.is_joint_step() {
+            return;
+        }
         if let Some(clock) = &mut self.clocks[name as usize]
             && let Some(step) = clock.step.take()
         {
@@ -229,7 +273,7 @@ impl ClockSteps {
     /// Returns the pending step of a clock, as of its latest reading.
     pub fn pending(&self, name: ClockName) -> Option<PendingStep> {
         let clock = self.clocks[name as usize].as_ref()?;
-        let step_ms = clock.step.as_ref()?.shown.low - clock.trusted.low;
+        let step_ms = clock.step_ms()?;
         let (accepted_age, _reason) = self.acceptance(name)?;
         let accepted_in = (clock.changed_at + accepted_age).saturating_sub(clock.read_at);
         Some(PendingStep { clock: name, step_ms, accepted_in })
@@ -238,6 +282,99 @@ impl ClockSteps {
     /// Returns what has happened since the last call, with the size of each step in milliseconds.
     pub fn take_events(&mut self) -> Vec<(ClockName, i64, StepEvent)> {
         std::mem::take(&mut self.events)
+    }
+
+    /// Leaves it to a store with this `history` to accept the steps of a clock, unless every step is trusted at once.
+    pub fn attach_store(&mut self, name: ClockName, history: StepHistory) {
+        self.store_clock = (!self.accept_after.is_zero()).then_some(name);
+        self.history = history;
+        self.unsettled_ms = self.watched_store_clock().and_then(WatchedClock::step_ms);
+    }
+
+    /// Returns the steps that the store has accepted.
+    pub fn history(&self) -> &StepHistory {
+        &self.history
+    }
+
+    /// Returns the latest of them, and the trusted time of the store's clock.
+    pub fn latest_accepted(&self, monotonic: Duration) -> Option<(AcceptedStep, Timestamp)> {
+        let step = *self.history.0.last()?;
+        let clock = self.watched_store_clock().or(self.clocks[ClockName::Host as usize].as_ref())?;
+        Some((step, clock.trusted_at(monotonic)))
+    }
+
+    /// Returns `true` if the store's time may change, or may have changed without this host's knowledge.
+    pub fn is_unsettled(&self) -> bool {
+        self.unsettled_ms.is_some()
+    }
+
+    /// Returns `true` if the store should now try to accept a step. The pause before the next try doubles each time.
+    pub fn try_acceptance(&mut self, monotonic: Duration) -> bool {
+        if let Some(name) = self.store_clock
+            && let Some(WatchedClock { step: Some(step), .. }) = &mut self.clocks[name as usize]
+            && let Some(approval) = &mut step.approval
+            && approval.try_at <= monotonic
+        {
+            approval.try_at = monotonic + monotonic.saturating_sub(approval.given_at).clamp(STEP_MIN, RETRY_MAX);
+            return true;
+        }
+        false
+    }
+
+    /// Returns what the store would record if it accepted the pending step of its clock now.
+    pub fn proposal(&self, monotonic: Duration) -> Option<AcceptedStep> {
+        let clock = self.watched_store_clock()?;
+        let step_ms = clock.step_ms()?;
+        let accepted_at = clock.trusted_at(monotonic);
+        // The host may have started with the error that a step back corrects, and moving an older delay would then shorten
+        // it. A delay is known to have the old time if it has begun since, or in the new time's future.
+        let moves_from = if step_ms < 0 {
+            clock.trusted_at(clock.watched_from).min(accepted_at.shifted(step_ms))
+        } else {
+            Timestamp::default()
+        };
+        let includes_host = self.store_clock == Some(ClockName::Host) || self.is_joint_step();
+        Some(AcceptedStep { number: self.history.last_number() + 1, step_ms, accepted_at, moves_from, includes_host })
+    }
+
+    /// Like [`Self::proposal`], if the step has been approved.
+    pub fn approved(&self, monotonic: Duration) -> Option<AcceptedStep> {
+        let step = self.watched_store_clock()?.step.as_ref()?;
+        step.approval.and(self.proposal(monotonic))
+    }
+
+    /// Trusts the new time if the store's `history` ends with the unsettled step. It may be empty if nothing is new.
+    pub fn follow_store(&mut self, history: StepHistory, monotonic: Duration) {
+        let Some(name) = self.store_clock else { return };
+        let Some(clock) = &mut self.clocks[name as usize] else { return };
+        if let Some(&AcceptedStep { number, step_ms, .. }) = history.0.last()
+            && number > self.history.last_number()
+        {
+            self.history = history;
+            // A host that has started after a step has had the new time all along.
+            if self.unsettled_ms.is_some_and(|own| Duration::from_millis(own.abs_diff(step_ms)) <= STEP_MIN) {
+                let approval = clock.step.take().and_then(|step| step.approval);
+                let reason = approval.map_or("another host trusts it", |approval| approval.reason);
+                self.events.push((name, step_ms, StepEvent::Accepted(reason)));
+                clock.trusted = Offset { low: clock.trusted.low + step_ms, high: clock.trusted.high + step_ms };
+                clock.changed_at = monotonic;
+            }
+        }
+        self.unsettled_ms = clock.step_ms();
+    }
+
+    fn watched_store_clock(&self) -> Option<&WatchedClock> {
+        self.clocks[self.store_clock? as usize].as_ref()
+    }
+
+    /// Returns `true` if both clocks have stepped to the same time.
+    fn is_joint_step(&self) -> bool {
+        let [Some(WatchedClock { step: Some(host), .. }), Some(WatchedClock { step: Some(database), .. })] =
+            &self.clocks
+        else {
+            return false;
+        };
+        host.shown.is_near(database.shown, AGREEMENT)
     }
 
     /// Returns the age at which the pending step of a clock is accepted, and the reason.
@@ -278,7 +415,15 @@ pub fn step_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timest
 
 impl WatchedClock {
     fn new(trusted: Offset, read_at: Duration) -> Self {
-        Self { trusted, step: None, read_at, changed_at: Duration::ZERO }
+        Self { trusted, step: None, watched_from: read_at, read_at, changed_at: Duration::ZERO }
+    }
+
+    fn trusted_at(&self, monotonic: Duration) -> Timestamp {
+        Timestamp::from_millis(self.trusted.low) + monotonic
+    }
+
+    fn step_ms(&self) -> Option<i64> {
+        Some(self.step.as_ref()?.shown.low - self.trusted.low)
     }
 
     /// Applies a reading. Returns the step that it begins or undoes, with its size.
@@ -298,7 +443,7 @@ impl WatchedClock {
             self.changed_at = monotonic;
             return Some((step.shown.low - self.trusted.low, StepEvent::Undone));
         }
-        self.step = Some(Step { shown: seen, heartbeats: None });
+        self.step = Some(Step { shown: seen, heartbeats: None, approval: None });
         self.changed_at = monotonic;
         Some((seen.low - self.trusted.low, StepEvent::Began))
     }

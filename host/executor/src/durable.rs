@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::clock::StepHistory;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::destination::StepTerms;
 use forebay_core::model::event::Event;
@@ -208,6 +209,11 @@ impl Execution {
         self.run.advance(journal, now).await;
     }
 
+    /// Tells the run which steps of the clock must not count towards its timers and its age (TL-15).
+    pub(super) fn set_clock_steps(&mut self, steps: StepHistory) {
+        self.run.cursor.set_clock_steps(steps);
+    }
+
     /// See [`Run::fire_timer`].
     pub(super) async fn fire_timer(&mut self, _: &OccupiedSlot, at: Timestamp) {
         self.run.fire_timer(at).await;
@@ -250,7 +256,7 @@ impl Execution {
             destinations: &manifest.destinations,
             base_urls: &base_urls,
             terms: &terms,
-            expire_at: self.seen.started_at + limits.flow_age,
+            expire_at: self.run.cursor.convert(self.seen.started_at, host.now) + limits.flow_age,
             public_url: host.public_url,
             entropy: [0; 32],
             now: host.now,

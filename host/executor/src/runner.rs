@@ -290,7 +290,17 @@ impl FlowRunner {
         };
         let run_start = self.monotonic();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
-        execution.advance(slot, &journal, &|| self.deps.env.now()).await;
+        let env = &self.deps.env;
+        let began_at = env.now();
+        let clock_steps = env.guard.host_steps();
+        let known = clock_steps.last_number();
+        execution.set_clock_steps(clock_steps);
+        // A step that is accepted during the segment would look like time that has passed.
+        let clock = || {
+            let now = env.now();
+            if env.guard.host_steps().last_number() == known { now } else { began_at }
+        };
+        execution.advance(slot, &journal, &clock).await;
         timing.times.run += self.monotonic().saturating_sub(run_start);
         // `Run::retry_step` reads the response from the journal, where an answer is not stored yet. The publisher
         // records the answer of a released run, which then retries once it is claimed.

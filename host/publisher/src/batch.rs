@@ -201,7 +201,8 @@ impl Engine {
                 }
                 Admission::Stale => claim.settle(ClaimResult::Stale),
                 Admission::Fenced => claim.settle(ClaimResult::Fenced),
-                Admission::LeaseExpired | Admission::NotDue => claim.settle(ClaimResult::NotAdmitted),
+                Admission::LeaseExpired => claim.settle(ClaimResult::NotAdmitted),
+                Admission::NotDue => claim.settle(ClaimResult::Postponed),
             }
         }
         admitted

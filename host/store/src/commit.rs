@@ -8,6 +8,7 @@
 //! worthwhile. `rewind` deals with a database that has lost commits.
 
 pub(crate) mod activity;
+pub(crate) mod clock_steps;
 pub(crate) mod monitor;
 pub(crate) mod request_shares;
 pub(crate) mod rewind;

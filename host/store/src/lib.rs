@@ -85,6 +85,7 @@ pub use flows::runs::lookup::Callback;
 pub use flows::runs::truncation::JournalTail;
 pub use flows::runs::waiters::RunResponse;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
+use forebay_core::clock::ClockName;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
@@ -244,6 +245,7 @@ impl Store {
         let shards = shards::layout::open(&mut connection.connection(), options.shards).await?;
         let opened_at = env.now();
         let guard = RewindGuard::create(&mut connection.connection(), 1, options, &env).await?;
+        commit::clock_steps::attach(&mut connection.connection(), ClockName::Host, &env).await?;
         let path = dir.database_path();
         let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
         let read_pool = Arc::new(read_pool);
@@ -285,6 +287,8 @@ impl Store {
         let opened_at = env.now();
         let slots = writer::class::connections_max(options.writers);
         let guard = RewindGuard::create(&mut session.connection(), slots, options, &env).await?;
+        let clock = if options.lease_clock == LeaseClock::Database { ClockName::Database } else { ClockName::Host };
+        commit::clock_steps::attach(&mut session.connection(), clock, &env).await?;
         shards::hosts::inherit_clock_step(&mut session.connection(), options.lease_clock, &env).await?;
         session.close().await;
         let server = Arc::new(server);

@@ -97,6 +97,14 @@ impl Store {
         WallTime::stepped(now, self.env.time().step_ms())
     }
 
+    /// Returns the time by which a record that has just been read expires. Its expiry may have been moved by a step back
+    /// that the caller's `now` does not include yet (TL-15).
+    pub(crate) fn expiry_time(&self, now: Timestamp) -> Timestamp {
+        let time = self.env.time();
+        let has_stepped = time.step_ms() < 0 || self.env.guard.host_steps().last_number() > 0;
+        if has_stepped { now.min(time.earliest()) } else { now }
+    }
+
     /// Returns the earliest time of all clocks, so that a fast one cannot delete anything early.
     pub(crate) async fn retention_time(&self, now: Timestamp) -> Result<Timestamp, StoreError> {
         let time = self.time(&mut self.read_connection().await?.connection(), now).await?;

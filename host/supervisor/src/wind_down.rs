@@ -37,6 +37,8 @@ pub(super) async fn run(store: Store, env: Env) {
 /// Does a page of each kind of work, and returns the time until there may be more. If there is none, it reads one row of an
 /// index for each.
 async fn advance(store: &Store, env: &Env) -> Result<Duration, StoreError> {
+    // Timers depend on this, and an idle host has no other write that would do it soon.
+    store.settle_clock_step().await?;
     let has_more = store.runs().wind_down(env.now()).await?;
     let next_wake = store.journals().wake_runs(env.now()).await?.unwrap_or(Duration::MAX);
     Ok(if has_more { Duration::ZERO } else { next_wake.max(PAUSE_MIN) })

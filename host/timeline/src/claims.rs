@@ -16,7 +16,7 @@ mod direct;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use forebay_core::lanes::{AttemptHealth, InheritedPermit, Load, Offer, Permit, Pick, Turn, message_cost};
+use forebay_core::lanes::{AttemptHealth, InheritedPermit, Load, Offer, Permit, Turn, message_cost};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
@@ -581,7 +581,7 @@ impl Claims {
         let mut cursor = batch.cursor(current);
         batch.mark_dirty(current);
         while self.has_capacity(pending.len()) {
-            let Some(head) = cursor.head(batch)?.filter(|head| head.eligible_at <= now.certainly_reached()) else {
+            let Some(head) = cursor.head(batch)?.filter(|head| head.eligible_at <= now.earliest) else {
                 schedule.deactivate(current);
                 break;
             };
@@ -589,8 +589,6 @@ impl Claims {
                 break;
             }
             let (head, pick) = match schedule.choose(batch, head, now.earliest)? {
-                // The choice goes by the trusted time alone.
-                Choice::Send(entry, _) if entry.eligible_at > now.certainly_reached() => (head, Pick::Oldest),
                 Choice::Send(entry, pick) => (entry, pick),
                 Choice::Searching => {
                     if schedule.offer(turn, message_cost(0)) == Offer::Accepted {
@@ -621,7 +619,7 @@ impl Claims {
                 }
                 // Either time may turn out to be right, so the message stays queued, and keeps its place if it is ordered.
                 batch.remove(&head)?;
-                batch.schedule(&head.postponed_to(now.certainly_reached() + EXPIRY_RECHECK));
+                batch.schedule(&head.postponed_to(now.earliest + EXPIRY_RECHECK));
                 // Cursors do not see what their own batch has enqueued.
                 turn.end();
                 break;
@@ -635,7 +633,7 @@ impl Claims {
             let claim =
                 NewClaim::Queued(Claim::new(head, batch.epoch(), now.earliest, ClaimState::Active(Some(permit))));
             let service_gap = schedule.record_service(number, now.earliest);
-            let message = claimed_message(batch, &head, now.certainly_reached());
+            let message = claimed_message(batch, &head, now.earliest);
             pending.push(PendingClaim { message, in_flight_permit, claim, service_gap });
             if schedule.is_parked(number) {
                 break;

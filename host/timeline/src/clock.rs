@@ -4,7 +4,8 @@
 //! extrapolation is a jump. A jump gates the clock until the new time has been stable for [`STABILIZATION`].
 //!
 //! Samples have the trusted time, so a large step becomes a jump only once the host has accepted it (`core::clock`).
-//! Until then it widens the interval in which messages are due and expire, and lanes go on by the trusted time.
+//! Until then it widens the interval in which messages expire, and lanes go on by the trusted time. Publish Admission
+//! refuses a message whose sender has named a time that only the trusted one has reached.
 //!
 //! Hosts that share a database sample the database clock, so that they agree on the time. The query's round trip is the
 //! sample's uncertainty. A standalone host samples the system clock.
@@ -60,7 +61,7 @@ pub(super) struct Interval {
 }
 
 impl Interval {
-    /// Returns the time that has been reached even if a pending step is right. Messages are due and expire by it.
+    /// Returns the time that has been reached even if a pending step is right. Messages expire by it.
     pub(super) fn certainly_reached(self) -> Timestamp {
         WallTime::stepped(self.earliest, self.step_ms).earliest()
     }
@@ -80,7 +81,8 @@ impl Interval {
         if self.step_ms != 0 && self.may_have_expired(expire_at) {
             return eligible_at <= self.earliest + EXPIRY_RECHECK;
         }
-        self.certainly_reached() < eligible_at && eligible_at <= self.earliest
+        // The index cannot tell a message that Publish Admission has postponed from one that is about to become due.
+        self.step_ms < 0 && self.earliest < eligible_at && eligible_at <= self.earliest + EXPIRY_RECHECK
     }
 }
 

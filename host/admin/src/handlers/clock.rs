@@ -20,7 +20,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Operate, Scope::Host)
             .summary("Accepts the pending steps of clocks, and returns them")
             .description(
-                "Whatever is due or expired by the new time is then sent or expired. Other hosts follow within \
+                "Delays keep their length, and named times go by the new time. Other hosts follow within \
                  seconds for the database's clock, but not for their own.",
             ),
     ]
@@ -35,6 +35,7 @@ async fn accept(State(deps): Deps) -> Reply<api::Clock> {
     for step in &steps {
         deps.env.guard.update(|steps| steps.accept(step.clock, "an operator has said so", deps.env.clock.monotonic()));
     }
+    deps.store.settle_clock_step().await?;
     Ok(Json(api::Clock { steps, ..read_clocks(&deps).await? }))
 }
 

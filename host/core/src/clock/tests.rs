@@ -138,3 +138,24 @@ fn countdown_of_a_step_that_both_clocks_have_made_is_shorter() {
     }
     assert_eq!(steps.pending(Database).unwrap().accepted_in, Duration::from_secs(30));
 }
+
+// TL-15
+#[test]
+fn hosts_trust_a_step_only_once_the_store_has_recorded_it() {
+    let mut hosts = [started(), started()];
+    for steps in &mut hosts {
+        steps.attach_store(Database, StepHistory::default());
+        for second in [1, 400] {
+            assert_eq!(ClockName::ALL.map(|name| steps.read(name, second, DAY_MS)), [DAY_MS; 2]);
+        }
+    }
+    let now = Duration::from_secs(400);
+    assert!(hosts[0].try_acceptance(now));
+    assert!(!hosts[0].try_acceptance(now), "a second try must wait");
+    let history = StepHistory(vec![hosts[0].approved(now).unwrap()]);
+    for steps in &mut hosts {
+        steps.follow_store(history.clone(), now);
+        assert_eq!(ClockName::ALL.map(|name| steps.read(name, 401, DAY_MS)), [0; 2]);
+        assert!(!steps.is_unsettled() && steps.approved(now).is_none());
+    }
+}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::clock::{ClockName, ClockSteps, PendingStep, Reading, StepEvent, WallTime};
+use forebay_core::clock::{ClockName, ClockSteps, PendingStep, Reading, StepEvent, StepHistory, WallTime};
 use parking_lot::Mutex;
 
 /// Protects a host from steps of its clocks (TL-14). Clones share state. The default believes every reading.
@@ -25,6 +25,12 @@ impl ClockGuard {
     pub fn pending(&self) -> Vec<PendingStep> {
         let Some(steps) = &self.0 else { return Vec::new() };
         ClockName::ALL.into_iter().filter_map(|clock| steps.lock().pending(clock)).collect()
+    }
+
+    /// Returns the steps of the hosts' clocks that the store has accepted.
+    pub fn host_steps(&self) -> StepHistory {
+        let Some(steps) = &self.0 else { return StepHistory::default() };
+        StepHistory(steps.lock().history().0.iter().filter(|step| step.includes_host).copied().collect())
     }
 
     /// Applies `change` to the state. Returns `None` for the default guard, which has none.

@@ -32,6 +32,7 @@ use self::feeds::FeedUpdates;
 use self::incidents::IncidentDeltas;
 use self::milestone::Milestone;
 use self::usage::UsageByTenant;
+use super::clock_steps::LatestStep;
 use crate::delivery::sharding::Partitions;
 use crate::error::StoreError;
 use crate::queue::survey::ChangedWork;
@@ -115,6 +116,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) incidents: IncidentDeltas,
     /// Changes to what the tenants store.
     pub(crate) usage: UsageByTenant,
+    /// The latest step of the clock that has been accepted.
+    pub(crate) latest_step: Option<LatestStep>,
     database_time: OnceLock<StoreTime>,
     work_items: BTreeMap<(Scope, WorkState, Conclusion), i64>,
     messages: BTreeMap<(MessageState, MessageKind), i64>,
@@ -155,6 +158,7 @@ impl<'c> Transaction<'c> {
             resources_changed: false,
             incidents: IncidentDeltas::default(),
             usage: UsageByTenant::default(),
+            latest_step: None,
             database_time: OnceLock::new(),
             work_items: BTreeMap::new(),
             messages: BTreeMap::new(),
@@ -169,9 +173,16 @@ impl<'c> Transaction<'c> {
     /// The database's time arrives with the first query. Panics before that, unless [`Self::load_time`] was called.
     pub(crate) fn time(&self, now: Timestamp) -> StoreTime {
         match self.context.clock {
-            TxClock::Host { step_ms } => StoreTime::of_host(WallTime::stepped(now, step_ms)),
+            TxClock::Host { step_ms } => {
+                StoreTime::of_host(WallTime::stepped(now.shifted(self.correction(now)), step_ms))
+            }
             TxClock::Database { .. } => self.database_time().expect("the database's time is loaded"),
         }
+    }
+
+    /// Returns the milliseconds to add to a request's time, which may have been read before a step was accepted (TL-15).
+    pub(crate) fn correction(&self, recent: Timestamp) -> i64 {
+        LatestStep::correction(self.latest_step, recent)
     }
 
     /// Returns the database's time, if the store uses it and it has arrived.

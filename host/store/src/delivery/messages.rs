@@ -51,7 +51,7 @@ pub enum Admission {
     Fenced,
     /// The lease has expired, but no other host has acquired the shard, so it may yet be renewed. Nothing changed.
     LeaseExpired,
-    /// The database clock has not reached the due time, because it was set back after the claim's sample (TL-3).
+    /// The store's clock has been set back, and has not reached the due time (TL-3).
     /// Nothing changed.
     NotDue,
 }
@@ -294,7 +294,7 @@ impl Messages<'_> {
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn reschedule(self, id: MessageId, due_at: Timestamp) -> Result<RescheduleOutcome, StoreError> {
-        self.store.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at)).await
+        self.store.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at, None)).await
     }
 
     /// Like [`Messages::reschedule`](crate::handles::Messages::reschedule), but relative to the current time: the database's on a shared database, else `now`.
@@ -304,7 +304,10 @@ impl Messages<'_> {
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn delay(self, id: MessageId, delay: Duration, now: Timestamp) -> Result<RescheduleOutcome, StoreError> {
         self.store
-            .command("reschedule", vec![id], move |messages| messages.reschedule(id, messages.time(now) + delay))
+            .command("reschedule", vec![id], move |messages| {
+                let now = messages.time(now);
+                messages.reschedule(id, now + delay, Some(now))
+            })
             .await
     }
 

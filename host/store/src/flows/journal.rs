@@ -219,7 +219,10 @@ impl Journals<'_> {
         if self.store.writer.health.is_recovering() {
             return Ok(HELD);
         }
-        let in_flight = attempts.into_iter().map(|sent_at| sent_at.filter(|sent_at| *sent_at >= self.store.opened_at));
+        // After a step back, new attempts have earlier times than the host's start.
+        let converted = self.store.env.guard.host_steps().convert(self.store.opened_at, self.store.env.now());
+        let opened_at = self.store.opened_at.min(converted);
+        let in_flight = attempts.into_iter().map(|sent_at| sent_at.filter(|sent_at| *sent_at >= opened_at));
         Ok(in_flight.map(|sent_at| sent_at.unwrap_or(HELD)).max().unwrap_or(HELD))
     }
 

@@ -99,6 +99,7 @@ impl Records<'_> {
     /// A [read error](StoreError#reads).
     pub async fn get(self, id: &RecordId, now: Timestamp) -> Result<Option<Record>, StoreError> {
         let record: Option<Record> = self.store.query_optional(select(id)).await?;
+        let now = self.store.expiry_time(now);
         Ok(record.filter(|record| record.expire_at.is_none_or(|expire_at| now < expire_at)))
     }
 
@@ -122,6 +123,7 @@ impl Records<'_> {
         let selects = found.into_iter().map(|record| select(&RecordId { key: record.record_key, ..prefix.clone() }));
         let records: Vec<(String, Record)> =
             self.store.query(Vec::from_iter(selects)).await?.all(columns!(record_key, record))?;
+        let now = self.store.expiry_time(now);
         let mut items = Vec::new();
         for (key, Record { value, version, updated_at, expire_at }) in BTreeMap::from_iter(records) {
             if expire_at.is_none_or(|expire_at| now < expire_at) {
@@ -288,6 +290,9 @@ impl LockedRecords {
         }
         let RecordId { ref tenant, ref pack, kind, key: record_key } = id.clone();
         let Record { value: document, version, updated_at, expire_at } = record;
+        let has_host_stepped = tx.latest_step.is_some_and(|latest| latest.step.includes_host);
+        let correction = if has_host_stepped { tx.correction(updated_at) } else { 0 };
+        let expire_at = expire_at.map(|at| at.shifted(correction));
         let Tracking { change_number, seen_round, digest } = tracking;
         tx.usage.add(tenant, Usage::row(document.len() as u64));
         query!(

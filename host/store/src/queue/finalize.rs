@@ -251,6 +251,9 @@ pub(crate) async fn finish(
 
     // Every finish is decided in memory first, so that the whole group shares its writes.
     let database_now = tx.database_time().map(|time| time.now);
+    // A finish that was made before a step was accepted has the old time.
+    let has_old_time = finishes().any(|finish| tx.correction(finish.now) != 0);
+    let database_now = database_now.or(tx.latest_step.filter(|_| has_old_time).map(|latest| latest.now));
     let mut plan = Plan {
         rows,
         lanes,

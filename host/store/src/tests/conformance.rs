@@ -14,6 +14,7 @@ mod cancelling;
 mod checkpoints;
 mod claiming;
 mod classes;
+mod clock_steps;
 mod coalescing;
 mod compat;
 mod costs;

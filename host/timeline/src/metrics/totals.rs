@@ -66,7 +66,7 @@ impl LaneTotals {
             if !lane.is_vacant {
                 let reason = schedule.reported_reason(number, lane, now.earliest).into_iter().chain(blocked).min();
                 let reason = self.add_due(lane, &count, reason.unwrap_or(BlockReason::Fairness), now);
-                let lag = count.oldest.map(|oldest| (now.certainly_reached().since(oldest), reason));
+                let lag = count.oldest.map(|oldest| (now.earliest.since(oldest), reason));
                 self.add_lane(number, lane, schedule, lag, now);
             }
         }

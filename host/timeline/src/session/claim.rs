@@ -149,12 +149,11 @@ impl<'s> Claimer<'s> {
 
     /// Activates the lanes that are due at `now` and schedules the next claim turn.
     fn activate_due_lanes(&mut self, queues: &mut Queues, now: Interval) {
-        let discovery = queues.schedule.discover(&queues.index, now.certainly_reached());
+        let discovery = queues.schedule.discover(&queues.index, now.earliest);
         queues.schedule.wake(now.earliest);
         match discovery {
             Discovery::Partial => self.timer.wake_now(),
             Discovery::Complete { next_at } => {
-                let next_at = next_at.map(|at| now.when_reached(at));
                 self.timer.wake_at([next_at, queues.schedule.endpoints.next_resume_at()].into_iter().flatten().min());
             }
         }

@@ -52,8 +52,7 @@ impl<'s> Observer<'s> {
     /// Runs before every turn. `serving` is the time if the shard may claim.
     pub(super) fn tick(&mut self, queues: &mut Queues, serving: Option<Interval>) {
         let Queues { index, schedule, claims } = queues;
-        // After a step back, lanes become ready by another time than the one that would measure their waits.
-        let Some(now) = serving.filter(|now| now.step_ms >= 0) else {
+        let Some(now) = serving else {
             self.was_measuring = false;
             schedule.suspend_waits();
             return;

@@ -31,6 +31,7 @@ use super::{
     Amendments, Completion, Effect, Finished, KeyChoice, PAGE_STEPS, Reception, StepContext, StepEntry, StepOutcome,
     operation_bytes, outcome_bytes,
 };
+use crate::clock::StepHistory;
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
 use crate::model::ids::MessageId;
@@ -140,6 +141,12 @@ pub struct Cursor {
     settled: u32,
     /// The guest's clock.
     clock: Timestamp,
+    /// The time of its latest completion. That is `clock`, except after a step back, during which `clock` stands still.
+    received_at: Timestamp,
+    /// The accepted steps of the host's clock, none of which counts as time that has passed (TL-15).
+    clock_steps: StepHistory,
+    /// The [`Finished::sent_at`] that was added last, which is not the greatest after a step back.
+    last_sent_at: Timestamp,
     /// Decides where its next requests wait in their lanes.
     turn: Turn,
     /// Whether it has ever waited with a timer.
@@ -252,7 +259,8 @@ impl Cursor {
             Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
         };
         let turn = Turn::new(0, clock);
-        let mut cursor = Self { origin, clock, turn, finished_sent_at: clock, size_change, ..Self::default() };
+        let mut cursor =
+            Self { origin, clock, received_at: clock, turn, finished_sent_at: clock, size_change, ..Self::default() };
         cursor.add_page(page);
         cursor
     }
@@ -594,7 +602,7 @@ impl Cursor {
         let mut timer = None;
         // A completion that has a stored position came before the timer, and must do so again.
         if !is_recorded && let Some(delay) = delay {
-            match self.start_timer(delay) {
+            match self.start_timer(delay, now) {
                 Ok(started) => timer = Some(started),
                 Err(unchecked) => {
                     self.attempts_checked_at = now;
@@ -606,7 +614,7 @@ impl Cursor {
         let waited_until = if self.outstanding_sent_at.is_some() { self.attempts_checked_at } else { now };
         // A timer that has fired is stored before the next one can, so a short interval cannot keep the slot.
         if let Some(timer) = timer
-            && timer.has_run_out(first.map_or(waited_until, |first| first.at))
+            && timer.has_run_out(first.map_or(waited_until, |first| self.convert(first.at, now)))
             && self.unsent.is_empty()
         {
             return self.fire(timer.delay, now, limits);
@@ -652,6 +660,7 @@ impl Cursor {
         let reception = match entry.reception {
             Some(stored) => self.receive(stored.at, stored.elapsed.min(delay.unwrap_or_default())),
             None => {
+                let at = self.convert(at, now);
                 let is_immediate = entry.kind != StepKind::Request && !entry.kind.has_timer();
                 let end = if is_immediate { now.clamp(at, at + IMMEDIATE_STEP_MAX) } else { at };
                 self.receive(now.max(at), timer.map_or(Duration::ZERO, |timer| timer.elapsed(end)))
@@ -666,7 +675,7 @@ impl Cursor {
         }
         self.recent.push_back(Received { number, reception, stored: entry.reception, arrival });
         self.knows_cancellation |= is_cancelled && self.cancellation != Cancellation::None;
-        Next::Completion(Completion { number, outcome: Some(outcome), at: reception.at, elapsed: reception.elapsed })
+        Next::Completion(Completion { number, outcome: Some(outcome), at: self.clock, elapsed: reception.elapsed })
     }
 
     /// Returns `true` unless an available outcome has to wait for the store.
@@ -697,23 +706,34 @@ impl Cursor {
     }
 
     /// Returns the guest's timer, or else the requests whose attempts must be checked first.
-    fn start_timer(&self, delay: Duration) -> Result<Timer, Vec<u32>> {
+    fn start_timer(&self, delay: Duration, now: Timestamp) -> Result<Timer, Vec<u32>> {
         if self.unsent.iter().any(Unsent::will_be_sent) {
             // A request that is not stored yet is not in flight, so the timer stands still (SLP-2).
-            return Ok(self.new_timer(delay, HELD));
+            return Ok(self.new_timer(delay, HELD, now));
         }
         if let Some(sent_at) = self.outstanding_sent_at {
-            return Ok(self.new_timer(delay, sent_at));
+            return Ok(self.new_timer(delay, sent_at, now));
         }
         let outstanding = self.open.outstanding().rev();
         let requests = outstanding.filter(|entry| entry.kind == StepKind::Request).map(|entry| entry.number);
         let awaited =
             Vec::from_iter(requests.filter(|number| !self.aborted.contains(number)).take(CHECKED_REQUESTS_MAX));
-        if awaited.is_empty() { Ok(self.new_timer(delay, self.clock)) } else { Err(awaited) }
+        if awaited.is_empty() { Ok(self.new_timer(delay, self.received_at, now)) } else { Err(awaited) }
     }
 
-    fn new_timer(&self, delay: Duration, sent_at: Timestamp) -> Timer {
-        Timer { delay, set_at: self.clock, sent_at: sent_at.max(self.finished_sent_at) }
+    fn new_timer(&self, delay: Duration, sent_at: Timestamp, now: Timestamp) -> Timer {
+        let finished = self.convert(self.finished_sent_at, now).max(self.convert(self.last_sent_at, now));
+        Timer { delay, set_at: self.convert(self.received_at, now), sent_at: self.convert(sent_at, now).max(finished) }
+    }
+
+    /// Sets the accepted steps of the clock from which `now` is read.
+    pub fn set_clock_steps(&mut self, steps: StepHistory) {
+        self.clock_steps = steps;
+    }
+
+    /// Makes a recorded time comparable with `now`. See [`StepHistory::convert`].
+    pub fn convert(&self, past: Timestamp, now: Timestamp) -> Timestamp {
+        self.clock_steps.convert(past, now)
     }
 
     /// Returns the delay of the timer with which the guest has suspended, if any.
@@ -729,6 +749,7 @@ impl Cursor {
     /// Sets whether the guest's timer stands still. This is for a playback, in which it [fires](Self::fire) as recorded.
     pub fn hold_timer(&mut self, is_held: bool) {
         self.finished_sent_at = if is_held { HELD } else { self.clock };
+        self.last_sent_at = self.clock;
     }
 
     /// Gives an outstanding step the reception that it had in a past run. This is for a playback.
@@ -750,14 +771,16 @@ impl Cursor {
             self.unsent.back_mut().expect("a step that is not reused is unsent").reception = Some(reception);
         }
         self.timer = None;
-        Next::Completion(Completion { number, outcome: None, at: reception.at, elapsed: delay })
+        Next::Completion(Completion { number, outcome: None, at: self.clock, elapsed: delay })
     }
 
     /// Gives a completion the next position, and advances the guest's clock to `at`.
     fn receive(&mut self, at: Timestamp, elapsed: Duration) -> Reception {
         self.clock = self.clock.max(at);
+        let was_set_back = self.clock_steps.0.iter().any(|step| step.step_ms < 0);
+        self.received_at = if was_set_back { at } else { self.clock };
         self.received += 1;
-        Reception { position: self.received - 1, at: self.clock, elapsed }
+        Reception { position: self.received - 1, at: self.received_at, elapsed }
     }
 
     /// Supplies the outcome that [`Next::Load`] asked for.
@@ -832,6 +855,7 @@ impl Cursor {
         }
         if let Some(sent_at) = entry.finished.as_ref().and_then(|finished| finished.sent_at) {
             self.finished_sent_at = self.finished_sent_at.max(sent_at);
+            self.last_sent_at = sent_at;
         }
         self.open.insert(entry);
     }

@@ -20,7 +20,7 @@ const CHECKS_PER_AGE: u32 = 4;
 pub(super) struct Timer {
     /// How long it must run.
     pub(super) delay: Duration,
-    /// The guest's clock.
+    /// The time of the guest's latest completion.
     pub(super) set_at: Timestamp,
     /// The latest start of an attempt of the run's open requests, or [`HELD`].
     pub(super) sent_at: Timestamp,

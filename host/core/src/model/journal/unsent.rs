@@ -275,7 +275,7 @@ impl StepContext<'_> {
     }
 
     fn timer_message(self, step: &Step) -> NewMessage {
-        let due = self.remaining(step).unwrap_or(Due::At(self.expire_at));
+        let due = self.remaining(step).unwrap_or(Due::After(self.expire_at.since(self.now)));
         let tag = StepTag { number: step.number, is_timer: true, ..StepTag::default() };
         NewMessage {
             due_at: due.at(self.now),

@@ -10,8 +10,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use forebay_core::clock::StepHistory;
 use forebay_core::model::retry::exponential_delay;
-use forebay_platform::env;
+use forebay_platform::env::{self, Env};
 use forebay_sql::SqlError;
 use forebay_sql::connection::{CommitError, Connection};
 use metrics::{counter, describe_counter};
@@ -24,6 +25,7 @@ use super::faults::CommitFault;
 use super::requests::{Group, RetryMode};
 use super::task::{Task, TaskDeps};
 use crate::LeaseClock;
+use crate::commit::clock_steps;
 use crate::commit::transaction::{Transaction, TxClock, TxContext};
 use crate::error::StoreError;
 
@@ -216,7 +218,7 @@ impl Task {
         let witness = witness.begin(&mut connection);
         let clock = if connection.engine().is_server() && lease_clock == LeaseClock::Database {
             connection.request_time();
-            TxClock::Database { sent_at: env.clock.monotonic(), env }
+            TxClock::Database { sent_at: env.clock.monotonic(), env: env.clone() }
         } else {
             TxClock::Host { step_ms: env.time().step_ms() }
         };
@@ -225,7 +227,8 @@ impl Task {
         tx.authority = authority;
         tx.partitions = partitions;
         tx.tenants = tenants;
-        let result = pending.group.apply(&mut tx, retry).await.inspect_err(|error| sync_failure.observe(error));
+        let result =
+            apply(&mut pending.group, &mut tx, retry, &env).await.inspect_err(|error| sync_failure.observe(error));
         let needs_witness = tx.needs_witness(pending.group.len());
         let mut changes = Changes {
             commit: None,
@@ -238,9 +241,10 @@ impl Task {
             resources: tx.resources_changed,
         };
         let Transaction { mut connection, authority, .. } = tx;
-        if let Err(error) = result {
-            return Err(rollback(connection, error).await);
-        }
+        let accepted = match result {
+            Ok(accepted) => accepted,
+            Err(error) => return Err(rollback(connection, error).await),
+        };
         if needs_witness {
             match witness.seal(&mut connection).await {
                 Ok(commit) => changes.commit = Some(commit),
@@ -262,8 +266,23 @@ impl Task {
         #[cfg(any(test, feature = "test-util"))]
         CommitFault::trigger(fault, CommitFault::AfterCommit)?;
         conn.authority = authority;
+        if let Some(history) = accepted {
+            clock_steps::follow(&env, history);
+        }
         Ok(changes)
     }
+}
+
+/// Applies the requests of `group`. Returns the new history if the transaction also accepts a step of the clock.
+async fn apply(
+    group: &mut Group,
+    tx: &mut Transaction<'_>,
+    retry: RetryMode,
+    env: &Env,
+) -> Result<Option<StepHistory>, SqlError> {
+    let role = clock_steps::begin(tx, env).await?;
+    group.apply(tx, retry).await?;
+    clock_steps::end(tx, role, env).await
 }
 
 /// Rolls back after `error`. If that fails too, the connection is dropped, which aborts the transaction.

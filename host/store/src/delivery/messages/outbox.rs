@@ -24,7 +24,7 @@ const SELECT_EXISTING: &str = "SELECT id FROM {batch} {join} message ON id = :id
 const INSERT: &str = "
     INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, ordering_key, due_at,
         eligible_at, expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation,
-        queue_class, is_read, head_start_ms, step, event_type, queued_at, admitted_at, admitted_epoch)
+        queue_class, is_read, head_start_ms, step, event_type, queued_at, delayed_at, admitted_at, admitted_epoch)
     VALUES {batch}";
 
 const INSERT_PAYLOAD: &str = "
@@ -67,8 +67,11 @@ pub(crate) async fn emit(
         let mut queued_at = None;
         if let Some(delay) = emitted.message.due_after {
             let time = tx.time(emitted.now);
-            // Without a delay, the message is due whichever time is right (TL-14).
-            emitted.message.due_at = if delay.is_zero() { time.earliest } else { time.now + delay };
+            if emitted.message.step.is_some() {
+                let correction = tx.correction(emitted.message.due_at - delay);
+                emitted.message.expire_at = emitted.message.expire_at.map(|at| at.shifted(correction));
+            }
+            emitted.message.due_at = time.now + delay;
             // The delay of a request is the backoff of its retry, which the watchdog may shorten. A sleep is the flow's own
             // choice, and must never end early (SLP-1).
             let is_backoff = emitted.message.step.as_ref().is_some_and(|step| !step.tag.is_timer);
@@ -168,6 +171,7 @@ fn insert_message(
         step = message.step.as_ref().map(|step| encode_tag(step.tag)),
         event_type = message.event_type(),
         queued_at,
+        delayed_at = message.due_after.map(|delay| message.due_at - delay),
         admitted_at = emitted.admitted_in.map(|_| emitted.now),
         admitted_epoch = emitted.admitted_in.map_or(0, |admitted| admitted.epoch),
     )

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, HashMap};
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, step_error};
 use forebay_core::model::message::{
-    AttemptCompletion, Lifecycle, MessageEntry, MessageKind, MessageState, RedriveRejection, Resolution,
+    AfterAttempt, AttemptCompletion, Lifecycle, MessageEntry, MessageKind, MessageState, RedriveRejection, Resolution,
 };
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
@@ -42,8 +42,9 @@ use super::{
     actions,
 };
 use crate::StoreTime;
-use crate::commit::transaction::Transaction;
+use crate::commit::clock_steps::LatestStep;
 use crate::commit::transaction::incidents::IncidentKind;
+use crate::commit::transaction::{Transaction, TxClock};
 use crate::delivery::sharding::{Partitions, ShardId};
 use crate::delivery::shards::{ShardLease, ShardSet};
 use crate::flows::journal::FinishedStep;
@@ -60,7 +61,7 @@ pub(crate) struct OwnerRequest<T> {
 const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
-        CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id, admitted_epoch,
+        CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id, admitted_epoch, delayed_at,
         logged_attempts, queued_at, failing_since, uncertain_since, tenant, destination, event_id IS NULL AS is_sent,
         CASE WHEN step IS NOT NULL THEN (
             SELECT own.is_aborted FROM step AS own
@@ -88,7 +89,7 @@ const RESEQUENCE: &str = "
         admitted_epoch = :admitted_epoch,
         success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
         uncertain_since = :uncertain_since, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
-        generation = :generation, due_at = :due_at, shard = :shard, rejected_with = :rejected_with
+        generation = :generation, due_at = :due_at, delayed_at = :delayed_at, shard = :shard, rejected_with = :rejected_with
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
@@ -113,6 +114,8 @@ struct Entry {
     logged_before: u32,
     /// The time from which a host computed the present wait, unless the sender chose it (TL-12).
     queued_at: Option<Timestamp>,
+    /// The time from which the due time was computed, unless the sender named it (TL-15).
+    delayed_at: Option<Timestamp>,
     /// The start of the first attempt that failed, and of the first whose outcome is unknown.
     failing_since: Option<Timestamp>,
     uncertain_since: Option<Timestamp>,
@@ -195,6 +198,13 @@ impl Entry {
             + Usage::backlog(in_backlog(&self.lifecycle) - in_backlog(&self.original))
     }
 
+    /// Returns `true` if a first attempt would come before the due time. A delay goes by the `trusted` time, whereas a
+    /// named time must have been `reached` even if a pending step is right.
+    fn is_early(&self, reached: Timestamp, trusted: Timestamp) -> bool {
+        let now = if self.delayed_at.is_some() { trusted } else { reached };
+        self.lifecycle.state == MessageState::Scheduled && now < self.lifecycle.due_at
+    }
+
     fn mark_updated(&mut self) {
         if self.change == Change::Unchanged {
             self.change = Change::Updated;
@@ -242,6 +252,7 @@ impl FromRow<Self> for Entry {
             logged_attempts: row.get("logged_attempts")?,
             logged_before: row.get("logged_attempts")?,
             queued_at: row.get("queued_at")?,
+            delayed_at: row.get("delayed_at")?,
             failing_since: row.get("failing_since")?,
             uncertain_since: row.get("uncertain_since")?,
             rejected_with: None,
@@ -310,6 +321,9 @@ pub(crate) struct MessageSet<'s> {
     shards: &'s mut ShardSet,
     /// The database's time, if leases use its clock.
     database_time: Option<StoreTime>,
+    /// The pending step of the host's clock, if the store uses that clock.
+    host_step_ms: i64,
+    latest_step: Option<LatestStep>,
     /// Whether other hosts may own shards.
     is_shared: bool,
 }
@@ -356,13 +370,20 @@ impl<'s> MessageSet<'s> {
             shard_count: tx.context.shard_count,
             shards,
             database_time: tx.database_time(),
+            host_step_ms: if let TxClock::Host { step_ms } = tx.context.clock { step_ms } else { 0 },
+            latest_step: tx.latest_step,
             is_shared,
         }
     }
 
     /// Returns the time for due and expiry decisions: the database's if available, else the caller's.
     pub(super) fn time(&self, now: Timestamp) -> Timestamp {
-        self.database_time.map_or(now, |time| time.now)
+        self.database_time.map_or(self.corrected(now), |time| time.now)
+    }
+
+    /// Converts a caller's time, which may have been read before a step of the clock was accepted.
+    fn corrected(&self, now: Timestamp) -> Timestamp {
+        now.shifted(LatestStep::correction(self.latest_step, now))
     }
 
     /// Returns the message if it belongs to the lease's shard and the lease has not been lost.
@@ -410,6 +431,11 @@ impl<'s> MessageSet<'s> {
         let database_now = self.database_time.map(|time| time.earliest);
         let partitions = self.partitions.clone();
         let shard_count = self.shard_count;
+        let now = self.corrected(now);
+        // The host's own clock can only contradict the claim if it has stepped.
+        let has_stepped = self.host_step_ms < 0 || self.latest_step.is_some();
+        let reached = database_now.or(has_stepped.then_some(now.shifted(self.host_step_ms.min(0))));
+        let trusted = self.time(now);
         let admit = |item: AdmissionRequest| {
             if !can_admit {
                 return refusal;
@@ -421,7 +447,7 @@ impl<'s> MessageSet<'s> {
                 return Admission::Stale;
             }
             let is_current = entry.lifecycle.state.is_pending() && entry.lifecycle.generation == item.generation;
-            if is_current && database_now.is_some_and(|now| now < entry.lifecycle.due_at) {
+            if is_current && reached.is_some_and(|reached| entry.is_early(reached, trusted)) {
                 return Admission::NotDue;
             }
             // The destination has been given a limit since the step was queued, and each shard would use all of it (STP-17).
@@ -462,7 +488,9 @@ impl<'s> MessageSet<'s> {
         tenants: &TenantDirectory,
         now: Timestamp,
     ) -> bool {
-        let Some(entry) = self.get_admitted(outcome.id, lease) else { return false };
+        let latest_step = self.latest_step;
+        let outcome = in_present_time(outcome, latest_step);
+        let now = self.corrected(now);        let Some(entry) = self.get_admitted(outcome.id, lease) else { return false };
         let sent_at = outcome.sent_at();
         let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
         if !entry.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now)
@@ -480,6 +508,7 @@ impl<'s> MessageSet<'s> {
         } else {
             entry.failed_attempts += 1;
             let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
+            let started_at = started_at.shifted(LatestStep::correction(latest_step, started_at));
             entry.failing_since.get_or_insert(started_at);
             if uncertain || entry.lifecycle.state == MessageState::Uncertain {
                 entry.uncertain_since.get_or_insert(started_at);
@@ -499,6 +528,7 @@ impl<'s> MessageSet<'s> {
 
     pub(crate) fn expire(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<bool> {
         let OwnerRequest { lease, items, now } = request;
+        let now = self.corrected(now);
         let expire = |item: AdmissionRequest| {
             let Some(entry) = self.get_owned(item.id, &lease) else { return false };
             if !entry.lifecycle.expire(item.generation, now) {
@@ -551,13 +581,19 @@ impl<'s> MessageSet<'s> {
         }
     }
 
-    pub(crate) fn reschedule(&mut self, id: MessageId, due_at: Timestamp) -> RescheduleOutcome {
+    pub(crate) fn reschedule(
+        &mut self,
+        id: MessageId,
+        due_at: Timestamp,
+        delayed_at: Option<Timestamp>,
+    ) -> RescheduleOutcome {
         if self.is_step_timer(id) {
             return RescheduleOutcome::StepTimer;
         }
         let Some(entry) = self.entries.get_mut(&id) else { return RescheduleOutcome::NotFound };
         match entry.lifecycle.reschedule(due_at) {
             Ok(generation) => {
+                entry.delayed_at = delayed_at;
                 RescheduleOutcome::Rescheduled { generation: entry.mark_new_generation(generation, None) }
             }
             Err(too_late) => RescheduleOutcome::TooLate(too_late),
@@ -599,6 +635,9 @@ impl<'s> MessageSet<'s> {
             }
             match entry.lifecycle.redrive(now) {
                 Ok(generation) => {
+                    if entry.lifecycle.due_at == now {
+                        entry.delayed_at = Some(now);
+                    }
                     RedriveOutcome::Redriven { generation: entry.mark_new_generation(generation, Some(now)) }
                 }
                 Err(RedriveRejection::Expired(expire_at)) => RedriveOutcome::Expired(expire_at),
@@ -693,6 +732,16 @@ impl<'s> MessageSet<'s> {
     }
 }
 
+/// Converts the times of an attempt that began before a step of the clock was accepted (TL-15).
+fn in_present_time(mut outcome: OutcomeRecord, latest_step: Option<LatestStep>) -> OutcomeRecord {
+    let correction = LatestStep::correction(latest_step, outcome.ended_at);
+    outcome.ended_at = outcome.ended_at.shifted(correction);
+    if let AfterAttempt::RetryAt(at) = &mut outcome.after {
+        *at = at.shifted(correction);
+    }
+    outcome
+}
+
 async fn write_resequenced(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
@@ -703,7 +752,7 @@ async fn write_resequenced(
     let mut updates = Vec::with_capacity(entries.len());
     let mut pending = Vec::new();
     for entry in entries {
-        let Entry { shard, ordinal, lifecycle: Lifecycle { generation, due_at, .. }, .. } = entry;
+        let Entry { shard, ordinal, delayed_at, lifecycle: Lifecycle { generation, due_at, .. }, .. } = entry;
         let moves_to_end = entry.change == Change::NewGeneration;
         tx.feeds.mark_changed(shard);
         let seq = if tx.connection.engine().is_server() {
@@ -721,6 +770,7 @@ async fn write_resequenced(
             lane_seq = lane_seq,
             generation = generation,
             due_at = due_at,
+            delayed_at = delayed_at,
             shard = shard
         ));
     }

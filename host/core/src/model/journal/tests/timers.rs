@@ -1,6 +1,7 @@
 //! The guest's clock and its timer.
 
 use super::*;
+use crate::clock::{AcceptedStep, StepHistory};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -155,4 +156,21 @@ fn slow_check_of_the_attempts_causes_no_timeout() {
     assert_eq!(wait(&mut cursor.clone(), 5, 9, at(0)), fired(1, 9, 5));
     respond(&mut cursor, &mut steps, 0, (0, 2));
     assert_eq!(wait(&mut cursor, 5, 9, HELD), completion(0, 9, 2));
+}
+
+// TL-15
+#[test]
+fn timer_keeps_its_length_across_an_accepted_clock_step() {
+    for (step_ms, new_start) in [(3_600_000, 8_600), (-3_600_000, 1_400)] {
+        let (mut cursor, mut steps) = waiting(2);
+        respond(&mut cursor, &mut steps, 0, (0, 5_000));
+        assert!(matches!(cursor.next(&LIMITS, None, at(5_000)), Next::Completion(_)));
+        let step = AcceptedStep { number: 1, step_ms, accepted_at: at(5_002), moves_from: NOW, includes_host: true };
+        cursor.set_clock_steps(StepHistory(vec![step]));
+        assert_eq!(wait(&mut cursor, 10, new_start + 9, at(0)), Next::Suspend);
+        // The guest's clock never goes back.
+        assert_eq!(wait(&mut cursor, 10, new_start + 10, at(0)), fired(2, (new_start + 10).max(5_000), 10));
+        suspend(&mut cursor, &mut steps);
+        assert_eq!(wait(&mut cursor, 10, new_start + 19, at(0)), Next::Suspend);
+    }
 }

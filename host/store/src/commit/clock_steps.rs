@@ -1,0 +1,267 @@
+//! Accepts a step of the store's clock, by moving the end of every running delay by as much (TL-15).
+//!
+//! Invariants:
+//! - One transaction moves the delays and records the step. A host trusts the new time only once it has seen that record,
+//!   so the delays move once, and a crash leaves nothing to repair.
+//! - While a step is pending, every transaction shares a lock that the acceptance takes exclusively. Its delays are thus
+//!   either moved, or computed from the new time.
+//! - A time that a sender has named is never moved.
+
+use forebay_core::clock::{AcceptedStep, ClockName, StepHistory};
+use forebay_core::model::retention::SIGNAL_LIFETIME;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_platform::env::Env;
+use forebay_sql::{Class, Connection, SqlError, from_row, query};
+
+use super::transaction::{Scope, Transaction, TxClock};
+use crate::delivery::messages::sequencer::TRIM;
+use crate::delivery::shards::gates;
+use crate::{ShardId, Store, StoreError};
+
+/// Number of accepted steps that are kept.
+const HISTORY_MAX: u64 = 64;
+
+const SHARE: &str = "SELECT value FROM mark WHERE name = 'clock_steps' FOR SHARE";
+const LOCK: &str = "SELECT value FROM mark WHERE name = 'clock_steps' FOR UPDATE";
+const COUNT: &str = "UPDATE mark SET value = :number WHERE name = 'clock_steps'";
+
+const HISTORY: &str = "
+    SELECT number, step_ms, accepted_at, moves_from, includes_host FROM clock_step ORDER BY number LIMIT :limit";
+const INSERT: &str = "INSERT INTO clock_step (number, step_ms, accepted_at, moves_from, includes_host) VALUES {batch}";
+const PRUNE: &str = "DELETE FROM clock_step WHERE number <= :number";
+
+/// MySQL's assignments see the ones before them, so no expression reads a column that has already been assigned. Only the
+/// expiry of a step is relative.
+const MOVE_MESSAGES: &str = "
+    UPDATE message
+    SET due_at = CASE WHEN delayed_at IS NULL THEN due_at ELSE due_at + :step_ms END,
+        expire_at = CASE WHEN step IS NULL THEN expire_at ELSE expire_at + :step_ms END,
+        eligible_at = eligible_at + :step_ms, delayed_at = delayed_at + :step_ms, queued_at = queued_at + :step_ms,
+        failing_since = failing_since + :step_ms, uncertain_since = uncertain_since + :step_ms
+    WHERE state < {message_published}
+        AND coalesce(queued_at, delayed_at) >= :moves_from AND coalesce(queued_at, delayed_at) <= :until";
+
+const MOVE_BACKOFFS: &str = "
+    UPDATE lane_backoff SET started_at = started_at + :step_ms, ends_at = ends_at + :step_ms
+    WHERE started_at >= :moves_from AND started_at <= :until";
+
+const MOVE_WAITS: &str = "
+    UPDATE signal_wait
+    SET started_at = started_at + :step_ms,
+        due_at = CASE WHEN (
+            SELECT own.delay_ms FROM step AS own
+            WHERE own.work_item_id = signal_wait.work_item_id AND own.number = signal_wait.number) IS NULL
+        THEN due_at ELSE due_at + :step_ms END
+    WHERE started_at >= :moves_from AND started_at <= :until";
+
+const MOVE_SIGNALS: &str = "
+    UPDATE signal_event SET expire_at = expire_at + :step_ms
+    WHERE is_consumed = 0 AND expire_at >= :moves_from AND expire_at <= :until";
+
+const MOVE_RECORDS: &str = "
+    UPDATE pack_record SET expire_at = expire_at + :step_ms, updated_at = updated_at + :step_ms
+    WHERE expire_at > :accepted_at AND updated_at >= :moves_from AND updated_at <= :until";
+
+const SCOPES: &str = "SELECT DISTINCT pack, work_type, generation FROM work_item_counter WHERE state = :state";
+
+const MOVE_RUNS: &str = "
+    UPDATE work_item {index:work_item_claim}
+    SET sort_key = sort_key + :step_ms,
+        run_after = CASE WHEN state = {delayed} THEN run_after + :step_ms ELSE run_after END
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation
+        AND state IN ({claimable}) AND state = :state";
+
+const MOVE_WAKES: &str = "UPDATE work_item SET wake_at = wake_at + :step_ms WHERE wake_at IS NOT NULL";
+const MOVE_WIND_DOWNS: &str = "UPDATE wind_down SET due_at = due_at + :step_ms WHERE due_at > :now";
+
+const SKIP_SEQUENCE: &str = "UPDATE shard SET last_seq = last_seq + 1 WHERE id >= 0";
+const FEED_ENDS: &str = "SELECT id AS shard, last_seq FROM shard ORDER BY id";
+
+from_row!(AcceptedStep { number, step_ms, accepted_at, moves_from, includes_host });
+
+struct FeedEnd {
+    shard: ShardId,
+    last_seq: u64,
+}
+
+from_row!(FeedEnd { shard, last_seq });
+
+/// What a transaction has to do with a step of the clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StepRole {
+    /// None was known when it began.
+    Unaware,
+    /// It keeps others from accepting one.
+    Sharing,
+    /// It accepts the pending one.
+    Accepting,
+}
+
+/// Converts the times of requests that were made before the latest acceptance, and are committed after it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LatestStep {
+    pub(crate) step: AcceptedStep,
+    /// The store's time.
+    pub(crate) now: Timestamp,
+}
+
+impl LatestStep {
+    /// See [`AcceptedStep::correction`].
+    pub(crate) fn correction(latest: Option<Self>, recent: Timestamp) -> i64 {
+        latest.map_or(0, |Self { step, now }| step.correction(recent, now))
+    }
+}
+
+impl Store {
+    /// Accepts the pending step of the store's clock if its time has come, or learns that another host has done so. Every
+    /// write does that too.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn settle_clock_step(&self) -> Result<(), StoreError> {
+        if !needs_lock(&self.env) {
+            return Ok(());
+        }
+        self.write("clock_step", |tx| {
+            tx.inspections += 1;
+            Box::pin(async { Ok(()) })
+        })
+        .await
+    }
+
+    /// Returns the trusted time if a step of the store's clock is pending.
+    pub fn time_during_clock_step(&self) -> Option<Timestamp> {
+        let step = self.env.guard.update(|steps| steps.proposal(self.env.clock.monotonic())).flatten()?;
+        Some(step.accepted_at)
+    }
+}
+
+/// Makes the host leave the acceptance of the steps of `clock` to the store that it is opening.
+pub(crate) async fn attach(connection: &mut Connection<'_>, clock: ClockName, env: &Env) -> Result<(), SqlError> {
+    let history = read_history(connection).await?;
+    env.guard.update(|steps| steps.attach_store(clock, history));
+    Ok(())
+}
+
+/// Settles by which time a transaction goes. It must precede all requests, and sends nothing while the clock is steady.
+pub(crate) async fn begin(tx: &mut Transaction<'_>, env: &Env) -> Result<StepRole, SqlError> {
+    let mut role = StepRole::Unaware;
+    if needs_lock(env) {
+        let is_due = env.guard.update(|steps| steps.try_acceptance(env.clock.monotonic())) == Some(true);
+        role = if is_due { StepRole::Accepting } else { StepRole::Sharing };
+        lock(tx, role, env).await?;
+        if let TxClock::Host { step_ms } = &mut tx.context.clock {
+            *step_ms = env.time().step_ms();
+        }
+    }
+    let latest = env.guard.update(|steps| steps.latest_accepted(env.clock.monotonic())).flatten();
+    tx.latest_step = latest.map(|(step, now)| LatestStep { step, now });
+    Ok(role)
+}
+
+/// Follows all requests. If it accepts a step, it returns the history that the host must follow after the commit.
+pub(crate) async fn end(tx: &mut Transaction<'_>, role: StepRole, env: &Env) -> Result<Option<StepHistory>, SqlError> {
+    if role == StepRole::Unaware && tx.connection.engine().is_server() {
+        // The transaction's own reading of the clock may have revealed a step that another host has already accepted.
+        if needs_lock(env) {
+            lock(tx, StepRole::Sharing, env).await?;
+        }
+        if last_number(env) != tx.latest_step.map_or(0, |latest| latest.step.number) {
+            return Err(SqlError::new(Class::Conflict, "a step of the clock was accepted meanwhile".to_owned()));
+        }
+    }
+    if role != StepRole::Accepting {
+        return Ok(None);
+    }
+    let Some(step) = env.guard.update(|steps| steps.approved(env.clock.monotonic())).flatten() else { return Ok(None) };
+    let AcceptedStep { number, step_ms, accepted_at, moves_from, includes_host } = step;
+    tracing::info!(step_ms, "moving delays to the clock's new time");
+    move_delays(tx, step);
+    move_runs(tx, WorkState::Delayed, step_ms).await?;
+    if matches!(tx.context.clock, TxClock::Host { .. }) {
+        // Only the leases of a host that uses its own clock go by the trusted time.
+        move_runs(tx, WorkState::Processing, step_ms).await?;
+    }
+    outdate_indexes(tx).await?;
+    tx.connection.buffer(query!(COUNT, number));
+    tx.connection.buffer(query!(PRUNE, number = number.saturating_sub(HISTORY_MAX)));
+    tx.connection.buffer(query!(INSERT, number, step_ms, accepted_at, moves_from, includes_host));
+    read_history(&mut tx.connection).await.map(Some)
+}
+
+/// Tells the host which steps are committed.
+pub(crate) fn follow(env: &Env, history: StepHistory) {
+    env.guard.update(|steps| steps.follow_store(history, env.clock.monotonic()));
+}
+
+fn needs_lock(env: &Env) -> bool {
+    env.guard.update(|steps| steps.is_unsettled()) == Some(true)
+}
+
+fn last_number(env: &Env) -> u64 {
+    env.guard.update(|steps| steps.history().last_number()).unwrap_or(0)
+}
+
+/// Takes the lock, and follows what has been accepted before.
+async fn lock(tx: &mut Transaction<'_>, role: StepRole, env: &Env) -> Result<(), SqlError> {
+    let select = if role == StepRole::Accepting { query!(LOCK) } else { query!(SHARE) };
+    let number: u64 = tx.connection.query_one(select).await?;
+    let history =
+        if number > last_number(env) { read_history(&mut tx.connection).await? } else { StepHistory::default() };
+    follow(env, history);
+    Ok(())
+}
+
+async fn read_history(connection: &mut Connection<'_>) -> Result<StepHistory, SqlError> {
+    let steps: Vec<AcceptedStep> = connection.query_all(query!(HISTORY, limit = HISTORY_MAX)).await?;
+    Ok(StepHistory(steps))
+}
+
+fn move_delays(tx: &mut Transaction<'_>, step: AcceptedStep) {
+    let AcceptedStep { step_ms, accepted_at, moves_from, includes_host, .. } = step;
+    // A delay that begins in the old time's future was not computed from it, as after a boot with an old date.
+    let until = accepted_at + CLOCK_TOLERANCE;
+    gates::begin_change(tx);
+    tx.connection.buffer(query!(MOVE_BACKOFFS, step_ms, moves_from, until));
+    tx.connection.buffer(query!(MOVE_MESSAGES, step_ms, moves_from, until));
+    tx.connection.buffer(query!(MOVE_WAITS, step_ms, moves_from, until));
+    tx.connection.buffer(query!(
+        MOVE_SIGNALS,
+        step_ms,
+        moves_from = moves_from + SIGNAL_LIFETIME,
+        until = until + SIGNAL_LIFETIME
+    ));
+    // Records expire by the hosts' clocks.
+    if includes_host {
+        tx.connection.buffer(query!(MOVE_RECORDS, step_ms, accepted_at, moves_from, until));
+    }
+    // These only say when to look again, which does no harm if it is early.
+    if step_ms < 0 {
+        tx.connection.buffer(query!(MOVE_WAKES, step_ms));
+        tx.connection.buffer(query!(MOVE_WIND_DOWNS, step_ms, now = accepted_at.shifted(step_ms)));
+    }
+}
+
+async fn move_runs(tx: &mut Transaction<'_>, state: WorkState, step_ms: i64) -> Result<(), SqlError> {
+    let scopes: Vec<Scope> = tx.connection.query_all(query!(SCOPES, state)).await?;
+    for Scope { pack, work_type, generation } in scopes {
+        tx.connection.buffer(query!(MOVE_RUNS, step_ms, pack = &pack, work_type, generation, state));
+    }
+    tx.uncounted_work_changed = true;
+    Ok(())
+}
+
+/// Leaves a gap in every feed, so that no index or checkpoint with the old times is used again.
+async fn outdate_indexes(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+    tx.uses_shards = true;
+    tx.connection.buffer(query!(SKIP_SEQUENCE));
+    let ends: Vec<FeedEnd> = tx.connection.query_all(query!(FEED_ENDS)).await?;
+    for FeedEnd { shard, last_seq } in ends {
+        tx.connection.buffer(query!(TRIM, shard, seq = last_seq));
+        tx.feeds.mark_changed(shard);
+    }
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! Delays across the acceptance of a clock's step.
+
+use forebay_core::clock::ClockName;
+use forebay_core::model::message::{AfterAttempt, NewMessage};
+use forebay_platform::env::ClockGuard;
+
+use super::publishing::{acquire, admit, outcome};
+use super::*;
+
+const DELAY: Duration = Duration::from_mins(30);
+const HOUR_MS: i64 = 3_600_000;
+
+/// Restarts the host with a guarded clock that is `error_ms` ahead.
+async fn restart(fixture: &mut Fixture, error_ms: i64) {
+    fixture.store.close().await;
+    fixture.clock.jump_to(fixture.now().shifted(error_ms));
+    fixture.env.guard = ClockGuard::new(DELAY);
+    fixture.store = Store::open(fixture.options.clone(), fixture.env.clone()).await.unwrap();
+}
+
+fn step_clock(fixture: &Fixture, step_ms: i64) {
+    fixture.clock.jump_to(fixture.now().shifted(step_ms));
+    assert_eq!(fixture.env.time().step_ms(), step_ms);
+}
+
+async fn accept(fixture: &Fixture) {
+    fixture.env.guard.update(|steps| steps.accept(ClockName::Host, "a test", fixture.env.clock.monotonic()));
+    fixture.store.settle_clock_step().await.unwrap();
+    assert_eq!(fixture.env.time().step_ms(), 0);
+}
+
+async fn emit(fixture: &Fixture, due_after: Option<Duration>) -> MessageId {
+    fixture.emit(vec![NewMessage { due_after, ..fixture.message("sink", START) }]).await[0]
+}
+
+async fn eligible_at(fixture: &Fixture, id: MessageId) -> Timestamp {
+    fixture.store.queries().message(id).await.unwrap().unwrap().entry.eligible_at
+}
+
+// TL-15
+#[apply(all_engines)]
+#[tokio::test]
+async fn acceptance_moves_delays_and_no_named_time() {
+    for step_ms in [HOUR_MS, -HOUR_MS] {
+        let mut fixture = start_with(|options| options.shards = Some(1)).await;
+        restart(&mut fixture, 0).await;
+        let lease = acquire(&fixture, 0).await;
+        let before = emit(&fixture, Some(DELAY)).await;
+        let dated = emit(&fixture, None).await;
+        let in_flight = emit(&fixture, Some(Duration::ZERO)).await;
+        step_clock(&fixture, step_ms);
+        let during = emit(&fixture, Some(DELAY)).await;
+        assert_eq!(admit(&fixture, lease, in_flight, 1).await, Admission::Admitted { attempt: 1 });
+        if step_ms < 0 {
+            assert_eq!(admit(&fixture, lease, dated, 1).await, Admission::NotDue);
+        }
+        fixture.deliver("postponed", None).await;
+        let item = fixture.claim(1).await.pop().unwrap();
+        fixture.finish(&item, Disposition::Postpone { run_after: START + DELAY }).await;
+
+        accept(&fixture).await;
+        // An attempt ends by the time with which it began.
+        let retry = OutcomeRecord { ended_at: START, ..outcome(in_flight, 1, 1, AfterAttempt::RetryAt(START + DELAY)) };
+        fixture.store.messages().record_outcomes(lease, vec![retry], START).await.unwrap();
+        for id in [before, during, in_flight] {
+            assert_eq!(eligible_at(&fixture, id).await, fixture.now() + DELAY);
+        }
+        assert_eq!(eligible_at(&fixture, dated).await, START);
+        assert!(fixture.store.messages().feed(ShardId(0), 4, false, 8).await.unwrap().has_gap);
+        assert!(fixture.claim(1).await.is_empty());
+        fixture.advance(DELAY);
+        assert_eq!(fixture.claim(1).await.len(), 1);
+    }
+}
+
+// TL-12, TL-15
+#[tokio::test]
+async fn correction_of_a_wrong_boot_leaves_older_delays_alone() {
+    for error_ms in [HOUR_MS, -HOUR_MS] {
+        let mut fixture = Fixture::new().await;
+        let older = emit(&fixture, Some(DELAY)).await;
+        fixture.advance(LEASE);
+        restart(&mut fixture, error_ms).await;
+        let newer = emit(&fixture, Some(DELAY)).await;
+        step_clock(&fixture, -error_ms);
+        accept(&fixture).await;
+        assert_eq!(eligible_at(&fixture, older).await, START + DELAY);
+        assert_eq!(eligible_at(&fixture, newer).await, START + LEASE + DELAY);
+    }
+}
