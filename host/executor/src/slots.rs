@@ -212,3 +212,24 @@ pub const fn rows_in_flight_max(slots: u32) -> u32 {
 fn available(semaphore: &Semaphore) -> u32 {
     u32::try_from(semaphore.available_permits()).expect("permit count should fit in u32")
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::Sleeper;
+
+    use super::*;
+
+    #[test]
+    fn dropped_slot_wakes_the_scheduler_and_the_drain() {
+        let slots = Slots::new(1, TenantDirectory::default());
+        let mut reservation = slots.reserve(&Layout::all_shared(1), Shape::Shared, 1).unwrap();
+        let slot = reservation.take_one(&"acme".parse().unwrap());
+        let released = Sleeper::new(slots.released());
+        let ended = Sleeper::new(slots.execution_ended());
+        let idle = Sleeper::new(slots.wait_idle());
+        drop(slot);
+        released.finish();
+        ended.finish();
+        idle.finish();
+    }
+}

@@ -11,6 +11,8 @@ mod restart;
 pub(crate) mod simulator;
 #[cfg(any(test, feature = "test-util"))]
 mod testing;
+#[cfg(any(test, feature = "test-util"))]
+pub mod wakeups;
 
 use std::future::Future;
 use std::sync::Arc;

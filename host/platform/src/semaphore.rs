@@ -249,6 +249,7 @@ mod tests {
     use futures_util::future::BoxFuture;
 
     use super::*;
+    use crate::env::wakeups::Sleeper;
 
     fn take(semaphore: &Arc<FairSemaphore>, tenant: &str, amount: u64) -> Option<FairPermit> {
         semaphore.try_acquire(Some(&tenant.parse().unwrap()), amount)
@@ -352,5 +353,14 @@ mod tests {
         assert_eq!(semaphore.held(), 3);
         drop((small, first));
         assert_eq!(semaphore.held(), 0);
+    }
+
+    #[test]
+    fn shrunk_permit_wakes_a_request_that_now_fits() {
+        let semaphore = FairSemaphore::strict(2);
+        let mut permit = take(&semaphore, "a", 2).unwrap();
+        let request = Sleeper::new(wait(&semaphore, "a", 1));
+        permit.shrink_to(1);
+        drop(request.finish());
     }
 }

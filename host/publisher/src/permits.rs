@@ -153,3 +153,61 @@ impl Drop for InFlightPermit {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::ManualClock;
+    use forebay_platform::env::wakeups::Sleeper;
+    use forebay_store::testing::{START, tenant};
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Returns a shard, the host's only permit, which that shard has taken, and a shard that waits for it.
+    fn contend() -> (ShardPermits, InFlightPermit, ShardPermits) {
+        let limits = InFlightLimits { messages: 1, bytes: 1 << 20 };
+        let pool = PermitPool::new(limits, Arc::new(ManualClock::at(START)), Gauge::noop());
+        let [holder, waiter] = [0, 1].map(|shard| pool.register(ShardId(shard), 1));
+        let spec = StreamSpec {
+            tenant: tenant(),
+            tenant_weight: 1,
+            destination: "api".parse().unwrap(),
+            destination_weight: 1,
+        };
+        let permit = holder.try_acquire(holder.register(&spec), 1, 1).unwrap();
+        assert!(waiter.try_acquire(waiter.register(&spec), 1, 1).is_none());
+        (holder, permit, waiter)
+    }
+
+    #[test]
+    fn dropped_permit_wakes_a_waiting_shard() {
+        let (_holder, permit, waiter) = contend();
+        let wait = Sleeper::new(waiter.notified());
+        drop(permit);
+        wait.finish();
+        assert_eq!(waiter.poll(&[]).len(), 1);
+    }
+
+    #[test]
+    fn grant_during_the_poll_of_another_shard_wakes_its_receiver() {
+        let (holder, permit, waiter) = contend();
+        drop(permit);
+        _ = waiter.notified().now_or_never();
+        let wait = Sleeper::new(waiter.notified());
+        assert!(holder.poll(&[]).is_empty());
+        wait.finish();
+    }
+
+    #[test]
+    fn shard_that_pauses_or_leaves_wakes_the_others() {
+        let (holder, _permit, waiter) = contend();
+        let wait = Sleeper::new(waiter.notified());
+        holder.cancel_waits();
+        wait.finish();
+        assert!(waiter.poll(&[]).is_empty());
+
+        let wait = Sleeper::new(waiter.notified());
+        drop(holder);
+        wait.finish();
+    }
+}

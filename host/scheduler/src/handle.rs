@@ -83,3 +83,37 @@ impl SchedulerHandle {
         state.manual_claims.remove(position)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::Sleeper;
+
+    use super::*;
+    use crate::pressure::PressureLevel;
+
+    // PRS-3
+    #[test]
+    fn easing_of_any_pressure_wakes_the_scheduler() {
+        let normal = HostPressure::default();
+        for pressure in [
+            HostPressure { probe: ProbeStatus::Failed, ..normal },
+            HostPressure { pool: PressureLevel::Tight, ..normal },
+            HostPressure { memory: PressureLevel::Tight, ..normal },
+            HostPressure { disk: PressureLevel::Tight, ..normal },
+        ] {
+            let handle = SchedulerHandle::default();
+            handle.set_host_pressure(pressure);
+            let scheduler = Sleeper::new(handle.notified());
+            handle.set_host_pressure(normal);
+            assert!(scheduler.is_woken(), "{pressure:?}");
+        }
+    }
+
+    #[test]
+    fn manual_claim_wakes_the_scheduler() {
+        let handle = SchedulerHandle::default();
+        let scheduler = Sleeper::new(handle.notified());
+        let _reply = handle.request_claim(WorkItemId::from_bytes([1; 16]), QueueClass::Default);
+        scheduler.finish();
+    }
+}

@@ -563,3 +563,62 @@ impl CentralClaimScheduler {
         env::sleep(retry_at.saturating_sub(self.env.clock.monotonic())).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_executor::testing::{Harness, succeed};
+    use forebay_platform::env::wakeups::{Sleeper, without_timers};
+
+    use super::*;
+
+    const DRAINED: Tick = Tick::Drained { rows: 0 };
+    const NO_SLOT: Tick = Tick::Denied(Reason::NoSlot);
+    const OVERDRAWN: Tick = Tick::Overdraft { rows: 0, has_more: false };
+
+    /// Asserts that `cause` wakes a scheduler that has found every class empty, after each of `ticks`.
+    async fn assert_wakes(harness: &Harness, ticks: &[Tick], cause: impl AsyncFn(&Executors, &SchedulerHandle)) {
+        tokio::time::pause();
+        for &tick in ticks {
+            let executors = harness.executors(1);
+            let handle = SchedulerHandle::default();
+            let mut scheduler = CentralClaimScheduler::new(
+                ClaimOptions::default(),
+                executors.clone(),
+                harness.env.clone(),
+                handle.clone(),
+            );
+            scheduler.empty.mark(QueueClasses::ALL, Duration::ZERO);
+            let wait = Sleeper::new(scheduler.wait_after(tick, harness.now()));
+            without_timers(cause(&executors, &handle)).await;
+            assert!(wait.is_woken(), "{tick:?}");
+        }
+    }
+
+    // SCH-3
+    #[tokio::test]
+    async fn enqueue_wakes_each_wait_for_work() {
+        let harness = Harness::new().await;
+        let ticks = [DRAINED, NO_SLOT, OVERDRAWN, Tick::Contended { rows: 0 }];
+        assert_wakes(&harness, &ticks, async |_, _| _ = harness.enqueue(["a"]).await).await;
+    }
+
+    // SCH-3
+    #[tokio::test]
+    async fn handle_wakes_each_wait_for_the_supervisor() {
+        let ticks = [DRAINED, NO_SLOT, OVERDRAWN, Tick::NothingLoaded, Tick::Denied(Reason::Memory)];
+        assert_wakes(&Harness::new().await, &ticks, async |_, handle| handle.wake()).await;
+    }
+
+    #[tokio::test]
+    async fn end_of_an_execution_wakes_each_wait_for_capacity() {
+        let harness = Harness::new().await;
+        let _starts = harness.load(|_, _| succeed());
+        harness.enqueue(["a", "b", "c"]).await;
+        let ticks = [NO_SLOT, OVERDRAWN, Tick::Denied(Reason::BudgetShared)];
+        assert_wakes(&harness, &ticks, async |executors, _| {
+            assert_eq!(harness.claim_into(executors, 1).await, 1);
+            executors.idle().await;
+        })
+        .await;
+    }
+}

@@ -131,3 +131,31 @@ impl QueueWatcher {
 async fn changed(mut receiver: watch::Receiver<u64>) {
     receiver.changed().await.expect("the watcher's store has the sender");
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_executor::testing::Harness;
+    use forebay_platform::env::wakeups::Sleeper;
+
+    use super::*;
+
+    // SQL-13
+    #[tokio::test]
+    async fn announcement_wakes_a_busy_or_an_idle_scheduler() {
+        let harness = Harness::new().await;
+        tokio::time::pause();
+        let handle = SchedulerHandle::default();
+        let peer = watch::Sender::new(0);
+        let mut watcher =
+            QueueWatcher::new(harness.executors(1), harness.store.clone(), harness.env.clone(), RETRY_INTERVAL);
+        watcher.announcements = peer.subscribe();
+        let busy = Sleeper::new(watcher.signalled());
+        peer.send_replace(1);
+        busy.finish();
+        assert!(watcher.take_signal());
+
+        let idle = Sleeper::new(watcher.wait_for_work(harness.now(), &handle));
+        peer.send_replace(2);
+        assert!(idle.is_woken());
+    }
+}

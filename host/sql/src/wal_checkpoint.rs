@@ -138,3 +138,28 @@ async fn run_passive(path: &Path) -> Result<bool, SqlError> {
     let nearly_copied = frames >= RESTART_FRAMES_MIN && frames - copied <= RESTART_REMAINING_MAX;
     Ok(nearly_copied || frames >= WAL_FRAMES_MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::Sleeper;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn enough_writing_wakes_the_task() {
+        let trigger = Arc::new(Notify::new());
+        let task = Sleeper::new(run(
+            PathBuf::from("unused"),
+            Arc::clone(&trigger),
+            Arc::default(),
+            Alarm::default(),
+            SyncFailure::default(),
+        ));
+        let mut checkpointer =
+            Checkpointer { trigger, restart: Arc::default(), bytes_written: 0, task: spawn("unused", async {}) };
+        checkpointer.record_write(0, CHECKPOINT_BYTES - 1);
+        assert!(!task.is_woken());
+        checkpointer.record_write(0, 1);
+        assert!(task.is_woken());
+    }
+}

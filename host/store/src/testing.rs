@@ -397,6 +397,28 @@ impl Store {
         assert_eq!(self.health().counter_mismatches().await.unwrap(), []);
     }
 
+    /// Lets the store fall quiet, and asserts that `cause` then ends the pause of a service that polls it.
+    ///
+    /// The caller must have paused Tokio's clock. This puts it seconds ahead of the writer's thread, which delays any write
+    /// that `cause` submits by as much.
+    pub async fn assert_wakes_pollers(&self, cause: impl Future) {
+        let interval = Duration::from_secs(1);
+        // The first sleep lets an earlier cause take effect.
+        forebay_platform::env::sleep(interval).await;
+        while !self.is_quiet() {
+            forebay_platform::env::sleep(interval).await;
+        }
+        let mut pause = std::pin::pin!(self.pause(interval));
+        assert!(tokio::time::timeout(2 * interval, &mut pause).await.is_err(), "a quiet store is not polled");
+        forebay_platform::env::wakeups::without_timers(async {
+            tokio::select! {
+            () = &mut pause => {}
+            _ = cause => pause.await,
+            }
+        })
+        .await;
+    }
+
     /// Returns the number of webhooks in the writer's queue.
     pub fn queued_webhooks(&self) -> usize {
         self.writer.queued_webhooks()

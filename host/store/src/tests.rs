@@ -23,6 +23,7 @@ mod rewind;
 mod rollout;
 mod scale_out;
 mod timeouts;
+mod wakeups;
 
 use crate::testing::RawConnection;
 use std::collections::BTreeMap;

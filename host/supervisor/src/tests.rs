@@ -5,6 +5,7 @@ mod preview;
 mod retention;
 mod rollout;
 mod verify;
+mod wakeups;
 
 use std::sync::Arc;
 

@@ -24,7 +24,7 @@ mod schedules;
 mod secrets;
 mod seed_keys;
 mod settings;
-#[cfg(feature = "test-util")]
+#[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;

@@ -142,3 +142,21 @@ fn log_level(tenant: &TenantName, level: QuotaLevel) {
     };
     tracing::warn!(%tenant, %level, "{message}");
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_store::ResourceOp;
+    use forebay_store::testing::{Fixture, tenant};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn changed_level_wakes_the_pollers() {
+        let fixture = Fixture::new().await;
+        fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
+        let host = crate::testing::tenants(&fixture.store, fixture.directory.path(), &fixture.env).await;
+        assert!(host.resources.tenants().set_level(&tenant(), QuotaLevel::Runaway));
+        tokio::time::pause();
+        fixture.store.assert_wakes_pollers(host.resources.measure(vec![tenant()])).await;
+    }
+}

@@ -238,9 +238,20 @@ impl Timeline {
         rejections::spawn(&ctx, &shards);
         let store = ctx.store.clone();
         let waits = ctx.publisher.waits();
-        let shards = shards.into();        Ok(Self { shards, destinations, wake, evidence, reports, waits, pressure, lease: options.lease,
+        let shards = shards.into();
+        Ok(Self {
+            shards,
+            destinations,
+            wake,
+            evidence,
+            reports,
+            waits,
+            pressure,
+            lease: options.lease,
             placement: ctx.placement.clone(),
-            leaving, store, })
+            leaving,
+            store,
+        })
     }
 
     /// Returns the lanes from which runs get permits for their new steps.

@@ -23,8 +23,8 @@ pub(super) use changes::PendingChanges;
 pub(super) use doubt::Choice;
 pub(super) use endpoints::EndpointNumber;
 use forebay_core::lanes::{
-    AttemptHealth, BlockReason, Circuit, CircuitPolicy, Demand, DestinationLane, InheritedPermit, LimitReason, Load, MESSAGE_COST_MAX,
-    Offer, Permit, Pick, SharedLimits, StreamSpec, Turn, TurnLimits, message_cost,
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, Demand, DestinationLane, InheritedPermit, LimitReason, Load,
+    MESSAGE_COST_MAX, Offer, Permit, Pick, SharedLimits, StreamSpec, Turn, TurnLimits, message_cost,
 };
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};

@@ -27,6 +27,7 @@ mod resizing;
 mod steps;
 mod tenants;
 mod trimming;
+mod wakeups;
 mod watchdog;
 mod work;
 

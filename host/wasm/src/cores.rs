@@ -328,6 +328,8 @@ pub(super) async fn yield_once() {
 
 #[cfg(test)]
 mod tests {
+    use forebay_platform::env::wakeups::Sleeper;
+
     use super::*;
 
     /// Calls that never end, and whose turns take no real time.
@@ -466,5 +468,16 @@ mod tests {
             Err(Stopped::Deadline)
         );
         assert!(cores.state.lock().accounts.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn completed_io_wakes_its_guest() {
+        let cores = Cores::new(1);
+        let caller = caller("tenant", "a", QueueClass::Default);
+        let deadline = Deadline::after(Duration::from_secs(60));
+        let (complete, io) = oneshot::channel();
+        let call = Sleeper::new(cores.compute(&caller, &deadline, io));
+        complete.send(7).unwrap();
+        assert_eq!(call.finish(), Ok(Ok(7)));
     }
 }

@@ -232,6 +232,7 @@ impl Drop for Charge {
 mod tests {
     use std::sync::atomic::AtomicU32;
 
+    use forebay_platform::env::wakeups::Sleeper;
     use futures_util::{FutureExt, poll};
 
     use super::*;
@@ -317,5 +318,17 @@ mod tests {
         assert_eq!(evictions.load(Ordering::Relaxed), 0);
         assert!(guest.try_grow(10));
         assert_eq!((evictions.load(Ordering::Relaxed), budget.resident_bytes_max()), (1, 40));
+    }
+
+    // GST-13
+    #[tokio::test(start_paused = true)]
+    async fn released_memory_wakes_a_guest_while_another_keeps_the_overdraft() {
+        let budget = MemoryBudget::new(100);
+        let [overdrawn, holder, waiter] = [(); 3].map(|()| charge(&budget, "acme", "greedy"));
+        overdrawn.grow(500).await.unwrap();
+        assert!(holder.try_grow(60));
+        let growth = Sleeper::new(waiter.grow(60));
+        drop(holder);
+        growth.finish().unwrap();
     }
 }

@@ -3,6 +3,7 @@ mod presets;
 use std::sync::atomic::{self, AtomicU32};
 
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_platform::env::wakeups::without_timers;
 use forebay_platform::outbound::Client;
 use forebay_store::testing::{Fixture, tenant};
 use forebay_store::{DestinationChange, ResourceOp, ResourceOutcome};
@@ -178,6 +179,22 @@ async fn poller_restarts_after_panic_and_fails_readiness_at_limit() {
     assert_eq!(harness.names(), ["crm", "fixed"]);
     let error = harness.registry.check_polling().expect("readiness should report the disabled task").detail;
     assert!(error.contains("no longer applied") && error.contains("8 consecutive panics"), "{error}");
+}
+
+#[tokio::test]
+async fn changed_resource_wakes_the_poller() {
+    let harness = Harness::open().await;
+    let mut changes = harness.registry.subscribe();
+    tokio::time::pause();
+    env::spawn("destination poller", harness.registry.clone().poll_loop(None, CancellationToken::new()));
+    // The poller may find the first one without a wakeup, when it starts.
+    for name in ["crm", "erp"] {
+        without_timers(async {
+            harness.write(name, ResourceOp::Set(r#"{"url":"https://a.example/"}"#.to_owned())).await;
+            changes.changed().await.unwrap();
+        })
+        .await;
+    }
 }
 
 // TEN-9

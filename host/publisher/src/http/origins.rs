@@ -86,3 +86,46 @@ impl Drop for OriginPermit<'_> {
         self.shares.released.notify_waiters();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::Sleeper;
+
+    use super::*;
+
+    /// The lane's limit gives its first origin two requests, and a second origin one.
+    async fn acquire<'a>(shares: &'a OriginShares, origin: &str) -> Option<OriginPermit<'a>> {
+        shares.acquire(("acme".parse().unwrap(), "api".parse().unwrap()), 4, origin.to_owned()).await
+    }
+
+    // HTP-10
+    #[tokio::test(start_paused = true)]
+    async fn dropped_permit_wakes_every_waiter() {
+        let shares = OriginShares::default();
+        let first = acquire(&shares, "a").await.unwrap();
+        let _others = [acquire(&shares, "a").await.unwrap(), acquire(&shares, "b").await.unwrap()];
+        let other_origin = Sleeper::new(acquire(&shares, "b"));
+        let same_origin = Sleeper::new(acquire(&shares, "a"));
+        drop(first);
+        assert!(same_origin.finish().is_some());
+        assert!(other_origin.is_woken());
+    }
+
+    // HTP-10
+    #[tokio::test(start_paused = true)]
+    async fn response_extends_a_wait_that_has_begun() {
+        let shares = OriginShares::default();
+        let first = acquire(&shares, "a").await.unwrap();
+        let _second = acquire(&shares, "a").await.unwrap();
+        env::sleep(PATIENCE * 3 / 4).await;
+        let download = async move {
+            env::sleep(PATIENCE / 8).await;
+            first.record_response();
+            env::sleep(PATIENCE / 2).await;
+            drop(first);
+        };
+        let (third, ()) = tokio::join!(acquire(&shares, "a"), download);
+        assert!(third.is_some());
+        assert!(acquire(&shares, "a").await.is_none(), "the origin has fallen silent");
+    }
+}

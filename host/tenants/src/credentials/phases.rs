@@ -651,3 +651,29 @@ impl PhaseWatch {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::{Sleeper, without_timers};
+    use forebay_store::testing::Fixture;
+    use serde_json::json;
+
+    use crate::{Author, Change, CredentialId};
+
+    #[tokio::test]
+    async fn changed_credential_wakes_the_watch() {
+        let fixture = Fixture::new().await;
+        let host = crate::testing::tenants(&fixture.store, fixture.directory.path(), &fixture.env).await;
+        let id = CredentialId { tenant: None, name: "api".parse().unwrap() };
+        let spec = serde_json::from_value(json!({"type": "bearer", "token": "a-long-secret-token"})).unwrap();
+        let mut watch = host.credentials.watch_phases();
+        tokio::time::pause();
+        let refill = Sleeper::new(watch.refill());
+        without_timers(async {
+            host.credentials.submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
+            host.resources.sync().await.unwrap();
+        })
+        .await;
+        refill.finish();
+    }
+}

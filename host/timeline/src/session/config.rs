@@ -102,3 +102,38 @@ impl LiveConfig {
         Ok(updates)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::Sleeper;
+
+    use super::*;
+
+    #[test]
+    fn each_subscription_wakes_the_session() {
+        let destinations = watch::Sender::new(Arc::new(Destinations::default()));
+        let gates = watch::Sender::new(None);
+        let wake = watch::Sender::new(0);
+        let config = || {
+            let mut config = LiveConfig::new(Subscriptions {
+                destinations: destinations.subscribe(),
+                gates: gates.subscribe(),
+                pressure: watch::channel(ResourcePressure::default()).1,
+                feed_poller: watch::channel(()).1,
+                wake: wake.subscribe(),
+            });
+            config.subscriptions.gates.mark_unchanged();
+            config
+        };
+        let has_changes_after = |cause: &dyn Fn()| {
+            let mut config = config();
+            let session = Sleeper::new(config.changed());
+            cause();
+            session.finish();
+            config.has_changes()
+        };
+        assert!(has_changes_after(&|| destinations.send_modify(|_| {})));
+        assert!(has_changes_after(&|| gates.send_modify(|_| {})));
+        assert!(!has_changes_after(&|| wake.send_modify(|_| {})));
+    }
+}

@@ -120,3 +120,28 @@ impl Inbox {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::Sleeper;
+
+    use super::*;
+
+    #[test]
+    fn each_channel_wakes_the_session() {
+        // Closing a channel wakes its receiver just as an item does.
+        for channel in ["pages", "requests", "steps", "settlements"] {
+            let (mut inbox, pages, requests) = Inbox::new(1);
+            let steps = std::mem::replace(&mut inbox.step_tx, mpsc::channel(1).0);
+            let settlements = std::mem::replace(&mut inbox.settlement_tx, mpsc::channel(1).0);
+            let session = Sleeper::new(inbox.recv_any());
+            match channel {
+                "pages" => drop(pages),
+                "requests" => drop(requests),
+                "steps" => drop(steps),
+                _ => drop(settlements),
+            }
+            assert!(session.is_woken(), "{channel}");
+        }
+    }
+}

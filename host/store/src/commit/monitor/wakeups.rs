@@ -156,9 +156,17 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use forebay_platform::env::ManualClock;
+    use forebay_platform::env::wakeups::Sleeper;
     use tokio::time::timeout;
 
     use super::*;
+    use crate::commit::transaction::feeds::FeedUpdates;
+    use crate::commit::writer::durability::{Changes, Completion, Notifiers};
+    use crate::queue::survey::ChangedWork;
+    use crate::testing::{self, START};
 
     // SQL-13
     #[tokio::test(start_paused = true)]
@@ -183,5 +191,45 @@ mod tests {
         timeout(2 * LOCAL_CLAIM_TIME, peers.pending()).await.unwrap();
         assert_eq!(peers.take().as_deref(), Some("work"));
         assert!(timeout(2 * LOCAL_CLAIM_TIME, peers.pending()).await.is_err());
+    }
+
+    // SQL-13
+    #[tokio::test(start_paused = true)]
+    async fn news_for_other_hosts_wakes_the_monitor() {
+        let peers = Peers::default();
+        peers.set_present(true);
+        let monitor = Sleeper::new(peers.pending());
+        peers.wake(Wakeup::Gates);
+        monitor.finish();
+        peers.take();
+
+        let monitor = Sleeper::new(peers.pending());
+        peers.add_ready(1);
+        monitor.finish();
+    }
+
+    // SQL-13, WRK-4
+    #[tokio::test(start_paused = true)]
+    async fn each_kind_of_change_wakes_other_hosts() {
+        let clock = Arc::new(ManualClock::at(START));
+        let notifiers = Notifiers::new(1, clock.clone());
+        notifiers.peers.set_present(true);
+        let mut feeds = FeedUpdates::default();
+        feeds.mark_changed(ShardId(0));
+        let changes = Changes {
+            commit: None,
+            any: true,
+            work: Some(ChangedWork::Anywhere),
+            ready_rows: 0,
+            milestones: Vec::new(),
+            feeds,
+            gates: true,
+            resources: true,
+        };
+        Completion { group: Default::default(), outcome: Ok(changes), wal: None }.reply(&notifiers);
+        let _activity =
+            Sleeper::new(Arc::clone(&notifiers.activity).run(Arc::clone(&notifiers.peers), testing::env(&clock)));
+        let sent = Vec::from_iter(parse(&notifiers.peers.take().unwrap()));
+        assert_eq!(sent, [Wakeup::Change, Wakeup::Work, Wakeup::Gates, Wakeup::Resources, Wakeup::Feed(ShardId(0))]);
     }
 }

@@ -490,7 +490,8 @@ impl<'s> MessageSet<'s> {
     ) -> bool {
         let latest_step = self.latest_step;
         let outcome = in_present_time(outcome, latest_step);
-        let now = self.corrected(now);        let Some(entry) = self.get_admitted(outcome.id, lease) else { return false };
+        let now = self.corrected(now);
+        let Some(entry) = self.get_admitted(outcome.id, lease) else { return false };
         let sent_at = outcome.sent_at();
         let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
         if !entry.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now)

@@ -320,6 +320,7 @@ impl Drop for Registration<'_> {
 #[cfg(test)]
 mod tests {
     use forebay_platform::env::ManualClock;
+    use forebay_platform::env::wakeups::Sleeper;
 
     use super::*;
     use crate::testing::START;
@@ -366,5 +367,19 @@ mod tests {
         waiters.wake(&[(woken.key.0, Milestone::Ended), (other.key.0, Milestone::Responded)]);
         waiters.registry.lock().settle(keys, None, now, POLL_MS_MIN);
         assert_eq!(waiters.registry.lock().take_due(now).0, [woken.key]);
+    }
+
+    // ANS-2
+    #[tokio::test(start_paused = true)]
+    async fn new_waiter_or_its_commit_wakes_the_reader() {
+        let waiters = Waiters::new(Arc::new(ManualClock::at(START)));
+        let reader = Sleeper::new(waiters.next_batch());
+        let waiter = register(&waiters, 1, Duration::ZERO);
+        let keys = reader.finish();
+        waiters.registry.lock().settle(keys, None, Duration::ZERO, POLL_MS_MAX);
+
+        let reader = Sleeper::new(waiters.next_batch());
+        waiters.wake(&[(waiter.key.0, Milestone::Ended)]);
+        assert_eq!(reader.finish(), [waiter.key]);
     }
 }

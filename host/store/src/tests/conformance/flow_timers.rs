@@ -3,12 +3,14 @@
 use forebay_core::model::journal::{HELD, Reception};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::step::Operation;
+use forebay_platform::env::wakeups::Sleeper;
 use futures_util::future::join_all;
 
 use super::execution::*;
 use super::flows::{answer, request, respond};
 use super::publishing::{admit, record};
 use super::*;
+use crate::handles::Journals;
 use crate::operations::health::RECOVERY;
 use crate::testing::CommitFault;
 
@@ -27,6 +29,15 @@ async fn wake_after(fixture: &Fixture, delay: Duration) -> Option<Duration> {
     fixture.advance(delay);
     while fixture.store.journals().wake_runs(fixture.now()).await.unwrap() == Some(Duration::ZERO) {}
     fixture.store.journals().wake_runs(fixture.now()).await.unwrap()
+}
+
+// SLP-2
+#[tokio::test]
+async fn timer_that_ends_before_the_next_poll_wakes_the_poller() {
+    let fixture = Fixture::new().await;
+    let poller = Sleeper::new(fixture.store.journals().short_timer_set());
+    timed_run(&fixture, Journals::WAKE_POLL_INTERVAL / 2).await;
+    poller.finish();
 }
 
 // SLP-2

@@ -1,0 +1,121 @@
+//! The store's wakeups, with no timer or poll to make up for a lost one (A11).
+
+use forebay_platform::env::wakeups::{Sleeper, without_timers};
+
+use super::*;
+use crate::commit::monitor::wakeups::Wakeup;
+use crate::commit::writer::durability::Completion;
+use crate::queue::survey::ChangedWork;
+
+// WRK-4
+#[tokio::test]
+async fn commit_of_any_host_wakes_the_pollers() {
+    let fixture = Fixture::new().await;
+    let store = &fixture.store;
+    let sync = store.pause_sync().await;
+    let _delivery = Sleeper::new(fixture.deliver("d-1", None));
+    tokio::time::pause();
+    store.assert_wakes_pollers(async move { drop(sync) }).await;
+    store.assert_wakes_pollers(async { store.writer.notifiers.wake(Wakeup::Change) }).await;
+}
+
+#[tokio::test]
+async fn failed_commit_wakes_the_pollers() {
+    let fixture = Fixture::new().await;
+    let store = &fixture.store;
+    tokio::time::pause();
+    let outcome = Err(StoreError::Unavailable("the database is away".to_owned()));
+    let failure = Completion { group: Default::default(), outcome, wal: None };
+    store.assert_wakes_pollers(async move { failure.reply(&store.writer.notifiers) }).await;
+}
+
+#[tokio::test]
+async fn jump_of_the_clock_wakes_the_pollers() {
+    let fixture = Fixture::new().await;
+    tokio::time::pause();
+    let jump = async {
+        fixture.advance(Duration::from_secs(60));
+        tokio::time::advance(Duration::from_secs(2)).await;
+    };
+    fixture.store.assert_wakes_pollers(jump).await;
+}
+
+#[tokio::test]
+async fn slow_heartbeat_wakes_the_pollers() {
+    let fixture = Fixture::new().await;
+    let store = &fixture.store;
+    let _sync = store.pause_sync().await;
+    tokio::time::pause();
+    let heartbeat = store.list_host(fixture.host_id(), LEASE, START);
+    store
+        .assert_wakes_pollers(futures_util::future::join(heartbeat, tokio::time::advance(Duration::from_secs(2))))
+        .await;
+}
+
+#[tokio::test]
+async fn wind_down_that_is_not_due_yet_wakes_the_pollers() {
+    let fixture = Fixture::new().await;
+    let insert = "INSERT INTO wind_down (work_item_id, cause, next_step, end_step, has_skipped, due_at) \
+        VALUES (zeroblob(16), 1, 0, 1, 0, 1800000000000)";
+    RawConnection::open(&fixture).await.execute(insert).await;
+    tokio::time::pause();
+    fixture.store.assert_wakes_pollers(fixture.store.runs().wind_down(START)).await;
+}
+
+// SCH-3
+#[tokio::test]
+async fn unconfirmed_commit_wakes_the_schedulers() {
+    let fixture = Fixture::new().await;
+    let surveys = fixture.store.surveys();
+    surveys.take().await.unwrap();
+    let work = surveys.subscribe(&pack());
+    fixture.store.inject_fault(CommitFault::AfterCommit);
+    let result = fixture.store.work().enqueue(fixture.webhook(vec![fixture.event("d-1", None, "")])).await;
+    assert!(matches!(result, Err(StoreError::Unknown(_))));
+    assert!(work.has_changed().unwrap());
+    assert!(surveys.may_have_work(&pack(), GenerationNumber(1), START));
+}
+
+#[tokio::test]
+async fn work_of_an_unknown_pack_wakes_every_scheduler_and_the_survey() {
+    let fixture = Fixture::new().await;
+    let surveys = fixture.store.surveys();
+    let known = surveys.take().await.unwrap();
+    let work = surveys.subscribe(&pack());
+    let next = Sleeper::new(surveys.next(&known));
+    fixture.store.writer.notifiers.work.record(&ChangedWork::Anywhere);
+    assert!(work.has_changed().unwrap());
+    assert!(next.is_woken());
+}
+
+#[tokio::test]
+async fn survey_wakes_those_who_wait_for_the_next() {
+    let fixture = Fixture::new().await;
+    let surveys = fixture.store.surveys();
+    let known = surveys.take().await.unwrap();
+    let next = Sleeper::new(surveys.next(&known));
+    let taken = surveys.take().await.unwrap();
+    assert!(Arc::ptr_eq(&next.finish(), &taken));
+}
+
+// ANS-2
+#[tokio::test]
+async fn end_of_a_run_wakes_its_caller() {
+    let fixture = Fixture::new().await;
+    fixture.deliver("d-1", None).await;
+    let item = fixture.claim(1).await.pop().unwrap();
+    let finish = async {
+        fixture.store.wait_for_idle_waiters(1).await;
+        fixture.finish(&item, done(vec![])).await;
+    };
+    tokio::time::pause();
+    without_timers(async { tokio::join!(fixture.store.runs().wait_for_end(item.id), finish).0.unwrap() }).await;
+}
+
+#[tokio::test]
+async fn joining_host_wakes_the_subscribers_of_the_membership() {
+    let fixture = Fixture::new().await;
+    let hosts = fixture.store.shards().subscribe_hosts();
+    fixture.store.list_host(fixture.host_id(), LEASE, START).await.unwrap();
+    assert!(hosts.has_changed().unwrap());
+}
