@@ -132,3 +132,6 @@ impl SimulatedRequest {
         step_error(&self.lifecycle, self.last_error.as_deref())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -246,6 +246,7 @@ mod tests {
             while let AfterFailure::Retry { run_after, .. } =
                 after_failure(id, attempt, 2, &failure, &RETRY, policy, now)
             {
+                assert!(run_after.since(now) <= (now.since(NOW) / 10).max(Duration::from_secs(10)));
                 (attempt, now) = (attempt + 1, run_after);
             }
             assert!((72..=144).contains(&(now.since(NOW).as_secs() / 3_600)));

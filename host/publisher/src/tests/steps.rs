@@ -92,6 +92,30 @@ async fn exhaust(response: Option<SinkResponse>, retries: Retries) -> (u32, Resu
     panic!("the step is still being retried")
 }
 
+// FND-3, HTP-5
+#[tokio::test]
+async fn write_is_stuck_from_its_second_cut_response_and_ends_with_the_fifth() {
+    const RESETS: usize = 3;
+    let requests = Arc::new(AtomicUsize::new(0));
+    let sink = Sink::start(move |_| {
+        if requests.fetch_add(1, Ordering::SeqCst) < RESETS {
+            return SinkResponse::Close;
+        }
+        SinkResponse::Truncated("HTTP/1.1 201 Created\r\ncontent-length: 100\r\n\r\nx".to_owned())
+    })
+    .await;
+    let patient = Destination { retry: RetryPolicy { failures_max: 100, ..RETRY }, ..destination(&sink) };
+    let fixture = Fixture::with_destination(patient, options(64)).await;
+    let (run, claims) = fixture.start_steps(1, Retries::default()).await;
+    for sent in 0..RESETS + 5 {
+        assert_eq!(fixture.ending(run, 0).await, None, "{sent}");
+        let stuck = fixture.store.watchdog().stuck_runs(START).await.unwrap();
+        assert_eq!(stuck.iter().any(|group| group.last_error.contains("`timeout_ms`")), sent >= RESETS + 2, "{sent}");
+        fixture.publish_one(&claims[0]).await;
+    }
+    assert_eq!(fixture.ending(run, 0).await, Some(Err(StepErrorKind::Uncertain)));
+}
+
 // STP-5
 #[tokio::test]
 async fn step_ends_with_its_last_attempt() {

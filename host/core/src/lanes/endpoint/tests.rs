@@ -62,6 +62,24 @@ fn stale_attempts_do_not_affect_ramp() {
     );
 }
 
+// LAN-5
+#[test]
+fn probe_follows_within_a_tenth_of_the_present_outage() {
+    let mut endpoint = Endpoint::new(POLICY);
+    let mut now = NOW;
+    // The second outage begins during the ramp.
+    for _ in 0..2 {
+        let start = now;
+        for _ in 0..100 {
+            attempt(&mut endpoint, AttemptHealth::Failed, now);
+            let next = endpoint.reopens_at(now).unwrap_or(now);
+            assert!(next.since(now) <= (now.since(start) / 10).max(Duration::from_secs(10)));
+            now = next;
+        }
+        attempt(&mut endpoint, AttemptHealth::Healthy, now);
+    }
+}
+
 // LAN-3
 #[test]
 fn available_follows_circuit_and_backoff() {

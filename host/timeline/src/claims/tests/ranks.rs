@@ -1,5 +1,7 @@
 //! The order within an unordered lane, and between the two unordered lanes of an endpoint.
 
+use forebay_core::model::step::StepTag;
+
 use super::*;
 
 fn harness_with_limit(messages: u32) -> Harness {
@@ -58,6 +60,47 @@ fn step_that_is_put_off_loses_its_head_start_and_holds_up_nothing() {
         harness.apply(&[scheduled(1), MessageEntry { generation, state, eligible_at: later, ..step(2, 60_000) }]);
         assert_eq!(harness.claim_numbers(), [1]);
     }
+}
+
+// STP-16, TL-3
+#[test]
+fn retry_regains_its_rank_once_it_is_due() {
+    let later = NOW + Duration::from_secs(1);
+    let old = MessageEntry { step: Some(StepTag::default()), ..step(9, 60_000) };
+    for was_direct in [false, true] {
+        let mut harness = harness_with_limit(1);
+        harness.apply(&[scheduled(1), scheduled(2)]);
+        if was_direct {
+            harness.apply(&[MessageEntry {
+                state: MessageState::RetryWait,
+                attempt: 1,
+                eligible_at: later,
+                ..old.clone()
+            }]);
+        } else {
+            harness.apply(std::slice::from_ref(&old));
+            assert_eq!(harness.claim_numbers(), [9]);
+            harness.settle(9, 1, retry_at(later));
+        }
+        assert_eq!(harness.claim_numbers(), [1]);
+        harness.settle(1, 1, PUBLISHED);
+        for result in [ClaimResult::Recalled, PUBLISHED] {
+            assert_eq!(harness.claim_at(later), [(old.id, 1)]);
+            harness.settle(9, 1, result);
+        }
+    }
+}
+
+// STP-16
+#[test]
+fn step_that_keeps_failing_loses_its_rank() {
+    let mut harness = harness_with_limit(1);
+    harness.apply(&[scheduled(1), MessageEntry { step: Some(StepTag::default()), ..step(9, 60_000) }]);
+    for _ in 0..8 {
+        assert_eq!(harness.claim_numbers(), [9]);
+        harness.settle(9, 1, retry_at(NOW));
+    }
+    assert_eq!(harness.claim_numbers(), [1]);
 }
 
 // STP-16
