@@ -600,6 +600,7 @@ CREATE TABLE message (
     failed_attempts     BIGINT NOT NULL DEFAULT 0,
     logged_attempts     BIGINT NOT NULL DEFAULT 0,
     uncertain_attempts  BIGINT NOT NULL DEFAULT 0,
+    unfinished_writes   BIGINT NOT NULL DEFAULT 0,
     success_duration_ms BIGINT,
     success_response    BYTEA,
     action              TEXT,

@@ -791,6 +791,8 @@ CREATE TABLE message (
     logged_attempts     INTEGER NOT NULL DEFAULT 0,
     -- Number of attempts with an unknown outcome, across all generations of the message.
     uncertain_attempts  INTEGER NOT NULL DEFAULT 0,
+    -- Number of those in which a step's write timed out, or its response was cut off.
+    unfinished_writes   INTEGER NOT NULL DEFAULT 0,
     -- Log entry of the attempt that succeeded.
     success_duration_ms INTEGER,
     success_response    BLOB,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, PREFIX_BYTES_MAX, Redirects, Verdict};
-use forebay_core::model::destination::{Destination, HttpTarget};
+use forebay_core::model::destination::{Destination, HttpTarget, STEP_TIMEOUT_SETTINGS};
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::query::{QUERY_HEADER, forwarded};
 use forebay_core::model::step::StepCall;
@@ -209,7 +209,7 @@ impl Attempt<'_> {
 
     /// Returns the report for a failure of the host's storage, after which the request can safely be repeated (BLB-6).
     ///
-    /// The attempt is refunded, and so needs a backoff of its own. The destination's longest delay caps it.
+    /// The attempt is refunded, and so needs a backoff of its own. [`AttemptReport::decide`] caps it.
     pub(super) fn postponed(&self, cause: Unavailable) -> Box<AttemptReport> {
         let delay = Duration::from_secs(2_u32.saturating_pow(self.payload.failed_attempts).into());
         Box::new(AttemptReport { delay: Some(delay), ..AttemptResult::Aborted(cause.to_string()).into() })
@@ -304,9 +304,7 @@ impl Attempt<'_> {
     pub(super) fn timed_out(&self, status: Option<u16>) -> AttemptReport {
         let setting = match self.payload.step {
             None => "the destination's `deadline_ms`",
-            Some(_) => {
-                "the step's `timeout`, or else the destination's `timeout_ms` in pack.toml or its `deadline_ms` on the host"
-            }
+            Some(_) => STEP_TIMEOUT_SETTINGS,
         };
         let missing = if status.is_some() { "complete response" } else { "response" };
         let error =
@@ -316,7 +314,7 @@ impl Attempt<'_> {
 
     /// See [`AttemptReport::unfinished`].
     pub(super) fn unfinished(&self, status: Option<u16>, error: String) -> AttemptReport {
-        AttemptReport::unfinished(self.payload.step.as_ref(), self.payload.uncertain_attempts, status, error)
+        AttemptReport::unfinished(self.payload.step.as_ref(), status, error)
     }
 }
 

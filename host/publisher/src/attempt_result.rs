@@ -11,10 +11,10 @@ use forebay_core::model::failure;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after_attempt};
-use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::retry::{RetryPolicy, outage_wait_max};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::semaphore::FairPermit;
-use forebay_tenants::{Access, MatchedRule};
+use forebay_store::AttemptTrace;use forebay_tenants::{Access,MatchedRule};
 
 /// `410 Gone` (RFC 9110, 15.5.11).
 pub(super) const GONE: u16 = 410;
@@ -28,6 +28,11 @@ const OVERLOAD: [u16; 4] = [429, 503, 504, 529];
 /// A [waiting](AttemptReport::waiting) message is tried again after up to `2^n` seconds.
 const WAIT_EXPONENT_MAX: u32 = 6;
 
+/// The waits after the timeouts of a step's write, which ends with the next one. Each attempt may have taken effect, so
+/// they are few, but together they outlast an outage of an hour (HTP-5).
+const UNFINISHED_WRITE_WAITS: [Duration; 4] =
+    [Duration::from_secs(10), Duration::from_secs(120), Duration::from_secs(900), Duration::from_secs(3_600)];
+
 /// What decides whether a message gets another attempt, besides its destination's policy.
 #[derive(Clone, Copy)]
 pub(super) struct RetryState {
@@ -39,6 +44,12 @@ pub(super) struct RetryState {
     pub(super) failed_attempts: u32,
     /// The limit that a pack has set for its step.
     pub(super) attempts_max: Option<u32>,
+    /// The number of earlier attempts that were [unfinished writes](AttemptReport::is_unfinished_write).
+    pub(super) unfinished_writes: u32,
+    /// The start of the first of the earlier attempts.
+    pub(super) failing_since: Option<Timestamp>,
+    /// The duration of the current attempt.
+    pub(super) elapsed: Duration,
 }
 
 /// The result of an attempt, with the start of the response body for the attempt log.
@@ -55,6 +66,8 @@ pub(super) struct AttemptReport {
     pub(super) is_unrelated: bool,
     /// Whether the message must not be retried, even if it has attempts left.
     pub(super) is_last: bool,
+    /// Whether a step's write has timed out or its response was cut off, so that it has probably been carried out.
+    pub(super) is_unfinished_write: bool,
     /// The rule that has decided what the response means.
     pub(super) rule: Option<MatchedRule>,
     /// The fingerprint of the credential, if the result [may be its fault](Self::may_blame_credential).
@@ -71,6 +84,7 @@ impl From<AttemptResult> for AttemptReport {
             delay: None,
             is_unrelated: false,
             is_last: false,
+            is_unfinished_write: false,
             rule: None,
             rejected_with: None,
         }
@@ -107,6 +121,15 @@ impl AttemptReport {
         let error = self.result.error()?;
         let Some(rule) = self.rule else { return Some(error) };
         Some(failure::truncate_message(format!("{error}; the response matches {rule}")))
+    }
+
+    /// Returns the details to store of an attempt that took this long.
+    pub(super) fn trace(&self, elapsed: Duration) -> AttemptTrace {
+        AttemptTrace {
+            duration_ms: elapsed.as_millis() as u64,
+            response: self.response.clone(),
+            is_unfinished_write: self.is_unfinished_write,
+        }
     }
 
     /// Returns `true` if the attempt is one of those that a flow can limit. A throttled one is, but not one that has
@@ -146,6 +169,10 @@ impl AttemptReport {
     pub(super) fn decide(&mut self, message: RetryState, policy: &DeliveryPolicy, now: Timestamp) -> AfterAttempt {
         let RetryState { attempt, failed_attempts, attempts_max, .. } = message;
         self.is_last |= attempts_max.is_some_and(|max| failed_attempts + 1 >= max) && self.counts_for_flow();
+        if self.is_unfinished_write {
+            self.delay = UNFINISHED_WRITE_WAITS.get(message.unfinished_writes as usize).copied();
+            self.is_last |= self.delay.is_none();
+        }
         let mut retry = policy.retry;
         if self.is_last {
             retry.failures_max = 1;
@@ -156,9 +183,20 @@ impl AttemptReport {
         // Refunds keep the attempt number low, but the backoff must grow if the destination names no delay.
         let is_unpaced = matches!(self.result, AttemptResult::Busy { retry_after: None, .. });
         let failures = if is_unpaced { failed_attempts + 1 } else { attempt };
+        if is_unpaced || matches!(self.result, AttemptResult::Aborted(_)) {
+            // Refunded attempts can follow each other quickly, so their number says little about the length of the outage.
+            let failing_for = message.failing_since.map_or(Duration::ZERO, |since| now.since(since));
+            retry.max = retry.max.min(outage_wait_max(failing_for).max(retry.initial));
+        }
         let outcome = self.result.outcome();
         let reports_doubt = outcome == Outcome::Unknown && policy.uncertain == UncertainPolicy::End;
         let mut after = after_attempt(message.id, failures, message.expire_at, &outcome, &retry, policy.uncertain, now);
+        if let AfterAttempt::RetryAt(at) = &mut after
+            && (outcome == Outcome::Unknown || self.result.status().is_none())
+        {
+            // The outage may have ended just after an attempt began to hang, so that time is a part of the wait.
+            *at = (*at - message.elapsed).max((*at).min(now + retry.initial));
+        }
         if let (AfterAttempt::RetryAt(at), Some(delay)) = (after, self.delay) {
             let at = at.max(now + delay.min(retry.max));
             let is_too_late = message.expire_at.is_some_and(|expire_at| expire_at <= at);

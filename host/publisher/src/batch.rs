@@ -30,8 +30,7 @@ use forebay_core::model::step::StepCall;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{
-    Admission, AdmissionRequest, AttemptTrace, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store,
-    StoreError,
+    Admission, AdmissionRequest, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store, StoreError,
 };
 use forebay_tenants::{Hold, HoldReason};
 use futures_util::future::{join, join_all};
@@ -329,6 +328,8 @@ impl Engine {
         let expires = claim.message.expire_at.map(|expire_at| latest.to_monotonic(expire_at));
         let send_deadline = claim.send_deadline.clone().with_expiry(expires);
         let failed_attempts = payload.as_ref().map_or(0, |payload| payload.failed_attempts);
+        let unfinished_writes = payload.as_ref().map_or(0, |payload| payload.unfinished_writes);
+        let failing_since = payload.as_ref().and_then(|payload| payload.failing_since);
         let call = payload.as_ref().and_then(|payload| payload.step.as_ref());
         let step = payload.as_ref().and_then(|payload| Some((payload.work_item_id?, call?.tag.number)));
         let reports_uncertain = payload.as_ref().is_some_and(Payload::reports_uncertain);
@@ -357,7 +358,17 @@ impl Engine {
         }
 
         // The lane learns of the result from `claim_result`, and the store from `record`.
-        let state = RetryState { id, expire_at: claim.message.expire_at, attempt, failed_attempts, attempts_max };
+        let expire_at = claim.message.expire_at;
+        let state = RetryState {
+            id,
+            expire_at,
+            attempt,
+            failed_attempts,
+            attempts_max,
+            unfinished_writes,
+            failing_since,
+            elapsed,
+        };
         let after = report.decide(state, &policy, finished_at);
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
         let load = report.load(attempt, elapsed, timeout);
@@ -372,7 +383,7 @@ impl Engine {
             refunded: !report.result.consumes_attempt(),
             status: report.result.status(),
             error: report.error(),
-            trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response: report.response }),
+            trace: Some(report.trace(elapsed)),
             step_outcome: report.step_outcome,
             rejected_with: report.rejected_with,
             ended_at: finished_at,

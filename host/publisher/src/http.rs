@@ -52,8 +52,8 @@ use crate::blobs::Blobs;
 
 /// Maximum number of bytes to read of a response that no flow awaits.
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
-/// Number of attempts after which a step gives up on an outside host that has no allowed address.
-const UNRESOLVED_ATTEMPTS_MAX: u32 = 5;
+/// Time after which a step gives up on an outside host that has no allowed address. It outlasts an hour without DNS.
+const UNRESOLVED_TIME_MAX: Duration = Duration::from_secs(65 * 60);
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
 const DEADLINE_RECHECK_MIN: Duration = Duration::from_millis(5);
 
@@ -245,11 +245,12 @@ impl HttpAdapter {
                 return Err(Box::new(AttemptReport { is_unrelated: true, ..*report }));
             }
             Ok(Ok(Err(error))) => {
-                // No operator will correct such a URL. A name gets a few attempts whether it is denied or unknown,
+                // No operator will correct such a URL. A name gets the same time whether it is denied or unknown,
                 // because a tenant must not be able to tell which (ACC-11).
                 let is_unresolved = find_cause::<ConnectError>(&error).is_some_and(|error| error.detail().is_some());
-                let is_hopeless =
-                    || payload.failed_attempts + 1 >= UNRESOLVED_ATTEMPTS_MAX || client.dialer.check(&hop.url).is_err();
+                let is_overdue =
+                    payload.failing_since.is_some_and(|since| self.env.now().since(since) > UNRESOLVED_TIME_MAX);
+                let is_hopeless = || is_overdue || client.dialer.check(&hop.url).is_err();
                 let is_last = hop.is_outside && is_unresolved && is_hopeless();
                 AttemptReport { is_last, ..classify_error(&error, &connection).into() }
             }

@@ -24,6 +24,8 @@ pub struct SimulatedRequest {
     call: StepCall,
     lifecycle: Lifecycle,
     failed_attempts: u32,
+    unfinished_writes: u32,
+    failing_since: Option<Timestamp>,
     last_error: Option<String>,
 }
 
@@ -57,7 +59,15 @@ impl SimulatedRequest {
             admitted_at: None,
             finished_at: None,
         };
-        Some(Self { id: message.id, call: message.step.clone()?, lifecycle, failed_attempts: 0, last_error: None })
+        Some(Self {
+            id: message.id,
+            call: message.step.clone()?,
+            lifecycle,
+            failed_attempts: 0,
+            unfinished_writes: 0,
+            failing_since: None,
+            last_error: None,
+        })
     }
 
     /// Returns when the request can next be sent or else expires, if its destination is `available_at` that time.
@@ -92,12 +102,24 @@ impl SimulatedRequest {
         }
         let Lifecycle { generation, attempt, expire_at, .. } = self.lifecycle;
         let attempts_max = self.call.options.retries.attempts;
-        let state = RetryState { id: self.id, expire_at, attempt, failed_attempts: self.failed_attempts, attempts_max };
+        let started_at = self.lifecycle.admitted_at.unwrap_or(now);
+        let state = RetryState {
+            id: self.id,
+            expire_at,
+            attempt,
+            failed_attempts: self.failed_attempts,
+            attempts_max,
+            unfinished_writes: self.unfinished_writes,
+            failing_since: self.failing_since,
+            elapsed: now.since(started_at),
+        };
         let after = report.decide(state, &policy, now);
         let uncertain = report.result.outcome() == Outcome::Unknown;
         let refunded = !report.result.consumes_attempt();
         self.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now);
         self.failed_attempts += 1;
+        self.unfinished_writes += u32::from(report.is_unfinished_write);
+        self.failing_since.get_or_insert(started_at);
         self.last_error = report.error();
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| now + delay);
         let outcome = match after {
@@ -110,7 +132,7 @@ impl SimulatedRequest {
     fn report(&self, reply: SimulatedReply, now: Timestamp) -> AttemptReport {
         let SimulatedReply::Response(status, headers, outcome) = reply else {
             let error = format!("no response within {} ms", self.timeout().as_millis());
-            return AttemptReport::unfinished(Some(&self.call), self.lifecycle.uncertain_attempts, None, error);
+            return AttemptReport::unfinished(Some(&self.call), None, error);
         };
         let verdict = Verdict::of(status, &headers, now);
         let has_authenticated = false;

@@ -246,7 +246,11 @@ impl SqlAttempt<'_> {
             }
             // The server has rolled back, as for a deferred constraint or a serialization failure.
             Ok(Err(error)) => self.report(error),
-            Err(_elapsed) => AttemptResult::no_response("the commit was not confirmed in time").into(),
+            Err(_elapsed) => AttemptReport {
+                // With a receipt, a repeat has no effect.
+                is_unfinished_write: matches!(self.call.mode, Mode::AtLeastOnce),
+                ..AttemptResult::no_response("the commit was not confirmed in time").into()
+            },
         }
     }
 

@@ -206,7 +206,7 @@ async fn responses_are_followed_decoded_and_retried() -> anyhow::Result<()> {
         (json!({"call": {"method": "PUT", "path": "/bare", "headers": {"x-key": "mine"}}}), "200 PUT"),
     ])
     .await?;
-    assert_eq!(["/once", "/loop", "/never", "/e", "/slow"].map(|path| host.received(path).len()), [9, 11, 0, 4, 3]);
+    assert_eq!(["/once", "/loop", "/never", "/e", "/slow"].map(|path| host.received(path).len()), [9, 11, 0, 4, 4]);
     let bare = &host.received("/bare")[0].headers;
     assert!(bare["content-length"] == "0" && bare["x-key"] == "mine");
     assert!(!host.received("/result")[0].headers.contains_key("content-type"));

@@ -20,6 +20,7 @@ use super::block_reason::BlockReason;
 use super::circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
 use super::shared_limits::{SharedLimits, SharedPermit};
 use crate::model::destination::LaneLimits;
+use crate::model::retry::outage_wait_max;
 use crate::model::time::Timestamp;
 
 /// Pause after each of the first [`BRISK_PROBES_MAX`] rejected probes. Later ones pause for `open_initial`.
@@ -57,6 +58,8 @@ pub struct Endpoint {
     /// Attempts of the current epoch that are in flight, by [`Pick`].
     picked: [u32; 3],
     streak: Streak,
+    /// When the destination became unreachable, unless an attempt has succeeded since.
+    unreachable_since: Option<Timestamp>,
     /// Rejections that open the circuit, if that is more than `failures_to_open`.
     tolerance: u32,
     doubt: Option<Doubt>,
@@ -99,6 +102,7 @@ impl Endpoint {
             in_flight: 0,
             picked: [0; 3],
             streak: Streak::default(),
+            unreachable_since: None,
             tolerance: 0,
             doubt: None,
             shared: SharedLimits::new(),
@@ -268,10 +272,24 @@ impl Endpoint {
             _ if is_current => self.circuit = self.circuit.end(&self.policy, ticket.attempt, health, now),
             _ => return,
         }
+        self.bound_opening(health, now);
         self.weigh(ticket.pick, health, now);
         if matches!(self.circuit, Circuit::Open { .. }) && !was_open {
             self.epoch += 1;
             self.picked = [0; 3];
+        }
+    }
+
+    /// Keeps the wait for the next probe short in relation to the present outage (LAN-5).
+    fn bound_opening(&mut self, health: AttemptHealth, now: Timestamp) {
+        if health == AttemptHealth::Healthy {
+            self.unreachable_since = None;
+        } else if health == AttemptHealth::Failed {
+            let since = *self.unreachable_since.get_or_insert(now);
+            if let Circuit::Open { until, .. } = &mut self.circuit {
+                // The other half is for the probes and the ramp, for which the backlog waits too.
+                *until = (*until).min(now + outage_wait_max(now.since(since)) / 2);
+            }
         }
     }
 

@@ -285,6 +285,10 @@ pub const DEFAULT_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
     weight: 1,
 };
 
+/// The settings that decide a step's timeout, for errors and reports.
+pub const STEP_TIMEOUT_SETTINGS: &str =
+    "the step's `timeout`, or else the destination's `timeout_ms` in pack.toml or its `deadline_ms` on the host";
+
 /// Default timeout of one attempt.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
 

@@ -366,7 +366,7 @@ pub struct MessageEntry {
     pub step: Option<StepTag>,
     /// Class of the run that emitted the message.
     pub queue_class: QueueClass,
-    /// See [`NewMessage::head_start`]. It applies only to the first attempt.
+    /// See [`NewMessage::head_start`]. A retry regains it once it is due.
     pub head_start: Duration,
 }
 
@@ -451,7 +451,7 @@ pub fn after_attempt(
         (Outcome::Unknown, UncertainPolicy::Retry) => None,
         (Outcome::Retriable { retry_after }, _) => *retry_after,
     };
-    let Some(backoff) = retry.delay_after(attempt, id.as_bytes()) else {
+    let Some(backoff) = retry.outage_delay_after(attempt, id.as_bytes()) else {
         return AfterAttempt::Dead;
     };
     let next = now + retry_after.map_or(backoff, |requested| requested.min(retry.max).max(backoff));

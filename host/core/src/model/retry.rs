@@ -1,4 +1,8 @@
 //! Capped exponential backoff. Jitter is derived from a hash, so the same history always yields the same delays.
+//!
+//! A wait for the end of an outage stops doubling at a tenth of the waits before it, so that work resumes soon after
+//! the outage (LAN-5). That time is computed from the number of failures. Unlike a clock's, it includes no time in which
+//! the lane was paused or the host was stopped, and no step of the clock.
 
 use std::time::Duration;
 
@@ -6,6 +10,55 @@ use sha2::{Digest, Sha256};
 
 /// Length of an outage that default settings survive: a long weekend (LAN-5).
 pub const OUTAGE_HORIZON: Duration = Duration::from_secs(72 * 3_600);
+
+/// Longest wait early in an outage. It leaves time to send the request within ten seconds.
+const EARLY_WAIT_MAX: Duration = Duration::from_secs(8);
+
+/// Returns the longest wait for something that has been failing for this long.
+pub const fn outage_wait_max(failing_for: Duration) -> Duration {
+    longer(EARLY_WAIT_MAX, divided(failing_for, 10))
+}
+
+// The operators of `Duration` are not available in constants.
+const fn longer(a: Duration, b: Duration) -> Duration {
+    if a.as_nanos() > b.as_nanos() { a } else { b }
+}
+
+const fn shorter(a: Duration, b: Duration) -> Duration {
+    if a.as_nanos() < b.as_nanos() { a } else { b }
+}
+
+const fn divided(duration: Duration, divisor: u32) -> Duration {
+    duration.checked_div(divisor).expect("the divisor is not zero")
+}
+
+/// A point in the sequence of waits during an outage.
+struct OutageWait {
+    /// The number of the failure that this wait follows.
+    failures: u32,
+    /// Its length before jitter.
+    ceiling: Duration,
+    /// The sum of the earlier waits, if jitter has halved each.
+    waited: Duration,
+}
+
+impl OutageWait {
+    /// Returns the wait after failure number `failures`, or an earlier one from which the waits no longer grow.
+    const fn after(failures: u32, initial: Duration, max: Duration) -> Self {
+        let mut wait = Self { failures: 1, ceiling: shorter(initial, max), waited: Duration::ZERO };
+        while wait.failures < failures
+            && !wait.ceiling.is_zero()
+            && wait.ceiling.as_nanos() < max.as_nanos()
+            && wait.waited.as_nanos() < OUTAGE_HORIZON.as_nanos()
+        {
+            wait.failures += 1;
+            wait.waited = wait.waited.saturating_add(divided(wait.ceiling, 2));
+            let bound = shorter(longer(initial, outage_wait_max(wait.waited)), max);
+            wait.ceiling = shorter(wait.ceiling.saturating_mul(2), bound);
+        }
+        wait
+    }
+}
 
 /// Backoff parameters and attempt limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,21 +72,21 @@ pub struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Returns a policy whose last attempt comes after [`OUTAGE_HORIZON`], even if jitter halves every delay.
+    /// Returns a policy whose last attempt comes after [`OUTAGE_HORIZON`], even if jitter halves every
+    /// [delay](Self::outage_delay_after).
     pub const fn outlasting_outage(initial: Duration, max: Duration) -> Self {
-        let mut remaining = 2 * OUTAGE_HORIZON.as_millis();
-        let mut delay = initial.as_millis();
-        let mut failures_max = 2;
-        while 0 < delay && delay < max.as_millis() && delay < remaining {
-            remaining -= delay;
-            delay *= 2;
-            failures_max += 1;
-        }
-        failures_max = match remaining.checked_div(max.as_millis()) {
-            Some(capped_delays) => failures_max + capped_delays as u32,
+        let last = OutageWait::after(u32::MAX, initial, max);
+        let remaining = OUTAGE_HORIZON.saturating_sub(last.waited);
+        let failures_max = match (2 * remaining.as_nanos()).checked_div(last.ceiling.as_nanos()) {
+            Some(equal_waits) => (last.failures + 1).saturating_add(equal_waits as u32),
             None => u32::MAX,
         };
         Self { initial, max, failures_max }
+    }
+
+    /// Like [`Self::delay_after`], but the delay also stays within [`outage_wait_max`], unless `initial` is longer.
+    pub fn outage_delay_after(&self, failures: u32, seed: &[u8]) -> Option<Duration> {
+        Self { max: OutageWait::after(failures, self.initial, self.max).ceiling, ..*self }.delay_after(failures, seed)
     }
 
     /// Returns the delay after failure number `failures`, or `None` if retries are exhausted.
@@ -123,8 +176,8 @@ mod tests {
     fn shortest_delays_just_outlast_an_outage() {
         for (initial, max) in [(1, 3_600), (1, 600), (60, 60), (7, 86_400), (86_400, 86_400)] {
             let policy = RetryPolicy::outlasting_outage(Duration::from_secs(initial), Duration::from_secs(max));
-            let shortest = |doublings| exponential_delay(policy.initial, policy.max, doublings) / 2;
-            let total: Duration = (0..policy.failures_max - 1).map(shortest).sum();
+            let shortest = |failures| OutageWait::after(failures, policy.initial, policy.max).ceiling / 2;
+            let total: Duration = (1..policy.failures_max).map(shortest).sum();
             assert!(OUTAGE_HORIZON < total && total <= OUTAGE_HORIZON + policy.max, "{policy:?}: {total:?}");
         }
     }

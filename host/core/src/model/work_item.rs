@@ -191,7 +191,7 @@ pub fn after_failure(
     } else {
         // A short `Retry-After` must not shorten the horizon, so the backoff is a lower bound.
         RetryPolicy::outlasting_outage(retry.initial, retry.max)
-            .delay_after(attempt.saturating_sub(failures).max(1), id.as_bytes())
+            .outage_delay_after(attempt.saturating_sub(failures).max(1), id.as_bytes())
             .map(|backoff| backoff.max(requested.unwrap_or_default()))
     };
     match delay {

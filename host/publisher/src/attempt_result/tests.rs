@@ -133,3 +133,26 @@ fn message_that_fails_again_shows_no_overload() {
     assert_eq!([load(503, 1), load(429, 2)], [lanes::Load::Overloaded; 2]);
     assert_eq!(load(503, 2), lanes::Load::Unknown);
 }
+
+// BLB-6, LAN-5
+#[test]
+fn refunded_attempt_waits_at_most_a_tenth_of_the_outage() {
+    let policy = forebay_core::model::destination::DEFAULT_DELIVERY_POLICY;
+    let state = RetryState {
+        id: MessageId::from_bytes([1; 16]),
+        expire_at: None,
+        attempt: 1,
+        failed_attempts: 500,
+        attempts_max: None,
+        unfinished_writes: 0,
+        failing_since: Some(NOW - Duration::from_secs(200)),
+        elapsed: Duration::ZERO,
+    };
+    for mut report in [AttemptReport::waiting("busy", 500), classify(429, None).into()] {
+        let after = report.decide(state, &policy, NOW);
+        assert!(
+            matches!(after, AfterAttempt::RetryAt(at) if (10..=20).contains(&at.since(NOW).as_secs())),
+            "{after:?}"
+        );
+    }
+}

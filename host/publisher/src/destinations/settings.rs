@@ -73,7 +73,8 @@ section! {
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 100, max = 300_000))]
         deadline: Duration = DEFAULT_DEADLINE,
-        /// Maximum backoff after the first failed attempt. Doubles with each further failure.
+        /// Maximum backoff after the first failed attempt. Doubles with each further failure, but beyond eight seconds
+        /// only up to a tenth of the time for which the message has been failing.
         #[serde(rename = "retry_initial_ms", with = "Millis")]
         #[schemars(range(min = 1, max = 86_400_000))]
         retry_initial: Duration = DEFAULT_DELIVERY_POLICY.retry.initial,

@@ -32,21 +32,11 @@ use forebay_platform::outbound::ConnectError;
 
 use crate::attempt_result::{AttemptReport, AttemptResult, GONE, describe_failure};
 
-/// Number of uncertain attempts after which a step's write is not repeated if it times out or its response is cut off.
-/// The server has probably carried out each of them, and another would end in the same way.
-const UNFINISHED_WRITES_MAX: u32 = 3;
-
 impl AttemptReport {
     /// Returns the report for a request that has probably been carried out, but has no complete response (HTP-5).
-    pub(crate) fn unfinished(
-        call: Option<&StepCall>,
-        uncertain_attempts: u32,
-        status: Option<u16>,
-        error: String,
-    ) -> Self {
-        let is_write = call.is_some_and(|call| !call.method.is_safe());
-        let is_last = is_write && uncertain_attempts + 1 >= UNFINISHED_WRITES_MAX;
-        Self { is_last, ..AttemptResult::Unknown { status, error }.into() }
+    pub(crate) fn unfinished(call: Option<&StepCall>, status: Option<u16>, error: String) -> Self {
+        let is_unfinished_write = call.is_some_and(|call| !call.method.is_safe());
+        Self { is_unfinished_write, ..AttemptResult::Unknown { status, error }.into() }
     }
 
     /// Attributes a failure to `hop`.

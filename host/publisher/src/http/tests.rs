@@ -65,6 +65,8 @@ fn payload() -> Payload {
         body: Bytes::from_static(br#"{"a":1}"#),
         failed_attempts: 0,
         uncertain_attempts: 0,
+        unfinished_writes: 0,
+        failing_since: None,
         step: None,
         work_item_id: None,
         trace: None,
@@ -195,17 +197,15 @@ async fn broken_body_does_not_change_outcome() {
 
 // HTP-4, HTP-5
 #[tokio::test]
-async fn write_whose_response_is_cut_off_is_sent_three_times() {
+async fn cut_response_counts_only_for_a_write() {
     let cut_off = "HTTP/1.1 201 Created\r\ncontent-length: 100\r\n\r\nx";
     let sink = Sink::start(|_| SinkResponse::Truncated(cut_off.to_owned())).await;
     let ((adapter, destination), tenant) = (setup(sink.address), "acme".parse().unwrap());
-    for (method, uncertain_attempts, is_last) in
-        [(Method::POST, 1, false), (Method::POST, 2, true), (Method::GET, 2, false)]
-    {
+    for (method, counts) in [(Method::POST, true), (Method::GET, false)] {
         let step = StepCall { method, response_bytes_max: 1_000, ..StepCall::default() };
-        let payload = Payload { step: Some(step), uncertain_attempts, ..payload() };
+        let payload = Payload { step: Some(step), ..payload() };
         let report = adapter.call(&destination, &tenant, &Access::default(), &[], payload, &no_deadline()).await;
-        assert_eq!((report.result.outcome(), report.is_last), (Outcome::Unknown, is_last));
+        assert_eq!((report.result.outcome(), report.is_unfinished_write), (Outcome::Unknown, counts));
     }
 }
 

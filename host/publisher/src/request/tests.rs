@@ -21,6 +21,8 @@ fn payload(headers: &[(&str, &[u8])]) -> Payload {
         body: Bytes::from_static(b"{}"),
         failed_attempts: 0,
         uncertain_attempts: 0,
+        unfinished_writes: 0,
+        failing_since: None,
         step: None,
         work_item_id: None,
         trace: None,

@@ -180,7 +180,7 @@ async fn throttling_backs_off_without_consuming_attempts() {
     }
     let entry = fixture.stored(message.id).await.entry;
     assert_eq!((entry.state, entry.attempt), (MessageState::RetryWait, 0));
-    assert!(entry.eligible_at >= START + RETRY.max / 2);
+    assert!(entry.eligible_at >= START + 4 * RETRY.initial);
 }
 
 #[tokio::test]

@@ -103,6 +103,10 @@ pub struct Payload {
     pub failed_attempts: u32,
     /// Number of those attempts that may have taken effect.
     pub uncertain_attempts: u32,
+    /// Number of those that were [unfinished writes](crate::AttemptTrace::is_unfinished_write).
+    pub unfinished_writes: u32,
+    /// The start of the first unsuccessful attempt.
+    pub failing_since: Option<Timestamp>,
     /// Set if a flow is waiting for the response.
     pub step: Option<StepCall>,
     /// The WorkItem that emitted the message, if any.
@@ -122,6 +126,8 @@ impl Payload {
             body: message.body.clone(),
             failed_attempts: 0,
             uncertain_attempts: 0,
+            unfinished_writes: 0,
+            failing_since: None,
             step: message.step.clone(),
             work_item_id: Some(work_item_id),
             trace: message.trace,
@@ -351,7 +357,7 @@ from_row!(|row| PlacedEntry { shard, entry: row.read()? });
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
-        response_max, blob_max, request_options, work_item_id, uncertain_attempts
+        response_max, blob_max, request_options, work_item_id, uncertain_attempts, unfinished_writes, failing_since
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
 /// Decodes a sequence number. A negative one is the placeholder of a message that is not in the feed.
@@ -390,6 +396,8 @@ from_row!(|row| Payload {
     body: bodies::first_part(row)?,
     failed_attempts,
     uncertain_attempts,
+    unfinished_writes,
+    failing_since,
     trace: row.get("traceparent")?,
     step: decode_call(row)?,
     work_item_id,

@@ -75,7 +75,7 @@ fn timeouts_share_the_timer_and_span_several_steps() {
 // SLP-2
 #[cfg_attr(test, test)]
 fn timeout_stands_still_during_an_outage_and_is_a_step_only_if_it_fires() {
-    let mut host = api(&[[(503, 1); 13].as_slice(), &[(200, 1), (400, 0)]].concat());
+    let mut host = api(&[[(503, 1); 105].as_slice(), &[(200, 1), (400, 0)]].concat());
     let result = run!(host, |ctx| {
         ctx.timeout(SECOND * 2, get(ctx, "/a")).await??;
         assert!(ctx.timeout(SECOND, ctx.sleep(SECOND * 2)).await.is_err());

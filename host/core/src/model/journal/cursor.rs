@@ -43,9 +43,9 @@ use crate::model::same_request::{has_same_target, is_same_request};
 use crate::model::step::{Operation, StepError, StepErrorKind, StepKind};
 use crate::model::time::Timestamp;
 
-/// Paces the retries that a flow requests. Without a requested delay they span one to two hours.
+/// Paces the retries that a flow requests. Without a requested delay they span more than an hour.
 pub(super) const FLOW_RETRY: RetryPolicy =
-    RetryPolicy { initial: Duration::from_millis(250), max: Duration::from_secs(600), failures_max: 24 };
+    RetryPolicy { initial: Duration::from_millis(250), max: Duration::from_secs(600), failures_max: 110 };
 /// Upper bound of the delay that a flow can request. GitHub's rate limit resets hourly.
 pub(super) const FLOW_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum size of a step's request and response bodies together. They share a row, which TiDB limits to 6 MiB.

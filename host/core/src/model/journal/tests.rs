@@ -181,6 +181,13 @@ fn keys_depend_on_the_request_and_its_repetitions_but_not_on_its_place() {
 
 // STP-5
 #[test]
+fn requested_retries_outlast_an_hour() {
+    let delays = (1..FLOW_RETRY.failures_max).filter_map(|retries| FLOW_RETRY.outage_delay_after(retries, b"key"));
+    assert!(delays.sum::<Duration>() > Duration::from_secs(3_600));
+}
+
+// STP-5
+#[test]
 fn requested_retries_keep_their_key_and_are_bounded() {
     let mut steps = journal(&[&[200]]);
     let key = steps[0].idempotency_key.to_string();

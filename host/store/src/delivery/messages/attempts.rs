@@ -37,6 +37,8 @@ pub struct AttemptTrace {
     pub duration_ms: u64,
     /// Start of the response body, at most [`Self::RESPONSE_BYTES_MAX`] bytes.
     pub response: Bytes,
+    /// Whether it was a step's write that timed out, or whose response was cut off (HTP-5).
+    pub is_unfinished_write: bool,
 }
 
 impl AttemptTrace {

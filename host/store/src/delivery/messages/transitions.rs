@@ -61,7 +61,7 @@ pub(crate) struct OwnerRequest<T> {
 const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
-        CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id, admitted_epoch, delayed_at,
+        CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id, admitted_epoch, delayed_at, unfinished_writes,
         logged_attempts, queued_at, failing_since, uncertain_since, tenant, destination, event_id IS NULL AS is_sent,
         CASE WHEN step IS NOT NULL THEN (
             SELECT own.is_aborted FROM step AS own
@@ -73,6 +73,7 @@ const UPDATE: &str = "
     UPDATE message {index:PRIMARY}
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
+        unfinished_writes = :unfinished_writes,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
         admitted_epoch = :admitted_epoch,
         success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
@@ -85,6 +86,7 @@ const RESEQUENCE: &str = "
     UPDATE message {index:PRIMARY}
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
+        unfinished_writes = :unfinished_writes,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
         admitted_epoch = :admitted_epoch,
         success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
@@ -108,6 +110,7 @@ struct Entry {
     admitted_epoch: u64,
     status: Option<u16>,
     error: Option<String>,
+    unfinished_writes: u32,
     failed_attempts: u32,
     logged_attempts: u32,
     /// The value of `logged_attempts` as loaded.
@@ -248,6 +251,7 @@ impl FromRow<Self> for Entry {
             admitted_epoch: row.get("admitted_epoch")?,
             status: row.get("status")?,
             error: row.get("error")?,
+            unfinished_writes: row.get("unfinished_writes")?,
             failed_attempts: row.get("failed_attempts")?,
             logged_attempts: row.get("logged_attempts")?,
             logged_before: row.get("logged_attempts")?,
@@ -297,6 +301,7 @@ macro_rules! update {
             error = $entry.error,
             finished_at = $entry.lifecycle.finished_at,
             uncertain_attempts = $entry.lifecycle.uncertain_attempts,
+            unfinished_writes = $entry.unfinished_writes,
             failed_attempts = $entry.failed_attempts,
             logged_attempts = $entry.logged_attempts,
             queued_at = $entry.queued_at,
@@ -508,6 +513,7 @@ impl<'s> MessageSet<'s> {
             entry.step_outcome = outcome.step_outcome.map(|step| (step, sent_at, outcome.ended_at));
         } else {
             entry.failed_attempts += 1;
+            entry.unfinished_writes += u32::from(trace.as_ref().is_some_and(|trace| trace.is_unfinished_write));
             let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
             let started_at = started_at.shifted(LatestStep::correction(latest_step, started_at));
             entry.failing_since.get_or_insert(started_at);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use forebay_core::model::destination::STEP_TIMEOUT_SETTINGS;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
@@ -23,6 +24,8 @@ const WAITING_ROWS_MAX: usize = 32;
 const DORMANT_SCOPES_MAX: usize = 1;
 /// Time for which a request must have been failing before its run counts as stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
+/// Number of timeouts of a write after which its run counts as stuck, however soon that is (HTP-5).
+const STUCK_AFTER_TIMEOUTS: u32 = 2;
 /// Number of failing requests that are read to find the stuck runs.
 const FAILING_REQUESTS_MAX: usize = 1_000;
 /// Number of delays or leases that one call shortens per generation and queue class.
@@ -79,7 +82,8 @@ const RESUME: &str = "
     SET state = {ready}, attempt = greatest(attempt - 1, 0) WHERE id = :id";
 
 const FAILING_REQUESTS: &str = "
-    SELECT work_item_id, tenant, destination, status, failing_since FROM message {indexed_by:message_failing_event}
+    SELECT work_item_id, tenant, destination, status, failing_since, unfinished_writes
+    FROM message {indexed_by:message_failing_event}
     WHERE failing_event IS NOT NULL ORDER BY failing_event LIMIT :limit";
 
 const TICKS: &str = "
@@ -136,7 +140,7 @@ row_struct! {
     }
 }
 
-/// The runs of a tenant whose requests to one destination have been failing for over a minute (FND-3).
+/// The runs of a tenant whose requests to one destination keep failing or timing out (FND-3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StuckRuns {
     /// Their tenant.
@@ -156,6 +160,21 @@ row_struct! {
         destination: DestinationName,
         status: Option<u16>,
         failing_since: Timestamp,
+        unfinished_writes: u32,
+    }
+}
+
+impl FailingRequest {
+    fn keeps_timing_out(&self) -> bool {
+        self.unfinished_writes >= STUCK_AFTER_TIMEOUTS
+    }
+
+    fn describe(&self) -> String {
+        let last = self.status.map_or("no response".to_owned(), |status| format!("status {status}"));
+        if !self.keeps_timing_out() {
+            return last;
+        }
+        format!("{last}; a write keeps timing out or being cut off: if the call is slow, raise {STEP_TIMEOUT_SETTINGS}")
     }
 }
 
@@ -289,10 +308,13 @@ impl Watchdog<'_> {
     pub async fn stuck_runs(self, now: Timestamp) -> Result<Vec<StuckRuns>, StoreError> {
         let mut requests: Vec<FailingRequest> =
             self.store.query_all(query!(FAILING_REQUESTS, limit = FAILING_REQUESTS_MAX)).await?;
-        requests.retain(|request| now.since(request.failing_since) >= STUCK_AFTER);
+        requests.retain(|request| now.since(request.failing_since) >= STUCK_AFTER || request.keeps_timing_out());
+        // The first request describes its group, and these have a remedy.
+        requests.sort_by_key(|request| !request.keeps_timing_out());
         let mut groups = BTreeMap::new();
-        for FailingRequest { work_item_id, tenant, destination, status, .. } in requests {
-            let last_error = status.map_or("no response".to_owned(), |status| format!("status {status}"));
+        for request in requests {
+            let last_error = request.describe();
+            let FailingRequest { work_item_id, tenant, destination, .. } = request;
             let group = groups.entry((tenant.clone(), destination.clone()));
             group
                 .or_insert(StuckRuns { tenant, destination, runs: BTreeSet::new(), last_error })

@@ -91,7 +91,7 @@ async fn request_counts_as_sent_only_during_an_attempt_of_this_process() {
     assert_eq!(sent_at(&[1, 0]).await, START + 2 * SECOND);
 
     fixture.advance(SECOND);
-    let trace = Some(AttemptTrace { duration_ms: 2_000, response: Default::default() });
+    let trace = Some(AttemptTrace { duration_ms: 2_000, response: Default::default(), is_unfinished_write: false });
     let response = OutcomeRecord { trace, ended_at: fixture.now(), ..answer(second) };
     fixture.store.messages().record_outcomes(lease, vec![response], fixture.now()).await.unwrap();
     assert_eq!(steps(&fixture, id).await[1].sent_at, Some(START + SECOND));
@@ -107,7 +107,11 @@ async fn timer_waits_for_a_response_that_the_database_has_failed_to_record() {
         let id = timed_run(&fixture, TIMEOUT).await;
         let message = steps(&fixture, id).await[0].message;
         admit(&fixture, lease, message, 1).await;
-        let trace = Some(AttemptTrace { duration_ms: duration.as_millis() as u64, response: Default::default() });
+        let trace = Some(AttemptTrace {
+            duration_ms: duration.as_millis() as u64,
+            response: Default::default(),
+            is_unfinished_write: false,
+        });
         let response = OutcomeRecord { trace, ended_at: START + duration, ..answer(message) };
         let record =
             async || fixture.store.messages().record_outcomes(lease, vec![response.clone()], fixture.now()).await;

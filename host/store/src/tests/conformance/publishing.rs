@@ -498,7 +498,7 @@ async fn attempt_log_keeps_first_and_latest_failures_and_the_success() {
     let (id, lease) = schedule_message(&fixture).await;
     let trace = |number: u32| {
         let response = [b"\xff\x00", &number.to_be_bytes()[..]].concat().into();
-        Some(crate::AttemptTrace { duration_ms: number.into(), response })
+        Some(crate::AttemptTrace { duration_ms: number.into(), response, is_unfinished_write: false })
     };
     for number in 1..=103 {
         admit(&fixture, lease, id, 1).await;
@@ -523,7 +523,7 @@ async fn attempt_log_keeps_first_and_latest_failures_and_the_success() {
     assert!(log.iter().map(|attempt| attempt.number).eq((1..=10).chain(14..=104)));
     for attempt in log {
         let status = if attempt.number == 104 { 200 } else { 503 };
-        let crate::AttemptTrace { duration_ms, response } = trace(attempt.number).unwrap();
+        let crate::AttemptTrace { duration_ms, response, .. } = trace(attempt.number).unwrap();
         assert_eq!((attempt.started_at, attempt.status, attempt.duration_ms), (NOW, Some(status), Some(duration_ms)));
         assert_eq!(attempt.response, String::from_utf8_lossy(&response));
     }

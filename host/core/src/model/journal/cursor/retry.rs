@@ -27,7 +27,7 @@ impl Cursor {
     /// May panic if [`Self::can_retry`] is `false` for the step.
     pub fn retry(&mut self, step: Step, delay: Option<Duration>, reason: &str) {
         let retries = step.retries + 1;
-        let backoff = FLOW_RETRY.delay_after(retries, step.idempotency_key.as_bytes());
+        let backoff = FLOW_RETRY.outage_delay_after(retries, step.idempotency_key.as_bytes());
         let throttle = delay.filter(|delay| !delay.is_zero());
         let delay = throttle.or(backoff).unwrap_or_default().min(FLOW_RETRY_DELAY_MAX);
         let error = if self.cancellation == Cancellation::Requested && !step.is_shielded {
