@@ -378,6 +378,7 @@ CREATE TABLE step (
     expire_at        BIGINT,
     response_max     BIGINT,
     blob_max         BIGINT,
+    turn_age_ms      BIGINT,
     call_options     MEDIUMTEXT,
     traceparent      TEXT,
     finished_at      BIGINT,

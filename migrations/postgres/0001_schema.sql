@@ -388,6 +388,7 @@ CREATE TABLE step (
     expire_at        BIGINT,
     response_max     BIGINT,
     blob_max         BIGINT,
+    turn_age_ms      BIGINT,
     call_options     TEXT,
     traceparent      TEXT,
     finished_at      BIGINT,

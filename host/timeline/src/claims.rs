@@ -12,6 +12,7 @@
 //! host or another, so it counts against its lane's limits. It takes nothing from the shard's, which other lanes share.
 
 mod direct;
+mod retries;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -22,6 +23,7 @@ use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_tenants::Hold;
 
+use self::retries::RetryRanks;
 use super::clock::{EXPIRY_RECHECK, Interval};
 use super::database::IndexError;
 use super::index::{Index, IndexBatch};
@@ -97,6 +99,7 @@ pub(super) struct Claims {
     max: usize,
     /// Number of active claims that the tenants currently share.
     limit: usize,
+    retry_ranks: RetryRanks,
 }
 
 /// A claim that has not been committed to the index yet.
@@ -161,6 +164,7 @@ impl Claims {
             resolve_cursor: None,
             max: max * OVERDRAFT_MAX,
             limit: max,
+            retry_ranks: RetryRanks::new(),
         }
     }
 
@@ -303,6 +307,7 @@ impl Claims {
         {
             if row.state != MessageState::Publishing {
                 batch.schedule(&entry);
+                self.retry_ranks.remember(batch, &entry, row.due_at - row.head_start);
             } else if !self.contains(&entry.claim_key()) {
                 batch.insert_claimed(&entry);
                 self.insert_inherited(schedule, entry, batch.epoch());
@@ -474,7 +479,11 @@ impl Claims {
             }
             Disposition::Remove | Disposition::Uncertain => batch.finish(epoch, &entry),
             Disposition::RequeueAt(at) => batch.requeue(epoch, &entry, at),
-            Disposition::RetryAt(at) => batch.requeue(epoch, &Entry { retried: true, ..entry }, at),
+            Disposition::RetryAt(at) => {
+                let retry = entry.retried_at(at);
+                batch.requeue(epoch, &retry, at);
+                self.retry_ranks.remember(batch, &retry, entry.position().at);
+            }
             Disposition::AwaitExpiry => batch.finish_as_expiring(epoch, &entry),
         }
     }

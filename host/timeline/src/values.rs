@@ -18,6 +18,11 @@ const EXPIRES: u8 = 1;
 const RETRIED: u8 = 2;
 const OVERFLOW_MEMBER: u8 = 4;
 const READ: u8 = 8;
+/// The bits above the flags hold [`Entry::ranked_attempts`].
+const FLAG_BITS: u8 = 3;
+
+/// Number of a step's attempts that have its run's rank. Without a limit, steps that always fail could fill their lane.
+const RANKED_ATTEMPTS_MAX: u32 = 8;
 
 /// Index entry of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,9 +35,11 @@ pub(super) struct Entry {
     pub bytes: u32,
     pub is_read: bool,
     pub eligible_at: Timestamp,
-    /// Milliseconds by which the message ranks ahead of `eligible_at`. Only a message that was due when it was stored
-    /// has any, because nothing is sent past the head of a queue.
+    /// Milliseconds by which the message ranks ahead of `eligible_at`. Only a message that is due has any,
+    /// because nothing is sent past the head of a queue.
     pub head_start_ms: u32,
+    /// Number of further attempts for which a step keeps its run's rank.
+    pub ranked_attempts: u8,
     pub expire_at: Option<Timestamp>,
     /// Ordinal within the lane, if the lane is ordered.
     pub order: Option<u64>,
@@ -74,6 +81,8 @@ impl Entry {
             if name.ordering == OrderingDomain::Overflow { message.ordering_key.as_deref() } else { None };
         let is_untried = message.state == MessageState::Scheduled && message.generation == 1;
         let head_start = if is_untried && !name.ordering.is_ordered() { message.head_start } else { Duration::ZERO };
+        let is_ranked =
+            message.step.is_some_and(|step| !step.is_timer) && message.generation == 1 && !name.ordering.is_ordered();
         let entry = Self {
             id: message.id,
             lane,
@@ -83,6 +92,7 @@ impl Entry {
             is_read: message.is_read,
             eligible_at: message.eligible_at,
             head_start_ms: u32::try_from(head_start.as_millis()).unwrap_or(u32::MAX),
+            ranked_attempts: if is_ranked { RANKED_ATTEMPTS_MAX.saturating_sub(message.attempt) as u8 } else { 0 },
             expire_at: message.expire_at,
             order: name.ordering.is_ordered().then_some(message.position),
             fingerprint: overflow_key.map(OrderingDomain::fingerprint),
@@ -109,8 +119,14 @@ impl Entry {
 
     /// Returns a copy that is eligible at `at`. If that is another time, the message loses its head start.
     pub(super) fn postponed_to(&self, at: Timestamp) -> Self {
-        let head_start_ms = if at == self.eligible_at && !self.retried { self.head_start_ms } else { 0 };
+        let head_start_ms = if at == self.eligible_at { self.head_start_ms } else { 0 };
         Self { eligible_at: at, head_start_ms, ..*self }
+    }
+
+    /// Returns a copy that waits until `at` after a failed attempt.
+    pub(super) fn retried_at(&self, at: Timestamp) -> Self {
+        let ranked_attempts = self.ranked_attempts.saturating_sub(1);
+        Self { eligible_at: at, head_start_ms: 0, ranked_attempts, retried: true, ..*self }
     }
 
     /// Returns `true` if the message waits for all earlier ones in its lane.
@@ -167,10 +183,9 @@ impl Entry {
         let mut value = Vec::with_capacity(51);
         value.extend_from_slice(&self.generation.to_be_bytes());
         value.extend_from_slice(&self.bytes.to_be_bytes());
-        let flags = u8::from(self.expire_at.is_some()) * EXPIRES
-            + u8::from(self.retried) * RETRIED
+        let flags = u8::from(self.expire_at.is_some()) * EXPIRES + u8::from(self.retried) * RETRIED
             + u8::from(self.is_read) * READ;
-        value.push(flags + u8::from(self.fingerprint.is_some()) * OVERFLOW_MEMBER);
+        value.push(flags + u8::from(self.fingerprint.is_some()) * OVERFLOW_MEMBER + (self.ranked_attempts << FLAG_BITS));
         value.extend_from_slice(&encode_time(self.expire_at.unwrap_or(Timestamp::MAX)));
         value.extend_from_slice(&self.seq.to_be_bytes());
         value.extend_from_slice(&encode_time(self.eligible_at));
@@ -207,6 +222,7 @@ impl Entry {
             is_read: flags & READ != 0,
             eligible_at,
             head_start_ms,
+            ranked_attempts: flags >> FLAG_BITS,
             expire_at,
             order,
             fingerprint,

@@ -45,14 +45,14 @@ pub(crate) const OF_SHARD: &str = "
 const MESSAGE: &str = "
     SELECT work_item_id, number, message_id, idempotency_key, started_at, target, method, path, content_type,
         request_headers, request_body, report_uncertain, call_options AS request_options, expire_at, response_max,
-        blob_max, traceparent, event_id, tenant, queue_class, step.shard AS shard, admitted_epoch
+        blob_max, turn_age_ms, traceparent, event_id, tenant, queue_class, step.shard AS shard, admitted_epoch
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number
     {join} work_item {index:work_item_id} ON work_item.id = work_item_id";
 
 const HAND_OVER: &str = "
     UPDATE step {index:PRIMARY}
     SET is_direct = 0, shard = NULL, expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL,
-        traceparent = NULL, sent_at = NULL, admitted_epoch = NULL
+        turn_age_ms = NULL,        traceparent = NULL, sent_at = NULL, admitted_epoch = NULL
     FROM {batch} WHERE (work_item_id = :run AND number = :number) AND message_id = :id";
 
 row_struct! {
@@ -216,6 +216,7 @@ fn decode_message(row: &Row) -> Result<EmittedMessage, SqlError> {
         headers,
         idempotency_key: Some(row.get::<MessageId>("idempotency_key")?.to_string()),
         due_after: Some(Duration::ZERO),
+        head_start: Duration::from_millis(row.get::<Option<u64>>("turn_age_ms")?.unwrap_or(0)),
         expire_at: row.get("expire_at")?,
         step: Some(call),
         trace: row.get("traceparent")?,

@@ -151,6 +151,10 @@ impl Harness {
     }
 
     fn claim_at(&mut self, now: Timestamp) -> Vec<(MessageId, u32)> {
+        let mut batch = self.index.begin();
+        self.claims.restore_ranks(&mut batch, now).unwrap();
+        self.schedule.refresh(&mut batch, now).unwrap();
+        batch.commit().unwrap();
         self.schedule.discover(&self.index, now);
         self.schedule.wake(now);
         self.pick(now).into_iter().map(|message| (message.id, key_of(&message).generation)).collect()

@@ -56,6 +56,7 @@ fn entry(lane: LaneNumber, number: u64) -> Entry {
         order: None,
         is_read: number.is_multiple_of(2),
         head_start_ms: 0,
+        ranked_attempts: 0,
         fingerprint: None,
         state: EntryState::Queued,
         retried: false,

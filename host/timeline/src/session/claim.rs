@@ -68,6 +68,7 @@ impl<'s> Claimer<'s> {
         send_deadline: SendDeadline,
         now: Interval,
     ) -> Result<Amount, IndexError> {
+        queues.restore_ranks(now)?;
         self.activate_due_lanes(queues, now);
         queues.claims.set_limit(self.limit(&queues.claims, pressure));
         if queues.schedule.is_idle() && !queues.schedule.endpoints.has_waiters() {
@@ -118,6 +119,10 @@ impl<'s> Claimer<'s> {
         now: Interval,
     ) -> Result<usize, IndexError> {
         let ShardContext { publisher, evidence, .. } = self.ctx;
+        if queues.restore_ranks(now)? {
+            // A lane with a new head has to be discovered again.
+            self.timer.wake_now();
+        }
         queues.claims.set_limit(self.limit(&queues.claims, pressure));
         let (replies, mut pending) = queues.update(now.earliest, |batch, schedule, claims| {
             let mut turn = ClaimTurn::new(batch, schedule, &self.permits, now);

@@ -91,6 +91,16 @@ impl Queues {
         })
     }
 
+    /// Moves retries that are due to their runs' ranks. Returns `true` if that may have changed a lane.
+    pub(super) fn restore_ranks(&mut self, now: Interval) -> Result<bool, IndexError> {
+        let reached = now.certainly_reached();
+        if !self.claims.has_ranks_to_restore(reached) {
+            return Ok(false);
+        }
+        self.update(now.earliest, |batch, _, claims| claims.restore_ranks(batch, reached))?;
+        Ok(true)
+    }
+
     /// Releases the unused lanes among up to `lanes_max` starting at `from`. See [`Schedule::release_if_unused`].
     pub(super) fn release(
         &mut self,

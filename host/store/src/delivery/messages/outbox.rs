@@ -69,9 +69,13 @@ pub(crate) async fn emit(
             let time = tx.time(emitted.now);
             if emitted.message.step.is_some() {
                 let correction = tx.correction(emitted.message.due_at - delay);
-                emitted.message.expire_at = emitted.message.expire_at.map(|at| at.shifted(correction));
+                emitted. message.expire_at = emitted.message.expire_at.map (|at| at.shifted(correction));
             }
             emitted.message.due_at = time.now + delay;
+            if emitted.admitted_in.is_some() {
+                // The run's turn has gone on during the direct attempt (STP-16).
+                emitted.message.head_start += emitted.message.due_at.since(emitted.now);
+            }
             // The delay of a request is the backoff of its retry, which the watchdog may shorten. A sleep is the flow's own
             // choice, and must never end early (SLP-1).
             let is_backoff = emitted.message.step.as_ref().is_some_and(|step| !step.tag.is_timer);
