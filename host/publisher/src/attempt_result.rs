@@ -14,7 +14,10 @@ use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after
 use forebay_core::model::retry::{RetryPolicy, outage_wait_max};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::semaphore::FairPermit;
-use forebay_store::AttemptTrace;use forebay_tenants::{Access,MatchedRule};
+use forebay_store::{AttemptTrace, Payload};
+use forebay_tenants::{Access,MatchedRule};
+
+use super::message::ClaimedMessage;
 
 /// `410 Gone` (RFC 9110, 15.5.11).
 pub(super) const GONE: u16 = 410;
@@ -50,6 +53,22 @@ pub(super) struct RetryState {
     pub(super) failing_since: Option<Timestamp>,
     /// The duration of the current attempt.
     pub(super) elapsed: Duration,
+}
+
+impl RetryState {
+    /// Returns the state at the start of an attempt.
+    pub(super) fn before(message: &ClaimedMessage, attempt: u32, payload: Option<&Payload>) -> Self {
+        Self {
+            id: message.id,
+            expire_at: message.expire_at,
+            attempt,
+            failed_attempts: payload.map_or(0, |payload| payload.failed_attempts),
+            attempts_max: payload.and_then(|payload| payload.step.as_ref()?.options.retries.attempts),
+            unfinished_writes: payload.map_or(0, |payload| payload.unfinished_writes),
+            failing_since: payload.and_then(|payload| payload.failing_since),
+            elapsed: Duration::ZERO,
+        }
+    }
 }
 
 /// The result of an attempt, with the start of the response body for the attempt log.

@@ -327,13 +327,10 @@ impl Engine {
             AttemptSpan::start(&claim.message, payload.as_mut(), started_at.saturating_sub(claim.claimed_at));
         let expires = claim.message.expire_at.map(|expire_at| latest.to_monotonic(expire_at));
         let send_deadline = claim.send_deadline.clone().with_expiry(expires);
-        let failed_attempts = payload.as_ref().map_or(0, |payload| payload.failed_attempts);
-        let unfinished_writes = payload.as_ref().map_or(0, |payload| payload.unfinished_writes);
-        let failing_since = payload.as_ref().and_then(|payload| payload.failing_since);
+        let retries = RetryState::before(&claim.message, attempt, payload.as_ref());
         let call = payload.as_ref().and_then(|payload| payload.step.as_ref());
         let step = payload.as_ref().and_then(|payload| Some((payload.work_item_id?, call?.tag.number)));
         let reports_uncertain = payload.as_ref().is_some_and(Payload::reports_uncertain);
-        let attempts_max = call.and_then(|call| call.options.retries.attempts);
         let timeout = claim.route.adapter.timeout(payload.as_ref());
         let id = claim.message.id;
 
@@ -358,18 +355,7 @@ impl Engine {
         }
 
         // The lane learns of the result from `claim_result`, and the store from `record`.
-        let expire_at = claim.message.expire_at;
-        let state = RetryState {
-            id,
-            expire_at,
-            attempt,
-            failed_attempts,
-            attempts_max,
-            unfinished_writes,
-            failing_since,
-            elapsed,
-        };
-        let after = report.decide(state, &policy, finished_at);
+        let after = report.decide(RetryState { elapsed, ..retries }, &policy, finished_at);
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load, gone };
