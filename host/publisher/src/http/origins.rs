@@ -56,7 +56,12 @@ impl OriginShares {
                 }
                 own.silent_at
             };
-            timeout_at(deadline.min(silent_at), released).await.ok()?;
+            let gives_up_at = deadline.min(silent_at);
+            if env::has_passed(gives_up_at) {
+                return None;
+            }
+            // A response may postpone `silent_at` meanwhile, so a timeout also leads to another look.
+            _ = timeout_at(gives_up_at, released).await;
         }
     }
 }
