@@ -179,6 +179,10 @@ impl Completion {
         } else {
             // The commit may have taken effect, and readiness must follow an outage.
             notifiers.activity.record_change();
+            if matches!(self.outcome, Err(StoreError::Unknown(_))) {
+                // Schedulers poll much less often than the other services.
+                notifiers.work.record(&ChangedWork::Anywhere);
+            }
         }
         self.group.reply(&self.outcome.map(|_| ()));
     }
