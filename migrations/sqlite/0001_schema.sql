@@ -804,7 +804,8 @@ CREATE TABLE message (
     -- The class of the WorkItem that emitted the message. Bulk work has a lane of its own.
     queue_class         INTEGER NOT NULL DEFAULT 1,
     -- 1 for a step with a safe method, which does not count against its lane's limit on writes.
-    is_read             INTEGER NOT NULL DEFAULT 0,    -- For a step: the milliseconds by which it ranks ahead of its due time.
+    is_read             INTEGER NOT NULL DEFAULT 0,
+    -- For a step: the milliseconds by which it ranks ahead of its due time.
     head_start_ms       INTEGER NOT NULL DEFAULT 0,
     -- For a step: its number * 8, plus 1 if it reports uncertainty, 2 if it throttles its lane and 4 if it is a timer.
     step                INTEGER,

@@ -15,7 +15,7 @@ use forebay_core::model::retry::{RetryPolicy, outage_wait_max};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::semaphore::FairPermit;
 use forebay_store::{AttemptTrace, Payload};
-use forebay_tenants::{Access,MatchedRule};
+use forebay_tenants::{Access, MatchedRule};
 
 use super::message::ClaimedMessage;
 

@@ -184,7 +184,7 @@ impl Timeline {
             evidence: Arc::clone(&evidence),
         };
         let subscriptions = Subscriptions {
-            destinations: destinations.clone(),
+            destinations,
             gates: context::watch_gates(&store, options.tenants.clone(), &stop),
             pressure: monitor.spawn(&stop),
             feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
@@ -202,9 +202,9 @@ impl Timeline {
             reports: Arc::clone(&reports),
             wake: wake_rx,
         };
-        let pressure = subscriptions.pressure.clone();
         if store.is_shared() {
-            env::spawn("shard withdrawal", heartbeat.clone().withdraw_while_exhausted(pressure.clone(), stop.clone()));
+            let pressure = subscriptions.pressure.clone();
+            env::spawn("shard withdrawal", heartbeat.clone().withdraw_while_exhausted(pressure, stop.clone()));
             let store = store.clone();
             env::spawn("peer poller", stop.clone().run_until_cancelled_owned(async move { store.poll_peers().await }));
         }
@@ -212,7 +212,7 @@ impl Timeline {
         env::spawn("backoff writer", stop.clone().run_until_cancelled_owned(Arc::clone(&backoffs).run()));
         let ctx = Arc::new(ShardContext {
             backoffs,
-            reports: Arc::clone(&reports),
+            reports,
             time: context::time_source(&store, &stop),
             renewals: Arc::clone(&heartbeat.renewals),
             epochs: Arc::clone(&heartbeat.epochs),
@@ -224,33 +224,38 @@ impl Timeline {
             env,
             memory,
             checkpoints,
-            evidence: Arc::clone(&evidence),
+            evidence,
             work,
             stop,
         });
+        Self::start_shards(&ctx, subscriptions, wake, leaving).map_err(|error| start_error(&error))
+    }
+
+    fn start_shards(
+        ctx: &Arc<ShardContext>,
+        subscriptions: Subscriptions,
+        wake: watch::Sender<u64>,
+        leaving: CancellationToken,
+    ) -> std::io::Result<Self> {
         let mut shards = Vec::new();
         for id in (0..ctx.store.shard_count()).map(ShardId) {
-            let shard = Shard::new(id, Arc::clone(&ctx), subscriptions.clone());
+            let shard = Shard::new(id, Arc::clone(ctx), subscriptions.clone());
             let status = Arc::clone(&shard.status);
-            let done = actor::spawn(shard).map_err(|error| start_error(&error))?;
-            shards.push(ShardHandle { status, done });
+            shards.push(ShardHandle { status, done: actor::spawn(shard)? });
         }
-        rejections::spawn(&ctx, &shards);
-        let store = ctx.store.clone();
-        let waits = ctx.publisher.waits();
-        let shards = shards.into();
+        rejections::spawn(ctx, &shards);
         Ok(Self {
-            shards,
-            destinations,
+            shards: shards.into(),
+            destinations: subscriptions.destinations,
             wake,
-            evidence,
-            reports,
-            waits,
-            pressure,
-            lease: options.lease,
+            evidence: Arc::clone(&ctx.evidence),
+            reports: Arc::clone(&ctx.reports),
+            waits: ctx.publisher.waits(),
+            pressure: subscriptions.pressure,
+            lease: ctx.options.lease,
             placement: ctx.placement.clone(),
             leaving,
-            store,
+            store: ctx.store.clone(),
         })
     }
 

@@ -19,7 +19,7 @@ const RETRIED: u8 = 2;
 const OVERFLOW_MEMBER: u8 = 4;
 const READ: u8 = 8;
 /// The bits above the flags hold [`Entry::ranked_attempts`].
-const FLAG_BITS: u8 = 3;
+const FLAG_BITS: u8 = 4;
 
 /// Number of a step's attempts that have its run's rank. Without a limit, steps that always fail could fill their lane.
 const RANKED_ATTEMPTS_MAX: u32 = 8;
@@ -183,9 +183,11 @@ impl Entry {
         let mut value = Vec::with_capacity(51);
         value.extend_from_slice(&self.generation.to_be_bytes());
         value.extend_from_slice(&self.bytes.to_be_bytes());
-        let flags = u8::from(self.expire_at.is_some()) * EXPIRES + u8::from(self.retried) * RETRIED
+        let flags = u8::from(self.expire_at.is_some()) * EXPIRES
+            + u8::from(self.retried) * RETRIED
             + u8::from(self.is_read) * READ;
-        value.push(flags + u8::from(self.fingerprint.is_some()) * OVERFLOW_MEMBER + (self.ranked_attempts << FLAG_BITS));
+        value
+            .push(flags + u8::from(self.fingerprint.is_some()) * OVERFLOW_MEMBER + (self.ranked_attempts << FLAG_BITS));
         value.extend_from_slice(&encode_time(self.expire_at.unwrap_or(Timestamp::MAX)));
         value.extend_from_slice(&self.seq.to_be_bytes());
         value.extend_from_slice(&encode_time(self.eligible_at));

@@ -52,7 +52,7 @@ const MESSAGE: &str = "
 const HAND_OVER: &str = "
     UPDATE step {index:PRIMARY}
     SET is_direct = 0, shard = NULL, expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL,
-        turn_age_ms = NULL,        traceparent = NULL, sent_at = NULL, admitted_epoch = NULL
+        turn_age_ms = NULL, traceparent = NULL, sent_at = NULL, admitted_epoch = NULL
     FROM {batch} WHERE (work_item_id = :run AND number = :number) AND message_id = :id";
 
 row_struct! {

@@ -87,8 +87,8 @@ const INSERT_STEP: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, received_at, elapsed_ms,
         digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, is_direct, shard, admitted_epoch, expire_at,
-        response_max, blob_max, turn_age_ms, call_options, traceparent)
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, is_direct, shard, admitted_epoch,
+        expire_at, response_max, blob_max, turn_age_ms, call_options, traceparent)
     VALUES {batch}";
 
 pub(crate) const RECORD: &str = "
@@ -96,8 +96,9 @@ pub(crate) const RECORD: &str = "
     SET finished_at = :finished_at, sent_at = :sent_at, completion = :completion, received_at = :received_at,
         elapsed_ms = :elapsed_ms, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
         error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
-        response_headers = :response_headers, response_body = :response_body, shard = NULL, admitted_epoch = NULL, expire_at = NULL,
-        response_max = NULL, blob_max = NULL, turn_age_ms = NULL, call_options = NULL, traceparent = NULL, changed_epoch = {changed_epoch}
+        response_headers = :response_headers, response_body = :response_body, shard = NULL, admitted_epoch = NULL,
+        expire_at = NULL, response_max = NULL, blob_max = NULL, turn_age_ms = NULL, call_options = NULL,
+        traceparent = NULL, changed_epoch = {changed_epoch}
     FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";

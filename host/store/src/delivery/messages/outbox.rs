@@ -69,7 +69,7 @@ pub(crate) async fn emit(
             let time = tx.time(emitted.now);
             if emitted.message.step.is_some() {
                 let correction = tx.correction(emitted.message.due_at - delay);
-                emitted. message.expire_at = emitted.message.expire_at.map (|at| at.shifted(correction));
+                emitted.message.expire_at = emitted.message.expire_at.map(|at| at.shifted(correction));
             }
             emitted.message.due_at = time.now + delay;
             if emitted.admitted_in.is_some() {

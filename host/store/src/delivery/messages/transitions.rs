@@ -91,7 +91,8 @@ const RESEQUENCE: &str = "
         admitted_epoch = :admitted_epoch,
         success_response = :response, queued_at = :queued_at, failing_since = :failing_since,
         uncertain_since = :uncertain_since, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
-        generation = :generation, due_at = :due_at, delayed_at = :delayed_at, shard = :shard, rejected_with = :rejected_with
+        generation = :generation, due_at = :due_at, delayed_at = :delayed_at, shard = :shard,
+        rejected_with = :rejected_with
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 

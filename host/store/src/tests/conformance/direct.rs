@@ -375,7 +375,7 @@ async fn position_is_never_stored_without_its_outcome() {
 #[tokio::test]
 async fn step_becomes_a_message_unless_its_attempt_completes_it() {
     let fixture = start().await;
-    let mut run = Resident::waiting(&fixture, 5).await;
+    let run = Resident::waiting(&fixture, 5).await;
     let ([retried, uncertain, expired, cancelled, orphan], store) = (run.steps[..].try_into().unwrap(), &fixture.store);
     let retry = AfterAttempt::RetryAt(START);
     for (number, after) in (0..).zip([retry, AfterAttempt::Uncertain, AfterAttempt::Expired, retry]) {

@@ -216,7 +216,6 @@ async fn commands_after_admission_are_too_late() {
 async fn rejected_message_is_made_due_once_and_keeps_its_place() {
     let fixture = start().await;
     let (id, lease) = schedule_message(&fixture).await;
-    fixture.sequence_all().await;
     admit(&fixture, lease, id, 1).await;
     let retry_at = NOW + 100 * LEASE;
     let rejection = OutcomeRecord { rejected_with: Some(7), ..outcome(id, 1, 1, AfterAttempt::RetryAt(retry_at)) };

@@ -12,7 +12,6 @@ use super::publishing::{admit, record, schedule_message};
 use super::*;
 use crate::commit::transaction::{Transaction, TxClock, TxContext};
 use crate::commit::writer::requests::{Group, Reply, Request, RetryMode};
-use crate::delivery::shards::hosts::Heartbeat;
 use crate::delivery::shards::{ShardRequest, ShardSet};
 
 /// Runs `during` while a maintenance transaction, such as a slow retention page, is open.
