@@ -443,6 +443,31 @@ async fn abandoned_refresh_is_taken_over_and_its_late_result_dropped() {
     assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
 }
 
+// CRD-5, TL-16
+#[tokio::test]
+async fn refresh_is_not_taken_over_just_after_writes_have_failed() {
+    let (mut cluster, latch) = (Cluster::new().await, Arc::new(Semaphore::new(0)));
+    let frozen = Arc::new(ManualClock::at(cluster.fixture.now()));
+    cluster.hosts[0] = open_host(&cluster.fixture, Env { clock: frozen, ..cluster.fixture.env.clone() });
+    let slow = SinkResponse::Held(Arc::clone(&latch), http_response(200, "access_token=a1&refresh_token=r1"));
+    let mut endpoint = token_endpoint([slow, reply(200, "access_token=a2")]).await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    assert!(cluster.access(0).is_err());
+    endpoint.next().await;
+    cluster.hosts[1].resources.sync().await.unwrap();
+
+    // The database has answered reads all along, so only the heartbeat notices the outage.
+    let fixture = &cluster.fixture;
+    fixture.clock.advance(Duration::from_secs(60));
+    fixture.store.inject_fault(forebay_store::testing::CommitFault::BeforeCommit);
+    fixture.store.list_host(fixture.host_id(), HOUR, fixture.now()).await.unwrap_err();
+    assert!(cluster.access(1).is_err());
+    cluster.hosts[1].credentials.drain().await;
+    assert_eq!(spent_tokens(&mut endpoint).len(), 0);
+    latch.add_permits(1);
+    assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
+}
+
 /// Lets the first host start a refresh, whose answer rotates the token. The latch holds that back.
 async fn slow_refresh() -> (Cluster, Sink, Arc<Semaphore>) {
     let cluster = Cluster::new().await;

@@ -3,7 +3,7 @@
 use forebay_core::model::blob::Attachment;
 use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
 use forebay_core::model::retention::DAY;
-use forebay_store::testing::{Fixture, pack, tenant};
+use forebay_store::testing::{CommitFault, Fixture, pack, tenant};
 use forebay_store::{BlobOrigin, BlobReservation, BlobRoom};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
@@ -114,6 +114,17 @@ async fn life_cycle_in_a_directory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn life_cycle_in_a_bucket() {
     check_life_cycle(Some(format!("http://{}", fake_s3::start().await))).await;
+}
+
+// TL-16
+#[tokio::test]
+async fn response_waits_for_the_store_until_that_closes() {
+    let harness = Harness::open(None, 0).await;
+    harness.fixture.store.inject_faults(CommitFault::BeforeCommit, 5);
+    harness.write(&content(7)).await.unwrap();
+    assert_eq!(harness.remaining().await, (1, 7));
+    harness.fixture.store.close().await;
+    assert_eq!(harness.write(&content(7)).await, Err(WriteError::Unavailable(Unavailable::Database)));
 }
 
 // MOV-1

@@ -106,6 +106,52 @@ async fn retry_after_delays_lane_up_to_max() {
     }
 }
 
+// STP-17
+#[tokio::test]
+async fn pause_is_stored_even_if_its_shard_has_moved() {
+    let (mut sink, permits) = held_sink("429 No\r\nretry-after: 30").await;
+    let fixture = Fixture::new(&sink).await;
+    drop(fixture.start_publish(fixture.emit(1).await));
+    sink.next().await;
+    fixture.store.shards().release(fixture.lease).await.unwrap();
+    permits.add_permits(1);
+    fixture.publisher.drain().await;
+    let stored = fixture.store.destinations().backoffs().await.unwrap();
+    assert_eq!(Vec::from_iter(stored.iter().map(|backoff| backoff.ends_at)), [START + Duration::from_secs(30)]);
+}
+
+// TL-16
+#[tokio::test]
+async fn outcome_is_kept_until_the_store_returns_or_closes() {
+    for is_closed in [false, true] {
+        let (mut sink, permits) = held_sink("200 OK").await;
+        let fixture = Fixture::new(&sink).await;
+        let mut settlements = fixture.start_publish(fixture.emit(1).await);
+        sink.next().await;
+        fixture.store.inject_faults(CommitFault::BeforeCommit, 1_000);
+        let (before, _) = fixture.store.attempts_and_conflicts();
+        permits.add_permits(1);
+        while fixture.store.attempts_and_conflicts().0 < before + 20 {
+            let settled = tokio::time::timeout(Duration::from_millis(10), settlements.recv()).await;
+            assert!(settled.is_err(), "the outcome was given up");
+            // Skip the backoff, but only once the request can no longer time out.
+            if fixture.publisher.engine.outcomes.pending() > 0 {
+                tokio::time::pause();
+                tokio::time::advance(Duration::from_secs(1)).await;
+                tokio::time::resume();
+            }
+        }
+        if is_closed {
+            fixture.store.close().await;
+            assert_eq!(settlements.recv().await.unwrap().result, ClaimResult::Unrecorded);
+        } else {
+            fixture.store.inject_faults(CommitFault::BeforeCommit, 0);
+            let Settlement { id, result, .. } = settlements.recv().await.unwrap();
+            assert_eq!((after(result), fixture.state(id).await), (AfterAttempt::Published, MessageState::Published));
+        }
+    }
+}
+
 #[tokio::test]
 async fn missing_secret_blocks_delivery_until_added() {
     let mut sink = Sink::start(|_| SinkResponse::status(200)).await;

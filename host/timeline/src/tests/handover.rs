@@ -45,3 +45,16 @@ async fn inherited_attempts_hold_back_only_their_own_lanes() {
     }
     host.stop().await;
 }
+
+// STP-17
+#[tokio::test(flavor = "multi_thread")]
+async fn pause_of_a_destination_outlasts_the_session() {
+    let mut harness = Harness::new().await;
+    harness.add_destination("busy", "busy", |destination| destination.limits = LaneLimits::exact(1, 1 << 20));
+    let host = harness.start().await;
+    let id = harness.emit_one("busy", harness.now()).await;
+    harness.wait_for_state(id, MessageState::RetryWait).await;
+    harness.replace_session(&host, Repair::Restart).await;
+    host.wait_for_lanes("busy", |lane| lane.throttled_until.is_some()).await;
+    host.stop().await;
+}

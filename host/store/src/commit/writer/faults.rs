@@ -36,7 +36,7 @@ pub(crate) struct FaultInjector(Arc<FaultPlan>);
 
 #[derive(Default)]
 struct FaultPlan {
-    next: Mutex<Option<CommitFault>>,
+    next: Mutex<Vec<CommitFault>>,
     /// Held by a test to block WAL syncs.
     sync_lock: tokio::sync::Mutex<()>,
     fail_next_sync: AtomicBool,
@@ -49,7 +49,7 @@ impl FaultInjector {
     /// Counts an attempt and takes the fault planned for it.
     pub(crate) fn take_fault(&self) -> Option<CommitFault> {
         self.0.attempts.fetch_add(1, Ordering::Relaxed);
-        self.0.next.lock().take()
+        self.0.next.lock().pop()
     }
 
     /// Counts a transaction conflict.
@@ -71,7 +71,12 @@ impl FaultInjector {
 impl Store {
     /// Injects `fault` into the next transaction.
     pub fn inject_fault(&self, fault: CommitFault) {
-        *self.fault_plan().next.lock() = Some(fault);
+        self.inject_faults(fault, 1);
+    }
+
+    /// Injects `fault` into each of the next `count` transactions.
+    pub fn inject_faults(&self, fault: CommitFault, count: usize) {
+        *self.fault_plan().next.lock() = vec![fault; count];
     }
 
     /// Returns the number of transaction attempts and how many of them conflicted.

@@ -553,3 +553,21 @@ async fn former_owner_records_its_responses_until_they_are_recovered() {
     );
     fixture.assert_counters_match().await;
 }
+
+// TL-7, STP-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn unconfirmed_admission_is_found_after_the_next_owner_has_inherited_it() {
+    let fixture = start().await;
+    let run = Resident::waiting(&fixture, 2).await;
+    fixture.store.shards().release(run.lease).await.unwrap();
+    let next = acquire(&fixture, run.lease.shard.0).await;
+    let inherited = vec![(run.attempt(0), None), (run.attempt(1), None)];
+    fixture.store.messages().record_direct_outcomes(next, inherited, START).await.unwrap();
+    assert!(record(&fixture, run.lease, run.steps[1], 1, AfterAttempt::RetryAt(START)).await);
+    admit(&fixture, next, run.steps[1], 1).await;
+    for (lease, admitted) in [(run.lease, vec![run.steps[0]]), (next, vec![])] {
+        let attempts = vec![(run.attempt(0), lease), (run.attempt(1), lease)];
+        assert_eq!(fixture.store.journals().admitted_attempts(attempts).await.unwrap(), admitted);
+    }
+}

@@ -165,3 +165,23 @@ async fn runs_are_woken_on_the_clock_of_the_database() {
     assert!(fixture.store.journals().wake_runs(Timestamp::MAX).await.unwrap() > Some(Duration::ZERO));
     assert_eq!(fixture.state(later).await, WorkState::Waiting);
 }
+
+// SLP-2, TL-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn older_request_counts_as_sent_while_its_host_is_seen_alive() {
+    let (fixture, lease) = start_with_shard().await;
+    let id = timed_run(&fixture, TIMEOUT).await;
+    admit(&fixture, lease, steps(&fixture, id).await[0].message, 1).await;
+    fixture.advance(SECOND);
+    let fixture = fixture.into_reopened().await;
+    let [sender, joined] = [(); 2].map(|()| fixture.host_id());
+    // The first of these heartbeats could be the last one of a process that has crashed.
+    for (epochs, expected) in [(vec![lease.shard_epoch()], HELD), (vec![lease.shard_epoch()], START), (vec![], HELD)] {
+        let heartbeat = Heartbeat { epochs, ..crate::testing::heartbeat(sender, Presence::Leaving, fixture.now()) };
+        fixture.store.shards().heartbeat(heartbeat).await.unwrap();
+        fixture.store.list_host(joined, LEASE, fixture.now()).await.unwrap();
+        assert_eq!(fixture.store.journals().sent_at(id, &[0]).await.unwrap(), expected);
+        fixture.advance(SECOND);
+    }
+}
