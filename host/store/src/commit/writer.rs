@@ -17,9 +17,11 @@ mod queue;
 pub(crate) mod requests;
 mod task;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use forebay_core::lanes::ShardEpoch;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use forebay_sql::gauges::Level;
@@ -69,6 +71,8 @@ pub(crate) struct Writer {
     pub(crate) partitions: watch::Sender<Partitions>,
     pub(crate) tenants: watch::Sender<TenantDirectory>,
     pub(crate) host_share: parking_lot::Mutex<HostShare>,
+    /// [`Membership::confirmed_epochs`](crate::Membership::confirmed_epochs), as of the latest heartbeat.
+    pub(crate) peer_epochs: parking_lot::Mutex<BTreeSet<ShardEpoch>>,
     intake_count: AtomicU64,
     pub(crate) health: Health,
     pub(crate) wal_alarm: wal_checkpoint::Alarm,
@@ -163,6 +167,7 @@ impl Writer {
             bytes_max,
             notifiers: Notifiers::new(deps.shards, Arc::clone(&deps.env.clock)),
             host_share: HostShare::ALL.into(),
+            peer_epochs: parking_lot::Mutex::default(),
             intake_count: AtomicU64::default(),
             health: Health::new(deps.env.clone()),
             partitions: watch::Sender::default(),

@@ -329,6 +329,7 @@ impl Shards<'_> {
             }
         };
         beat.into_iter().for_each(|beat| self.store.rewinds().record_beat(beat));
+        self.store.writer.peer_epochs.lock().clone_from(&membership.confirmed_epochs);
         let live = &membership.live;
         if let Some(own) = own
             && live.contains(&own)

@@ -193,7 +193,7 @@ impl DirectAttempt {
     }
 }
 
-fn decode_epoch(row: &Row) -> Result<Option<ShardEpoch>, SqlError> {
+pub(super) fn decode_epoch(row: &Row) -> Result<Option<ShardEpoch>, SqlError> {
     let Some(shard) = row.get("shard")? else { return Ok(None) };
     Ok(Some(ShardEpoch { shard, epoch: row.get("admitted_epoch")? }))
 }

@@ -26,6 +26,7 @@ use forebay_core::model::time::{Due, Timestamp};
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query};
 
 use super::FlowQuery;
+use super::direct::decode_epoch;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
@@ -47,10 +48,12 @@ pub(crate) const ENTRIES: &str = "
     FROM step LEFT JOIN signal_event ON signal_event.event_id = step.signal_id
     WHERE work_item_id = :id AND number >= :start AND number < :end {union_all}";
 
-/// Selects the start of each request's attempt, if one is in flight.
+/// Selects the start and the epoch of each request's attempt, if one is in flight.
 const ATTEMPTS: &str = "
     SELECT CASE WHEN step.shard IS NOT NULL THEN step.sent_at
-        WHEN message.state = {message_publishing} THEN message.admitted_at END AS sent_at
+        WHEN message.state = {message_publishing} THEN message.admitted_at END AS sent_at,
+        coalesce(message.shard, step.shard) AS shard,
+        coalesce(message.admitted_epoch, step.admitted_epoch) AS admitted_epoch
     FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :id AND step.number = :number
     LEFT JOIN message ON message.id = step.message_id";
 
@@ -206,7 +209,7 @@ impl Journals<'_> {
 
     /// Returns the latest start of the attempts of a run's requests `numbers`, or [`HELD`] if any is not in flight.
     ///
-    /// An attempt that is older than this process has probably died with the previous one, and is not in flight.
+    /// An attempt that is older than this process has probably died with the previous one, unless a peer reports it.
     /// Just after the database has failed, any attempt may have ended without being recorded yet. Holding the timer is
     /// then safe, because the recorded times still decide whether it precedes the response.
     ///
@@ -215,15 +218,20 @@ impl Journals<'_> {
     /// A [read error](StoreError#reads).
     pub async fn sent_at(self, id: WorkItemId, numbers: &[u32]) -> Result<Timestamp, StoreError> {
         let lookups = Vec::from_iter(numbers.iter().map(|&number| query!(ATTEMPTS, id, number)));
-        let attempts: Vec<Option<Timestamp>> = self.store.query_all(lookups).await?;
+        let attempts: Vec<(Option<Timestamp>, Option<ShardEpoch>)> =
+            self.store.query(lookups).await?.all(|row| Ok((row.get("sent_at")?, decode_epoch(row)?)))?;
         if self.store.writer.health.is_recovering() {
             return Ok(HELD);
         }
         // After a step back, new attempts have earlier times than the host's start.
         let converted = self.store.env.guard.host_steps().convert(self.store.opened_at, self.store.env.now());
         let opened_at = self.store.opened_at.min(converted);
-        let in_flight = attempts.into_iter().map(|sent_at| sent_at.filter(|sent_at| *sent_at >= opened_at));
-        Ok(in_flight.map(|sent_at| sent_at.unwrap_or(HELD)).max().unwrap_or(HELD))
+        let peer_epochs = self.store.writer.peer_epochs.lock();
+        let starts = attempts.into_iter().map(|attempt| match attempt {
+            (Some(sent_at), Some(epoch)) if sent_at >= opened_at || peer_epochs.contains(&epoch) => sent_at,
+            _ => HELD,
+        });
+        Ok(starts.max().unwrap_or(HELD))
     }
 
     /// Returns `true` if a WorkItem is `waiting`, so that no outcome has been recorded since it last suspended.

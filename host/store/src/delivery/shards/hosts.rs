@@ -36,6 +36,8 @@ pub struct Membership {
     pub live: Vec<HostId>,
     /// The live epochs of the other hosts, including those that may only have been cut off together with this one.
     pub epochs: BTreeSet<ShardEpoch>,
+    /// Those of them whose hosts have written a heartbeat since this one has started, or has returned from an outage.
+    pub confirmed_epochs: BTreeSet<ShardEpoch>,
     /// Time until the first of the other hosts' heartbeats expires.
     pub next_expiry: Option<Duration>,
     /// Whether a step of the database's clock is pending.
@@ -241,7 +243,11 @@ async fn list(
         }
         let is_dead = vouched_until.is_some_and(|until| host.live_until <= until);
         if !is_dead && host.live_epochs.is_some() {
-            membership.epochs.extend(host.epochs()?);
+            let listed = host.epochs()?;
+            if host.live_until > own.steady_since + lease {
+                membership.confirmed_epochs.extend(&listed);
+            }
+            membership.epochs.extend(listed);
         } else if host.live_until + lease * PRUNE_AFTER_PERIODS < now {
             tx.connection.buffer(query!(DELETE, id = host.id).upkeep());
         }
