@@ -387,11 +387,11 @@ impl RunningApp {
     /// Fails if `timeout` passes first. The error names the step that had not finished.
     pub async fn shutdown(mut self, timeout: Duration) -> Result<(), ShutdownError> {
         let credentials = self.started_credentials();
-        credentials.iter().for_each(|credentials| credentials.stop_refreshing());
         let step = watch::Sender::new("starting shutdown");
         let result = tokio::time::timeout(timeout, self.stop_in_order(timeout, &step)).await;
         // Unlike any other work, a token request cannot be reclaimed: its answer may hold the only refresh token.
         if let Some(credentials) = credentials {
+            credentials.stop_refreshing();
             credentials.finish_requests().await;
         }
         let last_step = *step.borrow();
@@ -439,6 +439,9 @@ impl RunningApp {
         }
         // The only host has kept them for the flows that had yet to answer their webhooks.
         drop(shards);
+        if let Some(credentials) = self.started_credentials() {
+            credentials.stop_refreshing();
+        }
         if let Some(retention) = self.started.retention.take() {
             step.send_replace("stopping retention");
             retention.shutdown().await;

@@ -72,6 +72,11 @@ impl HealthChecks<'_> {
         Ok(replication::check(&mut self.store.read_connection().await?.connection()).await?)
     }
 
+    /// Returns `true` if any operation of this host has found the database unavailable within the last `period`.
+    pub fn has_failed_within(self, period: Duration) -> bool {
+        self.store.writer.health.has_failed_within(period)
+    }
+
     /// Reports each kind of operation that keeps failing, which [`crate::Store::probe`] may not reveal (RDY-7).
     pub fn failing_operations(self) -> Vec<Finding> {
         self.store.writer.health.failing()
@@ -104,8 +109,8 @@ fn critical(detail: String) -> Finding {
 pub(crate) struct Health {
     env: Env,
     failures: Mutex<BTreeMap<&'static str, Failures>>,
-    /// The monotonic time at which the [`RECOVERY`] from the latest failure ends.
-    recovered_at: Mutex<Duration>,
+    /// The monotonic time at which the database was last unavailable.
+    failed_at: Mutex<Option<Duration>>,
 }
 
 /// Consecutive failures of one operation. Times are monotonic.
@@ -119,7 +124,7 @@ struct Failures {
 
 impl Health {
     pub(crate) fn new(env: Env) -> Self {
-        Self { env, failures: Mutex::default(), recovered_at: Mutex::default() }
+        Self { env, failures: Mutex::default(), failed_at: Mutex::default() }
     }
 
     /// Records the result of a call. Logs only the start and the end of a series of failures.
@@ -140,7 +145,7 @@ impl Health {
         counter!(ERRORS, "operation" => operation).increment(1);
         let now = self.env.clock.monotonic();
         if matches!(error, StoreError::Unavailable(_) | StoreError::Unknown(_)) {
-            *self.recovered_at.lock() = now + RECOVERY;
+            *self.failed_at.lock() = Some(now);
         }
         let mut failures = self.failures.lock();
         failures.retain(|_, entry| now < entry.last_at + FORGET_AFTER);
@@ -155,7 +160,11 @@ impl Health {
 
     /// Returns `true` if the database has failed within the last [`RECOVERY`].
     pub(crate) fn is_recovering(&self) -> bool {
-        self.env.clock.monotonic() < *self.recovered_at.lock()
+        self.has_failed_within(RECOVERY)
+    }
+
+    fn has_failed_within(&self, period: Duration) -> bool {
+        self.failed_at.lock().is_some_and(|at| self.env.clock.monotonic() < at + period)
     }
 
     /// Describes each operation that keeps failing.

@@ -406,7 +406,7 @@ impl Credentials {
         self.drain().await;
     }
 
-    /// Starts no further refresh. A shutdown does this first, so that those in flight have all of its time.
+    /// Starts no further refresh. A shutdown does this with its shards, so that those in flight have most of its time.
     pub fn stop_refreshing(&self) {
         self.stopped.cancel();
     }
@@ -444,6 +444,10 @@ impl Credentials {
         let tenants = self.resources.tenants();
         let is_disabled = entry.resource.key.tenant.as_ref().is_some_and(|name| tenants.is_disabled(name));
         if !is_allowed || is_disabled || tenants.is_on_hold() {
+            return;
+        }
+        // The mark also ages while only writes fail. Its holder then needs time to renew it, or to save its tokens.
+        if session.phase == Phase::Refreshing && self.resources.store.health().has_failed_within(MARK_AGE_MAX) {
             return;
         }
         // The flag is set last, because only the task below clears it.
