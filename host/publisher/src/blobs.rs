@@ -22,6 +22,7 @@ mod writer;
 use std::fmt::{self, Display};
 use std::ops::Range;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -231,9 +232,16 @@ impl Blobs {
     ) -> Result<FairPermit, Unavailable> {
         let bytes = size.unwrap_or(u64::MAX).min(self.part_bytes() as u64) + FILE_PART_BYTES as u64;
         let _operation = self.load.begin_operation();
-        let permit = timeout_at(env::deadline(OPERATION_TIMEOUT), buffers.acquire(Some(tenant), bytes)).await;
-        permit
-            .map_err(|_| self.fail(Unavailable::Busy, format_args!("tenant `{tenant}` timed out waiting for a buffer")))
+        let mut acquire = pin!(buffers.acquire(Some(tenant), bytes));
+        loop {
+            if let Ok(permit) = timeout_at(env::deadline(OPERATION_TIMEOUT), &mut acquire).await {
+                return Ok(permit);
+            }
+            // Writers keep their buffers while they wait for the database, which must not cost another its response.
+            if !self.store.health().has_failed_within(OPERATION_TIMEOUT) {
+                return Err(self.fail(Unavailable::Busy, format!("tenant `{tenant}` timed out waiting for a buffer")));
+            }
+        }
     }
 
     /// Runs an operation on a blob's object with a timeout, and reports its failure.

@@ -4,21 +4,16 @@
 //! - A secret of the host's is durable before it is sent, and is the same in every attempt.
 //! - A secret of the provider's is durable before the response is recorded, and is not part of that.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::step::{ROUTE_SECRET_PLACEHOLDER, Registration, StepError, StepErrorKind, StepResponse};
 use forebay_core::pointer;
-use forebay_platform::env;
 use forebay_store::Payload;
 use forebay_tenants::{Access, CredentialId, TenantError, Tenants};
 
 use super::attempt_result::AttemptReport;
+use super::store_retry::StoreRetry;
 
-/// A provider shows its secret only once, so saving it is tried for longer than an outage of an hour.
-const SAVE_ATTEMPTS_MAX: u32 = 4_000;
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// What the flow sees in place of the provider's secret.
 const MASK: &str = "********";
 
@@ -89,13 +84,16 @@ impl Registrar<'_> {
             let known = self.tenants.secret(self.tenant, &self.registration.secret);
             return known.map(drop).map_err(|_| Problem::Missing(pointer.to_owned()));
         }
-        let mut attempts = 1;
+        // A provider shows its secret only once.
+        let mut retry = StoreRetry::until_closed(self.tenants.store());
         loop {
-            match self.tenants.add_secret(self.tenant, &self.registration.secret, &secret).await {
-                Err(TenantError::Store(_)) if attempts < SAVE_ATTEMPTS_MAX => env::sleep(SAVE_INTERVAL).await,
+            let error = match self.tenants.add_secret(self.tenant, &self.registration.secret, &secret).await {
+                Err(TenantError::Store(error)) => error,
                 result => return Ok(result?),
+            };
+            if !retry.wait(&error).await {
+                return Err(TenantError::Store(error).into());
             }
-            attempts += 1;
         }
     }
 }

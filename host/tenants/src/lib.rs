@@ -113,6 +113,11 @@ impl Tenants {
         &self.resources
     }
 
+    /// Returns the store that holds the resources.
+    pub fn store(&self) -> &Store {
+        &self.resources.store
+    }
+
     /// Returns the stored credentials.
     pub fn credentials(&self) -> &Arc<Credentials> {
         &self.credentials

@@ -33,6 +33,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout_at;
 
 use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, Unavailable, object_path};
+use crate::store_retry::StoreRetry;
 
 /// The least that a blob of unknown size reserves beyond what it needs. A larger one asks for a quarter of its size.
 const SPARE_BYTES_MIN: u64 = 4 << 20;
@@ -44,9 +45,6 @@ const CONFIRM_BYTES: u64 = 1 << 20;
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 /// A file is synced after this many bytes, so that no single sync holds up the database's commits for long.
 const SYNC_BYTES: u64 = 16 << 20;
-/// How often a write to the database is tried. Giving up wastes the transfer.
-const DATABASE_ATTEMPTS_MAX: u32 = 5;
-const DATABASE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A response body that is to be stored.
 #[derive(Debug, Clone, Copy)]
@@ -296,18 +294,21 @@ impl Writer<'_> {
         counter!(BYTES, "direction" => "written").increment(bytes);
     }
 
-    /// Makes an idempotent write to the database, with a few retries.
+    /// Makes an idempotent write to the database, however long that is away (TL-16). The attempt's timer is paused.
     async fn record<T, F>(&self, write: impl Fn() -> F) -> Result<T, Unavailable>
     where
         F: Future<Output = Result<T, StoreError>>,
     {
-        for _ in 1..DATABASE_ATTEMPTS_MAX {
-            if let Ok(output) = write().await {
-                return Ok(output);
+        let mut retry = StoreRetry::until_closed(&self.blobs.store);
+        loop {
+            let error = match write().await {
+                Ok(output) => return Ok(output),
+                Err(error) => error,
+            };
+            if !retry.wait(&error).await {
+                return Err(self.blobs.database_failed(&error));
             }
-            env::sleep(DATABASE_RETRY_DELAY).await;
         }
-        write().await.map_err(|error| self.blobs.database_failed(&error))
     }
 
     /// Cleans up after a failure. The sweeps make up for whatever fails here.
