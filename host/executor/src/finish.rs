@@ -282,16 +282,29 @@ impl Recorder {
         result
     }
 
-    /// Sends a finish until it is applied or refused, the lease expires or [`ATTEMPTS_MAX`] is reached. Without a lease,
-    /// it is repeated only after an unconfirmed commit.
-    ///
-    /// Starts the request of each of the `permits` as soon as its admission is known to be durable.
+    /// Commits a finish, and leaves the `permits` to the publisher if it stays unknown whether they were used.
     async fn commit(
         &self,
         item: &ClaimedWorkItem,
         lease: Option<&LeaseGuard>,
-        mut finish: Finish,
+        finish: Finish,
         mut permits: Vec<StepPermit>,
+    ) -> RecordResult {
+        let result = self.send_finish(item, lease, finish, &mut permits).await;
+        StepPermit::send_once_confirmed(permits);
+        result
+    }
+
+    /// Sends a finish until it is applied or refused, the lease expires or [`ATTEMPTS_MAX`] is reached. Without a lease,
+    /// it is repeated only after an unconfirmed commit.
+    ///
+    /// Starts the request of each of the `permits` as soon as its admission is known to be durable.
+    async fn send_finish(
+        &self,
+        item: &ClaimedWorkItem,
+        lease: Option<&LeaseGuard>,
+        mut finish: Finish,
+        permits: &mut Vec<StepPermit>,
     ) -> RecordResult {
         let store = &self.deps.service.repository;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
@@ -301,7 +314,7 @@ impl Recorder {
             finish.admissions = permits.iter().map(StepPermit::admission).collect();
             let result = store.leases().finish(finish.clone()).await;
             maybe_committed |= matches!(result, Err(StoreError::Unknown(_)));
-            if let Some(admitted) = self.admitted(&result, maybe_committed, &permits).await {
+            if let Some(admitted) = self.admitted(&result, maybe_committed, permits).await {
                 permits.drain(..).for_each(|permit| permit.send_if_in(&admitted));
             }
             match result {

@@ -12,6 +12,7 @@ use forebay_store::{DirectAttempt, Payload, ShardLease};
 use super::batch::{Engine, RoutedClaims};
 use super::claim::{Claim, TimeUpperBound};
 use super::message::ClaimResult;
+use super::store_retry::StoreRetry;
 
 /// The claims that one shard has made for a run's new steps. Dropping them releases them.
 pub struct ClaimedSteps {
@@ -23,7 +24,7 @@ pub struct ClaimedSteps {
 
 /// The right to send one step as soon as its run has committed the [admission](Self::admission).
 ///
-/// Drop it only if the result of that commit stays unknown. The shard then recovers the step like any other attempt.
+/// If it is dropped, the shard recovers the step like any other attempt, which makes it uncertain.
 pub struct StepPermit {
     engine: Arc<Engine>,
     lease: ShardLease,
@@ -59,6 +60,31 @@ impl StepPermit {
     /// Returns the attempt that this permits, and the lease under which it does.
     pub fn attempt(&self) -> (DirectAttempt, ShardLease) {
         (self.claim.message.direct().expect("the claim is that of a step"), self.lease)
+    }
+
+    /// Sends those steps that an unconfirmed commit turns out to have admitted, and gives the other permits back.
+    ///
+    /// This waits for the database in the background, so that a step which was never sent is not left uncertain (TL-16).
+    pub fn send_once_confirmed(permits: Vec<Self>) {
+        let Some(first) = permits.first() else { return };
+        let store = first.engine.store.clone();
+        let runtime = first.engine.runtime.clone();
+        let attempts: Vec<_> = permits.iter().map(Self::attempt).collect();
+        env::spawn_on(&runtime, "unconfirmed steps", async move {
+            let mut retry = StoreRetry::until_closed(&store);
+            let admitted = loop {
+                let error = match store.journals().admitted_attempts(attempts.clone()).await {
+                    Ok(admitted) => break admitted,
+                    Err(error) => error,
+                };
+                if !retry.wait(&error).await {
+                    return tracing::warn!(%error, "the admission of steps could not be confirmed");
+                }
+            };
+            for permit in permits {
+                permit.send_if_in(&admitted);
+            }
+        });
     }
 
     /// Sends the step if it is among those that are durably `admitted`, and otherwise gives the permit back.

@@ -49,10 +49,18 @@ const MESSAGE: &str = "
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number
     {join} work_item {index:work_item_id} ON work_item.id = work_item_id";
 
+/// A message that was queued from the start can be `publishing` in the same epoch too, but its step names no epoch.
+const ADMITTED: &str = "
+    SELECT step.message_id AS id, coalesce(step.shard, message.shard) AS shard, step.admitted_epoch AS admitted_epoch
+    FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :run AND step.number = :number
+    LEFT JOIN message ON message.id = step.message_id AND message.state = {message_publishing}
+        AND message.admitted_epoch = step.admitted_epoch";
+
+/// The step keeps its `admitted_epoch` for [`ADMITTED`].
 const HAND_OVER: &str = "
     UPDATE step {index:PRIMARY}
     SET is_direct = 0, shard = NULL, expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL,
-        turn_age_ms = NULL, traceparent = NULL, sent_at = NULL, admitted_epoch = NULL
+        turn_age_ms = NULL, traceparent = NULL, sent_at = NULL
     FROM {batch} WHERE (work_item_id = :run AND number = :number) AND message_id = :id";
 
 row_struct! {
@@ -110,7 +118,8 @@ impl Journals<'_> {
             .await
     }
 
-    /// Returns those of `attempts` that are durably admitted under their leases, and have no outcome.
+    /// Returns those of `attempts` that are durably admitted under their leases and have no outcome, even if the next
+    /// owner has made them messages. Only the holder of their permits may ask.
     ///
     /// The caller sends requests because of the result, so what the read sees must be durable (see `read_witnessed`).
     ///
@@ -126,10 +135,15 @@ impl Journals<'_> {
             .read_witnessed("admitted_attempts", move |connection| {
                 let attempts = attempts.clone();
                 Box::pin(async move {
-                    let mut reads = ReadBatch::default();
-                    let handle = InFlight::read(&mut reads, attempts.iter().map(|(attempt, _)| *attempt));
-                    let mut in_flight = InFlight::receive(&reads.fetch(connection).await?, handle)?;
-                    let admitted = attempts.iter().filter(|(attempt, lease)| in_flight.take(attempt, lease));
+                    let mut lookups = Vec::new();
+                    for &(DirectAttempt { run, number, .. }, _) in &attempts {
+                        lookups.push(query!(ADMITTED, run, number));
+                    }
+                    let open: Vec<(MessageId, Option<ShardEpoch>)> =
+                        connection.query(lookups).await?.all(|row| Ok((row.get("id")?, decode_epoch(row)?)))?;
+                    let admitted = attempts
+                        .iter()
+                        .filter(|(attempt, lease)| open.contains(&(attempt.id, Some(lease.shard_epoch()))));
                     Ok(admitted.map(|(attempt, _)| attempt.id).collect())
                 })
             })

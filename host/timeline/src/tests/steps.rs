@@ -579,3 +579,19 @@ async fn inherited_direct_attempt_counts_against_its_lane_and_is_not_repeated() 
     wait_until(async || executor.admits(&[executor.harness.step("narrow")]).await).await;
     assert!(executor.stop().await.receiver.received.is_empty());
 }
+
+// TL-16, STP-10
+#[tokio::test(flavor = "multi_thread")]
+async fn step_of_an_unconfirmed_commit_is_sent_only_if_that_has_applied() {
+    let mut executor = Executor::start(Harness::new().await).await;
+    let run = executor.harness.run_of("acme").await;
+    let [applied, lost] = [(); 2].map(|()| executor.harness.step("ok"));
+    let permits =
+        vec![executor.permit(&run, &applied, None).await.unwrap(), executor.permit(&run, &lost, None).await.unwrap()];
+    executor.harness.suspend(&run, &applied, None, vec![permits[0].admission()]).await;
+    StepPermit::send_once_confirmed(permits);
+    assert_eq!(executor.harness.receiver.next().await, applied.id);
+    assert!(executor.answer().await.outcome.direct.is_some());
+    executor.wait_for_claims(0).await;
+    assert!(executor.stop().await.receiver.received.is_empty());
+}
