@@ -27,10 +27,11 @@ use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
 use forebay_core::model::step::StepCall;
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{
-    Admission, AdmissionRequest, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store, StoreError,
+    Admission, AdmissionRequest, Backoff, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store, StoreError,
 };
 use forebay_tenants::{Hold, HoldReason};
 use futures_util::future::{join, join_all};
@@ -43,6 +44,7 @@ use super::adapter::CAPABILITY_LOST;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
 use super::answer::{self, Recipient};
 use super::attempt_result::{AttemptReport, AttemptResult, RetryState};
+use super::backoffs::BackoffWriter;
 use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
 use super::outcomes::{FinishedAttempt, OutcomeRecorder};
@@ -56,6 +58,7 @@ pub(super) struct Engine {
     pub(super) store: Store,
     pub(super) env: Env,
     pub(super) aborts: Arc<Aborts>,
+    pub(super) backoffs: Arc<BackoffWriter>,
     pub(super) outcomes: OutcomeRecorder,
     /// Indexed by [`SizeClass`].
     pub(super) admission_queues: [AdmissionQueue; 2],
@@ -357,6 +360,9 @@ impl Engine {
         // The lane learns of the result from `claim_result`, and the store from `record`.
         let after = report.decide(RetryState { elapsed, ..retries }, &policy, finished_at);
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
+        if let Some(until) = backoff_until {
+            self.store_backoff(&claim.message, finished_at, until);
+        }
         let load = report.load(attempt, elapsed, timeout);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load, gone };
         let outcome = report.result.outcome();
@@ -442,6 +448,18 @@ impl Engine {
             return None;
         }
         Some(finished)
+    }
+
+    /// Stores the pause that the destination of `message` has asked for.
+    fn store_backoff(&self, message: &ClaimedMessage, now: Timestamp, until: Timestamp) {
+        if now < until {
+            self.backoffs.add(Backoff {
+                tenant: message.tenant.clone(),
+                destination: message.destination.clone(),
+                started_at: now,
+                ends_at: until.min(now + Backoff::REQUESTED_MAX),
+            });
+        }
     }
 
     /// Pauses the tenant's lanes to a destination that returned 410, until an operator resumes them.

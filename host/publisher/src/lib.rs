@@ -23,6 +23,7 @@ mod aborts;
 mod adapter;
 mod admission;
 mod answer;
+mod backoffs;
 mod batch;
 mod claim;
 mod direct;
@@ -64,6 +65,7 @@ use adapter::{Adapter, HttpDestination};
 pub use adapter::{CAPABILITY_LOST, check_secret};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
 pub use answer::{Answer, HOLD_MAX, Offer, ReusablePermit};
+use backoffs::BackoffWriter;
 use batch::Engine;
 use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
@@ -77,7 +79,7 @@ use forebay_platform::outbound::{self, ClientOptions, Dialer, Guard, PoolLimits}
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::Secrets;
 use forebay_platform::semaphore::FairSemaphore;
-use forebay_store::{ShardId, ShardLease, Store};
+use forebay_store::{Backoff, ShardId, ShardLease, Store};
 use forebay_tenants::{Access, Tenants};
 use http::HttpAdapter;
 pub use message::{ClaimKind, ClaimResult, ClaimedMessage};
@@ -212,6 +214,7 @@ impl Publisher {
             permit_pool: PermitPool::new(in_flight_limits, Arc::clone(&env.clock), gauge!(metrics::IN_FLIGHT)),
             engine: Arc::new(Engine {
                 aborts: Aborts::new(store.clone()),
+                backoffs: BackoffWriter::new(store.clone()),
                 outcomes: OutcomeRecorder::new(store.clone()),
                 store,
                 env,
@@ -385,10 +388,16 @@ impl Publisher {
         PublishLoad { channels, channels_max, outcomes_waiting }
     }
 
-    /// Waits until all claims have settled.
+    /// Stores a pause that a flow has asked for, in the background.
+    pub fn store_backoff(&self, backoff: Backoff) {
+        self.engine.backoffs.add(backoff);
+    }
+
+    /// Waits until all claims have settled, and all pauses are stored.
     pub async fn drain(&self) {
         self.unsettled.close();
         self.unsettled.wait().await;
+        self.engine.backoffs.drain().await;
     }
 }
 

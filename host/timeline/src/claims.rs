@@ -21,6 +21,7 @@ use forebay_core::lanes::{AttemptHealth, InheritedPermit, Load, Offer, Permit, T
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
+use forebay_store::Backoff;
 use forebay_tenants::Hold;
 
 use self::retries::RetryRanks;
@@ -34,8 +35,6 @@ use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, 
 
 /// Tenants' guarantees can overdraw a shard's claim limit. Its claims never exceed this multiple of the limit.
 pub(super) const OVERDRAFT_MAX: usize = 4;
-/// Cap on the backoff that a destination can request.
-const LANE_BACKOFF_MAX: Duration = Duration::from_secs(3_600);
 /// Backoff after `410 Gone`. Long enough for the shard to observe the paused gate.
 const GONE_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -500,7 +499,7 @@ fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now
             schedule.back_off(lane, now + GONE_BACKOFF, now);
         }
         if let Some(until) = backoff_until {
-            schedule.throttle(lane, until.min(now + LANE_BACKOFF_MAX), now);
+            schedule.back_off(lane, until.min(now + Backoff::REQUESTED_MAX), now);
         }
         if !matches!(after, AfterAttempt::RetryAt(_) | AfterAttempt::Dead) {
             // In a serial lane, the next message can be sent now.

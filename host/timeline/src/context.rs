@@ -15,7 +15,6 @@ use forebay_store::{ShardId, Store};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::backoffs::BackoffWriter;
 use super::capacity::ResourceFloors;
 use super::checkpoint::{CheckpointOptions, Checkpoints};
 use super::clock::{self, TimeSource};
@@ -72,7 +71,6 @@ pub(super) struct ShardContext {
     pub checkpoints: Arc<Checkpoints>,
     pub evidence: Arc<ServiceEvidence>,
     pub reports: Arc<LaneReports>,
-    pub backoffs: Arc<BackoffWriter>,
     pub placement: Placement,
     pub renewals: Arc<Renewals>,
     pub epochs: Arc<Epochs>,

@@ -27,7 +27,6 @@
 
 mod actor;
 mod actor_resources;
-mod backoffs;
 mod capacity;
 mod checkpoint;
 mod claims;
@@ -208,10 +207,7 @@ impl Timeline {
             let store = store.clone();
             env::spawn("peer poller", stop.clone().run_until_cancelled_owned(async move { store.poll_peers().await }));
         }
-        let backoffs = backoffs::BackoffWriter::new(store.clone());
-        env::spawn("backoff writer", stop.clone().run_until_cancelled_owned(Arc::clone(&backoffs).run()));
         let ctx = Arc::new(ShardContext {
-            backoffs,
             reports,
             time: context::time_source(&store, &stop),
             renewals: Arc::clone(&heartbeat.renewals),

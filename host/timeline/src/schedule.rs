@@ -161,7 +161,7 @@ impl Schedule {
         self.endpoints.update(endpoint, now, |endpoint| endpoint.back_off(until));
     }
 
-    /// Like [`Self::back_off`], for a pause that the destination has asked for. That applies to other shards too.
+    /// Like [`Self::back_off`], for a pause that a flow has asked for. That applies to other shards too.
     pub(super) fn throttle(&mut self, number: LaneNumber, until: Timestamp, now: Timestamp) {
         self.back_off(number, until, now);
         if now < until {
@@ -170,7 +170,7 @@ impl Schedule {
         }
     }
 
-    /// Returns the backoffs that destinations have asked for since the last call.
+    /// Returns the backoffs that flows have asked for since the last call.
     pub(super) fn take_new_backoffs(&mut self) -> Vec<Backoff> {
         std::mem::take(&mut self.new_backoffs)
     }

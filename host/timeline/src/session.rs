@@ -254,7 +254,7 @@ impl<'s> Session<'s> {
             (None, Ok(_) | Err(ClockUntrusted::Uncertain)) => NextAction::Wait(self.ctx.options.poll),
         };
         for backoff in self.queues.schedule.take_new_backoffs() {
-            self.ctx.backoffs.add(backoff);
+            self.ctx.publisher.store_backoff(backoff);
         }
         self.blocked = match time {
             Err(_) => Some(BlockReason::ClockUntrusted),

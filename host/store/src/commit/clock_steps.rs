@@ -131,12 +131,6 @@ impl Store {
         })
         .await
     }
-
-    /// Returns the trusted time if a step of the store's clock is pending.
-    pub fn time_during_clock_step(&self) -> Option<Timestamp> {
-        let step = self.env.guard.update(|steps| steps.proposal(self.env.clock.monotonic())).flatten()?;
-        Some(step.accepted_at)
-    }
 }
 
 /// Makes the host leave the acceptance of the steps of `clock` to the store that it is opening.

@@ -38,7 +38,7 @@ impl Partitions {
         self.spreads = Arc::new(spreads.filter(|(_, spread)| *spread != Spread::NONE).collect());
     }
 
-    pub(crate) fn spread_of(&self, destination: &DestinationName) -> Spread {
+    fn spread_of(&self, destination: &DestinationName) -> Spread {
         self.spreads.get(destination).copied().unwrap_or(Spread::NONE)
     }
 

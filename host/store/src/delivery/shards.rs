@@ -85,12 +85,6 @@ impl Shards<'_> {
         self.store.writer.partitions.send_modify(|partitions| partitions.set_spreads(spreads));
     }
 
-    /// Returns `true` if the messages of one tenant to `destination` can be in several shards.
-    pub fn is_spread(self, destination: &DestinationName) -> bool {
-        let spread = self.store.writer.partitions.borrow().spread_of(destination);
-        spread.partitions > 1 || (spread.keeps_steps_local && self.store.is_shared())
-    }
-
     /// Says whether `shard` is publishing from this host, so that the steps of its runs can go there.
     pub fn set_local(self, shard: ShardId, is_local: bool) {
         // The only host has every shard, even one that is recovering at the moment.

@@ -154,6 +154,9 @@ const INSERT_BACKOFF: &str = "
     ON CONFLICT (tenant, destination) DO UPDATE SET ends_at = greatest(lane_backoff.ends_at, excluded.ends_at)";
 
 impl Backoff {
+    /// Cap on the backoff that a destination can request.
+    pub const REQUESTED_MAX: Duration = Duration::from_secs(3_600);
+
     /// Hosts disagree about the time by less than this, and store a backoff sooner.
     const SKEW_MAX: Duration = Duration::from_secs(10);
 

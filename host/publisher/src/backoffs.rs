@@ -1,0 +1,77 @@
+//! Stores the pauses that destinations and flows ask for (STP-17).
+//!
+//! The shard that sees the response stops at once. The other shards, and its own next session, read the pause from the
+//! store together with the gates. The publisher writes it, because a response can arrive after its shard has moved.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_platform::env;
+use forebay_store::{Backoff, Store};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio_util::task::TaskTracker;
+
+use super::store_retry::StoreRetry;
+
+/// The least time between two writes of one host, each of which makes all hosts read the gates.
+const WRITE_PAUSE: Duration = Duration::from_millis(100);
+
+type LaneKey = (TenantName, DestinationName);
+
+/// The backoffs that this host has yet to store.
+pub(super) struct BackoffWriter {
+    store: Store,
+    runtime: Handle,
+    /// `None` while no task writes.
+    unstored: Mutex<Option<BTreeMap<LaneKey, Backoff>>>,
+    task: TaskTracker,
+}
+
+impl BackoffWriter {
+    pub(super) fn new(store: Store) -> Arc<Self> {
+        Arc::new(Self { store, runtime: Handle::current(), unstored: Mutex::default(), task: TaskTracker::new() })
+    }
+
+    /// Stores `backoff` in the background.
+    pub(super) fn add(self: &Arc<Self>, backoff: Backoff) {
+        let lane = (backoff.tenant.clone(), backoff.destination.clone());
+        let mut unstored = self.unstored.lock();
+        if unstored.is_none() {
+            env::spawn_on(&self.runtime, "backoff writer", self.task.track_future(Arc::clone(self).run()));
+        }
+        let lanes = unstored.get_or_insert_with(BTreeMap::new);
+        if lanes.get(&lane).is_none_or(|other| other.ends_at < backoff.ends_at) {
+            lanes.insert(lane, backoff);
+        }
+    }
+
+    /// Waits until all backoffs are stored, or never can be.
+    pub(super) async fn drain(&self) {
+        self.task.close();
+        self.task.wait().await;
+    }
+
+    /// Takes the unstored backoffs. If there are none, the caller must end, because the next one starts another task.
+    fn take(&self) -> Option<Vec<Backoff>> {
+        let mut unstored = self.unstored.lock();
+        let backoffs = unstored.take().filter(|lanes| !lanes.is_empty())?;
+        *unstored = Some(BTreeMap::new());
+        Some(backoffs.into_values().collect())
+    }
+
+    async fn run(self: Arc<Self>) {
+        while let Some(backoffs) = self.take() {
+            let mut retry = StoreRetry::until_closed(&self.store);
+            while let Err(error) = self.store.destinations().back_off(backoffs.clone()).await {
+                if !retry.wait(&error).await {
+                    tracing::warn!(%error, "failed to tell the other shards about a destination's backoff");
+                    break;
+                }
+            }
+            env::sleep(WRITE_PAUSE).await;
+        }
+    }
+}
