@@ -1,9 +1,16 @@
 //! Delays across the acceptance of a clock's step.
 
 use forebay_core::clock::ClockName;
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
+use forebay_core::model::record::{Record, RecordId, RecordKind};
+use forebay_core::model::retention::SIGNAL_LIFETIME;
+use forebay_core::model::step::Operation;
+use forebay_core::model::time::Due;
 use forebay_platform::env::ClockGuard;
 
+use super::execution::{address, run_with, send_signal};
+use super::flows::done_with;
 use super::publishing::{acquire, admit, outcome};
 use super::*;
 
@@ -70,6 +77,50 @@ async fn acceptance_moves_delays_and_no_named_time() {
         assert!(fixture.claim(1).await.is_empty());
         fixture.advance(DELAY);
         assert_eq!(fixture.claim(1).await.len(), 1);
+    }
+}
+
+// TL-15, TEN-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
+    for step_ms in [HOUR_MS, -HOUR_MS] {
+        let mut fixture = start().await;
+        restart(&mut fixture, 0).await;
+        let end = START + DELAY;
+        let id = RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: "s".to_owned() };
+        let record = Record { value: "1".into(), version: 0, updated_at: START, expire_at: Some(end) };
+        let changes = FlowChanges { state: Some((id, Some(record))), ..FlowChanges::default() };
+        fixture.deliver("state", Some("s")).await;
+        let item = fixture.claim(1).await.pop().unwrap();
+        fixture.finish(&item, done_with(Vec::new(), changes)).await;
+        let timeouts = [Some(Due::After(DELAY)), Some(Due::At(end)), None];
+        run_with(&fixture, timeouts.map(|timeout| Operation::Wait { address: address("a"), timeout })).await;
+        send_signal(&fixture, "b", "early").await;
+        let pause = Backoff { tenant: tenant(), destination: "sink".parse().unwrap(), started_at: START, ends_at: end };
+        fixture.store.destinations().back_off(vec![pause]).await.unwrap();
+        fixture.deliver("held", None).await;
+        fixture.store.tenants().directory().set_hold(true);
+        assert!(fixture.claim(1).await.is_empty());
+        fixture.store.tenants().directory().set_hold(false);
+
+        step_clock(&fixture, step_ms);
+        accept(&fixture).await;
+        let mut raw = RawConnection::open(&fixture).await;
+        for (select, expected) in [
+            ("SELECT expire_at FROM pack_record", fixture.now() + DELAY),
+            ("SELECT due_at FROM signal_wait WHERE number = 0", fixture.now() + DELAY),
+            ("SELECT due_at FROM signal_wait WHERE number = 1", end),
+            ("SELECT due_at FROM signal_wait WHERE number = 2", Timestamp::MAX),
+            ("SELECT expire_at FROM signal_event", fixture.now() + SIGNAL_LIFETIME),
+            ("SELECT ends_at FROM lane_backoff", fixture.now() + DELAY),
+        ] {
+            assert_eq!(raw.count(select).await, expected.as_millis(), "{select}");
+        }
+        raw.close().await;
+        let held = fixture.store.work().holds().await.unwrap().remove(0);
+        fixture.store.work().release_held(held).await.unwrap();
+        assert_eq!(fixture.claim(1).await.len(), 1, "the held run is lost");
     }
 }
 
