@@ -66,12 +66,14 @@ const MOVE_RECORDS: &str = "
 
 const SCOPES: &str = "SELECT DISTINCT pack, work_type, generation FROM work_item_counter WHERE state = :state";
 
+/// The key of a held run is no time: its release finds it by that exact value. A legacy worker names a mirror's time.
 const MOVE_RUNS: &str = "
     UPDATE work_item {index:work_item_claim}
     SET sort_key = sort_key + :step_ms,
         run_after = CASE WHEN state = {delayed} THEN run_after + :step_ms ELSE run_after END
     WHERE pack = :pack AND work_type = :work_type AND generation = :generation
-        AND state IN ({claimable}) AND state = :state";
+        AND state IN ({claimable}) AND state = :state AND sort_key < {held_from}
+        AND (mirror = 0 OR state <> {delayed})";
 
 const MOVE_WAKES: &str = "UPDATE work_item SET wake_at = wake_at + :step_ms WHERE wake_at IS NOT NULL";
 const MOVE_WIND_DOWNS: &str = "UPDATE wind_down SET due_at = due_at + :step_ms WHERE due_at > :now";
