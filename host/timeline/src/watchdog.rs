@@ -326,7 +326,7 @@ impl Check<'_> {
         let mut heads = HashSet::new();
         for (row, verdict) in rows.into_iter().zip(verdicts) {
             let is_overlong = row.entry.state == MessageState::Publishing
-                && row.admitted_at.is_some_and(|at| at + ATTEMPT_TIME_MAX < self.time.now);
+                && row.admitted_at.is_some_and(|at| self.store.age_of(at, self.time.now) > ATTEMPT_TIME_MAX);
             let head = match *verdict {
                 Verdict::Unknown => None,
                 Verdict::Claimed if is_overlong => None,

@@ -7,6 +7,8 @@
 //!   either moved, or computed from the new time.
 //! - A time that a sender has named is never moved.
 
+use std::time::Duration;
+
 use forebay_core::clock::{AcceptedStep, ClockName, StepHistory};
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::time::Timestamp;
@@ -132,6 +134,11 @@ impl Store {
             Box::pin(async { Ok(()) })
         })
         .await
+    }
+
+    /// Returns the time since a stored moment that no acceptance moves, such as the start of an attempt.
+    pub fn age_of(&self, past: Timestamp, now: Timestamp) -> Duration {
+        now.since(self.env.guard.update(|steps| steps.history().convert(past, now)).unwrap_or(past))
     }
 }
 

@@ -76,6 +76,7 @@ async fn acceptance_moves_delays_and_no_named_time() {
         assert!(fixture.store.messages().feed(ShardId(0), 4, false, 8).await.unwrap().has_gap);
         assert!(fixture.claim(1).await.is_empty());
         fixture.advance(DELAY);
+        assert_eq!(fixture.store.age_of(START, fixture.now()), DELAY);
         assert_eq!(fixture.claim(1).await.len(), 1);
     }
 }
