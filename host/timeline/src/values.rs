@@ -81,8 +81,7 @@ impl Entry {
             if name.ordering == OrderingDomain::Overflow { message.ordering_key.as_deref() } else { None };
         let is_untried = message.state == MessageState::Scheduled && message.generation == 1;
         let head_start = if is_untried && !name.ordering.is_ordered() { message.head_start } else { Duration::ZERO };
-        let is_ranked =
-            message.step.is_some_and(|step| !step.is_timer) && message.generation == 1 && !name.ordering.is_ordered();
+        let is_ranked = message.step.is_some_and(|step| !step.is_timer) && !name.ordering.is_ordered();
         let entry = Self {
             id: message.id,
             lane,

@@ -93,11 +93,10 @@ impl Queues {
 
     /// Moves retries that are due to their runs' ranks. Returns `true` if that may have changed a lane.
     pub(super) fn restore_ranks(&mut self, now: Interval) -> Result<bool, IndexError> {
-        let reached = now.certainly_reached();
-        if !self.claims.has_ranks_to_restore(reached) {
+        if !self.claims.has_ranks_to_restore(now.earliest) {
             return Ok(false);
         }
-        self.update(now.earliest, |batch, _, claims| claims.restore_ranks(batch, reached))?;
+        self.update(now.earliest, |batch, _, claims| claims.restore_ranks(batch, now.earliest))?;
         Ok(true)
     }
 

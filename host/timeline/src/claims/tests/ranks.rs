@@ -91,6 +91,15 @@ fn retry_regains_its_rank_once_it_is_due() {
     }
 }
 
+// STP-16, CRD-23
+#[test]
+fn retry_keeps_its_rank_in_a_new_generation() {
+    let mut harness = harness_with_limit(1);
+    let old = MessageEntry { step: Some(StepTag::default()), ..step(9, 60_000) };
+    harness.apply(&[scheduled(1), MessageEntry { state: MessageState::RetryWait, generation: 2, attempt: 1, ..old }]);
+    assert_eq!(harness.claim_numbers(), [9]);
+}
+
 // STP-16
 #[test]
 fn step_that_keeps_failing_loses_its_rank() {
