@@ -41,7 +41,16 @@ export function collectAlerts({ readiness, stats, failures, lanes, shards, packs
 const SEVERITY_ORDER = ["bad", "uncertain", "warn", "info"];
 
 /** Checks whose findings are shown even while the host is ready, because no other alert covers them. */
-const ALERTING_CHECKS = ["watchdog", "backpressure", "clock", "envelope", "retention", "stuck runs"];
+const ALERTING_CHECKS = [
+  "watchdog",
+  "backpressure",
+  "clock",
+  "envelope",
+  "retention",
+  "stuck runs",
+  "waiting lanes",
+  "waiting requests",
+];
 
 /** @param {Schema<"Readiness">} readiness */
 function readinessAlerts({ findings }) {

@@ -138,6 +138,7 @@ function settingSection(item) {
     ["Unknown outcomes", settings.uncertain],
     ["Ordering", settings.ordering],
     ["In flight per lane", `${settings.in_flight_messages ?? "Adaptive number of"} messages, ${settings.in_flight_mib} MiB`],
+    ["Initial adaptive limit", settings.in_flight_initial],
     ["Weight", settings.weight],
   ]);
   return section("Settings", list);
