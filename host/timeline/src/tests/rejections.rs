@@ -11,7 +11,7 @@ use super::*;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Starts an API that accepts only the key `good`.
-async fn api(rejection: SinkResponse) -> Sink {
+pub(super) async fn api(rejection: SinkResponse) -> Sink {
     Sink::start(move |request| match request.header("authorization") {
         Some("Bearer good") => SinkResponse::status(200),
         _ => rejection.clone(),
@@ -19,7 +19,7 @@ async fn api(rejection: SinkResponse) -> Sink {
     .await
 }
 
-fn add_api(harness: &mut Harness, name: &str, api: &Sink, adjust: impl FnOnce(&mut Destination)) {
+pub(super) fn add_api(harness: &mut Harness, name: &str, api: &Sink, adjust: impl FnOnce(&mut Destination)) {
     harness.add_destination(name, "", |destination| {
         destination.http_mut().unwrap().url = format!("http://{}/", api.address).parse().unwrap();
         destination.access.credential = Some("key".parse().unwrap());
@@ -30,7 +30,7 @@ fn add_api(harness: &mut Harness, name: &str, api: &Sink, adjust: impl FnOnce(&m
 }
 
 /// Returns another host's view of the tenants, in which the credential `key` is bad and `spare` is good.
-async fn other_host(harness: &Harness) -> Tenants {
+pub(super) async fn other_host(harness: &Harness) -> Tenants {
     let directory = harness.fixture.directory.path().join("secrets");
     std::fs::create_dir_all(&directory).unwrap();
     let tenants = forebay_tenants::testing::tenants(&harness.store, &directory, &harness.fixture.env).await;
@@ -39,7 +39,7 @@ async fn other_host(harness: &Harness) -> Tenants {
     tenants
 }
 
-async fn set_key(tenants: &Tenants, name: &str, token: &str) {
+pub(super) async fn set_key(tenants: &Tenants, name: &str, token: &str) {
     let id = CredentialId { tenant: Some(tenant()), name: name.parse().unwrap() };
     let spec = forebay_api::CredentialSpec::Bearer { token: token.to_owned() };
     tenants.credentials().submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();

@@ -11,11 +11,13 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::{StepCall, StepRequest, StepTag};
 use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_platform::outbound::testing::SinkResponse;
 use forebay_store::testing::{GENERATION, done, tenant};
 use forebay_store::{Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, ShardLease};
 use tokio::sync::mpsc;
 
 use super::failpoint::WritePhase;
+use super::rejections::{add_api, api, other_host, set_key};
 use super::*;
 use forebay_publisher::{Answer, StepPermit};
 
@@ -594,4 +596,25 @@ async fn step_of_an_unconfirmed_commit_is_sent_only_if_that_has_applied() {
     assert!(executor.answer().await.outcome.direct.is_some());
     executor.wait_for_claims(0).await;
     assert!(executor.stop().await.receiver.received.is_empty());
+}
+
+// CRD-23
+#[tokio::test(flavor = "multi_thread")]
+async fn new_key_makes_a_rejected_step_due() {
+    let mut harness = Harness::new().await;
+    let sink = api(SinkResponse::status(401)).await;
+    add_api(&mut harness, "api", &sink, |_| {});
+    let tenants = other_host(&harness).await;
+    let mut executor = Executor::start(harness).await;
+    let run = executor.harness.run_of("acme").await;
+    let (id, is_direct) = executor.advance(&run, "api", None).await;
+    assert!(is_direct);
+    let store = executor.harness.store.clone();
+    wait_until(async || store.messages().rejected(&[(ShardId(0), 0)], 1).await.unwrap().len() == 1).await;
+
+    set_key(&tenants, "key", "good").await;
+    let record = executor.offer().await.outcome.record.clone();
+    assert_eq!((record.id, record.generation, record.status), (id, 2, Some(200)));
+    executor.stop().await;
+    assert_eq!(sink.received.len(), 2);
 }
