@@ -346,3 +346,15 @@ async fn last_tick_is_recorded() {
         assert_eq!(fixture.store.schedules().list(vec![id.clone()]).await.unwrap()[&id].last, tick);
     }
 }
+
+// LAN-9
+#[apply(all_engines)]
+#[tokio::test]
+async fn feed_says_which_steps_are_reads() {
+    let fixture = start_with(|options| options.shards = Some(1)).await;
+    let read = StepRequest { method: http::Method::GET, body: Default::default(), ..request() };
+    super::execution::run_with(&fixture, [read.into(), request().into()]).await;
+    fixture.store.sequence_all().await;
+    let page = fixture.store.messages().feed(ShardId(0), 0, false, 8).await.unwrap();
+    assert_eq!(Vec::from_iter(page.entries.iter().map(|entry| entry.is_read)), [true, false]);
+}

@@ -219,3 +219,30 @@ fn idle_tenants_give_up_their_streams_and_can_send_again() {
         assert!(harness.limiter.stream_count() <= 130);
     }
 }
+
+// LAN-9
+#[test]
+fn only_rows_that_are_reads_use_the_limit_that_reads_have_earned() {
+    let earlier = NOW - TTL;
+    let answered = ClaimResult::Outcome {
+        after: AfterAttempt::Published,
+        backoff_until: None,
+        health: AttemptHealth::Healthy,
+        load: Load::Answered { elapsed: TTL, timeout: 100 * TTL },
+        gone: false,
+    };
+    for (is_read, expected) in [(true, 100), (false, 64)] {
+        let limits = LaneLimits { messages: 64, adaptive_max: Some(100), bytes: 1 << 20 };
+        let mut harness = Harness::with_destinations([Destination { limits, ..destination("sink") }], 1_000);
+        harness.apply(&Vec::from_iter((1..=200_u8).map(|number| MessageEntry {
+            is_read: is_read || number <= 64,
+            eligible_at: earlier,
+            ..row(number, number.into(), 1, MessageState::Scheduled)
+        })));
+        assert_eq!((0..100).flat_map(|_| harness.claim_at(earlier)).count(), 64);
+        for number in 1..=64 {
+            harness.settle(number, 1, answered);
+        }
+        assert_eq!((0..100).flat_map(|_| harness.claim()).count(), expected);
+    }
+}
