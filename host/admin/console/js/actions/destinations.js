@@ -32,7 +32,7 @@ function settingFields(isOwned) {
     { name: "permanent_statuses", label: "Permanent statuses", type: "list", placeholder: "400, 422" },
     { name: "uncertain", label: "Unknown outcomes", options: choices("retry", "hold", "end") },
     { name: "in_flight_messages", label: "In flight per lane", type: "number" },
-    { name: "in_flight_initial", label: "Initial adaptive limit", type: "number" },
+    { name: "in_flight_initial", label: "Initial adaptive limit", type: "number", when },
     { name: "total_rate_limit", label: "Total rate limit", when },
     { name: "ordering", label: "Ordering", options: choices("none", "exact", "hashed"), when },
     { name: "allow_shared_credential", label: "Allow shared credential", options: choices(true, false), when },
