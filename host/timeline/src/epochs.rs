@@ -71,6 +71,15 @@ impl Epochs {
         own.keys().copied().collect()
     }
 
+    /// Keeps the remaining claims from starting their requests, whose admissions a rewind may have lost.
+    pub(super) fn end_all(&self) {
+        for epoch in std::mem::take(&mut *self.own.lock()).into_values() {
+            if let Some(deadline) = epoch.deadline.upgrade() {
+                *deadline.at.lock() = Duration::ZERO;
+            }
+        }
+    }
+
     /// Returns the live epochs of all hosts.
     pub(super) fn live(&self) -> BTreeSet<ShardEpoch> {
         let mut live = self.others.lock().clone();

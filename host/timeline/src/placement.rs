@@ -203,7 +203,7 @@ impl HostHeartbeat {
                 self.store.shards().heartbeat(heartbeat).await
             };
             if presence == Presence::Gone || (is_stopping && self.store.is_closed()) {
-                return;
+                return self.epochs.end_all();
             }
             let was_failing = std::mem::replace(&mut is_failing, result.is_err());
             let now = self.env.clock.monotonic();

@@ -253,7 +253,7 @@ fn reset_clears_all_shard_gauges() {
     let mut harness = harness_with_blocked_lanes();
     let output = render(|metrics| {
         metrics.set_applied_lag(42);
-        metrics.set_capacity(true, 3, 9 * SECOND);
+        metrics.set_capacity(true, 3, 0, 9 * SECOND);
         metrics.set_newest_checkpoint(Some((SECOND, 4_096)));
         harness.report(metrics, None, NOW);
         metrics.reset();
@@ -300,7 +300,7 @@ fn records_lateness_discovery_and_service_gap() {
 fn reports_lag_capacity_rebuilds_and_overruns() {
     let output = render(|metrics| {
         metrics.set_applied_lag(42);
-        metrics.set_capacity(true, 3, 9 * SECOND);
+        metrics.set_capacity(true, 3, 0, 9 * SECOND);
         metrics.record_index_failure(RebuildReason::Corrupt);
         metrics.record_rebuild(RebuildReason::Missing);
         metrics.record_rebuild(RebuildReason::Missing);
