@@ -22,6 +22,7 @@ mod limits;
 mod machine;
 mod monitor;
 mod network;
+mod outage;
 mod paths;
 mod probes;
 mod report;
@@ -29,6 +30,7 @@ mod scenario;
 mod script;
 mod search;
 mod trace;
+mod troubled_api;
 
 use std::cell::LazyCell;
 use std::time::Duration;

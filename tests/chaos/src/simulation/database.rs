@@ -47,6 +47,11 @@ const FAMILY: &str = "
         max(concat(failure_class, ': ', failure_message)) FILTER (WHERE state = 5)
     FROM work_item
     WHERE pack = 'chains' AND lower(hex(coalesce(substr(ancestry, 1, 16), chain_id, id))) = substr(?, -32)";
+/// The state 7 of a message is `dead`.
+const FAILURE: &str = "
+    SELECT concat(failure_class, ': ', failure_message) FROM work_item WHERE state = 5
+    UNION ALL
+    SELECT concat('attempt ', attempt, ': ', error) FROM message WHERE state = 7";
 
 /// The stored runs of a family.
 #[derive(Debug)]
@@ -118,6 +123,12 @@ impl Database {
     /// Returns the number of messages that were published before `time`.
     pub(super) fn published_before(&mut self, time: i64) -> Result<u32> {
         block_on(query_scalar(PUBLISHED_BEFORE).bind(time).fetch_one(self.connection()?))
+    }
+
+    /// Returns why a run or a message has failed for good, if any has.
+    pub(super) fn failure(&mut self) -> Result<Option<String>> {
+        let failures: Vec<String> = block_on(query_scalar(FAILURE).fetch_all(self.connection()?))?;
+        Ok(failures.into_iter().next())
     }
 
     pub(super) fn family(&mut self, first_run: &str) -> Result<FamilyRuns> {

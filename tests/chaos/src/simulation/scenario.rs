@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use super::faults::KINDS;
+use super::outage::{self, Outage};
 use crate::client::ADMIN_TOKEN;
 use crate::cluster::{RETRIES, SETTINGS};
 use crate::history::{FaultKind, Feature, Language};
@@ -46,6 +47,8 @@ pub(super) struct Scenario {
     pub(super) lasts_days: bool,
     /// Whether families of the pack `chains` run, and are deployed to, during the faults.
     pub(super) has_families: bool,
+    /// Takes the place of the faults, the clients and the settings.
+    pub(super) outage: Option<Outage>,
     pub(super) tenants: &'static [&'static str],
     clients: Vec<Feature>,
     pause_ms_max: u64,
@@ -142,6 +145,40 @@ impl Scenario {
             pause_ms_max: one_of(rng, &[400, 1_500, 1_500, 3_000]),
             settings,
             has_families: rng.random_ratio(2, 3),
+            outage: None,
+        }
+    }
+
+    /// Returns the scenario of an outage: the default limits, on a sound machine and network.
+    pub(super) fn of_outage(outage: Outage) -> Self {
+        Self {
+            limits: Limits {
+                requests: 256,
+                slots: 64,
+                reserves_bulk: true,
+                drain_budget: None,
+                in_flight: 512,
+                in_flight_per_lane: None,
+            },
+            timing: Timing {
+                commit_ms_max: 1,
+                sync_ms_max: 4,
+                guest_ms_max: 2,
+                handoff_ms_max: 0,
+                network_ms_max: 1,
+                reordering: 0.1,
+                preemption: 0.0,
+            },
+            cores: 2,
+            network_loss: 0.0,
+            rounds: Vec::new(),
+            lasts_days: false,
+            has_families: false,
+            outage: Some(outage),
+            tenants: &[],
+            clients: Vec::new(),
+            pause_ms_max: 0,
+            settings: Vec::new(),
         }
     }
 
@@ -166,6 +203,9 @@ impl Scenario {
 
     /// Returns the host's configuration file.
     pub(super) fn configuration(&self, receiver: SocketAddr, objects: &Path) -> String {
+        if self.outage.is_some() {
+            return outage::configuration(receiver, objects);
+        }
         let Limits { requests, slots, reserves_bulk, drain_budget, in_flight, in_flight_per_lane } = self.limits;
         let profile = if reserves_bulk { "reserved" } else { "default-heavy" };
         let mut lines = vec![
@@ -186,7 +226,7 @@ impl Scenario {
         lines.extend(self.settings.iter().cloned());
         let lane = in_flight_per_lane.map(|limit| format!("in_flight_messages = {limit}")).unwrap_or_default();
         for (name, ordering) in DESTINATIONS.into_iter().chain([(OPERATIONS, "none")]) {
-            // Attempts never time out, because the flow would then get an error (HTP-5) that `ledger` does not handle.
+            // Steps time out only in outages. These quick retries would use up the few sends of a write (HTP-5).
             let deadline_ms = if name == "api" { 300_000 } else { 2_000 };
             let extra = format!("ordering = '{ordering}'\ndeadline_ms = {deadline_ms}\n{lane}\n{RETRIES}");
             lines.push(destination(name, receiver, &extra));

@@ -22,6 +22,7 @@ use super::families::Operator;
 use super::host::Host;
 use super::machine::Machine;
 use super::monitor::Monitor;
+use super::outage::{OUTAGES, Outage};
 use super::report::{Report, TRACE_FILE};
 use super::scenario::{DESTINATIONS, PATIENT, Scenario};
 use super::trace::Trace;
@@ -63,20 +64,20 @@ pub(super) enum Mode {
 }
 
 /// Simulates `seed` with its files in `dir`, writes the report there, and ends the process.
-pub(super) fn run(seed: u64, mode: Mode, dir: &Path) -> ! {
+pub(super) fn run(seed: u64, outage: Option<Outage>, mode: Mode, dir: &Path) -> ! {
     libc::THREAD_SEED.store(seed, Ordering::Relaxed);
     let dir = dir.to_owned();
     // This thread already has the keys of its hash maps.
     let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-        runtime.block_on(simulate(seed, mode, &dir))
+        runtime.block_on(simulate(seed, outage, mode, &dir))
     });
     panic!("the simulation did not start: {:?}", thread.map(|thread| thread.join()))
 }
 
-async fn simulate(seed: u64, mode: Mode, dir: &Path) -> anyhow::Result<()> {
+async fn simulate(seed: u64, outage: Option<Outage>, mode: Mode, dir: &Path) -> anyhow::Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let scenario = Scenario::choose(&mut rng);
+    let scenario = outage.map_or_else(|| Scenario::choose(&mut rng), Scenario::of_outage);
     let trace = Trace::new((mode == Mode::Trace).then(|| File::create(dir.join(TRACE_FILE))).transpose()?);
     trace.record(Duration::ZERO, &format!("{scenario:?}"), "");
     let machine = Machine::install(&scenario, trace, &mut rng);
@@ -129,6 +130,10 @@ impl Simulation {
         if mode == Mode::Compile {
             return Ok(());
         }
+        if let Some(outage) = self.scenario.outage {
+            return Box::pin(self.suffer(outage, &mut rng)).await;
+        }
+        self.driver.count(OUTAGES, 0);
         let workload_rng = StdRng::from_rng(&mut rng);
         let workload = self.scenario.workload();
         let mut operator = Operator::new(self, &mut rng);

@@ -14,6 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
+use super::outage::Outage;
 use super::paths;
 use super::report::{Report, Summary, TRACE_FILE};
 use super::script::Mode;
@@ -23,6 +24,8 @@ use crate::within;
 const JOB_VARIABLE: &str = "SIMULATION_JOB";
 /// CPU time after which a seed counts as looping. Unlike real time, it does not depend on the machine's load.
 const CPU_SECONDS_MAX: u64 = 200;
+/// The same for an outage, with which the host may run for two simulated hours.
+const OUTAGE_CPU_SECONDS_MAX: u64 = 600;
 /// Real time after which a seed counts as blocked. A seed needs far less even with a tenth of a core.
 const TIMEOUT: Duration = Duration::from_secs(10 * CPU_SECONDS_MAX);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
@@ -30,6 +33,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Serialize, Deserialize)]
 struct Job {
     seed: u64,
+    outage: Option<Outage>,
     mode: Mode,
     dir: PathBuf,
 }
@@ -37,11 +41,12 @@ struct Job {
 /// If this process was started for a seed, simulates that and exits.
 pub(super) fn serve_job() {
     if let Ok(job) = std::env::var(JOB_VARIABLE) {
-        let Job { seed, mode, dir } = serde_json::from_str(&job).expect("the job is valid");
+        let Job { seed, outage, mode, dir } = serde_json::from_str(&job).expect("the job is valid");
+        let seconds = if outage.is_some() { OUTAGE_CPU_SECONDS_MAX } else { CPU_SECONDS_MAX };
         // The process ends with SIGXCPU, which its parent reports.
-        let limit = Rlimit { current: Some(CPU_SECONDS_MAX), maximum: getrlimit(Resource::Cpu).maximum };
+        let limit = Rlimit { current: Some(seconds), maximum: getrlimit(Resource::Cpu).maximum };
         setrlimit(Resource::Cpu, limit).expect("failed to limit the CPU time");
-        super::script::run(seed, mode, &dir);
+        super::script::run(seed, outage, mode, &dir);
     }
 }
 
@@ -86,6 +91,15 @@ pub(super) async fn inspect(seed: u64) -> anyhow::Result<Summary> {
     Ok(summary)
 }
 
+/// Simulates a given outage. Keeps its history and database if it fails.
+pub(super) async fn simulate_outage(outage: Outage) -> anyhow::Result<()> {
+    compile_packs().await?;
+    let dir = tempfile::tempdir_in(paths::output())?;
+    let job = Job { seed: 0, outage: Some(outage), mode: Mode::Simulate, dir: dir.path().canonicalize()? };
+    let result = run_job(&job).await.map(drop);
+    result.with_context(|| format!("{outage:?} has failed. Its history and database are in {}", dir.keep().display()))
+}
+
 async fn compile_packs() -> anyhow::Result<()> {
     paths::build_packs();
     std::fs::create_dir_all(paths::compiled_packs())?;
@@ -100,23 +114,23 @@ async fn simulate_in_temporary_directory(seed: u64, mode: Mode) -> anyhow::Resul
 }
 
 async fn simulate(seed: u64, mode: Mode, dir: &Path) -> anyhow::Result<Report> {
-    let job = serde_json::to_string(&Job { seed, mode, dir: dir.canonicalize()? })?;
+    let outage = Outage::of_seed(seed);
+    let result = run_job(&Job { seed, outage, mode, dir: dir.canonicalize()? }).await;
+    let during = outage.map(|outage| format!(" with {outage:?}")).unwrap_or_default();
+    result.with_context(|| format!("seed {seed} has failed{during}. Repeat it with `make simulate SEED={seed}`"))
+}
+
+async fn run_job(job: &Job) -> anyhow::Result<Report> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--exact", "simulation::seeds_break_no_rule", "--nocapture"]).env(JOB_VARIABLE, job);
+    command.args(["--exact", "simulation::seeds_break_no_rule", "--nocapture"]);
+    command.env(JOB_VARIABLE, serde_json::to_string(job)?);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let result = async {
-        let output = within(TIMEOUT, output).await??;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(
-            output.status.success(),
-            "{errors}violation: Malfunction (1), the process has crashed: {}",
-            output.status
-        );
-        let report = Report::read(dir)?;
-        if let Some(failure) = report.failure() {
-            bail!("the last events were:\n{failure}");
-        }
-        Ok(report)
-    };
-    result.await.with_context(|| format!("seed {seed} has failed. Repeat it with `make simulate SEED={seed}`"))
+    let output = within(TIMEOUT, output).await??;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{errors}violation: Malfunction (1), the process has crashed: {}", output.status);
+    let report = Report::read(&job.dir)?;
+    if let Some(failure) = report.failure() {
+        bail!("the last events were:\n{failure}");
+    }
+    Ok(report)
 }
