@@ -1,6 +1,6 @@
 //! The clients that the rules of progress are about, and their destinations.
 //!
-//! Canaries belong to a tenant and to destinations that no fault is aimed at. Their neighbours make long calls, or
+//! Canaries belong to a tenant and use APIs that no fault is aimed at. Their neighbours make long calls, or
 //! use an API that has outages. Each client has one operation under way at a time.
 
 use std::net::SocketAddr;
@@ -55,7 +55,7 @@ pub(crate) fn destinations(receiver: SocketAddr, shards: usize) -> String {
 }
 
 impl Stream<'_> {
-    /// Submits an operation with a target, and waits until it has ended.
+    /// Submits an operation, and waits until it has ended. A flow that has no target yet gets that of its feature.
     pub(crate) async fn watch(&mut self, mut operation: Operation, stop: &CancellationToken) -> anyhow::Result<()> {
         let stream = operation.id.stream.clone();
         let (destination, stages) = match operation.feature {
@@ -68,7 +68,7 @@ impl Stream<'_> {
             feature => bail!("{feature:?} has no target"),
         };
         let call_ms = if operation.feature == Feature::LongCall { self.choose_call_ms() } else { 0 };
-        operation.target = Some(Target { call_ms, ..Target::new(destination) });
+        operation.target.get_or_insert_with(|| Target { call_ms, ..Target::new(destination) });
         operation.stages = stages;
         operation.due = (operation.feature == Feature::SleepCanary).then(|| now() + SLEEP_MS);
         if operation.feature == Feature::OrderedCanary {

@@ -176,12 +176,13 @@ impl Violation {
             Self::Phantom => "ADM-5, CAN-1",
             Self::SilentStall => "RDY-7",
             Self::WrongReport => "REW-4",
-            Self::Malfunction | Self::Degraded | Self::TurnedAway => "RDY-5",
+            Self::Malfunction | Self::Degraded => "RDY-5",
+            Self::TurnedAway => "PRG-1, RDY-5",
             Self::OverLimit => "ADM-1, SCH-6, QCL-6, PRS-2, LAN-1, SHR-2",
             Self::NotDurable => "ADM-3, SCH-4, TL-6, STP-10",
-            Self::Stalled => "DRR-3",
-            Self::LateRetry | Self::FailedRun => "LAN-5, HTP-5",
-            Self::Repeated => "TL-7, STP-4",
+            Self::Stalled => "PRG-1, DRR-3",
+            Self::LateRetry | Self::FailedRun => "PRG-2, LAN-5, HTP-5, CRD-23, CRD-24",
+            Self::Repeated => "PRG-2, TL-7, TL-16, STP-4",
         }
     }
 }
@@ -428,7 +429,11 @@ impl Checker {
                 self.clock.lead_ms = fault.step_ms.max(0);
             }
             Entry::FaultStarted(_) | Entry::Read { .. } | Entry::TurnedAway(_) => {}
-            Entry::Watching(_) | Entry::RunsFailed(_) | Entry::OutageBegan(_) | Entry::OutageEnded(_) => {}
+            Entry::Watching(_)
+            | Entry::Waited {}
+            | Entry::RunsFailed(_)
+            | Entry::OutageBegan(_)
+            | Entry::OutageEnded(_) => {}
             Entry::FaultEnded { fault, evidence } => {
                 self.ready_since = None;
                 if Some(fault.kind) == self.clock.stepped_by {

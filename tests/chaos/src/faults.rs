@@ -20,11 +20,10 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::canaries::FRAGILE;
 use crate::client::{ADMIN_TOKEN, Client, api};
 use crate::cluster::{Database, Host, Process};
 use crate::driver::Driver;
-use crate::history::{Engine, Entry, Fault, FaultKind, Outage, OutageKind};
+use crate::history::{Engine, Entry, Fault, FaultKind};
 use crate::machine::Machine;
 use crate::receiver::Behaviour;
 use crate::run::Run;
@@ -165,9 +164,8 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::ClockStep => step_clock(&host.machine, fault.step_ms, duration).await,
         FaultKind::Rollout => roll_out(&run.driver).await,
         FaultKind::ReceiverOutage => {
-            let outage = Outage { kind: OutageKind::ServerError, destinations: vec![FRAGILE.to_owned()] };
             let failing = disturb_receiver(&run.driver, Behaviour::FAILING, duration);
-            Ok(run.driver.receiver.during_outage(outage, failing).await)
+            Ok(run.driver.receiver.during_outage(failing).await)
         }
         FaultKind::Partition => Ok(partition(&host.proxies.lock().await, duration).await),
         FaultKind::UnconfirmedCommit => Ok(drop_commit_response(&host.proxies.lock().await).await),

@@ -130,7 +130,9 @@ pub(crate) enum Entry {
     Probed {
         are_ready: bool,
     },
-    /// The receiver got the operational event that runs of a tenant have failed for good.
+    /// Time has passed. Without this, a wait would be judged only when it ends.
+    Waited {},
+    /// Work has failed for good, according to an operational event or to the database of a simulation.
     RunsFailed(String),
     OutageBegan(Outage),
     OutageEnded(Outage),
@@ -186,38 +188,36 @@ pub(crate) struct Terms {
     pub(crate) slowdown: i64,
 }
 
-/// An outage of the API behind some destinations, which have the default policies.
+/// An outage of the API behind a destination, which has the default policies.
 ///
-/// It concerns the operations whose [`Target`] is one of them, and excuses nothing else.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// It concerns the operations with that [`Target`], except canaries, whose tenant has an API of its own.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Outage {
-    pub(crate) kind: OutageKind,
-    pub(crate) destinations: Vec<String>,
+    pub(crate) trouble: Trouble,
+    pub(crate) destination: String,
 }
 
+/// What goes wrong during an outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum OutageKind {
-    /// No request is answered.
+pub(crate) enum Trouble {
+    /// Requests are never answered, not even after the outage.
     Hang,
-    /// Connections are refused. That is up to the network, since the receiver keeps listening.
-    Refused,
-    /// Every request gets `503`.
-    ServerError,
-    /// The connection is closed before the response is complete.
-    CutResponse,
-    /// Half of the requests get `503`.
+    /// Nothing listens, and the open connections are closed.
+    Refusal,
+    Status(u16),
+    /// Connections are closed without a response.
+    Reset,
+    /// A step gets `200` and a part of the body. The status alone would deliver a message, which gets a part of that.
+    Cut,
+    /// Two requests in three get `500`.
     Partial,
-    /// Each request hangs, is cut off or gets `503`.
+    /// Each request fails in one of the ways above, other than a refusal.
     Mixture,
-    /// Every request gets `401`.
-    BadCredential,
-}
-
-impl OutageKind {
-    pub(crate) fn can_hang(self) -> bool {
-        matches!(self, Self::Hang | Self::Mixture)
-    }
+    /// The API works, but the tenant has stored a wrong key.
+    BadKey,
+    /// The API works, but its token endpoint answers with `503`.
+    NoTokens,
 }
 
 /// What was observed since the cut of replication, and is missing from the standby's tables.
@@ -298,7 +298,7 @@ pub(crate) enum Feature {
     SleepCanary,
     /// A flow whose step takes up to minutes.
     LongCall,
-    /// A flow whose step must outlast each [`Outage`] of its API.
+    /// A message, or a flow with one step, that must outlast each [`Outage`] of its API.
     Patient,
 }
 

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -12,13 +13,12 @@ use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
 use serde_json::Value;
 
-use crate::canaries::TARGET_PREFIX;
+use crate::canaries::{FRAGILE, TARGET_PREFIX};
 use crate::faults::HOSTILE_PREFIX;
 use crate::history::{
-    Cause, Effect, Entry, FamilyRequest, HANG_MS, History, Outage, OutageKind, Receipt, Response, TIMED_OUT, now,
+    Cause, Effect, Entry, FamilyRequest, HANG_MS, History, Outage, Receipt, Response, TIMED_OUT, Trouble, now,
 };
 use crate::soak::{PROBE_PREFIX, provider};
 
@@ -32,9 +32,6 @@ const HANG_FAILURE_RATE: f64 = 0.4;
 const FLAKY_OUTAGE_MS: i64 = 5_000;
 const FLAKY_PERIOD_MS: i64 = 30_000;
 
-/// Time after which an API that hangs closes the connection. It exceeds the default deadline of an attempt.
-const OUTAGE_HANG: Duration = Duration::from_secs(60);
-
 /// The capacity of a receiver with an [`Overload`].
 const WORKERS: usize = 2;
 const SERVICE_TIME_MS: i64 = 200;
@@ -45,7 +42,7 @@ pub(crate) const OPERATIONS: &str = "operations";
 pub(crate) struct RecordingReceiver {
     server: Receiver,
     pub(crate) behaviour: Arc<Mutex<Behaviour>>,
-    outages: Arc<Mutex<Vec<Outage>>>,
+    has_outage: Arc<AtomicBool>,
     history: Arc<History>,
 }
 
@@ -94,17 +91,16 @@ impl RecordingReceiver {
         let current = Arc::clone(&behaviour);
         let rng = Mutex::new(rng);
         let workers = Mutex::new(Workers::default());
-        let outages = Arc::new(Mutex::new(Vec::<Outage>::new()));
-        let current_outages = Arc::clone(&outages);
+        let has_outage = Arc::new(AtomicBool::new(false));
+        let is_fragile_down = Arc::clone(&has_outage);
         let own_history = Arc::clone(&history);
         let server = Receiver::start(move |request| {
             if let Some(reply) = respond_to_other(&request, &history) {
                 return reply;
             }
             if let Some(name) = request.path.split('/').nth(1).filter(|name| name.starts_with(TARGET_PREFIX)) {
-                let outages = current_outages.lock();
-                let outage = outages.iter().find(|outage| outage.destinations.iter().any(|down| down == name));
-                let (entry, reply) = respond_as_target(&request, outage.map(|outage| outage.kind), &mut rng.lock())
+                let is_down = name == FRAGILE && is_fragile_down.load(Ordering::Relaxed);
+                let (entry, reply) = respond_as_target(&request, is_down, &mut rng.lock())
                     .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));
                 history.record(entry);
                 return reply;
@@ -123,15 +119,16 @@ impl RecordingReceiver {
             history.record(entry);
             if delay.is_zero() { reply } else { hold_back(reply, delay) }
         });
-        Ok(Self { server: server.await?, behaviour, outages, history: own_history })
+        Ok(Self { server: server.await?, behaviour, has_outage, history: own_history })
     }
 
-    /// Has an outage for as long as `period` takes, and records both of its ends.
-    pub(crate) async fn during_outage<T>(&self, outage: Outage, period: impl Future<Output = T>) -> T {
+    /// Answers [`FRAGILE`] with `503` for as long as `period` takes, and records both ends of that outage.
+    pub(crate) async fn during_outage<T>(&self, period: impl Future<Output = T>) -> T {
+        let outage = Outage { trouble: Trouble::Status(503), destination: FRAGILE.to_owned() };
         self.history.record(Entry::OutageBegan(outage.clone()));
-        self.outages.lock().push(outage.clone());
+        self.has_outage.store(true, Ordering::Relaxed);
         let output = period.await;
-        self.outages.lock().retain(|other| *other != outage);
+        self.has_outage.store(false, Ordering::Relaxed);
         self.history.record(Entry::OutageEnded(outage));
         output
     }
@@ -175,32 +172,18 @@ fn hold_back(reply: Reply, delay: Duration) -> Reply {
 }
 
 /// Accepts a request after the time that its path asks for, unless its destination has an outage.
-fn respond_as_target(
-    request: &ReceivedRequest,
-    outage: Option<OutageKind>,
-    rng: &mut StdRng,
-) -> anyhow::Result<(Entry, Reply)> {
-    use OutageKind::*;
+fn respond_as_target(request: &ReceivedRequest, is_down: bool, rng: &mut StdRng) -> anyhow::Result<(Entry, Reply)> {
     let effect: Effect = serde_json::from_slice(&request.body)?;
     let key_header = if effect.cause.is_step() { "idempotency-key" } else { "webhook-id" };
     let key = request.headers.get(key_header).context("no idempotency key")?.to_str()?.to_owned();
-    let failure = match outage {
-        Some(Partial) if rng.random_bool(0.5) => None,
-        Some(Mixture) => [Hang, CutResponse, ServerError].choose(rng).copied(),
-        other => other,
-    };
-    let (response, reply) = match failure {
-        Some(Hang) => (Response::Dropped, hold_back(Reply::Hangup, OUTAGE_HANG)),
-        Some(CutResponse | Refused) => (Response::Dropped, Reply::Hangup),
-        Some(ServerError | Partial | Mixture) => (Response::Refused, Reply::Status(StatusCode::SERVICE_UNAVAILABLE)),
-        Some(BadCredential) => (Response::Refused, Reply::Status(StatusCode::UNAUTHORIZED)),
-        None => {
-            let call_ms = request.path.split_once("/wait/").map_or("0", |(_, call_ms)| call_ms);
-            let answer = TIMED_OUT + 1 + u64::from(rng.random::<u32>());
-            let body = answer.to_string().into();
-            let reply = Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body };
-            (Response::Accepted(answer), hold_back(reply, Duration::from_millis(call_ms.parse()?)))
-        }
+    let (response, reply) = if is_down {
+        (Response::Refused, Reply::Status(StatusCode::SERVICE_UNAVAILABLE))
+    } else {
+        let call_ms = request.path.split_once("/wait/").map_or("0", |(_, call_ms)| call_ms);
+        let answer = TIMED_OUT + 1 + u64::from(rng.random::<u32>());
+        let body = answer.to_string().into();
+        let reply = Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body };
+        (Response::Accepted(answer), hold_back(reply, Duration::from_millis(call_ms.parse()?)))
     };
     Ok((Entry::Received(Receipt { effect, key, response }), reply))
 }

@@ -40,6 +40,7 @@ use forebay_platform::env;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use self::outage::Outage;
 use self::scenario::Scenario;
 use crate::check::KEPT_KEYS;
 use crate::history::{FaultKind, now};
@@ -94,6 +95,8 @@ async fn command() -> anyhow::Result<()> {
     let minutes: u64 = number("MINUTES")?.unwrap_or(1);
     let runs = number("RUNS")?.unwrap_or(1).try_into()?;
     let first = number("FIRST_SEED")?.unwrap_or_else(|| now().cast_unsigned());
+    // Only outages have canaries. Any other seed would miss a host that merely waits, or report its work as lost.
+    search::simulate_outage(Outage::BRIEF).await?;
     println!("Simulating the seeds from {first} on, for {minutes} min");
     // The time counts from the first seed, because building the packs before it can take minutes.
     let end = LazyCell::new(|| env::deadline(Duration::from_secs(60 * minutes)));

@@ -97,7 +97,7 @@ pub(crate) struct Stream<'a> {
     pub(crate) driver: &'a Driver,
     pub(crate) client: Client<'a>,
     language: Language,
-    tenant: &'static str,
+    pub(crate) tenant: &'static str,
     pause_ms_max: u64,
     timeout_ms: i64,
     pub(crate) call_ms_max: i64,

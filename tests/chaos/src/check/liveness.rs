@@ -1,9 +1,9 @@
 //! The two rules of progress, which apply from [`Entry::Watching`] on.
 //!
-//! - **Bystanders go on.** A canary never stands still for longer than the registered bounds, apart from the time that
-//!   a fault [excuses](super::excuses).
-//! - **Trouble ends when its cause does.** An outage of up to an hour fails no run, and the work that has waited for
-//!   its end is soon tried again. A request that was accepted is repeated only if a fault explains that.
+//! - **Bystanders go on (PRG-1).** A canary never stands still for longer than the registered bounds, apart from the
+//!   time that a fault [excuses](super::excuses).
+//! - **Trouble ends when its cause does (PRG-2).** An outage of up to an hour fails no run, and the work that has
+//!   waited for its end is soon tried again. A request that was accepted is repeated only if a fault explains it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,6 +12,7 @@ use super::excuses::{Excuses, Repeat};
 use super::{Checker, Violation};
 use crate::history::{
     Cause, Effect, Entry, FaultKind, Feature, HANG_MS, Operation, OperationId, Outage, Receipt, Response, Terms,
+    Trouble,
 };
 
 /// The registered bounds on discovery and on the service gap, together. See `docs/reference/envelope.md`.
@@ -22,7 +23,7 @@ const OUTAGE_MS_MAX: i64 = 3_600_000;
 const RETRY_MS_MIN: i64 = 10_000;
 /// The default deadline of an attempt.
 const ATTEMPT_MS: i64 = 15_000;
-/// The waits of a step's write after each attempt without a response (HTP-5). Jitter may add a quarter.
+/// The waits of a step's write after each attempt that hung or was cut off (HTP-5). Jitter may add a quarter.
 const UNANSWERED_WAITS_MS: [i64; 4] = [10_000, 120_000, 900_000, 3_600_000];
 
 #[derive(Default)]
@@ -47,14 +48,21 @@ struct Waiting {
 struct Downtime {
     start: i64,
     end: Option<i64>,
-    /// Time for which an attempt can still hang after the end.
-    hang_ms: i64,
+    trouble: Trouble,
 }
 
 impl Downtime {
     /// Returns the time at which all work for the destination must be due again.
     fn retried_by(&self) -> i64 {
-        self.end.map_or(i64::MAX, |end| end + self.hang_ms + RETRY_MS_MIN.max((end - self.start) / 10))
+        let Some(end) = self.end else { return i64::MAX };
+        let wait_ms = RETRY_MS_MIN.max((end - self.start) / 10);
+        match self.trouble {
+            // The host knows when a key is replaced (CRD-23).
+            Trouble::BadKey => end + RETRY_MS_MIN,
+            // An attempt or a probe may just have begun to hang.
+            Trouble::Hang | Trouble::Mixture => end + ATTEMPT_MS + wait_ms,
+            _ => end + wait_ms,
+        }
     }
 }
 
@@ -72,17 +80,11 @@ impl Liveness {
         self.waiting.insert(id.clone(), Waiting { feature: *feature, destination: target.destination.clone(), since });
     }
 
-    fn begin_outage(&mut self, outage: &Outage, at: i64) {
-        let hang_ms = if outage.kind.can_hang() { ATTEMPT_MS } else { 0 };
-        for destination in &outage.destinations {
-            // Work that has not been tried since the previous outage cannot tell the two apart.
-            let previous = self.outages.get(destination).filter(|previous| previous.retried_by() >= at - BOUND_MS);
-            let downtime = match previous {
-                Some(previous) => Downtime { start: previous.start, end: None, hang_ms: hang_ms.max(previous.hang_ms) },
-                None => Downtime { start: at, end: None, hang_ms },
-            };
-            self.outages.insert(destination.clone(), downtime);
-        }
+    fn begin_outage(&mut self, Outage { trouble, destination }: &Outage, at: i64) {
+        // Work that has not been tried since the previous outage cannot tell the two apart.
+        let previous = self.outages.get(destination).filter(|previous| previous.retried_by() >= at - BOUND_MS);
+        let start = previous.map_or(at, |previous| previous.start);
+        self.outages.insert(destination.clone(), Downtime { start, end: None, trouble: *trouble });
     }
 
     /// Expects nothing of an operation, or of those behind it in its stream, before `time`.
@@ -96,7 +98,8 @@ impl Liveness {
     fn measure(&mut self, id: &OperationId, at: i64) -> Option<(Violation, String)> {
         let terms = self.terms?;
         let Waiting { feature, destination, since } = self.waiting.get(id)?;
-        let since = self.outages.get(destination).map_or(*since, |outage| outage.retried_by().max(*since));
+        let outage = self.outages.get(destination).filter(|_| !feature.is_canary());
+        let since = outage.map_or(*since, |outage| outage.retried_by().max(*since));
         let previous = self.waiting.range(..id.clone()).next_back();
         if since >= at || (feature.is_ordered() && previous.is_some_and(|(other, _)| other.stream == id.stream)) {
             return None;
@@ -143,10 +146,8 @@ impl Checker {
                 self.check_open_waits(at);
                 self.liveness.begin_outage(outage, at);
             }
-            Entry::OutageEnded(outage) => {
-                for destination in &outage.destinations {
-                    self.liveness.outages.entry(destination.clone()).and_modify(|downtime| downtime.end = Some(at));
-                }
+            Entry::OutageEnded(Outage { destination, .. }) => {
+                self.liveness.outages.entry(destination.clone()).and_modify(|downtime| downtime.end = Some(at));
             }
             Entry::RunsFailed(description) => {
                 let mut outages = self.liveness.outages.values();
@@ -158,24 +159,24 @@ impl Checker {
                 self.report(Violation::TurnedAway, description.clone());
             }
             Entry::RolledBack(loss) => self.liveness.waiting.retain(|id, _| !loss.operations.contains(id)),
-            Entry::Settled { .. } | Entry::Finished {} => self.check_open_waits(at),
+            Entry::Waited {} | Entry::Settled { .. } | Entry::Finished {} => self.check_open_waits(at),
             _ => {}
         }
     }
 
-    /// Ends the wait for a request, and begins that for the operation's next one.
+    /// Ends the wait for a request once it is accepted, and begins that for the operation's next one.
     fn advance(&mut self, Receipt { effect, response, .. }: &Receipt, at: i64) {
         let Effect { id, cause, .. } = effect;
-        if !self.liveness.waiting.contains_key(id) {
-            return;
-        }
+        let Some(waiting) = self.liveness.waiting.get(id) else { return };
+        let trouble = self.liveness.outages.get(&waiting.destination).map(|outage| outage.trouble);
         self.check_wait(id, at);
-        let mut next = at;
-        if cause.is_step() && *response == Response::Dropped {
+        if response.is_accepted() {
+            self.liveness.postpone(id, at);
+        } else if cause.is_step() && *response == Response::Dropped && trouble != Some(Trouble::Reset) {
             let earlier = self.responses(id, *cause).iter().filter(|earlier| **earlier == Response::Dropped).count();
-            next += ATTEMPT_MS + UNANSWERED_WAITS_MS[earlier.min(UNANSWERED_WAITS_MS.len() - 1)] * 5 / 4;
+            let wait_ms = UNANSWERED_WAITS_MS[earlier.min(UNANSWERED_WAITS_MS.len() - 1)];
+            self.liveness.postpone(id, at + ATTEMPT_MS + wait_ms * 5 / 4);
         }
-        self.liveness.postpone(id, next);
         if *cause == Cause::Request && response.is_accepted() {
             self.liveness.waiting.remove(id);
         }
@@ -203,10 +204,7 @@ impl Checker {
         let target = self.progress.operations.get(&id).and_then(|operation| operation.target.as_ref());
         let call_ms = if cause.is_step() { target.map_or(HANG_MS, |target| target.call_ms) } else { 0 };
         let repeat = Repeat { accepted_at: attempts.latest, repeated_at: at, call_ms, is_ordinary: target.is_none() };
-        // An outage can cut off a response that the receiver has given.
-        let outage = target.and_then(|target| self.liveness.outages.get(&target.destination));
-        let was_down = outage.is_some_and(|outage| outage.end.is_none_or(|end| end >= repeat.accepted_at));
-        if !was_down && !self.liveness.excuses.explains(&repeat, terms) {
+        if !self.liveness.excuses.explains(&repeat, terms) {
             let kinds = self.liveness.excuses.kinds_during(repeat.accepted_at, at);
             let gap_ms = at - repeat.accepted_at;
             let description =

@@ -102,6 +102,10 @@ impl Monitor {
         while history.position() > state.position {
             let entry = history.since(state.position)[0].entry.clone();
             state.position += 1;
+            // These would displace the events that explain a long wait.
+            if matches!(entry, Entry::Waited {}) {
+                continue;
+            }
             let line = serde_json::to_string(&entry).expect("entries are serializable");
             self.machine.trace.record(self.machine.elapsed(), &line, "");
             if let Some(description) = self.premature(&entry, &mut state) {

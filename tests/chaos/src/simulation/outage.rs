@@ -3,15 +3,20 @@
 //! The other seeds have tiny limits, slow machines and quick retries, for which no time is promised. Here, the load is
 //! far below the certified one, so nothing excuses a failed run, a late retry or a bystander that waits. The host is
 //! never paused either. An hour is affordable because its schedule is, so that it is idle between the canaries.
+//!
+//! This module only records what happens. The checker of the history applies the rules of progress.
 
+use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use forebay_platform::env;
 use forebay_testkit::deployment::{TENANT, destination};
+use futures_util::future::try_join_all;
 use http::Method;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -20,17 +25,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::scenario::{DESTINATIONS, PATIENT};
+use super::database::Database;
+use super::scenario::DESTINATIONS;
 use super::script::Simulation;
-use super::troubled_api::{ADDRESS, Attempt, KEY, TOKEN_SECONDS, Trouble, TroubledApi};
+use super::troubled_api::{ADDRESS, KEY, TOKEN_SECONDS, TroubledApi};
+use crate::canaries::{self, CANARIES, CANARY_TENANT, FRAGILE};
 use crate::client::{ADMIN_TOKEN, Client, api};
 use crate::cluster::SETTINGS;
-use crate::history::{Feature, Language, Operation, Stage, now};
+use crate::history::{self, Entry, Feature, Language, Operation, Record, Response, Stage, Target, Terms, Trouble, now};
 use crate::receiver::Behaviour;
-use crate::within;
 use crate::workload::Stream;
 
-/// The tenant whose destinations are bound to the [`TroubledApi`].
+/// The tenant for which [`FRAGILE`] is bound to the [`TroubledApi`].
 const TROUBLED: &str = "troubled";
 /// The count of outages that have been judged.
 pub(super) const OUTAGES: &str = "outages under default settings";
@@ -39,19 +45,12 @@ pub(super) const OUTAGES: &str = "outages under default settings";
 const FIRST_SEED: u64 = 1_000;
 const SEEDS_PER_OUTAGE: u64 = 5;
 
-/// The default bounds on discovery and on the service gap, together.
-const SERVICE_MS: i64 = 3_500;
-/// The default `deadline_ms` of a destination.
-const DEADLINE_MS: i64 = 15_000;
-/// Work may wait for this long after any outage, and for a tenth of a longer one.
-const RETRY_MS: i64 = 10_000;
-/// The waits of a step's write after each attempt that has timed out or was cut off (HTP-5).
-const WRITE_WAITS_MS: [i64; 4] = [10_000, 120_000, 900_000, 3_600_000];
+const TERMS: Terms = Terms { hosts: 1, shutdown_timeout_ms: 25_000, slowdown: 1 };
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const CANARY_SLEEP_MS: i64 = 300;
-/// The pause between canaries doubles from the first of these to the second.
-const CANARY_PAUSE_MIN: Duration = Duration::from_secs(2);
-const CANARY_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// A bystander pauses for as long as it has been since the outage began or ended, within these limits.
+const PAUSE_MS_MIN: i64 = 2_000;
+const PAUSE_MS_MAX: i64 = 600_000;
+const SHOWN_ATTEMPTS_MAX: usize = 5;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Outage {
@@ -64,6 +63,9 @@ pub(super) struct Outage {
 }
 
 impl Outage {
+    /// Enough to show whether healthy work waits at all.
+    pub(super) const BRIEF: Self = Self { trouble: Trouble::Status(503), seconds: 5, runs: 1, messages: 1 };
+
     /// Returns the outage that a seed has instead of rounds of faults, if any.
     pub(super) fn of_seed(seed: u64) -> Option<Self> {
         use Trouble::*;
@@ -83,52 +85,110 @@ impl Outage {
             messages: rng.random_range(0..=work_max),
         })
     }
-
-    /// Returns the time by which a request must succeed, if the outage has ended at `end` after these `attempts`.
-    fn deadline(self, end: i64, attempts: &[Attempt]) -> i64 {
-        let wait_ms = RETRY_MS.max(self.seconds.cast_signed() * 1_000 / 10);
-        let mut due = match self.trouble {
-            Trouble::BadKey => end + RETRY_MS,
-            // An attempt or a probe may just have begun to hang.
-            Trouble::Hang | Trouble::Mixture => end + wait_ms.max(DEADLINE_MS + 1_000),
-            _ => end + wait_ms,
-        };
-        let writes = attempts.iter().filter(|attempt| attempt.is_unfinished_write);
-        for (write, wait_ms) in writes.zip(WRITE_WAITS_MS) {
-            due = due.max(write.at + DEADLINE_MS + wait_ms);
-        }
-        due + SERVICE_MS
-    }
 }
 
-/// Returns the host's configuration file, which changes no policy and no limit.
+/// Returns the host's configuration file, which changes no limit of the host and no policy of [`FRAGILE`].
 pub(super) fn configuration(receiver: SocketAddr, objects: &Path) -> String {
     let mut lines = vec![
         SETTINGS.to_owned(),
-        format!("tenants = ['{TENANT}', '{TROUBLED}']"),
+        format!("tenants = ['{TENANT}', '{CANARY_TENANT}', '{TROUBLED}']"),
         format!("admin.token = '{ADMIN_TOKEN}'"),
         format!("objects.location = {objects:?}"),
+        canaries::destinations(receiver, 1),
     ];
-    for (name, ordering) in DESTINATIONS.into_iter().chain([(PATIENT, "none")]) {
+    for (name, ordering) in DESTINATIONS {
         lines.push(destination(name, receiver, &format!("ordering = '{ordering}'")));
     }
     lines.join("\n")
+}
+
+/// Lists the last attempts of the work that an outage has met, with their times since its start.
+pub(super) fn describe(records: &[Record]) -> Vec<String> {
+    let Some(start) = records.iter().find(|record| matches!(record.entry, Entry::OutageBegan(_))) else {
+        return Vec::new();
+    };
+    let mut streams: BTreeMap<&str, Vec<(i64, Response)>> = BTreeMap::new();
+    for Record { at, entry } in records {
+        if let Entry::Received(receipt) = entry
+            && receipt.effect.id.stream.starts_with(TROUBLED)
+        {
+            streams.entry(receipt.effect.id.stream.as_str()).or_default().push((at - start.at, receipt.response));
+        }
+    }
+    let mut lines = vec![format!("{} ms after the start of the outage, its work has made:", now() - start.at)];
+    for (stream, attempts) in streams {
+        let last = &attempts[attempts.len().saturating_sub(SHOWN_ATTEMPTS_MAX)..];
+        lines.push(format!("    {stream}: {} attempts, ending with {last:?}", attempts.len()));
+    }
+    lines
 }
 
 impl Simulation {
     /// Goes through an outage and the recovery from it.
     pub(super) async fn suffer(&self, outage: Outage, rng: &mut StdRng) -> anyhow::Result<()> {
         let driver = &*self.driver;
-        let mut client = Stream::new(driver, Language::Rust, rng);
-        let mut canary = Stream::new(driver, Language::Rust, rng);
+        // It listens until the end, so that it sees a late repetition.
         let mut server = TroubledApi::start(&self.machine.network, Arc::clone(&driver.history), StdRng::from_rng(rng));
         *driver.receiver.behaviour.lock() = Behaviour { failure_rate: 0.0, ..Behaviour::NORMAL };
         self.prepare_tenants(outage.trouble).await?;
+        driver.history.record(Entry::Watching(TERMS));
+        tokio::select! {
+            biased;
+            result = Box::pin(self.run_clients(outage, &mut server, rng)) => result?,
+            result = self.inform_checker() => result?,
+        }
+        let resume = json!({"name": "ticks", "paused": false});
+        self.configure(Method::PATCH, &format!("packs/ledger/schedules/{TENANT}"), resume).await?;
+        driver.recover().await?;
+        driver.count(OUTAGES, 1);
+        Ok(())
+    }
+
+    /// Runs the bystanders until the troubled tenant has recovered.
+    async fn run_clients(&self, outage: Outage, server: &mut TroubledApi, rng: &mut StdRng) -> anyhow::Result<()> {
+        let stop = CancellationToken::new();
+        // A wait that has nothing to do with the outage is reported as that of a canary, before the outage begins.
+        let mut canary = self.client_of(CANARY_TENANT, rng);
+        for feature in CANARIES {
+            canary.watch(Operation::new(feature, &format!("first-{feature:?}"), 0), &stop).await?;
+        }
+
+        let changed_at = Cell::new(now());
+        let mut bystanders = Vec::new();
+        for feature in CANARIES.into_iter().chain([Feature::LongCall]) {
+            let client = self.client_of(if feature.is_canary() { CANARY_TENANT } else { TENANT }, rng);
+            bystanders.push(stand_by(client, Operation::new(feature, &format!("{feature:?}"), 0), &changed_at, &stop));
+        }
+        // This one shares the troubled tenant's destination, but not its API (LAN-2).
+        bystanders.push(stand_by(canary, fragile(Feature::DirectCanary, "neighbour"), &changed_at, &stop));
+        let client = self.client_of(TROUBLED, rng);
+        let troubled = async {
+            let _stop_bystanders = stop.drop_guard_ref();
+            self.fail_and_recover(outage, server, client, &changed_at).await
+        };
+        tokio::try_join!(troubled, try_join_all(bystanders)).map(drop)
+    }
+
+    fn client_of(&self, tenant: &'static str, rng: &mut StdRng) -> Stream<'_> {
+        let mut client = Stream::new(&self.driver, Language::Rust, rng);
+        client.tenant = tenant;
+        client
+    }
+
+    async fn fail_and_recover(
+        &self,
+        outage: Outage,
+        server: &mut TroubledApi,
+        mut client: Stream<'_>,
+        changed_at: &Cell<i64>,
+    ) -> anyhow::Result<()> {
+        let driver = &*self.driver;
         // The outage then meets an open connection and a token, and an error in the setup cannot be mistaken for it.
         start_run(&mut client, "before").await?;
         driver.wait_for_stream("before").await?;
 
-        let start = now();
+        let recorded = history::Outage { trouble: outage.trouble, destination: FRAGILE.to_owned() };
+        driver.history.record(Entry::OutageBegan(recorded.clone()));
         server.set_trouble(Some(outage.trouble));
         match outage.trouble {
             Trouble::BadKey => self.set_credential(json!({"type": "bearer", "token": "a-key-with-a-typo"})).await?,
@@ -136,39 +196,30 @@ impl Simulation {
             Trouble::NoTokens => env::sleep(Duration::from_secs(TOKEN_SECONDS)).await,
             _ => {}
         }
-        let during = async {
-            let end = env::deadline(Duration::from_secs(outage.seconds));
-            let streams = submit_work(&mut client, outage).await?;
-            while !env::has_passed(end) {
-                self.check_for_failures()?;
-                env::sleep(CHECK_INTERVAL).await;
-            }
-            anyhow::Ok(streams)
-        };
-        let streams = with_canaries(&mut canary, "during", during).await.with_context(|| server.describe(start))?;
-        let is_felt = streams.iter().all(|stream| driver.check(|checker| checker.backlog(stream)) > 0);
+        changed_at.set(now());
+        let period = env::sleep(Duration::from_secs(outage.seconds));
+        let (streams, ()) = tokio::join!(submit_work(&mut client, outage), period);
+        let streams = streams?;
+        let waiting = || streams.iter().filter(|stream| driver.check(|checker| checker.backlog(stream)) > 0).count();
+        let is_felt = waiting() == streams.len();
         ensure!(is_felt || matches!(outage.trouble, Trouble::Partial | Trouble::Mixture), "work evaded the outage");
 
         server.set_trouble(None);
         if outage.trouble == Trouble::BadKey {
             self.set_credential(json!({"type": "bearer", "token": KEY})).await?;
         }
-        let recovery = self.await_recovery(outage, &server, &streams);
-        with_canaries(&mut canary, "after", recovery).await.with_context(|| server.describe(start))?;
-        let resume = json!({"name": "ticks", "paused": false});
-        self.configure(Method::PATCH, &format!("packs/ledger/schedules/{TENANT}"), resume).await?;
-        driver.recover().await?;
-        for stream in &streams {
-            let accepted = server.attempts(stream).iter().filter(|attempt| attempt.trouble.is_none()).count();
-            ensure!(accepted == 1, "{stream} was repeated after its success. {}", server.describe(start));
+        driver.history.record(Entry::OutageEnded(recorded));
+        changed_at.set(now());
+        // The checker ends the simulation if this takes too long.
+        while waiting() > 0 {
+            env::sleep(CHECK_INTERVAL).await;
         }
-        driver.count(OUTAGES, 1);
         Ok(())
     }
 
     /// Pauses the schedules, and binds the troubled tenant to its API.
     async fn prepare_tenants(&self, trouble: Trouble) -> anyhow::Result<()> {
-        for tenant in [TENANT, TROUBLED] {
+        for tenant in [TENANT, CANARY_TENANT, TROUBLED] {
             let pause = json!({"name": "ticks", "paused": true});
             self.configure(Method::PATCH, &format!("packs/ledger/schedules/{tenant}"), pause).await?;
         }
@@ -179,11 +230,8 @@ impl Simulation {
             json!({"type": "bearer", "token": KEY})
         };
         self.set_credential(credential).await?;
-        for name in ["api", PATIENT] {
-            let binding = json!({"url": format!("http://{ADDRESS}/{name}"), "credential": "key"});
-            self.configure(Method::PUT, &format!("destinations/{name}/bindings/{TROUBLED}"), binding).await?;
-        }
-        Ok(())
+        let binding = json!({"url": format!("http://{ADDRESS}/{FRAGILE}"), "credential": "key"});
+        self.configure(Method::PUT, &format!("destinations/{FRAGILE}/bindings/{TROUBLED}"), binding).await
     }
 
     async fn set_credential(&self, credential: Value) -> anyhow::Result<()> {
@@ -195,27 +243,16 @@ impl Simulation {
         client.call(api(method, path, &body)?, &[200]).await.map(drop)
     }
 
-    /// Waits until the request of each stream has succeeded, and fails if one takes too long.
-    async fn await_recovery(&self, outage: Outage, server: &TroubledApi, streams: &[String]) -> anyhow::Result<()> {
-        let end = now();
-        let mut waiting = streams.to_vec();
-        while !waiting.is_empty() {
-            self.check_for_failures()?;
-            for stream in &waiting {
-                let allowed_ms = outage.deadline(end, &server.attempts(stream)) - end;
-                ensure!(now() - end <= allowed_ms, "{stream} still waits {allowed_ms} ms after the outage (LAN-5)");
-            }
+    /// Keeps recording what no request shows: that work has failed and why, and that time passes.
+    async fn inform_checker(&self) -> anyhow::Result<()> {
+        loop {
             env::sleep(CHECK_INTERVAL).await;
-            waiting.retain(|stream| server.attempts(stream).iter().all(|attempt| attempt.trouble.is_some()));
+            let failure = self.monitor.with_database(Database::failure)?;
+            self.driver.history.record(Entry::Waited {});
+            if let Some(failure) = failure {
+                self.driver.history.record(Entry::RunsFailed(failure));
+            }
         }
-        Ok(())
-    }
-
-    /// The history would show a failure only as work that never arrives, up to an hour later and without its reason.
-    fn check_for_failures(&self) -> anyhow::Result<()> {
-        let failure = self.monitor.with_database(|database| database.failure())?;
-        ensure!(failure.is_none(), "the outage has failed a run or a request (LAN-5, HTP-5): {failure:?}");
-        Ok(())
     }
 }
 
@@ -223,60 +260,42 @@ impl Simulation {
 async fn submit_work(client: &mut Stream<'_>, outage: Outage) -> anyhow::Result<Vec<String>> {
     let mut streams = Vec::new();
     for index in 0..outage.runs {
-        let stream = format!("run-{index}");
+        let stream = format!("{TROUBLED}-run-{index}");
         start_run(client, &stream).await?;
         streams.push(stream);
     }
     for index in 0..outage.messages {
-        let stream = format!("message-{index}");
-        client.send(TROUBLED, Operation::new(Feature::Flaky, &stream, 0), json!({"destination": PATIENT})).await?;
+        let stream = format!("{TROUBLED}-message-{index}");
+        client.send(TROUBLED, fragile(Feature::Patient, &stream), json!({"destination": FRAGILE})).await?;
         streams.push(stream);
     }
     Ok(streams)
 }
 
 async fn start_run(client: &mut Stream<'_>, stream: &str) -> anyhow::Result<()> {
-    let operation = Operation { stages: vec![Stage::Single], ..Operation::new(Feature::Flow, stream, 0) };
-    let id = operation.id.clone();
-    let receipt = client.submit_webhook(&format!("/in/{TROUBLED}/ledger"), operation, 202).await?;
-    client.driver.acknowledge(id, receipt["events"][0].as_str().with_context(|| format!("no event in {receipt}"))?);
-    Ok(())
+    client.post_to_pack("ledger", Operation { stages: vec![Stage::Single], ..fragile(Feature::Patient, stream) }).await
 }
 
-/// Runs `script` while the healthy tenant uses the same destinations, most often at first, when the most happens.
-async fn with_canaries<T>(
-    client: &mut Stream<'_>,
-    phase: &str,
-    script: impl Future<Output = anyhow::Result<T>>,
-) -> anyhow::Result<T> {
-    let stop = CancellationToken::new();
-    let script = async {
-        let _stop_canaries = stop.drop_guard_ref();
-        script.await
-    };
-    let canaries = async {
-        let bound = Duration::from_millis((CANARY_SLEEP_MS + SERVICE_MS).cast_unsigned());
-        let mut pause = CANARY_PAUSE_MIN;
-        for round in (0_u64..).take_while(|_| !stop.is_cancelled()) {
-            let stream = format!("canary-{phase}-{round}");
-            let arrival = within(bound, send_canaries(client, &stream)).await.flatten();
-            arrival.with_context(|| format!("{stream} has waited for another tenant's outage (LAN-2)"))?;
-            stop.run_until_cancelled(env::sleep(pause)).await;
-            pause = CANARY_PAUSE_MAX.min(2 * pause);
+fn fragile(feature: Feature, stream: &str) -> Operation {
+    Operation { target: Some(Target::new(FRAGILE)), ..Operation::new(feature, stream, 0) }
+}
+
+/// Repeats an operation until `stop`, most often just after `changed_at`, when the most happens.
+async fn stand_by(
+    mut client: Stream<'_>,
+    mut operation: Operation,
+    changed_at: &Cell<i64>,
+    stop: &CancellationToken,
+) -> anyhow::Result<()> {
+    while !stop.is_cancelled() {
+        client.watch(operation.clone(), stop).await?;
+        operation.id.seq += 1;
+        let end = now();
+        while !stop.is_cancelled() && now() - end < (end - changed_at.get()).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX) {
+            env::sleep(CHECK_INTERVAL).await;
         }
-        anyhow::Ok(())
-    };
-    let (output, ()) = tokio::try_join!(script, canaries)?;
-    Ok(output)
-}
-
-/// Waits for a run that sleeps, makes a step and sends an ordered message, and for an unordered message.
-async fn send_canaries(client: &mut Stream<'_>, stream: &str) -> anyhow::Result<()> {
-    let due = Some(now() + CANARY_SLEEP_MS);
-    let run = Operation { due, stages: vec![Stage::Single], ..Operation::new(Feature::Flow, stream, 0) };
-    client.post_to_pack("ledger", run).await?;
-    client.send(TENANT, Operation::new(Feature::Flaky, stream, 1), json!({"destination": PATIENT})).await?;
-    client.driver.wait_for_stream(stream).await
+    }
+    Ok(())
 }
 
 #[cfg(test)]

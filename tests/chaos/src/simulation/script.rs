@@ -22,7 +22,7 @@ use super::families::Operator;
 use super::host::Host;
 use super::machine::Machine;
 use super::monitor::Monitor;
-use super::outage::{OUTAGES, Outage};
+use super::outage::{self, OUTAGES, Outage};
 use super::report::{Report, TRACE_FILE};
 use super::scenario::{DESTINATIONS, PATIENT, Scenario};
 use super::trace::Trace;
@@ -230,7 +230,8 @@ impl Simulation {
                 _ => {}
             }
         }
-        let (digest, last_events) = self.machine.trace.finish();
+        let (digest, mut last_events) = self.machine.trace.finish();
+        last_events.extend(outage::describe(&self.driver.history.since(0)));
         let report = Report {
             digest,
             simulated: self.machine.elapsed(),

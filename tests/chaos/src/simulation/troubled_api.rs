@@ -12,13 +12,12 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::network::Network;
-use crate::history::{Effect, Entry, History, Receipt, Response, TIMED_OUT, now};
+use crate::history::{Effect, Entry, History, Receipt, Response, TIMED_OUT, Trouble, now};
 
 pub(super) const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 49_000);
 /// The key that the API accepts. It also accepts its own tokens, until they expire.
@@ -26,42 +25,9 @@ pub(super) const KEY: &str = "the-key-of-the-troubled-api";
 pub(super) const TOKEN_SECONDS: u64 = 20;
 /// A token is this, followed by the time of its expiry.
 const TOKEN_PREFIX: &str = "token-until-";
-const SHOWN_ATTEMPTS_MAX: usize = 5;
-
-/// What goes wrong during an outage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Trouble {
-    /// Requests are never answered, not even after the outage.
-    Hang,
-    /// Nothing listens, and the open connections are closed.
-    Refusal,
-    Status(u16),
-    /// Connections are closed without a response.
-    Reset,
-    /// A step gets `200` and a part of the body. The status alone would deliver a message, which gets a part of that.
-    Cut,
-    /// Two requests in three get `500`.
-    Partial,
-    /// Each request meets one of [`MIXED`].
-    Mixture,
-    /// The API works, but the tenant has stored a wrong key.
-    BadKey,
-    /// The API works, but its token endpoint answers with `503`.
-    NoTokens,
-}
 
 const MIXED: [Trouble; 6] =
     [Trouble::Hang, Trouble::Status(502), Trouble::Status(503), Trouble::Reset, Trouble::Cut, Trouble::Partial];
-
-/// A request that has reached the API.
-#[derive(Clone, Copy)]
-pub(super) struct Attempt {
-    pub(super) at: i64,
-    /// `None` if it has succeeded.
-    pub(super) trouble: Option<Trouble>,
-    /// Whether it is a step that hung or was cut off, which the host must repeat only rarely (HTP-5).
-    pub(super) is_unfinished_write: bool,
-}
 
 pub(super) struct TroubledApi {
     network: &'static Network,
@@ -73,8 +39,6 @@ pub(super) struct TroubledApi {
 struct State {
     history: Arc<History>,
     trouble: Option<Trouble>,
-    /// The attempts of each stream.
-    attempts: BTreeMap<String, Vec<Attempt>>,
     rng: StdRng,
 }
 
@@ -94,7 +58,7 @@ enum Reply {
 
 impl TroubledApi {
     pub(super) fn start(network: &'static Network, history: Arc<History>, rng: StdRng) -> Self {
-        let state = Arc::new(Mutex::new(State { history, trouble: None, attempts: BTreeMap::new(), rng }));
+        let state = Arc::new(Mutex::new(State { history, trouble: None, rng }));
         let mut api = Self { network, state, listening: None };
         api.set_trouble(None);
         api
@@ -107,21 +71,6 @@ impl TroubledApi {
         } else if self.listening.is_none() {
             self.listening = Some(self.listen());
         }
-    }
-
-    pub(super) fn attempts(&self, stream: &str) -> Vec<Attempt> {
-        self.state.lock().attempts.get(stream).cloned().unwrap_or_default()
-    }
-
-    /// Lists the last attempts of each stream, with their times since `start`.
-    pub(super) fn describe(&self, start: i64) -> String {
-        let mut text = format!("{} ms after the start of the outage, its API has seen:\n", now() - start);
-        for (stream, attempts) in &self.state.lock().attempts {
-            let last = attempts.iter().skip(attempts.len().saturating_sub(SHOWN_ATTEMPTS_MAX));
-            let last: Vec<_> = last.map(|attempt| (attempt.at - start, attempt.trouble)).collect();
-            text += &format!("    {stream}: {} attempts, ending with {last:?}\n", attempts.len());
-        }
-        text
     }
 
     fn listen(&self) -> DropGuard {
@@ -202,9 +151,6 @@ impl State {
             }
             _ => (Response::Accepted(answer), Reply::Complete(success)),
         };
-        let is_unfinished_write = effect.cause.is_step() && matches!(trouble, Some(Trouble::Hang | Trouble::Cut));
-        let attempt = Attempt { at: now(), trouble: trouble.filter(|_| !response.is_accepted()), is_unfinished_write };
-        self.attempts.entry(effect.id.stream.clone()).or_default().push(attempt);
         self.history.record(Entry::Received(Receipt { effect, key, response }));
         Ok(reply)
     }

@@ -4,7 +4,7 @@ use super::{OK, Script, fault, on};
 use crate::check::Checker;
 use crate::check::Violation::{FailedRun, LateRetry, Lost, Repeated, Stalled, TurnedAway};
 use crate::check::liveness::BOUND_MS;
-use crate::history::{Cause, Engine, Entry, FaultKind, Feature, Outage, OutageKind, Response, Stage, Target, Terms};
+use crate::history::{Cause, Engine, Entry, FaultKind, Feature, Outage, Response, Stage, Target, Terms, Trouble};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -12,8 +12,8 @@ fn watching(hosts: usize) -> Script {
     on(Engine::Postgres).then(Entry::Watching(Terms { hosts, shutdown_timeout_ms: 25_000, slowdown: 1 }))
 }
 
-fn outage(kind: OutageKind) -> Outage {
-    Outage { kind, destinations: vec!["down".to_owned()] }
+fn outage(trouble: Trouble) -> Outage {
+    Outage { trouble, destination: "down".to_owned() }
 }
 
 impl Script {
@@ -45,7 +45,8 @@ fn planned_changes_and_the_trouble_of_others_excuse_no_wait() {
         watching(2).canary().fault_until(kind, BOUND_MS).receive(0, OK).assert(&[]);
         watching(2).canary().fault_until(kind, BOUND_MS + 1).receive(0, OK).assert(&[Stalled]);
     }
-    let down = watching(2).then(Entry::OutageBegan(outage(OutageKind::Hang)));
+    let down = watching(2).then(Entry::OutageBegan(outage(Trouble::Hang)));
+    down.clone().call(Feature::DirectCanary, Target::new("down")).at(BOUND_MS + 1).answer_call().assert(&[Stalled]);
     down.canary().at(BOUND_MS + 1).receive(0, OK).assert(&[Stalled]);
     watching(1).canary().fault_until(FaultKind::Restart, 20_000).receive(0, OK).assert(&[]);
 }
@@ -81,8 +82,13 @@ fn summary_has_the_longest_wait_of_each_change() {
 
 #[test]
 fn work_is_tried_within_a_tenth_of_an_outage_or_ten_seconds() {
-    for (end, allowed) in [(70_000, 10_000), (HOUR_MS, 360_000)] {
-        let outage = outage(OutageKind::Refused);
+    for (trouble, end, allowed) in [
+        (Trouble::Refusal, 70_000, 10_000),
+        (Trouble::Refusal, HOUR_MS, 360_000),
+        (Trouble::BadKey, HOUR_MS, 10_000),
+        (Trouble::Hang, 70_000, 25_000),
+    ] {
+        let outage = outage(trouble);
         let down = watching(1).then(Entry::OutageBegan(outage.clone())).call(Feature::Patient, Target::new("down"));
         let up = down.at(end).then(Entry::OutageEnded(outage));
         up.clone().at(end + allowed + BOUND_MS).answer_call().assert(&[]);
@@ -92,8 +98,8 @@ fn work_is_tried_within_a_tenth_of_an_outage_or_ten_seconds() {
 
 #[test]
 fn only_an_unanswered_write_may_wait_longer() {
-    let failed_twice = |response: Response| {
-        let outage = outage(OutageKind::Mixture);
+    let failed_twice = |trouble: Trouble, response: Response| {
+        let outage = outage(trouble);
         let mut script = watching(1).then(Entry::OutageBegan(outage.clone()));
         script = script.call(Feature::Patient, Target::new("down"));
         for at in [0, 25_000] {
@@ -101,16 +107,17 @@ fn only_an_unanswered_write_may_wait_longer() {
         }
         script.at(70_000).then(Entry::OutageEnded(outage))
     };
-    failed_twice(Response::Dropped).at(160_000).answer_call().assert(&[]);
-    failed_twice(Response::Dropped).at(200_000).answer_call().assert(&[LateRetry]);
-    failed_twice(Response::Refused).at(160_000).answer_call().assert(&[LateRetry]);
+    failed_twice(Trouble::Mixture, Response::Dropped).at(160_000).answer_call().assert(&[]);
+    failed_twice(Trouble::Mixture, Response::Dropped).at(200_000).answer_call().assert(&[LateRetry]);
+    failed_twice(Trouble::Reset, Response::Dropped).at(160_000).answer_call().assert(&[LateRetry]);
+    failed_twice(Trouble::Mixture, Response::Refused).at(160_000).answer_call().assert(&[LateRetry]);
 }
 
 #[test]
 fn only_an_outage_of_over_an_hour_may_fail_a_run() {
     let failed = || Entry::RunsFailed(String::new());
     watching(2).heal(FaultKind::Kill).then(failed()).assert(&[FailedRun]);
-    let down = watching(2).then(Entry::OutageBegan(outage(OutageKind::Hang)));
+    let down = watching(2).then(Entry::OutageBegan(outage(Trouble::Hang)));
     down.clone().at(HOUR_MS).then(failed()).assert(&[FailedRun]);
     down.at(HOUR_MS + 1).then(failed()).assert(&[]);
 }

@@ -1,32 +1,20 @@
 //! Outages that are chosen by hand. Unlike a seed, each stays the same when the host changes.
 
-use super::{Attempt, Outage, SERVICE_MS, Trouble};
+use super::Outage;
+use crate::history::Trouble;
 use crate::simulation::{block_on, search};
 
 fn simulate(outage: Outage) -> anyhow::Result<()> {
     block_on(search::simulate_outage(outage))
 }
 
-#[test]
-fn only_unfinished_writes_may_wait_for_long() {
-    let wait_ms = |trouble, seconds, writes| {
-        let attempts = vec![Attempt { at: -15_000, trouble: Some(trouble), is_unfinished_write: true }; writes];
-        Outage { trouble, seconds, runs: 1, messages: 0 }.deadline(0, &attempts) - SERVICE_MS
-    };
-    assert_eq!(wait_ms(Trouble::Refusal, 70, 0), 10_000);
-    assert_eq!(wait_ms(Trouble::Refusal, 3_600, 0), 360_000);
-    assert_eq!(wait_ms(Trouble::BadKey, 3_600, 0), 10_000);
-    assert_eq!(wait_ms(Trouble::Hang, 70, 0), 16_000);
-    assert_eq!(wait_ms(Trouble::Hang, 70, 2), 120_000);
-}
-
-// HTP-5, LAN-2
+// HTP-5, LAN-2, PRG-1, PRG-2
 #[test]
 fn runs_outlast_a_hang() -> anyhow::Result<()> {
     simulate(Outage { trouble: Trouble::Hang, seconds: 70, runs: 3, messages: 1 })
 }
 
-// LAN-2, LAN-5
+// LAN-2, LAN-5, PRG-1, PRG-2
 #[test]
 fn runs_go_on_soon_after_errors() -> anyhow::Result<()> {
     simulate(Outage { trouble: Trouble::Status(503), seconds: 70, runs: 30, messages: 0 })
@@ -35,29 +23,31 @@ fn runs_go_on_soon_after_errors() -> anyhow::Result<()> {
 mod slow {
     use super::*;
 
-    // LAN-5
+    // LAN-5, PRG-2
     #[test]
     fn backlog_goes_on_soon_after_refused_connections() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Refusal, seconds: 70, runs: 12, messages: 12 })
     }
 
+    // CRD-23
     #[test]
     fn work_goes_on_once_its_key_is_replaced() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::BadKey, seconds: 210, runs: 2, messages: 2 })
     }
 
+    // CRD-24
     #[test]
     fn work_goes_on_soon_after_its_token_endpoint() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::NoTokens, seconds: 70, runs: 2, messages: 2 })
     }
 
-    // HTP-5
+    // HTP-5, PRG-2
     #[test]
     fn runs_outlast_cut_responses() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Cut, seconds: 30, runs: 2, messages: 1 })
     }
 
-    // HTP-5
+    // HTP-5, PRG-2
     #[test]
     fn run_outlasts_a_hang_of_an_hour() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Hang, seconds: 3_600, runs: 1, messages: 0 })
