@@ -39,7 +39,7 @@ async fn check_exit(cluster: &mut Cluster, host: &str, code: i32) -> anyhow::Res
     Ok(())
 }
 
-// TL-4, TL-7, LAN-2, LAN-4, LAN-9, STP-15
+// TL-4, TL-7, LAN-2, LAN-4, LAN-9, PRG-1, PRG-2, STP-15
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_host_gives_its_shards_away_and_finishes_its_calls() -> anyhow::Result<()> {
@@ -64,7 +64,7 @@ async fn stop_one_of_two_hosts(call_time: Duration) -> anyhow::Result<()> {
     start_on(&create_database_url(), &[LONG_SHUTDOWN, LONG_LEASE]).await?.run(scenario).await
 }
 
-// TL-4, TL-7, TL-13, LAN-2, LAN-4, LAN-9, STP-15, STP-17
+// TL-4, TL-7, TL-13, LAN-2, LAN-4, LAN-9, PRG-1, PRG-2, STP-15, STP-17
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn shard_moves_to_a_joining_host_and_back_during_its_calls() -> anyhow::Result<()> {
@@ -210,7 +210,7 @@ async fn interrupt_database(other_hosts: &[&'static str], outage: Duration) -> a
     start_on(&url, &[]).await?.run(scenario).await
 }
 
-// TL-7, STP-4
+// TL-7, PRG-2, STP-4
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_on_sqlite_repeats_no_call_that_ends_within_the_timeout() -> anyhow::Result<()> {
     restart_only_host(Duration::from_secs(2)).await
