@@ -97,7 +97,8 @@ pub(super) struct Session {
     pub(super) retry_after: Option<Duration>,
     /// For a connection whose last refresh has failed, the version of the app that it used.
     pub(super) failed_app_version: Option<u64>,
-    /// Whether the last successful refresh has left the refresh token as it was.
+    /// Whether the last successful refresh has returned no refresh token. A provider that returns the same one may
+    /// still replace it now and then.
     #[serde(default)]
     pub(super) is_reusable: bool,
     /// Error of the last refresh.
@@ -503,9 +504,10 @@ impl Credentials {
             }
         }
         let response = result.as_ref().ok().map(|tokens| tokens.response.clone());
+        let is_reusable = result.as_ref().is_ok_and(|tokens| tokens.refresh.is_none());
         let mut next = self.next_session(marked.session, result, requested_at);
         if response.is_some() {
-            next.is_reusable = next.refresh_token == session.refresh_token;
+            next.is_reusable = is_reusable;
         } else {
             next.failed_app_version = active.app_version();
         }

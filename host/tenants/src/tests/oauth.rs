@@ -246,7 +246,11 @@ async fn failing_token_endpoint_is_tried_within_a_tenth_of_its_outage() {
 // CRD-24
 #[tokio::test]
 async fn hanging_token_request_is_repeated_unless_its_grant_may_rotate() {
-    for (first, is_repeated) in [("access_token=a1", true), ("access_token=a1&refresh_token=r1", false)] {
+    for (first, is_repeated) in [
+        ("access_token=a1", true),
+        ("access_token=a1&refresh_token=r0", false),
+        ("access_token=a1&refresh_token=r1", false),
+    ] {
         let cluster = Cluster::new().await;
         let latch = Arc::new(Semaphore::new(0));
         let slow = SinkResponse::Held(Arc::clone(&latch), http_response(200, "access_token=slow"));
