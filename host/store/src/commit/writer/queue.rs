@@ -99,7 +99,9 @@ impl Inbox {
     fn poll_requests(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         let Self { receivers, group, due_at } = self;
         let mut add = |group: &mut Group, queued: Queued| {
-            *due_at = Some(due_at.map_or(queued.due_at, |earliest| earliest.min(queued.due_at)));
+            // The sender has another runtime, whose clock a test may have advanced.
+            let latest = queued.due_at.min(env::deadline(queued.request.delay_max()));
+            *due_at = Some(due_at.map_or(latest, |earliest| earliest.min(latest)));
             group.push(queued.request);
         };
         let mut has_received = false;
