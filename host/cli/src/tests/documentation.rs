@@ -10,7 +10,7 @@ use crate::Cli;
 use crate::help::{GROUPS, with_overview};
 
 /// Strings that start with `forebay`, but are labels for hashes and keys.
-const LABELS: [&str; 3] = ["output 1", "encryption key", "key id"];
+const LABELS: [&str; 4] = ["output 1", "encryption key", "fingerprint key", "key id"];
 
 pub(super) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")

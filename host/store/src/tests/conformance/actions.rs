@@ -77,11 +77,13 @@ async fn stale_lease_or_attempt_cannot_hand_off() {
     assert!(!record(&fixture, lease, id, 2, AfterAttempt::HandedOff).await, "wrong attempt");
     fixture.advance(LEASE + LEASE);
     let next = acquire(&fixture, lease.shard.0).await;
-    assert!(!record(&fixture, lease, id, 1, AfterAttempt::HandedOff).await, "stale shard lease");
-    assert!(claim_actions(&fixture).await.is_empty());
-    // The new owner can safely retry: the action was admitted but not handed off.
-    assert!(record(&fixture, next, id, 1, AfterAttempt::RetryAt(fixture.now())).await);
+    // The new owner can safely recover the attempt: the action was admitted but not handed off.
+    assert!(record(&fixture, lease, id, 1, AfterAttempt::RetryAt(fixture.now())).await);
     assert_eq!(admit(&fixture, next, id, 1).await, Admission::Admitted { attempt: 2 });
+    for attempt in [1, 2] {
+        assert!(!record(&fixture, lease, id, attempt, AfterAttempt::HandedOff).await, "stale shard lease");
+    }
+    assert!(claim_actions(&fixture).await.is_empty());
     assert!(record(&fixture, next, id, 2, AfterAttempt::HandedOff).await);
     assert_eq!(claim_actions(&fixture).await.len(), 1);
     fixture.assert_counters_match().await;
