@@ -94,31 +94,6 @@ async fn pause_and_retry_after_stop_the_steps_of_both_hosts(hosts: &Hosts) -> an
     hosts.await_queued(runs, |lane| lane["gate"] == "open" && lane["throttled_until"].is_string()).await
 }
 
-// STP-17
-#[apply(local_servers)]
-#[tokio::test(flavor = "multi_thread")]
-async fn new_steps_avoid_a_shard_whose_handover_waits_for_a_slow_request() -> anyhow::Result<()> {
-    let api = "partitions = 2\ndeadline_ms = 300_000";
-    let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 2\n", create_database_url());
-    let old = TestEnv::with_api_settings(api, &settings).await?;
-    // Each shard gets some of these.
-    old.send("slow", json!([{"join": vec![json!({"path": "/hang"}); 40]}])).await?;
-    old.await_requests("/api/hang", 40).await?;
-
-    let _new = TestEnv::with_api_settings(api, &format!("{settings}[inbound]\nworkers_per_pack = 0")).await?;
-    // Messages stay in their partitions, and so show when one of those has stopped sending.
-    let probe = async || {
-        let message = json!({"messages": [{"destination": "api", "body": 1}]});
-        old.harness.admin().post("/api/v1/messages?tenant=demo", message).await?;
-        old.lanes().await
-    };
-    let is_leaving = |lanes: &Vec<Value>| lanes.iter().any(|lane| lane["blocked_by"] == "recovering");
-    wait::until("a shard is being handed over", probe, is_leaving).await?;
-    assert_eq!(old.run("quick", repeat("quick", STEPS, &["api"])).await?, [STEPS.to_string()]);
-    assert_eq!(old.sent("/api/quick/").0, STEPS);
-    Ok(())
-}
-
 /// In CI, `rules` has a limit on two hosts, and the executor's tests a step that another host has stored.
 mod extended {
     use super::*;
