@@ -12,6 +12,7 @@ use crate::model::destination::LaneLimits;
 use crate::model::destination_lane::LaneClass;
 
 const TIMEOUT_MS: i64 = 15_000;
+const SLOW_MS: i64 = 12_000;
 const TICK_MS: i64 = 10;
 const DURATION_MS_MAX: i64 = 900_000;
 const SEEDS: u64 = 4;
@@ -46,6 +47,8 @@ struct Scenario {
     /// The share of messages that always get `503`.
     poison_share: f64,
     outage: Option<(Range<i64>, Reply)>,
+    /// A period in which the API takes [`SLOW_MS`].
+    slow: Range<i64>,
 }
 
 #[derive(Clone, Copy)]
@@ -157,6 +160,7 @@ impl Model {
 
     fn reply(&mut self, message: Message, now: i64) -> Reply {
         let Scenario { service_ms, refusal, reads, ref outage, .. } = self.scenario;
+        let service_ms = if self.scenario.slow.contains(&now) { SLOW_MS } else { service_ms };
         let service_ms = self.rng.random_range(service_ms * 9 / 10..=service_ms * 11 / 10);
         match (outage, self.workers.front().filter(|_| message.number >= reads), refusal) {
             (Some((period, reply)), ..) if period.contains(&now) => *reply,
@@ -245,6 +249,38 @@ fn limit_is_back_as_soon_as_an_outage_has_ended() {
                 assert!(report.lowered_until_ms < back_at_ms, "{report:?}");
             }
         }
+    }
+}
+
+// LAN-9
+#[test]
+fn limit_is_back_after_an_outage_of_a_slow_api() {
+    for reply in [Reply::Unavailable, Reply::Throttled, Reply::After(TIMEOUT_MS)] {
+        let outage = Some((30_000..70_000, reply));
+        for report in runs(Scenario { interval_ms: 500, slow: 20_000..30_000, outage, ..burst(400, 3_000) }) {
+            assert!(report.lowered_until_ms < 90_000, "{report:?}");
+        }
+        let outage = Some((30_000..60_000, reply));
+        for report in runs(Scenario { interval_ms: 500, outage, ..burst(600, SLOW_MS) }) {
+            assert!(report.end_ms < 320_000, "{report:?}");
+        }
+    }
+}
+
+// LAN-8, PRG-2
+#[test]
+fn doubted_backlog_does_not_drain_one_at_a_time() {
+    // The last message waits for its backoff, for a probe, and for one round of a third of the limit.
+    for report in runs(Scenario { outage: Some((0..60_000, Reply::Unavailable)), ..burst(30, 10_000) }) {
+        assert!(report.end_ms < 105_000, "{report:?}");
+    }
+}
+
+// LAN-9
+#[test]
+fn queue_that_outgrows_the_timeout_does_not_pass_for_an_outage() {
+    for report in runs(Scenario { capacity: Some(2), ..burst(600, 1_000) }) {
+        assert!(report.timeouts < 150, "{report:?}");
     }
 }
 

@@ -153,6 +153,17 @@ fn api_that_is_flaky_or_slow_by_itself_keeps_its_limit() {
 
 // LAN-9
 #[test]
+fn slow_api_does_not_stay_at_the_lowest_limit() {
+    for seed in 0..SEEDS {
+        let mut limit = AdaptiveLimit::new(64, 1_024);
+        limit.set(LIMIT_MIN, LimitReason::Overload);
+        let report = drain(&mut limit, api(9_000), 1_000, seed);
+        assert!(report.highest_limit >= 2 * LIMIT_MIN, "{report:?}");
+    }
+}
+
+// LAN-9
+#[test]
 fn raised_limit_lapses_with_its_backlog_but_a_lowered_one_stays() {
     let (_, mut raised) = runs(api(200), 10_000).next().unwrap();
     raised.note_no_backlog(100);
