@@ -130,6 +130,15 @@ pub(super) struct AdaptiveLimit {
     /// The overloads for each answer that a lower limit has not removed.
     tolerated_odds: f64,
     lowering: Option<Lowering>,
+    /// A lowering that was blamed on a queue. It is undone only if the failures turn out to be an outage.
+    queue_lowering: Option<Lowering>,
+    /// The attempts that have been answered since the last failure.
+    answers_in_a_row: u32,
+    /// Whether the API has kept up with its traffic since a queue was last blamed. Otherwise, a long queue would get its
+    /// limit back again and again, because it fails probes too.
+    has_kept_up: bool,
+    /// The timeout of the latest attempt that was answered.
+    timeout: Duration,
     /// When the latest answer arrived, and the part of its timeout that it took.
     last_answer: Option<(Timestamp, f64)>,
     /// Set from a failure until the next answer.
@@ -141,7 +150,7 @@ pub(super) struct AdaptiveLimit {
     /// Rounds until the next trial, and the number that the next failure sets this to.
     rest: u32,
     next_rest: u32,
-    /// Whether a lower limit has not made requests quicker. It is not tried again during the rest.
+    /// Whether a lower limit has not made requests quicker. It is not tried again during the rest, or below `initial`.
     is_api_slow: bool,
 }
 
@@ -244,6 +253,10 @@ impl AdaptiveLimit {
             recent: Tally::default(),
             tolerated_odds: 0.0,
             lowering: None,
+            queue_lowering: None,
+            answers_in_a_row: 0,
+            has_kept_up: false,
+            timeout: Duration::ZERO,
             last_answer: None,
             failing_since: None,
             round: Round::default(),
@@ -293,7 +306,7 @@ impl AdaptiveLimit {
     /// Ends an attempt, which may change the limit.
     pub(super) fn end(&mut self, ticket: LimitTicket, load: Load, now: Timestamp) {
         match load {
-            Load::Answered { elapsed, timeout } => self.note_answer(ticket, share_of(elapsed, timeout), now),
+            Load::Answered { elapsed, timeout } => self.note_answer(ticket, elapsed, timeout, now),
             Load::Overloaded => self.note_failure(ticket),
             Load::Unknown => {}
         }
@@ -316,7 +329,7 @@ impl AdaptiveLimit {
             }
         }
         if self.is_overloaded() {
-            return self.relieve_overload();
+            return self.relieve_overload(now.since(ticket.started_at) >= self.timeout);
         }
         let round = &self.round;
         if let Some(lowering) = self.lowering {
@@ -340,6 +353,7 @@ impl AdaptiveLimit {
             return self.end(ticket, load, now);
         }
         self.note_failure(ticket);
+        self.lowering = self.queue_lowering.take().or(self.lowering);
         self.end(ticket, Load::Unknown, now);
     }
 
@@ -363,10 +377,17 @@ impl AdaptiveLimit {
     fn note_failure(&mut self, ticket: LimitTicket) {
         let since = self.last_answer.map_or(ticket.started_at, |(at, _)| at.max(ticket.started_at));
         self.failing_since.get_or_insert(since);
+        self.answers_in_a_row = 0;
     }
 
-    fn note_answer(&mut self, ticket: LimitTicket, timeout_share: f64, now: Timestamp) {
-        self.last_answer = Some((now, timeout_share));
+    fn note_answer(&mut self, ticket: LimitTicket, elapsed: Duration, timeout: Duration, now: Timestamp) {
+        self.last_answer = Some((now, share_of(elapsed, timeout)));
+        self.timeout = timeout;
+        self.answers_in_a_row = self.answers_in_a_row.saturating_add(1);
+        // Any overload makes the step smaller.
+        let is_light = self.step >= STEP_MAX && self.round.full_at.is_none();
+        self.has_kept_up |= is_light || self.answers_in_a_row >= 2 * self.limit;
+        self.queue_lowering = None;
         let ends_outage = self.failing_since.take().is_some_and(|since| ticket.started_at >= since + OUTAGE_MIN);
         if ends_outage && let Some(lowering) = self.lowering {
             self.undo(lowering);
@@ -384,7 +405,11 @@ impl AdaptiveLimit {
             && self.recent.odds() >= ODDS_FACTOR * self.tolerated_odds
     }
 
-    fn relieve_overload(&mut self) {
+    /// Lowers the limit. `is_timeout` says whether the latest attempt has timed out, rather than been refused.
+    fn relieve_overload(&mut self, is_timeout: bool) {
+        let Self { limit, reason, epoch, recent, .. } = *self;
+        let lowering = self.lowering.unwrap_or(Lowering { limit, reason, epoch, before: recent });
+        self.is_api_slow = false;
         if self.lowering.is_none() {
             self.step = STEP_MIN;
             self.start_rest();
@@ -392,13 +417,15 @@ impl AdaptiveLimit {
         match self.trial.take() {
             Some(baseline) if baseline.limit < self.limit => self.set(baseline.limit, LimitReason::Overload),
             // A queue that has outgrown the timeout needs no trial, and would pass for an outage.
-            _ if self.last_answer.is_some_and(|(_, timeout_share)| timeout_share > TRIAL_TIMEOUT_SHARE_MAX) => {
+            _ if is_timeout && self.last_answer.is_some_and(|(_, share)| share > TRIAL_TIMEOUT_SHARE_MAX) => {
+                if std::mem::take(&mut self.has_kept_up) {
+                    self.queue_lowering = Some(lowering);
+                }
                 self.lowering = None;
                 self.set(self.limit / 2, LimitReason::Overload);
             }
             Some(_) | None => {
-                let Self { limit, reason, epoch, recent, .. } = *self;
-                self.lowering.get_or_insert(Lowering { limit, reason, epoch, before: recent });
+                self.lowering = Some(self.queue_lowering.take().unwrap_or(lowering));
                 self.set(limit / 2, LimitReason::Overload);
             }
         }
@@ -450,19 +477,23 @@ impl AdaptiveLimit {
             match (was_raised, has_throughput_followed) {
                 (true, true) => self.step = STEP_MAX.min(2.0 * self.step),
                 (true, false) => {
+                    self.is_api_slow = false;
                     self.step = STEP_AFTER_NO_GAIN;
                     self.start_rest();
                     return self.set(baseline.limit, LimitReason::NoGain);
                 }
                 (false, true) => {
                     // The requests were not in a queue, so the lower limit has only cost throughput.
-                    (self.is_api_slow, self.rest) = (true, REST_ROUNDS_MAX);
+                    self.is_api_slow = true;
+                    self.rest = if baseline.limit < self.initial { 0 } else { REST_ROUNDS_MAX };
                     return self.set(baseline.limit, LimitReason::NearTimeout);
                 }
                 (false, false) => self.start_rest(),
             }
         }
-        self.is_api_slow &= self.rest > 0;
+        // Below the initial limit, a slow API must get trials of a higher one too.
+        self.is_api_slow &= self.rest > 0 || self.limit < self.initial;
+        self.is_api_slow |= self.limit == LIMIT_MIN && self.limit < self.initial && timeout_share > TIMEOUT_SHARE_MAX;
         if timeout_share > TIMEOUT_SHARE_MAX && !self.is_api_slow {
             self.set(self.limit / 2, LimitReason::NearTimeout);
         } else if self.rest > 0 {

@@ -201,21 +201,26 @@ impl Endpoint {
         if self.throttled_until(now).is_some() || matches!(self.circuit, Circuit::Open { until, .. } if now < until) {
             return 0;
         }
-        let CircuitPolicy { probes_max, ramp_messages, .. } = self.policy;
-        let backlog_max = |limit: u32| (limit / BACKLOG_DIVISOR).max(1);
+        let probes_max = self.policy.probes_max;
+        let backlog_max = self.backlog_max();
         let picked = |pick: Pick| self.picked[pick as usize];
         let (limit, used) = match (self.circuit, self.doubt.is_some().then_some(pick)) {
             (Circuit::Closed { .. }, None | Some(Pick::Arrival)) => (u32::MAX, 0),
-            (Circuit::Closed { .. }, Some(_)) => (backlog_max(ramp_messages), picked(pick)),
+            (Circuit::Closed { .. }, Some(_)) => (backlog_max, picked(pick)),
             (Circuit::Ramping { limit, .. }, None) => (limit, self.in_flight),
             (Circuit::Ramping { limit, .. }, Some(Pick::Arrival)) => (limit, picked(pick)),
-            (Circuit::Ramping { limit, .. }, Some(_)) => (backlog_max(limit), picked(pick)),
+            (Circuit::Ramping { limit, .. }, Some(_)) => (limit.min(backlog_max), picked(pick)),
             (Circuit::Open { .. }, _) => (probes_max, 0),
             (Circuit::HalfOpen { probing, .. }, None) => (probes_max, probing),
             (Circuit::HalfOpen { .. }, Some(Pick::Arrival)) => (probes_max, picked(pick)),
             (Circuit::HalfOpen { .. }, Some(_)) => (probes_max, picked(Pick::Oldest) + picked(Pick::Newest)),
         };
         limit.saturating_sub(used)
+    }
+
+    /// Returns the concurrency of each end of a doubted backlog.
+    fn backlog_max(&self) -> u32 {
+        (self.policy.ramp_messages / BACKLOG_DIVISOR).max(1)
     }
 
     /// Returns when both the backoff and the open circuit will have expired, or `None` if neither is in effect.
@@ -267,7 +272,9 @@ impl Endpoint {
             Circuit::Open { openings, .. } | Circuit::HalfOpen { openings, .. }
                 if is_probe && health == AttemptHealth::Healthy && self.doubt.is_some() =>
             {
-                self.circuit = Circuit::ramp(&self.policy, self.policy.successes_to_close, openings);
+                // Each doubling takes as long as a request, which adds up to minutes for a slow API (PRG-2).
+                let limit = self.backlog_max().max(self.policy.successes_to_close);
+                self.circuit = Circuit::ramp(&self.policy, limit, openings);
             }
             _ if is_current => self.circuit = self.circuit.end(&self.policy, ticket.attempt, health, now),
             _ => return,
