@@ -22,7 +22,10 @@ struct Harness {
 impl Harness {
     /// Opens a bucket at `endpoint`, or else a directory.
     async fn open(endpoint: Option<String>, disk_reserve_bytes: u64) -> Self {
-        let fixture = Fixture::starting_at(Env::system().now()).await;
+        Self::with_fixture(Fixture::starting_at(Env::system().now()).await, endpoint, disk_reserve_bytes).await
+    }
+
+    async fn with_fixture(fixture: Fixture, endpoint: Option<String>, disk_reserve_bytes: u64) -> Self {
         let location = match endpoint {
             Some(endpoint) => ObjectLocation::S3(fake_s3::location(endpoint)),
             None => ObjectLocation::Directory(fixture.directory.path().join("blobs")),
@@ -114,6 +117,36 @@ async fn life_cycle_in_a_directory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn life_cycle_in_a_bucket() {
     check_life_cycle(Some(format!("http://{}", fake_s3::start().await))).await;
+}
+
+// PRG-2
+#[tokio::test]
+async fn download_does_not_keep_waiting_for_reads_that_fail() {
+    let fixture = Fixture::with(|options| options.read_timeout = Duration::from_secs(1)).await;
+    let harness = Harness::with_fixture(fixture, None, 0).await;
+    let _connections = harness.fixture.store.hold_read_pool().await;
+    harness.write(&content(3 << 20)).await.unwrap();
+    let timeouts = harness.fixture.store.take_pool_waits().timeouts;
+    assert!(timeouts <= 2, "only the two reads before the first byte may wait, but {timeouts} did");
+}
+
+// BLB-6, PRG-2
+#[tokio::test]
+async fn only_the_response_to_a_write_waits_for_its_bucket() {
+    // The client library does not retry this status by itself.
+    let refusals = Arc::new(Mutex::new(vec![http::StatusCode::FORBIDDEN; 3]));
+    let router = axum::Router::new().fallback(move |method: http::Method, _body: Bytes| {
+        let refusal = if method == http::Method::PUT { refusals.lock().pop() } else { None };
+        std::future::ready((refusal.unwrap_or(http::StatusCode::OK), [(http::header::ETAG, "\"1\"")]))
+    });
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    env::spawn("test bucket", async move { axum::serve(listener, router).await });
+    let harness = Harness::open(Some(endpoint), 0).await;
+    assert_eq!(harness.write(&content(7)).await, Err(Unavailable::Objects.into()));
+    let tenant = tenant();
+    let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
+    assert_eq!(harness.blobs.write(response_to_write, chunks(&content(7))).await.unwrap().size, 7);
 }
 
 // TL-16

@@ -1,5 +1,6 @@
 //! Rejected messages, whose retries are an hour away, and the ways in which another host can replace their credential.
 
+use forebay_core::model::destination_lane::Gate;
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_platform::secrets::RECHECK_AFTER;
 use forebay_store::testing::tenant;
@@ -145,4 +146,55 @@ async fn new_signing_secret_makes_messages_due() {
     harness.wait_for_state(id, MessageState::Published).await;
     host.stop().await;
     assert_eq!(sink.received.len(), 1);
+}
+
+/// Stores `count` messages that another host has sent with this fingerprint, and that were rejected.
+async fn emit_rejected(harness: &Harness, fingerprint: u64, count: usize) -> Vec<MessageId> {
+    let store = &harness.store;
+    let now = harness.now();
+    let ids = harness.emit((0..count).map(|_| harness.message("api", now)).collect()).await;
+    let lease =
+        store.shards().acquire(checkpoints::SHARD, harness.fixture.host_id(), SECOND, now).await.unwrap().unwrap();
+    let requests = Vec::from_iter(ids.iter().map(|&id| AdmissionRequest { id, generation: 1 }));
+    store.messages().admit(lease, requests, now).await.unwrap();
+    let outcomes = Vec::from_iter(ids.iter().map(|&id| OutcomeRecord {
+        id,
+        generation: 1,
+        attempt: 1,
+        after: AfterAttempt::RetryAt(now + HOUR),
+        uncertain: false,
+        refunded: false,
+        status: None,
+        error: None,
+        trace: None,
+        step_outcome: None,
+        rejected_with: Some(fingerprint),
+        ended_at: now,
+    }));
+    assert_eq!(store.messages().record_outcomes(lease, outcomes, now).await.unwrap(), vec![true; count]);
+    store.shards().release(lease).await.unwrap();
+    ids
+}
+
+// CRD-23, PRG-2
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_of_one_replaced_credential_does_not_delay_another() {
+    let mut harness = Harness::new().await;
+    let sink = api(SinkResponse::status(401)).await;
+    add_api(&mut harness, "api", &sink, |_| {});
+    other_host(&harness).await;
+    let backlog = emit_rejected(&harness, 1, 130).await;
+    let single = emit_rejected(&harness, 2, 1).await[0];
+    // Nothing is sent, so the feed keeps the order in which the messages became due.
+    harness.set_gate("api", None, Gate::Paused).await;
+    let host = harness.start().await;
+    let cursors = [(checkpoints::SHARD, 0)];
+    wait_until(async || harness.store.messages().rejected(&cursors, 1).await.unwrap().is_empty()).await;
+    host.stop().await;
+    let seq = harness.entry(single).await.seq;
+    let mut earlier = 0;
+    for id in backlog {
+        earlier += usize::from(harness.entry(id).await.seq < seq);
+    }
+    assert!(earlier <= 64, "it waited for {earlier} messages, which is more than a page");
 }

@@ -371,3 +371,24 @@ async fn runs_whose_leases_keep_expiring_are_claimed_one_at_a_time() {
     }
     fixture.assert_counters_match().await;
 }
+
+// CLM-14, PRG-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn lease_that_expires_in_an_outage_counts_no_crash() {
+    let fixture = start().await;
+    fixture.deliver("a", None).await;
+    let mut item = fixture.claim(1).await.remove(0);
+    for (is_outage, crashes) in [(true, 0), (true, 0), (false, 1), (true, 1), (false, 2)] {
+        fixture.advance(LEASE / 2);
+        if is_outage {
+            let rows = vec![(item.id, item.lease, item.epoch)];
+            fixture.store.inject_fault(CommitFault::BeforeCommit);
+            let renewal = Renewal { rows, lease_duration: LEASE, now: fixture.now() };
+            fixture.store.leases().renew(renewal).await.unwrap_err();
+        }
+        fixture.advance(2 * LEASE);
+        item = fixture.claim(1).await.remove(0);
+        assert_eq!(item.crashes, crashes);
+    }
+}
