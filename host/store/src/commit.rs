@@ -5,11 +5,12 @@
 //! with their subjects, which know the transaction but not the writer.
 //!
 //! After a commit, `monitor` wakes the other hosts on PostgreSQL, and `activity` tells services that a poll is
-//! worthwhile. `rewind` deals with a database that has lost commits.
+//! worthwhile. `rewind` deals with a database that has lost commits, and `outages` remembers when it was away.
 
 pub(crate) mod activity;
 pub(crate) mod clock_steps;
 pub(crate) mod monitor;
+pub(crate) mod outages;
 pub(crate) mod request_shares;
 pub(crate) mod rewind;
 pub(crate) mod transaction;

@@ -134,7 +134,7 @@ pub struct ClaimedWorkItem {
     pub attempt: u32,
     /// Failures counted against the budget so far.
     pub failures: u32,
-    /// Number of consecutive executions before this one that ended with an expired lease.
+    /// Number of consecutive executions before this one that ended with an expired lease, outside of outages.
     pub crashes: u32,
     /// Number of the key from which its seed derives.
     pub seed_key: u32,

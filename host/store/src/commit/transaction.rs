@@ -33,6 +33,7 @@ use self::incidents::IncidentDeltas;
 use self::milestone::Milestone;
 use self::usage::UsageByTenant;
 use super::clock_steps::LatestStep;
+use super::outages::Outages;
 use crate::delivery::sharding::Partitions;
 use crate::error::StoreError;
 use crate::queue::survey::ChangedWork;
@@ -84,6 +85,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) partitions: Partitions,
     /// The states and quotas of the tenants, as this host knows them.
     pub(crate) tenants: TenantDirectory,
+    /// When this host found the database away. Only the transactions of its writer know that.
+    pub(crate) outages: Option<Outages>,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
     /// Like `work_changed`, for rows that have kept their state, so that no counter tells their generation.
@@ -142,6 +145,7 @@ impl<'c> Transaction<'c> {
             context,
             partitions: Partitions::default(),
             tenants: TenantDirectory::default(),
+            outages: None,
             work_changed: false,
             uncounted_work_changed: false,
             changed_generations: BTreeSet::new(),

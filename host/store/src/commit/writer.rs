@@ -46,6 +46,7 @@ use self::queue::{Inbox, Queue};
 use self::requests::{Reply, Request};
 use self::task::{Task, TaskDeps};
 use crate::StoreOptions;
+use crate::commit::outages::Outages;
 use crate::commit::request_shares;
 use crate::commit::transaction::counter_stripes;
 use crate::delivery::sharding::Partitions;
@@ -75,6 +76,7 @@ pub(crate) struct Writer {
     pub(crate) peer_epochs: parking_lot::Mutex<BTreeSet<ShardEpoch>>,
     intake_count: AtomicU64,
     pub(crate) health: Health,
+    outages: Outages,
     pub(crate) wal_alarm: wal_checkpoint::Alarm,
     pub(crate) sync_failure: SyncFailure,
     pub(crate) horizon: Arc<Horizon>,
@@ -170,6 +172,7 @@ impl Writer {
             peer_epochs: parking_lot::Mutex::default(),
             intake_count: AtomicU64::default(),
             health: Health::new(deps.env.clone()),
+            outages: Outages::new(deps.env.clone()),
             partitions: watch::Sender::default(),
             tenants: watch::Sender::default(),
             wal_alarm: wal_checkpoint::Alarm::default(),
@@ -191,6 +194,7 @@ impl Writer {
             shard_count: deps.shards,
             partitions: self.partitions.subscribe(),
             tenants: self.tenants.subscribe(),
+            outages: self.outages.clone(),
             read_pool: deps.read_pool,
             notifiers: self.notifiers.clone(),
             wal_alarm: self.wal_alarm.clone(),
@@ -252,9 +256,13 @@ impl Writer {
         if request.class() == WriteClass::Intake {
             self.intake_count.fetch_add(1, Ordering::Relaxed);
         }
+        let watched = matches!(request, Request::Heartbeat(..) | Request::Renew(..)).then(|| self.outages.watch());
         let _share = request_shares::write_share(request.rows()).await;
         self.queue(request.class()).send(request).await?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
+        if let Some(watched) = watched {
+            watched.end(result.as_ref().err());
+        }
         self.health.record(operation, result.as_ref().err());
         result
     }

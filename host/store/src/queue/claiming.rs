@@ -69,7 +69,7 @@ pub(crate) async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Re
     };
     let candidates = holds::apply(tx, candidates).await?;
     let candidates = rebind::before_claim(tx, candidates, request.now).await?;
-    let candidates = crashes::isolate(tx, candidates, request.now).await?;
+    let candidates = crashes::isolate(tx, candidates, grant).await?;
     acquire(tx, grant, candidates).await
 }
 
@@ -218,7 +218,8 @@ impl Candidate {
     fn into_claimed(self, grant: LeaseGrant) -> ClaimedWorkItem {
         // A follower may be what killed the previous owner, so a reclaimed head runs alone. The followers of an
         // outdated head need claims of their own, which may move them.
-        let starts_streak = self.distance_to_tail > Some(0) && self.crashes == 0 && !self.is_outdated;
+        let reclaimed = self.state == WorkState::Processing;
+        let starts_streak = self.distance_to_tail > Some(0) && !reclaimed && self.crashes == 0 && !self.is_outdated;
         ClaimedWorkItem {
             id: self.id,
             event_id: self.event_id,
@@ -232,7 +233,7 @@ impl Candidate {
             failures: self.failures,
             crashes: self.crashes,
             seed_key: self.seed_key,
-            reclaimed: self.state == WorkState::Processing,
+            reclaimed,
             replay: is_replay(self.ordinal),
             class: self.class,
             backlog: starts_streak.then_some(self.lanes),

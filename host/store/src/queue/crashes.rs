@@ -3,6 +3,9 @@
 //! A claim that takes over an expired lease counts a crash, and any commit of the run resets the count. Every run that was
 //! executing gets the first ones. From [`SUSPECT_CRASHES`] on, such runs are leased one at a time, so the innocent ones
 //! finish, and further crashes count only against the cause. Its executor then fails it.
+//!
+//! An outage of the database ends every lease. So none is counted if the claiming host has seen one since that lease was
+//! last renewed.
 
 use std::time::Duration;
 
@@ -11,6 +14,7 @@ use forebay_core::model::work_item::{SUSPECT_CRASHES, WorkState};
 use forebay_sql::{SqlError, query};
 
 use super::candidate::Candidate;
+use super::claiming::LeaseGrant;
 use crate::commit::transaction::Transaction;
 
 /// Time after which a suspect that had to wait for another is looked at again.
@@ -34,16 +38,17 @@ const POSTPONE: &str = "
 pub(super) async fn isolate(
     tx: &mut Transaction<'_>,
     mut candidates: Vec<Candidate>,
-    now: Timestamp,
+    grant: LeaseGrant,
 ) -> Result<Vec<Candidate>, SqlError> {
     for candidate in &mut candidates {
-        candidate.crashes += u32::from(candidate.state == WorkState::Processing);
+        candidate.crashes +=
+            u32::from(candidate.state == WorkState::Processing && !expired_in_outage(tx, candidate, grant));
     }
     let mut suspects = Vec::from_iter(candidates.extract_if(.., |candidate| candidate.crashes >= SUSPECT_CRASHES));
     if suspects.is_empty() {
         return Ok(candidates);
     }
-    let time = tx.time(now);
+    let time = tx.time(grant.now);
     if !tx
         .connection
         .query_one::<bool, _>(query!(HAS_LEASED_SUSPECT, now = time.lease, suspect = SUSPECT_CRASHES))
@@ -60,4 +65,10 @@ pub(super) async fn isolate(
         query!(POSTPONE, ordinal, state, epoch, crashes, due_at = time.now + RETRY_AFTER)
     }));
     Ok(candidates)
+}
+
+/// Returns `true` if the database has been away since the last renewal of the candidate's expired lease.
+fn expired_in_outage(tx: &Transaction<'_>, candidate: &Candidate, grant: LeaseGrant) -> bool {
+    let expired_for = tx.time(grant.now).lease.since(Timestamp::from_millis(candidate.sort_key));
+    tx.outages.as_ref().is_some_and(|outages| outages.any_within(expired_for + grant.lease_duration))
 }

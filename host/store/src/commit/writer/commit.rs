@@ -201,6 +201,7 @@ impl Task {
         let env = self.deps.env.clone();
         let partitions = self.deps.partitions.borrow().clone();
         let tenants = self.deps.tenants.borrow().clone();
+        let outages = self.deps.outages.clone();
         #[cfg(any(test, feature = "test-util"))]
         let fault = self.deps.faults.take_fault();
         if let Some(durability) = &self.durability {
@@ -227,6 +228,7 @@ impl Task {
         tx.authority = authority;
         tx.partitions = partitions;
         tx.tenants = tenants;
+        tx.outages = Some(outages);
         let result =
             apply(&mut pending.group, &mut tx, retry, &env).await.inspect_err(|error| sync_failure.observe(error));
         let needs_witness = tx.needs_witness(pending.group.len());

@@ -34,6 +34,7 @@ use super::faults::FaultInjector;
 use super::queue::Inbox;
 use super::requests::Group;
 use crate::LeaseClock;
+use crate::commit::outages::Outages;
 use crate::delivery::sharding::Partitions;
 use crate::error::StoreError;
 
@@ -57,6 +58,7 @@ pub(crate) struct TaskDeps {
     pub(crate) shard_count: u16,
     pub(crate) partitions: watch::Receiver<Partitions>,
     pub(crate) tenants: watch::Receiver<TenantDirectory>,
+    pub(crate) outages: Outages,
     pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) notifiers: Notifiers,
     pub(crate) wal_alarm: wal_checkpoint::Alarm,
