@@ -21,16 +21,19 @@ use bytes::Bytes;
 use forebay_core::model::blob::Blob;
 use forebay_core::model::ids::BlobId;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::retry::Backoff;
 use forebay_core::share::leaves_spare_capacity;
 use forebay_platform::env;
 use forebay_store::{BlobOrigin, BlobReservation, BlobRoom, StoreError};
 use futures_util::{Stream, StreamExt as _, TryFutureExt as _};
 use metrics::counter;
+use object_store::aws::AmazonS3;
 use object_store::multipart::{MultipartStore as _, PartId};
+use object_store::prefix::PrefixStore;
 use object_store::{MultipartId, ObjectStoreExt as _};
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, Unavailable, object_path};
 use crate::store_retry::StoreRetry;
@@ -43,6 +46,14 @@ const SMALL_PART_BYTES: usize = 128 << 10;
 const CONFIRM_BYTES: u64 = 1 << 20;
 /// It also does so at this interval while it waits for the body.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+/// The body is not read meanwhile, so the writer waits no longer than this for the answer.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// If it gets none, it does not ask again for this long.
+const CONFIRM_PAUSE: Duration = Duration::from_secs(10);
+/// Time for which the response to a write waits for its bucket. It outlasts an outage of an hour (PRG-2).
+const PUT_WAIT_MAX: Duration = Duration::from_secs(65 * 60);
+const PUT_BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+const PUT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A file is synced after this many bytes, so that no single sync holds up the database's commits for long.
 const SYNC_BYTES: u64 = 16 << 20;
 
@@ -89,6 +100,8 @@ struct Writer<'a> {
     reserved: Option<u64>,
     /// Total size of the tenant's other blobs and reservations, when the database was last consulted.
     other_bytes: u64,
+    /// The end of the latest [`CONFIRM_PAUSE`].
+    unconfirmed_until: Option<Instant>,
     file: Option<File>,
     upload: Option<(MultipartId, Vec<PartId>)>,
 }
@@ -105,8 +118,17 @@ impl Blobs {
             return Err(self.fail(Unavailable::Isolated, "a download was postponed").into());
         }
         let id = BlobId::new(self.env.now(), self.env.id_entropy());
-        let mut writer =
-            Writer { blobs: self, new, id, written: 0, reserved: None, other_bytes: 0, file: None, upload: None };
+        let mut writer = Writer {
+            blobs: self,
+            new,
+            id,
+            written: 0,
+            reserved: None,
+            other_bytes: 0,
+            unconfirmed_until: None,
+            file: None,
+            upload: None,
+        };
         let result = writer.write(body).await;
         match &result {
             Ok(_) => counter!(BLOBS, "event" => "stored").increment(1),
@@ -137,7 +159,7 @@ impl Writer<'_> {
                 Ok(Some(chunk)) => chunk.map_err(WriteError::Source)?,
                 Ok(None) => break,
                 Err(_) => {
-                    self.confirm().await?;
+                    self.confirm_briefly().await?;
                     confirm_at = env::deadline(CONFIRM_INTERVAL);
                     continue;
                 }
@@ -178,8 +200,10 @@ impl Writer<'_> {
             }
             Backend::Directory { .. } | Backend::Bucket(_) => {}
         }
-        if self.written.is_multiple_of(CONFIRM_BYTES) {
+        if self.written == 0 {
             self.confirm().await?;
+        } else if self.written.is_multiple_of(CONFIRM_BYTES) {
+            self.confirm_briefly().await?;
         }
         Ok(self.check_disk(size)?)
     }
@@ -196,7 +220,20 @@ impl Writer<'_> {
             let held = u64::try_from(usage.get(tenant).blob_bytes).unwrap_or(0);
             self.other_bytes = held.saturating_sub(self.reserved.unwrap_or(0));
         }
+        self.unconfirmed_until = is_wanted.is_err().then(|| env::deadline(CONFIRM_PAUSE));
         if is_wanted.unwrap_or(true) { Ok(()) } else { Err(Unavailable::Abandoned) }
+    }
+
+    /// Like [`Self::confirm`], but does not let a database that is away stall the transfer until either side times out.
+    async fn confirm_briefly(&mut self) -> Result<(), Unavailable> {
+        if self.unconfirmed_until.is_some_and(|until| !env::has_passed(until)) {
+            return Ok(());
+        }
+        if let Ok(result) = timeout_at(env::deadline(CONFIRM_TIMEOUT), self.confirm()).await {
+            return result;
+        }
+        self.unconfirmed_until = Some(env::deadline(CONFIRM_PAUSE));
+        Ok(())
     }
 
     /// Checks that the blob may reach `size`, and reserves the quota for it.
@@ -275,7 +312,7 @@ impl Writer<'_> {
         let path = object_path(id);
         if let (Backend::Bucket(bucket), None) = (&blobs.backend, &self.upload) {
             self.count(part.len() as u64);
-            return blobs.attempt(id, bucket.put(&path, part.into())).await.map(drop);
+            return self.put(bucket, part.into()).await;
         }
         self.write_part(part).await?;
         match (&blobs.backend, &self.file, &self.upload) {
@@ -286,6 +323,22 @@ impl Writer<'_> {
                 blobs.attempt(id, bucket.complete_multipart(&path, upload, parts.clone())).await.map(drop)
             }
             _ => unreachable!("a part has been written"),
+        }
+    }
+
+    /// Stores a body that has only one part. If it cannot be requested again, it waits for a bucket that fails.
+    async fn put(&mut self, bucket: &PrefixStore<AmazonS3>, body: Bytes) -> Result<(), Unavailable> {
+        let blobs = self.blobs;
+        let path = object_path(self.id);
+        let deadline = env::deadline(PUT_WAIT_MAX);
+        let mut backoff = Backoff::new(PUT_BACKOFF_INITIAL, PUT_BACKOFF_MAX);
+        loop {
+            let result = blobs.attempt(self.id, bucket.put(&path, body.clone().into())).await.map(drop);
+            if result.is_ok() || self.new.is_repeatable || env::has_passed(deadline) || blobs.store.is_closed() {
+                return result;
+            }
+            env::sleep(backoff.next_delay()).await;
+            self.confirm().await?;
         }
     }
 
