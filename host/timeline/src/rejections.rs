@@ -6,7 +6,7 @@
 //! Invariant: only the host that would make the next attempt compares. Hosts may differ in their configuration or
 //! secret files, and would otherwise keep retrying each other's messages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,10 +22,15 @@ use super::status::ShardStatus;
 
 /// Time between two scans.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Rows per shard and query. A scan skips the rest of those that have the same, unchanged credential.
+/// Rows per shard and query. A scan skips the rest of those that have the same credential.
 const PAGE_ROWS_MAX: u32 = 64;
 /// Time between two queries of a scan, which bounds its load on the database.
 const PAGE_PAUSE: Duration = Duration::from_millis(20);
+/// Pages of backlogs that are made due between two scans. Their pauses add up to [`SCAN_INTERVAL`].
+const BACKLOG_PAGES_MAX: usize = 50;
+
+/// The shards and replaced fingerprints that may have more messages than a scan has made due.
+type Backlogs = VecDeque<(ShardId, u64)>;
 
 /// Scans the shards that are active on this host, until it stops.
 pub(super) fn spawn(ctx: &ShardContext, shards: &[ShardHandle]) {
@@ -60,20 +65,38 @@ struct Scanner {
 impl Scanner {
     async fn run(self: Arc<Self>) {
         loop {
-            match self.scan().await {
-                Ok(0) => self.store.pause(SCAN_INTERVAL).await,
-                // A secret's file can change while the store is quiet.
-                Ok(_) => env::sleep(SCAN_INTERVAL).await,
-                Err(error) => {
-                    tracing::debug!(%error, "failed to look for rejected messages");
-                    env::sleep(SCAN_INTERVAL).await;
-                }
+            if let Err(error) = self.round().await {
+                tracing::debug!(%error, "failed to look for rejected messages");
+                env::sleep(SCAN_INTERVAL).await;
             }
         }
     }
 
-    /// Visits every fingerprint of the active shards, and returns the number of rows read.
-    async fn scan(&self) -> Result<usize, StoreError> {
+    /// Scans once, and spends the time until the next scan on the backlogs, which take turns.
+    async fn round(&self) -> Result<(), StoreError> {
+        let mut backlogs = Backlogs::new();
+        if self.scan(&mut backlogs).await? == 0 {
+            self.store.pause(SCAN_INTERVAL).await;
+            return Ok(());
+        }
+        for _ in 0..BACKLOG_PAGES_MAX {
+            let Some((shard, fingerprint)) = backlogs.pop_front() else {
+                // A secret's file can change while the store is quiet.
+                env::sleep(SCAN_INTERVAL).await;
+                break;
+            };
+            env::sleep(PAGE_PAUSE).await;
+            if self.status(shard).is_active() {
+                let mut page = self.store.messages().rejected(&[(shard, fingerprint)], PAGE_ROWS_MAX).await?;
+                page.retain(|row| row.rejected_with == fingerprint);
+                self.retry_outdated(shard, page, &mut backlogs).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits every fingerprint of the active shards once, and returns the number of rows read.
+    async fn scan(&self, backlogs: &mut Backlogs) -> Result<usize, StoreError> {
         let mut cursors = Vec::from_iter((0..self.store.shard_count()).map(|id| (ShardId(id), 0)));
         let mut rows_read = 0;
         loop {
@@ -91,7 +114,7 @@ impl Scanner {
             }
             cursors.clear();
             for (shard, page) in pages {
-                if let Some(next) = self.retry_outdated(shard, page).await? {
+                if let Some(next) = self.retry_outdated(shard, page, backlogs).await? {
                     cursors.push((shard, next));
                 }
             }
@@ -99,13 +122,21 @@ impl Scanner {
     }
 
     /// Makes those messages due whose credential has been replaced. Returns the start of the next page, if any.
-    async fn retry_outdated(&self, shard: ShardId, mut page: Vec<RejectedMessage>) -> Result<Option<u64>, StoreError> {
+    async fn retry_outdated(
+        &self,
+        shard: ShardId,
+        mut page: Vec<RejectedMessage>,
+        backlogs: &mut Backlogs,
+    ) -> Result<Option<u64>, StoreError> {
         page.sort_by_key(|row| row.rejected_with);
         let outdated = self.close_circuits(shard, &page);
         let has_retried = !outdated.is_empty() && self.store.messages().retry_now(outdated, self.env.now()).await? > 0;
         let Some(last) = page.get(PAGE_ROWS_MAX as usize - 1) else { return Ok(None) };
         // A retried message loses its fingerprint, so the same one then finds those that did not fit the page.
-        Ok(Some(if has_retried { last.rejected_with } else { last.rejected_with + 1 }))
+        if has_retried {
+            backlogs.push_back((shard, last.rejected_with));
+        }
+        Ok(Some(last.rejected_with + 1))
     }
 
     /// Closes the circuit of each replaced credential in a sorted page, and returns the messages that were sent with one.
