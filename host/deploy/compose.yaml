@@ -10,7 +10,7 @@ services:
     build:
       context: ../..
       dockerfile: host/deploy/Containerfile
-    command: [serve, --data, /var/lib/forebay, --secrets, /run/secrets]
+    command: [serve, --data, /var/lib/forebay, --secrets, /run/secrets, --wait-for-database]
     environment:
       FOREBAY_CONFIG: /etc/forebay/forebay.toml
       FOREBAY_ADMIN_TOKEN: ${ADMIN_TOKEN:?see the top of compose.yaml}

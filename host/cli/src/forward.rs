@@ -95,7 +95,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let [scheme, admin_scheme] = [&config.intake.tls_cert_file, &config.admin.tls_cert_file]
         .map(|file| if file.is_some() { "https" } else { "http" });
     let launch = LaunchOptions { data: data.clone(), secrets: None, packs: Vec::new() };
-    serve::serve(config, launch, |running| {
+    serve::serve(config, launch, None, |running| {
         secrets.keep();
         let base = public_url.unwrap_or_else(|| format!("{scheme}://{}", running.intake_addr()));
         let urls = tenants.iter().map(|tenant| format!("Webhook URL: {base}/in/{tenant}/{provider}\n"));

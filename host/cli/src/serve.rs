@@ -1,9 +1,10 @@
 //! `forebay serve`: runs a host until a signal stops it.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use forebay_server::telemetry;
 use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources, StartError};
 use sd_notify::NotifyState;
@@ -13,6 +14,9 @@ use super::exit::CliError;
 
 /// The default data directory.
 pub(super) const DEFAULT_DATA_DIR: &str = "forebay-data";
+
+/// Time between two starts with `--wait-for-database`.
+const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 const HELP: &str = "\
 On SIGTERM or SIGINT, the host stops accepting work, finishes running work and exits with code 0 within \
@@ -38,6 +42,9 @@ pub(super) struct Arguments {
     /// Secrets directory, one file per secret; defaults to `secrets` in the data directory
     #[arg(long, value_name = "DIR")]
     secrets: Option<PathBuf>,
+    /// Keep trying if the database cannot be opened, instead of exiting
+    #[arg(long)]
+    wait_for_database: bool,
 }
 
 /// Where a host keeps its data and listens.
@@ -69,7 +76,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let launch = LaunchOptions { data: args.host.data, secrets: args.secrets, packs: args.packs };
     // Tools that rotate logs or renew certificates send this signal, whose default action would end the host.
     let mut hangups = signal(SignalKind::hangup())?;
-    let mut host = Box::pin(serve(config, launch, |_| notify_systemd(NotifyState::Ready)));
+    let retry_delay = args.wait_for_database.then_some(START_RETRY_DELAY);
+    let mut host = Box::pin(serve(config, launch, retry_delay, |_| notify_systemd(NotifyState::Ready)));
     loop {
         tokio::select! {
             result = &mut host => return result,
@@ -91,13 +99,14 @@ fn notify_systemd(state: NotifyState<'_>) {
 pub(super) async fn serve(
     config: Config,
     launch: LaunchOptions,
+    retry_delay: Option<Duration>,
     started: impl FnOnce(&RunningApp),
 ) -> Result<(), CliError> {
     let traces = telemetry::init(&config.log);
     let timeout = config.shutdown.timeout;
     let mut signals = ShutdownSignals::listen()?;
     let running = tokio::select! {
-        result = App::start(config, launch) => result.map_err(|error| match error {
+        result = start(config, launch, retry_delay) => result.map_err(|error| match error {
             StartError::Configuration(_) => CliError::Usage(error.to_string()),
             _ => CliError::Failed(error.to_string()),
         })?,
@@ -122,6 +131,18 @@ pub(super) async fn serve(
             let text = "forced shutdown; unfinished work resumes after a restart";
             Err(CliError::Failed(text.to_owned()))
         }
+    }
+}
+
+/// Starts a host. With a `retry_delay`, tries again for as long as the store fails.
+///
+/// Docker and Kubernetes wait longer and longer before they restart a process that keeps exiting (PRG-2).
+async fn start(config: Config, launch: LaunchOptions, retry_delay: Option<Duration>) -> Result<RunningApp, StartError> {
+    loop {
+        let result = Box::pin(App::start(config.clone(), launch.clone())).await;
+        let (Err(StartError::Store(error)), Some(delay)) = (&result, retry_delay) else { return result };
+        tracing::error!(%error, "failed to open the database; retrying");
+        env::sleep(delay).await;
     }
 }
 

@@ -25,6 +25,27 @@ async fn rejections_diagnose_a_wrong_secret() -> anyhow::Result<()> {
     Ok(())
 }
 
+// PRG-2
+#[test]
+fn host_can_wait_for_its_database() -> anyhow::Result<()> {
+    use std::io::BufRead as _;
+
+    let directory = tempfile::tempdir()?;
+    std::fs::write(directory.path().join("credentials.key"), "0123456789abcdef".repeat(4))?;
+    let mut host = Command::new(paths::binary())
+        .current_dir(&directory)
+        .env("FOREBAY_DATABASE_URL", "postgres://user@127.0.0.1:1/none?sslmode=disable")
+        .args("serve --wait-for-database --secrets . --intake 127.0.0.1:0 --admin 127.0.0.1:0".split(' '))
+        .stderr(std::process::Stdio::piped())
+        .spawn()?;
+    let log = std::io::BufReader::new(host.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let failures = log.filter(|line| line.contains("failed to open the database; retrying")).take(2).count();
+    host.kill()?;
+    host.wait()?;
+    assert_eq!(failures, 2);
+    Ok(())
+}
+
 #[test]
 fn errors_and_help_never_echo_credentials() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;

@@ -43,7 +43,7 @@ spec:
       containers:
         - name: forebay
           image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          args: [serve, --data, /var/lib/forebay, --secrets, /etc/forebay/secrets]
+          args: [serve, --data, /var/lib/forebay, --secrets, /etc/forebay/secrets, --wait-for-database]
           env:
             - { name: FOREBAY_CONFIG, value: /etc/forebay/config/forebay.toml }
             - { name: FOREBAY_SHUTDOWN_TIMEOUT_SECONDS, value: {{ quote .Values.shutdownTimeoutSeconds }} }
@@ -75,11 +75,12 @@ spec:
           ports:
             - { name: intake, containerPort: 8080 }
             - { name: admin, containerPort: 8081 }
-          # The admin listener answers only after migrations, which must not be cut short.
+          # The admin listener answers only after migrations, which must not be cut short. This allows half an hour for
+          # them, after an hour's wait for the database.
           startupProbe:
             httpGet: { path: /healthz, port: admin, scheme: {{ $scheme }} }
             periodSeconds: 2
-            failureThreshold: 900
+            failureThreshold: 2700
           livenessProbe:
             httpGet: { path: /healthz, port: admin, scheme: {{ $scheme }} }
             timeoutSeconds: 5
