@@ -64,6 +64,7 @@ async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>)
         bytes_max: call.blob_bytes_max,
         inline_bytes_max: call.response_bytes_max,
         is_repeatable: call.method.is_safe(),
+        wait_until: timer.patient_until,
     };
     // The timer runs only while the writer waits for a chunk.
     let chunks = stream::try_unfold((body, timer.pause()), |(body, pause)| async move {

@@ -24,7 +24,7 @@ const PAUSE_RECHECK: Duration = Duration::from_millis(100);
 pub(super) struct Timer {
     pub(super) timeout: Duration,
     /// Time until which a response may arrive at any rate.
-    patient_until: Instant,
+    pub(super) patient_until: Instant,
     /// `None` while the timer is paused.
     deadline: Mutex<Option<Instant>>,
 }

@@ -38,7 +38,15 @@ impl Harness {
 
     fn new_blob<'a>(&self, tenant: &'a TenantName, failed_attempts: u32) -> NewBlob<'a> {
         let origin = BlobOrigin { run: self.run, step: 0, message: MessageId::from_bytes([1; 16]), failed_attempts };
-        NewBlob { tenant, origin, expected_bytes: None, bytes_max: 1 << 30, inline_bytes_max: 0, is_repeatable: true }
+        NewBlob {
+            tenant,
+            origin,
+            expected_bytes: None,
+            bytes_max: 1 << 30,
+            inline_bytes_max: 0,
+            is_repeatable: true,
+            wait_until: env::deadline(DAY),
+        }
     }
 
     async fn write(&self, bytes: &Bytes) -> Result<Blob, WriteError<()>> {
@@ -134,7 +142,7 @@ async fn download_does_not_keep_waiting_for_reads_that_fail() {
 #[tokio::test]
 async fn only_the_response_to_a_write_waits_for_its_bucket() {
     // The client library does not retry this status by itself.
-    let refusals = Arc::new(Mutex::new(vec![http::StatusCode::FORBIDDEN; 3]));
+    let refusals = Arc::new(Mutex::new(vec![http::StatusCode::FORBIDDEN; 4]));
     let router = axum::Router::new().fallback(move |method: http::Method, _body: Bytes| {
         let refusal = if method == http::Method::PUT { refusals.lock().pop() } else { None };
         std::future::ready((refusal.unwrap_or(http::StatusCode::OK), [(http::header::ETAG, "\"1\"")]))
@@ -146,6 +154,8 @@ async fn only_the_response_to_a_write_waits_for_its_bucket() {
     assert_eq!(harness.write(&content(7)).await, Err(Unavailable::Objects.into()));
     let tenant = tenant();
     let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
+    let late = NewBlob { wait_until: env::instant(), ..response_to_write };
+    assert_eq!(harness.blobs.write(late, chunks(&content(7))).await, Err(Unavailable::Objects.into()));
     assert_eq!(harness.blobs.write(response_to_write, chunks(&content(7))).await.unwrap().size, 7);
 }
 

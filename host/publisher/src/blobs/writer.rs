@@ -35,7 +35,7 @@ use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout_at};
 
-use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, Unavailable, object_path};
+use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, OPERATION_TIMEOUT, Unavailable, object_path};
 use crate::store_retry::StoreRetry;
 
 /// The least that a blob of unknown size reserves beyond what it needs. A larger one asks for a quarter of its size.
@@ -50,8 +50,7 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// If it gets none, it does not ask again for this long.
 const CONFIRM_PAUSE: Duration = Duration::from_secs(10);
-/// Time for which the response to a write waits for its bucket. It outlasts an outage of an hour (PRG-2).
-const PUT_WAIT_MAX: Duration = Duration::from_secs(65 * 60);
+/// Bounds of the delay before the response to a write is offered to its bucket again.
 const PUT_BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 const PUT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A file is synced after this many bytes, so that no single sync holds up the database's commits for long.
@@ -70,6 +69,8 @@ pub(crate) struct NewBlob<'a> {
     pub(crate) inline_bytes_max: u64,
     /// Whether the request can be sent again if its response is not stored.
     pub(crate) is_repeatable: bool,
+    /// The end of any wait for a bucket. An attempt that lasted longer might be recovered, and its request repeated.
+    pub(crate) wait_until: Instant,
 }
 
 /// The reason why a body was not stored.
@@ -330,11 +331,12 @@ impl Writer<'_> {
     async fn put(&mut self, bucket: &PrefixStore<AmazonS3>, body: Bytes) -> Result<(), Unavailable> {
         let blobs = self.blobs;
         let path = object_path(self.id);
-        let deadline = env::deadline(PUT_WAIT_MAX);
         let mut backoff = Backoff::new(PUT_BACKOFF_INITIAL, PUT_BACKOFF_MAX);
         loop {
             let result = blobs.attempt(self.id, bucket.put(&path, body.clone().into())).await.map(drop);
-            if result.is_ok() || self.new.is_repeatable || env::has_passed(deadline) || blobs.store.is_closed() {
+            // There must be time for another upload, and for the cleanup if that fails too.
+            let is_late = env::deadline(2 * OPERATION_TIMEOUT) > self.new.wait_until;
+            if result.is_ok() || self.new.is_repeatable || is_late || blobs.store.is_closed() {
                 return result;
             }
             env::sleep(backoff.next_delay()).await;
