@@ -75,3 +75,32 @@ impl BackoffWriter {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::without_timers;
+    use forebay_store::testing::{Fixture, LEASE, START, tenant};
+
+    use super::*;
+
+    // STP-17
+    #[tokio::test]
+    async fn backoff_wakes_an_idle_writer_and_the_watchers_of_the_gates() {
+        let fixture = Fixture::new().await;
+        let writer = BackoffWriter::new(fixture.store.clone());
+        let add = |name: &str| {
+            let destination = name.parse().unwrap();
+            writer.add(Backoff { tenant: tenant(), destination, started_at: START, ends_at: START + LEASE });
+        };
+        tokio::time::pause();
+        // The second round begins after the writer's task has ended.
+        for [while_idle, while_busy] in [["first", "second"], ["third", "fourth"]] {
+            let mut gates = fixture.store.subscribe_gates();
+            add(while_idle);
+            without_timers(gates.changed()).await.unwrap();
+            add(while_busy);
+            writer.drain().await;
+        }
+        assert_eq!(without_timers(fixture.store.destinations().backoffs()).await.unwrap().len(), 4);
+    }
+}

@@ -149,6 +149,12 @@ impl Primary {
         self.cutoff.send_replace(cutoff);
     }
 
+    /// Makes the next connection take its server for a new primary, which spares a test a second server.
+    #[cfg(feature = "test-util")]
+    pub fn forget_server(&self) {
+        self.state.lock().node = None;
+    }
+
     /// Returns why no new connection can be opened, if the latest attempt failed.
     pub fn problem(&self) -> Option<String> {
         self.state.lock().problem.clone()

@@ -271,7 +271,90 @@ impl HostHeartbeat {
 
 #[cfg(test)]
 mod tests {
+    use forebay_platform::env::wakeups::{Sleeper, without_timers};
+    use forebay_store::testing::{Fixture, LEASE, START};
+
     use super::*;
+
+    impl Placement {
+        /// Creates a placement that follows the returned sender instead of a heartbeat.
+        pub(crate) fn manual() -> (watch::Sender<AssignedShards>, Self) {
+            let (sender, shards) = watch::channel(None);
+            (sender, Self { shards })
+        }
+    }
+
+    fn idle_heartbeat(fixture: &Fixture) -> HostHeartbeat {
+        HostHeartbeat {
+            store: fixture.store.clone(),
+            env: fixture.env.clone(),
+            host_id: fixture.host_id(),
+            ttl: LEASE,
+            renewals: Arc::default(),
+            epochs: Arc::default(),
+            leaving: CancellationToken::new(),
+            reports: Arc::default(),
+            wake: watch::channel(0).1,
+        }
+    }
+
+    // TL-7
+    #[tokio::test]
+    async fn each_cause_wakes_the_heartbeat_and_its_lease_holders() {
+        let fixture = Fixture::new().await;
+        let host_id = fixture.host_id();
+        let lease = fixture.store.shards().acquire(ShardId(0), host_id, LEASE, START).await.unwrap().unwrap();
+        let wake = watch::Sender::new(0);
+        tokio::time::pause();
+        for cause in ["request", "epoch", "leaving", "stop", "clock"] {
+            let heartbeat = HostHeartbeat { host_id, wake: wake.subscribe(), ..idle_heartbeat(&fixture) };
+            let claim = heartbeat.epochs.begin(lease.shard_epoch(), Arc::clone(&fixture.env.clock));
+            let stop = CancellationToken::new();
+            // Without a lease, the first heartbeat writes nothing.
+            let mut task = Box::pin(heartbeat.clone().run(watch::Sender::new(None), stop.clone()));
+            let sleeper = Sleeper::new(task.as_mut());
+            let (holder, mut renewed) = watch::channel(LeaseState::Held(HeldLease { lease, deadline: Duration::ZERO }));
+            heartbeat.renewals.offer(lease.shard, &holder, LEASE);
+            match cause {
+                "request" => heartbeat.renewals.heartbeat_now.notify_one(),
+                "epoch" => drop(claim),
+                "leaving" => heartbeat.leaving.cancel(),
+                "stop" => stop.cancel(),
+                _ => {
+                    fixture.advance(LEASE / 2);
+                    wake.send_replace(1);
+                }
+            }
+            assert!(sleeper.is_woken(), "{cause}");
+            drop(sleeper);
+            tokio::select! {
+                () = task => panic!("the heartbeat has ended"),
+                result = without_timers(renewed.changed()) => result.unwrap(),
+            }
+        }
+    }
+
+    // TL-10
+    #[tokio::test]
+    async fn new_membership_wakes_the_shards_and_the_last_heartbeat_the_drain() {
+        let fixture = Fixture::new().await;
+        let heartbeat = idle_heartbeat(&fixture);
+        let (assignment, mut placement) = Placement::manual();
+        let assign_to =
+            |host| heartbeat.update_assignment(&Membership { live: vec![host], ..Membership::default() }, &assignment);
+        tokio::time::pause();
+        let candidate = Sleeper::new(placement.changed());
+        assign_to(heartbeat.host_id);
+        candidate.finish();
+
+        let owner = Sleeper::new(placement.clone().reassigned(ShardId(0)));
+        assign_to(fixture.host_id());
+        owner.finish();
+
+        let drain = Sleeper::new(placement.ended());
+        drop(assignment);
+        drain.finish();
+    }
 
     // TL-10
     #[test]

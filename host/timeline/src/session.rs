@@ -621,3 +621,6 @@ impl<'s> Session<'s> {
         end
     }
 }
+
+#[cfg(test)]
+mod tests;

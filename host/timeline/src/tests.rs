@@ -14,6 +14,7 @@ mod expiry;
 pub(super) mod failpoint;
 mod gates;
 mod handover;
+pub(super) mod idle_shard;
 mod lanes;
 mod outages;
 mod ownership;

@@ -7,7 +7,8 @@ use forebay_core::model::keys::RunKeys;
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::{RequestOptions, Retries, StepErrorKind, StepRequest};
-use forebay_store::{Disposition, FinishOutcome};
+use forebay_platform::env::wakeups::without_timers;
+use forebay_store::{AdmissionRequest, Disposition, FinishOutcome};
 
 use super::*;
 
@@ -167,5 +168,29 @@ async fn abort_drops_only_its_own_attempt() {
         sink.wait_for_connections(|open| *open == 1).await;
         let endings = [fixture.ending(run, 0).await, fixture.ending(run, 1).await];
         assert_eq!(endings, [None, Some(Err(StepErrorKind::Withdrawn))]);
+    }
+}
+
+// STP-15
+#[tokio::test]
+async fn abort_wakes_its_attempt_at_the_first_poll() {
+    let sink = Sink::start(|_| SinkResponse::Hang).await;
+    let fixture = Fixture::new(&sink).await;
+    let (_, claims) = fixture.start_steps(1, Retries::default()).await;
+    let id = claims[0].id;
+    fixture.store.messages().admit(fixture.lease, vec![AdmissionRequest { id, generation: 1 }], START).await.unwrap();
+    fixture.suspend(JournalUpdate { effects: vec![Effect::Abort(0)], ..JournalUpdate::default() }, vec![]).await;
+    assert_eq!(fixture.store.runs().aborted_requests().await.unwrap(), [id]);
+    let aborts = Aborts::new(fixture.store.clone());
+    tokio::time::pause();
+    for _ in 0..2 {
+        let one_poll = async {
+            // The poller begins its sleep.
+            tokio::task::yield_now().await;
+            tokio::time::advance(Duration::from_millis(150)).await;
+        };
+        without_timers(futures_util::future::join(aborts.wait_for(id), one_poll)).await;
+        // The poller ends, so that the next attempt has to start another.
+        env::sleep(Duration::from_secs(1)).await;
     }
 }

@@ -116,3 +116,32 @@ async fn objects(results: &watch::Sender<Results>, store: &Store, blobs: &Blobs,
         retry_delay = if has_passed { RETRY_DELAY_MIN } else { RETRY_DELAY_MAX.min(2 * retry_delay) };
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::env::wakeups::without_timers;
+    use forebay_publisher::blobs::BlobOptions;
+    use forebay_publisher::objects::ObjectLocation;
+    use forebay_store::testing::{Fixture, LEASE, START};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn joining_host_wakes_the_check_of_the_object_store() {
+        let fixture = Fixture::new().await;
+        let location = ObjectLocation::Directory(fixture.directory.path().join("blobs"));
+        let options = BlobOptions { location, disk_reserve_bytes: 0 };
+        let blobs = Blobs::open(options, fixture.store.clone(), fixture.env.clone()).await.unwrap();
+        let (sender, mut results) = watch::channel(Results::new());
+        let join = async {
+            results.changed().await.unwrap();
+            fixture.store.list_host(fixture.host_id(), LEASE, START).await.unwrap();
+            results.changed().await.unwrap();
+        };
+        tokio::time::pause();
+        tokio::select! {
+            () = objects(&sender, &fixture.store, &blobs, fixture.host_id()) => panic!("the check has ended"),
+            () = without_timers(join) => {}
+        }
+    }
+}

@@ -1,6 +1,9 @@
 //! The store's wakeups, with no timer or poll to make up for a lost one (A11).
 
 use forebay_platform::env::wakeups::{Sleeper, without_timers};
+use forebay_sql::read_pool::ReadPool;
+use forebay_sql::server::Server;
+use forebay_sql::side_connection::SideConnection;
 
 use super::*;
 use crate::commit::monitor::wakeups::Wakeup;
@@ -118,4 +121,46 @@ async fn joining_host_wakes_the_subscribers_of_the_membership() {
     let hosts = fixture.store.shards().subscribe_hosts();
     fixture.store.list_host(fixture.host_id(), LEASE, START).await.unwrap();
     assert!(hosts.has_changed().unwrap());
+}
+
+async fn server_behind_proxy() -> (Arc<Server>, Proxy) {
+    let (proxy, url) = Proxy::for_url(&create_database_url()).unwrap();
+    (Arc::new(Server::for_repair(&url.parse().unwrap()).await.unwrap()), proxy)
+}
+
+#[apply(only_postgres)]
+#[tokio::test]
+async fn new_primary_wakes_the_connections_to_the_former() {
+    let (server, proxy) = server_behind_proxy().await;
+    let primary = server.primary();
+    let mut listener = SideConnection::open(primary).await.unwrap();
+    let mut caller = SideConnection::open(primary).await.unwrap();
+    proxy.freeze_existing();
+    tokio::time::pause();
+    let notification = Sleeper::new(listener.notification(std::future::pending()));
+    primary.forget_server();
+    let request = caller.query([query!("SELECT 1")]);
+    let (response, is_accepted) = without_timers(futures_util::future::join(request, primary.check())).await;
+    assert!(is_accepted);
+    assert!(response.is_err());
+    assert!(notification.finish().is_err());
+}
+
+// SQL-15
+#[apply(only_postgres)]
+#[tokio::test]
+async fn failed_connection_wakes_the_silent_ones() {
+    let (server, proxy) = server_behind_proxy().await;
+    let mut listener = SideConnection::open(server.primary()).await.unwrap();
+    let pool = ReadPool::for_server(&server, 2, LEASE, env(&Arc::new(ManualClock::at(START))));
+    let mut pooled = pool.acquire().await.unwrap();
+    let mut reader = pooled.connection();
+    proxy.freeze_existing();
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(3)).await;
+    let notification = Sleeper::new(listener.notification(std::future::pending()));
+    let failure = async { server.primary().give_up_silent() };
+    let (read, ()) = without_timers(futures_util::future::join(reader.query(query!("SELECT 1")), failure)).await;
+    read.expect("the read is repeated on a new connection");
+    assert!(notification.finish().is_err());
 }

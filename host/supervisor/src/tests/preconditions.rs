@@ -8,11 +8,13 @@ use forebay_core::model::ids::HostId;
 use forebay_core::model::queue::QueueClass;
 use forebay_executor::compat::{LegacyParts, WorkItemClaims};
 use forebay_platform::env;
+use forebay_platform::env::wakeups::{Sleeper, without_timers};
 use forebay_scheduler::ManualClaimResult;
 use forebay_store::Store;
 use forebay_store::testing::RawConnection;
 
 use super::*;
+use crate::patrol::{Patrol, Wakeup};
 
 async fn start_supervisor(harness: &Harness) -> Supervisor {
     start_with(harness, deps(harness)).await
@@ -141,6 +143,20 @@ async fn nothing_is_claimed_before_checks_pass() {
     }
     assert_eq!(supervisor.run_next(&pack(), id, QueueClass::Default).await, Some(ManualClaimResult::NotClaimable));
     supervisor.drain().await;
+}
+
+#[tokio::test]
+async fn incomplete_coverage_scan_wakes_the_patrol() {
+    let harness = Harness::new().await;
+    let supervisor = Supervisor::new(options(), deps(&harness));
+    harness.enqueue(["a", "b"]).await;
+    // The scan goes by ordinals, so a gap stands in for many Events.
+    let spread = "UPDATE event SET ordinal = ordinal + 1000000 WHERE ordinal = (SELECT max(ordinal) FROM event)";
+    tampering(&harness).await.execute(spread).await;
+    tokio::time::pause();
+    let patrol = Sleeper::new(supervisor.pause());
+    without_timers(supervisor.check_preconditions()).await;
+    assert!(matches!(patrol.finish(), Wakeup::Requested));
 }
 
 // RDY-1, RDY-3, OWN-10

@@ -1,6 +1,9 @@
 use std::sync::Arc;
 
+use forebay_platform::env::wakeups::Sleeper;
 use forebay_platform::env::{Clock, ManualClock};
+use forebay_store::{LeaseClock, testing};
+use forebay_testkit::{apply, only_mariadb};
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt, SeedableRng, TryRng};
 
@@ -301,4 +304,28 @@ fn estimate_extrapolates_from_last_trusted_sample() {
     }
     assert_eq!(clock.estimate(), clock.read().unwrap().earliest);
     assert!(clock.estimate() > trusted + 2 * HOUR);
+}
+
+#[apply(only_mariadb)]
+#[tokio::test]
+async fn jump_of_the_database_clock_wakes_the_pollers() {
+    let fixture = testing::Fixture::with(|options| {
+        options.database_url = Some(testing::create_database());
+        options.lease_clock = LeaseClock::Database;
+    })
+    .await;
+    let years_ago = Sample::between(Duration::ZERO, WallTime::stepped(testing::START, 0), Duration::ZERO);
+    tokio::time::pause();
+    let watcher = watch_database(fixture.store.clone(), watch::Sender::new(Some(years_ago)), CancellationToken::new());
+    fixture.store.assert_wakes_pollers(watcher).await;
+}
+
+#[test]
+fn sample_wakes_a_clock_that_warms_up() {
+    let (sender, samples) = watch::channel(None);
+    let local = testing::env(&Arc::new(ManualClock::at(testing::START)));
+    let mut clock = TrustedClock::new(local, TimeSource::Database(samples), SAMPLE_INTERVAL);
+    let warm_up = Sleeper::new(clock.warm_up());
+    sender.send_replace(Some(Sample::between(Duration::ZERO, WallTime::stepped(testing::START, 0), Duration::ZERO)));
+    assert!(warm_up.is_woken());
 }

@@ -198,3 +198,21 @@ async fn backlog_of_one_replaced_credential_does_not_delay_another() {
     }
     assert!(earlier <= 64, "it waited for {earlier} messages, which is more than a page");
 }
+
+// CRD-23: the test takes the session's place, because a probe would close the circuit too.
+#[tokio::test(flavor = "multi_thread")]
+async fn new_key_wakes_the_session_to_close_its_circuit() {
+    let mut harness = Harness::new().await;
+    let sink = api(SinkResponse::status(401)).await;
+    add_api(&mut harness, "api", &sink, |_| {});
+    let tenants = other_host(&harness).await;
+    let host = harness.start().await;
+    let id = emit_failing(&harness, "api").await;
+    let (sender, mut requests) = tokio::sync::mpsc::channel(1);
+    host.timeline.shards[0].status.set_request_sender(Some(sender));
+
+    set_key(&tenants, "key", "good").await;
+    harness.wait_for_state(id, MessageState::Published).await;
+    host.stop().await;
+    assert!(matches!(requests.try_recv(), Ok(ShardRequest::CloseCircuit(_, name)) if name.as_str() == "api"));
+}

@@ -8,6 +8,7 @@ use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Due;
 use forebay_platform::env::ClockGuard;
+use forebay_platform::env::wakeups::without_timers;
 
 use super::execution::{address, run_with, send_signal};
 use super::flows::done_with;
@@ -139,4 +140,17 @@ async fn correction_of_a_wrong_boot_leaves_older_delays_alone() {
         assert_eq!(eligible_at(&fixture, older).await, START + DELAY);
         assert_eq!(eligible_at(&fixture, newer).await, START + LEASE + DELAY);
     }
+}
+
+// TL-15
+#[tokio::test]
+async fn acceptance_wakes_the_readers_of_the_feeds() {
+    let mut fixture = Fixture::starting_at(START).await;
+    restart(&mut fixture, 0).await;
+    emit(&fixture, Some(DELAY)).await;
+    step_clock(&fixture, HOUR_MS);
+    let mut updates = fixture.store.subscribe_feed(ShardId(0));
+    accept(&fixture).await;
+    tokio::time::pause();
+    without_timers(updates.recv()).await.unwrap();
 }
