@@ -18,11 +18,15 @@ pub(super) fn names(store: &Store) -> Vec<String> {
 /// Advances the clocks of both hosts until `condition` holds.
 ///
 /// The clocks stand still while a heartbeat is overdue. Otherwise a slow database would make a host appear dead.
+/// They also do so before a withdrawal would lapse, because those are repeated on a timer of real time.
 pub(super) async fn advance_until(harness: &Harness, hosts: [&TestHost; 2], mut condition: impl AsyncFnMut() -> bool) {
     let mut database = RawConnection::open(&harness.fixture).await;
     wait_until(async || {
         let margin = (harness.now() + LEASE / 2).as_millis();
-        if database.count(&format!("SELECT count(*) FROM host WHERE live_until > {margin}")).await == 2 {
+        let live = database.count(&format!("SELECT count(*) FROM host WHERE live_until > {margin}")).await;
+        let (now, soon) = (harness.now().as_millis(), (harness.now() + SECOND).as_millis());
+        let lapsing = format!("SELECT count(*) FROM shard_withdrawal WHERE until_time BETWEEN {now} AND {soon}");
+        if live == 2 && database.count(&lapsing).await == 0 {
             hosts.iter().for_each(|host| host.advance(SECOND / 10));
         }
         condition().await
