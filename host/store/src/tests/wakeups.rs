@@ -56,6 +56,17 @@ async fn slow_heartbeat_wakes_the_pollers() {
 }
 
 #[tokio::test]
+async fn failed_poll_of_the_peers_wakes_the_pollers() {
+    let fixture = Fixture::new().await;
+    let store = &fixture.store;
+    store.writer.notifiers.hosts.send_replace(vec![fixture.host_id(), fixture.host_id()]);
+    store.read_pool.close().await;
+    tokio::time::pause();
+    let poll = futures_util::future::join(store.poll_peers(), tokio::time::advance(Duration::from_secs(1)));
+    store.assert_wakes_pollers(poll).await;
+}
+
+#[tokio::test]
 async fn wind_down_that_is_not_due_yet_wakes_the_pollers() {
     let fixture = Fixture::new().await;
     let insert = "INSERT INTO wind_down (work_item_id, cause, next_step, end_step, has_skipped, due_at) \
