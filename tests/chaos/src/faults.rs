@@ -34,7 +34,9 @@ const ROUND_SIZE_MAX: usize = 7;
 /// Time after which a fault that has not ended fails the run.
 const FAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time that a fault waits for the traffic which it needs.
-const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for a rollout on real hosts. One that is cut off is repeated, which adds to the load that made it slow.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Duration of some pauses, partitions and steps of a clock. It exceeds the lease of a work item, and the hosts'
 /// `timeline.clock_step_seconds`.
 const LONG_FAULT_MS: u64 = 7_500;
@@ -162,7 +164,7 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::Pause => pause(host, duration).await,
         FaultKind::FullDisk => fill_disk(&host.machine, duration).await,
         FaultKind::ClockStep => step_clock(&host.machine, fault.step_ms, duration).await,
-        FaultKind::Rollout => roll_out(&run.driver).await,
+        FaultKind::Rollout => roll_out(&run.driver, ROLLOUT_TIMEOUT).await,
         FaultKind::ReceiverOutage => {
             let failing = disturb_receiver(&run.driver, Behaviour::FAILING, duration);
             Ok(run.driver.receiver.during_outage(failing).await)
@@ -231,8 +233,8 @@ async fn step_clock(machine: &Machine, step_ms: i64, duration: Duration) -> anyh
 }
 
 /// Installs and activates a new generation. Other faults may interrupt that.
-pub(crate) async fn roll_out(driver: &Driver) -> anyhow::Result<Evidence> {
-    let Ok(active) = within(TRAFFIC_TIMEOUT, install_again(driver, &driver.pack)).await else { return Ok(None) };
+pub(crate) async fn roll_out(driver: &Driver, timeout: Duration) -> anyhow::Result<Evidence> {
+    let Ok(active) = within(timeout, install_again(driver, &driver.pack)).await else { return Ok(None) };
     let active = active?;
     Ok((driver.generation.fetch_max(active, Ordering::Relaxed) < active)
         .then(|| format!("generation {active} is active")))

@@ -20,7 +20,7 @@ use super::machine::{AMPLE, SYNCER, WRITER};
 use super::scenario::DESTINATIONS;
 use super::script::Simulation;
 use crate::client::{Client, api};
-use crate::faults::{Evidence, counted, disturb_receiver, install_again, roll_out};
+use crate::faults::{Evidence, TRAFFIC_TIMEOUT, counted, disturb_receiver, install_again, roll_out};
 use crate::history::{Entry, Fault, FaultKind};
 use crate::receiver::{Behaviour, Overload};
 use crate::{POLL_INTERVAL, within};
@@ -168,7 +168,7 @@ impl Simulation {
                 return Ok(self.fail_commits(CommitFault::AfterCommit, duration, rng).await);
             }
             FaultKind::Rewind => return self.rewind(duration).await,
-            FaultKind::Rollout => return roll_out(driver).await,
+            FaultKind::Rollout => return roll_out(driver, TRAFFIC_TIMEOUT).await,
             FaultKind::Drain => return self.drain().await,
             FaultKind::ReceiverOutage => return Ok(disturb_receiver(driver, Behaviour::FAILING, duration).await),
             FaultKind::SlowReceiver => return Ok(slow(duration).await),
