@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
@@ -24,10 +25,12 @@ struct Api {
     quick_share: f64,
     /// The share of requests that it refuses at random.
     flaky_share: f64,
+    /// Whether the first requests, which have to connect, arrive in a random order.
+    reorders: bool,
 }
 
 fn api(service_ms: i64) -> Api {
-    Api { service_ms, capacity: usize::MAX, refuses: false, quick_share: 0.0, flaky_share: 0.0 }
+    Api { service_ms, capacity: usize::MAX, refuses: false, quick_share: 0.0, flaky_share: 0.0, reorders: false }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,6 +69,9 @@ fn drain(limit: &mut AdaptiveLimit, api: Api, requests: u32, seed: u64) -> Repor
             } else {
                 queue.push_back(number);
             }
+        }
+        if api.reorders && now == 0 {
+            queue.make_contiguous().shuffle(&mut rng);
         }
         while serving < api.capacity
             && let Some(number) = queue.pop_front()
@@ -124,6 +130,18 @@ fn queue_at_the_api_does_not_reach_the_timeout() {
             f64::from(requests) * (1.0 - api.quick_share) * api.service_ms as f64 / api.capacity as f64 / 1e3;
         for (report, _) in runs(api, requests) {
             assert!(report.slowest < TIMEOUT && (report.seconds as f64) < 1.15 * ideal_seconds, "{report:?}");
+        }
+    }
+}
+
+// LAN-9
+#[test]
+fn queue_that_was_empty_at_first_does_not_reach_the_timeout() {
+    for (service_ms, capacity) in [(1_000, 10), (800, 10), (1_300, 10), (100, 1), (2_000, 20), (3_000, 30)] {
+        for reorders in [false, true] {
+            for (report, _) in runs(Api { capacity, reorders, ..api(service_ms) }, 400) {
+                assert!(report.slowest < TIMEOUT, "{capacity} at once in {service_ms} ms: {report:?}");
+            }
         }
     }
 }
