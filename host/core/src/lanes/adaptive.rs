@@ -46,6 +46,8 @@ const LATENCY_CHANGE_MAX: f64 = 0.25;
 const HARMLESS_LATENCY: Duration = Duration::from_millis(250);
 /// The part of their timeout that requests would take if all of a trial's additional ones had to queue.
 const TRIAL_TIMEOUT_SHARE_MAX: f64 = 0.75;
+/// The same if it is estimated from the rate of answers, which is too low until the first requests have all ended.
+const TRIAL_RATE_SHARE_MAX: f64 = 0.875;
 /// The part of their timeout beyond which requests are suspected of queueing.
 const TIMEOUT_SHARE_MAX: f64 = 0.5;
 /// Overloads lower the limit once there are this many, and they are one in [`OVERLOAD_DIVISOR`] attempts. An API that
@@ -112,6 +114,7 @@ pub enum Load {
 pub(super) struct LimitTicket {
     started_at: Timestamp,
     epoch: u64,
+    answers: u64,
     /// The round that waits for the attempt, if any.
     sampled_in: Option<u64>,
 }
@@ -132,7 +135,8 @@ pub(super) struct AdaptiveLimit {
     lowering: Option<Lowering>,
     /// A lowering that was blamed on a queue. It is undone only if the failures turn out to be an outage.
     queue_lowering: Option<Lowering>,
-    /// The attempts that have been answered since the last failure.
+    /// The attempts that have been answered, and those of them since the last failure.
+    answers: u64,
     answers_in_a_row: u32,
     /// Whether the API has kept up with its traffic since a queue was last blamed. Otherwise, a long queue would get its
     /// limit back again and again, because it fails probes too.
@@ -167,6 +171,8 @@ struct Round {
     held: SelfWeightedMean,
     /// The part of their timeouts that they took.
     timeout_share: SelfWeightedMean,
+    /// The answers that the API gives in the time of one timeout, at its rate during the latest of them.
+    answers_per_timeout: f64,
     /// Those of them that have shown anything, during a [`Lowering`].
     ended: Tally,
 }
@@ -254,6 +260,7 @@ impl AdaptiveLimit {
             tolerated_odds: 0.0,
             lowering: None,
             queue_lowering: None,
+            answers: 0,
             answers_in_a_row: 0,
             has_kept_up: false,
             timeout: Duration::ZERO,
@@ -292,7 +299,12 @@ impl AdaptiveLimit {
         };
         round.samples = round.samples.saturating_add(u32::from(is_sampled));
         round.outstanding += u32::from(is_sampled);
-        LimitTicket { started_at: now, epoch: self.epoch, sampled_in: is_sampled.then_some(round.number) }
+        LimitTicket {
+            started_at: now,
+            epoch: self.epoch,
+            answers: self.answers,
+            sampled_in: is_sampled.then_some(round.number),
+        }
     }
 
     /// Notes that the endpoint allows no more attempts of some kind. A doubted backlog gets only a part of the limit, so a
@@ -326,6 +338,7 @@ impl AdaptiveLimit {
             } else if let Load::Answered { elapsed, timeout } = load {
                 round.held.add(at_least_a_tick(now.since(ticket.started_at)).as_secs_f64());
                 round.timeout_share.add(share_of(elapsed, timeout));
+                round.answers_per_timeout = (self.answers - ticket.answers) as f64 / share_of(elapsed, timeout);
             }
         }
         if self.is_overloaded() {
@@ -383,6 +396,7 @@ impl AdaptiveLimit {
     fn note_answer(&mut self, ticket: LimitTicket, elapsed: Duration, timeout: Duration, now: Timestamp) {
         self.last_answer = Some((now, share_of(elapsed, timeout)));
         self.timeout = timeout;
+        self.answers += 1;
         self.answers_in_a_row = self.answers_in_a_row.saturating_add(1);
         // Any overload makes the step smaller.
         let is_light = self.step >= STEP_MAX && self.round.full_at.is_none();
@@ -503,7 +517,10 @@ impl AdaptiveLimit {
                 self.next_rest = 1;
             }
             let factor = (1.0 + self.step).min(TRIAL_TIMEOUT_SHARE_MAX / timeout_share);
-            let limit = scale(self.limit, factor).max(self.limit + 1);
+            // The first requests of a burst find the API's queue empty, so their latency understates it. The rate of
+            // answers does not, in whatever order they arrive.
+            let answerable = (TRIAL_RATE_SHARE_MAX * self.round.answers_per_timeout) as u32;
+            let limit = scale(self.limit, factor).min(answerable).max(self.limit + 1);
             self.set(limit, if limit < self.max { LimitReason::Raised } else { LimitReason::Maximum });
         }
         if self.limit != current.limit {
