@@ -67,8 +67,8 @@ pub(super) const TARGETS: [&str; 10] = [
 ];
 /// Time that a fault waits for its target to run.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(1);
-/// Duration of some pauses. It exceeds every lease.
-const LONG_PAUSE_MS: u64 = 25_000;
+/// Duration of some pauses, and of some runs of failed commits. It exceeds every lease.
+const LONG_FAULT_MS: u64 = 25_000;
 /// The sizes of a clock's steps. The host follows the smallest, and must ignore the others (TL-14).
 const STEPS_MS: [Range<i64>; 3] = [1..1_900, 2_100..8_000, 8_000..400 * 86_400_000];
 /// Time for which a silent receiver holds its responses back. It exceeds the deadline of messages.
@@ -80,12 +80,12 @@ const WITNESS_DELAY: Duration = Duration::from_millis(2_500);
 
 /// Returns a fault of this kind, which begins soon.
 pub(super) fn choose(kind: FaultKind, rng: &mut StdRng) -> Fault {
-    let is_long = kind == FaultKind::Pause && rng.random_ratio(1, 4);
+    let is_long = matches!(kind, FaultKind::Pause | FaultKind::FailedCommit) && rng.random_ratio(1, 4);
     Fault {
         kind,
         host: 0,
         delay_ms: rng.random_range(0..500),
-        duration_ms: if is_long { LONG_PAUSE_MS } else { rng.random_range(50..1_500) },
+        duration_ms: if is_long { LONG_FAULT_MS } else { rng.random_range(50..1_500) },
         step_ms: if kind == FaultKind::ClockStep { choose_step_ms(rng) } else { 0 },
     }
 }
@@ -151,7 +151,9 @@ impl Simulation {
                 machine.clock_step_ms.store(0, Ordering::Relaxed);
             }
             FaultKind::Pressure => {
-                *machine.headroom.lock() = Headroom { free: rng.random_range(0..256 << 20), ..AMPLE };
+                // Small values must be common, or a short search never exhausts the disk.
+                let free = rng.random_range(0..256_u64 << 20) >> rng.random_range(0..5_u32);
+                *machine.headroom.lock() = Headroom { free, ..AMPLE };
                 env::sleep(duration).await;
                 *machine.headroom.lock() = AMPLE;
             }
