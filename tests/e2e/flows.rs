@@ -2,6 +2,7 @@
 //!
 //! The `scripted` pack performs the operations listed in each event, and notes their results.
 
+mod adapters;
 mod blobs;
 #[cfg(target_os = "linux")]
 mod clock;

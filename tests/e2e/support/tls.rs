@@ -26,8 +26,7 @@ pub(crate) struct TlsProxy {
 impl TlsProxy {
     /// Listens on an ephemeral port and forwards decrypted traffic to `upstream`.
     pub(crate) async fn start(upstream: SocketAddr) -> anyhow::Result<Self> {
-        let chain = CertificateDer::pem_file_iter(certificate("localhost.pem"))?.collect::<Result<_, _>>()?;
-        let key = PrivateKeyDer::from_pem_file(certificate("localhost.key"))?;
+        let (chain, key) = identity()?;
         Self::start_with(chain, key, upstream).await
     }
 
@@ -59,6 +58,19 @@ impl Drop for TlsProxy {
 /// Returns the path of the test CA's PEM certificate.
 pub(crate) fn ca_file() -> PathBuf {
     certificate("authority.pem")
+}
+
+/// Returns the TLS end of a server with a certificate from the test CA, which prefers the first of these `protocols`.
+pub(crate) fn acceptor(protocols: &[&str]) -> anyhow::Result<TlsAcceptor> {
+    let (chain, key) = identity()?;
+    let mut config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?;
+    config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+fn identity() -> anyhow::Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
+    let chain = CertificateDer::pem_file_iter(certificate("localhost.pem"))?.collect::<Result<_, _>>()?;
+    Ok((chain, PrivateKeyDer::from_pem_file(certificate("localhost.key"))?))
 }
 
 /// Proxies one connection. Handshake failures are expected from clients that do not trust the CA.

@@ -7,6 +7,7 @@ pub mod cluster;
 mod daemon;
 mod pgbouncer;
 mod server;
+mod session;
 mod shared;
 
 use std::net::SocketAddr;
@@ -24,6 +25,7 @@ use url::Url;
 pub use self::backend::Backend;
 pub use self::pgbouncer::PgBouncer;
 pub use self::server::{DatabaseServer, Product, ServerOptions, Snapshot};
+pub use self::session::Session;
 
 /// Keeps a statement that hangs from blocking a test forever.
 const TASK_TIMEOUT: Duration = Duration::from_secs(300);

@@ -5,6 +5,7 @@
 
 #![allow(clippy::missing_errors_doc, reason = "any error fails the test")]
 
+pub mod cgroup;
 pub mod clock;
 pub mod database;
 pub mod deployment;
