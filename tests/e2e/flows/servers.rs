@@ -4,6 +4,7 @@ use std::path::Path;
 
 use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
+use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use super::*;
@@ -99,6 +100,78 @@ async fn nginx_gets_http2_and_each_tenants_own_certificate() -> anyhow::Result<(
     Ok(())
 }
 
+/// Starts a host whose destination `server` is an nginx that offers HTTP/2, and passes requests on to the API.
+async fn start_behind_nginx(settings: &str, directives: &str) -> anyhow::Result<(TestEnv, Nginx, TempDir)> {
+    let (dir, address) = (tempfile::tempdir()?, free_address()?);
+    self_signed(dir.path(), "server").await?;
+    let url = format!("https://{address}");
+    let mut env = prepare(&url, &format!("deadline_ms = 200000\n{settings}")).await?;
+    let server = format!(
+        "listen {address} ssl http2; ssl_certificate {0}/server.crt; ssl_certificate_key {0}/server.key; {directives} \
+         location / {{ proxy_pass http://{1}; }}",
+        dir.path().display(),
+        env.api.address
+    );
+    let nginx = Nginx::serve(address, &server, url).await?;
+    env.set_env(&[("FOREBAY_PUBLISH_CA_FILE", dir.path().join("server.crt").to_str().unwrap())]);
+    env.harness.restart().await?;
+    Ok((env, nginx, dir))
+}
+
+/// Starts a run of `count` parallel writes, and waits until the API has them all.
+async fn start_slow_writes(env: &TestEnv, count: usize) -> anyhow::Result<String> {
+    // With an idle connection at hand, writes that could share it would.
+    assert_eq!(env.run("k", json!([call_server("/ok")])).await?, ["200 ok"]);
+    let write = json!({"to": "server", "method": "POST", "path": "/slow/{index}"});
+    let event = env.send("k", json!([{"repeat": {"times": count, "width": count, "op": write}}])).await?;
+    env.await_requests("/slow", count).await?;
+    Ok(event)
+}
+
+// HTP-11
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser programs"]
+async fn query_that_nginx_refuses_repeats_no_write_of_another_tenant() -> anyhow::Result<()> {
+    for settings in ["", "http2 = true"] {
+        let (env, _nginx, _dir) = start_behind_nginx(settings, "").await?;
+        let latch = env.hold("/slow");
+        let writes = start_slow_writes(&env, 10).await?;
+        // HTTP/2 compresses headers, and this character does not get shorter.
+        let long = json!({"to": "server", "path": format!("/search?q={}", "X".repeat(9_000)), "attempts": 1});
+        let query = env.send_to("other", json!({"key": "k", "ops": [{"call": long}]})).await?;
+        assert_ne!(env.results(&query).await?, ["200 search"]);
+        latch.open();
+        assert_eq!(env.results(&writes).await?, ["10"]);
+        assert_eq!(env.requests.lock().iter().filter(|sent| sent.path.starts_with("/slow")).count(), 10, "{settings}");
+    }
+    Ok(())
+}
+
+// HTP-11
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser programs"]
+async fn no_request_waits_for_the_streams_that_nginx_allows() -> anyhow::Result<()> {
+    for settings in ["", "http2 = true"] {
+        let (env, _nginx, _dir) = start_behind_nginx(settings, "http2_max_concurrent_streams 2;").await?;
+        let _latch = env.hold("/slow");
+        start_slow_writes(&env, 4).await?;
+        for tenant in [TENANT, "other"] {
+            let event = env.send_to(tenant, json!({"key": "next", "ops": [call_server("/ok")]})).await?;
+            assert_eq!(env.results(&event).await?, ["200 ok"]);
+        }
+    }
+    Ok(())
+}
+
+// HTP-11
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser programs"]
+async fn error_of_a_server_that_needs_http2_names_the_setting() -> anyhow::Result<()> {
+    let (env, _nginx, _dir) = start_behind_nginx("", "if ($server_protocol != HTTP/2.0) { return 505; }").await?;
+    let event = env.send("k", json!([call_server("/ok")])).await?;
+    env.waits_because(&event, "`http2 = true`").await.map(drop)
+}
+
 // HTP-9
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs programs"]
@@ -135,26 +208,29 @@ async fn redirect_keeps_the_credential_only_if_the_operator_allows_it() -> anyho
     env.edit_manifest("\"sink\"", "{ name = 'server', hosts = ['*'] }")?;
     env.harness.allow_loopback_for_tenants();
     env.harness.restart().await?;
-    let target = format!("http://{}/region", env.api.address);
-    let headers = HeaderMap::from_iter([(http::header::LOCATION, target.parse()?)]);
-    let server = Receiver::start(move |_| Reply::Custom {
-        status: StatusCode::FOUND,
-        headers: headers.clone(),
-        body: "".into(),
+    let other_port = Receiver::start(|request| {
+        reply(if request.headers.contains_key("authorization") { "authorized" } else { "anonymous" }, &[])
     })
     .await?;
+    let target = format!("http://{}/region", env.api.address);
+    for (path, location) in [("/v1/same", target.clone()), ("/v1/other", format!("http://{}/ok", other_port.address))] {
+        let headers = HeaderMap::from_iter([(http::header::LOCATION, location.parse()?)]);
+        env.answer(path, Reply::Custom { status: StatusCode::FOUND, headers, body: "".into() });
+    }
     env.api("PUT", &format!("credentials/key?tenant={TENANT}"), json!({"type": "bearer", "token": "t"})).await?;
     for hosts in ["", "127.0.0.1"] {
         env.forebay(&format!(
-            "destination set server url=http://{} credential=key redirect_hosts={hosts}",
-            server.address
+            "destination set server url=http://{}/v1 credential=key redirect_hosts={hosts}",
+            env.api.address
         ))
         .await?;
-        env.run("k", json!([call_server("/"), call_server(&target)])).await?;
+        env.run("k", json!([call_server("/same"), call_server(&target)])).await?;
     }
-    let has_token =
-        Vec::from_iter(env.requests.lock().iter().map(|request| request.headers.contains_key("authorization")));
+    let mut redirected = env.requests.lock().clone();
+    redirected.retain(|request| request.path == "/region");
+    let has_token = Vec::from_iter(redirected.iter().map(|request| request.headers.contains_key("authorization")));
     assert_eq!(has_token, [false, false, true, false]);
+    assert_eq!(env.run("k", json!([call_server("/other")])).await?, ["200 anonymous"]);
     assert!(!env.try_forebay("destination set server redirect_hosts=*").await?.status.success());
     Ok(())
 }

@@ -296,6 +296,29 @@ mod tests {
         assert_eq!(chain(Method::GET, false, &[(307, "x"); REDIRECTS_MAX as usize + 1]), Err(RedirectError::TooMany));
     }
 
+    // HTP-9
+    #[test]
+    fn redirect_host_gets_the_credential_only_on_the_scheme_and_port_of_the_base_url() {
+        let redirect_hosts = ["*.a.example".parse().unwrap()];
+        for (base, location, expected) in [
+            ("https://a.example", "https://EU.a.example:443/x", Ok(false)),
+            ("https://a.example:8443", "https://eu.a.example:8443/x", Ok(false)),
+            ("https://a.example", "https://eu.a.example:8443/x", Err(RedirectError::Undeclared)),
+            ("https://a.example:8443", "https://eu.a.example/x", Err(RedirectError::Undeclared)),
+            ("http://a.example:8080", "https://eu.a.example:8080/x", Err(RedirectError::Undeclared)),
+            ("https://a.example", "http://eu.a.example:443/x", Err(RedirectError::Downgrade)),
+            ("https://a.example", "https://eu.a.example./x", Err(RedirectError::Undeclared)),
+            ("https://a.example", "https://b.example\\.a.example/x", Err(RedirectError::Undeclared)),
+            ("https://a.example", "https://eu.a.example@b.example/x", Err(RedirectError::Invalid)),
+        ] {
+            let base = url::parse(base).unwrap();
+            let scope = Scope { base: &base, hosts: &[], redirect_hosts: &redirect_hosts, redirects: Redirects::All };
+            let headers = HeaderMap::from_iter([(LOCATION, location.parse().unwrap())]);
+            let next = scope.follow(&scope.first(Method::GET, "").unwrap(), StatusCode::FOUND, &headers);
+            assert_eq!(next.map(|hop| hop.unwrap().is_outside), expected, "{base} to {location}");
+        }
+    }
+
     // HTP-2
     #[test]
     fn only_302_and_303_change_the_method() {

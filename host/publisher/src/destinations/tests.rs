@@ -226,3 +226,17 @@ fn destination_or_preset_gives_the_starting_limit() {
         assert_eq!((limits.messages, limits.adaptive_max), expected, "{document}");
     }
 }
+
+// HTP-9, HTP-11
+#[test]
+fn settings_that_would_reach_too_far_are_refused() {
+    for (name, setting, problem) in [
+        ("api", r#""redirect_hosts":["*.example."]"#, "must name the API's own domains"),
+        ("acme.api", r#""http2":true"#, "cannot be set for a tenant's own destination"),
+    ] {
+        let host = InFlightMax { messages: 2_048, bytes: 64 << 20 };
+        let document = format!(r#"{{"url":"https://a.example/",{setting}}}"#);
+        let problems = parse_destination(&name.parse().unwrap(), &document, host).unwrap_err();
+        assert!(problems.concat().contains(problem), "{problems:?}");
+    }
+}

@@ -1,6 +1,8 @@
 use std::time::Duration;
 
 use http_body_util::Full;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
 
 use super::*;
 use crate::env;
@@ -68,5 +70,68 @@ async fn busy_connection_is_eventually_replaced() {
         assert!(!env::has_passed(deadline), "the connection was never replaced");
         call(&client, &url, LONG_TIMEOUT).await.unwrap();
         peers.insert(sink.next().await.peer);
+    }
+}
+
+// HTP-12
+#[tokio::test]
+async fn flood_that_carries_little_or_no_data_is_cut_off() {
+    let head = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+    for (name, flood) in [
+        ("tiny chunks", "1\r\nx\r\n".repeat(200_000)),
+        ("padded size", "0".repeat(2 << 20) + "1\r\nx\r\n"),
+        ("blanks after a size", format!("1{}\r\nx\r\n", " ".repeat(2 << 20))),
+    ] {
+        let reply = SinkResponse::Raw(format!("{head}{flood}0\r\n\r\n"));
+        let sink = Sink::start(move |_| reply.clone()).await;
+        let request = Request::get(format!("http://{}/", sink.address)).body(Full::default()).unwrap();
+        let client = Client::allowing(&["127.0.0.0/8"]);
+        let result = client.call(None, request, usize::MAX, env::deadline(3 * LONG_TIMEOUT)).await;
+        let result = result.map(|response| response.body.len());
+        assert!(matches!(result, Err(CallFailure::Interrupted(_))), "{name}: {result:?}");
+    }
+}
+
+// HTP-12
+#[tokio::test]
+async fn body_in_short_lines_is_no_flood() {
+    let lines = format!("20\r\n{}\r\n", "x".repeat(32)).repeat(30_000);
+    let reply = SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{lines}0\r\n\r\n"));
+    let sink = Sink::start(move |_| reply.clone()).await;
+    let request = Request::get(format!("http://{}/", sink.address)).body(Full::default()).unwrap();
+    let client = Client::allowing(&["127.0.0.0/8"]);
+    let response = client.call(None, request, usize::MAX, env::deadline(3 * LONG_TIMEOUT)).await.unwrap();
+    assert_eq!(response.body.len(), 32 * 30_000);
+}
+
+// HTP-12, STP-15
+#[tokio::test]
+async fn server_that_does_not_read_cannot_keep_the_body_of_a_request_that_is_over() {
+    for is_answered in [false, true] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::allowing(&["127.0.0.0/8"]);
+        let channels = client.pool.dialer().channels();
+        // More than the sockets can buffer.
+        let body = Full::new(Bytes::from(vec![0; 32 << 20]));
+        let request = Request::post(format!("http://{}/", listener.local_addr().unwrap())).body(body).unwrap();
+        let mut call = Box::pin(client.call(None, request, BYTES_MAX, env::deadline(LONG_TIMEOUT)));
+        let accept = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u8().await.unwrap();
+            stream
+        };
+        let mut stream = tokio::select! {
+            result = &mut call => panic!("the call has ended early: {result:?}"),
+            stream = accept => stream,
+        };
+        if is_answered {
+            stream.write_all(b"HTTP/1.1 413 No\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+            assert_eq!(call.as_mut().await.unwrap().status, StatusCode::PAYLOAD_TOO_LARGE);
+        }
+        drop(call);
+        tokio::time::pause();
+        env::sleep(Duration::from_secs(if is_answered { 60 } else { 1 })).await;
+        tokio::time::resume();
+        assert_eq!(channels.open(), 0, "answered: {is_answered}");
     }
 }

@@ -116,3 +116,36 @@ async fn response_may_outlast_the_timeout_unless_it_stalls() {
         .flat_map(|response| ["body", "rule", "blob"].map(|target| received_bytes(response.clone(), target)));
     assert_eq!(join_all(cases).await, [vec![Ok(BODY_BYTES); 3], vec![Err(Outcome::Unknown); 3]].concat());
 }
+
+// SHR-9
+#[tokio::test]
+async fn stalled_streams_of_one_tenant_do_not_delay_the_large_responses_of_another() {
+    const MEMORY_BYTES: u64 = 2 << 20;
+    let sink = Sink::start(|request| {
+        let end = if request.request_line.contains("/stalled") { "" } else { "0\r\n\r\n" };
+        let chunk = "x".repeat(0x40000);
+        SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n40000\r\n{chunk}\r\n{end}"))
+    })
+    .await;
+    let (adapter, destination) = setup(sink.address);
+    let memory = FairSemaphore::new(MEMORY_BYTES as usize, TenantDirectory::default());
+    let adapter = HttpAdapter { response_memory: Arc::clone(&memory), ..adapter };
+    let destination = Destination { deadline: Duration::from_secs(600), ..destination };
+    let call = async |tenant: &str, path: &str| {
+        let payload = Payload { step: Some(StepCall { path: path.to_owned(), ..step() }), ..payload() };
+        let report = adapter
+            .call(&destination, &tenant.parse().unwrap(), &Access::default(), &[], payload, &no_deadline())
+            .await;
+        report.result.outcome()
+    };
+    let others = async {
+        while memory.held() < MEMORY_BYTES {
+            env::sleep(Duration::from_millis(5)).await;
+        }
+        join_all(["b", "b", "b", "c"].map(|tenant| call(tenant, "/whole"))).await
+    };
+    tokio::select! {
+        outcomes = join_all([(); 8].map(|()| call("a", "/stalled"))) => panic!("the streams have ended: {outcomes:?}"),
+        outcomes = others => assert!(outcomes.iter().all(|outcome| *outcome == Outcome::Published), "{outcomes:?}"),
+    }
+}

@@ -748,6 +748,9 @@ async fn client_credentials_reveal_the_api_url() {
     world.patch("", json!({"token_url": "https://id.crm.example/token"}), OPERATOR).await.unwrap();
     let import = json!({"type": "connection", "access_token": "t", "account": "1", "api_url": "http://eu.crm.example"});
     assert!(world.put("bob", import, OPERATOR).await.unwrap_err().to_string().contains("HTTPS"));
+    let api_url = "https://eu.crm.example:8443";
+    let import = json!({"type": "connection", "access_token": "t", "account": "1", "api_url": api_url});
+    assert!(world.put("bob", import, OPERATOR).await.unwrap_err().to_string().contains("port 443"));
 }
 
 // APP-7
