@@ -8,12 +8,12 @@ use forebay_core::health::Severity;
 use forebay_core::model::event::Event;
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::pack::Route;
-use forebay_core::model::parking::{ACCOUNT_MAX, ParkedReason};
+use forebay_core::model::parking::{ACCOUNT_MAX, ParkedReason, UNKNOWN_MAX};
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
 use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
-use forebay_store::testing::{GENERATION, pack};
+use forebay_store::testing::{GENERATION, RawConnection, pack};
 use forebay_store::{PARKED_PAGE_MAX, PageRequest};
 use forebay_tenants::{Author, Change, CredentialId, Removal, Tenants};
 use serde_json::{Value, json};
@@ -222,7 +222,7 @@ async fn reused_signature_counts_against_the_budget_of_unknown_accounts() {
     hosts.connect("beta", "2").await;
     assert_eq!(hosts.send("1", &[]).await, [1, 0, 0]);
     let flood = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit_unknown(0).ok()));
-    assert_eq!(hosts.post("/in/hooks", "2", &batch(&[])).await.status, 503);
+    assert_eq!(hosts.post("/in/hooks", "2", &batch(&[])).await.json()["dropped"], 1);
     drop(flood);
     assert_eq!(hosts.send("2", &[]).await, [0, 0, 1]);
 }
@@ -312,17 +312,56 @@ async fn full_account_loses_its_events_and_fails_no_request() {
     assert_eq!(hosts.send("a", &[9]).await, [0, 1, 0]);
     hosts.pass().await;
     let findings = hosts.harness.intake.apps.findings();
-    assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.severity)), [Severity::Failure]);
+    assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.severity)), [Severity::Failure, Severity::Warning]);
+}
+
+// APP-18
+#[tokio::test]
+async fn strangers_that_have_filled_the_app_fail_no_request() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.connect("acme", "1").await;
+    hosts.connect("beta", "2").await;
+    hosts.change("beta", |tenant| tenant.state = TenantState::Disabled);
+    hosts.send("a", &[9]).await;
+    let mut raw = RawConnection::open(&hosts.harness.fixture).await;
+    raw.execute(&format!("UPDATE parked_app SET event_count = {}", UNKNOWN_MAX.events)).await;
+    let reply = hosts.post("/in/hooks", "b", &batch(&[8, 1, 2, 9])).await;
+    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 1, "duplicates": 0, "parked": 1, "dropped": 2})));
+    let findings = hosts.harness.intake.apps.findings();
+    assert!(findings.iter().any(|finding| finding.detail.contains("dropped 2 events")), "{findings:?}");
+}
+
+// APP-18
+#[tokio::test]
+async fn strangers_that_have_used_up_their_budget_fail_no_request() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.connect("acme", "1").await;
+    hosts.send("a", &[1]).await;
+    let budget = &hosts.harness.intake.budget;
+    let _flood = Vec::from_iter(std::iter::from_fn(|| budget.admit_unknown(0).ok()));
+    let reply = hosts.post("/in/hooks", "b", &batch(&[7, 1])).await;
+    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 1, "duplicates": 0, "parked": 0, "dropped": 1})));
 
     // The tenant has used up its share of the budget on other routes.
-    let burst = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit(&name("acme"), 0).ok()));
-    assert_eq!(hosts.send("burst", &[1]).await, [1, 0, 0]);
+    let burst = Vec::from_iter(std::iter::from_fn(|| budget.admit(&name("acme"), 0).ok()));
+    assert_eq!(hosts.send("c", &[1]).await, [1, 0, 0]);
     drop(burst);
 
-    // A flood that has used up the budget of unknown accounts.
-    let _flood = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit_unknown(0).ok()));
-    assert_eq!(hosts.post("/in/hooks", "d", &batch(&[7])).await.status, 503);
-    assert_eq!(hosts.send("e", &[1]).await, [1, 0, 0]);
+    // This host has yet to hear of the connection, and must not drop the customer's event.
+    hosts.connect("beta", "2").await;
+    assert_eq!(hosts.post("/in/hooks", "d", &batch(&[2])).await.status, 503);
+    assert_eq!(hosts.send("d", &[2]).await, [1, 0, 0]);
+}
+
+// APP-18
+#[tokio::test]
+async fn any_number_of_strangers_in_a_batch_takes_one_commit() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    let store = &hosts.harness.store;
+    let (before, _) = store.attempts_and_conflicts();
+    assert_eq!(hosts.send("a", &Vec::from_iter(0..2_000)).await, [0, 0, 2_000]);
+    let (after, _) = store.attempts_and_conflicts();
+    assert!(after - before < 10, "{before}, {after}");
 }
 
 // APP-15, APP-17

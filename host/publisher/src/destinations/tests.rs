@@ -214,6 +214,20 @@ async fn changes_leave_the_other_destinations_in_place() {
 
 // LAN-9
 #[test]
+fn partitions_cannot_multiply_a_configured_limit() {
+    for document in [
+        r#"{"url":"https://a.example/","partitions":2,"in_flight_messages":8}"#,
+        r#"{"url":"https://a.example/","partitions":2,"in_flight_mib":1}"#,
+        r#"{"preset":"github","partitions":2}"#,
+    ] {
+        let host = InFlightMax { messages: 2_048, bytes: 64 << 20 };
+        let errors = parse_destination(&"api".parse().unwrap(), document, host).unwrap_err();
+        assert!(errors.concat().contains("`destinations.api.partitions` must be 1"), "{errors:?}");
+    }
+}
+
+// LAN-9
+#[test]
 fn destination_or_preset_gives_the_starting_limit() {
     for (document, host_max, expected) in [
         (r#"{"url":"https://a.example/","in_flight_initial":8}"#, 2_048, (8, Some(1_024))),

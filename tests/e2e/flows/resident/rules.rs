@@ -125,20 +125,59 @@ async fn new_limit_covers_the_steps_that_all_hosts_have_queued() -> anyhow::Resu
     Ok(())
 }
 
-// STP-10
-#[apply(one_host_in_ci)]
+// LAN-9, STP-10, STP-17
+#[apply(only_server_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
-async fn limit_on_bytes_holds_on_each_host() -> anyhow::Result<()> {
+async fn configured_limit_on_bytes_covers_all_hosts() -> anyhow::Result<()> {
     let env = TestEnv::with_hosts("in_flight_mib = 1", &[]).await?;
     let upload = json!({"method": "POST", "path": "/hang", "body": "x".repeat(200_000)});
+    let mut steps = 0;
     for _ in 0..2 {
-        env.start_on_each_host(TENANT, |_| json!([{"repeat": {"times": 4, "width": 4, "op": upload}}])).await?;
+        let ops = |_: &str| json!([{"repeat": {"times": 4, "width": 4, "op": upload}}]);
+        steps += 4 * env.start_on_each_host(TENANT, ops).await?.len();
     }
-    for host in env.hosts() {
-        await_in_flight(host, 5, "lane_full").await?;
-    }
-    assert!(env.sent("/").0 <= 5 * env.hosts().count());
+    env.await_queued(steps - 5, |lane| lane["blocked_by"] == "lane_full").await?;
+    env.await_requests("/api/", 5).await?;
+    assert_eq!(env.sent("/").0, 5);
     Ok(())
+}
+
+// QUO-3, QUO-4
+#[apply(crate::flows::one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn unsent_steps_wait_while_the_quota_holds_their_run() -> anyhow::Result<()> {
+    let env = TestEnv::with_hosts("", &[]).await?;
+    env.forebay("lane set api paused").await?;
+    let event = env.send("route", json!([{"join": calls("api", "route", 3)}])).await?;
+    let timer = crate::flows::timer("t", 1, &json!([{"join": calls("api", "timer", 3)}]));
+    env.send("timer", json!([timer])).await?;
+    env.await_queued(6, |lane| lane["gate"] == "paused").await?;
+    env.send_messages(TENANT, 1, json!({"destination": "api"})).await?;
+
+    // The highest level takes more rows than a test should store.
+    let host = &env.harness.deployment.host;
+    let url = match host.env.iter().rfind(|(name, _)| *name == "FOREBAY_DATABASE_URL") {
+        Some((_, url)) => url.clone(),
+        None => format!("sqlite://{}", host.data.join("forebay.sqlite").display()),
+    };
+    forebay_testkit::database::execute(&url, "UPDATE usage_counter SET stored_rows = 200000").unwrap();
+    env.forebay("tenant set demo --quota-rows 1").await?;
+    env.await_sum("forebay_tenant_quotas", "runaway", env.hosts().count().try_into()?).await?;
+    env.forebay("lane set api open").await?;
+    // Neither the message behind the steps nor another tenant waits for them.
+    env.await_requests("/api", 1).await?;
+    let other = env.send_to("other", json!({"key": "k", "ops": repeat("other", 5, &["api1"])})).await?;
+    assert_eq!(env.results(&other).await?, ["5"]);
+    assert_eq!(env.sent("/api/route").0 + env.sent("/api/timer").0, 0);
+    env.stalled(&event, "quota").await?;
+
+    // At twice the quota, only the timer's run is held.
+    forebay_testkit::database::execute(&url, "UPDATE usage_counter SET stored_rows = 100").unwrap();
+    env.forebay("tenant set demo --quota-rows 2").await?;
+    assert_eq!(env.results(&event).await?.len(), 3);
+    assert_eq!(env.sent("/api/timer").0, 0);
+    env.forebay("tenant set demo --default-quota").await?;
+    env.await_requests("/api/timer", 3).await
 }
 
 // STP-10, STP-17

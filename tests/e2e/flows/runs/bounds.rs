@@ -1,13 +1,14 @@
 //! The bounds of a first execution also hold for a replay, and for a run that kills its host.
 
 use forebay_testkit::receiver::Reply;
+use forebay_testkit::residency::Residency;
 use http::StatusCode;
 use serde_json::{Value, json};
 use sqlx::ConnectOptions;
 use sqlx::sqlite::SqliteConnectOptions;
 
-use super::{Host, id, post};
-use crate::flows::call;
+use super::{Host, NEVER_MS, child, id, post, sleep};
+use crate::flows::{TestEnv, call};
 
 impl Host {
     /// Activates a generation with wide limits, in which `{setting}` stands for `value`.
@@ -131,6 +132,37 @@ async fn concurrent_reads_stop_at_the_limit_of_the_journal() -> anyhow::Result<(
     let run = host.ended(&run, "failed").await?;
     assert!(run["failure"].to_string().contains("journal_kib"), "{}", run["failure"]);
     assert!(run["step_count"].as_u64().is_some_and(|steps| steps <= 32), "{}", run["step_count"]);
+    Ok(())
+}
+
+// STP-6, STP-7
+#[tokio::test(flavor = "multi_thread")]
+async fn unsent_requests_are_cancelled_at_the_limit_of_the_journal() -> anyhow::Result<()> {
+    for residency in [Residency::Always, Residency::Never] {
+        let mut env = TestEnv::prepare("journal_kib = 256", "in_flight_messages = 2\ndeadline_ms = 300_000").await?;
+        residency.apply(&mut env.harness.deployment.host);
+        let host = Host::launch(env, "scripted").await?;
+        let latch = host.env.hold("/api/held");
+        let large = at_once(4, &call("/first/{index}/large"));
+        let held = at_once(12, &post("/held/{index}/ok"));
+        let event = host.env.send("k", json!([{"join": [large, held, child(&json!([sleep(NEVER_MS)]))]}])).await?;
+
+        let count_cancelled = |run: &Value| {
+            let steps = run["steps"].as_array().into_iter().flatten();
+            steps.filter(|step| step.to_string().contains("cancelled")).count()
+        };
+        host.env.item(&event, 0, |run| count_cancelled(run) >= 10).await?;
+        latch.open();
+        let run = host.env.finished(&event, 0).await?;
+        assert!(run["failure"].to_string().contains("journal_kib"), "{}", run["failure"]);
+        assert!(host.env.count("/held").0 <= 2, "{run}");
+
+        // The requests that were in flight have their responses, so a replay sends only the others.
+        host.deploy("", |manifest| manifest.replace("journal_kib = 256", "")).await?;
+        host.env.forebay(&format!("event replay {event}")).await?;
+        host.env.await_requests("/api/held", 12).await?;
+        assert_eq!([host.env.count("/first"), host.env.count("/held")], [(4, 4), (12, 12)]);
+    }
     Ok(())
 }
 
