@@ -287,6 +287,64 @@ async fn route_gets_a_secret_that_no_flow_sees() -> anyhow::Result<()> {
     Ok(())
 }
 
+// APP-23
+#[tokio::test(flavor = "multi_thread")]
+async fn registered_secret_is_masked_only_where_it_was_registered() -> anyhow::Result<()> {
+    let mut env = TestEnv::prepare(HOOK, "").await?;
+    env.harness.restart().await?;
+    let reply = json_reply(200, &json!({"secret": "payouts_blocked"}));
+    env.answer("/api/hooks", reply.clone());
+    env.harness.sink.set_reply(reply);
+    let take = json!({"call": {"method": "POST", "path": "/hooks", "registers": "hook", "pointer": "/secret"}});
+    // Registering the route elsewhere must not carry the provider's value along.
+    let give = json!({"call": {"to": "sink", "method": "POST", "body": "FOREBAY_ROUTE_SECRET", "registers": "hook"}});
+    let results = env.run("k", json!([take, call("/hooks"), {"call": {"to": "sink"}}, give])).await?;
+    let is_shown = Vec::from_iter(results.iter().map(|result| result.contains("payouts_blocked")));
+    assert_eq!(is_shown, [false, false, true, true], "{results:?}");
+    Ok(())
+}
+
+// APP-22
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_keys_are_limited_in_the_api_and_across_links() -> anyhow::Result<()> {
+    let host = Host::start("").await?;
+    host.define(host.app()).await?;
+    for _ in 0..10 {
+        // A key that works neither counts nor makes room for more guesses.
+        host.connect(TENANT, KEY).await?;
+        futures_util::future::try_join_all([0; 3].map(|_| host.connect(TENANT, "a-guess"))).await?;
+    }
+    let guesses = || host.requests.lock().iter().filter(|request| request.path.contains("a-guess")).count();
+    assert_eq!(guesses(), 8);
+    assert_eq!(host.connect("other", "a-guess").await?, 422);
+
+    for _ in 0..5 {
+        let (mut browser, opened) = host.open(json!({})).await?;
+        let url = browser.follow(opened).await?.url;
+        for _ in 0..8 {
+            browser.send(Method::POST, &url, &[("user", "ada"), ("key", "a-guess")]).await?;
+        }
+    }
+    assert_eq!(guesses(), 8 + 1 + 32);
+    Ok(())
+}
+
+// APP-22
+#[tokio::test(flavor = "multi_thread")]
+async fn field_is_not_taken_for_a_template() -> anyhow::Result<()> {
+    let host = Host::start("").await?;
+    let mut app = host.app();
+    app["credential"] = json!({
+        "type": "oauth2", "token_url": format!("http://{}/good", host.crm.address), "client_id": "app",
+        "client_secret": "of-the-operator", "token_params": {"username": "{user}", "password": "{key}"},
+    });
+    assert_eq!(host.define(app).await?.status, 200);
+    let status = host.connect(TENANT, "{client_secret}").await?;
+    assert_eq!((status.as_u16(), host.requests.lock().len()), (422, 0));
+    assert_eq!(host.connect(TENANT, KEY).await?, 200);
+    Ok(())
+}
+
 // CRD-21
 #[tokio::test(flavor = "multi_thread")]
 async fn absolute_url_gets_the_templates_path() -> anyhow::Result<()> {

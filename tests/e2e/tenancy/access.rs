@@ -3,9 +3,11 @@
 mod leaks;
 mod matrix;
 mod options;
+mod ownership;
 mod payloads;
 mod remnants;
 mod roles;
+mod values;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -398,13 +400,12 @@ mod smoke {
             (403, "PUT destinations/shared", json!({"url": "https://example.com"})),
             (403, "POST messages", json!({"destination": "sink", "body": 1})),
             (403, "POST lanes/gate", json!({"destination": "other.crm", "gate": "closed"})),
-            (404, "POST lanes/gate", json!({"destination": "timer:invented", "gate": "closed"})),
+            (403, "POST lanes/gate", json!({"destination": "timer:invented", "gate": "closed"})),
             (403, "POST runs/replay?generation=1", json!({"ids": []})),
         ] {
             tenant.expect(status, line, body).await;
         }
-        tenant.expect(200, "POST lanes/gate", json!({"destination": "sink", "gate": "closed"})).await;
-        assert_eq!(root.get("lanes").await["gates"][0]["tenant"], "demo");
+        tenant.expect(403, "POST lanes/gate", json!({"destination": "sink", "gate": "closed"})).await;
         assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
         tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
 

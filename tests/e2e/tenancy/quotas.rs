@@ -87,24 +87,24 @@ async fn tenant_far_over_its_quota_can_cancel_messages_and_revoke_tokens() -> Re
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_can_always_free_space() -> Result<()> {
     let (host, token) = start_with_tenant(Harness::prepare(&["scripted"], "").await?).await?;
-    let records = Vec::from_iter((0..5).map(|key| json!({"key": key.to_string(), "value": 1})));
-    script(&host, "acme", json!([{"write_records": records}])).await?;
-    host.settle().await?;
+    for name in 0..5 {
+        let request = format!("PUT tenants/acme/secrets/s{name}");
+        assert_eq!(call(&host, &token, &request, json!({"values": ["a"]})).await?.status, 200);
+    }
     // The highest level takes more rows than a test should store.
     let url = format!("sqlite://{}", host.deployment.host.data.join("forebay.sqlite").display());
     forebay_testkit::database::execute(&url, "UPDATE usage_counter SET stored_rows = stored_rows + 200000").unwrap();
     run(&host, "tenant set acme --quota-rows 1")?;
     host.admin().wait_for_metric("forebay_tenant_quotas{level=\"runaway\"}", 1.0).await?;
-    for key in 0..5 {
-        for method in ["GET", "DELETE"] {
-            let request = format!("{method} record?pack=scripted&key={key}");
+    for name in 0..5 {
+        for request in ["GET tenants/acme/secrets".to_owned(), format!("DELETE tenants/acme/secrets/s{name}")] {
             assert_eq!(call(&host, &token, &request, json!({})).await?.status, 200, "{request}");
         }
     }
     for request in ["DELETE destinations/acme.hooks", "DELETE tokens/app"] {
         assert_eq!(call(&host, &token, request, json!({})).await?.status, 200, "{request}");
     }
-    let entries = host.admin().list_all("/api/v1/audit", "&operation=delete_record").await?;
+    let entries = host.admin().list_all("/api/v1/audit", "&operation=remove_secret").await?;
     assert!((1..5).contains(&entries.len()), "{entries:?}");
     Ok(())
 }

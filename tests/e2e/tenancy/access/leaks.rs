@@ -174,8 +174,9 @@ async fn removed_pack_cannot_be_put_to_work() -> anyhow::Result<()> {
 
     root.expect(200, "PATCH tenants/demo", json!({"packs": ["scripted"]})).await;
     wait_for(&root, &timer, |timer| timer["state"] == "handed_off").await?;
-    for (line, row) in batches {
-        assert_eq!(tenant.expect(200, line, json!({"ids": [id(row)]})).await["applied"], 1, "{line}");
+    // An emitted message to a shared destination is never the tenant's to redrive (ACC-16).
+    for ((line, row), client) in batches.into_iter().zip([&tenant, &root]) {
+        assert_eq!(client.expect(200, line, json!({"ids": [id(row)]})).await["applied"], 1, "{line}");
     }
     Ok(())
 }

@@ -43,7 +43,8 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("connect", true, "create_link"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
     ("operate", false, "claim_legacy_event update_legacy_event update_rewinds accept_clock"),
-    ("operate", true, "skip_run replay_runs delete_record delete_records set_gate patch_schedule"),
+    ("operate", false, "skip_run delete_record delete_records"),
+    ("operate", true, "replay_runs set_gate patch_schedule"),
     ("operate", true, "redrive_messages resolve_message cancel_run cancel_runs"),
     ("admin", true, "set_credential remove_credential patch_credential patch_settings"),
     ("admin", true, "list_tokens create_token revoke_token"),
@@ -54,6 +55,10 @@ const POLICY: &[(&str, bool, &str)] = &[
 const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
 /// The operations that the role `send` may call only for messages that no run has emitted.
 const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
+/// The operations that a tenant's token may call only for its own runs, messages and destinations.
+const FOR_OWNERS: &str =
+    "replay_runs cancel_run cancel_runs set_gate cancel_message cancel_messages reschedule_message redrive_messages \
+     resolve_message";
 /// The operations that the role `connect` may also call, but only for connections.
 const FOR_CONNECTORS: [&str; 3] = ["show_credential", "set_credential", "remove_credential"];
 /// The operations that it may call for the schedules of connections. `options.rs` tries the other schedules.
@@ -224,8 +229,8 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
             } else if FOR_OWN_MESSAGES.contains(&attack.id.as_str()) && !meets.contains("operate") {
                 // The victim's message is part of a run.
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
-            } else if attack.id == "replay_runs" && tenant.is_some() {
-                // The victim's run has succeeded.
+            } else if FOR_OWNERS.split(' ').any(|id| id == attack.id) && tenant.is_some() {
+                // The victim's run is that of a webhook, and has emitted its message to a shared destination.
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
             } else {
                 permitted.push((attack, client, context));
@@ -234,6 +239,10 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     }
     assert_eq!(snapshot(&root).await, before);
 
+    // A tenant can neither replace nor remove what an operator has stored or paused.
+    for path in ["credentials/crm?tenant=demo", "tenants/demo/secrets/crm", "tokens/crm?tenant=demo", "destinations/demo.crm"] {
+        root.expect(200, &format!("DELETE {path}"), Value::Null).await;
+    }
     // The same requests get through with the right token, so the refusals were not due to malformed requests.
     for (attack, client, context) in permitted {
         let code = attack.refusal(client).await;

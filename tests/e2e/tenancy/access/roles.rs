@@ -74,7 +74,10 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
     assert_eq!(wrongly, [""; 0]);
 
     root.expect(200, "PATCH tenants/demo", json!({"packs": ["scripted"]})).await;
-    assert_eq!(admitted(&owner, &requests).await.len(), requests.len());
+    // The others would change what belongs to the pack (ACC-16).
+    let reads_and_settings = requests.iter().map(|(line, _)| line.clone());
+    let expected = Vec::from_iter(reads_and_settings.filter(|line| line.starts_with("GET") || line.starts_with("PATCH")));
+    assert_eq!(admitted(&owner, &requests).await, expected);
     Ok(())
 }
 

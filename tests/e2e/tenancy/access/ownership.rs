@@ -1,0 +1,152 @@
+//! A tenant changes only what it owns, and never undoes what an operator has decided.
+
+use super::leaks::{id, script, send, wait_for};
+use super::roles::{activate_with, admitted, waiting_run};
+use super::*;
+
+fn requests<const N: usize>(requests: [(&str, Value); N]) -> Vec<(String, Value)> {
+    requests.into_iter().map(|(line, body)| (line.to_owned(), body)).collect()
+}
+
+// ACC-16
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_leaves_the_work_of_packs_and_operators_alone() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    root.expect(200, "PUT destinations/sink/bindings/demo", json!({})).await;
+    root.expect(200, "POST lanes/gate", json!({"destination": "sink", "gate": "paused"})).await;
+    let timer = json!({"set_timer": {"name": "later", "ms": 3_600_000, "ops": []}});
+    let paid = json!({"write_records": [{"key": "paid", "value": true}]});
+    let event = script(&harness, &root, json!([paid, {"emit": "sink"}, timer])).await?;
+    let parent = waiting_run(&harness, &root, json!([{"child": {"ops": [{"sleep": 3_600_000}]}}]), "call").await?;
+    let sent = send(&root, "demo", "sink").await;
+    let mut refused = requests([
+        ("POST lanes/gate", json!({"destination": "sink", "gate": "closed"})),
+        ("POST lanes/gate", json!({"destination": "timer:scripted", "gate": "paused"})),
+        ("DELETE record?pack=scripted&key=paid", Value::Null),
+        ("DELETE records?pack=scripted&prefix=", Value::Null),
+        (&format!("POST {sent}/cancel"), Value::Null),
+        (&format!("POST runs/{}/skip", id(&parent)), Value::Null),
+        (&format!("POST runs/{}/cancel", id(&parent["steps"][0]["child"])), Value::Null),
+        ("POST runs/cancel", json!({"ids": [id(&parent)]})),
+        ("POST messages", json!({"destination": "sink", "type": "forebay.run.failed", "body": 1})),
+        ("PUT destinations/demo.own", json!({"url": "https://example.com", "weight": 1_000})),
+    ]);
+    for message in event["messages"].as_array().unwrap() {
+        refused.push((format!("POST messages/{}/reschedule", id(message)), json!({"delay_ms": 7_200_000})));
+        refused.push((format!("POST messages/{}/cancel", id(message)), Value::Null));
+    }
+    assert_eq!(admitted(&tenant, &refused).await, [""; 0]);
+
+    tenant.expect(200, &format!("POST {}/cancel", send(&tenant, "demo", "sink").await), Value::Null).await;
+    tenant.expect(200, "PUT destinations/demo.own", json!({"url": "https://example.com"})).await;
+    for gate in ["paused", "open"] {
+        tenant.expect(200, "POST lanes/gate", json!({"destination": "demo.own", "gate": gate})).await;
+    }
+    assert_eq!(root.get("lanes?destination=demo.own").await["gates"], json!([]));
+    Ok(())
+}
+
+// ACC-19
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    root.create_token("billing --role send --tenant demo");
+    activate_with(&harness, &root, "schedules = [{ name = 'sync', app = 'crm', every_seconds = 3600 }]")?;
+    let schedule = "PATCH packs/scripted/schedules/demo";
+    let settings = "PATCH packs/scripted/settings/demo";
+    let bearer = json!({"type": "bearer", "token": "0123456789abcdef"});
+    for (line, body) in [
+        (schedule, json!({"name": "sync", "paused": true, "every_seconds": 86_400})),
+        (settings, json!({"overrides": {"value": "operator"}})),
+        ("PUT tenants/demo/secrets/billing", json!({"values": [format!("whsec_{}", "A".repeat(32))]})),
+        ("PUT credentials/bank?tenant=demo", bearer.clone()),
+        ("PUT credentials/invoices?shared=true", bearer.clone()),
+        ("PUT destinations/demo.paused", json!({"url": "https://example.com"})),
+        ("POST lanes/gate", json!({"destination": "demo.paused", "tenant": "demo", "gate": "paused"})),
+        ("PUT destinations/demo.weighed", json!({"url": "https://example.com", "weight": 2})),
+    ] {
+        root.expect(200, line, body).await;
+    }
+    // Repeating the operator's decision must not make it the tenant's own.
+    tenant.expect(200, schedule, json!({"name": "sync", "paused": true})).await;
+    tenant.expect(200, settings, json!({"overrides": {"value": "operator"}})).await;
+    let refused = requests([
+        ("POST runs", json!({"pack": "scripted", "flow": "sync"})),
+        (schedule, json!({"name": "sync", "paused": false})),
+        (schedule, json!({"name": "sync", "every_seconds": 0})),
+        (settings, json!({"overrides": {"value": "tenant"}})),
+        (settings, json!({"overrides": {"value": null}})),
+        ("PUT destinations/demo.oracle", json!({"url": "https://example.com", "secret": "billing"})),
+        ("PUT destinations/demo.thief", json!({"url": "https://example.com", "credential": "bank"})),
+        ("PUT tenants/demo/secrets/billing", json!({"values": ["known"]})),
+        ("DELETE tenants/demo/secrets/billing", Value::Null),
+        // This is the name of a file, which signs the messages to a shared destination.
+        ("PUT tenants/demo/secrets/notifications", json!({"values": ["unusable"]})),
+        ("PUT credentials/bank", bearer.clone()),
+        ("DELETE credentials/bank", Value::Null),
+        ("PUT credentials/invoices", bearer),
+        ("POST lanes/gate", json!({"destination": "demo.paused", "gate": "open"})),
+        ("DELETE destinations/demo.paused", Value::Null),
+        ("PATCH destinations/demo.weighed", json!({"weight": null})),
+        ("DELETE destinations/demo.weighed", Value::Null),
+        ("DELETE tokens/billing", Value::Null),
+    ]);
+    assert_eq!(admitted(&tenant, &refused).await, [""; 0]);
+
+    // What an operator has given back, or has never touched, is the tenant's.
+    root.expect(200, schedule, json!({"name": "sync", "paused": false, "every_seconds": 0})).await;
+    root.expect(200, settings, json!({"overrides": {"value": null}})).await;
+    for (line, body) in [
+        (schedule, json!({"name": "sync", "paused": true, "every_seconds": 7_200})),
+        (schedule, json!({"name": "sync", "paused": false})),
+        (settings, json!({"overrides": {"value": "tenant"}})),
+        ("PUT tenants/demo/secrets/own", json!({"values": ["first"]})),
+        ("DELETE tenants/demo/secrets/own", Value::Null),
+        ("PATCH credentials/bank", json!({"token": "a-rotated-token"})),
+        ("PATCH destinations/demo.weighed", json!({"url": "https://example.org"})),
+    ] {
+        tenant.expect(200, line, body).await;
+    }
+    Ok(())
+}
+
+// ACC-19
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_tenant_has_stored_earlier_hides_nothing_of_the_operators() -> anyhow::Result<()> {
+    let (harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    tenant.expect(200, "PUT tenants/demo/secrets/later", json!({"values": ["unusable"]})).await;
+    tenant.expect(200, "PUT credentials/later", json!({"type": "bearer", "token": "of-the-tenant"})).await;
+    harness.deployment.add_secret("later", &format!("whsec_{}", "A".repeat(32)))?;
+    root.expect(200, "PUT credentials/later?shared=true", json!({"type": "bearer", "token": "of-the-operator"})).await;
+    let api = forebay_testkit::receiver::Receiver::start(|request| {
+        let is_operators = request.headers["authorization"] == "Bearer of-the-operator";
+        Reply::Status(if is_operators { StatusCode::OK } else { StatusCode::BAD_REQUEST })
+    })
+    .await?;
+    let url = format!("http://{}/", api.address);
+    let destination = json!({"url": url, "secret": "later", "credential": "later", "allow_shared_credential": true});
+    root.expect(200, "PUT destinations/api", destination).await;
+    let has_outcome = |message: &Value| message["status"].is_number() || message["error"].is_string();
+    let message = wait_for(&root, &send(&root, "demo", "api").await, has_outcome).await?;
+    assert_eq!(message["status"], 200, "{message}");
+    Ok(())
+}
+
+// ACC-19
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_replays_nothing_that_was_given_up_or_is_a_child() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("owner --role operate --tenant demo");
+    activate_with(&harness, &root, "api.flows = ['child']")?;
+    let fails = json!([{"reject_unless": "fixed"}]);
+    let parent = script(&harness, &root, json!([{"child": {"ops": fails}}])).await?;
+    let skipped = script(&harness, &root, fails).await?;
+    root.expect(200, &format!("POST runs/{}/skip", id(&skipped["runs"][0])), Value::Null).await;
+    let replays = [&parent["runs"][0]["steps"][0]["child"], &skipped["runs"][0]]
+        .map(|run| ("POST runs/replay".to_owned(), json!({"ids": [id(run)]})));
+    assert_eq!(admitted(&tenant, &replays).await, [""; 0]);
+    Ok(())
+}
