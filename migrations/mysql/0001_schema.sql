@@ -274,6 +274,7 @@ CREATE TABLE work_item (
     cancellation          BIGINT NOT NULL DEFAULT 0,
     has_timers            BIGINT NOT NULL DEFAULT 0,
     allows_repeats        BIGINT NOT NULL DEFAULT 0,
+    is_skipped            BIGINT NOT NULL DEFAULT 0,
     same_writes_below     BIGINT NOT NULL DEFAULT 0,
     inherited_steps       BIGINT NOT NULL DEFAULT 0,
     uncopied_step         BIGINT,
@@ -853,7 +854,7 @@ CREATE TABLE destination_gate (
     tenant      VARCHAR(63) NOT NULL,
     gate        BIGINT NOT NULL,
     reason      TEXT,
-    gone        BIGINT NOT NULL DEFAULT 0,
+    origin      BIGINT NOT NULL DEFAULT 0,
     changed_at  BIGINT NOT NULL,
     PRIMARY KEY (destination, tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;

@@ -362,6 +362,8 @@ CREATE TABLE work_item (
     has_timers            INTEGER NOT NULL DEFAULT 0,
     -- 1 if the item is a replay that may repeat successful writes.
     allows_repeats        INTEGER NOT NULL DEFAULT 0,
+    -- 1 if an operator has skipped the dead item.
+    is_skipped            INTEGER NOT NULL DEFAULT 0,
     -- A write below this number matches its stored step even if its content differs, as an operator has decided.
     same_writes_below     INTEGER NOT NULL DEFAULT 0,
     -- For a replay, it began with its parent's steps below this number.
@@ -1148,8 +1150,8 @@ CREATE TABLE destination_gate (
     tenant      TEXT NOT NULL,
     gate        INTEGER NOT NULL CHECK (gate BETWEEN 1 AND 2),
     reason      TEXT,
-    -- 1 if the destination paused its lanes by returning 410, and 0 if an operator set the gate.
-    gone        INTEGER NOT NULL DEFAULT 0,
+    -- Who has set the gate: 0 an operator, 1 the destination by returning 410, 2 the tenant that owns it.
+    origin      INTEGER NOT NULL DEFAULT 0,
     changed_at  INTEGER NOT NULL,
     PRIMARY KEY (destination, tenant)
 ) STRICT, WITHOUT ROWID;

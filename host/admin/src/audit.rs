@@ -229,10 +229,7 @@ pub(crate) fn is_replay_forecast(operation: &Operation, uri: &Uri) -> bool {
 pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {
     // These find, stop or delete whatever is filling the quota.
     let is_remedy = matches!(operation.method, Method::GET | Method::DELETE)
-        || matches!(
-            operation.id,
-            "cancel_message" | "cancel_messages" | "cancel_run" | "cancel_runs" | "set_gate" | "skip_run"
-        );
+        || matches!(operation.id, "cancel_message" | "cancel_messages" | "cancel_run" | "cancel_runs" | "set_gate");
     if !is_remedy && is_audited(operation, caller) && has_reached(deps, caller, QuotaLevel::Overrun) {
         return Err(ApiError::QuotaExceeded);
     }

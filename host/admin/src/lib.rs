@@ -24,11 +24,11 @@
 mod access;
 mod audit;
 mod batch;
+mod callback_mask;
 mod checks;
 mod console;
 mod cursor;
 mod deps;
-mod effects;
 mod endpoint;
 mod error;
 mod error_codes;
@@ -40,6 +40,7 @@ mod operation;
 mod redact;
 mod responses;
 mod scope;
+mod tenant_rights;
 #[cfg(test)]
 mod tests;
 mod throttle;

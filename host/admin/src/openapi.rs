@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::error_codes::{COMMON_ERRORS, Code};
 use crate::operation::{Class, Content, JsonContent, Operation};
-use crate::scope::{Role, Scope};
+use crate::scope::Role;
 
 const API_DESCRIPTION: &str = "\
 Admin API of a Forebay host: health checks, metrics, and the operations used by the web console and the CLI.
@@ -84,20 +84,20 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
 }
 
 fn describe_access(operation: &Operation) -> String {
-    match (operation.role, operation.scope) {
-        (None, _) if operation.class == Class::Public => "Requires no token.".to_owned(),
-        (None, _) => "Requires any valid token.".to_owned(),
-        (Some(role), Scope::Host) => format!("Requires the role `{role}` for all tenants."),
-        (Some(role), _) if operation.limited_role == Some(Role::Connect) => {
+    match operation.role {
+        None if operation.class == Class::Public => "Requires no token.".to_owned(),
+        None => "Requires any valid token.".to_owned(),
+        Some(role) if !operation.admits_tenants() => format!("Requires the role `{role}` for all tenants."),
+        Some(role) if operation.limited_role == Some(Role::Connect) => {
             format!(
                 "Requires the role `{role}`, or `connect` for a connection. A tenant's token is confined to that tenant."
             )
         }
-        (Some(role), _) if operation.limited_role == Some(Role::Send) => format!(
+        Some(role) if operation.limited_role == Some(Role::Send) => format!(
             "Requires the role `{role}`, or `send` for a run that was started through the API. A tenant's token is \
              confined to that tenant."
         ),
-        (Some(role), _) => format!("Requires the role `{role}`. A tenant's token is confined to that tenant."),
+        Some(role) => format!("Requires the role `{role}`. A tenant's token is confined to that tenant."),
     }
 }
 

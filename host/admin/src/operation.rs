@@ -22,6 +22,7 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes::{self, Code};
 use crate::scope::{Caller, Role, Scope};
+use crate::tenant_rights;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -238,6 +239,8 @@ impl Operation {
     }
 
     /// Declares who may call the operation. By default, only an admin of all tenants may.
+    ///
+    /// A tenant's token is refused unless [`tenant_rights`] lists the operation too.
     pub(crate) fn requires(self, role: Role, scope: Scope) -> Self {
         Self { role: Some(role), scope, ..self }
     }
@@ -307,7 +310,12 @@ impl Operation {
     pub(crate) fn check(&self, caller: &Caller) -> Result<(), ApiError> {
         let has_limited_role = self.limited_role.is_some_and(|role| caller.has_role(role));
         let required_role = if has_limited_role { None } else { self.role };
-        caller.check(required_role, self.scope)
+        caller.check(required_role, if self.admits_tenants() { self.scope } else { Scope::Host })
+    }
+
+    /// Returns `true` if a tenant's token may call the operation, given its role.
+    pub(crate) fn admits_tenants(&self) -> bool {
+        self.class == Class::Public || tenant_rights::allows_operation(self.id)
     }
 
     /// Fails if the query or the JSON body sets an option that `caller` may not use.
@@ -324,7 +332,7 @@ impl Operation {
                 return Err(ApiError::Forbidden(option.requirement()));
             }
         }
-        Ok(())
+        tenant_rights::check_options(caller, self.id, query, json)
     }
 
     pub(crate) fn has_query_parameter(&self, name: &str) -> bool {

@@ -19,11 +19,11 @@ use forebay_api as api;
 use forebay_api::fixture::Scenario;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::reading::RecordedReads;
-use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
 use forebay_core::model::url::split_origin;
 use forebay_supervisor::Recording;
 
+use crate::callback_mask;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::scope::{Caller, Role};
@@ -31,7 +31,7 @@ use crate::scope::{Caller, Role};
 const WITHHELD: &str = "(hidden from the tokens of a tenant, because it may quote a shared destination)";
 const NEEDS_READ: &str = "(hidden from tokens without the role `read`)";
 /// Prefix of the types of operational events, which describe all tenants.
-const OPERATIONAL_TYPE_PREFIX: &str = "forebay.";
+pub(crate) const OPERATIONAL_TYPE_PREFIX: &str = "forebay.";
 
 /// Replaces a position in a shard, which counts the messages of all tenants (ACC-2).
 pub(crate) fn position(caller: &Caller, message: &mut api::MessageSummary) {
@@ -52,6 +52,8 @@ pub(crate) fn event(deps: &AdminDeps, caller: &Caller, mut detail: api::EventDet
         detail.body.withhold();
         // A digest would confirm guesses at a short body.
         detail.payload_sha256.clear();
+        detail.dedup_key.clear();
+        detail.source_key = None;
         for variant in &mut detail.variants {
             variant.body.withhold();
         }
@@ -60,16 +62,46 @@ pub(crate) fn event(deps: &AdminDeps, caller: &Caller, mut detail: api::EventDet
     detail
 }
 
+/// Removes the keys and tags of a listed event for a monitor. They come from its payload, and often name a person.
+pub(crate) fn event_keys(caller: &Caller, event: &mut api::EventSummary) {
+    if !caller.only_monitors() {
+        return;
+    }
+    event.dedup_key.clear();
+    event.source_key = None;
+    event.tags.clear();
+    if let Some(wait) = event.progress.as_mut().and_then(|progress| progress.waiting_for.as_mut()) {
+        wait.key = None;
+    }
+}
+
+/// Removes the ordering key, or its fingerprint, from the name of a lane for a monitor.
+pub(crate) fn lane_key(caller: &Caller, lane: &mut api::LaneView) {
+    let prefix = format!("{}/{}", lane.tenant, lane.destination);
+    if caller.only_monitors() && lane.lane.strip_prefix(&prefix).is_some_and(|rest| rest.starts_with([':', '~'])) {
+        lane.lane = format!("{prefix}:…");
+    }
+}
+
 /// Removes what a flow has computed from its payloads, beyond what [`run`] hides from a token that may not read (ACC-17).
 pub(crate) fn run_payloads(run: &mut api::Run) {
     run.result = None;
     run.note = None;
     run.output_sha256 = None;
+    run.source_key = None;
+    run.tags.clear();
+    for wait in &mut run.waiting_for {
+        wait.key = None;
+    }
     if let Some(failure) = &mut run.failure {
         NEEDS_READ.clone_into(&mut failure.message);
     }
     for step in &mut run.steps {
         step.path = None;
+        step.idempotency_key = None;
+        if let Some(child) = &mut step.child {
+            child.source_key = None;
+        }
         step.redirected_to = None;
         if let Some(error) = &mut step.error {
             NEEDS_READ.clone_into(&mut error.message);
@@ -93,6 +125,7 @@ fn response_error(status: Option<u16>, error: &mut Option<String>) {
 pub(crate) fn message(caller: &Caller, mut detail: api::MessageDetail) -> api::MessageDetail {
     position(caller, &mut detail.summary);
     if caller.only_monitors() {
+        detail.idempotency_key.clear();
         response_error(detail.status, &mut detail.error);
         for attempt in &mut detail.attempts {
             response_error(attempt.status, &mut attempt.error);
@@ -243,32 +276,8 @@ pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Respon
     }
     let (parts, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await.expect("handlers respond from memory");
-    let masked = std::str::from_utf8(&bytes).ok().and_then(mask_callback_tokens);
+    let masked = callback_mask::mask(&bytes);
     Response::from_parts(parts, masked.map_or(Body::from(bytes), Body::from))
-}
-
-/// Returns `None` if `text` contains no callback URL. The slash may be escaped for JSON or for a URL, even repeatedly.
-///
-/// A token counts even if it is cut off, as at the end of an excerpt, because the few missing digits could be guessed.
-fn mask_callback_tokens(text: &str) -> Option<String> {
-    const SEPARATOR_BYTES_MAX: usize = 8;
-    /// The digits that name the run and the step.
-    const PUBLIC_DIGITS: usize = 40;
-    let mut masked = None;
-    for (start, word) in text.match_indices("callbacks") {
-        let end = start + word.len();
-        let latest = end + SEPARATOR_BYTES_MAX;
-        let digits = |start: usize| {
-            let rest = text.as_bytes().get(start..).unwrap_or_default();
-            start..start + rest.iter().take_while(|byte| byte.is_ascii_hexdigit()).count()
-        };
-        if let Some(digits) = (end + 1..=latest).map(digits).find(|digits| digits.len() > PUBLIC_DIGITS) {
-            // An escape such as `%2f` ends in digits that are not the token's.
-            let range = digits.end.saturating_sub(CallbackToken::LENGTH).clamp(digits.start, latest)..digits.end;
-            masked.get_or_insert_with(|| text.to_owned()).replace_range(range.clone(), &"*".repeat(range.len()));
-        }
-    }
-    masked
 }
 
 /// Fails if the fixture of a run needs responses that the caller may not see. Without them, it would test another run.
@@ -289,8 +298,6 @@ pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Sc
 
 #[cfg(test)]
 mod tests {
-    use forebay_core::model::ids::WorkItemId;
-
     use super::*;
 
     // URL-2
@@ -299,18 +306,5 @@ mod tests {
         let mut texts = ["https://a.example:8/hooks/secret?…", "/go/https://a.example/b", ""].map(str::to_owned);
         texts.iter_mut().for_each(keep_origin);
         assert_eq!(texts, ["https://a.example:8/…", "/go/https://a.example/b", ""]);
-    }
-
-    // ACC-14
-    #[test]
-    fn callback_urls_are_masked_however_they_are_escaped() {
-        let token = CallbackToken::new(WorkItemId::from_bytes([1; 16]), 3, b"entropy");
-        for slash in ["/", r"\\/", "%2F", "%2f", "%252F"] {
-            let text = |token: &str| format!(r#"ä callbacks "https://example.com/callbacks{slash}{token}"&next"#);
-            assert_eq!(mask_callback_tokens(&text(&token.to_string())), Some(text(&"*".repeat(72))), "{slash}");
-        }
-        let cut = format!("/callbacks/{}…", &token.to_string()[..71]);
-        assert_eq!(mask_callback_tokens(&cut), Some(format!("/callbacks/{}…", "*".repeat(71))));
-        assert_eq!(mask_callback_tokens("/callbacks/0123 and callbacksä"), None);
     }
 }

@@ -16,6 +16,7 @@ use forebay_core::model::names::{DestinationName, PackName, TenantName};
 pub(crate) use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
+use forebay_tenants::Author;
 use http::Uri;
 use http::request::Parts;
 
@@ -73,6 +74,11 @@ impl Caller {
     /// Returns `true` if the caller may operate all tenants, and so may interfere with any run.
     pub(crate) fn is_operator(&self) -> bool {
         self.tenant.is_none() && self.has_role(Role::Operate)
+    }
+
+    /// Returns in whose name the caller changes a tenant's configuration. An application acts for the tenant.
+    pub(crate) fn author(&self) -> Author {
+        if self.is_operator() { Author::Operator { force: false } } else { Author::Tenant }
     }
 
     /// Returns `true` if the caller may see every run and message, but not their payloads (ACC-17).

@@ -3,7 +3,8 @@
 //! `DIR/{tenant}/{name}` holds a tenant's own secret, and `DIR/{name}` is the shared fallback. A file contains
 //! one secret per line, newest first. During a rotation all of them are accepted, and messages are signed with each.
 //!
-//! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). Those take precedence.
+//! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). Those take precedence,
+//! unless the tenant itself has stored them.
 //!
 //! Invariants:
 //! - Neither names nor symlinks can escape the directory.
@@ -109,8 +110,16 @@ pub struct Secrets {
 }
 
 /// Looks up a secret in the database's in-memory copy. Returns `None` if it is not stored there.
-pub type StoredSecrets =
-    Arc<dyn Fn(&TenantName, &SecretName) -> Option<Result<Arc<[Secret]>, SecretError>> + Send + Sync>;
+pub type StoredSecrets = Arc<dyn Fn(&TenantName, &SecretName) -> Option<Result<StoredSecret, SecretError>> + Send + Sync>;
+
+/// A secret in the database.
+#[derive(Clone)]
+pub struct StoredSecret {
+    /// Its values, newest first.
+    pub values: Arc<[Secret]>,
+    /// Whether the tenant has stored it, so that an operator's file takes precedence.
+    pub is_tenant_defined: bool,
+}
 
 struct Shared {
     directory: Dir,
@@ -178,7 +187,13 @@ impl Secrets {
     /// [`SecretError::NotStored`] if the database has no such secret, or the error of a stored one that is unusable.
     pub fn get_stored(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
         let stored = self.stored.as_ref().and_then(|stored| stored(tenant, name));
-        stored.unwrap_or_else(|| Err(SecretError::NotStored { tenant: tenant.clone(), name: name.clone() }))
+        let stored = stored.ok_or_else(|| SecretError::NotStored { tenant: tenant.clone(), name: name.clone() })??;
+        Ok(stored.values)
+    }
+
+    /// Returns `true` if a file provides the secret for `tenant`. Nothing is cached, so a tenant may choose the name.
+    pub fn has_file(&self, tenant: &TenantName, name: &SecretName) -> bool {
+        self.shared.directory.is_file(format!("{tenant}/{name}")) || self.shared.directory.is_file(name.as_str())
     }
 
     /// Returns the values of a secret, newest first. The list is never empty.
@@ -192,7 +207,15 @@ impl Secrets {
     /// unreadable or invalid.
     pub fn get(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
         let stored = self.stored.as_ref().and_then(|stored| stored(tenant, name));
-        stored.unwrap_or_else(|| self.lookup(CacheKey { tenant: Some(tenant.clone()), name: name.clone() }))
+        let read_file = || self.lookup(CacheKey { tenant: Some(tenant.clone()), name: name.clone() });
+        match stored.transpose()? {
+            None => read_file(),
+            Some(stored) if stored.is_tenant_defined => match read_file() {
+                Err(SecretError::Missing { .. }) => Ok(stored.values),
+                file => file,
+            },
+            Some(stored) => Ok(stored.values),
+        }
     }
 
     /// Like [`Secrets::get`], for a secret that no tenant can override.

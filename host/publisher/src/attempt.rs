@@ -165,6 +165,8 @@ impl Attempt<'_> {
         };
         let report = match window {
             Ok(()) => match self.fill(&mut reply.body, PREFIX_BYTES_MAX as u64).await {
+                // Such a body is complete, and no flow sees the response to a message.
+                Ok(Err(BodyError::Withheld)) => return Ok(()),
                 Ok(Err(error)) if call.is_none() => unreadable(error.to_string()),
                 // A step meets the error again when it reads the rest.
                 Ok(_) => return Ok(()),

@@ -5,7 +5,7 @@
 //! - A secret of the provider's is durable before the response is recorded, and is not part of that.
 
 use bytes::Bytes;
-use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::step::{ROUTE_SECRET_PLACEHOLDER, Registration, StepError, StepErrorKind, StepResponse};
 use forebay_core::pointer;
 use forebay_store::Payload;
@@ -21,6 +21,7 @@ const MASK: &str = "********";
 pub(super) struct Registrar<'a> {
     pub(super) tenants: &'a Tenants,
     pub(super) tenant: &'a TenantName,
+    pub(super) destination: &'a DestinationName,
     /// The destination's credential.
     pub(super) credential: Option<&'a CredentialName>,
     pub(super) registration: Registration,
@@ -39,7 +40,7 @@ impl Registrar<'_> {
             call.blob_bytes_max = 0;
             return Ok(());
         }
-        let secret = self.tenants.ensure_secret(self.tenant, &self.registration.secret).await?;
+        let secret = self.tenants.ensure_secret(self.tenant, &self.registration.secret, self.destination).await?;
         call.path = call.path.replace(ROUTE_SECRET_PLACEHOLDER, &secret);
         for part in payload.headers.iter_mut().map(|header| &mut header.value).chain([&mut payload.body]) {
             *part = replace(part, ROUTE_SECRET_PLACEHOLDER, &secret);
@@ -71,7 +72,7 @@ impl Registrar<'_> {
             return if is_success { Err(Problem::Missing(pointer.to_owned())) } else { Ok(()) };
         }
         response.body = replace(&response.body, &literal, &format!("\"{MASK}\""));
-        if secret.len() >= Access::MASKED_BYTES_MIN {
+        if secret.len() >= Access::MASKED_WORD_BYTES_MIN {
             for part in response.headers.iter_mut().map(|header| &mut header.value).chain([&mut response.body]) {
                 *part = replace(part, &secret, MASK);
             }
@@ -87,7 +88,8 @@ impl Registrar<'_> {
         // A provider shows its secret only once.
         let mut retry = StoreRetry::until_closed(self.tenants.store());
         loop {
-            let error = match self.tenants.add_secret(self.tenant, &self.registration.secret, &secret).await {
+            let added = self.tenants.add_secret(self.tenant, &self.registration.secret, self.destination, &secret).await;
+            let error = match added {
                 Err(TenantError::Store(error)) => error,
                 result => return Ok(result?),
             };

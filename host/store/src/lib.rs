@@ -120,7 +120,7 @@ pub use operations::maintenance::transfer::{Moved, move_store};
 pub use operations::query::filter::{AttemptFailure, EventFilter, MessageFilter};
 pub use operations::query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageRequest, StoredMessage};
 pub use operations::query::messages::is_message_cursor;
-pub use operations::query::owners::{Delivery, RowId};
+pub use operations::query::owners::RowId;
 pub use operations::query::peek::{PEEK_ROWS_MAX, PeekRequest};
 pub use operations::query::scan::SCAN_ROWS_MAX;
 pub use operations::query::stats::{ExactStats, Stats};

@@ -31,8 +31,10 @@ pub struct Access {
     url: Option<Uri>,
     credential: Option<Arc<ActiveCredential>>,
     signer: Option<Arc<AwsSigner>>,
-    /// The secrets that the tenant's flows have registered, which a provider may show in any response.
+    /// The secrets that the tenant's flows have registered at the destination, which may show them in any response.
     route_secrets: Vec<String>,
+    /// Whether a tenant has chosen the secrets of the credential for a shared destination.
+    pub(crate) has_tenant_secrets: bool,
     /// Whether a `401` should replace the access token.
     is_renewable: bool,
     /// Set if the access token cannot be refreshed, so that its rejections are counted.
@@ -167,7 +169,7 @@ impl Tenants {
             let credential = database_credential(destination).and_then(|id| self.credentials.peek(&id));
             return Ok((Access { credential, binding: bound, ..Access::default() }, limits));
         };
-        let route_secrets = self.registered_secrets(tenant);
+        let route_secrets = self.registered_secrets(tenant, &destination.name);
         let Some(id) = self.credential_id(tenant, destination, binding)? else {
             let url = Some(effective_url(target, binding, None));
             return Ok((Access { url, route_secrets, binding: bound, windows, ..Access::default() }, limits));
@@ -187,8 +189,9 @@ impl Tenants {
         let url = effective_url(target, binding, credential.api_url.as_ref());
         let is_renewable = self.credentials.is_renewable(&credential);
         let observer = credential.is_unrefreshable().then(|| Arc::clone(&self.credentials));
+        let has_tenant_secrets = credential.has_tenant_secrets() && !destination.name.is_owned();
         let access = Access::with_credential(&self.credentials, &id.name, credential, url)?;
-        Ok((Access { route_secrets, is_renewable, observer, binding: bound, windows, ..access }, limits))
+        Ok((Access { route_secrets, has_tenant_secrets, is_renewable, observer, binding: bound, windows, ..access }, limits))
     }
 
     /// Returns the user name and password with which the host logs in to a SQL destination, if it has a credential.
@@ -272,7 +275,10 @@ impl Tenants {
         let may_share = policy.allow_shared_credential && bound_name.is_none() && !has_url;
         let own = own(name);
         let shared = CredentialId { tenant: None, name: name.clone() };
-        let is_shared = may_share && !self.credentials.exists(&own) && self.credentials.exists(&shared);
+        // Only an operator can put another credential in the place of a shared one, even if the tenant's is older.
+        let is_shared = may_share
+            && self.credentials.exists(&shared)
+            && (!self.credentials.exists(&own) || self.credentials.is_tenant_defined(&own));
         Ok(Some(if is_shared { shared } else { own }))
     }
 }
@@ -299,6 +305,17 @@ fn overwrite<'a>(mut body: Bytes, end: usize, secrets: impl Iterator<Item = &'a 
     body
 }
 
+/// Finds the copies of `secret` that are not a part of a longer word. One may follow an escape, such as `%20` or `\n`.
+fn find_words(body: &[u8], secret: &str) -> Vec<usize> {
+    let is_in_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    let is_word = |start: &usize| {
+        let before = &body[..*start];
+        let begins = matches!(before, [.., b'%', _, _] | [.., b'\\', _]) || !before.last().is_some_and(is_in_word);
+        begins && !body.get(start + secret.len()).is_some_and(is_in_word)
+    };
+    memmem::find_iter(body, secret).filter(is_word).collect()
+}
+
 fn misused_connection(name: &CredentialName) -> Hold {
     Hold::unusable(format!(
         "connection `{name}` only works with a shared destination that has `credential={name}`, and without a binding \
@@ -309,8 +326,10 @@ fn misused_connection(name: &CredentialName) -> Hold {
 impl Access {
     /// Header that marks a message as deliverable only while its tenant has a binding (ACC-3). It is never sent.
     pub const REQUIRES_BINDING: &str = "forebay-requires-binding";
-    /// Shorter secrets are not masked, because they would also match ordinary data.
+    /// Shorter secrets are masked only as whole words, because they would also match parts of ordinary data.
     pub const MASKED_BYTES_MIN: usize = 12;
+    /// Shorter values are not masked at all. They protect nothing, like the dummy passwords that some APIs take.
+    pub const MASKED_WORD_BYTES_MIN: usize = 4;
 
     /// Returns the permission to send `credential` below `base`.
     pub(crate) fn with_credential(
@@ -436,7 +455,7 @@ impl Access {
     /// Calls `work`, which masks `bytes` of a body. If that takes long, it runs in a turn of the tenant.
     pub(crate) async fn offload_masking<T>(&self, bytes: usize, work: impl FnOnce() -> T) -> T {
         let tenant = self.windows.as_ref().map(|(_, tenant)| tenant);
-        offload::compute(tenant, bytes * self.secrets().count(), work).await
+        offload::compute(tenant, bytes * self.secrets().chain(self.short_secrets()).count(), work).await
     }
 
     /// Returns how many bytes at the end of an incomplete body may belong to a secret that is not masked yet.
@@ -462,11 +481,57 @@ impl Access {
 
     /// Overwrites verbatim copies of the credential, and of the base URL's query parameters, with asterisks.
     pub(crate) fn mask(&self, body: Bytes) -> Bytes {
+        self.mask_words(self.mask_end(body))
+    }
+
+    /// Masks the short secrets. The chunks of a stream do not pass this, because they can split a word.
+    pub(crate) fn mask_words(&self, mut body: Bytes) -> Bytes {
+        for secret in self.short_secrets() {
+            let mut masked = None;
+            for start in find_words(&body, secret) {
+                masked.get_or_insert_with(|| body.to_vec())[start..][..secret.len()].fill(b'*');
+            }
+            body = masked.map_or(body, Bytes::from);
+        }
+        body
+    }
+
+    /// Like [`Self::held_bytes`], for [`Self::mask_words`].
+    pub(crate) fn held_word_bytes(&self) -> usize {
+        self.short_secrets().map(str::len).max().unwrap_or(0)
+    }
+
+    /// Returns `true` if a flow must not get a response that contains `text`.
+    ///
+    /// A tenant can choose any text as a secret, such as `payouts_blocked`. Masking that would let it edit what a shared
+    /// destination tells the operator's flow, and showing it would break CRD-1.
+    pub(crate) fn must_withhold(&self, text: &[u8]) -> bool {
+        let is_found = |secret: &str| {
+            if secret.len() >= Self::MASKED_BYTES_MIN {
+                return memmem::find(text, secret.as_bytes()).is_some();
+            }
+            secret.len() >= Self::MASKED_WORD_BYTES_MIN && !find_words(text, secret).is_empty()
+        };
+        self.has_tenant_secrets && self.own_secrets().any(is_found)
+    }
+
+    /// Like [`Self::must_withhold`], for response headers.
+    pub(crate) fn must_withhold_headers(&self, headers: &HeaderMap) -> bool {
+        let is_named = |secret: &str| {
+            let lowercase = secret.to_ascii_lowercase();
+            secret.len() >= Self::MASKED_BYTES_MIN && headers.keys().any(|name| name.as_str().contains(&lowercase))
+        };
+        self.has_tenant_secrets
+            && (self.own_secrets().any(is_named) || headers.values().any(|value| self.must_withhold(value.as_bytes())))
+    }
+
+    /// Masks the last chunk of a stream.
+    pub(crate) fn mask_end(&self, body: Bytes) -> Bytes {
         let end = body.len();
         overwrite(body, end, self.secrets())
     }
 
-    /// Like [`Self::mask`], for the start of a body. Its last [`Self::held_bytes`] are not safe to show yet.
+    /// Like [`Self::mask_end`], for the start of a body. Its last [`Self::held_bytes`] are not safe to show yet.
     pub(crate) fn mask_start(&self, body: Bytes) -> Bytes {
         let end = body.len();
         let masked = overwrite(body, end, self.credential_secrets());
@@ -483,10 +548,19 @@ impl Access {
     /// Returns the credential, and each `name=value` of the base URL's query. A bare value or the path is not masked,
     /// because these often hold an account ID that responses rightly contain.
     fn credential_secrets(&self) -> impl Iterator<Item = &str> {
-        let secrets = self.credential.iter().flat_map(|credential| &credential.rendered.secrets);
-        let secrets = secrets.chain(self.signer.iter().flat_map(|signer| signer.secrets()));
         let parameters = self.url.iter().filter_map(Uri::query).flat_map(|query| query.split('&'));
-        parameters.chain(secrets.map(String::as_str)).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
+        parameters.chain(self.own_secrets()).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
+    }
+
+    /// Returns the secrets of the credential itself, of any length.
+    fn own_secrets(&self) -> impl Iterator<Item = &str> {
+        let secrets = self.credential.iter().flat_map(|credential| &credential.rendered.secrets);
+        secrets.chain(self.signer.iter().flat_map(|signer| signer.secrets())).map(String::as_str)
+    }
+
+    fn short_secrets(&self) -> impl Iterator<Item = &str> {
+        let secrets = self.own_secrets().chain(self.route_secrets.iter().map(String::as_str));
+        secrets.filter(|secret| (Self::MASKED_WORD_BYTES_MIN..Self::MASKED_BYTES_MIN).contains(&secret.len()))
     }
 
     fn route_secrets(&self) -> impl Iterator<Item = &str> {
@@ -519,7 +593,7 @@ impl Access {
                 headers.remove(name);
             }
         }
-        if self.secrets().next().is_some() {
+        if self.secrets().chain(self.short_secrets()).next().is_some() {
             for value in headers.values_mut() {
                 let masked = self.mask(Bytes::copy_from_slice(value.as_bytes()));
                 *value = HeaderValue::from_maybe_shared(masked).unwrap_or(HeaderValue::from_static("*"));

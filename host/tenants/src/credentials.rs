@@ -101,6 +101,8 @@ struct Document {
     session: Session,
     /// Whether a tenant's token has set the spec, so that its URLs are not the operator's.
     is_tenant_defined: bool,
+    /// Whether a tenant's token has set or rotated any of its secrets.
+    has_tenant_secrets: bool,
     /// When a link or an import last gave a grant, as Unix time in milliseconds.
     authorized_at: Option<i64>,
     /// For a connection, the app's [client ID](app_spec::AppKeys::client_id) when the grant was given.
@@ -132,6 +134,7 @@ impl Document {
             spec,
             session,
             is_tenant_defined: false,
+            has_tenant_secrets: false,
             authorized_at: None,
             client_id: None,
             variables: Variables::new(),
@@ -230,6 +233,30 @@ impl Credentials {
 
     pub(crate) fn exists(&self, id: &CredentialId) -> bool {
         self.resources.get(&id.key()).is_some()
+    }
+
+    /// Returns `true` if a tenant's token has defined the credential.
+    pub(crate) fn is_tenant_defined(&self, id: &CredentialId) -> bool {
+        self.peek(id).is_some_and(|credential| credential.document.is_tenant_defined)
+    }
+
+    /// Checks that a tenant may replace or delete a credential, or send it to its own destination (ACC-19).
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Forbidden`] if an operator has set it, or a shared one of its name that is not an app.
+    pub fn check_own(&self, id: &CredentialId) -> Result<(), TenantError> {
+        let is_own = match self.resources.get(&id.key()) {
+            Some(entry) => {
+                let document: Document = self.keyring.open(&entry)?;
+                document.is_tenant_defined || document.is_connection()
+            }
+            None => !self.exists(&CredentialId { tenant: None, name: id.name.clone() }) || self.is_app(&id.name),
+        };
+        if is_own {
+            return Ok(());
+        }
+        Err(TenantError::Forbidden(format!("credential `{}` is an operator's: choose another name", id.name)))
     }
 
     /// Returns the signer for one exchange below `base`, if the credential is a key that signs requests.

@@ -140,12 +140,13 @@ impl Exchange<'_> {
             }
         };
         let (mut head, source) = response.into_parts();
+        let is_withheld = access.must_withhold_headers(&head.headers);
         access.mask_headers(&mut head.headers);
         let is_exempt = hop.is_outside || destination.permanent_statuses.contains(&head.status.as_u16());
         Ok(Reply {
             status: head.status,
             headers: head.headers,
-            body: ReplyBody { source, window: None, access, buffer: BytesMut::new(), is_complete: false, error: None },
+            body: ReplyBody { source, window: None, access, buffer: BytesMut::new(), is_complete: false, is_withheld, error: None },
             redirected_to: (hop.redirects > 0).then(|| visible_target(&hop, scope, access)),
             unfollowed,
             rules: if is_exempt { &[] } else { &destination.response_rules },
@@ -224,6 +225,8 @@ pub struct ReplyBody<'a> {
     /// Bytes that have been read but not returned. They are masked on their way out.
     buffer: BytesMut,
     is_complete: bool,
+    /// Whether the response is known to be one that a flow [must not get](Access::must_withhold).
+    is_withheld: bool,
     /// Every later read repeats this error, because `source` would report the end of the body instead.
     error: Option<BodyError>,
 }
@@ -255,7 +258,7 @@ impl ReplyBody<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the body cannot be received or decoded. Every later read returns the same error.
+    /// Fails if the body cannot be received or decoded, or is withheld. Every later read returns the same error.
     pub async fn fill(&mut self, bytes_max: u64) -> Result<bool, BodyError> {
         self.error.clone().map_or(Ok(()), Err)?;
         self.reserve().await;
@@ -265,7 +268,20 @@ impl ReplyBody<'_> {
                 None => (self.is_complete, self.window) = (true, None),
             }
         }
+        if self.is_complete {
+            self.check_buffer().await?;
+        }
         Ok(self.buffer.len() as u64 <= bytes_max)
+    }
+
+    /// Fails if the response is withheld. This precedes every return of the buffered bytes, except as an excerpt.
+    async fn check_buffer(&mut self) -> Result<(), BodyError> {
+        let access = self.access;
+        if access.has_tenant_secrets && !self.is_withheld {
+            let buffer = &self.buffer;
+            self.is_withheld = access.offload_masking(buffer.len(), || access.must_withhold(buffer)).await;
+        }
+        if self.is_withheld { Err(BodyError::Withheld) } else { Ok(()) }
     }
 
     /// Returns the size of what has been read but not returned.
@@ -301,7 +317,8 @@ impl ReplyBody<'_> {
         // A secret that begins in the last bytes may continue in the next chunk.
         let held_bytes = self.access.held_bytes();
         self.fill(self.lookahead_bytes()).await?;
-        let mask = if self.is_complete { Access::mask } else { Access::mask_start };
+        self.check_buffer().await?;
+        let mask = if self.is_complete { Access::mask_end } else { Access::mask_start };
         let Self { access, buffer, .. } = self;
         let mut masked = access.offload_masking(buffer.len(), || mask(access, buffer.split().freeze())).await;
         if !self.is_complete {
@@ -315,11 +332,11 @@ impl ReplyBody<'_> {
     /// It is cut after masking, and only whole copies are masked. Masking a secret's start at the cut would confirm the
     /// guesses of a sender whose input the server quotes, byte by byte (CRD-1).
     pub fn excerpt(&self, bytes_max: usize) -> Bytes {
-        let held_bytes = self.access.held_bytes();
+        let held_bytes = self.access.held_bytes().max(self.access.held_word_bytes());
         let window = &self.buffer[..self.buffer.len().min(bytes_max + held_bytes)];
         let is_whole = self.is_complete && window.len() == self.buffer.len();
         let safe_bytes = if is_whole { window.len() } else { window.len().saturating_sub(held_bytes) };
-        let mask = if is_whole { Access::mask } else { Access::mask_start };
-        mask(self.access, Bytes::copy_from_slice(window)).slice(..safe_bytes.min(bytes_max))
+        let mask = if is_whole { Access::mask_end } else { Access::mask_start };
+        self.access.mask_words(mask(self.access, Bytes::copy_from_slice(window))).slice(..safe_bytes.min(bytes_max))
     }
 }

@@ -47,7 +47,7 @@ pub(crate) enum Unreadable {
 }
 
 pub(crate) struct Keyring {
-    secrets: Secrets,
+    pub(crate) secrets: Secrets,
     /// Hosts that share a database must not each invent their own key.
     may_generate: bool,
     env: Env,

@@ -9,9 +9,9 @@ use forebay_core::model::time::Timestamp;
 use forebay_store::{ResourceKey, ResourceOp, ScheduleId};
 use serde::{Deserialize, Serialize};
 
-use crate::TenantError;
 use crate::entry::Entry;
 use crate::resources::{ResourceCache, SCHEDULES_KIND};
+use crate::{Author, TenantError};
 
 /// How a schedule differs from its manifest in one tenant.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
@@ -23,6 +23,35 @@ pub struct ScheduleOverride {
     pub every_seconds: Option<u32>,
     /// When that was last set or removed. The new cadence has no earlier ticks (TMR-4).
     pub changed_at: Option<Timestamp>,
+    /// Whether an operator has paused it, so that the tenant can neither resume nor run it (ACC-19).
+    pub is_paused_by_operator: bool,
+    /// Whether an operator has set `every_seconds`, so that the tenant cannot change that.
+    pub is_period_fixed: bool,
+}
+
+impl ScheduleOverride {
+    fn apply(&mut self, update: &ScheduleUpdate, author: Author, now: Timestamp) -> Result<(), TenantError> {
+        let is_operator = author != Author::Tenant;
+        let refuse = |change: &str| Err(TenantError::Forbidden(format!("an operator has {change}: ask one to change that")));
+        if let Some(is_paused) = update.paused {
+            if is_operator {
+                self.is_paused_by_operator = is_paused;
+            } else if self.is_paused_by_operator && !is_paused {
+                return refuse("paused the schedule");
+            }
+            self.is_paused = is_paused;
+        }
+        if let Some(seconds) = update.every_seconds {
+            if is_operator {
+                self.is_period_fixed = seconds > 0;
+            } else if self.is_period_fixed {
+                return refuse("set the schedule's period");
+            }
+            self.every_seconds = (seconds > 0).then_some(seconds);
+            self.changed_at = Some(now);
+        }
+        Ok(())
+    }
 }
 
 type Overrides = BTreeMap<RouteName, ScheduleOverride>;
@@ -38,26 +67,23 @@ impl ResourceCache {
         overrides.and_then(|overrides| overrides.get(&id.name).copied()).unwrap_or_default()
     }
 
-    /// Changes a schedule. The changes to those that `manifest` no longer has are forgotten.
+    /// Changes a schedule. The changes to those that `manifest` no longer has are forgotten, unless an operator has
+    /// made them: the schedule may come back with a later generation.
     ///
     /// # Errors
     ///
-    /// Fails if the store does.
+    /// [`TenantError::Forbidden`] if a tenant would undo what an operator has set. Also fails if the store does.
     pub async fn patch_schedule(
         &self,
         id: &ScheduleId,
         update: &ScheduleUpdate,
         manifest: &Manifest,
+        author: Author,
     ) -> Result<(), TenantError> {
         let merge = |entry: Option<&Entry>| {
             let mut overrides: Overrides = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
-            overrides.retain(|name, _| manifest.schedule(name).is_some());
-            let own = overrides.entry(id.name.clone()).or_default();
-            own.is_paused = update.paused.unwrap_or(own.is_paused);
-            if let Some(seconds) = update.every_seconds {
-                own.every_seconds = (seconds > 0).then_some(seconds);
-                own.changed_at = Some(self.env.now());
-            }
+            overrides.retain(|name, own| manifest.schedule(name).is_some() || own.is_paused_by_operator || own.is_period_fixed);
+            overrides.entry(id.name.clone()).or_default().apply(update, author, self.env.now())?;
             Ok(Some(ResourceOp::Set(serde_json::json!(overrides).to_string())))
         };
         self.update(&key(id), merge).await

@@ -1,20 +1,27 @@
 //! A tenant's verification and signing secrets, stored encrypted, and the rotation of the encryption key.
+//!
+//! Invariants:
+//! - Only the host writes the secrets of registered routes, and each value is masked only in the responses of the
+//!   destinations at which it was registered (APP-23).
+//! - A tenant neither changes nor hides a secret of an operator's (ACC-19).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use forebay_api::{Rekeyed, StoredSecret};
-use forebay_core::model::names::{SecretName, TenantName};
+use forebay_core::model::names::{DestinationName, SecretName, TenantName};
 use forebay_platform::env;
-use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secrets};
-use forebay_store::ResourceKey;
+use forebay_platform::secrets::{self, SECRETS_PER_FILE_MAX, Secret, SecretError, Secrets};
+use forebay_store::{ResourceKey, ResourceOp};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::entry::Entry;
 use crate::keyring::key_id;
 use crate::resources::{Listing, SECRET_KIND, not_found};
-use crate::{TenantError, Tenants};
+use crate::{Author, TenantError, Tenants};
 
 /// Maximum resources re-encrypted per call.
 const REKEY_BATCH_MAX: usize = 100;
@@ -26,8 +33,50 @@ const REGISTERED_BYTES_MAX: usize = 1_024;
 /// Time after which every host that shares the database has loaded a new secret.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 
+/// The plaintext of a secret resource.
+#[derive(Default, Serialize, Deserialize)]
+struct Document {
+    /// Newest first.
+    values: Vec<SecretValue>,
+    /// Whether a tenant's token has stored it.
+    is_tenant_defined: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SecretValue {
+    text: String,
+    /// Whether the host has made it, so that nobody else can have chosen it.
+    is_generated: bool,
+    /// The destinations at which it has been registered.
+    destinations: BTreeSet<DestinationName>,
+}
+
+impl SecretValue {
+    fn given(text: &str) -> Self {
+        Self { text: text.to_owned(), is_generated: false, destinations: BTreeSet::new() }
+    }
+}
+
+impl Document {
+    /// Makes `value` the newest. The earlier ones stay valid for the subscriptions that have them, up to the limit.
+    fn add(&mut self, value: SecretValue) {
+        self.values.insert(0, value);
+        self.values.truncate(SECRETS_PER_FILE_MAX);
+    }
+}
+
+/// A decrypted secret.
+struct Opened {
+    document: Document,
+    secrets: Arc<[Secret]>,
+}
+
 fn is_line(value: &str) -> bool {
     !value.is_empty() && !value.contains(['\r', '\n'])
+}
+
+fn not_own(name: &SecretName) -> TenantError {
+    TenantError::Forbidden(format!("secret `{name}` is an operator's or the host's: choose another name"))
 }
 
 fn key(tenant: &TenantName, name: &SecretName) -> ResourceKey {
@@ -40,7 +89,11 @@ impl Tenants {
         let tenants = self.clone();
         files.with_stored(Arc::new(move |tenant: &TenantName, name: &SecretName| {
             let entry = tenants.resources.get(&key(tenant, name))?;
-            Some(tenants.open_secret(&entry).map_err(|error| SecretError::Invalid {
+            let stored = tenants.open_secret(&entry).map(|opened| secrets::StoredSecret {
+                values: Arc::clone(&opened.secrets),
+                is_tenant_defined: opened.document.is_tenant_defined,
+            });
+            Some(stored.map_err(|error| SecretError::Invalid {
                 location: format!("of tenant `{tenant}`"),
                 reason: error.to_string(),
             }))
@@ -66,7 +119,8 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// [`TenantError::Invalid`] for invalid `values`, [`TenantError::NotFound`] for an unknown tenant, and
+    /// [`TenantError::Invalid`] for invalid `values` or a reserved name, [`TenantError::Forbidden`] if the secret is not
+    /// the `author`'s, [`TenantError::NotFound`] for an unknown tenant, and
     /// [`TenantError::Conflict`] if it has too many secrets or the host has no usable key. After
     /// [`TenantError::Store`], the change may have been stored anyway.
     pub async fn set_secret(
@@ -74,7 +128,16 @@ impl Tenants {
         tenant: &TenantName,
         name: &SecretName,
         values: &[String],
+        author: Author,
     ) -> Result<(), TenantError> {
+        if name.is_registered() {
+            let prefix = SecretName::REGISTERED_PREFIX;
+            return Err(TenantError::Invalid(format!("only the host stores secrets whose names start with `{prefix}`")));
+        }
+        let is_tenant_defined = author == Author::Tenant;
+        if is_tenant_defined && self.keyring.secrets.has_file(tenant, name) {
+            return Err(not_own(name));
+        }
         if !(1..=SECRETS_PER_FILE_MAX).contains(&values.len()) || !values.iter().all(|value| is_line(value)) {
             return Err(TenantError::Invalid(format!(
                 "a secret needs 1 to {SECRETS_PER_FILE_MAX} values, each one non-empty line"
@@ -82,46 +145,90 @@ impl Tenants {
         }
         self.resources.generate_key_if_missing();
         let key = key(tenant, name);
-        self.resources.update(&key, |_| self.keyring.seal(&key, &values).map(Some)).await
+        let document = Document { values: values.iter().map(|text| SecretValue::given(text)).collect(), is_tenant_defined };
+        let replace = |_: Option<&Entry>| {
+            if is_tenant_defined {
+                self.check_own_secret(tenant, name)?;
+            }
+            self.keyring.seal(&key, &document).map(Some)
+        };
+        self.resources.update(&key, replace).await
     }
 
-    /// Returns the newest value of a secret, which is made first if the tenant has none.
+    /// Checks that a tenant may change a secret, or sign with it.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Forbidden`] if an operator or the host has stored it.
+    pub fn check_own_secret(&self, tenant: &TenantName, name: &SecretName) -> Result<(), TenantError> {
+        let is_own = match self.resources.get(&key(tenant, name)) {
+            Some(entry) => self.open_secret(&entry).is_ok_and(|opened| opened.document.is_tenant_defined),
+            None => !name.is_registered(),
+        };
+        if is_own { Ok(()) } else { Err(not_own(name)) }
+    }
+
+    /// Returns the host's own value of a route's secret, to register at `destination`. It is made first if there is none.
     ///
     /// # Errors
     ///
     /// Fails if the secret cannot be stored or decrypted.
-    pub async fn ensure_secret(&self, tenant: &TenantName, name: &SecretName) -> Result<String, TenantError> {
+    pub async fn ensure_secret(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        destination: &DestinationName,
+    ) -> Result<String, TenantError> {
         self.resources.generate_key_if_missing();
         let key = key(tenant, name);
         // 48 hexadecimal digits need no escaping anywhere, and are also the base64 that Standard Webhooks expects.
         let mut bytes = [0; 24];
         self.resources.env.entropy.fill(&mut bytes);
-        let create = |entry: Option<&Entry>| match entry {
-            Some(_) => Ok(None),
-            None => self.keyring.seal(&key, &[HEXLOWER.encode(&bytes)]).map(Some),
+        let register = |entry: Option<&Entry>| {
+            let mut document: Document = entry.map(|entry| self.keyring.open(entry)).transpose()?.unwrap_or_default();
+            // A value that one provider has chosen must not become a mask for the responses of another.
+            if let Some(value) = document.values.iter_mut().find(|value| value.is_generated) {
+                if !value.destinations.insert(destination.clone()) {
+                    return Ok(None);
+                }
+            } else {
+                let destinations = BTreeSet::from([destination.clone()]);
+                document.add(SecretValue { text: HEXLOWER.encode(&bytes), is_generated: true, destinations });
+            }
+            self.keyring.seal(&key, &document).map(Some)
         };
-        self.resources.update(&key, create).await?;
+        self.resources.update(&key, register).await?;
         let entry = self.propagated(&key).await?;
-        self.keyring.open::<Vec<String>>(&entry)?.into_iter().next().ok_or_else(|| entry.unsupported())
+        let generated = self.keyring.open::<Document>(&entry)?.values.into_iter().find(|value| value.is_generated);
+        generated.map(|value| value.text).ok_or_else(|| entry.unsupported())
     }
 
-    /// Adds a value to a secret. The earlier ones stay valid for the subscriptions that have them, up to the limit.
+    /// Adds the value that `destination` has chosen to a route's secret.
     ///
     /// # Errors
     ///
     /// Fails if the value is not one short line, or cannot be stored.
-    pub async fn add_secret(&self, tenant: &TenantName, name: &SecretName, value: &str) -> Result<(), TenantError> {
-        if !is_line(value) || value.len() > REGISTERED_BYTES_MAX {
+    pub async fn add_secret(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        destination: &DestinationName,
+        text: &str,
+    ) -> Result<(), TenantError> {
+        if !is_line(text) || text.len() > REGISTERED_BYTES_MAX {
             return Err(TenantError::Invalid(format!("it is not one line of at most {REGISTERED_BYTES_MAX} bytes")));
         }
         self.resources.generate_key_if_missing();
         let key = key(tenant, name);
         let add = |entry: Option<&Entry>| {
-            let mut values: Vec<String> = entry.map(|entry| self.keyring.open(entry)).transpose()?.unwrap_or_default();
-            values.retain(|earlier| earlier != value);
-            values.insert(0, value.to_owned());
-            values.truncate(SECRETS_PER_FILE_MAX);
-            self.keyring.seal(&key, &values).map(Some)
+            let mut document: Document = entry.map(|entry| self.keyring.open(entry)).transpose()?.unwrap_or_default();
+            let mut value = match document.values.iter().position(|earlier| earlier.text == text) {
+                Some(index) => document.values.remove(index),
+                None => SecretValue::given(text),
+            };
+            value.destinations.insert(destination.clone());
+            document.add(value);
+            self.keyring.seal(&key, &document).map(Some)
         };
         self.resources.update(&key, add).await?;
         self.propagated(&key).await.map(drop)
@@ -137,19 +244,18 @@ impl Tenants {
         Ok(entry)
     }
 
-    /// Returns the values of the secrets of a tenant's registered routes.
-    pub(crate) fn registered_secrets(&self, tenant: &TenantName) -> Vec<String> {
+    /// Returns the values of the secrets that a tenant's flows have registered at `destination`.
+    pub(crate) fn registered_secrets(&self, tenant: &TenantName, destination: &DestinationName) -> Vec<String> {
         let prefix = SecretName::REGISTERED_PREFIX;
         let after = Some((Some(tenant.clone()), prefix.to_owned()));
         let listing = Listing { tenant: Some(tenant.clone()), after, limit: REGISTERED_MAX };
         let mut values = Vec::new();
         for entry in self.resources.page(SECRET_KIND, &listing, |entry| Some(Arc::clone(entry))) {
             if entry.resource.key.name.starts_with(prefix)
-                && let Ok(secrets) = self.open_secret(&entry)
+                && let Ok(opened) = self.open_secret(&entry)
             {
-                // A tenant can store a longer one under such a name, but no provider has that.
-                let secrets = secrets.iter().map(Secret::expose).filter(|bytes| bytes.len() <= REGISTERED_BYTES_MAX);
-                values.extend(secrets.map(|bytes| String::from_utf8_lossy(bytes).into_owned()));
+                let registered = opened.document.values.iter().filter(|value| value.destinations.contains(destination));
+                values.extend(registered.map(|value| value.text.clone()));
             }
         }
         values
@@ -159,10 +265,18 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// [`TenantError::NotFound`] if there is no such secret. After [`TenantError::Store`], the change may have been
-    /// stored anyway.
-    pub async fn remove_secret(&self, tenant: &TenantName, name: &SecretName) -> Result<(), TenantError> {
-        self.resources.purge(&key(tenant, name)).await
+    /// [`TenantError::NotFound`] if there is no such secret, and [`TenantError::Forbidden`] if it is not the `author`'s.
+    /// After [`TenantError::Store`], the change may have been stored anyway.
+    pub async fn remove_secret(&self, tenant: &TenantName, name: &SecretName, author: Author) -> Result<(), TenantError> {
+        let key = key(tenant, name);
+        let purge = |entry: Option<&Entry>| {
+            entry.ok_or_else(|| not_found(&key))?;
+            if author == Author::Tenant {
+                self.check_own_secret(tenant, name)?;
+            }
+            Ok(Some(ResourceOp::Purge))
+        };
+        self.resources.update(&key, purge).await
     }
 
     /// Re-encrypts a batch of credentials and secrets with the current key. Skips those that this host cannot decrypt.
@@ -193,17 +307,18 @@ impl Tenants {
         })
     }
 
-    fn open_secret(&self, entry: &Entry) -> Result<Arc<[Secret]>, TenantError> {
-        let values = entry.derived::<Arc<[Secret]>>(|entry| {
-            Ok(self.keyring.open::<Vec<String>>(entry)?.iter().map(|value| Secret::new(value.as_bytes())).collect())
-        });
-        values.map(Arc::unwrap_or_clone)
+    fn open_secret(&self, entry: &Entry) -> Result<Arc<Opened>, TenantError> {
+        entry.derived(|entry| {
+            let document: Document = self.keyring.open(entry)?;
+            let secrets = document.values.iter().map(|value| Secret::new(value.text.as_bytes())).collect();
+            Ok(Opened { document, secrets })
+        })
     }
 
     fn describe_secret(&self, entry: &Entry) -> StoredSecret {
         StoredSecret {
             name: entry.resource.key.name.clone(),
-            values: self.open_secret(entry).map_or(0, |values| values.len()),
+            values: self.open_secret(entry).map_or(0, |opened| opened.secrets.len()),
             key_id: key_id(entry),
             changed_at: entry.resource.changed_at,
         }

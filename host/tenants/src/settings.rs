@@ -1,20 +1,28 @@
 //! A tenant's overrides of a pack's `[settings]`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_store::{ResourceKey, ResourceOp};
+use serde::{Deserialize, Serialize};
 
-use crate::TenantError;
 use crate::entry::Entry;
 use crate::resources::ResourceCache;
+use crate::{Author, TenantError};
 
 const KIND: &str = "settings";
 const DOCUMENT_BYTES_MAX: usize = 64 * 1_024;
 
 /// Setting values by name.
 pub type Settings = BTreeMap<String, String>;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Document {
+    values: Settings,
+    /// The names of the values that an operator has set, which the tenant cannot change (ACC-19).
+    fixed: BTreeSet<String>,
+}
 
 impl ResourceCache {
     /// Returns the overrides of `tenant` for `pack`, or `None` if it has none.
@@ -24,30 +32,43 @@ impl ResourceCache {
     /// [`TenantError::Conflict`] if the stored overrides are damaged or from a newer host.
     pub fn settings(&self, tenant: &TenantName, pack: &PackName) -> Result<Option<Arc<Settings>>, TenantError> {
         let entry = self.get(&ResourceKey::new(KIND, Some(tenant), pack.as_str()));
-        entry.map(|entry| entry.derived(Entry::parse)).transpose()
+        entry.map(|entry| entry.derived(|entry| Ok(entry.parse::<Document>()?.values))).transpose()
     }
 
     /// Sets the given overrides, and removes those whose value is `None`.
     ///
     /// # Errors
     ///
-    /// [`TenantError::Invalid`] if the overrides would be too large, and [`TenantError::NotFound`] for an unknown
-    /// tenant. After [`TenantError::Store`], the change may have been stored anyway.
+    /// [`TenantError::Invalid`] if the overrides would be too large, [`TenantError::Forbidden`] if a tenant changes
+    /// one of an operator's, and [`TenantError::NotFound`] for an unknown tenant.
+    /// After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn patch_settings(
         &self,
         tenant: &TenantName,
         pack: &PackName,
         patch: &BTreeMap<String, Option<String>>,
+        author: Author,
     ) -> Result<(), TenantError> {
         let merge = |entry: Option<&Entry>| {
-            let mut settings: Settings = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
-            settings.retain(|name, _| !patch.contains_key(name));
-            settings.extend(patch.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))));
+            let mut settings: Document = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
+            for (name, value) in patch {
+                if author != Author::Tenant {
+                    settings.fixed.insert(name.clone());
+                } else if settings.fixed.contains(name) && settings.values.get(name) != value.as_ref() {
+                    return Err(TenantError::Forbidden(format!("an operator has set `{name}`, so only one can change it")));
+                }
+                if let Some(value) = value {
+                    settings.values.insert(name.clone(), value.clone());
+                } else {
+                    settings.values.remove(name);
+                    settings.fixed.remove(name);
+                }
+            }
             let document = serde_json::json!(settings).to_string();
             if document.len() > DOCUMENT_BYTES_MAX {
                 return Err(TenantError::Invalid(format!("the overrides would exceed {DOCUMENT_BYTES_MAX} bytes")));
             }
-            Ok(if settings.is_empty() { entry.map(|_| ResourceOp::Purge) } else { Some(ResourceOp::Set(document)) })
+            Ok(if settings.values.is_empty() { entry.map(|_| ResourceOp::Purge) } else { Some(ResourceOp::Set(document)) })
         };
         self.update(&ResourceKey::new(KIND, Some(tenant), pack.as_str()), merge).await
     }

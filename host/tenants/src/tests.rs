@@ -576,7 +576,7 @@ async fn reserved_blocks_are_spent_without_the_store() {
 async fn settings_are_merged_per_tenant() {
     let cluster = Cluster::new().await;
     for (host, patch) in cluster.hosts.iter().zip([json!({"a": "1", "b": "2"}), json!({"a": null, "c": ""})]) {
-        host.resources.patch_settings(&tenant(), &pack(), &serde_json::from_value(patch).unwrap()).await.unwrap();
+        host.resources.patch_settings(&tenant(), &pack(), &serde_json::from_value(patch).unwrap(), Author::Tenant).await.unwrap();
     }
     let settings = |tenant: &str| cluster.hosts[1].resources.settings(&tenant.parse().unwrap(), &pack()).unwrap();
     assert_eq!(json!(*settings("acme").unwrap()), json!({"b": "2", "c": ""}));
@@ -587,7 +587,7 @@ async fn settings_are_merged_per_tenant() {
 #[tokio::test]
 async fn rekey_covers_secrets_and_tolerates_a_concurrent_removal() {
     let (cluster, name) = (Cluster::new().await, "signing".parse().unwrap());
-    cluster.hosts[0].set_secret(&tenant(), &name, &[TOKEN.to_owned()]).await.unwrap();
+    cluster.hosts[0].set_secret(&tenant(), &name, &[TOKEN.to_owned()], Author::Tenant).await.unwrap();
     cluster.set("acme", bearer(TOKEN)).await;
     // The second host still lists the credential.
     cluster.hosts[0].credentials.remove(&id("acme"), Removal::Orderly).await.unwrap();

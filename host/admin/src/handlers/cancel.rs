@@ -16,6 +16,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply};
 use crate::operation::{Class, Operation, post};
 use crate::scope::{Caller, Role, Scope};
+use crate::tenant_rights::check_cancel;
 
 /// Number of pages of steps and children that a request ends before it responds. A background task ends the rest.
 const WIND_DOWN_PAGES_MAX: usize = 4;
@@ -61,6 +62,7 @@ async fn cancel(
     Path(id): Path<WorkItemId>,
     Query(options): Query<CancelOptions>,
 ) -> Reply<api::RunDetail> {
+    check_cancel(&deps, &caller, id).await?;
     check(&deps, id, submit(&deps, vec![id], options.mode()).await?[0])?;
     Ok(Json(runs::resource(deps, caller, id).await?))
 }
@@ -72,6 +74,7 @@ async fn cancel_batch(
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
+    let batch = batch.retain(|id| check_cancel(&deps, &caller, id)).await?;
     let outcomes = submit(&deps, batch.ids.clone(), options.mode()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| check(&deps, id, outcome))))
 }

@@ -37,8 +37,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Creates or replaces a credential")
             .description(
                 "An OAuth2 grant survives if `client_id` and `token_url` are unchanged, and an app's connections and \
-                 omitted `webhook_secrets` if `client_id` is. Nothing survives if a tenant replaces what an operator \
-                 has set, or the reverse. The type `connection` imports a grant, and needs a token for all tenants. \
+                 omitted `webhook_secrets` if `client_id` is. Nothing survives if an operator replaces what a tenant \
+                 has set, and the reverse is refused. The type `connection` imports a grant, and needs a token for all tenants. \
                  With `fields`, it connects the tenant to a form instead, which is all that the role `connect` may do \
                  here. A key that the provider rejects gets a `422`, and changes nothing.",
             )
@@ -52,7 +52,7 @@ pub(super) fn operations() -> Vec<Operation> {
         delete("/api/v1/credentials/{name}", "remove_credential", remove)
             .requires(Role::Admin, Scope::Tenant)
             .admits_connectors()
-            .option("force", Role::Admin, Scope::Tenant)
+            .option("force", Role::Admin, Scope::Host)
             .audit_values(&["force"])
             .summary("Deletes a credential, and revokes its grant if it has a `revoke_url`")
             .description(
@@ -171,7 +171,7 @@ struct Owner {
 #[into_params(parameter_in = Query)]
 struct RemoveOptions {
     /// Cancel the flows of a connection instead of waiting for them, or remove an app that has connections. Needs the
-    /// role `admin`.
+    /// role `admin` for all tenants.
     #[serde(default)]
     force: bool,
 }
@@ -264,7 +264,11 @@ async fn set(
     if !matches!(&spec, api::CredentialSpec::Connection(grant) if !grant.fields.is_empty()) {
         caller.check(Some(Role::Admin), Scope::Tenant)?;
     }
-    submit(&*deps.synced_services().await?, &id, Change::Replace(&spec), force.author(&caller)).await
+    let services = deps.synced_services().await?;
+    if caller.tenant.is_some() {
+        services.tenants().credentials().check_own(&id)?;
+    }
+    submit(&services, &id, Change::Replace(&spec), force.author(&caller)).await
 }
 
 async fn update(
@@ -291,6 +295,9 @@ async fn remove(
 ) -> Reply<api::Credential> {
     let services = deps.synced_services().await?;
     let removed = permitted_status(&services, &caller, Role::Admin, &id)?;
+    if caller.tenant.is_some() {
+        services.tenants().credentials().check_own(&id)?;
+    }
     services.tenants().credentials().remove(&id, if force { Removal::Forced } else { Removal::Orderly }).await?;
     Ok(status(&services, &id).unwrap_or(removed))
 }
@@ -303,9 +310,6 @@ async fn create_link(
 ) -> Reply<api::Link> {
     if id.tenant.is_none() {
         caller.check(Some(Role::Admin), Scope::Host)?;
-    }
-    if request.create_tenant {
-        caller.require_host("create tenants")?;
     }
     let services = deps.synced_services().await?;
     if status(&services, &id).is_ok_and(|status| status.kind.as_deref() != Some("connection")) {

@@ -13,7 +13,7 @@ use forebay_publisher::destinations::{DestinationRegistry, RawDestination};
 use forebay_store::{
     DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, ResourceOp, ResourceOutcome,
 };
-use forebay_tenants::{ApiPreset, BINDING_KIND};
+use forebay_tenants::{ApiPreset, BINDING_KIND, CredentialId, Tenants};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use utoipa::{IntoParams, ToSchema};
@@ -23,7 +23,8 @@ use crate::error::ApiError;
 use crate::error_codes::{self as codes, Code};
 use crate::extract::{Deps, JsonBody, Path, Query, Reply};
 use crate::operation::{Content, JsonContent, Operation, delete, get, patch, put};
-use crate::scope::{Role, Scope};
+use crate::scope::{Caller, Role, Scope};
+use crate::tenant_rights;
 
 type Document = Map<String, Value>;
 
@@ -124,20 +125,22 @@ struct SetOptions {
 
 async fn replace(
     State(deps): Deps,
+    caller: Caller,
     Path(name): Path<DestinationName>,
     Query(options): Query<SetOptions>,
     JsonBody(Settings(document)): JsonBody<Settings>,
 ) -> Reply<api::DestinationUpdated> {
-    set(&deps, name, options, |_| document).await
+    set(&deps, &caller, name, options, |_| document).await
 }
 
 async fn modify(
     State(deps): Deps,
+    caller: Caller,
     Path(name): Path<DestinationName>,
     Query(options): Query<SetOptions>,
     JsonBody(Changes(update)): JsonBody<Changes>,
 ) -> Reply<api::DestinationUpdated> {
-    set(&deps, name, options, |mut document| {
+    set(&deps, &caller, name, options, |mut document| {
         for (key, value) in update {
             match value {
                 // A misspelled key is kept, for validation to report.
@@ -154,6 +157,7 @@ async fn modify(
 
 async fn set(
     deps: &AdminDeps,
+    caller: &Caller,
     name: DestinationName,
     SetOptions { version, reorder }: SetOptions,
     update: impl FnOnce(Document) -> Document,
@@ -170,6 +174,10 @@ async fn set(
     let mut document = update(current.clone());
     let preset = ApiPreset::expand_destination(&mut document)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.preset` {reason}")))?;
+    tenant_rights::check_destination_keys(caller, &current, &document)?;
+    if let Some(tenant) = &caller.tenant {
+        check_new_references(registry.tenants(), tenant, &current, &document)?;
+    }
     let kept = preset.and_then(|preset| describe_kept(preset, &current, &document));
     let mut document = Value::Object(document);
     convert_whole_floats(&mut document);
@@ -210,6 +218,19 @@ async fn set(
     Ok(Json(api::DestinationUpdated { destination: find(registry, &name).await?, notes }))
 }
 
+/// Fails if a tenant names a secret or a credential that is not its own. Its server would get the credential, and
+/// signatures with which it could forge the webhooks that the secret verifies.
+fn check_new_references(tenants: &Tenants, tenant: &TenantName, old: &Document, new: &Document) -> Result<(), ApiError> {
+    let new_name = |key: &str| new.get(key).filter(|name| old.get(key) != Some(*name)).and_then(Value::as_str);
+    if let Some(name) = new_name("secret").and_then(|name| name.parse().ok()) {
+        tenants.check_own_secret(tenant, &name)?;
+    }
+    if let Some(name) = new_name("credential").and_then(|name| name.parse().ok()) {
+        tenants.credentials().check_own(&CredentialId { tenant: Some(tenant.clone()), name })?;
+    }
+    Ok(())
+}
+
 /// Returns a note on the stored keys that have taken precedence over a preset, if there are any.
 fn describe_kept(preset: &ApiPreset, stored: &Document, updated: &Document) -> Option<String> {
     let is_kept = |key: &str, default: &Value| {
@@ -241,6 +262,7 @@ enum PendingPolicy {
 
 async fn remove(
     State(deps): Deps,
+    caller: Caller,
     Path(name): Path<DestinationName>,
     Query(options): Query<RemoveOptions>,
 ) -> Reply<api::DestinationRemoved> {
@@ -248,6 +270,10 @@ async fn remove(
     let configured = registry.is_configured(&name);
     let row = find_row(&deps, &name).await?;
     let row = row.ok_or_else(|| if configured { read_only(&name) } else { not_found(&name) })?;
+    // Otherwise a tenant could create the destination again without the operator's gate or keys.
+    tenant_rights::check_gates(&deps, &caller, &name).await?;
+    let keys: Document = serde_json::from_str(&row.document).unwrap_or_default();
+    tenant_rights::check_destination_keys(&caller, &keys, &Document::new())?;
     let pending = deps.store.destinations().count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
     let has_pending = !configured && (pending.messages > 0 || pending.has_more);
@@ -267,11 +293,12 @@ async fn remove(
     if !configured && !has_pending {
         // A later destination must not inherit the gates, and a tenant must not be able to accumulate them.
         let destination = name.clone();
-        let origin = GateOrigin::Operator;
+        let tenant = caller.tenant;
+        let origin = if tenant.is_some() { GateOrigin::Tenant } else { GateOrigin::Operator };
         let now = deps.env.now();
         deps.store
             .destinations()
-            .set_gate(GateChange { destination, tenant: None, gate: Gate::Open, reason: None, origin, now })
+            .set_gate(GateChange { destination, tenant, gate: Gate::Open, reason: None, origin, now })
             .await?;
     }
     Ok(Json(api::DestinationRemoved { name, version, pending }))

@@ -30,6 +30,8 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/events", "list_events", list)
             .requires(Role::Monitor, Scope::Tenant)
+            .option("key", Role::Read, Scope::Tenant)
+            .option("tag", Role::Read, Scope::Tenant)
             .summary("Lists events, newest first"),
         get("/api/v1/events/{id}", "show_event", show)
             .requires(Role::Monitor, Scope::Event)
@@ -112,6 +114,7 @@ async fn list(
     let mut page = deps.store.queries().list_events(&filter, page.into()).await?;
     page.next = page.next.map(|id| EventId::from_bytes(cipher.encrypt(id.as_bytes())));
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
+    page.items.iter_mut().for_each(|event| redact::event_keys(&caller, event));
     redact::failures(&deps, &caller, &mut page.items).await?;
     Ok(Paged(page.into()))
 }

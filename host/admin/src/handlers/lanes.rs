@@ -15,7 +15,8 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Query, Reply};
 use crate::operation::{Operation, get, post};
-use crate::scope::{Caller, Role, Scope, check_pack};
+use crate::scope::{Caller, Role, Scope};
+use crate::{redact, tenant_rights};
 
 /// Circuit state of a healthy lane.
 const CIRCUIT_CLOSED: &str = "closed";
@@ -65,6 +66,7 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
     lanes.sort_by(|a, b| (&a.tenant, &a.destination, &a.lane).cmp(&(&b.tenant, &b.destination, &b.lane)));
     let has_more = lanes.len() > api::LANES_LISTED_MAX;
     lanes.truncate(api::LANES_LISTED_MAX);
+    lanes.iter_mut().for_each(|lane| redact::lane_key(&caller, lane));
     let gates = deps.store.destinations().gates().await?.into_iter().filter(|gate| {
         destination.as_ref().is_none_or(|destination| *destination == gate.destination)
             && tenant.as_ref().is_none_or(|tenant| {
@@ -93,17 +95,13 @@ async fn set_gate(
     request.tenant = caller.resolve_tenant(request.tenant)?;
     let destination = request.destination.clone();
     let tenant = request.tenant.clone();
-    caller.resolve_tenant(destination.owner())?;
-    if let (Some(_), Some(pack)) = (&caller.tenant, destination.pack()) {
-        check_pack(&deps, &caller, &pack)?;
-        // Every host reads all gates, so a tenant must not be able to invent any number of them.
-        deps.check_installed(&pack).await?;
-    }
+    tenant_rights::check_gates(&deps, &caller, &destination).await?;
     let gate = request.gate;
     check_target(&deps, &destination, tenant.as_ref(), gate).await?;
     let reason = request.reason.clone().map(failure::truncate_message);
     let now = deps.env.now();
-    let change = GateChange { destination, tenant, gate, reason, origin: GateOrigin::Operator, now };
+    let origin = if caller.tenant.is_some() { GateOrigin::Tenant } else { GateOrigin::Operator };
+    let change = GateChange { destination, tenant, gate, reason, origin, now };
     deps.store.destinations().set_gate(change).await?;
     Ok(Json(request))
 }

@@ -20,13 +20,13 @@ use super::diagnosis::diagnose;
 use crate::batch::{Batch, Ids};
 use crate::cursor::CursorCipher;
 use crate::deps::AdminDeps;
-use crate::effects::{MessageChange, check_message};
 use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Period, Query, Reply};
 use crate::operation::{Class, Operation, get, post};
 use crate::redact;
 use crate::scope::{Caller, Role, Scope};
+use crate::tenant_rights::{MessageChange, check_message};
 
 /// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
@@ -38,6 +38,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/messages", "list_messages", list)
             .requires(Role::Monitor, Scope::Tenant)
+            .option("key", Role::Read, Scope::Tenant)
             .summary("Lists messages, newest first"),
         get("/api/v1/messages/{id}", "show_message", show)
             .requires(Role::Monitor, Scope::Message)

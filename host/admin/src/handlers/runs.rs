@@ -20,7 +20,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply, WaitTime};
 use crate::operation::{Operation, get, post};
 use crate::scope::{Caller, Role, Scope, check_pack, is_application_run};
-use crate::{effects, redact};
+use crate::{redact, tenant_rights};
 
 const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days` and has been deleted, so a replay \
     would repeat all of its writes: if that is safe, pass `allow_repeats` (--allow-repeats) and no `from_step`";
@@ -94,6 +94,9 @@ async fn show(
     if caller.only_monitors() && !(caller.has_role(Role::Send) && is_application_run(&deps, id).await?) {
         redact::run_payloads(&mut detail.run);
         detail.response = None;
+        for child in &mut detail.children {
+            child.source_key = None;
+        }
     }
     // The run may have ended just after the wait.
     if has_waited && detail.run.status.is_terminal() {
@@ -195,7 +198,7 @@ async fn replay(
         options;
     let from_step = if from_start { Some(0) } else { from_step };
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
-    let batch = batch.retain(|id| effects::check_replay(&deps, &caller, id)).await?;
+    let batch = batch.retain(|id| tenant_rights::check_replay(&deps, &caller, id)).await?;
     let now = deps.env.now();
     let requests = Vec::from_iter(batch.ids.iter().map(|&parent| {
         let child = WorkItemId::new(now, deps.env.id_entropy());

@@ -34,7 +34,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Pauses or resumes a schedule in a tenant, or changes its period")
             .description(
                 "Only an operator of all tenants can change a schedule without an `app`. A tenant's own token cannot \
-                 make one tick more often than its manifest says.",
+                 make one tick more often than its manifest says, nor change what an operator has set.",
             )
             .errors(&[codes::CONFLICT]),
     ]
@@ -82,7 +82,7 @@ async fn modify(
         )));
     }
     let id = ScheduleId { tenant, pack, name };
-    services.resources().patch_schedule(&id, &update, &manifest).await?;
+    services.resources().patch_schedule(&id, &update, &manifest, caller.author()).await?;
     Ok(Json(services.supervisor.schedule_planner().describe(&id, declared, deps.env.now())))
 }
 

@@ -11,7 +11,7 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply};
 use crate::operation::{Content, JsonContent, Operation, delete, get, put};
-use crate::scope::{Role, Scope};
+use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -21,7 +21,7 @@ pub(super) fn operations() -> Vec<Operation> {
         put("/api/v1/tenants/{tenant}/secrets/{name}", "set_secret", set)
             .requires(Role::Admin, Scope::Tenant)
             .summary("Stores a verification or signing secret")
-            .description("It takes precedence over a file of the same name.")
+            .description("An operator's takes precedence over a file of the same name. A tenant can replace neither.")
             .errors(&[codes::CONFLICT]),
         delete("/api/v1/tenants/{tenant}/secrets/{name}", "remove_secret", remove)
             .requires(Role::Admin, Scope::Tenant)
@@ -55,6 +55,7 @@ impl JsonContent for Unparsed {
 
 async fn set(
     State(deps): Deps,
+    caller: Caller,
     Path(tenant): Path<TenantName>,
     Path(name): Path<Name, 1>,
     JsonBody(Unparsed(body)): JsonBody<Unparsed>,
@@ -64,18 +65,19 @@ async fn set(
         .map_err(|_| ApiError::invalid(r#"malformed request body: expected {"values": ["…"]}"#))?;
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
-    services.tenants().set_secret(&tenant, &name, &values).await?;
+    services.tenants().set_secret(&tenant, &name, &values, caller.author()).await?;
     Ok(Json(services.tenants().secret(&tenant, &name)?))
 }
 
 async fn remove(
     State(deps): Deps,
+    caller: Caller,
     Path(tenant): Path<TenantName>,
     Path(name): Path<Name, 1>,
 ) -> Reply<api::StoredSecret> {
     let name: SecretName = name.parse()?;
     let services = deps.synced_services().await?;
     let status = services.tenants().secret(&tenant, &name)?;
-    services.tenants().remove_secret(&tenant, &name).await?;
+    services.tenants().remove_secret(&tenant, &name, caller.author()).await?;
     Ok(Json(status))
 }

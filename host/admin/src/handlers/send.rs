@@ -39,6 +39,7 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, Query};
 use crate::operation::{Class, JsonContent, Operation, post};
+use crate::redact::OPERATIONAL_TYPE_PREFIX;
 use crate::scope::{Caller, Role, Scope};
 
 /// What a message counts as, in bytes to parse. It is matched against all subscriptions, and copied for each match.
@@ -173,6 +174,12 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
     for NewMessage { destination, headers, .. } in request.items.iter_mut().flat_map(|item| &mut item.messages) {
         if destination.owner() == caller.tenant {
             continue;
+        }
+        let is_reserved_type = |header: &Header| {
+            header.name == TYPE_HEADER && header.value.starts_with(OPERATIONAL_TYPE_PREFIX.as_bytes())
+        };
+        if headers.iter().any(is_reserved_type) {
+            return caller.require_host("send the types of operational events to a shared destination");
         }
         headers.push(Header { name: Access::REQUIRES_BINDING.to_owned(), value: Bytes::from_static(b"true") });
         if services.resources().binding(tenant, destination)?.is_none() {

@@ -11,7 +11,7 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Reply};
 use crate::operation::{Operation, get, patch};
-use crate::scope::{Role, Scope};
+use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -38,6 +38,7 @@ async fn show(
 
 async fn modify(
     State(deps): Deps,
+    caller: Caller,
     Path(pack): Path<PackName>,
     Path(tenant): Path<TenantName, 1>,
     JsonBody(api::SettingsUpdate { overrides }): JsonBody<api::SettingsUpdate>,
@@ -51,7 +52,7 @@ async fn modify(
             "pack `{pack}` has no setting `{name}`; its manifest declares [{declared}]"
         )));
     }
-    services.resources().patch_settings(&tenant, &pack, &overrides).await?;
+    services.resources().patch_settings(&tenant, &pack, &overrides, caller.author()).await?;
     find(&services, &pack, &tenant).map(Json)
 }
 

@@ -18,8 +18,9 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
 use forebay_platform::env::Env;
-use forebay_store::{EnqueueOutcome, RowId, Webhook};
+use forebay_store::{EnqueueOutcome, RowId, ScheduleId, Webhook};
 use forebay_supervisor::SchedulePlanner;
+use forebay_tenants::ResourceCache;
 use http::{HeaderMap, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
@@ -80,6 +81,7 @@ struct Parser {
     tenant: TenantName,
     routes: RouteTable,
     planner: SchedulePlanner,
+    resources: Arc<ResourceCache>,
     env: Env,
 }
 
@@ -160,7 +162,8 @@ async fn store(
     let started = deps.env.clock.monotonic();
     let routes = services.intake.table.clone();
     let planner = services.supervisor.schedule_planner();
-    let parser = Parser { caller: caller.clone(), tenant: tenant.clone(), routes, planner, env: deps.env.clone() };
+    let resources = Arc::clone(services.tenants().resources());
+    let parser = Parser { caller: caller.clone(), tenant: tenant.clone(), routes, planner, resources, env: deps.env.clone() };
     let (webhook, permit) =
         send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
     let pack = webhook.pack.clone();
@@ -194,6 +197,10 @@ impl Parser {
         let key = idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
         if let Some(schedule) = manifest.schedule(&flow) {
             super::schedules::check_offered(&self.caller, schedule)?;
+            let id = ScheduleId { tenant: self.tenant.clone(), pack: recipient.pack.clone(), name: flow.clone() };
+            if !self.caller.is_operator() && self.resources.schedule_override(&id).is_paused_by_operator {
+                return Err(ApiError::Forbidden(format!("an operator has paused `{flow}`, so only one can run it")));
+            }
             if input.is_some() || source_key.is_some() {
                 return Err(ApiError::Unprocessable(format!("`{flow}` is a schedule: omit `input` and `source_key`")));
             }
@@ -304,6 +311,7 @@ mod tests {
             tenant,
             routes,
             planner: SchedulePlanner::new(TenantDirectory::default(), tenants.resources(), tenants.credentials()),
+            resources: Arc::clone(tenants.resources()),
             env: Env::system(),
         }
     }

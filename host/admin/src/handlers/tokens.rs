@@ -8,7 +8,7 @@ use axum::extract::State;
 use forebay_api::{self as api, Token};
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::time::Timestamp;
-use forebay_tenants::TenantError;
+use forebay_tenants::{Listing, TenantError};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -77,7 +77,21 @@ async fn create(
     Ok(Json(api::CreatedToken { details: token, token: secret }))
 }
 
-async fn revoke(State(deps): Deps, Path(name): Path<TokenName>, Query(Owner { tenant }): Query<Owner>) -> Reply<Token> {
+async fn revoke(
+    State(deps): Deps,
+    caller: Caller,
+    Path(name): Path<TokenName>,
+    Query(Owner { tenant }): Query<Owner>,
+) -> Reply<Token> {
+    // An operator's own application may depend on a token that is limited to the tenant.
+    if let Some(own) = &caller.tenant
+        && caller.name != format!("{own}/{name}")
+    {
+        let tokens = deps.synced_services().await?.resources().tokens(&Listing { tenant: tenant.clone(), ..Listing::ALL });
+        if tokens.iter().any(|token| token.name == name && !token.created_by.starts_with(&format!("{own}/"))) {
+            caller.require_host("revoke another token that an operator has created")?;
+        }
+    }
     Ok(Json(deps.services()?.resources().revoke_token(tenant.as_ref(), &name).await?))
 }
 

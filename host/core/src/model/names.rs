@@ -164,6 +164,11 @@ impl SecretName {
     /// The start of the names of the secrets that flows have registered with providers.
     pub const REGISTERED_PREFIX: &str = "registered-";
 
+    /// Returns `true` for the name of a registered route's secret, which only the host writes.
+    pub fn is_registered(&self) -> bool {
+        self.as_str().starts_with(Self::REGISTERED_PREFIX)
+    }
+
     /// Returns the name of the secret of a registered route, or `None` if the route's own is too long.
     pub fn for_route(route: &RouteName) -> Option<Self> {
         format!("{}{route}", Self::REGISTERED_PREFIX).parse().ok()

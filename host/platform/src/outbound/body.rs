@@ -63,6 +63,9 @@ pub enum BodyError {
          zstd, with at most one br or zstd"
     )]
     Unsupported,
+    /// The response contains a text that its reader must not see, and that must not be masked either.
+    #[error("the response is withheld, because it contains a secret that the tenant has chosen: change the credential")]
+    Withheld,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]

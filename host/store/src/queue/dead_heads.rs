@@ -14,6 +14,8 @@ const LOCK: &str = "
     SELECT ordinal, state, route_lane_id, source_lane_id
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
+const MARK_SKIPPED: &str = "UPDATE work_item SET is_skipped = 1 WHERE ordinal = :ordinal";
+
 const LEAVE_LANES: &str = "
     UPDATE work_item {index:PRIMARY} SET source_lane_id = NULL, route_lane_id = NULL, projection_active_key = NULL
     FROM {batch} WHERE ordinal = :ordinal AND state = {dead}";
@@ -40,6 +42,7 @@ impl Work<'_> {
 async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError> {
     let row: Option<LockedItem> = tx.connection.query_optional(query!(LOCK, id)).await?;
     let Some(head) = row.filter(|row| row.state == WorkState::Dead && !row.lanes.is_empty()) else { return Ok(false) };
+    tx.connection.buffer(query!(MARK_SKIPPED, ordinal = head.ordinal));
     leave_lanes(tx, vec![(head.ordinal, head.lanes)]).await?;
     Ok(true)
 }

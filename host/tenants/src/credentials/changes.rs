@@ -46,15 +46,15 @@ pub enum Change<'a> {
     Patch(&'a Map<String, Value>),
 }
 
-/// Who changes a credential.
+/// Who changes a credential, or another part of a tenant's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Author {
-    /// An admin of all tenants.
+    /// An operator of all tenants.
     Operator {
         /// Whether to go on if an app's connections would stop working.
         force: bool,
     },
-    /// An admin of the credential's tenant.
+    /// The tenant itself.
     Tenant,
 }
 
@@ -90,6 +90,9 @@ impl Credentials {
                     (Some(old), spec, is_tenant_defined)
                 }
             };
+            let keeps_tenant_secrets =
+                matches!(change, Change::Patch(_)) && old.as_ref().is_some_and(|old| old.has_tenant_secrets);
+            let has_tenant_secrets = author == Author::Tenant || keeps_tenant_secrets;
             // A tenant that rotates a secret has not chosen the rest.
             if is_tenant_defined || author != Author::Tenant {
                 check_may_set(author, &spec)?;
@@ -115,7 +118,7 @@ impl Credentials {
                     if let (Change::Replace(_), Some(old)) = (change, &old) {
                         apps::keep_webhook_secrets(&old.spec, &mut spec);
                     }
-                    Document { is_tenant_defined, ..self.replaced(old, spec) }
+                    Document { is_tenant_defined, has_tenant_secrets, ..self.replaced(old, spec) }
                 }
             };
             self.seal(&key, &document).map(Some)
@@ -316,7 +319,7 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
     let is_rotation = patch.keys().all(|key| key == "type" || ROTATED_KEYS.contains(&key.as_str()));
     if author == Author::Tenant && !old.is_tenant_defined {
         if !is_rotation {
-            return Err(forbidden("patch more than the secrets of a credential that an operator has set: replace it"));
+            return Err(forbidden("patch more than the secrets of a credential that an operator has set"));
         }
         // A secret that it has chosen could overlap a copy of one that it does not know, and so defeat the masking.
         if let (CredentialSpec::Template(template), Some(new)) = (&old.spec, patch.get("secrets"))

@@ -18,6 +18,9 @@ use crate::TenantError;
 const VALUES_BYTES_MAX: usize = 16 * 1_024;
 /// The keys of a `template` that it fills in itself, with the encoding that each needs.
 const TEMPLATE_KEYS: [&str; 3] = ["headers", "query", "path"];
+/// The keys of an OAuth2 client that it fills in again, after the fields have been put into them.
+const OAUTH2_TEMPLATE_KEYS: [&str; 7] =
+    ["authorize_params", "token_params", "refresh_params", "revoke_params", "token_headers", "jwt_claims", "api_headers"];
 
 /// Returns the base URL of the check, and the path below that.
 pub(super) fn check_target(form: &FormSpec, subdomains: &Variables) -> Option<(HttpTarget, String)> {
@@ -84,6 +87,7 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
     for field in &form.fields {
         values.insert(field.name.clone(), normalize(field, stored.get(&field.name))?);
     }
+    check_placeholders(form, &values)?;
     let mut keys = form.credential.clone();
     let mut unknown = Vec::new();
     for (_, value) in keys.iter_mut().filter(|(key, _)| !TEMPLATE_KEYS.contains(&key.as_str())) {
@@ -109,6 +113,18 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
     let secrets = form.fields.iter().filter(|field| field.kind == FieldKind::Secret);
     let secrets = secrets.map(|field| values[&field.name].clone()).collect();
     Ok(Resolved { spec, app_version: None, secrets, app_secrets })
+}
+
+/// Fails if a value would be taken for a template, with which a customer could quote the operator's secrets.
+fn check_placeholders(form: &FormSpec, values: &Variables) -> Result<(), TenantError> {
+    for (name, _) in values.iter().filter(|(_, value)| value.contains('{')) {
+        let placeholder = format!("{{{name}}}");
+        let mut templates = OAUTH2_TEMPLATE_KEYS.iter().filter_map(|key| form.credential.get(*key));
+        if templates.any(|templates| templates.to_string().contains(&placeholder)) {
+            return Err(invalid(format!("the field `{name}` must not contain `{{`")));
+        }
+    }
+    Ok(())
 }
 
 /// Fills in the fields in all strings of `value`. Other placeholders stay, and are added to `unknown`.

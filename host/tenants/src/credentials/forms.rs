@@ -47,6 +47,8 @@ pub(super) enum FormError {
     KeyRejected(String),
     #[error("The provider could not be asked about these details. Check them, or try again shortly.")]
     CheckFailed(String),
+    #[error("Too many keys have been tried. Try again in ten minutes.")]
+    TooManyAttempts,
 }
 
 impl Credentials {

@@ -14,6 +14,7 @@
 //! - A request without the step's secrets writes nothing, and so cannot spoil another browser's link.
 //! - The credential changes in one write, after every check has passed.
 
+mod attempts;
 mod form;
 pub(super) mod fuzzing;
 mod pages;
@@ -367,11 +368,12 @@ impl Credentials {
         self.wait_until_connected(id).await.map_err(LinkError::Refused)
     }
 
-    /// Deletes the resources whose links have all expired.
+    /// Deletes the resources whose links have all expired, and old counts of attempts.
     pub(super) async fn remove_expired_links(&self) {
         let purge =
             |entry: Option<&Entry>| Ok(entry.filter(|entry| self.has_expired(entry)).map(|_| ResourceOp::Purge));
-        for entry in self.resources.list(LINK_KIND).iter().filter(|entry| self.has_expired(entry)) {
+        let entries = [LINK_KIND, attempts::ATTEMPTS_KIND].map(|kind| self.resources.list(kind)).concat();
+        for entry in entries.iter().filter(|entry| self.has_expired(entry)) {
             if let Err(error) = self.resources.update(&entry.resource.key, purge).await {
                 return tracing::warn!(%error, "failed to remove expired links; will retry");
             }

@@ -290,6 +290,11 @@ impl ActiveCredential {
         self.document.is_tenant_defined && (self.api_url.is_some() || !self.rendered.url_suffix.is_empty())
     }
 
+    /// Returns `true` if a tenant has chosen its secrets, which may then be any text.
+    pub(crate) fn has_tenant_secrets(&self) -> bool {
+        self.document.has_tenant_secrets
+    }
+
     /// Returns the user name and the password of a credential of the type `basic`.
     pub(crate) fn account(&self) -> Option<(String, String)> {
         let CredentialSpec::Basic { username, password } = &self.document.spec else { return None };

@@ -107,6 +107,7 @@ impl Attack {
         let body = match spec["requestBody"]["content"]["application/json"].get("schema") {
             Some(schema) if schema["properties"]["ids"].is_object() => json!({"ids": [row]}),
             Some(_) if id == "set_gate" => json!({"tenant": VICTIM, "destination": "sink", "gate": "closed"}),
+            Some(_) if id == "resolve_message" => json!({"as": "retry"}),
             // Its role depends on the type. The empty token is refused only after that.
             Some(_) if id == "set_credential" => json!({"type": "bearer", "token": ""}),
             Some(_) => json!({}),

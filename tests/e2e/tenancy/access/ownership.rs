@@ -53,6 +53,8 @@ async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
     let tenant = root.create_token("owner --role admin --tenant demo");
     root.create_token("billing --role send --tenant demo");
+    let form = json!({"type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"}});
+    root.expect(200, "PUT credentials/crm?shared=true", form).await;
     activate_with(&harness, &root, "schedules = [{ name = 'sync', app = 'crm', every_seconds = 3600 }]")?;
     let schedule = "PATCH packs/scripted/schedules/demo";
     let settings = "PATCH packs/scripted/settings/demo";

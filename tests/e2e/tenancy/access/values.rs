@@ -101,12 +101,13 @@ async fn monitor_neither_sees_nor_confirms_keys() -> anyhow::Result<()> {
         format!("events/{}", run["event_id"].as_str().unwrap()),
         format!("runs/{}", id(&run)),
         format!("messages/{}?why=true", id(&sent["items"][0]["messages"][0])),
-        "lanes".to_owned(),
     ] {
         wait_for(&root, &path, |seen| seen.to_string().contains("private")).await?;
         let seen = monitor.get(&path).await.to_string();
         assert!(!seen.contains("private"), "{path}: {seen}");
     }
+    let lanes = wait_for(&monitor, "lanes?destination=ordered", |lanes| lanes["items"][0].is_object()).await?;
+    assert_eq!(lanes["items"][0]["lane"], "demo/ordered:…");
     for search in ["events?key=private", "events?tag=private", "messages?key=private"] {
         monitor.expect(403, &format!("GET {search}"), Value::Null).await;
     }

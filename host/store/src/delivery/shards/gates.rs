@@ -26,6 +26,19 @@ pub enum GateOrigin {
     Operator,
     /// A response from the destination. Never overrides a gate set by an operator.
     Destination,
+    /// The tenant that owns the destination. Never overrides a gate set by an operator either.
+    Tenant,
+}
+
+impl GateOrigin {
+    /// Returns the value of the column `origin`.
+    fn code(self) -> u32 {
+        match self {
+            Self::Operator => 0,
+            Self::Destination => 1,
+            Self::Tenant => 2,
+        }
+    }
 }
 
 /// A request to change a gate.
@@ -100,6 +113,16 @@ impl Destinations<'_> {
             .await
     }
 
+    /// Returns `true` if an operator has paused or closed the destination, for any tenant.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn has_operator_gate(self, destination: &DestinationName) -> Result<bool, StoreError> {
+        let tenant: Option<String> = self.store.query_optional(query!(OPERATOR_GATE, destination)).await?;
+        Ok(tenant.is_some())
+    }
+
     /// Sets a gate. Other hosts see the change within a second.
     ///
     /// # Errors
@@ -133,15 +156,21 @@ const VERSION: &str = "SELECT value FROM mark WHERE name = 'gates'";
 const INCREMENT_VERSION: &str = "UPDATE mark SET value = value + 1 WHERE name = 'gates'";
 
 const GATES: &str = "
-    SELECT destination, tenant, gate, reason, gone, changed_at FROM destination_gate
+    SELECT destination, tenant, gate, reason, origin = 1 AS gone, changed_at FROM destination_gate
     ORDER BY destination, tenant LIMIT :limit";
 
 const OPEN: &str = "DELETE FROM destination_gate WHERE destination = :destination AND tenant = :tenant";
 
+const OPERATOR_GATE: &str = "
+    SELECT tenant FROM destination_gate WHERE destination = :destination AND origin = 0 ORDER BY tenant LIMIT 1";
+
+const OPEN_AS_TENANT: &str =
+    "DELETE FROM destination_gate WHERE destination = :destination AND tenant = :tenant AND origin <> 0";
+
 const OPEN_ALL: &str = "DELETE FROM destination_gate WHERE destination = :destination";
 
 const INSERT: &str = "
-    INSERT INTO destination_gate (destination, tenant, gate, reason, gone, changed_at) VALUES {batch}
+    INSERT INTO destination_gate (destination, tenant, gate, reason, origin, changed_at) VALUES {batch}
     ON CONFLICT (destination, tenant) DO NOTHING";
 
 const BACKOFFS: &str = "
@@ -194,12 +223,13 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlErro
     let tenant = tenant.as_ref().map_or("", TenantName::as_str);
     match (origin, gate, tenant) {
         (GateOrigin::Destination, _, _) => {}
+        (GateOrigin::Tenant, _, _) => tx.connection.buffer(query!(OPEN_AS_TENANT, destination, tenant)),
         (GateOrigin::Operator, Gate::Open, "") => tx.connection.buffer(query!(OPEN_ALL, destination)),
         (GateOrigin::Operator, _, _) => tx.connection.buffer(query!(OPEN, destination, tenant)),
     }
     if gate != Gate::Open {
-        let gone = origin == GateOrigin::Destination;
-        tx.connection.buffer(query!(INSERT, destination, tenant, gate, reason, gone, changed_at = now));
+        let origin = origin.code();
+        tx.connection.buffer(query!(INSERT, destination, tenant, gate, reason, origin, changed_at = now));
     }
     Ok(())
 }

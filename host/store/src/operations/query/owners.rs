@@ -1,8 +1,8 @@
 //! Looks up the tenants and packs of rows, for authorization.
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
-use forebay_core::model::names::{DestinationName, PackName, TenantName};
-use forebay_sql::{ReadBatch, from_row, query};
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_sql::{ReadBatch, query};
 
 use crate::StoreError;
 use crate::handles::Queries;
@@ -16,7 +16,7 @@ const MESSAGE_PACK: &str = "
     {join} receipt ON receipt.ordinal = event.receipt
     WHERE message.id = :id";
 
-const DELIVERY: &str = "SELECT destination, uncertain_attempts, step FROM message WHERE id = :id";
+const GIVEN_UP: &str = "SELECT id FROM work_item WHERE id = :id AND (is_skipped = 1 OR cancellation <> 0)";
 
 /// Identifies a row that belongs to a tenant.
 #[derive(Debug, Clone, Copy)]
@@ -29,27 +29,15 @@ pub enum RowId {
     Message(MessageId),
 }
 
-/// What decides who may repeat or skip the delivery of a message.
-#[derive(Debug)]
-pub struct Delivery {
-    /// Where it goes.
-    pub destination: DestinationName,
-    /// Number of attempts that may have arrived.
-    pub uncertain_attempts: u32,
-    /// Number of the step that it carries, if any.
-    pub step: Option<u32>,
-}
-
-from_row!(Delivery { destination, uncertain_attempts, step });
-
 impl Queries<'_> {
-    /// Describes the delivery of a message, or returns `None` if it does not exist.
+    /// Returns `true` if a run has been skipped or cancelled, even if it has then failed while compensating.
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
-    pub async fn delivery(self, id: MessageId) -> Result<Option<Delivery>, StoreError> {
-        self.store.query_optional(query!(DELIVERY, id)).await
+    pub async fn is_given_up(self, id: WorkItemId) -> Result<bool, StoreError> {
+        let found: Option<WorkItemId> = self.store.query_optional(query!(GIVEN_UP, id)).await?;
+        Ok(found.is_some())
     }
 
     /// Returns the tenant of each row, or `None` if the row does not exist.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use forebay_api::{FieldKind, FormField, FormSpec, ImportedGrant};
 use http::{Method, Response, StatusCode};
 
+use super::attempts::Channel;
 use super::pages::{self, escape};
 use super::{Link, LinkError, Provider, Visit};
 use crate::TenantError;
@@ -41,7 +42,7 @@ impl Credentials {
             return Err(TenantError::Conflict(format!("app `{}` has no form: create a link instead", id.name)));
         };
         self.require_check(id, form)?;
-        let result = self.submit_fields(id, &target.provider, fields).await;
+        let result = self.submit_fields(id, &target.provider, fields, Channel::Api).await;
         pages::report(id, &result);
         result.map(drop).map_err(|error| match error {
             LinkError::Form(FormError::InvalidField(error)) => error,
@@ -60,10 +61,20 @@ impl Credentials {
         id: &CredentialId,
         provider: &Provider,
         fields: &Fields,
+        channel: Channel,
     ) -> Result<Progress, LinkError> {
         let form = self.current_form(id, provider)?;
-        let grant = self.try_fields(id, &form, fields).await?.map_err(LinkError::Refused)?;
-        self.store_grant(id, provider, grant).await
+        self.take_attempt(id, channel).await?;
+        let result = match self.try_fields(id, &form, fields).await {
+            Ok(Ok(grant)) => self.store_grant(id, provider, grant).await,
+            Ok(Err(refusal)) => Err(LinkError::Refused(refusal)),
+            Err(error) => Err(error.into()),
+        };
+        // An invalid field has not reached the provider. Flows that are still running may yet refuse the key.
+        if matches!(result, Ok(Progress::Connected) | Err(LinkError::Form(FormError::InvalidField(_)))) {
+            self.return_attempt(id, channel).await;
+        }
+        result
     }
 
     fn current_form(&self, id: &CredentialId, provider: &Provider) -> Result<Box<FormSpec>, LinkError> {
@@ -89,7 +100,7 @@ impl Credentials {
         let (link, pending) = self.take_link(id, visit).await?;
         let mut fields: Fields = form_urlencoded::parse(body).into_owned().collect();
         fields.extend(link.variables.clone());
-        let result = self.submit_fields(id, &link.provider, &fields).await;
+        let result = self.submit_fields(id, &link.provider, &fields, Channel::Link).await;
         pages::report(id, &result);
         if let Err(error @ (LinkError::Form(_) | LinkError::Refused(_) | LinkError::Unavailable(_))) = &result
             && link.attempts_left > 0

@@ -1,0 +1,189 @@
+//! Finds the tokens of callback URLs in the JSON of a response, and replaces them with asterisks (ACC-14).
+//!
+//! A flow can encode a URL before it hands it on, and the API itself shows a binary body in base64. Encoded text is
+//! therefore decoded on trial, and masked as a whole if it contains a token.
+
+use std::ops::Range;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use forebay_core::model::signal::CallbackToken;
+use forebay_core::model::url::decode_fully;
+
+/// Maximum number of encodings around each other that are undone, such as base64 within a binary body.
+const ENCODINGS_MAX: usize = 3;
+/// Maximum size of the slash before a token, which may be escaped for JSON or for a URL, even repeatedly.
+const SEPARATOR_BYTES_MAX: usize = 8;
+/// The digits of a token that name the run and the step.
+const PUBLIC_DIGITS: usize = 40;
+/// The leading digits of a token's step number, which are 0.
+const ZERO_DIGITS: Range<usize> = 32..35;
+const PATH_WORD: &[u8] = b"callbacks";
+
+/// Returns `None` if `json` contains no token.
+pub(crate) fn mask(json: &[u8]) -> Option<Vec<u8>> {
+    let mut masked = None;
+    for range in plain_tokens(json) {
+        masked.get_or_insert_with(|| json.to_vec())[range].fill(b'*');
+    }
+    for range in words(masked.as_deref().unwrap_or(json)) {
+        if encodes_token(&masked.as_deref().unwrap_or(json)[range.clone()], ENCODINGS_MAX) {
+            masked.get_or_insert_with(|| json.to_vec())[range].fill(b'*');
+        }
+    }
+    masked
+}
+
+/// Finds the tokens that follow their path, and whole ones that stand alone.
+///
+/// The former count even if they are cut off, as at the end of an excerpt, because a few digits could be guessed.
+fn plain_tokens(text: &[u8]) -> Vec<Range<usize>> {
+    let mut tokens = Vec::new();
+    let mut end = 0;
+    for digits in text.chunk_by(|a, b| a.is_ascii_hexdigit() == b.is_ascii_hexdigit()) {
+        let start = end;
+        end += digits.len();
+        if digits.len() <= PUBLIC_DIGITS || !digits[0].is_ascii_hexdigit() {
+            continue;
+        }
+        let before = &text[start.saturating_sub(PATH_WORD.len() + SEPARATOR_BYTES_MAX)..start];
+        // An escape such as `%2f` ends in digits that are not the token's.
+        let token = end.saturating_sub(CallbackToken::LENGTH).clamp(start, start + SEPARATOR_BYTES_MAX)..end;
+        let is_whole = token.len() == CallbackToken::LENGTH
+            && text[token.clone()][ZERO_DIGITS].iter().all(|digit| *digit == b'0')
+            && digits.iter().any(u8::is_ascii_lowercase);
+        if is_whole || before.windows(PATH_WORD.len()).any(|word| word == PATH_WORD) {
+            tokens.push(token);
+        }
+    }
+    tokens
+}
+
+/// Finds the stretches of `text` that could be an encoded token. None begins or ends within an escape of JSON.
+fn words(text: &[u8]) -> Vec<Range<usize>> {
+    let mut words = Vec::new();
+    let mut start = 0;
+    let mut position = 0;
+    while position <= text.len() {
+        let (is_part, length) = match &text[position..] {
+            [b'\\', b'u', ..] => (false, 6),
+            [b'\\', escaped, ..] => (b"\\/rn".contains(escaped), 2),
+            // A MIME body breaks its lines.
+            [byte, ..] => (byte.is_ascii_alphanumeric() || b"+/-_%\r\n".contains(byte), 1),
+            [] => (false, 1),
+        };
+        if !is_part {
+            if position - start > PUBLIC_DIGITS {
+                words.push(start..position);
+            }
+            start = position + length;
+        }
+        position += length;
+    }
+    words
+}
+
+/// Returns `true` if undoing up to `depth` encodings of `word` yields a token.
+fn encodes_token(word: &[u8], depth: usize) -> bool {
+    // The trials take a dozen passes. A token's zeros become digits or capitals in each encoding, so text that has
+    // neither, such as a long name or path, needs none.
+    if !word.iter().any(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'Z')) {
+        return false;
+    }
+    let has_token = |decoded: &[u8]| {
+        !plain_tokens(decoded).is_empty()
+            || depth > 1 && words(decoded).into_iter().any(|inner| encodes_token(&decoded[inner], depth - 1))
+    };
+    let text = unescape(word);
+    if !plain_tokens(&text).is_empty() {
+        return true;
+    }
+    // Other text may precede the encoded part, so each alignment is tried.
+    (0..4).any(|skipped| has_token(&decode_base64(text.get(skipped..).unwrap_or_default())))
+        || (0..2).any(|skipped| has_token(&decode_hex(text.get(skipped..).unwrap_or_default())))
+}
+
+/// Undoes percent-encoding, and removes backslashes and line breaks.
+fn unescape(word: &[u8]) -> Vec<u8> {
+    let mut text = Vec::new();
+    let mut is_escaped = false;
+    for &byte in decode_fully(&String::from_utf8_lossy(word)).iter() {
+        let is_removed = b"\\\r\n".contains(&byte) || is_escaped && b"rn".contains(&byte);
+        if !is_removed {
+            text.push(byte);
+        }
+        is_escaped = byte == b'\\';
+    }
+    text
+}
+
+/// Decodes either alphabet. Any other byte counts as a digit, so that the rest keeps its alignment.
+fn decode_base64(text: &[u8]) -> Vec<u8> {
+    let mut digits = Vec::from_iter(text.iter().map(|&byte| match byte {
+        b'+' | b'-' => b'+',
+        _ if byte.is_ascii_alphanumeric() => byte,
+        _ => b'/',
+    }));
+    digits.resize(digits.len().next_multiple_of(4), b'A');
+    STANDARD_NO_PAD.decode(digits).unwrap_or_default()
+}
+
+/// Decodes pairs of hexadecimal digits. Any other pair becomes a zero byte.
+fn decode_hex(text: &[u8]) -> Vec<u8> {
+    let value = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+    text.chunks(2).map(|pair| value(pair).unwrap_or(0)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+    use forebay_core::model::ids::WorkItemId;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn token() -> CallbackToken {
+        CallbackToken::new(WorkItemId::from_bytes([1; 16]), 3, b"entropy")
+    }
+
+    fn masked(text: &str) -> Option<String> {
+        mask(text.as_bytes()).map(|masked| String::from_utf8(masked).unwrap())
+    }
+
+    // ACC-14
+    #[test]
+    fn callback_urls_are_masked_however_they_are_escaped() {
+        for slash in ["/", r"\\/", "%2F", "%2f", "%252F"] {
+            let text = |token: &str| format!(r#"ä callbacks "https://example.com/callbacks{slash}{token}"&next"#);
+            assert_eq!(masked(&text(&token().to_string())), Some(text(&"*".repeat(72))), "{slash}");
+        }
+        let cut = format!("/callbacks/{}…", &token().to_string()[..71]);
+        assert_eq!(masked(&cut), Some(format!("/callbacks/{}…", "*".repeat(71))));
+        assert_eq!(masked("/callbacks/0123 and callbacksä"), None);
+    }
+
+    // ACC-14
+    #[test]
+    fn encoded_urls_are_masked_and_the_json_stays_valid() {
+        let url = token().url("https://example.com");
+        let each_byte = |prefix: &str| Vec::from_iter(url.bytes().map(|byte| format!("{prefix}{byte:02x}"))).concat();
+        let mut wrapped = STANDARD.encode(&url);
+        wrapped.insert_str(76, "\r\n");
+        for encoded in [
+            token().to_string(),
+            STANDARD.encode(&url),
+            STANDARD.encode(token().to_string()),
+            format!("x{}", URL_SAFE_NO_PAD.encode(format!("\u{ff}?{url}"))),
+            STANDARD.encode(format!("\0{}", STANDARD.encode(&url))),
+            each_byte("%"),
+            each_byte(""),
+            wrapped,
+        ] {
+            let text = json!(format!("\"\u{1}{encoded}\"")).to_string();
+            let seen: Value = serde_json::from_str(&masked(&text).expect(&encoded)).unwrap();
+            assert!(seen.as_str().unwrap().chars().all(|character| "\"\u{1}*=".contains(character)), "{seen}");
+        }
+        let ordinary = json!(["ab".repeat(32), "0".repeat(72), STANDARD.encode("callbacks ".repeat(20))]);
+        assert_eq!(masked(&ordinary.to_string()), None);
+    }
+}

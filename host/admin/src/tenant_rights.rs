@@ -1,0 +1,317 @@
+//! Everything that the token of a tenant may do (ACC-16, ACC-19). Whatever is not allowed here is refused.
+//!
+//! [`ALLOWED`] lists the operations and their options, and is checked before any handler runs. The functions below it
+//! say which runs, messages and gates are the tenant's own. The others belong to a pack or to the operator, although
+//! they are stored under the tenant's name.
+
+use forebay_api::{self as api, RunStatus};
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::names::DestinationName;
+use forebay_core::model::origin::RunOrigin;
+use forebay_core::model::redact::quotable;
+use forebay_core::model::step::StepErrorKind;
+use forebay_core::model::work_item::WorkType;
+use forebay_store::{RowId, ScheduleId};
+use forebay_tenants::Access;
+use serde_json::{Map, Value};
+
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::error_codes as codes;
+use crate::scope::{Caller, is_application_run};
+
+/// The options of `set_credential` and `patch_credential`.
+const CREDENTIAL_OPTIONS: &str = "tenant type preset fields token username password key header prefix \
+    headers query path secrets variables certificate access_key_id secret_access_key session_token region service \
+    client_id client_secret client_auth private_key refresh_token access_token account api_headers api_hosts api_url \
+    authorize_url authorize_params token_url token_params token_headers token_lifetime_s refresh_url refresh_params \
+    revoke_url revoke_params secret_params request_format scopes scope_separator pkce issuer query_param \
+    access_token_pointer refresh_token_pointer expiry_pointer expiry_unit jwt_claims jwt_header jwt_lifetime_s \
+    installation_id installation_token_url installations_url";
+
+/// The options of `put_destination` and `patch_destination`.
+const DESTINATION_OPTIONS: &str = "version reorder preset url secret credential subscribe headers idempotency_header \
+    deadline_ms attempts_max retry_initial_ms retry_max_ms pack_retries uncertain permanent_statuses response_rules \
+    redirect_hosts rate_limit in_flight_initial in_flight_messages in_flight_mib";
+
+/// The operations that a tenant's token may call if it has their role, each with the query parameters and body fields
+/// that it may set.
+const ALLOWED: &[(&str, &str)] = &[
+    ("openapi", ""),
+    ("whoami", ""),
+    ("show_tenant", ""),
+    ("list_routes", "tenant"),
+    ("list_rejections", "tenant route limit"),
+    // Events and runs.
+    ("list_events", "tenant pack route type key tag status failure parent signal active_since since until after limit"),
+    ("show_event", ""),
+    ("export_fixture", "run"),
+    ("show_run", "journal from_step from_child wait_ms"),
+    ("start_run", "tenant pack flow input source_key idempotency_key wait_ms"),
+    ("send_signal", "tenant pack name key body idempotency_key"),
+    ("cancel_run", ""),
+    ("cancel_runs", "ids"),
+    ("replay_runs", "ids dry_run"),
+    // Messages and lanes.
+    ("list_messages", "tenant destination event type key kind state failure since until after limit"),
+    ("show_message", "why"),
+    (
+        "send_messages",
+        "tenant messages destination type body body_text body_base64 content_type headers idempotency_key \
+         ordering_key due_at delay_ms expire_at",
+    ),
+    ("cancel_message", ""),
+    ("cancel_messages", "ids"),
+    ("reschedule_message", "due_at delay_ms"),
+    ("redrive_messages", "ids"),
+    ("resolve_message", "as"),
+    ("list_lanes", "tenant destination degraded"),
+    ("set_gate", "tenant destination gate reason"),
+    // What packs keep for the tenant.
+    ("list_records", "tenant pack kind prefix after limit"),
+    ("list_record_changes", "tenant pack prefix cursor limit"),
+    ("show_record", "tenant pack kind key"),
+    ("show_settings", ""),
+    ("patch_settings", "overrides"),
+    ("list_schedules", ""),
+    ("patch_schedule", "name paused every_seconds"),
+    // Its configuration.
+    ("list_destinations", "tenant"),
+    ("show_destination", ""),
+    ("put_destination", DESTINATION_OPTIONS),
+    ("patch_destination", DESTINATION_OPTIONS),
+    ("remove_destination", "version pending"),
+    ("list_credentials", "tenant name account after limit"),
+    ("show_credential", "tenant"),
+    ("set_credential", CREDENTIAL_OPTIONS),
+    ("patch_credential", CREDENTIAL_OPTIONS),
+    ("remove_credential", "tenant"),
+    ("create_link", "tenant origin return_url variables"),
+    ("list_secrets", "after limit"),
+    ("set_secret", "values"),
+    ("remove_secret", ""),
+    ("list_tokens", "tenant after limit"),
+    ("create_token", "tenant name roles expires_at"),
+    ("revoke_token", "tenant"),
+];
+
+/// Returns `true` if a tenant's token may call the operation with this ID.
+pub(crate) fn allows_operation(operation: &str) -> bool {
+    ALLOWED.iter().any(|(id, _)| *id == operation)
+}
+
+fn is_listed(options: &str, name: &str) -> bool {
+    options.split_whitespace().any(|option| option == name)
+}
+
+/// Fails if a tenant's token sets an option that is not listed. Clients send `false`, null or `[]` for one that they
+/// do not use.
+pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json: &[u8]) -> Result<(), ApiError> {
+    if caller.tenant.is_none() {
+        return Ok(());
+    }
+    let options = ALLOWED.iter().find(|(id, _)| *id == operation).map_or("", |(_, options)| options);
+    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        if value != "false" && !is_listed(options, &name) {
+            return caller.require_host(&format!("set `{}`", quotable(&name)));
+        }
+    }
+    if json.is_empty() {
+        return Ok(());
+    }
+    let body: Value =
+        serde_json::from_slice(json).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
+    for (name, value) in body.as_object().into_iter().flatten() {
+        let is_unused = matches!(value, Value::Null | Value::Bool(false)) || value.as_array().is_some_and(Vec::is_empty);
+        if !is_unused && !is_listed(options, name) {
+            return caller.require_host(&format!("set `{}`", quotable(name)));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a tenant's token changes a key of its destination that is not listed. A preset can add one without naming
+/// it, and a replacement can remove one that an operator has set.
+pub(crate) fn check_destination_keys(
+    caller: &Caller,
+    old: &Map<String, Value>,
+    new: &Map<String, Value>,
+) -> Result<(), ApiError> {
+    for key in old.keys().chain(new.keys()) {
+        if old.get(key) != new.get(key) && !is_listed(DESTINATION_OPTIONS, key) {
+            caller.require_host(&format!("add, change or remove the destination's `{}`", quotable(key)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Allows a tenant's token to cancel only a run that it could have started itself.
+pub(crate) async fn check_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<(), ApiError> {
+    if caller.tenant.is_none() {
+        return Ok(());
+    }
+    // The runs of a flow's timers share its Event, so that alone does not tell.
+    let first = deps.store.queries().work_item(deps.store.runs().first_predecessor(id).await?).await?;
+    if first.is_some_and(|first| first.origin == RunOrigin::Api) && is_application_run(deps, id).await? {
+        return Ok(());
+    }
+    caller.require_host("cancel a run unless it was started through the API, for a flow that its pack offers")
+}
+
+/// Allows a tenant's token to replay only a failed run that it could have caused, and that nobody has given up.
+pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<(), ApiError> {
+    if caller.tenant.is_none() {
+        return Ok(());
+    }
+    let run = deps.store.queries().work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))?;
+    // This is not left to the store, because the run could succeed in between.
+    if !run.status.is_terminal() {
+        return Err(ApiError::new(codes::NOT_FINISHED, "the run has not ended, so it cannot be replayed"));
+    }
+    // Any other run starts over, and emits its messages again under new keys.
+    if run.status != RunStatus::Failed {
+        return caller.require_host("replay a run that has not failed");
+    }
+    if !is_offered(deps, &run)? {
+        return caller.require_host("replay a child, a timer, or a flow that the active pack does not offer to it");
+    }
+    if deps.store.queries().is_given_up(id).await? {
+        return caller.require_host("replay a run that has been skipped or cancelled");
+    }
+    // A replay sends a failed request again. The run itself lists only its latest steps.
+    let mut start = 0;
+    while start < run.step_count {
+        let steps = deps.store.journals().step_summaries(id, start).await?;
+        start = steps.last().map_or(run.step_count, |step| step.number + 1);
+        for step in steps {
+            let is_uncertain = step.error.is_some_and(|error| error.kind == StepErrorKind::Uncertain);
+            if is_uncertain && !step.target.parse().is_ok_and(|destination| caller.manages(&destination)) {
+                return caller.require_host("repeat a request that a shared destination may have received");
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns `true` for the run of a webhook, of an offered flow, or of a schedule that the tenant may run now.
+fn is_offered(deps: &AdminDeps, run: &api::Run) -> Result<bool, ApiError> {
+    if run.parent_id.is_some() || run.work_type != WorkType::ConnectorEvent {
+        return Ok(false);
+    }
+    let services = deps.services()?;
+    let Some(manifest) = services.supervisor.active_manifest(&run.pack) else { return Ok(false) };
+    if let Some(schedule) = manifest.schedule(&run.route) {
+        let id = ScheduleId { tenant: run.tenant.clone(), pack: run.pack.clone(), name: run.route.clone() };
+        return Ok(schedule.app.is_some() && !services.resources().schedule_override(&id).is_paused_by_operator);
+    }
+    Ok(manifest.api.flows.contains(&run.route) || manifest.routes.iter().any(|route| route.path == run.route))
+}
+
+/// A change to the delivery of a message.
+#[derive(Clone, Copy)]
+pub(crate) enum MessageChange {
+    Cancel,
+    Reschedule,
+    Redrive,
+    Resolve,
+}
+
+/// Allows a tenant's token to change only a message to its own destination, or one that its tokens have sent.
+pub(crate) async fn check_message(
+    deps: &AdminDeps,
+    caller: &Caller,
+    id: MessageId,
+    change: MessageChange,
+) -> Result<(), ApiError> {
+    if caller.tenant.is_none() {
+        return Ok(());
+    }
+    let message = deps.store.queries().message(id).await?.ok_or_else(|| deps.not_found(RowId::Message(id)))?.detail;
+    if caller.manages(&message.summary.destination) {
+        return Ok(());
+    }
+    // The send API adds this header only for a tenant's token. A message with an Event can have any, from its webhook.
+    let is_marked = message.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING);
+    if !is_marked || message.summary.event_id.is_some() {
+        return caller.require_host("change a message that it has not sent, unless that goes to its own destination");
+    }
+    match change {
+        MessageChange::Cancel | MessageChange::Reschedule => Ok(()),
+        MessageChange::Redrive if message.uncertain_attempts == 0 => Ok(()),
+        MessageChange::Redrive => caller.require_host("repeat a message that a shared destination may have received"),
+        MessageChange::Resolve => caller.require_host("decide what a shared destination has received"),
+    }
+}
+
+/// Allows a tenant's token to change or remove only the gates of its own destination, unless an operator has set one.
+pub(crate) async fn check_gates(
+    deps: &AdminDeps,
+    caller: &Caller,
+    destination: &DestinationName,
+) -> Result<(), ApiError> {
+    if !caller.manages(destination) {
+        return caller.require_host("set the gates of destinations other than its own, which are named TENANT.NAME");
+    }
+    if caller.tenant.is_some() && deps.store.destinations().has_operator_gate(destination).await? {
+        return caller.require_host("open, close or remove a destination that an operator has paused or closed");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operation::{Class, Content};
+    use crate::scope::{Role, Scope};
+
+    fn tenant_admin() -> Caller {
+        Caller { name: "acme/owner".to_owned(), roles: vec![Role::Admin], expires_at: None, tenant: "acme".parse().ok() }
+    }
+
+    // ACC-16
+    #[test]
+    fn new_operation_or_option_is_refused_until_it_is_listed() {
+        let mut operations = crate::handlers::operations();
+        let operation = std::sync::Arc::get_mut(&mut operations).unwrap().iter_mut().find(|known| known.id == "set_gate");
+        let operation = std::sync::Arc::get_mut(operation.unwrap()).unwrap();
+        let caller = tenant_admin();
+        assert!(operation.check(&caller).is_ok());
+        assert!(operation.check_options(&caller, "", br#"{"gate": "open", "new": null}"#).is_ok());
+        assert!(operation.check_options(&caller, "", br#"{"gate": "open", "new": 1}"#).is_err());
+        assert!(operation.check_options(&caller, "new=1", b"").is_err());
+        operation.id = "new_operation";
+        assert!(operation.check(&caller).is_err());
+        assert!(operation.check(&Caller::root(Caller::LOCAL)).is_ok());
+    }
+
+    /// A name that is listed in advance would be allowed without a decision.
+    #[test]
+    fn only_existing_operations_are_listed() {
+        let operations = crate::handlers::operations();
+        for (id, _) in ALLOWED {
+            assert!(operations.iter().any(|operation| operation.id == *id && operation.scope != Scope::Host), "{id}");
+        }
+    }
+
+    /// The handler of a send reads its own body, so [`check_options`] never sees those fields.
+    // ACC-16
+    #[test]
+    fn every_field_of_a_send_is_listed() {
+        for operation in crate::handlers::operations().iter().filter(|operation| operation.class == Class::Send) {
+            let Some((_, options)) = ALLOWED.iter().find(|(id, _)| *id == operation.id) else { continue };
+            let Some(Content::Json { components, .. }) = &operation.body else { panic!("a send has a JSON body") };
+            let mut schemas = Vec::from_iter(components.iter().map(|(_, schema)| serde_json::json!(schema)));
+            let mut field_count = 0;
+            while let Some(schema) = schemas.pop() {
+                for (name, _) in schema["properties"].as_object().into_iter().flatten() {
+                    assert!(is_listed(options, name), "list `{name}` for {}, or check it in the handler", operation.id);
+                    field_count += 1;
+                }
+                for combinator in ["oneOf", "anyOf", "allOf"] {
+                    schemas.extend(schema[combinator].as_array().into_iter().flatten().cloned());
+                }
+            }
+            assert!(field_count > 0, "{}", operation.id);
+        }
+    }
+}

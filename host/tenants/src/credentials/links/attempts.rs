@@ -1,0 +1,93 @@
+//! Limits the keys that a tenant can try at the provider of a form, which would otherwise blame the host's address.
+//!
+//! An attempt is counted in the store before the provider is asked, so neither concurrent requests nor several hosts
+//! exceed the limit. One that connects the tenant is given back.
+
+use std::time::Duration;
+
+use forebay_store::{ResourceKey, ResourceOp};
+use serde::{Deserialize, Serialize};
+
+use super::LinkError;
+use super::form::ATTEMPTS_MAX;
+use crate::credentials::forms::FormError;
+use crate::credentials::{CredentialId, Credentials};
+use crate::entry::Entry;
+
+/// Resource kind of the counts. Each has the name of its app.
+pub(super) const ATTEMPTS_KIND: &str = "attempts";
+
+/// Time after which the counts start again.
+const PERIOD: Duration = Duration::from_secs(600);
+/// Attempts of all links together, because a tenant's token can create any number of them.
+const LINK_ATTEMPTS_MAX: u32 = 4 * ATTEMPTS_MAX;
+
+/// How the fields of a form have arrived. Each has its own count, so that the holder of a link cannot block the API.
+#[derive(Clone, Copy)]
+pub(super) enum Channel {
+    Api,
+    Link,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Attempts {
+    /// The start of the period, as Unix time in milliseconds.
+    since: i64,
+    api: u32,
+    link: u32,
+}
+
+impl Attempts {
+    fn count(&mut self, channel: Channel) -> &mut u32 {
+        match channel {
+            Channel::Api => &mut self.api,
+            Channel::Link => &mut self.link,
+        }
+    }
+
+    fn save(&self) -> ResourceOp {
+        ResourceOp::Set(serde_json::json!(self).to_string())
+    }
+}
+
+fn key(id: &CredentialId) -> ResourceKey {
+    ResourceKey::new(ATTEMPTS_KIND, id.tenant.as_ref(), id.name.as_str())
+}
+
+impl Credentials {
+    /// Counts an attempt, or fails if none is left.
+    pub(super) async fn take_attempt(&self, id: &CredentialId, channel: Channel) -> Result<(), LinkError> {
+        let count_max = match channel {
+            Channel::Api => ATTEMPTS_MAX,
+            Channel::Link => LINK_ATTEMPTS_MAX,
+        };
+        let take = |entry: Option<&Entry>| {
+            let mut attempts = self.current_attempts(entry);
+            if *attempts.count(channel) >= count_max {
+                return Err(LinkError::Form(FormError::TooManyAttempts));
+            }
+            *attempts.count(channel) += 1;
+            Ok(Some(attempts.save()))
+        };
+        self.resources.try_update(&key(id), take).await
+    }
+
+    /// Gives back an attempt. If the store fails, it stays counted until its period ends.
+    pub(super) async fn return_attempt(&self, id: &CredentialId, channel: Channel) {
+        let give_back = |entry: Option<&Entry>| {
+            let mut attempts = self.current_attempts(entry);
+            let count = attempts.count(channel);
+            *count = count.saturating_sub(1);
+            Ok(if attempts.api + attempts.link == 0 { entry.map(|_| ResourceOp::Purge) } else { Some(attempts.save()) })
+        };
+        _ = self.resources.update(&key(id), give_back).await;
+    }
+
+    fn current_attempts(&self, entry: Option<&Entry>) -> Attempts {
+        let now = self.env.now().as_millis();
+        // A period that began while the clock was far ahead has ended too.
+        let is_current = |attempts: &Attempts| Duration::from_millis(now.abs_diff(attempts.since)) < PERIOD;
+        let stored = entry.and_then(|entry| entry.parse().ok()).filter(is_current);
+        stored.unwrap_or(Attempts { since: now, api: 0, link: 0 })
+    }
+}
