@@ -122,7 +122,8 @@ pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json:
     let body: Value =
         serde_json::from_slice(json).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
     for (name, value) in body.as_object().into_iter().flatten() {
-        let is_unused = matches!(value, Value::Null | Value::Bool(false)) || value.as_array().is_some_and(Vec::is_empty);
+        let is_unused =
+            matches!(value, Value::Null | Value::Bool(false)) || value.as_array().is_some_and(Vec::is_empty);
         if !is_unused && !is_listed(options, name) {
             return caller.require_host(&format!("set `{}`", quotable(name)));
         }
@@ -265,14 +266,20 @@ mod tests {
     use crate::scope::{Role, Scope};
 
     fn tenant_admin() -> Caller {
-        Caller { name: "acme/owner".to_owned(), roles: vec![Role::Admin], expires_at: None, tenant: "acme".parse().ok() }
+        Caller {
+            name: "acme/owner".to_owned(),
+            roles: vec![Role::Admin],
+            expires_at: None,
+            tenant: "acme".parse().ok(),
+        }
     }
 
     // ACC-16
     #[test]
     fn new_operation_or_option_is_refused_until_it_is_listed() {
         let mut operations = crate::handlers::operations();
-        let operation = std::sync::Arc::get_mut(&mut operations).unwrap().iter_mut().find(|known| known.id == "set_gate");
+        let operation =
+            std::sync::Arc::get_mut(&mut operations).unwrap().iter_mut().find(|known| known.id == "set_gate");
         let operation = std::sync::Arc::get_mut(operation.unwrap()).unwrap();
         let caller = tenant_admin();
         assert!(operation.check(&caller).is_ok());

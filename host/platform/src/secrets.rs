@@ -110,7 +110,8 @@ pub struct Secrets {
 }
 
 /// Looks up a secret in the database's in-memory copy. Returns `None` if it is not stored there.
-pub type StoredSecrets = Arc<dyn Fn(&TenantName, &SecretName) -> Option<Result<StoredSecret, SecretError>> + Send + Sync>;
+pub type StoredSecrets =
+    Arc<dyn Fn(&TenantName, &SecretName) -> Option<Result<StoredSecret, SecretError>> + Send + Sync>;
 
 /// A secret in the database.
 #[derive(Clone)]

@@ -132,7 +132,13 @@ impl Adapter for HttpDestination {
             // Boxed, so that other attempts do not carry its state.
             let report = Box::pin(async {
                 let credential = destination.access.credential.as_ref();
-                let registrar = Registrar { tenants, tenant, destination: &destination.name, credential, registration: *registration };
+                let registrar = Registrar {
+                    tenants,
+                    tenant,
+                    destination: &destination.name,
+                    credential,
+                    registration: *registration,
+                };
                 let mut access = access.clone();
                 let mut payload = payload;
                 if let Err(error) = registrar.prepare(&mut payload, &mut access).await {

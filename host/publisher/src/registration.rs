@@ -88,7 +88,8 @@ impl Registrar<'_> {
         // A provider shows its secret only once.
         let mut retry = StoreRetry::until_closed(self.tenants.store());
         loop {
-            let added = self.tenants.add_secret(self.tenant, &self.registration.secret, self.destination, &secret).await;
+            let added =
+                self.tenants.add_secret(self.tenant, &self.registration.secret, self.destination, &secret).await;
             let error = match added {
                 Err(TenantError::Store(error)) => error,
                 result => return Ok(result?),

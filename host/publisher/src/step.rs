@@ -93,10 +93,12 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
             kind: StepErrorKind::Uncertain,
             message: format!("destination returned HTTP {status}, but its body was not stored: {cause}"),
         }),
-        Err(ReadError::Body(error @ (BodyError::Corrupt(_) | BodyError::Unsupported | BodyError::Withheld))) => Err(StepError {
-            kind: if call.method.is_safe() { StepErrorKind::Failed } else { StepErrorKind::Uncertain },
-            message: format!("destination returned HTTP {status}, but {error}"),
-        }),
+        Err(ReadError::Body(error @ (BodyError::Corrupt(_) | BodyError::Unsupported | BodyError::Withheld))) => {
+            Err(StepError {
+                kind: if call.method.is_safe() { StepErrorKind::Failed } else { StepErrorKind::Uncertain },
+                message: format!("destination returned HTTP {status}, but {error}"),
+            })
+        }
         Err(ReadError::Body(error @ BodyError::Interrupted(_))) => {
             let error = format!("destination returned HTTP {status}, but {error}");
             return attempt.unfinished(Some(status), error).at(&reply.hop);

@@ -191,7 +191,10 @@ impl Tenants {
         let observer = credential.is_unrefreshable().then(|| Arc::clone(&self.credentials));
         let has_tenant_secrets = credential.has_tenant_secrets() && !destination.name.is_owned();
         let access = Access::with_credential(&self.credentials, &id.name, credential, url)?;
-        Ok((Access { route_secrets, has_tenant_secrets, is_renewable, observer, binding: bound, windows, ..access }, limits))
+        Ok((
+            Access { route_secrets, has_tenant_secrets, is_renewable, observer, binding: bound, windows, ..access },
+            limits,
+        ))
     }
 
     /// Returns the user name and password with which the host logs in to a SQL destination, if it has a credential.

@@ -146,7 +146,15 @@ impl Exchange<'_> {
         Ok(Reply {
             status: head.status,
             headers: head.headers,
-            body: ReplyBody { source, window: None, access, buffer: BytesMut::new(), is_complete: false, is_withheld, error: None },
+            body: ReplyBody {
+                source,
+                window: None,
+                access,
+                buffer: BytesMut::new(),
+                is_complete: false,
+                is_withheld,
+                error: None,
+            },
             redirected_to: (hop.redirects > 0).then(|| visible_target(&hop, scope, access)),
             unfollowed,
             rules: if is_exempt { &[] } else { &destination.response_rules },

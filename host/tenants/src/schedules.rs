@@ -32,7 +32,8 @@ pub struct ScheduleOverride {
 impl ScheduleOverride {
     fn apply(&mut self, update: &ScheduleUpdate, author: Author, now: Timestamp) -> Result<(), TenantError> {
         let is_operator = author != Author::Tenant;
-        let refuse = |change: &str| Err(TenantError::Forbidden(format!("an operator has {change}: ask one to change that")));
+        let refuse =
+            |change: &str| Err(TenantError::Forbidden(format!("an operator has {change}: ask one to change that")));
         if let Some(is_paused) = update.paused {
             if is_operator {
                 self.is_paused_by_operator = is_paused;
@@ -82,7 +83,9 @@ impl ResourceCache {
     ) -> Result<(), TenantError> {
         let merge = |entry: Option<&Entry>| {
             let mut overrides: Overrides = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
-            overrides.retain(|name, own| manifest.schedule(name).is_some() || own.is_paused_by_operator || own.is_period_fixed);
+            overrides.retain(|name, own| {
+                manifest.schedule(name).is_some() || own.is_paused_by_operator || own.is_period_fixed
+            });
             overrides.entry(id.name.clone()).or_default().apply(update, author, self.env.now())?;
             Ok(Some(ResourceOp::Set(serde_json::json!(overrides).to_string())))
         };

@@ -132,7 +132,9 @@ impl Tenants {
     ) -> Result<(), TenantError> {
         if name.is_registered() {
             let prefix = SecretName::REGISTERED_PREFIX;
-            return Err(TenantError::Invalid(format!("only the host stores secrets whose names start with `{prefix}`")));
+            return Err(TenantError::Invalid(format!(
+                "only the host stores secrets whose names start with `{prefix}`"
+            )));
         }
         let is_tenant_defined = author == Author::Tenant;
         if is_tenant_defined && self.keyring.secrets.has_file(tenant, name) {
@@ -145,7 +147,8 @@ impl Tenants {
         }
         self.resources.generate_key_if_missing();
         let key = key(tenant, name);
-        let document = Document { values: values.iter().map(|text| SecretValue::given(text)).collect(), is_tenant_defined };
+        let document =
+            Document { values: values.iter().map(|text| SecretValue::given(text)).collect(), is_tenant_defined };
         let replace = |_: Option<&Entry>| {
             if is_tenant_defined {
                 self.check_own_secret(tenant, name)?;
@@ -267,7 +270,12 @@ impl Tenants {
     ///
     /// [`TenantError::NotFound`] if there is no such secret, and [`TenantError::Forbidden`] if it is not the `author`'s.
     /// After [`TenantError::Store`], the change may have been stored anyway.
-    pub async fn remove_secret(&self, tenant: &TenantName, name: &SecretName, author: Author) -> Result<(), TenantError> {
+    pub async fn remove_secret(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        author: Author,
+    ) -> Result<(), TenantError> {
         let key = key(tenant, name);
         let purge = |entry: Option<&Entry>| {
             entry.ok_or_else(|| not_found(&key))?;

@@ -55,7 +55,9 @@ impl ResourceCache {
                 if author != Author::Tenant {
                     settings.fixed.insert(name.clone());
                 } else if settings.fixed.contains(name) && settings.values.get(name) != value.as_ref() {
-                    return Err(TenantError::Forbidden(format!("an operator has set `{name}`, so only one can change it")));
+                    return Err(TenantError::Forbidden(format!(
+                        "an operator has set `{name}`, so only one can change it"
+                    )));
                 }
                 if let Some(value) = value {
                     settings.values.insert(name.clone(), value.clone());
@@ -68,7 +70,11 @@ impl ResourceCache {
             if document.len() > DOCUMENT_BYTES_MAX {
                 return Err(TenantError::Invalid(format!("the overrides would exceed {DOCUMENT_BYTES_MAX} bytes")));
             }
-            Ok(if settings.values.is_empty() { entry.map(|_| ResourceOp::Purge) } else { Some(ResourceOp::Set(document)) })
+            Ok(if settings.values.is_empty() {
+                entry.map(|_| ResourceOp::Purge)
+            } else {
+                Some(ResourceOp::Set(document))
+            })
         };
         self.update(&ResourceKey::new(KIND, Some(tenant), pack.as_str()), merge).await
     }

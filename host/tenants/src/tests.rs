@@ -576,7 +576,10 @@ async fn reserved_blocks_are_spent_without_the_store() {
 async fn settings_are_merged_per_tenant() {
     let cluster = Cluster::new().await;
     for (host, patch) in cluster.hosts.iter().zip([json!({"a": "1", "b": "2"}), json!({"a": null, "c": ""})]) {
-        host.resources.patch_settings(&tenant(), &pack(), &serde_json::from_value(patch).unwrap(), Author::Tenant).await.unwrap();
+        host.resources
+            .patch_settings(&tenant(), &pack(), &serde_json::from_value(patch).unwrap(), Author::Tenant)
+            .await
+            .unwrap();
     }
     let settings = |tenant: &str| cluster.hosts[1].resources.settings(&tenant.parse().unwrap(), &pack()).unwrap();
     assert_eq!(json!(*settings("acme").unwrap()), json!({"b": "2", "c": ""}));

@@ -220,7 +220,12 @@ async fn set(
 
 /// Fails if a tenant names a secret or a credential that is not its own. Its server would get the credential, and
 /// signatures with which it could forge the webhooks that the secret verifies.
-fn check_new_references(tenants: &Tenants, tenant: &TenantName, old: &Document, new: &Document) -> Result<(), ApiError> {
+fn check_new_references(
+    tenants: &Tenants,
+    tenant: &TenantName,
+    old: &Document,
+    new: &Document,
+) -> Result<(), ApiError> {
     let new_name = |key: &str| new.get(key).filter(|name| old.get(key) != Some(*name)).and_then(Value::as_str);
     if let Some(name) = new_name("secret").and_then(|name| name.parse().ok()) {
         tenants.check_own_secret(tenant, &name)?;

@@ -163,7 +163,8 @@ async fn store(
     let routes = services.intake.table.clone();
     let planner = services.supervisor.schedule_planner();
     let resources = Arc::clone(services.tenants().resources());
-    let parser = Parser { caller: caller.clone(), tenant: tenant.clone(), routes, planner, resources, env: deps.env.clone() };
+    let parser =
+        Parser { caller: caller.clone(), tenant: tenant.clone(), routes, planner, resources, env: deps.env.clone() };
     let (webhook, permit) =
         send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
     let pack = webhook.pack.clone();

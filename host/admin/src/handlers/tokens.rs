@@ -87,7 +87,8 @@ async fn revoke(
     if let Some(own) = &caller.tenant
         && caller.name != format!("{own}/{name}")
     {
-        let tokens = deps.synced_services().await?.resources().tokens(&Listing { tenant: tenant.clone(), ..Listing::ALL });
+        let tokens =
+            deps.synced_services().await?.resources().tokens(&Listing { tenant: tenant.clone(), ..Listing::ALL });
         if tokens.iter().any(|token| token.name == name && !token.created_by.starts_with(&format!("{own}/"))) {
             caller.require_host("revoke another token that an operator has created")?;
         }

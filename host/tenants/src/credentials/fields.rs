@@ -19,8 +19,15 @@ const VALUES_BYTES_MAX: usize = 16 * 1_024;
 /// The keys of a `template` that it fills in itself, with the encoding that each needs.
 const TEMPLATE_KEYS: [&str; 3] = ["headers", "query", "path"];
 /// The keys of an OAuth2 client that it fills in again, after the fields have been put into them.
-const OAUTH2_TEMPLATE_KEYS: [&str; 7] =
-    ["authorize_params", "token_params", "refresh_params", "revoke_params", "token_headers", "jwt_claims", "api_headers"];
+const OAUTH2_TEMPLATE_KEYS: [&str; 7] = [
+    "authorize_params",
+    "token_params",
+    "refresh_params",
+    "revoke_params",
+    "token_headers",
+    "jwt_claims",
+    "api_headers",
+];
 
 /// Returns the base URL of the check, and the path below that.
 pub(super) fn check_target(form: &FormSpec, subdomains: &Variables) -> Option<(HttpTarget, String)> {

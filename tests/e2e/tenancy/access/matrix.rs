@@ -56,8 +56,7 @@ const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
 /// The operations that the role `send` may call only for messages that no run has emitted.
 const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
 /// The operations that a tenant's token may call only for its own runs, messages and destinations.
-const FOR_OWNERS: &str =
-    "replay_runs cancel_run cancel_runs set_gate cancel_message cancel_messages reschedule_message redrive_messages \
+const FOR_OWNERS: &str = "replay_runs cancel_run cancel_runs set_gate cancel_message cancel_messages reschedule_message redrive_messages \
      resolve_message";
 /// The operations that the role `connect` may also call, but only for connections.
 const FOR_CONNECTORS: [&str; 3] = ["show_credential", "set_credential", "remove_credential"];
@@ -241,7 +240,9 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     assert_eq!(snapshot(&root).await, before);
 
     // A tenant can neither replace nor remove what an operator has stored or paused.
-    for path in ["credentials/crm?tenant=demo", "tenants/demo/secrets/crm", "tokens/crm?tenant=demo", "destinations/demo.crm"] {
+    for path in
+        ["credentials/crm?tenant=demo", "tenants/demo/secrets/crm", "tokens/crm?tenant=demo", "destinations/demo.crm"]
+    {
         root.expect(200, &format!("DELETE {path}"), Value::Null).await;
     }
     // The same requests get through with the right token, so the refusals were not due to malformed requests.

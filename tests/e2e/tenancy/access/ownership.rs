@@ -1,7 +1,7 @@
 //! A tenant changes only what it owns, and never undoes what an operator has decided.
 
 use super::leaks::{id, script, send, wait_for};
-use super::roles::{activate_with, admitted, waiting_run};
+use super::roles::{activate_with, activate_with_route, admitted, waiting_run};
 use super::*;
 
 fn requests<const N: usize>(requests: [(&str, Value); N]) -> Vec<(String, Value)> {
@@ -142,7 +142,12 @@ async fn what_a_tenant_has_stored_earlier_hides_nothing_of_the_operators() -> an
 async fn tenant_replays_nothing_that_was_given_up_or_is_a_child() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
     let tenant = root.create_token("owner --role operate --tenant demo");
-    activate_with(&harness, &root, "api.flows = ['child']")?;
+    activate_with_route(
+        &harness,
+        &root,
+        "api.flows = ['child']",
+        "failed_head = { retrying = 'block', failed = 'block' }",
+    )?;
     let fails = json!([{"reject_unless": "fixed"}]);
     let parent = script(&harness, &root, json!([{"child": {"ops": fails}}])).await?;
     let skipped = script(&harness, &root, fails).await?;

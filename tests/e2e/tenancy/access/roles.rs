@@ -21,8 +21,18 @@ fn offer(harness: &Harness, root: &Client) -> anyhow::Result<()> {
 
 /// Activates a generation of the `scripted` pack whose manifest also has `keys`.
 pub(super) fn activate_with(harness: &Harness, root: &Client, keys: &str) -> anyhow::Result<()> {
+    activate_with_route(harness, root, keys, "")
+}
+
+/// Like [`activate_with`], and also adds `route_keys` to the pack's route.
+pub(super) fn activate_with_route(
+    harness: &Harness,
+    root: &Client,
+    keys: &str,
+    route_keys: &str,
+) -> anyhow::Result<()> {
     let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
-    let manifest = format!("{keys}\n{}", pack.manifest_text);
+    let manifest = format!("{keys}\n{}\n{route_keys}", pack.manifest_text);
     let file = harness.deployment.path().join("offering.fpk");
     std::fs::write(&file, PackFile::encode(&manifest, &pack.component)?)?;
     let (code, output) = root.cli(&format!("pack install {} --activate", file.display()));
@@ -76,7 +86,8 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
     root.expect(200, "PATCH tenants/demo", json!({"packs": ["scripted"]})).await;
     // The others would change what belongs to the pack (ACC-16).
     let reads_and_settings = requests.iter().map(|(line, _)| line.clone());
-    let expected = Vec::from_iter(reads_and_settings.filter(|line| line.starts_with("GET") || line.starts_with("PATCH")));
+    let expected =
+        Vec::from_iter(reads_and_settings.filter(|line| line.starts_with("GET") || line.starts_with("PATCH")));
     assert_eq!(admitted(&owner, &requests).await, expected);
     Ok(())
 }

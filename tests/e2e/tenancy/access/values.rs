@@ -20,7 +20,8 @@ async fn stored_secret_is_no_mask() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
     let tenant = root.create_token("owner --role admin --tenant demo");
     reply_with(&harness, StatusCode::OK, "payouts_blocked");
-    let (status, _) = tenant.call("PUT tenants/demo/secrets/registered-x", json!({"values": ["payouts_blocked"]})).await;
+    let (status, _) =
+        tenant.call("PUT tenants/demo/secrets/registered-x", json!({"values": ["payouts_blocked"]})).await;
     assert_eq!(call(&harness, &root, "sink").await?, "200 payouts_blocked");
     assert_eq!(status, 422);
     Ok(())
