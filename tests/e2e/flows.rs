@@ -8,6 +8,8 @@ mod blobs;
 #[cfg(target_os = "linux")]
 mod clock;
 mod connections;
+#[cfg(target_os = "linux")]
+mod envelope;
 mod feed;
 mod forms;
 mod http_rules;

@@ -29,7 +29,7 @@ impl TestEnv {
         wait::until("the lane's owner has paused it", is_paused, |is_paused| *is_paused).await.map(drop)
     }
 
-    async fn await_at_least(&self, name: &str, labels: &str, least: f64) -> anyhow::Result<f64> {
+    pub(super) async fn await_at_least(&self, name: &str, labels: &str, least: f64) -> anyhow::Result<f64> {
         wait::until(name, async || self.sum(name, labels).await, |sum| *sum >= least).await
     }
 }

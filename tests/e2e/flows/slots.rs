@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{TestEnv, call, one_and_two_hosts};
 use crate::support::admin::count;
-use crate::support::harness::event_ids;
+use crate::support::harness::{edit_config, event_ids};
 use crate::support::{paths, wait};
 
 const BEGINS: &str = "computation begins";
@@ -163,6 +163,56 @@ async fn budget_that_hosts_share_counts_every_segment() -> anyhow::Result<()> {
     assert_eq!(wait::until("the loops fill the budget", computing, |computing| *computing >= 2).await?, 2);
     assert_eq!(count(&env.harness.admin().stats().await?, "runs", "running"), 2);
     Ok(())
+}
+
+// SCH-6, QCL-5
+#[tokio::test(flavor = "multi_thread")]
+async fn slots_that_an_operator_has_set_are_exact_for_all_tenants_together() -> anyhow::Result<()> {
+    for entry in [Entry::Claim, Entry::Response] {
+        let env = TestEnv::with_packs(&["a"], entry, &[(SLOTS, "2"), (DEADLINE, "300000")]).await?;
+        let latch = env.hold("/api/other");
+        let mut events = Vec::new();
+        if entry == Entry::Response {
+            events.push(env.post("other", "a", "interactive", &json!([call("/other"), compute(BRIEF)])).await?);
+            env.await_requests("/api/other", 1).await?;
+        }
+        let ops = json!([compute(10 * BRIEF)]);
+        events.extend(try_join_all((0..4).map(|_| env.post(TENANT, "a", "interactive", &ops))).await?);
+        wait::until("one tenant fills the slots", async || env.peak(), |peak| *peak >= 2).await?;
+        latch.open();
+        if entry == Entry::Claim {
+            events.push(env.post("other", "a", "interactive", &json!([compute(BRIEF)])).await?);
+        }
+        env.assert_done_in_one_attempt(&events).await?;
+        assert_eq!(env.peak()?, 2, "after a {entry:?}");
+    }
+    Ok(())
+}
+
+// PRS-2, OBS-1
+#[tokio::test(flavor = "multi_thread")]
+async fn runs_that_the_drain_budget_holds_count_as_denials() -> anyhow::Result<()> {
+    const DECISIONS: &str = "forebay_claim_decisions_total";
+    const DENIED: &str = r#"decision="deny",reason="budget_exhausted""#;
+    // One claim fills the budget from a backlog, and no second tenant makes the scheduler look again.
+    let mut env = TestEnv::with_packs(&["a"], Entry::Claim, &[(SLOTS, "0"), (DEADLINE, "300000")]).await?;
+    env.crowd(Entry::Claim, "interactive", 5, compute(ENDLESS)).await?;
+    edit_config(&env.harness, |text| text.replace("'other', ", ""))?;
+    env.set_env(&[(SLOTS, "8"), (BUDGET, "1")]);
+    env.crash().await?;
+    env.await_at_least(DECISIONS, DENIED, 2.0).await?;
+    drop(env);
+
+    // A run that has its response waits for the budget without a claim.
+    let env = TestEnv::with_packs(&["a"], Entry::Response, &[(BUDGET, "2"), (DEADLINE, "300000")]).await?;
+    let latch = env.hold("/api/held");
+    for sent in 1..=3 {
+        env.post(TENANT, "a", "interactive", &json!([call("/held"), compute(ENDLESS)])).await?;
+        env.await_requests("/api/held", sent).await?;
+    }
+    let before = env.sum(DECISIONS, DENIED).await?;
+    latch.open();
+    env.await_at_least(DECISIONS, DENIED, before + 1.0).await.map(drop)
 }
 
 async fn check_crowd_of_loops(entries: &[Entry]) -> anyhow::Result<()> {

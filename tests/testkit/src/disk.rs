@@ -1,4 +1,4 @@
-//! A simulated disk under a real process, which can fill up or lose power.
+//! A simulated disk under a real process, which can fill up, hang or lose power.
 //!
 //! `shim.c` is preloaded into the process and intercepts its writes. For a power loss, it records a [`Trace`], from
 //! which the state of the disk at any moment can be computed.
@@ -53,6 +53,16 @@ impl Disk {
         let failures = fs::metadata(self.path("full"))?.len();
         fs::remove_file(self.path("full"))?;
         Ok(failures)
+    }
+
+    /// Keeps every sync from returning.
+    pub fn hang_syncs(&self) -> anyhow::Result<()> {
+        self.create("hang", "")
+    }
+
+    /// Undoes [`Self::hang_syncs`].
+    pub fn resume_syncs(&self) -> anyhow::Result<()> {
+        Ok(fs::remove_file(self.path("hang"))?)
     }
 
     /// Records the next process that starts.

@@ -3,6 +3,7 @@
 // It is controlled through files in the directory $DISK_CONTROL:
 //
 //   full   While it exists, calls that would grow a file fail with ENOSPC. Each failure appends a byte to it.
+//   hang   While it exists, syncs do not return.
 //   trace  If it exists at startup, writes, truncations, syncs, `202` responses and `POST` requests are appended
 //          to it, in the order in which they take effect. trace.rs reads it.
 //   cut    "COUNT [NAME]": kills the process after COUNT more records. With NAME, counting begins when the start of
@@ -40,7 +41,7 @@ struct file {
     char path[PATH_MAX];
 };
 
-static char root[PATH_MAX], full_path[PATH_MAX], cut_path[PATH_MAX];
+static char root[PATH_MAX], full_path[PATH_MAX], hang_path[PATH_MAX], cut_path[PATH_MAX];
 static int trace = -1;
 
 // Protects the following state, and makes a call and its record atomic.
@@ -57,6 +58,7 @@ __attribute__((constructor)) static void initialize(void) {
     if (!control) return;
     snprintf(root, PATH_MAX, "%s/", getenv("DISK_ROOT"));
     snprintf(full_path, PATH_MAX, "%s/full", control);
+    snprintf(hang_path, PATH_MAX, "%s/hang", control);
     snprintf(cut_path, PATH_MAX, "%s/cut", control);
     snprintf(trace_path, PATH_MAX, "%s/trace", control);
     trace = open(trace_path, O_WRONLY | O_CLOEXEC);
@@ -188,7 +190,9 @@ int posix_fallocate(int fd, off_t offset, off_t length) { return fallocate(fd, 0
 // A sync covers only the writes that preceded its start, and takes effect only at its end.
 int fsync(int fd) {
     struct file file;
-    if (trace < 0 || !is_on_disk(fd, &file)) return syscall(SYS_fsync, fd);
+    if (!is_on_disk(fd, &file)) return syscall(SYS_fsync, fd);
+    while (access(hang_path, F_OK) == 0) usleep(SYNC_MICROS);
+    if (trace < 0) return syscall(SYS_fsync, fd);
     begin(&file);
     uint64_t covered = records;
     pthread_mutex_unlock(&mutex);
