@@ -73,12 +73,12 @@ impl QuotaConfig {
 section! {
     /// Execution of runs.
     pub struct InboundConfig {
-        /// Executors per pack. While some tenants hold all of them, others can use as many again. For an exact limit, set
-        /// `max_processing_rows`. Values above the default are allowed but logged as unsafe. With `0`, the
-        /// host only accepts webhooks: they are processed by other hosts that share the database, or after a restart
-        /// with executors.
+        /// Executors per pack. If set, the number is exact, so one tenant's slow flows can keep other tenants waiting. If
+        /// unset, there are 64, and while some tenants hold all of them, others can use as many again. Values above 64 are
+        /// allowed but logged as unsafe. With `0`, the host only accepts webhooks: they are processed by other hosts that
+        /// share the database, or after a restart with executors.
         #[schemars(range(min = 0, max = 1_024))]
-        pub workers_per_pack: u32 = 64,
+        pub workers_per_pack: Option<u32> = None,
         /// Maximum `running` runs per pack, across all hosts that share the database. Setting it makes the
         /// hosts take turns when they claim, and on a database server adds a claim to each step. If unset, each host applies a local limit of three times
         /// `inbound.workers_per_pack`: per executor, one running item and two whose outcome is being recorded.

@@ -89,7 +89,7 @@ fn flags_override_env_and_env_overrides_file() {
     ];
     let flag = FlagOverride { flag: "--intake", key: "intake.listen", value: "127.0.0.1:3".to_owned() };
     let config = load_with_flags(file, &environment, vec![flag]).unwrap();
-    assert_eq!(config.inbound.workers_per_pack, 8);
+    assert_eq!(config.inbound.workers_per_pack, Some(8));
     assert_eq!(config.inbound.max_processing_rows, Some(24));
     assert_eq!(config.inbound.queue_profile, forebay_core::lanes::Profile::DefaultHeavy);
     assert!(config.inbound.stage_timing);

@@ -147,7 +147,8 @@ impl Executors {
         let draining = CancellationToken::new();
         let release = CancellationToken::new();
         let tenants = deps.options.tenants.clone();
-        let slots = Slots::new(slots, tenants.clone());
+        let overdraft_slots = if deps.options.are_slots_exact { 0 } else { slots };
+        let slots = Slots::new(slots, overdraft_slots, tenants.clone());
         let body_budget = FairSemaphore::new(deps.options.bodies_bytes_max, tenants.clone());
         let overdraft_shares = TenantShares::new(&tenants).with_limit(slots.room());
         let shares = Shape::ALL.map(|_| TenantShares::new(&tenants));
@@ -248,9 +249,10 @@ impl Executors {
         *self.shared.limiter.write() = Box::new(limiter);
     }
 
-    /// Sets the drain budget, which then also bounds the runs that continue without a claim (PRS-2).
-    pub fn set_budget(&self, rows: Option<NonZeroU32>) {
-        self.shared.runner.occupancy.set_budget(rows);
+    /// Sets the drain budget, which then also bounds the runs that continue without a claim (PRS-2). `denials` counts
+    /// the runs that have to wait for it.
+    pub fn set_budget(&self, rows: Option<NonZeroU32>, denials: metrics::Counter) {
+        self.shared.runner.occupancy.set_budget(rows, denials);
     }
 
     /// Creates the lease renewer for these executors. Exactly one must be running.

@@ -113,6 +113,8 @@ pub const SLOTS_SAFE_MAX: u32 = 64;
 pub struct ExecuteOptions {
     /// Slots per pack (`inbound.workers_per_pack`). Zero disables execution.
     pub slots: u32,
+    /// Whether no tenant may overdraw the slots, because an operator has set their number. This waives SHR-6 for them.
+    pub are_slots_exact: bool,
     /// Division of the slots among queue classes (`inbound.queue_profile`).
     pub profile: Profile,
     /// Source of the weights by which tenants share the slots, the memory for bodies and reader calls.
@@ -135,6 +137,7 @@ impl Default for ExecuteOptions {
     fn default() -> Self {
         Self {
             slots: SLOTS_SAFE_MAX,
+            are_slots_exact: false,
             profile: Profile::default(),
             tenants: TenantDirectory::default(),
             bodies_bytes_max: 64 * 1_024 * 1_024,

@@ -13,6 +13,7 @@ use forebay_core::lanes::{Layout, Shape};
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
+use metrics::Counter;
 use parking_lot::RwLock;
 
 use super::ExecuteOptions;
@@ -23,7 +24,14 @@ pub(super) struct Occupancy {
     /// The slots that serve bulk work, and those that serve the other classes, if the pack has both kinds.
     bulk: Arc<FairSemaphore>,
     latency: Arc<FairSemaphore>,
-    budget: RwLock<Option<Arc<FairSemaphore>>>,
+    budget: RwLock<Option<Budget>>,
+}
+
+/// The drain budget, and the number of runs that have had to wait for it.
+#[derive(Clone)]
+struct Budget {
+    rows: Arc<FairSemaphore>,
+    denials: Counter,
 }
 
 /// Why a run wants a slot.
@@ -46,7 +54,8 @@ impl Occupancy {
     pub(super) fn new(options: &ExecuteOptions) -> Self {
         let slots = options.slots.max(1);
         let layout = Layout::new(options.profile, slots, QueueClasses::ALL);
-        let semaphore = |count: u32| FairSemaphore::new(count as usize, options.tenants.clone());
+        let create = if options.are_slots_exact { FairSemaphore::strict_by_weight } else { FairSemaphore::new };
+        let semaphore = |count: u32| create(count as usize, options.tenants.clone());
         Self {
             all: semaphore(slots),
             bulk: semaphore(slots - layout.count(Shape::Latency)),
@@ -56,8 +65,8 @@ impl Occupancy {
     }
 
     /// Sets the drain budget (PRS-2), which no tenant overdraws.
-    pub(super) fn set_budget(&self, rows: Option<NonZeroU32>) {
-        *self.budget.write() = rows.map(|rows| FairSemaphore::strict(rows.get() as usize));
+    pub(super) fn set_budget(&self, rows: Option<NonZeroU32>, denials: Counter) {
+        *self.budget.write() = rows.map(|rows| Budget { rows: FairSemaphore::strict(rows.get() as usize), denials });
     }
 
     pub(super) fn has_budget(&self) -> bool {
@@ -82,10 +91,21 @@ impl Occupancy {
         let slot = acquire(&self.all, item, purpose).await;
         let budget = self.budget.read().clone();
         let budget = match budget {
-            Some(budget) => Some(acquire(&budget, item, purpose).await),
+            Some(budget) => Some(budget.acquire(item, purpose).await),
             None => None,
         };
         OccupiedSlot { _budget: budget, _slot: slot, _class: class }
+    }
+}
+
+impl Budget {
+    async fn acquire(&self, item: &ClaimedWorkItem, purpose: Purpose) -> FairPermit {
+        if let Some(permit) = self.rows.try_acquire(Some(&item.tenant), 1) {
+            return permit;
+        }
+        // The limiter counts only claimed rows, so it does not see this wait.
+        self.denials.increment(1);
+        acquire(&self.rows, item, purpose).await
     }
 }
 

@@ -9,6 +9,7 @@
 //!
 //! Slow flows must not keep other tenants waiting (SHR-6). A host with several tenants therefore has as many *overdraft*
 //! slots again. They have no shape, and are only for tenants that the [share rule](forebay_core::share) still admits.
+//! There are none if an operator has set the number of slots.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -28,6 +29,7 @@ const FINISHING_PER_SLOT: u32 = 2;
 pub struct Slots {
     total: u32,
     free: Arc<Semaphore>,
+    overdraft_total: u32,
     overdraft_free: Arc<Semaphore>,
     finishing_total: u32,
     finishing_free: Arc<Semaphore>,
@@ -63,13 +65,14 @@ struct SlotUsage {
 }
 
 impl Slots {
-    pub(super) fn new(total: u32, tenants: TenantDirectory) -> Self {
+    pub(super) fn new(total: u32, overdraft_total: u32, tenants: TenantDirectory) -> Self {
         assert!(total > 0, "a pack needs at least one slot");
         let finishing_total = rows_in_flight_max(total) - total;
         Self {
             total,
             free: Arc::new(Semaphore::new(total as usize)),
-            overdraft_free: Arc::new(Semaphore::new(total as usize)),
+            overdraft_total,
+            overdraft_free: Arc::new(Semaphore::new(overdraft_total as usize)),
             finishing_total,
             finishing_free: Arc::new(Semaphore::new(finishing_total as usize)),
             usage: Arc::new(SlotUsage {
@@ -101,13 +104,13 @@ impl Slots {
 
     /// Returns the number of rows in flight: those that occupy a slot or wait for their outcome to be recorded.
     pub fn in_use(&self) -> u32 {
-        let slots = 2 * self.total - self.free() - available(&self.overdraft_free);
+        let slots = self.total + self.overdraft_total - self.free() - available(&self.overdraft_free);
         slots + self.finishing_total - available(&self.finishing_free)
     }
 
-    /// Returns the number of free overdraft slots, or `None` if the host has no tenant to protect from another.
+    /// Returns the number of free overdraft slots, or `None` if the pack has none, or the host has no tenant to protect from another.
     pub fn overdraft_free(&self) -> Option<u32> {
-        (self.usage.tenants.count() > 1).then(|| available(&self.overdraft_free))
+        (self.overdraft_total > 0 && self.usage.tenants.count() > 1).then(|| available(&self.overdraft_free))
     }
 
     /// Returns a function that tells how many more slots the share rule gives a tenant.
@@ -221,7 +224,7 @@ mod tests {
 
     #[test]
     fn dropped_slot_wakes_the_scheduler_and_the_drain() {
-        let slots = Slots::new(1, TenantDirectory::default());
+        let slots = Slots::new(1, 1, TenantDirectory::default());
         let mut reservation = slots.reserve(&Layout::all_shared(1), Shape::Shared, 1).unwrap();
         let slot = reservation.take_one(&"acme".parse().unwrap());
         let released = Sleeper::new(slots.released());

@@ -82,7 +82,12 @@ impl FairSemaphore {
     /// Creates a semaphore that is never overdrawn, for turns on a core or a connection. Each turn must be short,
     /// because a newcomer waits for up to one turn of every other tenant.
     pub fn strict(turns: usize) -> Arc<Self> {
-        let semaphore = Self::new(turns, TenantDirectory::default());
+        Self::strict_by_weight(turns, TenantDirectory::default())
+    }
+
+    /// Like [`Self::strict`], but `tenants` get the units that become free by weight.
+    pub fn strict_by_weight(capacity: usize, tenants: TenantDirectory) -> Arc<Self> {
+        let semaphore = Self::new(capacity, tenants);
         semaphore.state.lock().is_strict = true;
         semaphore
     }

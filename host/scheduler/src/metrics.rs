@@ -4,7 +4,7 @@ use forebay_core::lanes::Shape;
 use forebay_core::model::names::PackName;
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
 
-use super::limiter::Admission;
+use super::limiter::{Admission, Reason};
 
 /// Registers the descriptions of the claim metrics.
 pub(super) fn describe() {
@@ -41,18 +41,26 @@ impl ClaimMetrics {
         }
     }
 
-    /// Counts a limiter decision. Only changes are logged, since a busy pack makes thousands of decisions per second.
-    pub(super) fn record_admission(&mut self, shape: Option<Shape>, admission: Admission) {
-        let decision = admission.as_str();
-        let reason = admission.reason();
-        let shape = shape.map_or("none", Shape::as_str);
+    /// Returns the counter of runs that the drain budget holds back after their claim, or without one.
+    pub(super) fn budget_denials(&self) -> Counter {
+        self.decisions(None, Admission::Deny(Reason::BudgetExhausted))
+    }
+
+    fn decisions(&self, shape: Option<Shape>, admission: Admission) -> Counter {
         let labels = [
             ("pack", self.pack.to_string()),
-            ("shape", shape.to_owned()),
-            ("decision", decision.to_owned()),
-            ("reason", reason.to_owned()),
+            ("shape", shape.map_or("none", Shape::as_str).to_owned()),
+            ("decision", admission.as_str().to_owned()),
+            ("reason", admission.reason().to_owned()),
         ];
-        counter!("forebay_claim_decisions_total", &labels).increment(1);
+        counter!("forebay_claim_decisions_total", &labels)
+    }
+
+    /// Counts a limiter decision. Only changes are logged, since a busy pack makes thousands of decisions per second.
+    pub(super) fn record_admission(&mut self, shape: Option<Shape>, admission: Admission) {
+        self.decisions(shape, admission).increment(1);
+        let decision = admission.as_str();
+        let reason = admission.reason();
         if (decision, reason) != self.last_decision {
             tracing::debug!(pack = %self.pack, decision, reason, "claim limiter decision changed");
             self.last_decision = (decision, reason);

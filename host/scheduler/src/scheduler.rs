@@ -50,6 +50,9 @@ const BATCH_LINGER: Duration = Duration::from_millis(1);
 /// Poll interval while other hosts hold the shared budget or the ready rows. They send no notifications.
 const SHARED_BUDGET_POLL: Duration = Duration::from_millis(50);
 
+/// Interval at which the limiter is asked again while this host has no capacity. A denial costs no query.
+const DENIAL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Maximum number of rows per overdraft claim. Most of these claims find few rows, and each reads this many.
 const OVERDRAFT_ROWS_MAX: u32 = 16;
 
@@ -134,7 +137,7 @@ impl CentralClaimScheduler {
         let store = executors.service().repository().clone();
         let metrics = ClaimMetrics::new(executors.pack());
         let watcher = QueueWatcher::new(executors.clone(), store.clone(), env.clone(), options.poll);
-        executors.set_budget(options.max_processing_rows);
+        executors.set_budget(options.max_processing_rows, metrics.budget_denials());
         let mut scheduler = Self {
             options,
             store,
@@ -464,11 +467,14 @@ impl CentralClaimScheduler {
     /// Waits until another tick is worthwhile, given the result of the previous one.
     async fn wait_after(&mut self, tick: Tick, now: Timestamp) -> WakeReason {
         match tick {
+            // The limiter denies the next claim at once. Waiting for capacity first would keep that out of its metrics.
+            Tick::Full { .. } if self.available_capacity() == 0 => {}
             Tick::Full { .. } | Tick::Denied(Reason::NoSlot | Reason::BudgetExhausted) => {
                 let may_overdraw = self.executors.slots().overdraft_free().is_some();
+                let delay = if may_overdraw { OVERDRAFT_DELAY } else { DENIAL_INTERVAL };
                 tokio::select! {
                     reason = self.wait_for_capacity_or_work() => return reason,
-                    () = env::sleep(OVERDRAFT_DELAY), if may_overdraw => {}
+                    () = env::sleep(delay) => {}
                 }
             }
             Tick::Overdraft { has_more: true, .. } => {}

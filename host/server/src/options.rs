@@ -237,7 +237,8 @@ pub(super) fn supervise(
         tenants: tenants.clone(),
         directory: directories.data.clone(),
         execute: ExecuteOptions {
-            slots: config.inbound.workers_per_pack,
+            slots: slots(config),
+            are_slots_exact: config.inbound.workers_per_pack.is_some(),
             profile: config.inbound.queue_profile,
             tenants: tenants.clone(),
             bodies_bytes_max: config.memory.pack_bytes(),
@@ -259,6 +260,11 @@ pub(super) fn supervise(
     }
 }
 
+/// Returns the number of executors of each pack.
+pub(super) fn slots(config: &Config) -> u32 {
+    config.inbound.workers_per_pack.unwrap_or(SLOTS_SAFE_MAX)
+}
+
 pub(super) fn retention(config: &Config, store: &Store) -> RetentionOptions {
     let RetentionConfig { events_days, journals_days, messages_days, failed_days, audit_days, start_after } =
         config.retention;
@@ -273,7 +279,7 @@ pub(super) fn retention(config: &Config, store: &Store) -> RetentionOptions {
 
 /// Logs the effective settings and warns about risky ones.
 pub(super) fn log_startup(config: &Config, [intake, admin]: [SocketAddr; 2], shards: u16) {
-    let workers_per_pack = config.inbound.workers_per_pack;
+    let workers_per_pack = slots(config);
     let max_processing_rows = config.inbound.max_processing_rows.unwrap_or(rows_in_flight_max(workers_per_pack));
     let admin_scheme = if config.admin.tls_cert_file.is_some() { "https" } else { "http" };
     // OBS-2

@@ -5,7 +5,6 @@ use forebay_executor::SLOTS_SAFE_MAX;
 use forebay_testkit::http;
 
 use super::*;
-use forebay_config::InboundConfig;
 use tokio::net::TcpListener;
 
 /// The default shutdown timeout.
@@ -166,5 +165,6 @@ async fn every_metric_has_help_text() {
 // OBS-2
 #[test]
 fn default_worker_count_is_safe_maximum() {
-    assert_eq!(InboundConfig::default().workers_per_pack, SLOTS_SAFE_MAX);
+    let config = forebay_config::Config::load(&forebay_config::Sources::default()).unwrap();
+    assert_eq!(crate::options::slots(&config), SLOTS_SAFE_MAX);
 }

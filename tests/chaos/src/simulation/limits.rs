@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::scenario::{DESTINATIONS, Limits};
+use super::scenario::{DESTINATIONS, Limits, SLOTS_DEFAULT};
 
 /// One use of a limited resource.
 #[derive(Clone)]
@@ -51,6 +51,9 @@ pub(super) fn check<'a>(limits: &Limits, new: &Usage, all: impl Iterator<Item = 
 fn check_guests(limits: &Limits, pack: &str, is_bulk: bool, guests: Vec<(&String, bool)>) -> Result<(), String> {
     let Limits { slots, reserves_bulk, drain_budget, .. } = *limits;
     at_most(&format!("runs of {pack} execute (SCH-6, PRS-2)"), guests.len(), drain_budget.unwrap_or(usize::MAX))?;
+    if slots != SLOTS_DEFAULT {
+        at_most(&format!("runs of {pack} execute (SCH-6)"), guests.len(), slots)?;
+    }
     shared(&format!("runs of {pack} execute (SCH-6)"), guests.iter().map(|(tenant, _)| tenant).collect(), slots)?;
     // Only `ledger` has bulk work. A quarter of its slots is for the other class, if one then remains for both.
     let is_reserved_for_others = pack == "ledger" && if is_bulk { slots >= 2 } else { reserves_bulk && slots >= 3 };

@@ -16,6 +16,8 @@ use crate::history::{FaultKind, Feature, Language};
 use crate::receiver::OPERATIONS;
 use crate::workload::{FEATURES, Workload};
 
+/// The number of executors of a pack, unless `inbound.workers_per_pack` is set.
+pub(super) const SLOTS_DEFAULT: usize = 64;
 /// The destinations of the workload, with their ordering.
 pub(super) const DESTINATIONS: [(&str, &str); 3] = [("api", "none"), ("delayed", "none"), ("ordered", "exact")];
 /// A destination with the default retries.
@@ -108,7 +110,7 @@ impl Scenario {
         let in_flight = limit(rng, 512, &[2, 4, 8]);
         let limits = Limits {
             requests: limit(rng, 256, &[1, 2, 4]),
-            slots: limit(rng, 64, &[1, 2, 4]),
+            slots: limit(rng, SLOTS_DEFAULT, &[1, 2, 4]),
             reserves_bulk: rng.random(),
             drain_budget: limit(rng, None, &[Some(1), Some(2), Some(4)]),
             in_flight,
@@ -154,7 +156,7 @@ impl Scenario {
         Self {
             limits: Limits {
                 requests: 256,
-                slots: 64,
+                slots: SLOTS_DEFAULT,
                 reserves_bulk: true,
                 drain_budget: None,
                 in_flight: 512,
@@ -215,13 +217,14 @@ impl Scenario {
             format!("objects.location = {objects:?}"),
             format!("operational_events = {{ destination = '{OPERATIONS}@{TENANT}', interval_seconds = 1 }}"),
             format!("intake.requests_max = {requests}"),
-            format!("inbound.workers_per_pack = {slots}"),
             format!("inbound.queue_profile = '{profile}'"),
             format!("publish.in_flight_max = {in_flight}"),
             // A flow that has outlasted its deadline because of a fault must not die of it.
             "inbound.failures_max = 1000\ninbound.retry_initial_ms = 50\ninbound.retry_max_ms = 200".to_owned(),
             "retention = { events_days = 7, messages_days = 1 }".to_owned(),
         ];
+        // Only the default can be overdrawn, so it is left unset.
+        lines.extend((slots != SLOTS_DEFAULT).then(|| format!("inbound.workers_per_pack = {slots}")));
         lines.extend(drain_budget.map(|rows| format!("inbound.max_processing_rows = {rows}")));
         lines.extend(self.settings.iter().cloned());
         let lane = in_flight_per_lane.map(|limit| format!("in_flight_messages = {limit}")).unwrap_or_default();
