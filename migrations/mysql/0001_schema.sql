@@ -740,9 +740,13 @@ CREATE TABLE service_window (
     lanes               BIGINT NOT NULL,
     tenants             BIGINT NOT NULL,
     messages_per_second BIGINT NOT NULL,
-    message_kib         BIGINT NOT NULL,
+    steps_per_second    BIGINT NOT NULL,
+    kib_per_second      BIGINT NOT NULL,
     cores               BIGINT NOT NULL,
-    PRIMARY KEY (shard, started_at),
+    lanes_per_tenant    BIGINT NOT NULL,
+    latency_ms          BIGINT NOT NULL,
+    permits_per_tenant  BIGINT NOT NULL,
+    PRIMARY KEY (shard, started_at, tenant),
     KEY service_window_by_tenant (tenant)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 

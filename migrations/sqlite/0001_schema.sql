@@ -999,9 +999,14 @@ CREATE TABLE service_window (
     lanes               INTEGER NOT NULL,
     tenants             INTEGER NOT NULL,
     messages_per_second INTEGER NOT NULL,
-    message_kib         INTEGER NOT NULL,
+    steps_per_second    INTEGER NOT NULL,
+    kib_per_second      INTEGER NOT NULL,
     cores               INTEGER NOT NULL,
-    PRIMARY KEY (shard, started_at)
+    -- The load of the tenant.
+    lanes_per_tenant    INTEGER NOT NULL,
+    latency_ms          INTEGER NOT NULL,
+    permits_per_tenant  INTEGER NOT NULL,
+    PRIMARY KEY (shard, started_at, tenant)
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX service_window_by_tenant ON service_window (tenant);

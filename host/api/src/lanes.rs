@@ -74,7 +74,8 @@ pub struct ServiceGaps {
     pub items: Vec<ServiceWindow>,
 }
 
-/// The longest waits of ready, healthy lanes, during up to a minute on one shard.
+/// The longest waits of ready, healthy lanes, during up to a minute on one shard. Tenants with too many lanes or too slow
+/// destinations for the envelope have a separate window.
 #[apply(response!)]
 #[derive(Eq)]
 pub struct ServiceWindow {
@@ -84,7 +85,7 @@ pub struct ServiceWindow {
     pub started_at: Timestamp,
     /// Time of the period's last observation.
     pub ended_at: Timestamp,
-    /// Number of messages that the shard claimed in the period.
+    /// Number of claims that were admitted in the period.
     pub claims: u64,
     /// The longest service gap, in milliseconds. It may not have ended in the period.
     pub gap_max_ms: u64,
@@ -94,7 +95,7 @@ pub struct ServiceWindow {
     pub tenant: TenantName,
     /// Destination of that lane.
     pub destination: DestinationName,
-    /// The load of the shard's host.
+    /// The load of the shard's host, and of that tenant.
     pub load: HostLoad,
 }
 

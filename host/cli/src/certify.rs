@@ -1,10 +1,12 @@
-//! `forebay certify`: puts a temporary host under the load of its envelope, and checks the registered bounds (DRR-9).
+//! `forebay certify`: puts a temporary host under the worst case of its envelope, and checks the registered bounds (DRR-9).
 //!
 //! The verdict rests on two independent records: the host's own evidence, and the times at which a receiver saw the
-//! messages arrive. A scheduler that starves a lane cannot pass by failing to notice.
+//! messages and steps arrive. A scheduler that starves a lane cannot pass by failing to notice.
 
 mod load;
+mod receiver;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,32 +14,33 @@ use anyhow::Context;
 use clap::Args;
 use forebay_api as api;
 use forebay_core::lanes::Envelope;
-use forebay_platform::env;
+use forebay_platform::env::{self, Env};
+use forebay_platform::secrets::ENCRYPTION_KEY_FILE;
 use forebay_server::{App, Config, LaunchOptions, RunningApp, Sources, shared_database, telemetry};
 use serde::Serialize;
 use serde_json::json;
 use tempfile::TempDir;
 
-use self::load::{Arrivals, Load};
+use self::load::{Clients, Load};
+use self::receiver::Arrivals;
 use super::client::Client;
 use super::exit::CliError;
 use super::output::{Table, print_as};
 use super::serve::{ShutdownSignals, load_config};
 
 const HELP: &str = "\
-Starts a host in a temporary directory, and sends it the load of `[envelope]` for an API that answers in 200 ms. Three \
-more tenants have a backlog, a destination that hangs, and one that is saturated. Set TMPDIR to a directory on the disk \
-that your host uses, and run nothing else meanwhile.
+Starts a host in a temporary directory, and puts it under the worst case of `[envelope]`. Requests that hang hold all \
+permits, so each tenant has only those that it is guaranteed. One has the most lanes at the highest latency, and the \
+others send messages and run flows. Set TMPDIR to a directory on the disk that your host uses, and run nothing else \
+meanwhile.
 
 Examples:
   forebay certify
-  forebay certify --config /etc/forebay.toml --seconds 300
+  forebay certify --config /etc/forebay.toml --seconds 240
   forebay certify --empty-database postgres://forebay:…@db/scratch
 
 Exit code 1: a bound was exceeded, or the load was not reached.";
 
-/// The lowest default of `publish.in_flight_max`. With more permits, the lanes would not have to take turns.
-const IN_FLIGHT_MAX: usize = 512;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -45,15 +48,16 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(super) struct Arguments {
-    /// Configuration file; only `[envelope]`, `[store]` and `publish.in_flight_max` are used
+    /// Configuration file; only `[envelope]` and `[store]` are used
     #[arg(long, value_name = "FILE", env = "FOREBAY_CONFIG")]
     config: Option<PathBuf>,
     /// Use this database instead of SQLite; it must have no tables, and you can drop it afterwards
     #[arg(long, value_name = "URL")]
     empty_database: Option<String>,
-    /// Duration of the load
-    #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(5..=3_600))]
-    seconds: u64,
+    /// Duration of the load, at most 240
+    // A request cannot hang for much longer than that.
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u32).range(5..=240))]
+    seconds: u32,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -89,19 +93,25 @@ impl Check {
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let own = load_config(Sources { file: args.config.as_deref(), ..Sources::from_environment() })?;
     let envelope = own.envelope;
-    let load = Load::prepare(envelope.load).await?;
+    let load = Load::prepare(envelope).await?;
     let config = host_config(own, &load, args.empty_database).await?;
     let shutdown_timeout = config.shutdown.timeout;
     let dir = TempDir::with_prefix("forebay-certify-")
         .context("failed to create a temporary directory; set TMPDIR to a writable one")?;
     let secrets = dir.path().join("secrets");
     std::fs::create_dir(&secrets)?;
+    // A host on a database server does not generate this key, and executes no run without it (RND-4).
+    let mut key = [0; 32];
+    Env::system().entropy.fill(&mut key);
+    std::fs::write(secrets.join(ENCRYPTION_KEY_FILE), data_encoding::BASE64.encode(&key))?;
+    let pack = dir.path().join("checkout.fpk");
+    std::fs::write(&pack, load::pack()?)?;
     telemetry::init_logging(&config.log);
     let mut signals = ShutdownSignals::listen()?;
-    let launch = LaunchOptions { data: dir.path().join("data"), secrets: Some(secrets), packs: Vec::new() };
+    let launch = LaunchOptions { data: dir.path().join("data"), secrets: Some(secrets), packs: vec![pack] };
     let host = App::start(config, launch).await.map_err(anyhow::Error::from)?;
     let checks = tokio::select! {
-        checks = measure(&host, &load, Duration::from_secs(args.seconds)) => checks,
+        checks = measure(&host, &load, args.seconds) => checks,
         () = signals.next() => Err(CliError::Failed("the test was interrupted".to_owned())),
     };
     load.end_hangs();
@@ -119,7 +129,7 @@ async fn host_config(own: Config, load: &Load, database: Option<String>) -> Resu
         "admin": { "listen": "127.0.0.1:0" },
         "publish": {
             "allow_networks": ["127.0.0.0/8"],
-            "in_flight_max": own.publish.in_flight_max.unwrap_or(IN_FLIGHT_MAX),
+            "in_flight_max": load.in_flight_max(),
         },
         "log": { "level": "error" },
     });
@@ -138,9 +148,9 @@ async fn host_config(own: Config, load: &Load, database: Option<String>) -> Resu
     Ok(config)
 }
 
-async fn measure(host: &RunningApp, load: &Load, duration: Duration) -> Result<Vec<Check>, CliError> {
-    let url = format!("http://{}", host.admin_addr()).parse().context("invalid admin address")?;
-    let client = Client::with_url(&url, None)?.without_token();
+async fn measure(host: &RunningApp, load: &Load, seconds: u32) -> Result<Vec<Check>, CliError> {
+    let clients = Clients { admin: connect(host.admin_addr())?, intake: connect(host.intake_addr())? };
+    let client = &clients.admin;
     let deadline = env::deadline(STARTUP_TIMEOUT);
     while let Some(finding) = client.readiness().await?.findings.into_iter().find(|finding| finding.is_critical()) {
         if env::has_passed(deadline) {
@@ -148,12 +158,17 @@ async fn measure(host: &RunningApp, load: &Load, duration: Duration) -> Result<V
         }
         env::sleep(STARTUP_POLL_INTERVAL).await;
     }
-    let arrivals = load.run(&client, duration).await?;
+    let arrivals = load.run(&clients, seconds).await?;
     let gaps = client.get("/api/v1/shards?gap_hours=2").await?.field("gaps")?.json()?;
-    Ok(judge(&gaps, &arrivals))
+    Ok(judge(&gaps, &arrivals, seconds.into()))
 }
 
-fn judge(api::ServiceGaps { envelope, items }: &api::ServiceGaps, arrivals: &Arrivals) -> Vec<Check> {
+fn connect(address: SocketAddr) -> Result<Client, CliError> {
+    let url = format!("http://{address}").parse().context("invalid address")?;
+    Ok(Client::with_url(&url, None)?.without_token())
+}
+
+fn judge(api::ServiceGaps { envelope, items }: &api::ServiceGaps, arrivals: &Arrivals, seconds: u64) -> Vec<Check> {
     let highest = |figure: fn(&api::ServiceWindow) -> u64| items.iter().map(figure).max().unwrap_or(0);
     let at_least = |amount: u32| Bound::AtLeast(amount.into());
     let Envelope { load, discovery_ms, service_gap_ms } = *envelope;
@@ -162,12 +177,16 @@ fn judge(api::ServiceGaps { envelope, items }: &api::ServiceGaps, arrivals: &Arr
     vec![
         Check::new("lanes", highest(|window| window.load.lanes.into()), at_least(load.lanes)),
         Check::new("tenants", highest(|window| window.load.tenants.into()), at_least(load.tenants)),
-        Check::new("message_kib", highest(|window| window.load.message_kib.into()), at_least(load.message_kib)),
-        Check::new("messages_per_second", arrivals.per_second, at_least(load.messages_per_second)),
+        Check::new("messages_per_second", arrivals.messages / seconds, at_least(load.messages_per_second)),
+        Check::new("steps_per_second", arrivals.steps / seconds, at_least(load.steps_per_second)),
+        Check::new("kib_per_second", arrivals.bytes / 1_024 / seconds, at_least(load.kib_per_second)),
+        // With more permits, the lanes of the backlog would not have had the worst case.
+        Check::new("permits_per_tenant", arrivals.keys_in_flight_max, Bound::AtMost(load.permits_per_tenant.into())),
         Check::new("discovery_ms", highest(|window| window.discovery_max_ms), Bound::AtMost(discovery_ms)),
         Check::new("service_gap_ms", highest(|window| window.gap_max_ms), Bound::AtMost(service_gap_ms)),
         Check::new("receiver_lateness_ms", arrivals.lateness_max.as_millis() as u64, both),
         Check::new("receiver_gap_ms", arrivals.gap_max.as_millis() as u64, both),
+        Check::new("receiver_step_ms", arrivals.step_wait_max.as_millis() as u64, both),
     ]
 }
 

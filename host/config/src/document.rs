@@ -214,6 +214,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     let shard_weights = check_shard_weights(&raw.timeline.shard_weights, raw.store.shards, &mut report);
     raw.admin.check(&mut report);
     raw.log.check(&mut report);
+    let envelope = raw.envelope.check(&mut report);
     let operational_events = raw.operational_events.check(&tenants, &mut report);
     let objects = raw.objects.check(raw.publish.ca_file.clone(), &mut report);
     let limits = in_flight_max(&raw.publish, &raw.memory);
@@ -238,7 +239,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         database_url: raw.database.url.map(|url| Secret::new(url.into_bytes())),
         store: raw.store,
         timeline: raw.timeline,
-        envelope: raw.envelope.into(),
+        envelope,
         checkpoints: raw.checkpoints,
         objects,
         publish: raw.publish,

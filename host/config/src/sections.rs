@@ -173,9 +173,11 @@ section! {
         /// Longest time from a lane becoming ready until it joins the round robin.
         #[schemars(range(min = 1, max = 3_600_000))]
         pub discovery_ms: u64 = Envelope::CERTIFIED.discovery_ms,
-        /// Longest wait of a ready, healthy lane in the round robin.
+        /// Longest wait of a ready, healthy lane for a Publish Admission. The default, which is also the minimum, is
+        /// `lanes_per_tenant` divided by `permits_per_tenant`, rounded up, times the sum of `latency_ms` and 350 ms. With
+        /// their defaults, that is 3,000 ms.
         #[schemars(range(min = 1, max = 3_600_000))]
-        pub service_gap_ms: u64 = Envelope::CERTIFIED.service_gap_ms,
+        pub service_gap_ms: Option<u64> = None,
         /// Lanes that have messages due or in flight at one time.
         #[schemars(range(min = 2, max = 10_000))]
         pub lanes: u32 = Envelope::CERTIFIED.load.lanes,
@@ -185,24 +187,51 @@ section! {
         /// Messages and steps that are sent per second, on average over up to a minute.
         #[schemars(range(min = 1, max = 100_000))]
         pub messages_per_second: u32 = Envelope::CERTIFIED.load.messages_per_second,
-        /// Size of the largest message or request.
-        #[schemars(range(min = 1, max = 512))]
-        pub message_kib: u32 = Envelope::CERTIFIED.load.message_kib,
+        /// How many of those are steps of flows.
+        #[schemars(range(min = 1, max = 100_000))]
+        pub steps_per_second: u32 = Envelope::CERTIFIED.load.steps_per_second,
+        /// Size of those messages and steps, in KiB per second.
+        #[schemars(range(min = 1, max = 1_000_000))]
+        pub kib_per_second: u32 = Envelope::CERTIFIED.load.kib_per_second,
+        /// Lanes that take turns with the permits of the tenant whose lane waits.
+        #[schemars(range(min = 1, max = 10_000))]
+        pub lanes_per_tenant: u32 = Envelope::CERTIFIED.load.lanes_per_tenant,
+        /// Mean time that the destinations of that tenant take to answer.
+        #[schemars(range(min = 1, max = 10_000))]
+        pub latency_ms: u32 = Envelope::CERTIFIED.load.latency_ms,
+        /// Fewest messages in flight that this tenant is guaranteed. That is half of its share of `publish.in_flight_max`,
+        /// by weight among the tenants with messages due or in flight.
+        #[schemars(range(min = 1, max = 1_024))]
+        pub permits_per_tenant: u32 = Envelope::CERTIFIED.load.permits_per_tenant,
         /// Fewest cores that the host may use.
         #[schemars(range(min = 1, max = 1_024))]
         pub cores: u32 = Envelope::CERTIFIED.load.cores,
     }
 }
 
-impl From<EnvelopeConfig> for Envelope {
-    fn from(config: EnvelopeConfig) -> Self {
-        let EnvelopeConfig { discovery_ms, service_gap_ms, lanes, tenants, messages_per_second, message_kib, cores } =
-            config;
-        Self {
-            load: HostLoad { lanes, tenants, messages_per_second, message_kib, cores },
-            discovery_ms,
-            service_gap_ms,
+impl EnvelopeConfig {
+    /// Returns the envelope. Rejects a bound that its load does not allow.
+    pub(crate) fn check(&self, report: &mut Report) -> Envelope {
+        let load = HostLoad {
+            lanes: self.lanes,
+            tenants: self.tenants,
+            messages_per_second: self.messages_per_second,
+            steps_per_second: self.steps_per_second,
+            kib_per_second: self.kib_per_second,
+            cores: self.cores,
+            lanes_per_tenant: self.lanes_per_tenant,
+            latency_ms: self.latency_ms,
+            permits_per_tenant: self.permits_per_tenant,
+        };
+        let least_ms = load.service_gap_ms();
+        let service_gap_ms = self.service_gap_ms.unwrap_or(least_ms);
+        if service_gap_ms < least_ms {
+            let reason = format!(
+                "must be at least {least_ms}, which follows from `lanes_per_tenant`, `latency_ms` and `permits_per_tenant`"
+            );
+            report.reject("envelope.service_gap_ms", reason);
         }
+        Envelope { load, discovery_ms: self.discovery_ms, service_gap_ms }
     }
 }
 

@@ -39,6 +39,16 @@ fn empty_file_uses_defaults() {
     assert!(config.destinations.is_empty());
 }
 
+// DRR-3
+#[test]
+fn bound_on_the_service_gap_follows_from_the_envelope() {
+    assert_eq!(load("", &[]).unwrap().envelope, forebay_core::lanes::Envelope::CERTIFIED);
+    let file = "[envelope]\nlanes_per_tenant = 900\npermits_per_tenant = 20\nlatency_ms = 200\n";
+    assert_eq!(load(file, &[]).unwrap().envelope.service_gap_ms, 45 * 550);
+    let error = load(&format!("{file}service_gap_ms = 3000"), &[]).unwrap_err().to_string();
+    assert!(error.contains("`envelope.service_gap_ms` must be at least 24750"), "{error}");
+}
+
 #[test]
 fn invalid_urls_are_reported_with_line() {
     let file = "[destinations.a]\nurl = 'http://127.1:19900/'\n[destinations.b]\nurl = 'http://127.0.0.9:99999/ok'\n\

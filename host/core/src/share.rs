@@ -35,6 +35,11 @@ pub fn leaves_spare_capacity(held: u64, weight: u32, free: u64) -> bool {
     u128::from(held) <= HELD_PER_FREE_MAX * u128::from(weight) * u128::from(free)
 }
 
+/// Returns the part of `capacity` that a holder is guaranteed, if the `weights` of all holders include its own `weight`.
+pub fn guarantee(capacity: u64, weight: u32, weights: u64) -> u64 {
+    fraction(capacity, weight.into(), GUARANTEE_DIVISOR * u128::from(weights.max(1))).max(1).min(capacity)
+}
+
 /// Records what each holder holds of one resource, and decides whether it may take more.
 #[derive(Debug, Clone)]
 pub struct Ledger<K> {
@@ -141,9 +146,8 @@ impl<K: Clone + Eq + Hash> Ledger<K> {
 
     /// Returns a holder's guaranteed part of `capacity`.
     fn guarantee_of(&self, capacity: u64, holding: Holding, weight: u32) -> u64 {
-        let weight = u128::from(weight.max(1));
-        let weights = u128::from(self.weights - u64::from(holding.weight)) + weight;
-        fraction(capacity, weight, GUARANTEE_DIVISOR * weights).max(1).min(capacity)
+        let weight = weight.max(1);
+        guarantee(capacity, weight, self.weights - u64::from(holding.weight) + u64::from(weight))
     }
 }
 

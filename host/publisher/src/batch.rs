@@ -50,6 +50,7 @@ use super::message::{ClaimResult, ClaimedMessage};
 use super::outcomes::{FinishedAttempt, OutcomeRecorder};
 use super::routes::Routes;
 use super::send_deadline::SendDeadline;
+use super::service_log::ServiceLog;
 use super::span::AttemptSpan;
 use super::store_retry::StoreRetry;
 
@@ -64,6 +65,8 @@ pub(super) struct Engine {
     pub(super) admission_queues: [AdmissionQueue; 2],
     pub(super) admission_wait: Histogram,
     pub(super) lateness: Histogram,
+    pub(super) service_gaps: Histogram,
+    pub(super) service_log: Arc<ServiceLog>,
     pub(super) routes: Routes,
     pub(super) runs: OnceLock<Recipient>,
     pub(super) runtime: Handle,
@@ -213,7 +216,10 @@ impl Engine {
     /// Lateness counts here and not at the claim, because a message that is held back is claimed again and again.
     pub(super) fn record_admission(&self, claim: &Claim, monotonic: Duration) {
         self.lateness.record(claim.message.lateness);
-        self.admission_wait.record(monotonic.saturating_sub(claim.claimed_at));
+        let wait = monotonic.saturating_sub(claim.claimed_at);
+        self.admission_wait.record(wait);
+        self.service_gaps.record(claim.message.service_gap.total + wait);
+        claim.gap.complete();
     }
 
     /// Requests admission from the store, retrying if a commit is unconfirmed. The error is the result of all claims.
@@ -336,8 +342,11 @@ impl Engine {
         let reports_uncertain = payload.as_ref().is_some_and(Payload::reports_uncertain);
         let timeout = claim.route.adapter.timeout(payload.as_ref());
         let id = claim.message.id;
+        let kind = if step.is_some() { MessageKind::Request } else { MessageKind::Message };
 
+        let latency = self.service_log.await_response(lease.shard, &claim.message, kind);
         let report = self.call_adapter(&claim, attempt, payload, send_deadline).await;
+        latency.complete();
         let is_aborted = report.is_none();
         let mut report = report.unwrap_or_else(|| AttemptReport {
             is_unrelated: true,
@@ -349,7 +358,6 @@ impl Engine {
             policy.uncertain = UncertainPolicy::End;
         }
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
-        let kind = if step.is_some() { MessageKind::Request } else { MessageKind::Message };
         claim.route.metrics.record_attempt(kind, &report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
         let gone = report.result == AttemptResult::Gone;

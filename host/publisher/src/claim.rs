@@ -20,6 +20,7 @@ use super::message::{ClaimKind, ClaimResult, ClaimedMessage};
 use super::metrics::DestinationMetrics;
 use super::permits::InFlightPermit;
 use super::send_deadline::SendDeadline;
+use super::service_log::Stopwatch;
 
 /// Wall and monotonic time diverge by at most `1 / DRIFT_DIVISOR` (500 ppm), the maximum slew rate on Linux.
 const DRIFT_DIVISOR: u32 = 2_000;
@@ -62,6 +63,8 @@ pub(super) struct Claim {
     pub(super) send_deadline: SendDeadline,
     /// Monotonic time of the claim.
     pub(super) claimed_at: Duration,
+    /// Measures the rest of its lane's service gap.
+    pub(super) gap: Stopwatch,
     /// What the claim reports when it is dropped.
     pub(super) result: ClaimResult,
     pub(super) settlements: mpsc::Sender<Settlement>,

@@ -48,6 +48,7 @@ mod timer;
 mod upload;
 
 mod metrics;
+mod service_log;
 mod span;
 mod waits;
 
@@ -82,12 +83,13 @@ use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{Backoff, ShardId, ShardLease, Store};
 use forebay_tenants::{Access, Tenants};
 use http::HttpAdapter;
-pub use message::{ClaimKind, ClaimResult, ClaimedMessage};
+pub use message::{ClaimKind, ClaimResult, ClaimedMessage, ServiceGap};
 pub use metrics::describe;
 use outcomes::OutcomeRecorder;
 pub use permits::{InFlightPermit, PermitPool, ShardPermits};
 use routes::Routes;
 pub use send_deadline::SendDeadline;
+pub use service_log::{ServedEndpoint, Service, ServiceLog};
 use sql::{SqlContext, SqlDestination};
 pub use step_lanes::{DIRECT_STEPS_MAX, NewStep, PermitChannel, PermitRequest, StepLanes};
 use tokio::runtime::Handle;
@@ -216,11 +218,13 @@ impl Publisher {
                 aborts: Aborts::new(store.clone()),
                 backoffs: BackoffWriter::new(store.clone()),
                 outcomes: OutcomeRecorder::new(store.clone()),
+                service_log: Arc::new(ServiceLog::new(Arc::clone(&env.clock), in_flight_limits)),
                 store,
                 env,
                 admission_queues: SizeClass::ALL.map(|_| AdmissionQueue::new()),
                 admission_wait: histogram!(metrics::ADMISSION_WAIT),
                 lateness: histogram!(metrics::LATENESS),
+                service_gaps: histogram!(metrics::SERVICE_GAP),
                 routes,
                 runs: OnceLock::new(),
                 runtime: Handle::current(),
@@ -289,7 +293,7 @@ impl Publisher {
         settlements: mpsc::Sender<Settlement>,
     ) {
         let mut claims = SizeClass::ALL.map(|_| Vec::new());
-        for claim in self.open_claims(batch, &send_deadline, &settlements) {
+        for claim in self.open_claims(lease.shard, batch, &send_deadline, &settlements) {
             claims[SizeClass::of(claim.message.bytes as usize) as usize].push(claim);
         }
         for (class, claims) in SizeClass::ALL.into_iter().zip(claims).filter(|(_, claims)| !claims.is_empty()) {
@@ -309,7 +313,7 @@ impl Publisher {
         latest: TimeUpperBound,
         settlements: &mpsc::Sender<Settlement>,
     ) -> ClaimedSteps {
-        let mut claims = self.open_claims(steps, send_deadline, settlements);
+        let mut claims = self.open_claims(lease.shard, steps, send_deadline, settlements);
         claims.iter_mut().for_each(|claim| claim.settle_on_drop(ClaimResult::Recalled));
         ClaimedSteps { engine: Arc::clone(&self.engine), lease, latest, claims }
     }
@@ -317,6 +321,7 @@ impl Publisher {
     /// Takes over the messages whose destinations are known, and recalls the others.
     fn open_claims(
         &self,
+        shard: ShardId,
         batch: Vec<(ClaimedMessage, InFlightPermit)>,
         send_deadline: &SendDeadline,
         settlements: &mpsc::Sender<Settlement>,
@@ -328,6 +333,7 @@ impl Publisher {
                 return None;
             };
             Some(Claim {
+                gap: self.engine.service_log.await_admission(shard, &message),
                 message,
                 route,
                 access: Access::default(),
@@ -376,6 +382,11 @@ impl Publisher {
     /// Returns the record of what admitted attempts wait for.
     pub fn waits(&self) -> Arc<Waits> {
         Arc::clone(&self.sql.waits)
+    }
+
+    /// Returns the record of the service gaps that claims end, and of the latencies of destinations.
+    pub fn service_log(&self) -> Arc<ServiceLog> {
+        Arc::clone(&self.engine.service_log)
     }
 
     /// Returns the current resource usage.

@@ -26,6 +26,17 @@ pub struct ClaimedMessage {
     pub expire_at: Option<Timestamp>,
     /// For how long it had been eligible when it was claimed.
     pub lateness: Duration,
+    /// For how long its lane had waited by then. Zero except for the first message of a visit.
+    pub service_gap: ServiceGap,
+}
+
+/// The time since a ready lane joined the round robin, or was last served.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ServiceGap {
+    /// All of that time.
+    pub total: Duration,
+    /// The part since its endpoint last held its share of the permits with slow requests. Only this has a bound.
+    pub while_healthy: Duration,
 }
 
 /// The row that records the attempt of a claim.

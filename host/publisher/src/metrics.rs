@@ -15,6 +15,7 @@ const DENIED: &str = "forebay_publish_denied_total";
 const TIMER: &str = "timer";
 pub(super) const ADMISSION_WAIT: &str = "forebay_publish_admission_wait_seconds";
 pub(super) const LATENESS: &str = "forebay_timeline_lateness_seconds";
+pub(super) const SERVICE_GAP: &str = "forebay_timeline_service_gap_seconds";
 pub(super) const DIRECT_STEPS: &str = "forebay_direct_steps_total";
 pub(super) const IN_FLIGHT: &str = "forebay_publish_in_flight";
 pub(super) const WAITS: &str = "forebay_publish_waits_total";
@@ -27,6 +28,7 @@ pub fn describe() {
     describe_counter!(DENIED, "Publish attempts rejected by the address guard");
     describe_gauge!(IN_FLIGHT, "Messages between claim and outcome");
     describe_histogram!(LATENESS, metrics::Unit::Seconds, "Time from being eligible to the claim that was admitted");
+    describe_histogram!(SERVICE_GAP, metrics::Unit::Seconds, "Time that a ready lane waits for a Publish Admission");
     describe_histogram!(ADMISSION_WAIT, metrics::Unit::Seconds, "Time from claim to Publish Admission");
     describe_counter!(WAITS, "Times that an admitted attempt waited for a resource of the host, by reason");
     describe_counter!(POSTPONED, "Admitted attempts that returned to their lanes without that resource, by reason");

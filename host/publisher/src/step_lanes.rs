@@ -22,7 +22,7 @@ use tokio::time::timeout_at;
 
 use super::answer::{Answer, ReusablePermit};
 use super::direct::{ClaimedSteps, StepPermit};
-use super::message::{ClaimKind, ClaimedMessage};
+use super::message::{ClaimKind, ClaimedMessage, ServiceGap};
 
 /// The longest wait for a session's reply. A session can be held up by a request to the store.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -160,6 +160,7 @@ impl StepLanes {
                 bytes: u32::try_from(message.bytes()).unwrap_or(u32::MAX),
                 expire_at: message.expire_at,
                 lateness: Duration::ZERO,
+                service_gap: ServiceGap::default(),
             };
             let step = NewStep { message: claim, head_start: message.head_start, is_read: message.is_read() };
             shards.entry(self.store.shard_of_new(tenant, message)).or_default().push(step);

@@ -156,6 +156,7 @@ fn to_claim(message: &NewMessage) -> ClaimedMessage {
         bytes: 2,
         expire_at: message.expire_at,
         lateness: Duration::ZERO,
+        service_gap: crate::ServiceGap::default(),
     }
 }
 

@@ -29,9 +29,9 @@ use super::clock::{EXPIRY_RECHECK, Interval};
 use super::database::IndexError;
 use super::index::{Index, IndexBatch};
 use super::keys::{ClaimKey, LaneNumber};
-use super::schedule::{self, Choice, Schedule, ServiceGap};
+use super::schedule::{self, Choice, Schedule};
 use super::values::{self, Entry};
-use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, Settlement, ShardPermits};
+use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, ServiceGap, Settlement, ShardPermits};
 
 /// Tenants' guarantees can overdraw a shard's claim limit. Its claims never exceed this multiple of the limit.
 pub(super) const OVERDRAFT_MAX: usize = 4;
@@ -46,6 +46,8 @@ struct Claim {
     superseded: bool,
     /// Claim time. Inherited claims use the message's eligibility time instead.
     claimed_at: Timestamp,
+    /// For how long its lane had waited by then.
+    lane_wait: Duration,
     state: ClaimState,
 }
 
@@ -63,7 +65,6 @@ enum ClaimState {
 #[derive(Debug)]
 struct DirectClaim {
     lane: LaneNumber,
-    claimed_at: Timestamp,
     /// `None` once the run's next step has taken its place.
     permit: Option<Permit>,
 }
@@ -76,7 +77,7 @@ enum NewClaim {
 
 impl Claim {
     fn new(entry: Entry, epoch: u64, claimed_at: Timestamp, state: ClaimState) -> Self {
-        Self { entry, epoch, superseded: false, claimed_at, state }
+        Self { entry, epoch, superseded: false, claimed_at, lane_wait: Duration::ZERO, state }
     }
 
     fn is_active(&self) -> bool {
@@ -109,8 +110,6 @@ pub(super) struct PendingClaim {
     pub message: ClaimedMessage,
     in_flight_permit: InFlightPermit,
     claim: NewClaim,
-    /// How long the lane waited for service. Zero except for the first message of a visit.
-    pub service_gap: ServiceGap,
 }
 
 /// Action to take on a message's index entry when its claim finishes.
@@ -200,13 +199,6 @@ impl Claims {
     /// Returns the messages that have an active claim.
     pub(super) fn active(&self) -> HashSet<MessageId> {
         self.claims.values().filter(|claim| claim.is_active()).map(|claim| claim.entry.id).collect()
-    }
-
-    /// Returns the lane of each active claim that was made before `time`.
-    pub(super) fn lanes_claimed_before(&self, time: Timestamp) -> impl Iterator<Item = LaneNumber> {
-        let queued = self.claims.values().filter(move |claim| claim.is_active() && claim.claimed_at < time);
-        let direct = self.direct.values().filter(move |claim| claim.claimed_at < time);
-        queued.map(|claim| claim.entry.lane).chain(direct.map(|claim| claim.lane))
     }
 
     /// Returns `true` if the step with this ID has a direct claim.
@@ -318,7 +310,7 @@ impl Claims {
     /// Activates claims that have been committed to the index, and returns their messages for publishing.
     pub(super) fn activate(&mut self, pending: Vec<PendingClaim>) -> Vec<(ClaimedMessage, InFlightPermit)> {
         let mut messages = Vec::with_capacity(pending.len());
-        for PendingClaim { message, in_flight_permit, claim, .. } in pending {
+        for PendingClaim { message, in_flight_permit, claim } in pending {
             let is_new = match claim {
                 NewClaim::Queued(claim) => self.claims.insert(claim.entry.claim_key(), claim).is_none(),
                 NewClaim::Direct(claim) => self.direct.insert(message.id, claim).is_none(),
@@ -386,7 +378,7 @@ impl Claims {
         summary: &mut SettlementSummary,
     ) -> Option<(LaneNumber, Option<Permit>)> {
         let claim = self.claims.get_mut(&key).filter(|claim| claim.is_active())?;
-        let Claim { entry, superseded, .. } = *claim;
+        let Claim { entry, superseded, claimed_at, lane_wait, .. } = *claim;
         let ClaimState::Active(permit) = std::mem::replace(&mut claim.state, ClaimState::Unresolved) else {
             return None;
         };
@@ -410,6 +402,9 @@ impl Claims {
             ClaimResult::Postponed => Disposition::RequeueAt(now + Hold::CONNECTING_WAIT),
             ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
         };
+        if matches!(result, ClaimResult::NotAdmitted | ClaimResult::Recalled) && !superseded {
+            schedule.reopen_gap(entry.lane, claimed_at - lane_wait);
+        }
         self.finish(batch, schedule, key, disposition);
         Some((entry.lane, permit))
     }
@@ -638,11 +633,11 @@ impl Claims {
                 break;
             };
             batch.claim(&head)?;
-            let claim =
-                NewClaim::Queued(Claim::new(head, batch.epoch(), now.earliest, ClaimState::Active(Some(permit))));
             let service_gap = schedule.record_service(number, now.earliest);
-            let message = claimed_message(batch, &head, now.earliest);
-            pending.push(PendingClaim { message, in_flight_permit, claim, service_gap });
+            let claim = Claim::new(head, batch.epoch(), now.earliest, ClaimState::Active(Some(permit)));
+            let claim = NewClaim::Queued(Claim { lane_wait: service_gap.total, ..claim });
+            let message = claimed_message(batch, &head, service_gap, now.earliest);
+            pending.push(PendingClaim { message, in_flight_permit, claim });
             if schedule.is_parked(number) {
                 break;
             }
@@ -651,7 +646,7 @@ impl Claims {
     }
 }
 
-fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry, now: Timestamp) -> ClaimedMessage {
+fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry, service_gap: ServiceGap, now: Timestamp) -> ClaimedMessage {
     let name = &batch.lane(entry.lane).name;
     ClaimedMessage {
         id: entry.id,
@@ -661,6 +656,7 @@ fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry, now: Timestamp) -> Cla
         bytes: entry.bytes,
         expire_at: entry.expire_at,
         lateness: now.since(entry.eligible_at),
+        service_gap,
     }
 }
 

@@ -1,35 +1,40 @@
 //! Records how long ready, healthy lanes have waited, and compares that with the registered bounds (DRR-5, DRR-9).
 //!
-//! Each shard's waits are summarized in a window. Once a minute, soon after a breach and on shutdown, the host adds its
+//! The shards report the waits of lanes, and the publisher those of claims. A [`Period`] summarizes them in windows. Once a minute, soon after a breach and on shutdown, the host adds its
 //! load to the windows and stores them in one transaction. A crash loses those that are not stored yet. Breaches are
 //! read back from SQL, so every host reports them, also after a restart.
 //!
 //! Windows that cannot be stored are kept. That buffer is a resource like any other: claims slow down and then stop as
 //! it fills (WRK-3).
 
+mod period;
+
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{ServiceGaps, ServiceWindow};
 use forebay_core::health::Finding;
-use forebay_core::lanes::{Envelope, HostLoad, PressureLevel};
+use forebay_core::lanes::{Envelope, PressureLevel};
 use forebay_core::model::destination_lane::LaneName;
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
+use forebay_publisher::{ServedEndpoint, ServiceLog};
 use forebay_store::{ShardId, Store, StoreError};
 use metrics::{describe_gauge, gauge};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::claims::PendingClaim;
+use self::period::Period;
 use super::reports::LaneReports;
 
 const WINDOW: Duration = Duration::from_secs(60);
 /// Interval at which the load is sampled, and the open windows are checked for a breach.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A request is slow once it has taken this multiple of the envelope's latency.
+const SLOW_FACTOR: u32 = 2;
 /// How long a breach is reported.
 const BREACH_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
@@ -47,95 +52,53 @@ pub(super) fn describe() {
 pub(super) enum Wait {
     /// From becoming ready until joining the round robin.
     Discovery(Duration),
-    /// In the round robin. It may not have ended yet.
+    /// From joining the round robin until a Publish Admission. It may not have ended yet.
     ServiceGap(Duration),
 }
 
 /// The service windows of a host.
 pub(super) struct ServiceEvidence {
     store: Store,
+    env: Env,
     envelope: Envelope,
+    tenants: TenantDirectory,
     reports: Arc<LaneReports>,
+    log: Arc<ServiceLog>,
     period: Mutex<Period>,
     unstored: Mutex<Vec<ServiceWindow>>,
     findings: Mutex<Vec<Finding>>,
 }
 
-/// What has been observed since the windows were last closed.
-#[derive(Clone, Default)]
-struct Period {
-    windows: BTreeMap<ShardId, ServiceWindow>,
-    /// The highest values so far. The rate and the cores are added at the end.
-    load: HostLoad,
-}
-
-impl Period {
-    /// Adds a wait to the shard's window, and returns that.
-    fn observe(
-        &mut self,
-        shard: ShardId,
-        (tenant, destination): (&TenantName, &DestinationName),
-        wait: Wait,
-        now: Timestamp,
-    ) -> &mut ServiceWindow {
-        let window = self.windows.entry(shard).or_insert_with(|| ServiceWindow {
-            shard,
-            started_at: now,
-            ended_at: now,
-            claims: 0,
-            gap_max_ms: 0,
-            discovery_max_ms: 0,
-            tenant: tenant.clone(),
-            destination: destination.clone(),
-            load: HostLoad::default(),
-        });
-        let longest_before = window.longest_wait_ms();
-        match wait {
-            Wait::Discovery(delay) => window.discovery_max_ms = window.discovery_max_ms.max(delay.as_millis() as u64),
-            Wait::ServiceGap(gap) => window.gap_max_ms = window.gap_max_ms.max(gap.as_millis() as u64),
-        }
-        if window.longest_wait_ms() > longest_before {
-            window.tenant = tenant.clone();
-            window.destination = destination.clone();
-        }
-        window.ended_at = now;
-        window
-    }
-
-    fn close(self) -> Vec<ServiceWindow> {
-        let claims: u64 = self.windows.values().map(|window| window.claims).sum();
-        // The idle part of a minute must not hide a burst.
-        let lengths = self.windows.values().map(|window| window.ended_at.since(window.started_at));
-        let length = lengths.fold(SAMPLE_INTERVAL, Duration::max);
-        let load = HostLoad {
-            messages_per_second: u32::try_from(u128::from(claims) * 1_000 / length.as_millis()).unwrap_or(u32::MAX),
-            cores: u32::try_from(env::cores()).unwrap_or(u32::MAX),
-            ..self.load
-        };
-        self.windows.into_values().map(|window| ServiceWindow { load, ..window }).collect()
-    }
-}
-
 impl ServiceEvidence {
-    pub(super) fn new(store: Store, envelope: Envelope, reports: Arc<LaneReports>) -> Self {
+    pub(super) fn new(
+        store: Store,
+        env: Env,
+        envelope: Envelope,
+        tenants: TenantDirectory,
+        reports: Arc<LaneReports>,
+        log: Arc<ServiceLog>,
+    ) -> Self {
         Self {
             store,
+            env,
             envelope,
+            tenants,
             reports,
+            log,
             period: Mutex::default(),
             unstored: Mutex::default(),
             findings: Mutex::default(),
         }
     }
 
-    /// Adds the claims of one turn to the shard's window.
-    pub(super) fn record_claims(&self, shard: ShardId, claims: &[PendingClaim], now: Timestamp) {
-        let mut period = self.period.lock();
-        for PendingClaim { message, service_gap, .. } in claims {
-            let wait = Wait::ServiceGap(service_gap.while_healthy);
-            period.observe(shard, (&message.tenant, &message.destination), wait, now).claims += 1;
-            period.load.message_kib = period.load.message_kib.max(message.bytes.div_ceil(1_024));
-        }
+    /// Returns the endpoints of `shard` that have a slow request. The time of the host's own commits does not count.
+    pub(super) fn slow_endpoints(&self, shard: ShardId) -> BTreeSet<ServedEndpoint> {
+        self.log.slow_endpoints(shard, Duration::from_millis(self.envelope.load.latency_ms.into()) * SLOW_FACTOR)
+    }
+
+    /// Returns the longest gap among the claims of `shard` that wait for their Publish Admission.
+    pub(super) fn open_gap_of_claims(&self, shard: ShardId) -> Duration {
+        self.log.open_gap(shard)
     }
 
     /// Adds a wait that no claim has ended.
@@ -154,12 +117,14 @@ impl ServiceEvidence {
 
     /// Returns the windows with the longest waits since a time, including this host's open ones.
     pub(super) async fn longest(&self, since: Timestamp, windows_max: u32) -> Result<ServiceGaps, StoreError> {
-        let mut own = self.period.lock().clone().close();
+        self.sample();
+        let mut own = self.windows_of(&self.period.lock());
         own.extend(self.unstored.lock().iter().cloned());
         let mut items = self.store.shards().service_windows(since, windows_max).await?;
         for window in own {
             // It may have been stored meanwhile.
-            if !items.iter().any(|item| (item.shard, item.started_at) == (window.shard, window.started_at)) {
+            let key = (window.shard, window.started_at, &window.tenant);
+            if !items.iter().any(|item| (item.shard, item.started_at, &item.tenant) == key) {
                 items.push(window);
             }
         }
@@ -170,11 +135,23 @@ impl ServiceEvidence {
 
     /// Closes the open windows and stores them, together with any that failed before.
     pub(super) async fn flush(&self) {
-        let windows = {
-            let mut unstored = self.unstored.lock();
-            unstored.extend(std::mem::take(&mut *self.period.lock()).close());
-            unstored.clone()
-        };
+        self.sample();
+        self.store_windows(self.close_period()).await;
+    }
+
+    /// Closes the open windows, and returns all that are not stored yet.
+    fn close_period(&self) -> Vec<ServiceWindow> {
+        let mut unstored = self.unstored.lock();
+        let period = std::mem::take(&mut *self.period.lock());
+        unstored.extend(self.windows_of(&period));
+        unstored.clone()
+    }
+
+    fn windows_of(&self, period: &Period) -> Vec<ServiceWindow> {
+        period.close(&self.envelope, self.log.limits(), &self.tenants)
+    }
+
+    async fn store_windows(&self, windows: Vec<ServiceWindow>) {
         if windows.is_empty() {
             return;
         }
@@ -185,15 +162,17 @@ impl ServiceEvidence {
     }
 
     /// Stores the windows and looks for breaches, until `stop` is cancelled.
-    pub(super) async fn run(self: Arc<Self>, env: Env, stop: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut has_breach = false;
+        let mut stored = Vec::new();
         loop {
             // A clock that was ahead has left windows in the future.
-            let period = env.now() - BREACH_SHOWN_FOR..=env.now() + WINDOW;
-            // The store reports its own failures, and the previous findings stay.
+            let period = self.env.now() - BREACH_SHOWN_FOR..=self.env.now() + WINDOW;
+            // The store reports its own failures, and the previous breaches stay.
             if let Ok(breaches) = self.store.shards().breaches(&self.envelope, period).await {
-                self.report(breaches);
+                stored = breaches;
             }
+            self.report(&stored);
             let ends_at = env::deadline(WINDOW);
             // Only a new breach ends a window early, so that a lasting overload does not multiply the rows.
             let had_breach = std::mem::take(&mut has_breach);
@@ -201,21 +180,32 @@ impl ServiceEvidence {
                 if stop.run_until_cancelled(env::sleep(SAMPLE_INTERVAL)).await.is_none() {
                     return;
                 }
-                self.sample_load();
-                has_breach = self.period.lock().windows.values().any(|window| window.breaches(&self.envelope));
+                self.sample();
+                has_breach = self.period.lock().has_breach(&self.envelope);
             }
-            self.flush().await;
+            let windows = self.close_period();
+            // A disk that hangs causes a breach, and also keeps it from being stored.
+            self.report(&stored);
+            self.store_windows(windows).await;
         }
     }
 
-    fn sample_load(&self) {
-        let (lanes, tenants) = self.reports.busy_lanes_and_tenants();
-        let load = &mut self.period.lock().load;
-        load.lanes = load.lanes.max(lanes);
-        load.tenants = load.tenants.max(tenants);
+    fn sample(&self) {
+        let services = self.log.take();
+        let busy = self.reports.busy_tenants();
+        let mut period = self.period.lock();
+        period.add_services(&services, self.env.now());
+        period.add_busy_tenants(&busy, &self.tenants);
     }
 
-    fn report(&self, breaches: Vec<ServiceWindow>) {
+    /// Reports the `stored` breaches, and those of this host that are not stored yet.
+    fn report(&self, stored: &[ServiceWindow]) {
+        let mut breaches = stored.to_vec();
+        for window in self.unstored.lock().iter() {
+            if window.breaches(&self.envelope) && !stored.contains(window) {
+                breaches.push(window.clone());
+            }
+        }
         let (within, beyond): (Vec<_>, Vec<_>) =
             breaches.into_iter().partition(|window| self.envelope.excesses(&window.load).is_empty());
         let mut findings = Vec::new();
@@ -239,7 +229,11 @@ fn describe_breach(envelope: &Envelope, window: &ServiceWindow) -> Finding {
         ("within the envelope".to_owned(), "check the CPU, the disk and the database, and run `forebay certify`")
     } else {
         let load = format!("beyond the envelope, with {}", excesses.join(" and "));
-        (load, "add hosts, or register a larger `[envelope]` that passes `forebay certify`")
+        if envelope.covers_tenant(&window.load) {
+            (load, "add hosts, or register a larger `[envelope]` that passes `forebay certify`")
+        } else {
+            (load, "raise the tenant's weight or `publish.in_flight_max`, or register a larger `[envelope]`")
+        }
     };
     let detail = format!(
         "a ready lane of shard {} waited {waited_ms} ms for {awaited} in the minute before {}, and the bound is \
@@ -251,15 +245,22 @@ fn describe_breach(envelope: &Envelope, window: &ServiceWindow) -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use forebay_core::lanes::InFlightLimits;
+    use forebay_publisher::Service;
     use forebay_store::testing::{CommitFault, Fixture, START, tenant};
 
     use super::*;
 
     impl ServiceEvidence {
         fn claim(&self, shard: u16, at: Timestamp, gap_ms: u64, destination: &str) {
-            let wait = Wait::ServiceGap(Duration::from_millis(gap_ms));
-            self.period.lock().observe(ShardId(shard), (&tenant(), &destination.parse().unwrap()), wait, at).claims +=
-                1;
+            let service = Service {
+                gap_max: Some(Duration::from_millis(gap_ms)),
+                admissions: 1,
+                admitted_between: Some((at.since(START), at.since(START))),
+                ..Service::default()
+            };
+            let endpoint = (ShardId(shard), tenant(), destination.parse().unwrap());
+            self.period.lock().add_services(&[(endpoint, service)].into(), at);
         }
     }
 
@@ -267,7 +268,15 @@ mod tests {
     #[tokio::test]
     async fn unstored_windows_are_kept_and_stop_claims() {
         let fixture = Fixture::new().await;
-        let evidence = ServiceEvidence::new(fixture.store.clone(), Envelope::CERTIFIED, Arc::default());
+        let log = ServiceLog::new(Arc::clone(&fixture.env.clock), InFlightLimits { messages: 512, bytes: 1 << 20 });
+        let evidence = ServiceEvidence::new(
+            fixture.store.clone(),
+            fixture.env.clone(),
+            Envelope::CERTIFIED,
+            TenantDirectory::default(),
+            Arc::default(),
+            Arc::new(log),
+        );
         (0..1_024).for_each(|shard| evidence.claim(shard, START, 1, "quick"));
         evidence.claim(0, START, 900, "starved");
         evidence.claim(0, START + WINDOW, 2, "quick");

@@ -173,8 +173,15 @@ impl Timeline {
         let checkpoints = Arc::new(checkpoints.await.map_err(TimelineError)?);
         let (wake, wake_rx) = watch::channel(0);
         let reports = Arc::<LaneReports>::default();
-        let evidence = Arc::new(ServiceEvidence::new(store.clone(), options.envelope, Arc::clone(&reports)));
-        env::spawn("service evidence", Arc::clone(&evidence).run(env.clone(), stop.clone()));
+        let evidence = Arc::new(ServiceEvidence::new(
+            store.clone(),
+            env.clone(),
+            options.envelope,
+            options.tenants.clone(),
+            Arc::clone(&reports),
+            publisher.service_log(),
+        ));
+        env::spawn("service evidence", Arc::clone(&evidence).run(stop.clone()));
         let monitor = ResourceMonitor {
             dir: options.directory.clone(),
             floors: options.floors,

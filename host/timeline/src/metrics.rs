@@ -14,7 +14,6 @@ use metrics::{
 use parking_lot::Mutex;
 pub(super) use totals::LaneTotals;
 
-use super::claims::PendingClaim;
 use super::index::RebuildReason;
 use super::index_stats::IndexStats;
 use super::reports::LaneReports;
@@ -22,7 +21,6 @@ use super::reports::LaneReports;
 const APPLIED_LAG: &str = "forebay_timeline_applied_lag";
 const DUE_NOT_ADMITTED: &str = "forebay_timeline_due_not_admitted";
 const DISCOVERY: &str = "forebay_timeline_discovery_seconds";
-const SERVICE_GAP: &str = "forebay_timeline_service_gap_seconds";
 const CIRCUITS: &str = "forebay_timeline_circuits";
 const OPEN_GAP: &str = "forebay_timeline_open_gap_seconds";
 const OLDEST_UNRESOLVED: &str = "forebay_timeline_oldest_unresolved_seconds";
@@ -56,7 +54,6 @@ pub fn describe() {
     describe_gauge!(APPLIED_LAG, "Feed changes that the shard has not applied yet");
     describe_gauge!(DUE_NOT_ADMITTED, "Messages that are due and have not been claimed, by primary reason");
     describe_histogram!(DISCOVERY, Unit::Seconds, "Time from a lane becoming ready to being activated");
-    describe_histogram!(SERVICE_GAP, Unit::Seconds, "Time that a ready lane waits for service");
     describe_gauge!(CIRCUITS, "Lanes by circuit state");
     describe_gauge!(OLDEST_UNRESOLVED, Unit::Seconds, "Age of the oldest admitted attempt without a recorded outcome");
     describe_gauge!(OPEN_GAP, Unit::Seconds, "Longest service gap that has not ended yet");
@@ -90,7 +87,6 @@ pub(super) struct ShardMetrics {
     reports: Arc<LaneReports>,
     applied_lag: Gauge,
     discovery: Histogram,
-    service_gap: Histogram,
     open_gap: Gauge,
     oldest_unresolved: Gauge,
     clock_untrusted: Gauge,
@@ -118,7 +114,6 @@ impl ShardMetrics {
             reports,
             applied_lag: gauge!(APPLIED_LAG, "shard" => name()),
             discovery: histogram!(DISCOVERY),
-            service_gap: histogram!(SERVICE_GAP),
             open_gap: gauge!(OPEN_GAP, "shard" => name()),
             oldest_unresolved: gauge!(OLDEST_UNRESOLVED, "shard" => name()),
             clock_untrusted: gauge!(CLOCK_UNTRUSTED, "shard" => name()),
@@ -140,11 +135,6 @@ impl ShardMetrics {
 
     pub(super) fn set_applied_lag(&self, changes: u64) {
         self.applied_lag.set(changes as f64);
-    }
-
-    /// Records the service gap that a claim has ended.
-    pub(super) fn record_claim(&self, claim: &PendingClaim) {
-        self.service_gap.record(claim.service_gap.total);
     }
 
     /// Records the delay between a lane becoming ready and being discovered.

@@ -4,7 +4,7 @@
 //! lanes are therefore made anew for each scrape, from the reports.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forebay_core::health::Finding;
@@ -38,10 +38,38 @@ pub(super) struct LaneReports(Mutex<BTreeMap<ShardId, ShardReport>>);
 struct ShardReport {
     worst: Vec<EndpointReport>,
     other: Option<LaneSums>,
-    busy_lanes: u32,
-    busy_tenants: BTreeSet<TenantName>,
+    busy_tenants: BTreeMap<TenantName, BusyTenant>,
     /// When its long lags become findings, if it has any.
     findings_from: Option<Instant>,
+}
+
+/// The lanes of one tenant that have messages due or in flight.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct BusyTenant {
+    pub lanes: u32,
+    /// The number of turns in which each of them has one. This exceeds `lanes` unless they all have the same share.
+    pub turns: u32,
+    /// See [`LaneSums::cost_max`].
+    pub cost_max: u64,
+}
+
+/// Sums up the busy lanes of one shard by tenant.
+fn sum_busy_tenants(endpoints: &[EndpointReport]) -> BTreeMap<TenantName, BusyTenant> {
+    let busy = endpoints.iter().filter(|endpoint| endpoint.sums.busy_lanes > 0);
+    let mut weights = BTreeMap::<&TenantName, u32>::new();
+    for endpoint in busy.clone() {
+        *weights.entry(&endpoint.tenant).or_default() += endpoint.weight;
+    }
+    let mut tenants = BTreeMap::<TenantName, BusyTenant>::new();
+    for EndpointReport { tenant, weight, sums, .. } in busy {
+        // A tenant's turns go to its destinations by weight, however many lanes each of them has.
+        let turns = sums.busy_lanes.saturating_mul(weights[tenant]).div_ceil((*weight).max(1));
+        let sum = tenants.entry(tenant.clone()).or_default();
+        sum.lanes += sums.busy_lanes;
+        sum.turns = sum.turns.max(turns);
+        sum.cost_max = sum.cost_max.max(sums.cost_max);
+    }
+    tenants
 }
 
 /// The lanes of one tenant and destination.
@@ -49,6 +77,8 @@ struct ShardReport {
 pub(super) struct EndpointReport {
     pub tenant: TenantName,
     pub destination: DestinationName,
+    /// The destination's weight within the tenant.
+    pub weight: u32,
     /// The limits of the unordered lanes, on all messages and on writes.
     pub limit: (u32, LimitReason),
     pub write_limit: (u32, LimitReason),
@@ -91,6 +121,8 @@ pub(super) struct LaneSums {
     pub in_flight_bytes: u64,
     /// Number of lanes with messages that are due or in flight.
     pub busy_lanes: u32,
+    /// The highest mean cost of a message in the round robin, among the lanes that have one due.
+    pub cost_max: u64,
     /// For how long the oldest queued message has been eligible, and why it waits.
     pub lag: Option<(Duration, BlockReason)>,
 }
@@ -102,6 +134,7 @@ impl LaneSums {
         self.in_flight += other.in_flight;
         self.in_flight_bytes += other.in_flight_bytes;
         self.busy_lanes += other.busy_lanes;
+        self.cost_max = self.cost_max.max(other.cost_max);
         self.lag = self.lag.max(other.lag);
     }
 
@@ -122,9 +155,7 @@ impl LaneSums {
 impl LaneReports {
     /// Replaces a shard's report.
     pub(super) fn set(&self, shard: ShardId, mut endpoints: Vec<EndpointReport>) {
-        let busy = endpoints.iter().filter(|endpoint| endpoint.sums.busy_lanes > 0);
-        let busy_lanes = busy.clone().map(|endpoint| endpoint.sums.busy_lanes).sum();
-        let busy_tenants = busy.map(|endpoint| endpoint.tenant.clone()).collect();
+        let busy_tenants = sum_busy_tenants(&endpoints);
         // Half of the series go to the largest backlogs, and the rest to the longest lags.
         endpoints.sort_by_key(|EndpointReport { sums, .. }| Reverse(sums.pending + u64::from(sums.in_flight)));
         let mut other = None::<LaneSums>;
@@ -138,7 +169,7 @@ impl LaneReports {
         let mut reports = self.0.lock();
         let previous = reports.get(&shard).and_then(|report| report.findings_from);
         let findings_from = has_long_lag.then(|| previous.unwrap_or_else(|| env::deadline(LASTING_LAG)));
-        reports.insert(shard, ShardReport { worst: endpoints, other, busy_lanes, busy_tenants, findings_from });
+        reports.insert(shard, ShardReport { worst: endpoints, other, busy_tenants, findings_from });
     }
 
     /// Describes the longest lasting wait for each reason (OBS-16).
@@ -165,11 +196,22 @@ impl LaneReports {
         findings
     }
 
-    /// Counts the lanes with messages that are due or in flight, and their tenants.
-    pub(super) fn busy_lanes_and_tenants(&self) -> (u32, u32) {
-        let reports = self.0.lock();
-        let tenants = BTreeSet::from_iter(reports.values().flat_map(|report| &report.busy_tenants));
-        (reports.values().map(|report| report.busy_lanes).sum(), u32::try_from(tenants.len()).unwrap_or(u32::MAX))
+    /// Returns the tenants that have messages due or in flight on any shard.
+    pub(super) fn busy_tenants(&self) -> BTreeMap<TenantName, BusyTenant> {
+        let mut tenants = BTreeMap::<TenantName, (u32, BusyTenant)>::new();
+        for (name, part) in self.0.lock().values().flat_map(|report| &report.busy_tenants) {
+            let (shards, sum) = tenants.entry(name.clone()).or_default();
+            *shards += 1;
+            sum.lanes += part.lanes;
+            sum.turns = sum.turns.max(part.turns);
+            sum.cost_max = sum.cost_max.max(part.cost_max);
+        }
+        let mut busy = BTreeMap::new();
+        for (name, (shards, sum)) in tenants {
+            // Each shard gets as many of the tenant's turns as the one that needs the most.
+            busy.insert(name, BusyTenant { turns: sum.turns.saturating_mul(shards), ..sum });
+        }
+        busy
     }
 
     /// Returns the lanes that have waited longest for a reason that only this host knows.
@@ -211,7 +253,7 @@ impl LaneReports {
                 if let Some(other) = report.other {
                     other.record(shard, "other", "other");
                 }
-                for EndpointReport { tenant, destination, limit, write_limit, sums } in &report.worst {
+                for EndpointReport { tenant, destination, limit, write_limit, sums, .. } in &report.worst {
                     sums.record(shard, tenant.as_str(), destination.as_str());
                     let labels = labels(shard, tenant.as_str(), destination.as_str());
                     gauge!(LIMIT, &labels).set(limit.0);

@@ -32,7 +32,6 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, MessageEntry};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
-pub(super) use waits::ServiceGap;
 
 use self::endpoints::{Endpoints, Key};
 use super::database::IndexError;

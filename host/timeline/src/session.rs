@@ -139,7 +139,7 @@ impl<'s> Session<'s> {
     ) -> Result<Self, IndexError> {
         let queues = Queues::load(restored.index, &ctx.options, config.destinations(), clock.estimate())?;
         let shard = lease.lease().shard;
-        let claimer = Claimer::new(shard, ctx, metrics, inbox.settlement_tx.clone());
+        let claimer = Claimer::new(shard, ctx, inbox.settlement_tx.clone());
         Ok(Self {
             ctx,
             status,
@@ -243,7 +243,9 @@ impl<'s> Session<'s> {
             self.claimer.timer.wake_if_due(now.earliest);
             self.expirer.timer.wake_if_due(now.earliest);
         }
-        self.observer.tick(&mut self.queues, now);
+        // Waits go on while the lease has lapsed, because the store that fails to renew it fails the lanes too.
+        let measured = if self.is_up_to_date() { time.ok() } else { None };
+        self.observer.tick(&mut self.queues, measured);
         let next = match (self.next_class(now.is_some()), time) {
             (Some(class), _) => {
                 self.run_turn(class, held.lease, now).await?;

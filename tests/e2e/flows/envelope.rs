@@ -1,7 +1,11 @@
 //! The evidence of service gaps, and what a host says about the load under which they occurred.
 
-use forebay_testkit::disk::Disk;
+use std::process::Stdio;
 
+use forebay_testkit::disk::Disk;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::monitoring::certify;
 use super::*;
 use crate::operations::doctor::await_finding;
 
@@ -25,7 +29,8 @@ impl TestEnv {
 
     /// Waits until the evidence has a gap beyond the bound for a lane to `destination`.
     async fn await_breach(&self, destination: &str) -> anyhow::Result<()> {
-        let windows = async || Ok(self.harness.admin().get("/api/v1/shards?gap_hours=1").await?["gaps"]["items"].take());
+        let windows =
+            async || Ok(self.harness.admin().get("/api/v1/shards?gap_hours=1").await?["gaps"]["items"].take());
         let is_breach =
             |window: &Value| window["destination"] == destination && window["gap_max_ms"].as_u64() > Some(BOUND_MS);
         let has_breach = |windows: &Value| windows.as_array().is_some_and(|windows| windows.iter().any(is_breach));
@@ -94,5 +99,26 @@ async fn one_large_message_is_within_the_envelope() -> anyhow::Result<()> {
     env.await_requests("/api", 1).await?;
     let table = env.forebay("lane show --gaps").await?;
     assert!(table.contains("within the envelope"), "{table}");
+    Ok(())
+}
+
+// DRR-9
+#[tokio::test(flavor = "multi_thread")]
+async fn certify_reports_a_breach_if_syncs_hang() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let disk = Disk::new(directory.path())?;
+    let mut command = certify("500", "1800");
+    command.envs(disk.env()).env("TMPDIR", directory.path()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn()?;
+    let mut progress = BufReader::new(child.stderr.take().context("no pipe")?).lines();
+    while !progress.next_line().await?.context("the load has not begun")?.contains("have arrived") {}
+    disk.hang_syncs()?;
+    forebay_platform::env::sleep(Duration::from_secs(4)).await;
+    disk.resume_syncs()?;
+    let output = child.wait_with_output().await?;
+    let table = String::from_utf8(output.stdout)?;
+    // Both the host and the receiver have seen it.
+    let failed_gaps = table.lines().filter(|line| line.contains("gap_ms") && line.contains("FAILED")).count();
+    assert_eq!((output.status.code(), failed_gaps), (Some(1), 2), "{table}");
     Ok(())
 }

@@ -176,15 +176,25 @@ async fn start_with_breach() -> anyhow::Result<TestEnv> {
     Ok(env)
 }
 
-/// Runs `certify` with a small load.
-async fn certify(bound_ms: &str, database: &[&str]) -> std::io::Result<Output> {
+/// Returns `certify` with a small load, whose bound on the service gap is at least 1,800 ms.
+pub(super) fn certify(discovery_ms: &str, service_gap_ms: &str) -> Command {
     let mut command = Command::new(paths::binary());
-    let load = [("LANES", "20"), ("TENANTS", "2"), ("MESSAGES_PER_SECOND", "1"), ("MESSAGE_KIB", "1")];
-    for (key, value) in load.into_iter().chain([("DISCOVERY_MS", bound_ms), ("SERVICE_GAP_MS", bound_ms)]) {
+    let envelope = [
+        ("LANES", "20"),
+        ("TENANTS", "6"),
+        ("MESSAGES_PER_SECOND", "5"),
+        ("STEPS_PER_SECOND", "2"),
+        ("KIB_PER_SECOND", "6"),
+        ("LANES_PER_TENANT", "6"),
+        ("PERMITS_PER_TENANT", "2"),
+        ("DISCOVERY_MS", discovery_ms),
+        ("SERVICE_GAP_MS", service_gap_ms),
+    ];
+    for (key, value) in envelope {
         command.env(format!("FOREBAY_ENVELOPE_{key}"), value);
     }
-    command.env("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "8").env("FOREBAY_STORE_SHARDS", "2");
-    command.args(["certify", "--seconds", "6"]).args(database).output().await
+    command.env("FOREBAY_STORE_SHARDS", "2").args(["certify", "--seconds", "6"]).kill_on_drop(true);
+    command
 }
 
 // DRR-5, DRR-9
@@ -208,7 +218,7 @@ async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Re
     if Backend::current() != Backend::Sqlite {
         let mut variables = env.harness.deployment.host.env.iter();
         let (_, database) = variables.find(|(name, _)| *name == "FOREBAY_DATABASE_URL").context("no database")?;
-        let refused = certify("60000", &["--empty-database", database.as_str()]).await?;
+        let refused = certify("60000", "60000").args(["--empty-database", database.as_str()]).output().await?;
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");
         assert!(String::from_utf8_lossy(&refused.stderr).contains("has tables"), "{refused:?}");
     }
@@ -218,19 +228,20 @@ async fn breach_is_reported_with_the_load_and_outlasts_a_restart() -> anyhow::Re
 // DRR-9: `make campaign NAME=envelope` certifies the real envelope, on a release build.
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
-async fn certify_judges_the_bounds_and_leaves_a_used_database_alone() -> anyhow::Result<()> {
+async fn certify_reaches_the_worst_case_and_leaves_a_used_database_alone() -> anyhow::Result<()> {
     let url = (Backend::current() != Backend::Sqlite).then(|| Backend::current().create_database());
     let database = Vec::from_iter(url.iter().flat_map(|url| ["--empty-database", url]));
-    let passed = certify("60000", &database).await?;
+    let passed = certify("60000", "60000").args(&database).output().await?;
     assert!(passed.status.success(), "{passed:?}");
-    let failed = certify("1", &database).await?;
+    // Six keys take turns with two permits, so each waits for two responses of 250 ms, or for one if it has just begun.
+    let table = String::from_utf8(passed.stdout)?;
+    let figure =
+        |name: &str| table.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
+    assert_eq!(figure("permits_per_tenant"), Some(2), "{table}");
+    assert!(figure("service_gap_ms") >= Some(250) && figure("receiver_gap_ms") >= Some(250_u64), "{table}");
     if url.is_some() {
-        assert!(failed.status.code() == Some(2) && String::from_utf8(failed.stderr)?.contains("has tables"));
-    } else {
-        // Ten keys take turns for fewer permits, so some wait for a whole response.
-        let table = String::from_utf8(failed.stdout)?;
-        let failed_gaps = table.lines().filter(|line| line.contains("gap_ms") && line.contains("FAILED")).count();
-        assert_eq!((failed.status.code(), failed_gaps), (Some(1), 2), "{table}");
+        let refused = certify("60000", "60000").args(&database).output().await?;
+        assert!(refused.status.code() == Some(2) && String::from_utf8(refused.stderr)?.contains("has tables"));
     }
     Ok(())
 }

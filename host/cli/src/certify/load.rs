@@ -1,157 +1,132 @@
-//! The load of `forebay certify`, and the receiver that times it.
+//! The load of `forebay certify`: the worst case of an envelope.
 //!
-//! The envelope's tenants send at its rate, whether or not the host keeps up. Every other batch has a delay, so that its
-//! lane has to be discovered. Three neighbours come on top of that:
+//! A gap is longest when a tenant has only its guaranteed permits, and those are fewest when every tenant holds some. So
+//! the envelope's tenants have these parts:
 //!
-//! - `backlogged` has half of the envelope's lanes, as ordering keys that never run empty. They are healthy, and take turns
-//!   for their tenant's permits, so they are the ones that a faulty round robin starves.
-//! - `hanging` has the other half, and a destination that never answers.
+//! - Two hoarders come first, one after the other, and take all of the host's permits with requests that hang. Their
+//!   ordering keys make up the envelope's lanes.
+//! - `backlogged` has the most lanes that a tenant may have, as ordering keys that never run empty, at the highest latency.
+//!   The bound is theirs, and they are the ones that a faulty round robin starves.
 //! - `saturated` has a backlog behind a limit of one message in flight.
+//! - The steady tenants send messages and start flows at the envelope's rates, whether or not the host keeps up. Every
+//!   other batch of messages has a delay, so that its lane has to be discovered.
+//!
+//! The last two kinds also have one request each that hangs, so that they count as holders at every moment.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
+use bytes::Bytes;
+use forebay_authoring::demo::{PACK, apis};
 use forebay_authoring::dev::server::LocalServer;
-use forebay_core::lanes::HostLoad;
+use forebay_core::lanes::{Envelope, HostLoad};
 use forebay_platform::env;
-use futures_util::future::try_join_all;
+use forebay_wasm::PackFile;
+use futures_util::future::{try_join, try_join_all};
 use http::{HeaderMap, Uri};
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
+use super::receiver::{Arrivals, BACKLOGGED, HANGING, NUMBER_HEADER, Receiver, SATURATED, STEADY, State};
 use crate::client::Client;
 use crate::exit::CliError;
 
-/// The destination of the envelope's tenants. Each neighbour has one with its own name.
-const STEADY: &str = "steady";
-const BACKLOGGED: &str = "backlogged";
-const HANGING: &str = "hanging";
-const SATURATED: &str = "saturated";
+const HOARDERS: [&str; 2] = ["hoarder-0", "hoarder-1"];
+/// The hoarders, `backlogged` and `saturated`. An envelope with no more tenants than these is tested with one more.
+const SPECIAL_TENANTS: u32 = 4;
 
-/// The header with the number of a steady message, or of an ordering key.
-const NUMBER_HEADER: &str = "x-number";
-const RESPONSE_TIME: Duration = Duration::from_millis(200);
-/// Interval between the batches of one tenant. Every other one has half of that as its delay.
+/// The demo's flow, on routes that need no signatures. It charges, ships, waits for a signal and sends a receipt.
+const MANIFEST: &str = r#"
+name = "checkout"
+version = "0.1.0"
+destinations = ["payments", "warehouse", "mail"]
+routes = [
+    { path = "orders", verify = "plain" },
+    { path = "parcels", verify = "plain", signal = "shipped", source_key = { pointer = "/order" } },
+]
+"#;
+const STEPS_PER_RUN: u32 = 3;
+
+/// The longest deadline that a destination can have. The permits of the hoarders become free after it.
+const HANG_MS: u64 = 300_000;
+/// The shortest interval between the batches of one tenant. Every other one has half of that as its delay.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of messages that are kept waiting for each of the backlogged keys, and in the saturated lane.
 const KEY_BACKLOG: u32 = 10;
 const SATURATED_BACKLOG: u32 = 1_000;
-/// Total size of the bodies in one request.
-const REQUEST_BYTES_MAX: usize = 512 * 1_024;
-/// The part of a message's size that is left for its headers.
-const HEADER_BYTES: usize = 128;
+/// Number of messages in one request, and the total size of their bodies.
+const REQUEST_MESSAGES_MAX: usize = 128;
+const REQUEST_KIB_MAX: u32 = 512;
+/// The longest wait for each stage of the preparation. The first includes compiling the pack.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A load, and the server to which its messages go.
+/// A load, and the server to which its messages and steps go.
 pub(super) struct Load {
-    size: HostLoad,
+    envelope: Envelope,
+    steady_tenants: u32,
+    /// The rate of the steady messages, and the body of each.
+    messages_per_second: u32,
+    body: String,
     receiver: Arc<Receiver>,
     server: LocalServer,
 }
 
-/// What the receiver has seen.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Arrivals {
-    pub(super) per_second: u64,
-    /// The longest time from a steady message being due until it arrived.
-    pub(super) lateness_max: Duration,
-    /// The longest time from the response for a backlogged key until its next message arrived.
-    pub(super) gap_max: Duration,
+/// The two listeners of the host under test.
+pub(super) struct Clients {
+    pub(super) admin: Client,
+    pub(super) intake: Client,
 }
 
-#[derive(Default)]
-struct Receiver {
-    state: Mutex<State>,
-    hangs_ended: CancellationToken,
-}
-
-#[derive(Default)]
-struct State {
-    arrivals: Arrivals,
-    arrived: u64,
-    last_number: u32,
-    /// When each steady message that is still expected is due.
-    due_at: BTreeMap<u32, Instant>,
-    /// When each backlogged key could be served next.
-    ready_at: BTreeMap<u32, Instant>,
-    /// The keys whose backlog has to be topped up, by neighbour.
-    taken: BTreeMap<String, Vec<u32>>,
-}
-
-impl Receiver {
-    async fn receive(self: Arc<Self>, uri: Uri, headers: HeaderMap) {
-        let destination = uri.path().trim_start_matches('/');
-        if destination == HANGING {
-            return self.hangs_ended.cancelled().await;
-        }
-        if let Some(number) = headers.get(NUMBER_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()) {
-            self.state.lock().record(destination, number);
-        }
-        env::sleep(RESPONSE_TIME).await;
-    }
-}
-
-impl State {
-    fn record(&mut self, destination: &str, number: u32) {
-        let now = env::instant();
-        self.arrived += 1;
-        if destination == STEADY {
-            let due_at = self.due_at.remove(&number).unwrap_or(now);
-            self.arrivals.lateness_max = self.arrivals.lateness_max.max(now - due_at);
-            return;
-        }
-        self.taken.entry(destination.to_owned()).or_default().push(number);
-        if destination == BACKLOGGED {
-            let ready_at = self.ready_at.insert(number, now + RESPONSE_TIME).unwrap_or(now);
-            self.arrivals.gap_max = self.arrivals.gap_max.max(now - ready_at);
-        }
-    }
-
-    /// Returns the numbers of `count` new steady messages.
-    fn expect(&mut self, count: u32, due_at: Instant) -> Vec<u32> {
-        let numbers = Vec::from_iter(self.last_number..self.last_number + count);
-        self.last_number += count;
-        self.due_at.extend(numbers.iter().map(|number| (*number, due_at)));
-        numbers
-    }
-
-    /// Sums up a test of this `duration`. What is still awaited counts with its wait so far.
-    fn conclude(&self, duration: Duration) -> Arrivals {
-        let now = env::instant();
-        Arrivals {
-            per_second: self.arrived / duration.as_secs(),
-            lateness_max: self.due_at.values().map(|at| now - *at).fold(self.arrivals.lateness_max, Duration::max),
-            gap_max: self.ready_at.values().map(|at| now - *at).fold(self.arrivals.gap_max, Duration::max),
-        }
-    }
+/// Returns the file of the pack that the steady tenants run.
+pub(super) fn pack() -> anyhow::Result<Vec<u8>> {
+    Ok(PackFile::encode(MANIFEST, &PackFile::parse(PACK)?.component)?)
 }
 
 impl Load {
     /// Starts the receiver.
-    pub(super) async fn prepare(size: HostLoad) -> std::io::Result<Self> {
-        let receiver = Arc::<Receiver>::default();
+    pub(super) async fn prepare(envelope: Envelope) -> std::io::Result<Self> {
+        let HostLoad { tenants, messages_per_second, steps_per_second, kib_per_second, latency_ms, .. } = envelope.load;
+        let receiver = Arc::new(Receiver::new(Duration::from_millis(latency_ms.into())));
         let shared = Arc::clone(&receiver);
-        // The body is read, so that the connection can be used again.
-        let handler = move |uri: Uri, headers: HeaderMap, _: bytes::Bytes| shared.receive(uri, headers);
-        Ok(Self { size, receiver, server: LocalServer::start(handler).await? })
+        let handler = move |uri: Uri, headers: HeaderMap, body: Bytes| shared.receive(uri, headers, body);
+        let messages_per_second =
+            messages_per_second.saturating_sub(steps_per_second).max(kib_per_second.div_ceil(REQUEST_KIB_MAX));
+        Ok(Self {
+            envelope,
+            steady_tenants: tenants.saturating_sub(SPECIAL_TENANTS).max(1),
+            messages_per_second,
+            body: ".".repeat((kib_per_second as usize * 1_024).div_ceil(messages_per_second as usize)),
+            receiver,
+            server: LocalServer::start(handler).await?,
+        })
     }
 
     pub(super) fn tenants(&self) -> Vec<String> {
-        (0..self.size.tenants).map(steady_tenant).chain([BACKLOGGED, HANGING, SATURATED].map(str::to_owned)).collect()
+        let special = HOARDERS.into_iter().chain([BACKLOGGED, SATURATED]).map(str::to_owned);
+        (0..self.steady_tenants).map(steady_tenant).chain(special).collect()
+    }
+
+    /// Returns the `publish.in_flight_max` of which each tenant is guaranteed exactly the envelope's permits.
+    pub(super) fn in_flight_max(&self) -> u32 {
+        2 * (self.steady_tenants + SPECIAL_TENANTS) * self.envelope.load.permits_per_tenant
     }
 
     /// Returns the `[destinations]` of the host.
     pub(super) fn destinations(&self) -> Value {
         let url = |name| format!("http://{}/{name}", self.server.address);
-        json!({
+        let mut destinations = json!({
             STEADY: { "url": url(STEADY) },
             BACKLOGGED: { "url": url(BACKLOGGED), "ordering": "exact" },
-            HANGING: { "url": url(HANGING), "ordering": "exact", "deadline_ms": 300_000 },
+            HANGING: { "url": url(HANGING), "ordering": "exact", "deadline_ms": HANG_MS },
             SATURATED: { "url": url(SATURATED), "in_flight_messages": 1 },
-        })
+        });
+        for name in apis::NAMES {
+            destinations[name] = json!({ "url": url(name) });
+        }
+        destinations
     }
 
     /// Answers the requests that hang, so that the host can stop.
@@ -159,74 +134,159 @@ impl Load {
         self.receiver.hangs_ended.cancel();
     }
 
-    /// Stores the backlogs, and then applies the load for `duration`.
-    pub(super) async fn run(&self, client: &Client, duration: Duration) -> Result<Arrivals, CliError> {
-        let keys = self.size.lanes.div_ceil(2);
-        let backlogs = [(BACKLOGGED, keys * KEY_BACKLOG), (SATURATED, SATURATED_BACKLOG), (HANGING, keys)];
-        for (name, messages) in backlogs {
-            set_gate(client, name, "paused").await?;
-            self.send(client, name, name, (0..messages).map(|index| index % keys).collect(), Duration::ZERO).await?;
-        }
-        try_join_all(backlogs.map(|(name, _)| set_gate(client, name, "open"))).await?;
+    /// Applies the load for `seconds`, and then waits for what is still to arrive, for as long as the bounds allow.
+    pub(super) async fn run(&self, clients: &Clients, seconds: u32) -> Result<Arrivals, CliError> {
+        let admin = &clients.admin;
+        self.start_run(&clients.intake, &steady_tenant(0), env::instant()).await?;
+        self.await_stage("the first flow", State::is_complete).await?;
+        self.hoard_permits(admin).await?;
+        let keys = self.envelope.load.lanes_per_tenant;
+        self.send(admin, SATURATED, SATURATED, &Vec::from_iter(0..SATURATED_BACKLOG), Duration::ZERO).await?;
+        let backlog = Vec::from_iter((0..keys * KEY_BACKLOG).map(|index| index % keys));
+        self.send(admin, BACKLOGGED, BACKLOGGED, &backlog, Duration::ZERO).await?;
+
+        self.receiver.state.lock().start(keys);
         let started_at = env::instant();
-        *self.receiver.state.lock() =
-            State { ready_at: (0..keys).map(|key| (key, started_at)).collect(), ..State::default() };
-        let steady = try_join_all((0..self.size.tenants).map(|tenant| self.send_steadily(client, tenant, started_at)));
-        tokio::select! {
-            Err(error) = steady => return Err(error),
-            Err(error) = self.keep_backlogs(client) => return Err(error),
-            () = self.show_progress(started_at, duration) => {}
+        let grace = Duration::from_millis(self.envelope.discovery_ms + self.envelope.service_gap_ms);
+        let outcome = tokio::select! {
+            outcome = self.send_steady_load(clients, started_at, seconds) => outcome,
+            outcome = self.keep_backlogs(admin) => outcome,
+            () = self.show_progress(started_at, seconds, grace) => Ok(()),
+        };
+        // A host that stalls also refuses work in the end. The figures say more about that than the refusal.
+        if let Err(error) = outcome {
+            eprintln!("the load has ended early: {}", error.message());
         }
-        Ok(self.receiver.state.lock().conclude(duration))
+        Ok(self.receiver.state.lock().conclude())
     }
 
-    /// Sends one tenant's part of the rate, until that fails.
-    async fn send_steadily(&self, client: &Client, tenant: u32, started_at: Instant) -> Result<(), CliError> {
-        let HostLoad { tenants, messages_per_second, .. } = self.size;
-        let batches_per_second = tenants * 1_000 / BATCH_INTERVAL.subsec_millis();
-        let count = messages_per_second.div_ceil(batches_per_second);
-        let mut send_at = started_at + BATCH_INTERVAL * tenant / tenants;
-        for delay in [Duration::ZERO, BATCH_INTERVAL / 2].into_iter().cycle() {
+    /// Makes requests that hang take all permits, and gives one more to each tenant that may otherwise hold none.
+    async fn hoard_permits(&self, admin: &Client) -> Result<(), CliError> {
+        // By the share rule, the first tenant gets three quarters and the second one quarter. If they began together, they
+        // would leave a seventh free.
+        let shares = [self.in_flight_max() * 3 / 4, self.in_flight_max() / 4];
+        let mut held = 0;
+        for (tenant, share) in HOARDERS.into_iter().zip(shares) {
+            let keys = Vec::from_iter(0..share.max(self.envelope.load.lanes.div_ceil(2)));
+            self.send(admin, tenant, HANGING, &keys, Duration::ZERO).await?;
+            held += share;
+            self.await_stage("the requests that hang", |state| state.hanging >= held).await?;
+        }
+        for tenant in (0..self.steady_tenants).map(steady_tenant).chain([SATURATED.to_owned()]) {
+            self.send(admin, &tenant, HANGING, &[0], Duration::ZERO).await?;
+            held += 1;
+        }
+        self.await_stage("the requests that hang", |state| state.hanging >= held).await
+    }
+
+    /// Waits for a stage of the preparation.
+    async fn await_stage(&self, awaited: &str, is_reached: impl Fn(&State) -> bool) -> Result<(), CliError> {
+        let waited = tokio::time::timeout(PREPARATION_TIMEOUT, self.await_state(is_reached)).await;
+        Ok(waited.with_context(|| format!("the host did not send {awaited}"))?)
+    }
+
+    async fn await_state(&self, is_reached: impl Fn(&State) -> bool) {
+        while !is_reached(&self.receiver.state.lock()) {
+            env::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Sends the messages and starts the flows of all steady tenants, and waits until everything has arrived.
+    async fn send_steady_load(&self, clients: &Clients, started_at: Instant, seconds: u32) -> Result<(), CliError> {
+        let tenants = 0..self.steady_tenants;
+        let messages = tenants.clone().map(|tenant| self.send_messages(&clients.admin, tenant, started_at, seconds));
+        let runs = tenants.map(|tenant| self.start_runs(&clients.intake, tenant, started_at, seconds));
+        try_join(try_join_all(messages), try_join_all(runs)).await?;
+        env::sleep(started_at + Duration::from_secs(seconds.into()) - env::instant()).await;
+        self.await_state(State::is_complete).await;
+        Ok(())
+    }
+
+    /// Divides `seconds` evenly into `count` turns that go round the steady tenants, and returns when `tenant` has one.
+    fn turns(&self, tenant: u32, count: u32, started_at: Instant, seconds: u32) -> impl Iterator<Item = Instant> {
+        let turns = (tenant..count).step_by(self.steady_tenants as usize);
+        turns.map(move |turn| started_at + Duration::from_secs(seconds.into()) * turn / count)
+    }
+
+    /// Sends one tenant's part of the messages.
+    async fn send_messages(
+        &self,
+        admin: &Client,
+        tenant: u32,
+        started_at: Instant,
+        seconds: u32,
+    ) -> Result<(), CliError> {
+        let batches_per_second_max = self.steady_tenants * 1_000 / BATCH_INTERVAL.subsec_millis();
+        let batch = self.messages_per_second.div_ceil(batches_per_second_max);
+        let turns = self.turns(tenant, (self.messages_per_second * seconds).div_ceil(batch), started_at, seconds);
+        for (send_at, delay) in turns.zip([Duration::ZERO, BATCH_INTERVAL / 2].into_iter().cycle()) {
             env::sleep(send_at - env::instant()).await;
             // Lateness counts from the plan, so a host cannot hide it by making its senders wait.
-            let numbers = self.receiver.state.lock().expect(count, send_at + delay);
-            self.send(client, &steady_tenant(tenant), STEADY, numbers, delay).await?;
-            send_at += BATCH_INTERVAL;
+            let numbers = self.receiver.state.lock().expect_messages(batch, send_at + delay);
+            self.send(admin, &steady_tenant(tenant), STEADY, &numbers, delay).await?;
         }
         Ok(())
     }
 
-    /// Replaces each message of a neighbour that has arrived, until that fails.
-    async fn keep_backlogs(&self, client: &Client) -> Result<(), CliError> {
+    /// Starts one tenant's part of the runs.
+    async fn start_runs(
+        &self,
+        intake: &Client,
+        tenant: u32,
+        started_at: Instant,
+        seconds: u32,
+    ) -> Result<(), CliError> {
+        let runs = (self.envelope.load.steps_per_second * seconds).div_ceil(STEPS_PER_RUN);
+        for send_at in self.turns(tenant, runs, started_at, seconds) {
+            env::sleep(send_at - env::instant()).await;
+            self.start_run(intake, &steady_tenant(tenant), send_at).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the webhook that starts a run, and the signal that the run will wait for.
+    async fn start_run(&self, intake: &Client, tenant: &str, due_at: Instant) -> Result<(), CliError> {
+        let id = self.receiver.state.lock().expect_run(due_at);
+        let order = json!({ "id": id, "email": "ada@example.com", "total_price": "49.00" });
+        intake.post_json(&format!("/in/{tenant}/orders"), &order).await?;
+        intake.post_json(&format!("/in/{tenant}/parcels"), &json!({ "order": id.to_string() })).await.map(drop)
+    }
+
+    /// Replaces each message of a backlog that has arrived, until that fails.
+    async fn keep_backlogs(&self, admin: &Client) -> Result<(), CliError> {
         loop {
             env::sleep(BATCH_INTERVAL).await;
             let taken = std::mem::take(&mut self.receiver.state.lock().taken);
             for (name, keys) in taken {
-                self.send(client, &name, &name, keys, Duration::ZERO).await?;
+                self.send(admin, &name, &name, &keys, Duration::ZERO).await?;
             }
         }
     }
 
-    async fn show_progress(&self, started_at: Instant, duration: Duration) {
-        let ends_at = started_at + duration;
+    /// Prints the progress until the load has lasted for `seconds`, and returns `grace` after that.
+    async fn show_progress(&self, started_at: Instant, seconds: u32, grace: Duration) {
+        let ends_at = started_at + Duration::from_secs(seconds.into());
         while !env::has_passed(ends_at) {
-            let arrived = self.receiver.state.lock().arrived;
-            let seconds = (env::instant() - started_at).as_secs();
-            eprintln!("{seconds} of {} s: {arrived} messages have arrived", duration.as_secs());
+            let arrived = self.receiver.state.lock().arrivals.messages;
+            let elapsed = (env::instant() - started_at).as_secs();
+            eprintln!("{elapsed} of {seconds} s: {arrived} messages and steps have arrived");
             env::sleep(PROGRESS_INTERVAL.min(ends_at - env::instant())).await;
         }
+        // The last batch may have a delay, and must be later than the bounds before it is given up.
+        env::sleep(grace + BATCH_INTERVAL).await;
     }
 
     async fn send(
         &self,
-        client: &Client,
+        admin: &Client,
         tenant: &str,
         destination: &str,
-        numbers: Vec<u32>,
+        numbers: &[u32],
         delay: Duration,
     ) -> Result<(), CliError> {
-        let body = ".".repeat(self.size.message_kib as usize * 1_024 - HEADER_BYTES);
-        for numbers in numbers.chunks((REQUEST_BYTES_MAX / body.len()).max(1)) {
+        let body = if [STEADY, BACKLOGGED].contains(&destination) { self.body.as_str() } else { "." };
+        let messages_max = (REQUEST_KIB_MAX as usize * 1_024 / body.len()).clamp(1, REQUEST_MESSAGES_MAX);
+        for numbers in numbers.chunks(messages_max) {
             let messages = Vec::from_iter(numbers.iter().map(|number| {
                 json!({
                     "destination": destination,
@@ -236,14 +296,10 @@ impl Load {
                     "body_text": body,
                 })
             }));
-            client.post_json(&format!("/api/v1/messages?tenant={tenant}"), &json!({ "messages": messages })).await?;
+            admin.post_json(&format!("/api/v1/messages?tenant={tenant}"), &json!({ "messages": messages })).await?;
         }
         Ok(())
     }
-}
-
-async fn set_gate(client: &Client, destination: &str, gate: &str) -> Result<(), CliError> {
-    client.post_json("/api/v1/lanes/gate", &json!({ "destination": destination, "gate": gate })).await.map(drop)
 }
 
 fn steady_tenant(number: u32) -> String {

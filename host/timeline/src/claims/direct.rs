@@ -86,13 +86,9 @@ impl Claims {
             let Some((permit, in_flight_permit)) = turn.schedule.claim_arrival(lane, demand, turn.permits, now) else {
                 continue;
             };
-            let claim = NewClaim::Direct(DirectClaim { lane, claimed_at: now, permit: Some(permit) });
-            turn.pending.push(PendingClaim {
-                message,
-                in_flight_permit,
-                claim,
-                service_gap: turn.schedule.record_service(lane, now),
-            });
+            let claim = NewClaim::Direct(DirectClaim { lane, permit: Some(permit) });
+            let message = ClaimedMessage { service_gap: turn.schedule.record_service(lane, now), ..message };
+            turn.pending.push(PendingClaim { message, in_flight_permit, claim });
         }
     }
 

@@ -160,11 +160,7 @@ impl Harness {
         self.pick(now).into_iter().map(|message| (message.id, key_of(&message).generation)).collect()
     }
 
-    fn pick(&mut self, now: Timestamp) -> Vec<ClaimedMessage> {
-        self.pick_and_observe(now, |_| {})
-    }
-
-    fn pick_and_observe(&mut self, at: Timestamp, observe: impl Fn(&PendingClaim)) -> Vec<ClaimedMessage> {
+    fn pick(&mut self, at: Timestamp) -> Vec<ClaimedMessage> {
         let mut batch = self.index.begin();
         let now = Interval { earliest: at, latest: at, at: Duration::ZERO, step_ms: 0 };
         let mut claim_turn = ClaimTurn::new(&mut batch, &mut self.schedule, &self.limiter, now);
@@ -172,7 +168,6 @@ impl Harness {
         let pending = claim_turn.pending;
         self.schedule.refresh(&mut batch, at).unwrap();
         batch.commit().unwrap();
-        pending.iter().for_each(observe);
         let mut messages = Vec::new();
         for (message, permit) in self.claims.activate(pending) {
             assert!(self.permits.insert(key_of(&message), permit).is_none());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forebay_core::lanes::{BlockReason, Circuit};
+use forebay_core::lanes::{BlockReason, Circuit, message_cost};
 use forebay_core::model::destination_lane::LaneName;
 
 use crate::clock::Interval;
@@ -24,7 +24,7 @@ pub(crate) struct LaneTotals {
     pub(super) reasons: BTreeMap<BlockReason, u64>,
     pub(super) circuits: BTreeMap<&'static str, u32>,
     /// The longest service gap that has not ended.
-    pub(super) open_gap: Duration,
+    pub(crate) open_gap: Duration,
     /// The same among healthy lanes.
     pub(crate) open_healthy_gap: Option<(Duration, LaneName)>,
 }
@@ -116,16 +116,19 @@ impl LaneTotals {
         let endpoint = self.endpoints.entry(schedule.lane_endpoint(number)).or_insert_with(|| EndpointReport {
             tenant: lane.name.tenant.clone(),
             destination: lane.name.destination.clone(),
+            weight: schedule.endpoints.weight(schedule.lane_endpoint(number)),
             limit: limits.limit(),
             write_limit: limits.write_limit(),
             sums: LaneSums::default(),
         });
+        let mean_bytes = u32::try_from(lane.pending_bytes() / lane.pending().max(1)).unwrap_or(u32::MAX);
         endpoint.sums.add(LaneSums {
             pending: lane.pending(),
             pending_bytes: lane.pending_bytes(),
             in_flight,
             in_flight_bytes: schedule.lane(number).in_flight_bytes(),
             busy_lanes: u32::from(lag.is_some() || in_flight > 0),
+            cost_max: if lag.is_some() { message_cost(mean_bytes) } else { 0 },
             lag,
         });
     }

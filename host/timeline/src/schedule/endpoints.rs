@@ -42,7 +42,7 @@ struct ScheduledEndpoint {
     is_suspended: bool,
     /// End of the last suspension.
     resumed_at: Timestamp,
-    /// When it was last seen to wait for a permit while it had a slow attempt.
+    /// When it was last seen to wait for a permit while it had a slow request.
     saturated_at: Timestamp,
     /// End of the latest stored backoff that was applied. A change of URL lifts that for good.
     adopted_backoff: Option<Timestamp>,
@@ -280,14 +280,21 @@ impl Endpoints {
         &self.endpoints[number.0].spec.destination
     }
 
+    /// Returns the weight of an endpoint within its tenant.
+    pub(crate) fn weight(&self, number: EndpointNumber) -> u32 {
+        self.endpoints[number.0].spec.destination_weight
+    }
+
     /// Returns the end of the endpoint's last suspension, or `None` while it is suspended.
     pub(super) fn open_since(&self, number: EndpointNumber) -> Option<Timestamp> {
         let state = &self.endpoints[number.0];
         (!state.is_suspended).then_some(state.resumed_at)
     }
 
-    /// Notes that the endpoint has a slow attempt. If it needs more permits meanwhile, it is waiting for its destination.
-    pub(crate) fn record_slow_attempt(&mut self, number: EndpointNumber, now: Timestamp) {
+    /// Notes that an endpoint has a slow request. If it needs more permits meanwhile, it is waiting for its destination.
+    pub(crate) fn record_slow_request(&mut self, tenant: &TenantName, destination: DestinationName, now: Timestamp) {
+        let Some(&tenant) = self.tenants.get(tenant) else { return };
+        let Some(&number) = self.numbers.get(&(tenant, destination)) else { return };
         let state = &mut self.endpoints[number.0];
         if state.requested.is_some() {
             state.saturated_at = now;

@@ -4,23 +4,19 @@
 //!   applied and due ──discovery delay──▶ in the round robin ──service gap──▶ claim ──service gap──▶ claim
 //! ```
 //!
+//! The publisher adds the time from each claim to its Publish Admission, at which a gap really ends. If a claim is not
+//! admitted, its lane's gap goes on.
+//!
 //! The time until the feed applies a message is a separate signal, the apply lag. A lane that is blocked is not ready, and
 //! has a reason instead of a wait.
 
 use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
+use forebay_publisher::ServiceGap;
 
 use super::Schedule;
 use crate::keys::LaneNumber;
-
-/// The time since a ready lane joined the round robin, or was last served.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct ServiceGap {
-    pub total: Duration,
-    /// The part since its endpoint last held its share of the permits with slow attempts. Only this has a bound.
-    pub while_healthy: Duration,
-}
 
 impl Schedule {
     /// Returns a lane's gap so far, which is zero unless it is ready.
@@ -35,7 +31,7 @@ impl Schedule {
         ServiceGap { total: now.since(since), while_healthy: now.since(healthy_since) }
     }
 
-    /// Records that a lane was served, and returns the gap that this ends.
+    /// Records a claim, and returns the lane's gap until then.
     pub(crate) fn record_service(&mut self, number: LaneNumber, now: Timestamp) -> ServiceGap {
         let gap = self.open_gap(number, now);
         // A direct step does not put its lane into the round robin.
@@ -43,6 +39,17 @@ impl Schedule {
             *since = now;
         }
         gap
+    }
+
+    /// Continues the gap that began at `since`, because the claim that was to end it has not been admitted.
+    ///
+    /// The lane must be refreshed afterwards, which ends the gap if the lane is no longer ready.
+    pub(crate) fn reopen_gap(&mut self, number: LaneNumber, since: Timestamp) {
+        let lane = &mut self.lanes[number];
+        // A refresh would not put a deferred lane into the round robin, although it would then count as active.
+        if lane.deferred_head.is_none() {
+            lane.unserved_since = Some(lane.unserved_since.map_or(since, |later| later.min(since)));
+        }
     }
 
     /// Measures no waits until [`Self::restart_waits`], because the shard as a whole is blocked.

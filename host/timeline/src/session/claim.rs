@@ -14,7 +14,6 @@ use crate::claims::{ClaimTurn, Claims, SettlementSummary, TurnEnd};
 use crate::clock::Interval;
 use crate::context::ShardContext;
 use crate::database::IndexError;
-use crate::metrics::ShardMetrics;
 use crate::schedule::Discovery;
 use forebay_publisher::{PermitRequest, SendDeadline, Settlement, ShardPermits, TimeUpperBound};
 
@@ -28,7 +27,6 @@ const ADMISSION_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Decides when and how much to claim.
 pub(super) struct Claimer<'s> {
     ctx: &'s ShardContext,
-    metrics: &'s ShardMetrics,
     settlement_tx: mpsc::Sender<Settlement>,
     pub(super) permits: ShardPermits,
     /// Whether the last turn left requests for in-flight permits.
@@ -41,15 +39,9 @@ pub(super) struct Claimer<'s> {
 }
 
 impl<'s> Claimer<'s> {
-    pub(super) fn new(
-        shard: ShardId,
-        ctx: &'s ShardContext,
-        metrics: &'s ShardMetrics,
-        settlement_tx: mpsc::Sender<Settlement>,
-    ) -> Self {
+    pub(super) fn new(shard: ShardId, ctx: &'s ShardContext, settlement_tx: mpsc::Sender<Settlement>) -> Self {
         Self {
             ctx,
-            metrics,
             settlement_tx,
             permits: ctx.publisher.shard_permits(shard, ctx.options.shard_weights.get(&shard).copied().unwrap_or(1)),
             has_waiters: false,
@@ -75,7 +67,6 @@ impl<'s> Claimer<'s> {
             return Ok(Amount::default());
         }
         let ctx = self.ctx;
-        let metrics = self.metrics;
         if !std::mem::replace(&mut self.has_claimed, true) {
             // Start at a random lane, so that frequent ownership changes do not favor the same lanes.
             queues.schedule.randomize_start(u64::from(ctx.env.id_entropy()[0]));
@@ -99,8 +90,6 @@ impl<'s> Claimer<'s> {
         let bytes = pending.iter().map(|pending| pending.message.bytes as usize).sum();
         let claimed = Amount { records: pending.len(), bytes };
         if claimed.records > 0 {
-            pending.iter().for_each(|pending| metrics.record_claim(pending));
-            ctx.evidence.record_claims(lease.shard, &pending, now.earliest);
             let messages = queues.claims.activate(pending);
             let latest = TimeUpperBound::new(now.latest, now.at);
             ctx.publisher.publish(lease, send_deadline, messages, latest, self.settlement_tx.clone());
@@ -118,7 +107,7 @@ impl<'s> Claimer<'s> {
         (lease, send_deadline): (ShardLease, &SendDeadline),
         now: Interval,
     ) -> Result<usize, IndexError> {
-        let ShardContext { publisher, evidence, .. } = self.ctx;
+        let publisher = &self.ctx.publisher;
         if queues.restore_ranks(now)? {
             // A lane with a new head has to be discovered again.
             self.timer.wake_now();
@@ -141,8 +130,6 @@ impl<'s> Claimer<'s> {
             Ok((replies, turn.pending))
         })?;
         let claimed = pending.len();
-        pending.iter().for_each(|pending| self.metrics.record_claim(pending));
-        evidence.record_claims(lease.shard, &pending, now.earliest);
         let latest = TimeUpperBound::new(now.latest, now.at);
         for (reply, count) in replies {
             let steps = queues.claims.activate(pending.drain(..count).collect());

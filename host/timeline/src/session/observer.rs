@@ -11,14 +11,12 @@ use crate::database::IndexError;
 use crate::evidence::{ServiceEvidence, Wait};
 use crate::metrics::{LaneTotals, ShardMetrics};
 
-/// Attempt duration after which a destination counts as slow.
-const SLOW_AFTER: Duration = Duration::from_millis(500);
 /// Interval between gauge updates.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// After summing up the lanes, the session pauses for this many times as long as that took.
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Interval at which the claims are searched for slow attempts, while any endpoint waits for a permit.
+/// Interval at which slow requests are looked for, while any endpoint waits for a permit.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Observes one session. All times are monotonic.
@@ -49,9 +47,9 @@ impl<'s> Observer<'s> {
         }
     }
 
-    /// Runs before every turn. `serving` is the time if the shard may claim.
+    /// Runs before every turn. `serving` is the time if the clock is trusted and the shard has caught up.
     pub(super) fn tick(&mut self, queues: &mut Queues, serving: Option<Interval>) {
-        let Queues { index, schedule, claims } = queues;
+        let Queues { index, schedule, .. } = queues;
         let Some(now) = serving else {
             self.was_measuring = false;
             schedule.suspend_waits();
@@ -68,8 +66,8 @@ impl<'s> Observer<'s> {
         }
         if now.at >= self.slow_check_at && schedule.endpoints.has_waiters() {
             self.slow_check_at = now.at + SLOW_CHECK_INTERVAL;
-            for number in claims.lanes_claimed_before(now.earliest - SLOW_AFTER) {
-                schedule.endpoints.record_slow_attempt(schedule.lane_endpoint(number), now.earliest);
+            for (_, tenant, destination) in self.evidence.slow_endpoints(self.shard) {
+                schedule.endpoints.record_slow_request(&tenant, destination, now.earliest);
             }
         }
     }
@@ -99,6 +97,7 @@ impl<'s> Observer<'s> {
             if let Some((gap, lane)) = &self.totals.open_healthy_gap {
                 self.evidence.record_wait(self.shard, lane, Wait::ServiceGap(*gap), now.earliest);
             }
+            self.totals.open_gap = self.totals.open_gap.max(self.evidence.open_gap_of_claims(self.shard));
             self.metrics.set_lane_totals(std::mem::take(&mut self.totals));
         }
         Ok(spent)

@@ -130,6 +130,7 @@ fn request_step(session: &Session<'_>, step: &MessageEntry) -> oneshot::Receiver
         bytes: step.bytes,
         expire_at: None,
         lateness: Duration::ZERO,
+        service_gap: forebay_publisher::ServiceGap::default(),
     };
     let steps = vec![NewStep { message, head_start: Duration::ZERO, is_read: false }];
     let (reply, claimed) = oneshot::channel();

@@ -36,15 +36,24 @@ impl IdleShard {
         let options = options(&fixture);
         let checkpoints = Checkpoints::open(options.checkpoints.clone(), store.clone(), env.clone()).await.unwrap();
         let (assignment, placement) = Placement::manual();
+        let publisher = forebay_publisher::testing::start(1, &destinations, store.clone(), stub, env.clone());
+        let evidence = ServiceEvidence::new(
+            store.clone(),
+            env.clone(),
+            options.envelope,
+            options.tenants.clone(),
+            Arc::default(),
+            publisher.service_log(),
+        );
         let ctx = ShardContext {
             host_id: fixture.host_id(),
             store: store.clone(),
-            publisher: forebay_publisher::testing::start(1, &destinations, store.clone(), stub, env.clone()),
+            publisher,
             env: env.clone(),
             time: TimeSource::System,
             memory: Arc::new(MemoryBudget::new(options.memory_bytes)),
             checkpoints: Arc::new(checkpoints),
-            evidence: Arc::new(ServiceEvidence::new(store.clone(), options.envelope, Arc::default())),
+            evidence: Arc::new(evidence),
             reports: Arc::default(),
             placement,
             renewals: Arc::default(),

@@ -20,27 +20,40 @@ const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 const INSERT: &str = "
     INSERT INTO service_window (
         shard, started_at, ended_at, claims, gap_max_ms, discovery_max_ms, tenant, destination,
-        lanes, tenants, messages_per_second, message_kib, cores)
-    VALUES {batch} ON CONFLICT (shard, started_at) DO NOTHING";
+        lanes, tenants, messages_per_second, steps_per_second, kib_per_second, cores,
+        lanes_per_tenant, latency_ms, permits_per_tenant)
+    VALUES {batch} ON CONFLICT (shard, started_at, tenant) DO NOTHING";
 
 const PRUNE: &str = "DELETE FROM service_window WHERE shard = :shard AND started_at < :before";
 
 const WORST: &str = "
     SELECT shard, started_at, ended_at, claims, gap_max_ms, discovery_max_ms, tenant, destination,
-        lanes, tenants, messages_per_second, message_kib, cores
+        lanes, tenants, messages_per_second, steps_per_second, kib_per_second, cores,
+        lanes_per_tenant, latency_ms, permits_per_tenant
     FROM service_window WHERE ended_at >= :since
-    ORDER BY greatest(gap_max_ms, discovery_max_ms) DESC, started_at DESC, shard LIMIT :limit";
+    ORDER BY greatest(gap_max_ms, discovery_max_ms) DESC, started_at DESC, shard, tenant LIMIT :limit";
 
 /// Reads a short range of the primary key for each shard.
 const BREACHES: &str = "
     SELECT shard, started_at, ended_at, claims, gap_max_ms, discovery_max_ms, tenant, destination,
-        lanes, tenants, messages_per_second, message_kib, cores
+        lanes, tenants, messages_per_second, steps_per_second, kib_per_second, cores,
+        lanes_per_tenant, latency_ms, permits_per_tenant
     FROM service_window
     WHERE shard = :shard AND started_at >= :since AND started_at <= :until
         AND (gap_max_ms > :gap_ms OR discovery_max_ms > :discovery_ms)
     {union_all}";
 
-from_row!(HostLoad { lanes, tenants, messages_per_second, message_kib, cores });
+from_row!(HostLoad {
+    lanes,
+    tenants,
+    messages_per_second,
+    steps_per_second,
+    kib_per_second,
+    cores,
+    lanes_per_tenant,
+    latency_ms,
+    permits_per_tenant
+});
 from_row!(ServiceWindow {
     shard,
     started_at,
@@ -96,7 +109,8 @@ async fn record(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Re
     }
     tx.connection.buffer(windows.into_iter().map(|window| {
         let ServiceWindow { shard, started_at, ended_at, claims, gap_max_ms, discovery_max_ms, .. } = window;
-        let HostLoad { lanes, tenants, messages_per_second, message_kib, cores } = window.load;
+        let HostLoad { lanes, tenants, messages_per_second, steps_per_second, kib_per_second, cores, .. } = window.load;
+        let HostLoad { lanes_per_tenant, latency_ms, permits_per_tenant, .. } = window.load;
         query!(
             INSERT,
             shard,
@@ -110,8 +124,12 @@ async fn record(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Re
             lanes,
             tenants,
             messages_per_second,
-            message_kib,
-            cores
+            steps_per_second,
+            kib_per_second,
+            cores,
+            lanes_per_tenant,
+            latency_ms,
+            permits_per_tenant
         )
     }));
     Ok(())

@@ -19,10 +19,10 @@ impl Harness {
         self.apply(&[MessageEntry { destination, ordering_key: key.map(str::to_owned), ..row }]);
     }
 
-    /// Claims up to `limit` messages and returns the count.
-    fn serve(&mut self, limit: usize, at: Timestamp, metrics: &ShardMetrics) -> usize {
+    /// Claims up to `limit` messages, and returns the service gap of each in seconds.
+    fn serve(&mut self, limit: usize, at: Timestamp) -> Vec<u64> {
         self.claims.max = self.claims.claims.len() + limit;
-        self.pick_and_observe(at, |pending| metrics.record_claim(pending)).len()
+        self.pick(at).iter().map(|message| message.service_gap.total.as_secs()).collect()
     }
 
     fn discover(&mut self, now: Timestamp, metrics: &ShardMetrics) {
@@ -201,21 +201,50 @@ fn service_gap_excludes_idle_time() {
     let mut harness = Harness::with_destinations([destination("sink")], 64);
     harness.emit("sink", 1, None);
     harness.emit("sink", 2, None);
-    let output = render(|metrics| {
-        harness.discover(NOW, metrics);
-        // The second and third turns claim one message each. The fourth finds the lane empty.
-        for (seconds, count) in [(0, 0), (3, 1), (5, 1), (9, 0)] {
-            let limit = usize::from(seconds > 0);
-            assert_eq!(harness.serve(limit, NOW + seconds * SECOND, metrics), count, "after {seconds} s");
+    harness.schedule.discover(&harness.index, NOW);
+    // The second and third turns claim one message each. The fourth finds the lane empty.
+    for (seconds, gaps) in [(0, vec![]), (3, vec![3]), (5, vec![2]), (9, vec![])] {
+        let limit = usize::from(seconds > 0);
+        assert_eq!(harness.serve(limit, NOW + seconds * SECOND), gaps, "after {seconds} s");
+    }
+    // The next gap is measured from reactivation, not from the last service.
+    harness.emit("sink", 3, None);
+    harness.emit("sink", 4, None);
+    // The fourth message shares a visit with the third and waits for nothing.
+    assert_eq!(harness.serve(2, NOW + SECOND), [1, 0]);
+}
+
+// DRR-5
+#[test]
+fn service_gap_goes_on_if_a_claim_is_not_admitted() {
+    for result in [ClaimResult::NotAdmitted, ClaimResult::Recalled] {
+        let mut harness = Harness::with_destinations([destination("sink")], 64);
+        harness.emit("sink", 1, None);
+        harness.emit("sink", 2, None);
+        harness.schedule.discover(&harness.index, NOW);
+        for seconds in [2, 4, 6] {
+            assert_eq!(harness.serve(1, NOW + seconds * SECOND), [u64::from(seconds)], "{result:?}");
+            harness.settle(1, 1, result);
         }
-        // The next gap is measured from reactivation, not from the last service.
-        harness.emit("sink", 3, None);
-        harness.emit("sink", 4, None);
-        assert_eq!(harness.serve(2, NOW + SECOND, metrics), 2);
-    });
-    // The gaps are 3 s, 2 s and 1 s. The fourth message shares a visit with the third and waits for nothing.
-    let lines = ["forebay_timeline_service_gap_seconds_sum 6", "forebay_timeline_service_gap_seconds_count 4"];
-    assert_has_lines(&output, &lines.map(str::to_owned));
+    }
+}
+
+// DRR-5
+#[test]
+fn turns_of_a_tenant_follow_its_destination_with_the_most_lanes() {
+    let keyed = Destination { ordering: Ordering::Exact, ..destination("keyed") };
+    let mut harness = Harness::with_destinations([keyed, destination("sink")], 64);
+    for (number, key) in [(1, "a"), (2, "b"), (3, "c")] {
+        harness.emit("keyed", number, Some(key));
+    }
+    harness.emit("sink", 4, None);
+    let reports = Arc::<LaneReports>::default();
+    for shard in [0, 1] {
+        harness.report(&ShardMetrics::new(ShardId(shard), Arc::clone(&reports)), None, NOW);
+    }
+    let tenant = reports.busy_tenants().into_values().next().unwrap();
+    // Each of the three keys gets a third of a half of its shard's half.
+    assert_eq!((tenant.lanes, tenant.turns), (8, 12));
 }
 
 // OBS-1, WRK-3
@@ -274,25 +303,17 @@ fn records_lateness_discovery_and_service_gap() {
     let output = render(|metrics| {
         let claim = |harness: &mut Harness, now: Timestamp| {
             harness.discover(now, metrics);
-            harness
-                .pick_and_observe(now, |pending| {
-                    assert_eq!(pending.message.lateness, now.since(NOW));
-                    metrics.record_claim(pending);
-                })
-                .len()
+            let claimed = harness.pick(now);
+            assert!(claimed.iter().all(|message| message.lateness == now.since(NOW)));
+            Vec::from_iter(claimed.iter().map(|message| message.service_gap.total))
         };
         // The lane is discovered 3 s after it became ready, and served immediately.
-        assert_eq!(claim(&mut harness, NOW + 3 * SECOND), 1);
+        assert_eq!(claim(&mut harness, NOW + 3 * SECOND), [Duration::ZERO]);
         harness.settle(1, 1, PUBLISHED);
         // It then waits 5 s for its next visit.
-        assert_eq!(claim(&mut harness, NOW + 8 * SECOND), 1);
+        assert_eq!(claim(&mut harness, NOW + 8 * SECOND), [5 * SECOND]);
     });
-    let lines = [
-        "forebay_timeline_discovery_seconds_sum 3",
-        "forebay_timeline_service_gap_seconds_sum 5",
-        "forebay_timeline_service_gap_seconds_count 2",
-    ];
-    assert_has_lines(&output, &lines.map(str::to_owned));
+    assert_has_lines(&output, &["forebay_timeline_discovery_seconds_sum 3".to_owned()]);
 }
 
 // OBS-1
