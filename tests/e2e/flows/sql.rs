@@ -1,5 +1,7 @@
 //! SQL destinations on real servers.
 
+mod isolation;
+
 use forebay_testkit::database::{self, DatabaseServer, Product};
 use forebay_testkit::local_servers;
 use forebay_testkit::proxy::Proxy;
@@ -32,7 +34,10 @@ fn add(n: i32) -> Value {
 impl Host {
     async fn prepare() -> anyhow::Result<Self> {
         let route = "[[routes]]\npath = 'once'\nverify = 'plain'\ndedup_key = { pointer = '/id' }\n\
-                     ordering = 'source'\nsource_key = { pointer = '/id' }";
+                     ordering = 'source'\nsource_key = { pointer = '/id' }\n\
+                     [[routes]]\npath = 'classed'\nverify = 'plain'\nordering = 'source'\n\
+                     source_key = { pointer = '/class' }\n\
+                     queue_class = { pointer = '/class', values = { bulk = 'bulk' }, otherwise = 'interactive' }";
         let env = TestEnv::prepare(route, "").await?;
         env.edit_manifest("\"sink\"", "'db'")?;
         let url = Backend::current().create_database();

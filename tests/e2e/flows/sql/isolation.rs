@@ -1,0 +1,249 @@
+//! What keeps tenants, queue classes and the host's memory apart at a SQL destination.
+
+use forebay_testkit::database::ServerOptions;
+use forebay_testkit::{only_mariadb, only_postgres};
+
+use super::*;
+
+const IN_FLIGHT: &str = "forebay_publish_in_flight";
+
+impl Host {
+    /// Defines `slow`, which adds 1 after `:s` seconds.
+    async fn define_slow(&self) -> anyhow::Result<()> {
+        let has_slept = if self.is_postgres() { "pg_sleep(:s) IS NOT NULL" } else { "sleep(:s) = 0" };
+        let sql = format!("UPDATE counter SET n = n + 1 WHERE tenant = :tenant AND {has_slept}");
+        self.define(json!({"slow": {"sql": sql, "types": {"s": "float"}}})).await.map(drop)
+    }
+
+    async fn send_in_class(&self, class: &str, op: Value) -> anyhow::Result<String> {
+        let intake = self.env.harness.deployment.host.intake;
+        let body = json!({"class": class, "ops": [op]});
+        Ok(event_ids(&forebay_testkit::http::post(intake, &format!("/in/{TENANT}/classed"), &body).await?)?.remove(0))
+    }
+
+    async fn call_as(&self, tenant: &str, op: Value) -> anyhow::Result<String> {
+        let event = self.env.send_to(tenant, json!({"key": "k", "ops": [op]})).await?;
+        Ok(self.env.results(&event).await?.remove(0))
+    }
+
+    fn peak_memory_mib(&self) -> anyhow::Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.env.harness.host()?.pid()?.as_raw_nonzero()))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no peak")?;
+        Ok(line.trim_end_matches("kB").trim().parse::<u64>()? >> 10)
+    }
+
+    /// Returns a statement whose row has this many tens of megabytes. MariaDB allows no single value of that size.
+    fn large_row(tens: usize) -> Value {
+        let columns = Vec::from_iter((0..tens).map(|index| format!("repeat('x', 10000000) AS c{index}")));
+        json!({"sql": format!("SELECT {}", columns.join(", "))})
+    }
+}
+
+// DST-5
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_waits_in_its_lane_where_classes_and_pauses_apply() -> anyhow::Result<()> {
+    const BACKLOG: usize = 40;
+    let mut host = Host::prepare().await?;
+    host.env.edit_manifest("steps = 20", "steps = 100")?;
+    host.env.harness.restart().await?;
+    let env = &host.env;
+    host.define_slow().await?;
+    // With one connection, neither class ever holds fewer than the other when that becomes free.
+    env.forebay("destination set db connections=1").await?;
+    let bulk = host.send_in_class("bulk", json!({"join": vec![execute("slow", json!({"s": 0.4})); BACKLOG]})).await?;
+    host.await_counter(1).await?;
+    // An attempt whose outcome is being recorded is in flight without a connection.
+    let admitted = env.sum(IN_FLIGHT, "").await?;
+    assert!(admitted <= 4.0, "{admitted} calls are admitted for one connection");
+    env.results(&host.send_in_class("interactive", add(0)).await?).await?;
+    env.forebay("lane set db paused").await?;
+    wait::until("no call is in flight", async || env.sum(IN_FLIGHT, "").await, |count| *count == 0.0).await?;
+    let applied = host.counter()?;
+    assert!(applied < BACKLOG / 2, "{applied} bulk writes have come before the interactive one or the pause");
+
+    host.define(json!({"slow": {"sql": format!("{ADD} AND :s > 0.0").replace(":n", "1"), "types": {"s": "float"}}})).await?;
+    env.forebay("lane set db open").await?;
+    env.finished(&bulk, 0).await?;
+    assert_eq!(host.counter()?, BACKLOG);
+    Ok(())
+}
+
+async fn refuse_large_rows(queries: usize, tens_of_megabytes: usize) -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.define(json!({"large": Host::large_row(tens_of_megabytes)})).await?;
+    host.env.forebay("destination set db connections=16").await?;
+    host.env.run("k", json!([add(1)])).await?;
+    // The peak so far is that of compiling the pack.
+    std::fs::write(format!("/proc/{}/clear_refs", host.env.harness.host()?.pid()?.as_raw_nonzero()), "5")?;
+    let before = host.peak_memory_mib()?;
+    let mut large = query("large", "{}");
+    large["call"]["timeout_ms"] = 100_000.into();
+    let results = host.env.run("k", json!([{"join": vec![large; queries]}])).await?;
+    assert!(results.iter().all(|result| result.starts_with("error too")), "{results:#?}");
+    let growth = host.peak_memory_mib()?.saturating_sub(before);
+    assert!(growth < 30, "{growth} MiB");
+    assert_eq!(host.env.run("k", json!([add(1)])).await?, [r#"200 {"rows":[],"count":1}"#]);
+    Ok(())
+}
+
+// DST-6
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn large_row_is_refused_before_it_is_read() -> anyhow::Result<()> {
+    refuse_large_rows(2, 4).await
+}
+
+// DST-4, DST-6
+#[apply(only_postgres)]
+#[tokio::test(flavor = "multi_thread")]
+async fn notices_errors_and_values_that_expand_are_bounded() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    database::execute(
+        &host.url,
+        "CREATE TYPE mood AS ENUM ('good');
+         CREATE FUNCTION chatter(is_info boolean) RETURNS int LANGUAGE plpgsql AS $$ BEGIN
+             FOR i IN 1..20000 LOOP IF is_info THEN RAISE INFO 'x'; ELSE RAISE NOTICE 'x'; END IF; END LOOP; RETURN 1;
+         END $$",
+    )?;
+    let arrays = "SELECT '{1,NULL}'::int[] AS a, '{}'::text[] AS b, '{good}'::mood[] AS c";
+    for (sql, expected) in [
+        (arrays, r#"200 {"rows":[{"a":[1,null],"b":[],"c":["good"]}]"#),
+        ("SELECT chatter(false) AS n", "200"),
+        ("SELECT chatter(true) AS n", "error too"),
+        ("SELECT repeat(tenant, 1000000)::int AS n FROM counter", "error too"),
+        // These 140 kB would become 1.3 GB of JSON.
+        ("SELECT array_fill(1e131071, ARRAY[10000]) AS n", "error too"),
+    ] {
+        host.define(json!({"s": {"sql": sql}})).await?;
+        let result = host.call_as(TENANT, query("s", "{}")).await?;
+        assert!(result.starts_with(expected), "{sql}: {result:.200}");
+    }
+    Ok(())
+}
+
+// DST-7
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result<()> {
+    const UUID: &str = "0b7c1d52-6e0f-4a39-8c11-5d2f9e7ab304";
+    let mut host = Host::prepare().await?;
+    let bare_uuid = UUID.replace('-', "");
+    let config = &host.env.harness.deployment.host.config;
+    let tenants = format!("tenants = ['7', '7-up', '07', '7e0', '{UUID}', '{bare_uuid}', ");
+    std::fs::write(config, std::fs::read_to_string(config)?.replace("tenants = [", &tenants))?;
+    host.env.harness.restart().await?;
+    let uuid_type = if host.is_postgres() { "uuid" } else { "char(36)" };
+    database::execute(
+        &host.url,
+        &format!(
+            "CREATE TABLE owned (i bigint, d decimal(9), u {uuid_type}, name varchar(63));
+             INSERT INTO owned VALUES (7, 7, '{UUID}', '7'), (8, 8, NULL, '07'), (9, 9, NULL, '7-up')"
+        ),
+    )?;
+    let statements = json!({
+        "integer": {"sql": "SELECT i FROM owned WHERE i = :tenant"},
+        "decimal": {"sql": "SELECT i FROM owned WHERE :tenant IN (SELECT d FROM owned) AND i = 7"},
+        "insert": {"sql": "INSERT INTO owned (i) VALUES (:tenant)"},
+        "uuid": {"sql": "SELECT i FROM owned WHERE u = :tenant", "types": {"tenant": "uuid"}},
+        "name": {"sql": "SELECT i FROM owned WHERE name = :tenant"},
+        "misdeclared": {"sql": "SELECT i FROM owned WHERE name = :tenant", "types": {"tenant": "integer"}},
+        "id": {"sql": "SELECT i FROM owned WHERE name <> :tenant AND i = :id", "types": {"id": "text"}},
+        "hidden": {"sql": "SELECT i FROM owned WHERE i = lower(:tenant)"},
+    });
+    host.define(statements).await?;
+    let own = r#"200 {"rows":[{"i":7}],"count":1}"#;
+    for (tenant, statement) in [("7", "integer"), ("7", "decimal"), (UUID, "uuid"), ("7", "name"), ("7", "misdeclared")] {
+        assert_eq!(host.call_as(tenant, query(statement, "{}")).await?, own, "{statement}");
+    }
+    assert_eq!(host.call_as("7-up", query("name", "{}")).await?, own.replace('7', "9"));
+    assert_eq!(host.call_as(TENANT, query("id", json!({"id": "7"}))).await?, own);
+
+    let mut refused = vec![(bare_uuid.as_str(), query("uuid", "{}"))];
+    for tenant in ["7-up", "07", "7e0"] {
+        refused.extend([query("integer", "{}"), query("decimal", "{}"), execute("insert", "{}")].map(|op| (tenant, op)));
+    }
+    refused.extend(["7x", "07", "7 ", "7.0", "7e0"].map(|id| (TENANT, query("id", json!({"id": id})))));
+    // PostgreSQL has no such comparison.
+    refused.extend((!host.is_postgres()).then(|| ("7-up", query("hidden", "{}"))));
+    for (tenant, op) in refused {
+        let result = host.call_as(tenant, op.clone()).await?;
+        assert!(result.starts_with("422"), "{tenant}, {op}: {result}");
+    }
+    assert_eq!(database::query(&host.url, "SELECT count(*) FROM owned")?, ["3"]);
+    Ok(())
+}
+
+// DST-4
+#[apply(only_mariadb)]
+#[tokio::test(flavor = "multi_thread")]
+async fn every_binary_form_of_mysql_is_read() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    database::execute(
+        &host.url,
+        "CREATE TABLE forms (
+             a tinyint, b smallint, c mediumint, d int unsigned, e bigint unsigned, f float, g year, h bit(9),
+             i enum('x'), j set('x', 'y'), k timestamp, l text
+         )",
+    )?;
+    let sql = "INSERT INTO forms VALUES (-1, -2, -3, 4294967295, :e, 0.5, 2027, 257, 'x', 'x,y', '2027-01-31', :l)";
+    let put = json!({"sql": sql, "types": {"e": "integer", "l": "text"}});
+    host.define(json!({"put": put, "get": {"sql": "SELECT * FROM forms"}})).await?;
+    let long = "é".repeat(150);
+    let script = json!([execute("put", json!({"e": u64::MAX, "l": long})), query("get", "{}")]);
+    let row = json!({
+        "a": -1, "b": -2, "c": -3, "d": u32::MAX, "e": u64::MAX, "f": 0.5, "g": 2027, "h": 257, "i": "x", "j": "x,y",
+        "k": "2027-01-31T00:00:00Z", "l": long,
+    });
+    assert_eq!(host.env.run("k", script).await?[1], format!(r#"200 {{"rows":[{row}],"count":1}}"#));
+    Ok(())
+}
+
+// DST-6, SQL-3
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn login_verifies_the_server_and_limits_apply_above_tls() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let product = Backend::current().product().unwrap();
+    let server = DatabaseServer::start_with(product, ServerOptions { tls: true, ..ServerOptions::default() })?;
+    let url: url::Url = server.create_database()?.parse()?;
+    let log_in = async |password: &str, parameters: &str| -> anyhow::Result<String> {
+        if product == Product::MySql {
+            // Empties the cache of `caching_sha2_password`, which forces the full exchange.
+            server.execute("FLUSH PRIVILEGES")?;
+        }
+        let account = json!({"type": "basic", "username": url.username(), "password": password});
+        env.api("PUT", "credentials/db?shared=true", account).await?;
+        let url = format!("{}://{}{}?{parameters}", url.scheme(), server.address(), url.path());
+        let settings = json!({"url": url, "credential": "db", "statements": {"large": Host::large_row(1)}});
+        Ok(env.api("PUT", "destinations/db", settings).await?["notes"].to_string())
+    };
+    let password = url.password().unwrap();
+    let ca = server.ca_file().display().to_string();
+    assert!(log_in("wrong", "sslmode=require").await?.contains("cannot connect"));
+    // The certificate lists only the name `localhost`.
+    for (parameters, expected) in [
+        ("sslmode=verify-full".to_owned(), "UnknownIssuer"),
+        (format!("sslmode=verify-full&sslrootcert={ca}"), "not valid for name"),
+        ("sslmode=disable".to_owned(), "[]"),
+        ("sslmode=require".to_owned(), "[]"),
+        (format!("sslmode=verify-ca&sslrootcert={ca}"), "[]"),
+    ] {
+        let notes = log_in(password, &parameters).await?;
+        assert!(notes.contains(expected), "{parameters}: {notes}");
+    }
+    assert!(host.call_as(TENANT, query("large", "{}")).await?.starts_with("error too"));
+    Ok(())
+}
+
+mod extended {
+    use super::*;
+
+    // DST-6
+    #[apply(local_servers)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn twelve_rows_of_80_mb_are_refused_before_they_are_read() -> anyhow::Result<()> {
+        refuse_large_rows(12, 8).await
+    }
+}
