@@ -1,4 +1,4 @@
-//! Calls an operator's statements in another application's database (DST-1 to DST-4). The publisher's SQL adapter owns
+//! Calls an operator's statements in another application's database (DST-1 to DST-7). The publisher's SQL adapter owns
 //! the connections, the retries and the deadline.
 //!
 //! A call is one transaction, whatever its number of rows:
@@ -19,8 +19,7 @@ mod postgres_types;
 mod statement;
 mod values;
 
-use std::collections::{BTreeMap, HashMap};
-use std::pin::pin;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use forebay_core::model::failure::truncate_message;
@@ -35,12 +34,15 @@ pub use self::address::{Account, ConnectError, ServerAddress};
 pub use self::statement::{Family, InvalidStatement, Statement};
 use self::values::Row;
 use crate::SqlError;
+use crate::meter::Meter;
 
 /// Number of expired receipts that one statement deletes.
 const PURGED_RECEIPTS_MAX: u64 = 1_000;
 
 /// Time before an abandoned statement is interrupted. Usually the server's own timeout has ended it by then.
 const INTERRUPT_DELAY: Duration = Duration::from_millis(250);
+/// Time allowed for interrupting a statement whose connection has failed. Often its server is gone too.
+const LAST_INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A digest of a tenant and an idempotency key, or of a tenant, a statement and a business key.
 type ReceiptId = [u8; 32];
@@ -169,8 +171,8 @@ impl CallError {
 /// What a statement has returned for one or more rows of parameters.
 #[derive(Default)]
 struct Output {
-    /// JSON objects.
-    rows: Vec<String>,
+    /// JSON objects, separated by commas.
+    rows: String,
     /// The number of rows that it has changed, or else returned.
     count: u64,
 }
@@ -180,31 +182,43 @@ impl Output {
     const FRAME_BYTES: usize = 40;
 
     /// Adds a row, given the name and the JSON of each column, and takes its size from `budget`.
-    fn push(&mut self, columns: Vec<(&str, String)>, budget: &mut usize) -> Result<(), CallError> {
-        let mut members = Vec::new();
-        for (index, (name, json)) in columns.iter().enumerate() {
-            if columns[..index].iter().any(|(earlier, _)| earlier == name) {
+    ///
+    /// JSON can be far longer than a value's binary form, so no column is converted once the budget is spent.
+    fn push<'a>(
+        &mut self,
+        columns: impl Iterator<Item = Result<(&'a str, String), CallError>>,
+        budget: &mut usize,
+    ) -> Result<(), CallError> {
+        let start = self.rows.len();
+        self.rows.push_str(if start == 0 { "{" } else { ",{" });
+        let mut names = HashSet::new();
+        for column in columns {
+            let (name, json) = column?;
+            if self.rows.len() - start + json.len() > *budget {
+                return Err(CallError::TooLarge);
+            }
+            let separator = if names.is_empty() { "" } else { "," };
+            if !names.insert(name) {
                 return Err(CallError::Misconfigured(format!(
-                    "the result has two columns `{name}`: rename one with AS"
+                    "the result has two columns `{name:.64}`: rename one with AS"
                 )));
             }
-            members.push(format!("{}:{json}", values::quote(name)));
+            self.rows.extend([separator, &values::quote(name), ":", &json]);
         }
-        let row = format!("{{{}}}", members.join(","));
-        *budget = budget.checked_sub(row.len() + 1).ok_or(CallError::TooLarge)?;
-        self.rows.push(row);
+        self.rows.push('}');
+        *budget = budget.checked_sub(self.rows.len() - start).ok_or(CallError::TooLarge)?;
         Ok(())
     }
 
     fn to_json(&self) -> String {
-        format!(r#"{{"rows":[{}],"count":{}}}"#, self.rows.join(","), self.count)
+        format!(r#"{{"rows":[{}],"count":{}}}"#, self.rows, self.count)
     }
 
     fn from_json(json: &str) -> Option<Self> {
         let members: HashMap<&str, &RawValue> = serde_json::from_str(json).ok()?;
         let rows: Vec<&RawValue> = serde_json::from_str(members.get("rows")?.get()).ok()?;
         Some(Self {
-            rows: rows.iter().map(ToString::to_string).collect(),
+            rows: Vec::from_iter(rows.iter().map(|row| row.get())).join(","),
             count: members.get("count")?.get().parse().ok()?,
         })
     }
@@ -241,6 +255,9 @@ trait Driver {
         budget: usize,
     ) -> Result<Vec<Output>, CallError>;
 
+    /// Rolls back, whatever state the connection is in. Returns `true` if the server has confirmed that it has stopped.
+    async fn end(&mut self) -> bool;
+
     /// Returns a request to stop whatever this session is executing, which goes over a connection of its own.
     fn interrupter(&self) -> Interrupter;
 
@@ -258,10 +275,13 @@ enum Interrupter {
 }
 
 impl Interrupter {
-    async fn send(&self) -> Result<(), SqlError> {
-        match self {
+    async fn send(&self) {
+        let sent = match self {
             Self::Postgres(interrupter) => interrupter.send().await,
             Self::MySql(interrupter) => interrupter.send().await,
+        };
+        if let Err(error) = sent {
+            tracing::debug!(%error, "failed to interrupt a statement");
         }
     }
 }
@@ -272,9 +292,11 @@ type Receipts = HashMap<Vec<u8>, String>;
 /// A connection to a destination's database. It must be [abandoned](Self::abandon) if a call is cancelled.
 pub struct Session {
     server: Server,
+    meter: Meter,
     has_receipts: bool,
     /// Whether it works, and has no open transaction.
     is_idle: bool,
+    may_be_running: bool,
 }
 
 enum Server {
@@ -295,7 +317,12 @@ macro_rules! with_driver {
 impl Session {
     /// Returns `true` if another call can use the session.
     pub fn is_idle(&self) -> bool {
-        self.is_idle
+        self.is_idle && !self.meter.is_worn_out()
+    }
+
+    /// Returns `true` if the server may still be executing a call that has failed or was cancelled.
+    pub fn may_be_running(&self) -> bool {
+        self.may_be_running
     }
 
     /// Rolls back and closes a session that is not idle. Returns when the server has stopped working for it, which is
@@ -304,15 +331,23 @@ impl Session {
     /// Closing the socket is not enough, because a server notices that only when it has a result to send.
     pub async fn abandon(mut self) {
         let interrupter = with_driver!(self, driver => driver.interrupter());
-        // The server answers in order, so any answer to this means that the earlier statements have ended.
-        let mut rollback = pin!(async { with_driver!(self, driver => driver.script("ROLLBACK").await) });
+        let may_be_running = self.may_be_running;
+        // This owns the session, whose socket is therefore closed when it completes.
+        let mut end = Box::pin(async move {
+            let mut session = self;
+            with_driver!(session, driver => driver.end().await)
+        });
         let mut delay = INTERRUPT_DELAY;
         // A request that arrives between two statements has no effect, so it is repeated.
-        while timeout_at(env::deadline(delay), &mut rollback).await.is_err() {
-            if let Err(error) = interrupter.send().await {
-                tracing::debug!(%error, "failed to interrupt a statement");
+        let has_stopped = loop {
+            match timeout_at(env::deadline(delay), &mut end).await {
+                Ok(has_stopped) => break has_stopped,
+                Err(_elapsed) => interrupter.send().await,
             }
             delay *= 2;
+        };
+        if may_be_running && !has_stopped {
+            _ = timeout_at(env::deadline(LAST_INTERRUPT_TIMEOUT), interrupter.send()).await;
         }
     }
 
@@ -326,11 +361,18 @@ impl Session {
         if matches!(call.mode, Mode::ExactlyOnce { .. }) {
             self.ensure_receipts().await?;
         }
-        let result = with_driver!(self, driver => transact(&mut **driver, call).await);
+        self.meter.allow(0);
+        with_driver!(self, driver => driver.begin(call).await)?;
+        self.may_be_running = true;
+        let result = with_driver!(self, driver => transact(&mut **driver, &self.meter, call).await);
         let result = result.map_err(|error| error.in_mode(call.mode));
         // The rest of a large result would have to be read first, so that session is abandoned instead.
         if !matches!(result, Ok(Executed::Uncommitted(_)) | Err(CallError::Disconnected(_) | CallError::TooLarge)) {
             self.is_idle = with_driver!(self, driver => driver.script("ROLLBACK").await).is_ok();
+        }
+        // An error with a code is the server's own, and ends the statement.
+        if self.is_idle || matches!(&result, Err(CallError::Disconnected(error)) if error.code().is_some()) {
+            self.may_be_running = false;
         }
         result
     }
@@ -341,7 +383,9 @@ impl Session {
     ///
     /// After [`CallError::Disconnected`] and [`CallError::Other`], the write may have been applied.
     pub async fn commit(&mut self, write: Uncommitted) -> Result<String, CallError> {
+        self.meter.allow(0);
         with_driver!(self, driver => driver.commit(&write.receipts).await)?;
+        self.may_be_running = false;
         self.is_idle = true;
         Ok(write.result)
     }
@@ -352,7 +396,10 @@ impl Session {
     ///
     /// [`CallError::Misconfigured`] has the server's objection.
     pub async fn check(&mut self, statement: &Statement) -> Result<(), CallError> {
-        with_driver!(self, driver => prepare(&mut **driver, statement).await.map(drop))
+        self.meter.allow(0);
+        with_driver!(self, driver => driver.script("BEGIN").await)?;
+        let checked = with_driver!(self, driver => prepare(&mut **driver, statement).await.map(drop));
+        checked.and(with_driver!(self, driver => driver.script("ROLLBACK").await))
     }
 
     /// Creates the table of receipts, unless it exists.
@@ -362,6 +409,7 @@ impl Session {
     /// [`CallError::Misconfigured`] if the account may not.
     pub async fn ensure_receipts(&mut self) -> Result<(), CallError> {
         if !self.has_receipts {
+            self.meter.allow(0);
             with_driver!(self, driver => create_receipts(&mut **driver).await)?;
             self.has_receipts = true;
         }
@@ -376,6 +424,7 @@ impl Session {
     pub async fn purge_receipts(&mut self, now: Timestamp) -> Result<bool, CallError> {
         self.is_idle = false;
         self.ensure_receipts().await?;
+        self.meter.allow(0);
         let deleted = with_driver!(self, driver => driver.purge(now).await)?;
         self.is_idle = true;
         Ok(deleted == PURGED_RECEIPTS_MAX)
@@ -422,8 +471,9 @@ async fn prepare<D: Driver>(driver: &mut D, statement: &Statement) -> Result<(D:
     Ok((prepared, key_types))
 }
 
-async fn transact(driver: &mut impl Driver, call: &Call<'_>) -> Result<Executed, CallError> {
-    driver.begin(call).await?;
+/// Carries out a call in an open transaction.
+async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> Result<Executed, CallError> {
+    meter.allow(call.bytes_max);
     // The receipt comes before any check of the values, because the statement may have changed since it was applied.
     let mut call_id = None;
     if let Mode::ExactlyOnce { key, expire_at } = call.mode {
@@ -432,6 +482,12 @@ async fn transact(driver: &mut impl Driver, call: &Call<'_>) -> Result<Executed,
             return Ok(Executed::Done(result));
         }
     }
+    // Only from here on is it known that no earlier attempt has applied the call, as `TooLarge` tells the flow.
+    apply(driver, call, call_id).await.map_err(|error| if meter.is_exceeded() { CallError::TooLarge } else { error })
+}
+
+/// Executes the rows of a call that has no receipt yet.
+async fn apply(driver: &mut impl Driver, call: &Call<'_>, call_id: Option<ReceiptId>) -> Result<Executed, CallError> {
     let rows = values::parse_rows(call)?;
     let (prepared, key_types) = prepare(driver, call.statement).await?;
     let (row_ids, mut outputs) = lock_business_keys(driver, call, &key_types, &rows).await?;
@@ -445,8 +501,9 @@ async fn transact(driver: &mut impl Driver, call: &Call<'_>) -> Result<Executed,
         }
         outputs.insert(row.index, output);
     }
-    let count = outputs.values().map(|output| output.count).sum();
-    let result = Output { rows: outputs.into_values().flat_map(|output| output.rows).collect(), count }.to_json();
+    let count = outputs.values().map(|output| output.count).fold(0, u64::saturating_add);
+    let rows = Vec::from_iter(outputs.into_values().map(|output| output.rows).filter(|rows| !rows.is_empty()));
+    let result = Output { rows: rows.join(","), count }.to_json();
     if result.len() > call.bytes_max {
         return Err(CallError::TooLarge);
     }

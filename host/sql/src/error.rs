@@ -79,6 +79,11 @@ impl SqlError {
         Self::reported((sqlite_class(code, message), ""), code, message)
     }
 
+    /// Creates an error from the number and the message that a server of the MySQL family has sent.
+    pub(crate) fn from_mysql(number: u16, message: &str) -> Self {
+        Self::reported(mysql_class(number), number, message)
+    }
+
     /// Returns the error of a query that should have returned a row.
     pub fn no_row() -> Self {
         Self::new(Class::Other, "a query that must return a row has returned none")
@@ -182,7 +187,7 @@ impl From<sqlx::Error> for SqlError {
     fn from(error: sqlx::Error) -> Self {
         match error {
             sqlx::Error::Database(error) => match error.try_downcast_ref::<MySqlDatabaseError>() {
-                Some(error) => Self::reported(mysql_class(error.number()), error.number(), error.message()),
+                Some(error) => Self::from_mysql(error.number(), error.message()),
                 None => {
                     let code = error.code().and_then(|code| code.parse().ok());
                     Self::from_sqlite(code.unwrap_or(libsqlite3_sys::SQLITE_ERROR), error.message())

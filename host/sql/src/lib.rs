@@ -94,6 +94,7 @@ mod cluster;
 pub mod destination;
 mod driver;
 pub mod horizon;
+mod meter;
 mod node;
 pub mod postgres;
 pub mod primary;

@@ -7,6 +7,7 @@
 //! A client must be dropped after a cancelled request, or an error of the class [`Class::Disconnected`].
 
 pub(crate) mod connection;
+mod frames;
 mod login;
 pub(crate) mod parameters;
 mod startup;
@@ -24,6 +25,7 @@ use tokio_postgres::{RowStream, Statement};
 use self::connection::PolledConnection;
 pub use self::login::Connection;
 pub(crate) use self::login::Login;
+pub(crate) use self::startup::Socket;
 use self::types::{Parameters, PostgresRow};
 use crate::error::{Class, SqlError};
 use crate::request::{Command, Output, Response};

@@ -18,7 +18,7 @@ use url::{Url, form_urlencoded};
 use crate::dialect::Engine;
 use crate::postgres::Login;
 use crate::postgres::parameters::{self, Environment, Parameters};
-use crate::postgres::tls::TlsMode;
+use crate::postgres::tls::{Tls, TlsMode};
 
 /// The names that MySQL's client has for parameters of libpq.
 const ALIASES: [(&str, &str); 4] =
@@ -46,6 +46,8 @@ struct Parsed {
     /// Never empty.
     hosts: Vec<Host>,
     tls: Option<TlsMode>,
+    /// For a destination on the MySQL family, which does not use the driver's TLS.
+    mysql_tls: Tls,
     tidb_dialect: bool,
     connect_timeout: Duration,
     allowed_unsafe: Vec<String>,
@@ -162,6 +164,11 @@ impl DatabaseUrl {
         Some(SocketAddr::new(address.ip?, self.0.hosts[address.host].port))
     }
 
+    /// Returns the TLS parameters of a MySQL URL, and the name that the certificate at `address` must have.
+    pub(crate) fn mysql_tls(&self, address: Address) -> (Tls, String) {
+        (self.0.mysql_tls.clone(), self.0.hosts[address.host].name.clone())
+    }
+
     pub(crate) fn describe(&self, address: Address) -> String {
         let Host { name, port, .. } = &self.0.hosts[address.host];
         match address.ip.filter(|ip| name.parse() != Ok(*ip)) {
@@ -254,6 +261,7 @@ impl DatabaseUrl {
         Ok(Self(Arc::new(Parsed {
             hosts: hosts.into_iter().map(complete).collect::<Result<_, _>>()?,
             tls,
+            mysql_tls: Tls::for_mysql(&parameters, mode),
             tidb_dialect: get("dialect").is_some(),
             connect_timeout,
             allowed_unsafe: get("allow_unsafe").map(split).unwrap_or_default(),

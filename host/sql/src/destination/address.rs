@@ -1,13 +1,16 @@
 //! The URL of a SQL destination, and logging in to it.
 
+use std::net::SocketAddr;
+
 use forebay_platform::env;
 use forebay_platform::outbound::Guard;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout_at;
 
-use super::mysql::MySql;
+use super::mysql::{self, MySql};
 use super::postgres::Postgres;
 use super::{Family, Server, Session};
+use crate::meter::Meter;
 use crate::url::{Address, Options};
 use crate::{Class, DatabaseUrl, SqlError};
 
@@ -35,7 +38,11 @@ pub struct Account {
 
 /// Where and as whom to log in.
 #[derive(Clone)]
-pub struct ServerAddress(DatabaseUrl);
+pub struct ServerAddress {
+    url: DatabaseUrl,
+    /// The options of MySQL's driver do not reveal it again.
+    password: String,
+}
 
 /// Failure to log in. The message is stored where tenants can read it, so only the source names the server (ACC-11).
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +98,9 @@ impl ServerAddress {
         };
         // A wildcard in `~/.pgpass` would give this server the password of the host's own database.
         let environment = |variable: &str| (variable == "PGPASSFILE").then(|| "/nonexistent".to_owned());
-        DatabaseUrl::parse(&format!("{scheme}://{login}@{location}"), environment).map(Self).map_err(SqlError::unusable)
+        let url =
+            DatabaseUrl::parse(&format!("{scheme}://{login}@{location}"), environment).map_err(SqlError::unusable)?;
+        Ok(Self { url, password: account.map(|account| account.password.clone()).unwrap_or_default() })
     }
 
     /// Logs in to the first server that answers. Of several hosts, that is the first one that accepts writes.
@@ -100,7 +109,7 @@ impl ServerAddress {
     ///
     /// Fails if `guard` denies any address that it comes to, or with the error of the last server.
     pub async fn connect(&self, guard: &Guard) -> Result<Session, ConnectError> {
-        let url = &self.0;
+        let url = &self.url;
         let mut last_error = SqlError::unusable("the host has no address");
         for host in url.hosts() {
             let addresses = url.resolve(host).await.unwrap_or_else(|error| {
@@ -108,13 +117,14 @@ impl ServerAddress {
                 Vec::new()
             });
             for address in addresses {
-                if url.socket_address(address).is_none_or(|socket| guard.check(socket).is_err()) {
+                let Some(socket) = url.socket_address(address).filter(|socket| guard.check(*socket).is_ok()) else {
                     return Err(ConnectError::Denied);
-                }
-                match timeout_at(env::deadline(url.connect_timeout()), self.log_in(address)).await {
+                };
+                let meter = Meter::new();
+                match timeout_at(env::deadline(url.connect_timeout()), self.log_in(address, socket, &meter)).await {
                     Ok(Ok(server)) => {
                         url.prefer(address);
-                        return Ok(Session { server, has_receipts: false, is_idle: true });
+                        return Ok(Session { server, meter, has_receipts: false, is_idle: true, may_be_running: false });
                     }
                     // A wrong password, user or database, on PostgreSQL and then on MySQL.
                     Ok(Err(error))
@@ -130,12 +140,23 @@ impl ServerAddress {
         Err(ConnectError::Unreachable(last_error))
     }
 
-    async fn log_in(&self, address: Address) -> Result<Server, SqlError> {
-        let mut server = match self.0.options(address) {
-            Options::Postgres(login) => Server::Postgres(Box::new(Postgres::connect(&login).await?)),
-            Options::MySql(options) => Server::MySql(Box::new(MySql::connect(*options).await?)),
+    async fn log_in(&self, address: Address, socket: SocketAddr, meter: &Meter) -> Result<Server, SqlError> {
+        let mut server = match self.url.options(address) {
+            Options::Postgres(login) => Server::Postgres(Box::new(Postgres::connect(*login, meter.clone()).await?)),
+            Options::MySql(options) => {
+                let (tls, host) = self.url.mysql_tls(address);
+                let login = mysql::Login {
+                    address: socket,
+                    host,
+                    tls,
+                    user: options.get_username().to_owned(),
+                    password: self.password.clone(),
+                    database: self.url.database().to_owned(),
+                };
+                Server::MySql(Box::new(MySql::connect(login, meter.clone()).await?))
+            }
         };
-        if self.0.hosts().len() > 1 {
+        if self.url.hosts().len() > 1 {
             let is_read_only = match &mut server {
                 Server::Postgres(server) => server.is_read_only().await?,
                 Server::MySql(server) => server.is_read_only().await?,

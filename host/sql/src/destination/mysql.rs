@@ -1,119 +1,124 @@
 //! A destination on the MySQL family. The protocol has no pipelining, so each row of a call takes a round trip.
 
-use data_encoding::BASE64;
+mod connection;
+mod inference;
+mod login;
+mod packets;
+mod types;
+
+use std::collections::HashMap;
+
 use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
-use futures_util::TryStreamExt as _;
-use serde_json::value::RawValue;
-use sqlx::mysql::{MySqlArguments, MySqlColumn, MySqlConnectOptions, MySqlConnection, MySqlDatabaseError, MySqlRow};
-use sqlx::{
-    AssertSqlSafe, Column as _, ConnectOptions as _, Connection as _, Either, Executor as _, QueryBuilder, Row as _,
-    SqlSafeStr as _, Type, TypeInfo as _,
-};
 
-use super::values::{Bound, Row, convert, decimal_digits, float_json, quote};
+use self::connection::{Connection, Values};
+use self::inference::Conversions;
+pub(super) use self::login::Login;
+use self::packets::Error;
+use self::types::to_parameter;
+use super::statement::TENANT;
+use super::values::{Bound, Row};
 use super::{Call, CallError, Driver, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
 use crate::SqlError;
+use crate::meter::Meter;
 
 /// Without the strict mode, the server would cut a value that does not fit. With the default isolation, two calls that
 /// insert their receipts can deadlock on the gaps between them.
 const SET_UP: &str = "
-    SET SESSION sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'STRICT_ALL_TABLES');
+    SET NAMES utf8mb4 COLLATE utf8mb4_bin, time_zone = '+00:00',
+        sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'NO_ENGINE_SUBSTITUTION', 'STRICT_ALL_TABLES');
     SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED";
 
 /// An account needs no privilege to see or kill its own sessions.
-const SESSIONS: &str = "SELECT id AS session_id, CONCAT(id, ' ', host) AS identity FROM information_schema.processlist";
+const SESSION: &str = "SELECT id, host FROM information_schema.processlist WHERE id =";
 
 const PURGE: &str =
     "DELETE FROM forebay_receipt WHERE expire_at < LEAST(?, UNIX_TIMESTAMP() * 1000) ORDER BY expire_at LIMIT ?";
 
-type Query<'a> = sqlx::query::Query<'a, sqlx::MySql, MySqlArguments>;
+/// The number of the warning, or in a write the error, for a value that the server has cut in order to convert it.
+const TRUNCATED: u16 = 1292;
 
 pub(super) struct MySql {
-    connection: MySqlConnection,
+    connection: Connection,
     interrupter: Interrupter,
+    /// By the text of a statement and its string placeholders. They last as long as the connection.
+    conversions: HashMap<(String, Vec<usize>), Conversions>,
 }
 
 #[derive(Clone)]
 pub(super) struct Interrupter {
-    options: MySqlConnectOptions,
-    /// The session's ID and its client's address, as [`SESSIONS`] has them. A proxy may not reveal them.
-    session: Option<String>,
+    login: Login,
+    /// The session's ID and its client's address, as [`SESSION`] has them. A proxy may not reveal them.
+    session: Option<Values>,
 }
 
 impl Interrupter {
     pub(super) async fn send(&self) -> Result<(), SqlError> {
         let Some(session) = &self.session else { return Ok(()) };
-        let mut connection = self.options.connect().await?;
+        let Ok(id) = text(session, 0).parse::<u64>() else { return Ok(()) };
+        let mut connection = self.login.connect(Meter::new()).await?;
         // Behind a load balancer this can be another server, where the same ID belongs to somebody else.
-        for row in connection.fetch_all(SESSIONS).await? {
-            if row.try_get_unchecked::<Option<&str>, _>("identity")? == Some(session) {
-                let id: u64 = row.try_get_unchecked("session_id")?;
-                connection.execute(AssertSqlSafe(format!("KILL QUERY {id}"))).await?;
-            }
+        if connection.query(&format!("{SESSION} {id}")).await?.contains(session) {
+            connection.query(&format!("KILL QUERY {id}")).await?;
         }
         Ok(connection.close().await?)
     }
 }
 
 impl MySql {
-    pub(super) async fn connect(options: MySqlConnectOptions) -> Result<Self, SqlError> {
-        // sqlx would change the meaning of `||` from what the operator has tried the statement with.
-        let options = options.pipes_as_concat(false);
-        let mut connection = options.connect().await?;
-        connection.execute(SET_UP).await?;
-        let session = match connection.fetch_one(AssertSqlSafe(format!("{SESSIONS} WHERE id = CONNECTION_ID()"))).await
-        {
-            Ok(row) => row.try_get_unchecked("identity")?,
-            Err(sqlx::Error::Database(_) | sqlx::Error::RowNotFound) => None,
+    pub(super) async fn connect(login: Login, meter: Meter) -> Result<Self, SqlError> {
+        let mut connection = login.connect(meter).await?;
+        connection.query(SET_UP).await?;
+        let session = match connection.query(&format!("{SESSION} CONNECTION_ID()")).await {
+            Ok(mut rows) => rows.pop(),
+            Err(Error::Server { .. }) => None,
             Err(error) => return Err(error.into()),
         };
-        Ok(Self { connection, interrupter: Interrupter { options, session } })
+        Ok(Self { connection, interrupter: Interrupter { login, session }, conversions: HashMap::new() })
     }
 
     pub(super) async fn is_read_only(&mut self) -> Result<bool, SqlError> {
-        Ok(!self
-            .connection
-            .fetch_all("SELECT 1 FROM DUAL WHERE CAST(@@read_only AS CHAR) NOT IN ('0', 'OFF')")
-            .await?
-            .is_empty())
+        let sql = "SELECT 1 FROM DUAL WHERE CAST(@@read_only AS CHAR) NOT IN ('0', 'OFF')";
+        Ok(!self.connection.query(sql).await?.is_empty())
     }
 
-    async fn run_row(&mut self, statement: &Statement, row: &Row, budget: &mut usize) -> Result<Output, CallError> {
-        let mut query = sqlx::query(AssertSqlSafe(statement.sql.as_str()));
-        for name in &statement.parameters {
-            query = row.bind(name, |json| bind(query, json, statement.types[name]))?;
-        }
+    async fn run_row(
+        &mut self,
+        statement: &Statement,
+        values: &[Bound],
+        budget: &mut usize,
+    ) -> Result<Output, CallError> {
+        // Every execution describes the columns again, so each has an allowance of its own.
+        self.connection.allow(*budget);
+        let mut reply = self.connection.execute(&statement.sql, values).await?;
         let mut output = Output::default();
-        let mut results = self.connection.fetch_many(query);
-        while let Some(result) = results.try_next().await? {
-            match result {
-                Either::Left(done) => output.count = done.rows_affected().max(output.rows.len() as u64),
-                Either::Right(found) => {
-                    let mut columns = Vec::new();
-                    for column in found.columns() {
-                        let Some(raw) = found.try_get_unchecked::<Option<&[u8]>, _>(column.ordinal())? else {
-                            columns.push((column.name(), "null".to_owned()));
-                            continue;
-                        };
-                        if raw.len() > *budget {
-                            return Err(CallError::TooLarge);
-                        }
-                        let json = to_json(&found, column, raw, statement.types.get(column.name()).copied());
-                        let unreadable = || CallError::unreadable(column.name(), column.type_info().name());
-                        columns.push((column.name(), json.ok_or_else(unreadable)?));
-                    }
-                    output.push(columns, budget)?;
-                }
+        while let Some(row) = reply.next().await? {
+            let columns = reply.columns.iter().zip(&row).map(|(column, raw)| {
+                let declared = statement.types.get(&column.name).copied();
+                Ok((column.name.as_str(), column.to_json(raw.as_deref(), declared)?))
+            });
+            output.push(columns, budget)?;
+            output.count += 1;
+        }
+        output.count = output.count.max(reply.affected_rows);
+        // The strict mode does not apply to reads, or to a statement with `IGNORE`.
+        if reply.warnings > 0 {
+            let warnings = self.connection.query("SHOW WARNINGS").await?;
+            if warnings.iter().any(|row| text(row, 1).parse() == Ok(TRUNCATED) && names_number(text(row, 2))) {
+                return Err(not_a_number());
             }
         }
         Ok(output)
     }
+
+    /// Executes one of the host's own statements.
+    async fn execute(&mut self, sql: &str, values: &[Bound]) -> Result<Vec<Values>, Error> {
+        self.connection.execute(sql, values).await?.collect().await
+    }
 }
 
 impl Driver for MySql {
-    /// sqlx keeps the statement with the connection, and the operator declares the types.
-    type Prepared = ();
+    type Prepared = Conversions;
 
     const CREATE_RECEIPTS: &str = "
         CREATE TABLE forebay_receipt (
@@ -121,7 +126,7 @@ impl Driver for MySql {
         ) ENGINE = InnoDB";
 
     async fn script(&mut self, sql: &str) -> Result<(), CallError> {
-        self.connection.execute(AssertSqlSafe(sql)).await?;
+        self.connection.query(sql).await?;
         Ok(())
     }
 
@@ -140,46 +145,64 @@ impl Driver for MySql {
     }
 
     async fn lock_receipts(&mut self, ids: &[ReceiptId], expire_at: Timestamp) -> Result<Receipts, CallError> {
-        let mut insert = QueryBuilder::new("INSERT INTO forebay_receipt (id, expire_at) ");
-        insert.push_values(ids, |mut row, id| {
-            row.push_bind(&id[..]).push_bind(expire_at.as_millis());
-        });
-        insert.push(" ON DUPLICATE KEY UPDATE expire_at = GREATEST(expire_at, VALUES(expire_at))");
-        self.connection.execute(insert.build()).await?;
+        let insert = format!(
+            "INSERT INTO forebay_receipt (id, expire_at) VALUES {} \
+             ON DUPLICATE KEY UPDATE expire_at = GREATEST(expire_at, VALUES(expire_at))",
+            vec!["(?, ?)"; ids.len()].join(", ")
+        );
+        let mut values = Vec::new();
+        for id in ids {
+            values.extend([Bound::Bytes(id.to_vec()), Bound::Integer(expire_at.as_millis().into())]);
+        }
+        self.execute(&insert, &values).await?;
 
-        let mut select =
-            QueryBuilder::new("SELECT id, result FROM forebay_receipt WHERE result IS NOT NULL AND id IN ");
-        select.push_tuples(ids, |mut row, id| {
-            row.push_bind(&id[..]);
-        });
+        let select = format!(
+            "SELECT id, result FROM forebay_receipt WHERE result IS NOT NULL AND id IN ({})",
+            vec!["?"; ids.len()].join(", ")
+        );
+        let values = Vec::from_iter(ids.iter().map(|id| Bound::Bytes(id.to_vec())));
         let mut receipts = Receipts::new();
-        for row in self.connection.fetch_all(select.build()).await? {
-            receipts.insert(row.try_get("id")?, row.try_get_unchecked("result")?);
+        for row in self.execute(&select, &values).await? {
+            let [Some(id), Some(result)] = &row[..] else { return Err(Error::malformed().into()) };
+            receipts.insert(id.to_vec(), String::from_utf8(result.to_vec()).map_err(|_| Error::malformed())?);
         }
         Ok(receipts)
     }
 
-    async fn prepare(&mut self, statement: &Statement) -> Result<(), CallError> {
-        self.connection.prepare(AssertSqlSafe(statement.sql.as_str()).into_sql_str()).await?;
-        Ok(())
+    async fn prepare(&mut self, statement: &Statement) -> Result<Conversions, CallError> {
+        let key = (statement.sql.clone(), inference::string_placeholders(statement));
+        if let Some(conversions) = self.conversions.get(&key) {
+            return Ok(conversions.clone());
+        }
+        let conversions = inference::infer(&mut self.connection, statement).await?;
+        self.conversions.insert(key, conversions.clone());
+        Ok(conversions)
     }
 
-    fn parameter_type(statement: &Statement, (): &(), name: &str) -> Option<ValueType> {
+    fn parameter_type(statement: &Statement, _: &Conversions, name: &str) -> Option<ValueType> {
         statement.types.get(name).copied()
     }
 
     async fn run(
         &mut self,
         statement: &Statement,
-        (): &(),
+        conversions: &Conversions,
         rows: &[&Row],
         mut budget: usize,
     ) -> Result<Vec<Output>, CallError> {
         let mut outputs = Vec::new();
         for row in rows {
-            outputs.push(self.run_row(statement, row, &mut budget).await.map_err(|error| error.in_row(row.index))?);
+            let mut values = Vec::new();
+            for (name, conversion) in statement.parameters.iter().zip(conversions) {
+                values.push(bind(row, name, statement.types[name], *conversion)?);
+            }
+            outputs.push(self.run_row(statement, &values, &mut budget).await.map_err(|error| error.in_row(row.index))?);
         }
         Ok(outputs)
+    }
+
+    async fn end(&mut self) -> bool {
+        self.connection.close().await.is_ok()
     }
 
     fn interrupter(&self) -> super::Interrupter {
@@ -188,108 +211,83 @@ impl Driver for MySql {
 
     async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError> {
         if !receipts.is_empty() {
-            let mut update = QueryBuilder::new("INSERT INTO forebay_receipt (id, expire_at, result) ");
-            update.push_values(receipts, |mut row, (id, result)| {
-                row.push_bind(&id[..]).push("0").push_bind(result.as_bytes());
-            });
-            update.push(" ON DUPLICATE KEY UPDATE result = VALUES(result)");
-            self.connection.execute(update.build()).await?;
+            let update = format!(
+                "INSERT INTO forebay_receipt (id, expire_at, result) VALUES {} \
+                 ON DUPLICATE KEY UPDATE result = VALUES(result)",
+                vec!["(?, 0, ?)"; receipts.len()].join(", ")
+            );
+            let mut values = Vec::new();
+            for (id, result) in receipts {
+                values.extend([Bound::Bytes(id.to_vec()), Bound::Bytes(result.as_bytes().to_vec())]);
+            }
+            self.execute(&update, &values).await?;
         }
         self.script("COMMIT").await
     }
 
     async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError> {
-        Ok(self
-            .connection
-            .execute(sqlx::query(PURGE).bind(now.as_millis()).bind(PURGED_RECEIPTS_MAX))
-            .await?
-            .rows_affected())
+        let values = [Bound::Integer(now.as_millis().into()), Bound::Integer(PURGED_RECEIPTS_MAX.into())];
+        let mut reply = self.connection.execute(PURGE, &values).await?;
+        reply.collect().await?;
+        Ok(reply.affected_rows)
     }
 }
 
-/// Adds a parameter to `query`, or returns what was expected instead of `json`.
-fn bind<'a>(query: Query<'a>, json: &str, kind: ValueType) -> Result<Query<'a>, &'static str> {
-    Ok(match convert(json, kind)? {
-        Bound::Null => query.bind(None::<&str>),
-        Bound::Text(text) if kind == ValueType::Decimal && !matches!(decimal_digits(&text), Some((..=35, ..=30))) => {
-            return Err("a decimal with at most 35 digits before the point, and 30 after it");
+/// Returns the value of a placeholder. It must fit the `declared` type, and any to which the server would convert it.
+fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<ValueType>) -> Result<Bound, CallError> {
+    row.check_tenant(name, Some(declared))?;
+    let value = row.bind(name, |json| to_parameter(json, declared))?;
+    match (conversion, value) {
+        (Some(kind), _) => {
+            row.check_tenant(name, Some(kind))?;
+            row.bind(name, |json| to_parameter(json, kind))
         }
-        // sqlx sets the session's time zone to UTC.
-        Bound::Text(text) | Bound::Timestamp(text) => query.bind(text),
-        Bound::Integer(number) => match i64::try_from(number) {
-            Ok(signed) => query.bind(signed),
-            Err(_) => query.bind(u64::try_from(number).map_err(|_| "an integer of at most 64 bits")?),
-        },
-        Bound::Float(number) => query.bind(number),
-        Bound::Boolean(value) => query.bind(value),
-        Bound::Bytes(bytes) => query.bind(bytes),
-    })
+        // The number 7 would equal the texts `7-up` and `07` in a column, whereas the text `7` equals only the number.
+        (None, Bound::Integer(number)) if name == TENANT => Ok(Bound::Text(number.to_string())),
+        (None, value) => Ok(value),
+    }
 }
 
-/// Returns the JSON for a value of `row` whose bytes are `raw`. The protocol tells neither a boolean from a small
-/// integer, nor MariaDB's JSON from text, so those have to be `declared`.
-fn to_json(row: &MySqlRow, column: &MySqlColumn, raw: &[u8], declared: Option<ValueType>) -> Option<String> {
-    let index = column.ordinal();
-    let kind = column.type_info();
-    let integer = if <u64 as Type<sqlx::MySql>>::compatible(kind) || kind.name() == "BIT" {
-        Some(i128::from(row.try_get_unchecked::<u64, _>(index).ok()?))
-    } else {
-        row.try_get::<i64, _>(index).ok().map(i128::from)
-    };
-    Some(match (kind.name(), integer) {
-        (_, Some(number @ 0..=1)) if declared == Some(ValueType::Boolean) => (number == 1).to_string(),
-        (_, Some(number)) => number.to_string(),
-        ("FLOAT", _) => float_json(row.try_get::<f32, _>(index).ok()?),
-        ("DOUBLE", _) => float_json(row.try_get::<f64, _>(index).ok()?),
-        ("DECIMAL", _) => quote(str::from_utf8(raw).ok()?),
-        ("DATE", _) => quote(&date_time(raw)?.date().to_string()),
-        ("DATETIME" | "TIMESTAMP", _) => quote(&format!("{}Z", date_time(raw)?)),
-        (name, _) if name == "JSON" || declared == Some(ValueType::Json) => {
-            serde_json::from_slice::<&RawValue>(raw).ok()?.to_string()
-        }
-        _ if <str as Type<sqlx::MySql>>::compatible(kind) => quote(str::from_utf8(raw).ok()?),
-        _ if <[u8] as Type<sqlx::MySql>>::compatible(kind) => quote(&BASE64.encode(raw)),
-        _ => return None,
-    })
+/// Returns a value in a row of text, which is empty if it is missing.
+fn text(row: &Values, index: usize) -> &str {
+    row.get(index).and_then(|value| str::from_utf8(value.as_ref()?).ok()).unwrap_or_default()
 }
 
-/// Decodes the binary form of a date or time, which starts with its length and omits the trailing parts that are zero.
-fn date_time(raw: &[u8]) -> Option<jiff::civil::DateTime> {
-    let mut padded = [0; 12];
-    padded.get_mut(..raw.len())?.copy_from_slice(raw);
-    let [_, year_low, year_high, month, day, hour, minute, second, micros @ ..] = padded;
-    let [month, day, hour, minute, second] = [month, day, hour, minute, second].map(u8::cast_signed);
-    let nanos = i32::from_le_bytes(micros).checked_mul(1_000)?;
-    jiff::civil::DateTime::new(i16::from_le_bytes([year_low, year_high]), month, day, hour, minute, second, nanos).ok()
+/// Returns `true` if a message for [`TRUNCATED`] is about a number. The names of types are the same in every language.
+fn names_number(message: &str) -> bool {
+    ["DOUBLE", "DECIMAL", "INTEGER"].iter().any(|kind| message.contains(kind))
+}
+
+/// The server's own message is left out, because it can quote another tenant's row.
+fn not_a_number() -> CallError {
+    CallError::refused("22007", "the server has taken a text for a number: check the statement's `types`")
 }
 
 /// Classifies an error by its SQLSTATE, and by its number where that is the general `HY000`
 /// (<https://dev.mysql.com/doc/mysql-errors/8.4/en/server-error-reference.html>).
-impl From<sqlx::Error> for CallError {
-    fn from(error: sqlx::Error) -> Self {
-        let reported = error.as_database_error().and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
-        let Some(reported) = reported else { return Self::Disconnected(error.into()) };
-        let number = reported.number();
-        let state = reported.code().unwrap_or_default();
+impl From<Error> for CallError {
+    fn from(error: Error) -> Self {
+        let Error::Server { number, state, message } = error else { return Self::Disconnected(error.into()) };
         match (number, state.get(..2).unwrap_or_default()) {
             // A lock's timeout, a changed snapshot, and a statement's timeout on MariaDB and on MySQL.
             (1205 | 1020 | 1969 | 3024, _) | (_, "40") => Self::Conflict(number.to_string()),
+            (TRUNCATED, _) if names_number(&message) => not_a_number(),
             // MySQL's CHECK.
-            (3819, _) => Self::refused("23000", reported.message()),
+            (3819, _) => Self::refused("23000", message),
             // A value that would be cut, or that is not of the column's type or character set, a wrong regular
             // expression, or a value that no partition takes.
             (1139 | 1210 | 1265 | 1267 | 1300 | 1366 | 1411 | 1525 | 1526 | 3685..=3697 | 3854 | 3988, _) => {
-                Self::refused("22000", reported.message())
+                Self::refused("22000", message)
             }
             // A trigger's SIGNAL has the number 1644.
-            (1644, _) | (_, "21" | "22" | "23" | "44" | "45") => Self::refused(state, reported.message()),
+            (1644, _) | (_, "21" | "22" | "23" | "44" | "45") => Self::refused(&state, message),
             // The message names the host's address (ACC-11).
             (1142 | 1143, _) => Self::Misconfigured(format!("the account lacks a privilege (error {number})")),
             // A column without a default has the number 1364.
-            (1364, _) | (_, "0A" | "42") => Self::Misconfigured(format!("{} (error {number})", reported.message())),
+            (1364, _) | (_, "0A" | "42") => Self::Misconfigured(format!("{message} (error {number})")),
             // The numbers are those of a server that has become read-only.
             (1290 | 1836, _) | (_, "08" | "25" | "28" | "70") => {
-                Self::Disconnected(SqlError::from(error).redact("the statement"))
+                Self::Disconnected(SqlError::from_mysql(number, &message).redact("the statement"))
             }
             _ => Self::Other(number),
         }

@@ -9,13 +9,14 @@ use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
 use futures_util::future::{maybe_done, try_join};
 use futures_util::{FutureExt as _, TryStreamExt as _};
-use tokio_postgres::types::Type;
+use tokio_postgres::types::{FromSql as _, Type};
 use tokio_postgres::{CancelToken, Client, RowStream};
 
-use super::postgres_types::{Json, Parameter, value_type};
+use super::postgres_types::{Parameter, Raw, is_array, value_type};
 use super::values::Row;
 use super::{Call, CallError, Driver, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
 use crate::SqlError;
+use crate::meter::Meter;
 use crate::postgres::Login;
 use crate::postgres::connection::PolledConnection;
 
@@ -33,10 +34,20 @@ const PURGE: &str = "
         ORDER BY expire_at LIMIT $2 FOR UPDATE SKIP LOCKED))
     RETURNING 1";
 
+/// An array has at most this many bytes for each byte of its JSON. The items of a `bigint[]` can come closest.
+const ARRAY_BYTES_PER_JSON_BYTE: usize = 6;
+
+/// Number of round trips in which a statement must be prepared. tokio-postgres takes one or two for each unknown type,
+/// and recurses into the types that it refers to, so a server could otherwise overflow the stack.
+const PREPARE_ROUND_TRIPS_MAX: usize = 128;
+
 pub(super) struct Postgres {
     client: Client,
     connection: PolledConnection,
     login: Login,
+    meter: Meter,
+    /// Number of round trips that have added to the client's cache of types.
+    type_lookups: usize,
 }
 
 pub(super) struct Interrupter {
@@ -51,10 +62,11 @@ impl Interrupter {
 }
 
 impl Postgres {
-    pub(super) async fn connect(login: &Login) -> Result<Self, SqlError> {
+    pub(super) async fn connect(mut login: Login, meter: Meter) -> Result<Self, SqlError> {
+        login.meter = Some(meter.clone());
         let session = login.connect().await?;
         let connection = PolledConnection::new(session.connection, session.process_id);
-        Ok(Self { client: session.client, connection, login: login.clone() })
+        Ok(Self { client: session.client, connection, login, meter, type_lookups: 0 })
     }
 
     pub(super) async fn is_read_only(&mut self) -> Result<bool, SqlError> {
@@ -77,8 +89,9 @@ impl Driver for Postgres {
     async fn begin(&mut self, call: &Call<'_>) -> Result<(), CallError> {
         let access = if matches!(call.mode, Mode::Read) { "READ ONLY" } else { "" };
         let millis = call.timeout.as_millis();
+        // Nobody reads notices, and those of a trigger would count against the result.
         self.script(&format!(
-            "BEGIN {access}; SET LOCAL statement_timeout = {millis}; \
+            "BEGIN {access}; SET LOCAL statement_timeout = {millis}; SET LOCAL client_min_messages = error; \
              SET LOCAL idle_in_transaction_session_timeout = {millis}; SET LOCAL TIME ZONE 'UTC'"
         ))
         .await
@@ -98,8 +111,17 @@ impl Driver for Postgres {
     }
 
     async fn prepare(&mut self, statement: &Statement) -> Result<Self::Prepared, CallError> {
-        let prepared = self.connection.run_until(self.client.prepare(&statement.sql)).await?;
-        match prepared.columns().iter().find(|column| !Json::supports(column.type_())) {
+        self.meter.replace_replies(PREPARE_ROUND_TRIPS_MAX);
+        let prepared = self.connection.run_until(self.client.prepare(&statement.sql)).await;
+        let round_trips = PREPARE_ROUND_TRIPS_MAX - self.meter.replace_replies(usize::MAX);
+        // A new type can refer to a cached one, so their nesting would grow from call to call.
+        self.type_lookups += round_trips.saturating_sub(1);
+        if self.type_lookups > PREPARE_ROUND_TRIPS_MAX {
+            self.client.clear_type_cache();
+            self.type_lookups = 0;
+        }
+        let prepared = prepared?;
+        match prepared.columns().iter().find(|column| !Raw::accepts(column.type_())) {
             Some(column) => Err(CallError::unreadable(column.name(), column.type_().name())),
             None => Ok(prepared),
         }
@@ -117,7 +139,17 @@ impl Driver for Postgres {
         rows: &[&Row],
         budget: usize,
     ) -> Result<Vec<Output>, CallError> {
+        let has_array = prepared.columns().iter().any(|column| is_array(column.type_()));
+        self.meter.allow(if has_array { budget * ARRAY_BYTES_PER_JSON_BYTE } else { budget });
         self.connection.run_until(run_pipeline(&self.client, statement, prepared, rows, budget)).await
+    }
+
+    async fn end(&mut self) -> bool {
+        // The server answers in order, so any answer to this means that the earlier statements have ended.
+        match self.connection.run_until(self.client.batch_execute("ROLLBACK")).await {
+            Ok(()) => true,
+            Err(error) => error.as_db_error().is_some(),
+        }
     }
 
     fn interrupter(&self) -> super::Interrupter {
@@ -157,6 +189,7 @@ async fn run_pipeline(
     for row in rows {
         let mut values = Vec::new();
         for (name, kind) in statement.parameters.iter().zip(prepared.params()) {
+            row.check_tenant(name, value_type(kind))?;
             values.push(row.bind(name, |json| Parameter::new(json, kind))?);
         }
         requests.push(Box::pin(maybe_done(client.query_raw(prepared, values))));
@@ -181,16 +214,11 @@ async fn read_output(stream: RowStream, budget: &mut usize) -> Result<Output, Ca
     let mut stream = pin!(stream);
     let mut output = Output::default();
     while let Some(row) = stream.try_next().await? {
-        // No binary form is more than eight times as long as its JSON, so this need not be converted to know.
-        if row.raw_size_bytes() / 8 > *budget {
-            return Err(CallError::TooLarge);
-        }
-        let mut columns = Vec::new();
-        for (index, column) in row.columns().iter().enumerate() {
-            let Json(json) =
-                row.try_get(index).map_err(|_| CallError::unreadable(column.name(), column.type_().name()))?;
-            columns.push((column.name(), json));
-        }
+        let bytes_max = *budget;
+        let columns = row.columns().iter().enumerate().map(|(index, column)| {
+            let json = row.try_get::<_, Raw<'_>>(index).ok().and_then(|raw| raw.to_json(column.type_(), bytes_max).ok());
+            Ok((column.name(), json.ok_or_else(|| CallError::unreadable(column.name(), column.type_().name()))?))
+        });
         output.push(columns, budget)?;
     }
     output.count = stream.rows_affected().unwrap_or(0);

@@ -86,29 +86,44 @@ impl ToSql for Parameter {
     to_sql_checked!();
 }
 
-/// The JSON text for a value of a result.
-pub(super) struct Json(pub(super) String);
+/// A value of a result in its binary form, or null.
+pub(super) struct Raw<'a>(Option<&'a [u8]>);
 
-impl Json {
-    pub(super) fn supports(kind: &Type) -> bool {
+impl<'a> FromSql<'a> for Raw<'a> {
+    fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, ConversionError> {
+        Ok(Self(Some(raw)))
+    }
+
+    fn from_sql_null(_: &Type) -> Result<Self, ConversionError> {
+        Ok(Self(None))
+    }
+
+    fn accepts(kind: &Type) -> bool {
         match kind.kind() {
-            Kind::Domain(inner) | Kind::Array(inner) => Self::supports(inner),
+            Kind::Domain(inner) | Kind::Array(inner) => Self::accepts(inner),
             _ => value_type(kind).is_some(),
         }
     }
 }
 
-impl FromSql<'_> for Json {
-    fn from_sql(kind: &Type, raw: &[u8]) -> Result<Self, ConversionError> {
+/// Returns `true` if `kind` is an array, or a domain of one.
+pub(super) fn is_array(kind: &Type) -> bool {
+    match kind.kind() {
+        Kind::Domain(base) => is_array(base),
+        other => matches!(other, Kind::Array(_)),
+    }
+}
+
+impl Raw<'_> {
+    /// Returns the value's JSON. An array is cut once it exceeds `bytes_max`, so the caller must refuse such a result.
+    pub(super) fn to_json(&self, kind: &Type, bytes_max: usize) -> Result<String, ConversionError> {
+        let Some(raw) = self.0 else { return Ok("null".to_owned()) };
         match kind.kind() {
-            Kind::Domain(base) => return Self::from_sql(base, raw),
-            Kind::Array(_) => {
-                let items = Vec::from_iter(Vec::<Self>::from_sql(kind, raw)?.into_iter().map(|item| item.0));
-                return Ok(Self(format!("[{}]", items.join(","))));
-            }
+            Kind::Domain(base) => return self.to_json(base, bytes_max),
+            Kind::Array(member) => return array(raw, member, bytes_max),
             _ => {}
         }
-        Ok(Self(match *kind {
+        Ok(match *kind {
             Type::BOOL => bool::from_sql(kind, raw)?.to_string(),
             Type::INT2 => i16::from_sql(kind, raw)?.to_string(),
             Type::INT4 => i32::from_sql(kind, raw)?.to_string(),
@@ -127,16 +142,35 @@ impl FromSql<'_> for Json {
             Type::UUID => quote(&uuid::Uuid::from_slice(raw)?.to_string()),
             Type::VOID => "null".to_owned(),
             _ => quote(<&str>::from_sql(kind, raw)?),
-        }))
+        })
     }
+}
 
-    fn from_sql_null(_: &Type) -> Result<Self, ConversionError> {
-        Ok(Self("null".to_owned()))
+/// Formats an array of one dimension (`array_send` in PostgreSQL's `arrayfuncs.c`).
+///
+/// tokio-postgres would convert all items at once, and a `numeric` of 10 bytes can have 131,072 digits.
+fn array(mut raw: &[u8], member: &Type, bytes_max: usize) -> Result<String, ConversionError> {
+    // The header has flags and the members' type, and then the length and the first index of each dimension.
+    let header_bytes = match raw.try_get_u32()? {
+        0 => 8,
+        1 => 16,
+        _ => return Err("the array has several dimensions".into()),
+    };
+    raw = raw.get(header_bytes..).ok_or("the array has no header")?;
+    let mut json = "[".to_owned();
+    while !raw.is_empty() && json.len() <= bytes_max {
+        // The length of a null is -1.
+        let item = match usize::try_from(raw.try_get_i32()?) {
+            Ok(length) => Some(raw.split_off(..length).ok_or("the array ends in an item")?),
+            Err(_) => None,
+        };
+        if json.len() > 1 {
+            json.push(',');
+        }
+        json.push_str(&Raw(item).to_json(member, bytes_max)?);
     }
-
-    fn accepts(kind: &Type) -> bool {
-        Self::supports(kind)
-    }
+    json.push(']');
+    Ok(json)
 }
 
 /// Formats a time in UTC. A civil time is used because it reaches 9999-12-31, which often stands for "never".

@@ -26,6 +26,8 @@ pub struct Statement {
     pub(super) sql: String,
     /// The name of each placeholder. For MySQL, a name occurs as often as in the text.
     pub(super) parameters: Vec<String>,
+    /// For MySQL, the position of each placeholder in `sql`.
+    pub(super) offsets: Vec<usize>,
     pub(super) key: Vec<String>,
     pub(super) types: BTreeMap<String, ValueType>,
 }
@@ -72,6 +74,7 @@ impl Statement {
             name: name.to_owned(),
             sql: String::new(),
             parameters: Vec::new(),
+            offsets: Vec::new(),
             key: spec.key.clone(),
             types: spec.types.clone(),
         };
@@ -114,9 +117,11 @@ impl Statement {
         self.sql.push_str(match self.types.get(name) {
             None => return Err(InvalidStatement::Untyped(name.to_owned())),
             // It is sent as a string, which MySQL would add to a column, or compare with one, as a double.
-            Some(ValueType::Decimal) => "CAST(? AS DECIMAL(65, 30))",
+            // The tenant stays a string, because as a number it would equal other tenants' names in a column of text.
+            Some(ValueType::Decimal) if name != TENANT => "CAST(? AS DECIMAL(65, 30))",
             Some(_) => "?",
         });
+        self.offsets.extend(self.sql.rfind('?'));
         self.parameters.push(name.to_owned());
         Ok(())
     }

@@ -77,6 +77,22 @@ impl Row {
         converted.map_err(|expected| CallError::invalid(format!("`:{name}` must be {expected}")).in_row(self.index))
     }
 
+    /// Refuses the tenant as a value of the type `kind`, unless its name is that value's one spelling (DST-7).
+    ///
+    /// Otherwise two tenants, such as `7` and `07`, would be the same value. Any other parameter passes.
+    pub(super) fn check_tenant(&self, name: &str, kind: Option<ValueType>) -> Result<(), CallError> {
+        if name != TENANT {
+            return Ok(());
+        }
+        self.bind(name, |json| match kind {
+            None => Err("text, an integer or a UUID, because only the server knows which values of its type are equal"),
+            Some(ValueType::Json) => Ok(()),
+            Some(kind) if quote(&canonical_text(json, kind)?) == json => Ok(()),
+            Some(ValueType::Uuid) => Err("a UUID with hyphens"),
+            Some(_) => Err("a number without leading zeros"),
+        })
+    }
+
     /// Returns the ID of the row's receipt, given the types of the key's parameters.
     pub(super) fn business_key(&self, call: &Call<'_>, types: &[ValueType]) -> Result<ReceiptId, CallError> {
         let mut parts = vec!["row".to_owned(), call.tenant.to_string(), call.statement.name.clone()];
@@ -215,6 +231,7 @@ mod tests {
             name: name.to_owned(),
             sql: String::new(),
             parameters: ["a", "b", "other"].map(str::to_owned).into(),
+            offsets: Vec::new(),
             key: ["a", "b"].map(str::to_owned).into(),
             types: BTreeMap::new(),
         };

@@ -15,6 +15,7 @@ use super::parameters::{Parameters, stored_password};
 use super::startup::{AllowedMethods, Negotiated, Socket, StartupSocket, login_error};
 use super::tls::{self, Tls, TlsMode};
 use crate::error::{Class, SqlError};
+use crate::meter::Meter;
 
 /// Time without traffic before each TCP keepalive. They keep a firewall from forgetting an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(5);
@@ -39,6 +40,8 @@ pub(crate) struct Login {
     port: u16,
     /// The address that the host was resolved to. `None` for a Unix socket.
     pub(crate) ip: Option<IpAddr>,
+    /// Limits what the server may send, unless it is the host's own.
+    pub(crate) meter: Option<Meter>,
     config: Config,
     tls: Tls,
     methods: AllowedMethods,
@@ -83,7 +86,7 @@ impl Login {
 
         let tls = Tls::new(parameters, mode)?;
         let methods = AllowedMethods::parse(get("require_auth").as_deref())?;
-        Ok(Self { host: host.to_owned(), port, ip: None, config, tls, methods })
+        Ok(Self { host: host.to_owned(), port, ip: None, meter: None, config, tls, methods })
     }
 
     pub(crate) fn database(&self) -> &str {
@@ -163,6 +166,7 @@ impl Login {
     async fn log_in(&self, socket: Box<dyn Socket>, end_point: Option<Vec<u8>>) -> Result<LoggedIn, SqlError> {
         let process_id = Arc::new(OnceLock::new());
         let socket = StartupSocket::new(socket, end_point, self.methods.clone(), Arc::clone(&process_id));
+        let socket = socket.with_meter(self.meter.clone());
         let (client, connection) = self.config.connect_raw(socket, Negotiated).await.map_err(login_error)?;
         Ok(LoggedIn { client, connection, process_id: process_id.get().copied().unwrap_or_default() })
     }

@@ -1,8 +1,9 @@
-//! The socket that tokio-postgres logs in on, which supplies two things that it lacks.
+//! The socket that tokio-postgres logs in on, which supplies three things that it lacks.
 //!
 //! - **`require_auth`.** The server chooses the method of authentication, so an impostor would ask for the password in
 //!   clear text. A request for a forbidden method becomes a read error, and tokio-postgres never sees it.
 //! - **The process ID** that the server reports at login, which reveals a pooler. tokio-postgres keeps it private.
+//! - **A limit** on what the server of a destination sends.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -15,7 +16,9 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
+use super::frames::Frames;
 use crate::error::{Class, SqlError};
+use crate::meter::Meter;
 
 /// The methods that `require_auth` can name. Only the first four are implemented.
 const METHODS: [&str; 7] = ["none", "password", "md5", "scram-sha-256", "gss", "sspi", "oauth"];
@@ -83,16 +86,17 @@ pub(super) fn login_error(error: tokio_postgres::Error) -> SqlError {
 }
 
 /// A TCP connection with or without TLS, or a Unix socket.
-pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static {}
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> Socket for S {}
 
-/// A socket that inspects the server's messages until the login is complete, and then only passes them on.
+/// A socket that inspects the server's messages until the login is complete, and then at most meters them.
 pub struct StartupSocket {
     socket: Box<dyn Socket>,
     /// The hash of the server's certificate.
     end_point: Option<Vec<u8>>,
     inspection: Option<Inspection>,
+    frames: Option<Frames>,
 }
 
 struct Inspection {
@@ -112,10 +116,17 @@ impl StartupSocket {
         process_id: Arc<OnceLock<i32>>,
     ) -> Self {
         let inspection = Inspection { methods: Some(methods), process_id, input: Vec::new() };
-        Self { socket, end_point, inspection: Some(inspection) }
+        Self { socket, end_point, inspection: Some(inspection), frames: None }
+    }
+
+    pub(super) fn with_meter(self, meter: Option<Meter>) -> Self {
+        Self { frames: meter.map(Frames::new), ..self }
     }
 
     fn inspect(&mut self, received: &[u8]) -> io::Result<()> {
+        if let Some(frames) = &mut self.frames {
+            frames.scan(received)?;
+        }
         let Some(inspection) = &mut self.inspection else { return Ok(()) };
         inspection.input.extend_from_slice(received);
         // A message is a tag, a length that includes itself, and a body.

@@ -1,4 +1,4 @@
-//! TLS for PostgreSQL, with libpq's parameters and rustls's verification.
+//! TLS for PostgreSQL and for SQL destinations, with libpq's parameters and rustls's verification.
 //!
 //! rustls follows the rules of the web, which are narrower than libpq's. It does not verify a certificate that is of
 //! version 1, that is itself an authority, or that has its host's name only as its common name.
@@ -42,8 +42,8 @@ pub(crate) enum TlsMode {
 
 /// The TLS parameters of a URL. Their files are read for each connection, so they can be renewed.
 #[derive(Clone)]
-pub(super) struct Tls {
-    pub(super) mode: TlsMode,
+pub(crate) struct Tls {
+    pub(crate) mode: TlsMode,
     /// The only authorities to trust. Without them, `verify-full` trusts the public ones and the system's.
     authorities: Option<PathBuf>,
     /// The client's certificate and key.
@@ -77,8 +77,15 @@ impl Tls {
         Ok(Self { mode, authorities, identity, needs_tls13, sends_name: !is("sslsni", "0") })
     }
 
+    /// Takes the parameters of a MySQL URL, to which libpq's default files do not apply.
+    pub(crate) fn for_mysql(parameters: &Parameters, mode: TlsMode) -> Self {
+        let path = |name: &str| parameters.get(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let authorities = path("sslrootcert").filter(|path| path != Path::new("system"));
+        Self { mode, authorities, identity: path("sslcert").zip(path("sslkey")), needs_tls13: false, sends_name: true }
+    }
+
     /// Encrypts `socket`, and verifies as much about `host` as the mode asks for.
-    pub(super) async fn handshake(&self, host: &str, socket: Socket) -> io::Result<TlsStream<Socket>> {
+    pub(crate) async fn handshake(&self, host: &str, socket: Socket) -> io::Result<TlsStream<Socket>> {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         self.connector()?.connect(name, socket).await.map_err(add_remedy)
     }

@@ -1,0 +1,248 @@
+//! Requests and replies on a connection to the MySQL family.
+//!
+//! The store uses sqlx, but a destination cannot. sqlx reads a message of up to 1 GiB before it returns any of it, and
+//! has no place for a limit above TLS. It also drops the types of parameters and the number of warnings.
+//!
+//! A request fails if the previous reply has not been read to its end. Only [`Connection::close`] works then.
+
+use std::collections::HashMap;
+
+use bytes::{Buf as _, Bytes};
+
+use super::packets::{EOF, Error, OK, Packets, take_bytes, take_integer, take_string};
+use super::types::{Column, encode_parameters};
+use crate::destination::values::Bound;
+
+const COM_QUIT: u8 = 0x01;
+const COM_QUERY: u8 = 0x03;
+const COM_STMT_PREPARE: u8 = 0x16;
+const COM_STMT_EXECUTE: u8 = 0x17;
+const COM_STMT_CLOSE: u8 = 0x19;
+
+/// The flag in a status that announces another result.
+const MORE_RESULTS: u16 = 8;
+/// Stands for `NULL` in a row of the text protocol.
+const NULL: u8 = 0xfb;
+/// The servers' own limit on a table.
+const COLUMNS_MAX: u64 = 4_096;
+/// Number of statements that a connection keeps prepared.
+const PREPARED_MAX: usize = 100;
+
+pub(super) struct Connection {
+    packets: Packets,
+    pub(super) is_mariadb: bool,
+    /// Whether a packet marks the end of each list of columns, as on older servers.
+    marks_end_of_columns: bool,
+    is_in_reply: bool,
+    /// The ID of each prepared statement, by its text.
+    prepared: HashMap<String, u32>,
+}
+
+/// A statement that the server has parsed.
+pub(super) struct Prepared {
+    pub(super) id: u32,
+    pub(super) parameters: Vec<Column>,
+}
+
+/// The values of a row. Those of a prepared statement are in the binary form.
+pub(super) type Values = Vec<Option<Bytes>>;
+
+/// A reply that is being read.
+pub(super) struct Reply<'a> {
+    connection: &'a mut Connection,
+    is_binary: bool,
+    is_in_rows: bool,
+    /// Describes the latest row.
+    pub(super) columns: Vec<Column>,
+    /// Known after the last row.
+    pub(super) affected_rows: u64,
+    /// Known after the last row.
+    pub(super) warnings: u16,
+}
+
+impl Connection {
+    pub(super) fn new(packets: Packets, is_mariadb: bool, marks_end_of_columns: bool) -> Self {
+        Self { packets, is_mariadb, marks_end_of_columns, is_in_reply: false, prepared: HashMap::new() }
+    }
+
+    /// See [`Meter::allow`](crate::meter::Meter::allow).
+    pub(super) fn allow(&self, result_bytes: usize) {
+        self.packets.meter.allow(result_bytes);
+    }
+
+    /// Executes statements that have no parameters, and returns their rows as text.
+    pub(super) async fn query(&mut self, sql: &str) -> Result<Vec<Values>, Error> {
+        self.request(COM_QUERY, sql.as_bytes()).await?;
+        Reply::new(self, false).collect().await
+    }
+
+    /// Executes a statement, which stays prepared.
+    pub(super) async fn execute(&mut self, sql: &str, values: &[Bound]) -> Result<Reply<'_>, Error> {
+        if let Some(&id) = self.prepared.get(sql) {
+            return self.execute_prepared(id, values).await;
+        }
+        if self.prepared.len() >= PREPARED_MAX {
+            for id in std::mem::take(&mut self.prepared).into_values() {
+                self.deallocate(id).await?;
+            }
+        }
+        let id = self.prepare(sql).await?.id;
+        self.prepared.insert(sql.to_owned(), id);
+        self.execute_prepared(id, values).await
+    }
+
+    /// Has the server parse a statement, which the caller must [deallocate](Self::deallocate).
+    pub(super) async fn prepare(&mut self, sql: &str) -> Result<Prepared, Error> {
+        self.request(COM_STMT_PREPARE, sql.as_bytes()).await?;
+        let mut payload = self.receive().await?;
+        if payload.get_u8() != OK {
+            return Err(Error::malformed());
+        }
+        let id = payload.try_get_u32_le()?;
+        let column_count = payload.try_get_u16_le()?;
+        let parameters = self.receive_columns(payload.try_get_u16_le()?.into()).await?;
+        // Each result describes its columns again.
+        self.receive_columns(column_count.into()).await?;
+        self.is_in_reply = false;
+        Ok(Prepared { id, parameters })
+    }
+
+    pub(super) async fn execute_prepared(&mut self, id: u32, values: &[Bound]) -> Result<Reply<'_>, Error> {
+        // There is no cursor, and one iteration.
+        let mut arguments = [&id.to_le_bytes()[..], &[0, 1, 0, 0, 0]].concat();
+        encode_parameters(&mut arguments, values);
+        self.request(COM_STMT_EXECUTE, &arguments).await?;
+        Ok(Reply::new(self, true))
+    }
+
+    pub(super) async fn deallocate(&mut self, id: u32) -> Result<(), Error> {
+        self.request(COM_STMT_CLOSE, &id.to_le_bytes()).await?;
+        // This command has no reply.
+        self.is_in_reply = false;
+        Ok(())
+    }
+
+    /// Ends the session, which rolls back. The server closes the connection only after it has ended earlier requests.
+    pub(super) async fn close(&mut self) -> Result<(), Error> {
+        self.packets.send_command(&[COM_QUIT]).await?;
+        self.packets.drain().await
+    }
+
+    async fn request(&mut self, command: u8, arguments: &[u8]) -> Result<(), Error> {
+        if std::mem::replace(&mut self.is_in_reply, true) {
+            return Err(Error::connection("an earlier reply is unfinished"));
+        }
+        self.packets.send_command(&[&[command][..], arguments].concat()).await
+    }
+
+    async fn receive(&mut self) -> Result<Bytes, Error> {
+        let received = self.packets.receive().await;
+        if matches!(received, Err(Error::Server { .. })) {
+            self.is_in_reply = false;
+        }
+        received
+    }
+
+    async fn receive_columns(&mut self, count: u64) -> Result<Vec<Column>, Error> {
+        let mut columns = Vec::new();
+        for _ in 0..count {
+            columns.push(Column::parse(self.receive().await?)?);
+        }
+        if count > 0 && self.marks_end_of_columns {
+            self.receive().await?;
+        }
+        Ok(columns)
+    }
+}
+
+impl<'a> Reply<'a> {
+    fn new(connection: &'a mut Connection, is_binary: bool) -> Self {
+        Self { connection, is_binary, is_in_rows: false, columns: Vec::new(), affected_rows: 0, warnings: 0 }
+    }
+
+    /// Returns the next row of any of the reply's results.
+    pub(super) async fn next(&mut self) -> Result<Option<Values>, Error> {
+        while self.connection.is_in_reply {
+            let mut payload = self.connection.receive().await?;
+            match (self.is_in_rows, payload[0]) {
+                // A row of text starts with this byte only if it has 16 MiB, which the meter does not allow.
+                (true, EOF) | (false, OK) => self.end_result(payload)?,
+                (true, _) if self.is_binary => return self.parse_binary_row(payload).map(Some),
+                (true, _) => return self.parse_text_row(payload).map(Some),
+                (false, _) => {
+                    let count = take_integer(&mut payload)?;
+                    if count > COLUMNS_MAX {
+                        return Err(Error::malformed());
+                    }
+                    self.columns = self.connection.receive_columns(count).await?;
+                    self.is_in_rows = true;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the rows of one of the host's own statements, which have few.
+    pub(super) async fn collect(&mut self) -> Result<Vec<Values>, Error> {
+        /// A `NULL` takes a bit on the wire, so the meter alone does not bound their memory.
+        const VALUES_MAX: usize = 1 << 14;
+
+        let mut rows = Vec::new();
+        let mut values = 0;
+        while let Some(row) = self.next().await? {
+            values += row.len().max(1);
+            if values > VALUES_MAX {
+                return Err(Error::malformed());
+            }
+            rows.push(row);
+        }
+        Ok(rows)
+    }
+
+    fn end_result(&mut self, mut payload: Bytes) -> Result<(), Error> {
+        payload.advance(1);
+        // The older of the two forms has only these fields, and in the other order.
+        let status = if payload.len() == 4 {
+            self.warnings = payload.get_u16_le();
+            payload.get_u16_le()
+        } else {
+            self.affected_rows = take_integer(&mut payload)?;
+            let _last_insert_id = take_integer(&mut payload)?;
+            let status = payload.try_get_u16_le()?;
+            self.warnings = payload.try_get_u16_le()?;
+            status
+        };
+        self.is_in_rows = false;
+        self.connection.is_in_reply = status & MORE_RESULTS != 0;
+        Ok(())
+    }
+
+    fn parse_text_row(&self, mut payload: Bytes) -> Result<Values, Error> {
+        let mut values = Vec::new();
+        for _ in &self.columns {
+            if payload.first() == Some(&NULL) {
+                payload.advance(1);
+                values.push(None);
+            } else {
+                values.push(Some(take_string(&mut payload)?));
+            }
+        }
+        Ok(values)
+    }
+
+    fn parse_binary_row(&self, mut payload: Bytes) -> Result<Values, Error> {
+        payload.advance(1);
+        // The first two bits are unused.
+        let nulls = take_bytes(&mut payload, (self.columns.len() + 2).div_ceil(8))?;
+        let mut values = Vec::new();
+        for (bit, column) in (2_usize..).zip(&self.columns) {
+            let is_null = nulls[bit / 8] & (1 << (bit % 8)) != 0;
+            values.push(match column.fixed_bytes() {
+                _ if is_null => None,
+                Some(count) => Some(take_bytes(&mut payload, count)?),
+                None => Some(take_string(&mut payload)?),
+            });
+        }
+        Ok(values)
+    }
+}

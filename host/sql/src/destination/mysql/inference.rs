@@ -1,0 +1,112 @@
+//! Asks the server which parameters it would convert from a string to something else (DST-7).
+//!
+//! The conversion is silent, and takes `7-up`, `07` and `7e0` for 7. So such a parameter may only have the values of the
+//! type that the server converts to, whatever the operator has declared.
+//!
+//! MySQL reports the types when it prepares a statement. MariaDB does not, but it refuses a geometry wherever it would
+//! convert a string, and its error names the other type.
+
+use forebay_core::model::sql::ValueType;
+
+use super::connection::Connection;
+use super::packets::Error;
+use crate::destination::statement::TENANT;
+use crate::destination::values::Bound;
+use crate::destination::{CallError, Statement};
+
+/// MariaDB's error for operands or assignments whose types do not fit together.
+const ILLEGAL_TYPES: u16 = 4078;
+
+/// For each placeholder that may be sent as a string, the type to which the server would convert it, if that is known.
+pub(super) type Conversions = Vec<Option<ValueType>>;
+
+/// Returns the indexes of the placeholders that may be sent as arbitrary strings.
+pub(super) fn string_placeholders(statement: &Statement) -> Vec<usize> {
+    let is_string = |name: &str| name == TENANT || matches!(statement.types[name], ValueType::Text | ValueType::Uuid);
+    (0..statement.parameters.len()).filter(|index| is_string(&statement.parameters[*index])).collect()
+}
+
+/// Has the server parse a statement, and returns its conversions. A transaction must be open.
+pub(super) async fn infer(connection: &mut Connection, statement: &Statement) -> Result<Conversions, CallError> {
+    let prepared = connection.prepare(&statement.sql).await?;
+    connection.deallocate(prepared.id).await?;
+    let strings = string_placeholders(statement);
+    let mut conversions = vec![None; statement.parameters.len()];
+    if !connection.is_mariadb {
+        for index in strings {
+            conversions[index] = prepared.parameters.get(index).and_then(|parameter| parameter.numeric_type());
+        }
+    } else if !strings.is_empty() {
+        // The planner calls functions that claim to be deterministic, and those could write.
+        connection.query("SAVEPOINT forebay_probe").await?;
+        // An error does not say which placeholder has caused it, but usually there is none.
+        if probe(connection, statement, &strings).await?.is_some() {
+            for index in strings {
+                if let Some((ILLEGAL_TYPES, message)) = probe(connection, statement, &[index]).await? {
+                    conversions[index] = named_type(&message);
+                }
+            }
+        }
+        connection.query("ROLLBACK TO SAVEPOINT forebay_probe").await?;
+    }
+    Ok(conversions)
+}
+
+/// Returns the number and the message of MariaDB's objection to geometries in place of some placeholders, if it has one.
+async fn probe(
+    connection: &mut Connection,
+    statement: &Statement,
+    replaced: &[usize],
+) -> Result<Option<(u16, String)>, CallError> {
+    let mut sql = statement.sql.clone();
+    for index in replaced.iter().rev() {
+        let offset = statement.offsets[*index];
+        sql.replace_range(offset..=offset, " POINT(0, 0) ");
+    }
+    let mut values = Vec::new();
+    for (index, name) in statement.parameters.iter().enumerate() {
+        if !replaced.contains(&index) {
+            // `LIMIT` does not take null.
+            values.push(if statement.types[name] == ValueType::Integer { Bound::Integer(1) } else { Bound::Null });
+        }
+    }
+    let (number, state, message) = match explain(connection, &sql, &values).await {
+        Ok(()) => return Ok(None),
+        Err(Error::Server { number, state, message }) => (number, state, message),
+        Err(error) => return Err(error.into()),
+    };
+    // A lock or a read-only transaction has kept the server from looking, so its silence must not be remembered.
+    match CallError::from(Error::Server { number, state, message: message.clone() }) {
+        error @ (CallError::Conflict(_) | CallError::Disconnected(_)) => Err(error),
+        _ => Ok(Some((number, message))),
+    }
+}
+
+async fn explain(connection: &mut Connection, sql: &str, values: &[Bound]) -> Result<(), Error> {
+    // This checks comparisons, also through a view that the account may not explain.
+    let id = connection.prepare(sql).await?.id;
+    connection.deallocate(id).await?;
+    // Assignments and subqueries are checked only when a statement is planned.
+    let id = connection.prepare(&format!("EXPLAIN {sql}")).await?.id;
+    let planned = match connection.execute_prepared(id, values).await {
+        Ok(mut reply) => reply.collect().await.map(drop),
+        Err(error) => Err(error),
+    };
+    if !matches!(planned, Err(Error::Connection(_))) {
+        connection.deallocate(id).await?;
+    }
+    planned
+}
+
+/// Finds the type in a message such as "Illegal parameter data types int and point for operation '='". Its language
+/// depends on the server's settings, but the names of types do not.
+fn named_type(message: &str) -> Option<ValueType> {
+    // What follows a backtick names a column.
+    let types = message.split('`').next()?;
+    types.split(|character: char| !character.is_ascii_alphanumeric()).find_map(|word| match word {
+        "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "year" => Some(ValueType::Integer),
+        "decimal" | "float" | "double" => Some(ValueType::Decimal),
+        "uuid" => Some(ValueType::Uuid),
+        _ => None,
+    })
+}
