@@ -17,6 +17,7 @@ use futures_util::future::BoxFuture;
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::http::{HttpAdapter, timeout_of};
 use super::message::ClaimedMessage;
+use super::permits::ConnectionPermit;
 use super::registration::Registrar;
 use super::send_deadline::SendDeadline;
 use super::sign::Signer;
@@ -49,11 +50,13 @@ pub(super) trait Adapter: Send + Sync {
 
     /// Makes one attempt to deliver an admitted message. Must not start sending after `send_deadline`.
     ///
-    /// `payload` is `None` if the adapter does not need it or it could not be loaded.
+    /// `payload` is `None` if the adapter does not need it or it could not be loaded. A claim has a `connection` if
+    /// its destination limits them.
     fn attempt<'a>(
         &'a self,
         message: &'a ClaimedMessage,
         access: &'a Access,
+        connection: Option<ConnectionPermit>,
         payload: Option<Payload>,
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport>;
@@ -98,6 +101,7 @@ impl Adapter for HttpDestination {
         &'a self,
         message: &'a ClaimedMessage,
         access: &'a Access,
+        _: Option<ConnectionPermit>,
         payload: Option<Payload>,
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
@@ -206,6 +210,7 @@ impl Adapter for TimerAdapter {
         &'a self,
         message: &'a ClaimedMessage,
         _: &'a Access,
+        _: Option<ConnectionPermit>,
         _: Option<Payload>,
         _: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {

@@ -7,8 +7,8 @@
 //!     └──────────┴─(unknown destination, recalled, possibly expired, store busy)────────┘
 //! ```
 //!
-//! A claim holds its permit from the start. A message in `publishing` can no longer be cancelled, so it should never
-//! wait for capacity in that state.
+//! A claim holds its permit from the start, including the connection to a SQL destination. A message in `publishing`
+//! can no longer be cancelled, so it should never wait for capacity in that state.
 //!
 //! Expiry: publishing requires `latest < expire_at`, which is rechecked before admission. A message that fails the
 //! check is returned unchanged. Only its shard can expire it, because that needs the lower bound on the current time.
@@ -48,6 +48,7 @@ use super::backoffs::BackoffWriter;
 use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
 use super::outcomes::{FinishedAttempt, OutcomeRecorder};
+use super::permits::{ConnectionPermit, InFlightPermit};
 use super::routes::Routes;
 use super::send_deadline::SendDeadline;
 use super::service_log::ServiceLog;
@@ -326,7 +327,7 @@ impl Engine {
     async fn send(
         &self,
         lease: ShardLease,
-        claim: Claim,
+        mut claim: Claim,
         attempt: u32,
         mut payload: Option<Payload>,
         latest: TimeUpperBound,
@@ -344,8 +345,9 @@ impl Engine {
         let id = claim.message.id;
         let kind = if step.is_some() { MessageKind::Request } else { MessageKind::Message };
 
+        let connection = claim.permit.as_mut().and_then(InFlightPermit::take_connection);
         let latency = self.service_log.await_response(lease.shard, &claim.message, kind);
-        let report = self.call_adapter(&claim, attempt, payload, send_deadline).await;
+        let report = self.call_adapter(&claim, attempt, connection, payload, send_deadline).await;
         latency.complete();
         let is_aborted = report.is_none();
         let mut report = report.unwrap_or_else(|| AttemptReport {
@@ -413,6 +415,7 @@ impl Engine {
         &self,
         claim: &Claim,
         attempt: u32,
+        connection: Option<ConnectionPermit>,
         payload: Option<Payload>,
         send_deadline: SendDeadline,
     ) -> Option<AttemptReport> {
@@ -429,9 +432,10 @@ impl Engine {
             return Some(AttemptReport::waiting(CAPABILITY_LOST, payload.failed_attempts));
         }
         let is_step = payload.as_ref().is_some_and(|payload| payload.work_item_id.is_some() && payload.step.is_some());
+        let request = claim.route.adapter.attempt(&claim.message, &claim.access, connection, payload, &send_deadline);
         tokio::select! {
             biased;
-            report = claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline) => Some(report),
+            report = request => Some(report),
             () = self.aborts.wait_for(*id), if is_step => {
                 tracing::trace!("an aborted request was dropped in flight");
                 None

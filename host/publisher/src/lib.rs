@@ -196,8 +196,12 @@ impl Publisher {
         let http = Arc::clone(&shared);
         let tenant_http = Arc::clone(&owned);
         let guard = Guard::new(allow_networks, deny_addresses)?;
+        let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
+        let permit_pool = PermitPool::new(in_flight_limits, Arc::clone(&env.clock), gauge!(metrics::IN_FLIGHT));
+        permit_pool.set_destinations(destinations);
         let sql = Arc::new(SqlContext {
             guard,
+            permits: permit_pool.clone(),
             channels: http.dialer.channels(),
             response_memory,
             waits,
@@ -210,10 +214,9 @@ impl Publisher {
             adapter(Clients { http, sql: Arc::clone(&sql_context) }, Arc::clone(destination))
         };
         let routes = Routes::new(destinations, Box::new(make_adapter));
-        let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
         set_spreads(&store, destinations);
         Ok(Self {
-            permit_pool: PermitPool::new(in_flight_limits, Arc::clone(&env.clock), gauge!(metrics::IN_FLIGHT)),
+            permit_pool,
             engine: Arc::new(Engine {
                 aborts: Aborts::new(store.clone()),
                 backoffs: BackoffWriter::new(store.clone()),
@@ -243,6 +246,7 @@ impl Publisher {
     /// Replaces the set of destinations. Attempts in progress keep their old settings.
     pub fn set_destinations(&self, destinations: &Destinations) {
         set_spreads(&self.engine.store, destinations);
+        self.permit_pool.set_destinations(destinations);
         self.engine.routes.set_destinations(destinations);
     }
 

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_core::lanes::{InFlightLimits, PermitAllocator, StreamId, StreamSpec};
-use forebay_platform::env::Clock;
+use forebay_core::lanes::{InFlightLimits, POLL_INTERVAL, PermitAllocator, StreamId, StreamSpec};
+use forebay_core::model::destination::Destinations;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_platform::env::{self, Clock};
 use forebay_store::ShardId;
 use metrics::Gauge;
 use parking_lot::Mutex;
@@ -33,6 +35,11 @@ impl State {
             self.wakers.values().for_each(|waker| waker.notify_one());
         }
     }
+
+    /// Wakes the shards that have been granted something.
+    fn wake_ready(&self) {
+        self.allocator.ready_shards().for_each(|shard| self.wakers[&shard].notify_one());
+    }
 }
 
 impl PermitPool {
@@ -47,6 +54,26 @@ impl PermitPool {
     pub fn register(&self, shard: ShardId, weight: u32) -> ShardPermits {
         let waker = Arc::clone(self.0.state.lock().wakers.entry(shard).or_default());
         ShardPermits { shared: Arc::clone(&self.0), shard, weight, waker }
+    }
+
+    /// Applies the `connections` of the SQL destinations.
+    pub(super) fn set_destinations(&self, destinations: &Destinations) {
+        let limits = destinations.shared().filter_map(|each| Some((each.name.clone(), each.sql()?.connections)));
+        let mut state = self.0.state.lock();
+        state.allocator.set_connections(limits);
+        state.wake_ready();
+    }
+
+    /// Waits for a connection for the host's own work, which goes ahead of the lanes. Cancel safe.
+    pub(super) async fn reserve_connection(&self, destination: &DestinationName) -> ConnectionPermit {
+        while !self.0.state.lock().allocator.reserve_connection(destination) {
+            env::sleep(POLL_INTERVAL).await;
+        }
+        let permit = ConnectionPermit { shared: Arc::clone(&self.0), destination: destination.clone(), tenant: None };
+        while self.0.state.lock().allocator.is_overdrawn(destination) {
+            env::sleep(POLL_INTERVAL).await;
+        }
+        permit
     }
 
     #[cfg(test)]
@@ -71,7 +98,9 @@ impl ShardPermits {
 
     /// Frees a stream of this shard, whose id must not be used again.
     pub fn unregister(&self, spec: &StreamSpec) {
-        self.shared.state.lock().allocator.unregister(self.shard, spec);
+        let mut state = self.shared.state.lock();
+        state.allocator.unregister(self.shard, spec);
+        state.wake_ready();
     }
 
     /// Returns the number of streams that are registered.
@@ -87,11 +116,18 @@ impl ShardPermits {
 
     /// Acquires a permit or queues for one. See [`PermitAllocator::try_acquire`].
     pub fn try_acquire(&self, stream: StreamId, bytes: u32, backlog: usize) -> Option<InFlightPermit> {
-        let is_acquired = self.shared.state.lock().allocator.try_acquire(stream, bytes, backlog);
-        is_acquired.then(|| {
-            self.shared.in_flight.increment(1);
-            InFlightPermit { shared: Arc::clone(&self.shared), stream, bytes }
-        })
+        let mut state = self.shared.state.lock();
+        if !state.allocator.try_acquire(stream, bytes, backlog) {
+            // The stream may have passed on a connection.
+            state.wake_ready();
+            return None;
+        }
+        let connection = state.allocator.connection_of(stream).map(|(destination, tenant)| {
+            Box::new(ConnectionPermit { shared: Arc::clone(&self.shared), destination, tenant: Some(tenant) })
+        });
+        drop(state);
+        self.shared.in_flight.increment(1);
+        Some(InFlightPermit { shared: Arc::clone(&self.shared), stream, bytes, connection })
     }
 
     /// Drops the requests of the `cancelled` streams, hands out free permits, and returns those that should retry.
@@ -101,7 +137,7 @@ impl ShardPermits {
         state.is_poll_requested = false;
         cancelled.iter().for_each(|stream| state.allocator.cancel(*stream));
         let ready = state.allocator.poll(self.shard, now);
-        state.allocator.ready_shards().for_each(|shard| state.wakers[&shard].notify_one());
+        state.wake_ready();
         ready
     }
 
@@ -136,6 +172,30 @@ pub struct InFlightPermit {
     shared: Arc<Shared>,
     stream: StreamId,
     bytes: u32,
+    /// Set for a SQL destination, until the attempt takes it.
+    connection: Option<Box<ConnectionPermit>>,
+}
+
+impl InFlightPermit {
+    /// Splits off the connection, which is free again before the outcome is recorded, or only long after that.
+    pub(super) fn take_connection(&mut self) -> Option<ConnectionPermit> {
+        self.connection.take().map(|connection| *connection)
+    }
+}
+
+/// One of a SQL destination's `connections`. Released on drop.
+pub(super) struct ConnectionPermit {
+    shared: Arc<Shared>,
+    destination: DestinationName,
+    tenant: Option<TenantName>,
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let mut state = self.shared.state.lock();
+        state.allocator.release_connection(&self.destination, self.tenant.take());
+        state.wake_ready();
+    }
 }
 
 impl std::fmt::Debug for InFlightPermit {
@@ -186,6 +246,25 @@ mod tests {
         drop(permit);
         wait.finish();
         assert_eq!(waiter.poll(&[]).len(), 1);
+    }
+
+    // DST-5
+    #[test]
+    fn connection_outlasts_its_permit_and_then_wakes_a_waiting_shard() {
+        let limits = InFlightLimits { messages: 100, bytes: 1 << 20 };
+        let pool = PermitPool::new(limits, Arc::new(ManualClock::at(START)), Gauge::noop());
+        let destination: DestinationName = "db".parse().unwrap();
+        pool.0.state.lock().allocator.set_connections([(destination.clone(), 1)]);
+        let [holder, waiter] = [0, 1].map(|shard| pool.register(ShardId(shard), 1));
+        let spec = StreamSpec { tenant: tenant(), tenant_weight: 1, destination, destination_weight: 1 };
+        let connection = holder.try_acquire(holder.register(&spec), 1, 1).unwrap().take_connection();
+        let stream = waiter.register(&spec);
+        assert!(waiter.try_acquire(stream, 1, 1).is_none());
+        let wait = Sleeper::new(waiter.notified());
+        drop(connection);
+        wait.finish();
+        assert_eq!(waiter.poll(&[]), [stream]);
+        assert!(waiter.try_acquire(stream, 1, 1).is_some());
     }
 
     #[test]

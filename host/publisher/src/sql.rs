@@ -42,6 +42,7 @@ use super::attempt::SMALL_RESPONSE_BYTES;
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::http::timeout_of;
 use super::message::ClaimedMessage;
+use super::permits::{ConnectionPermit, PermitPool};
 use super::send_deadline::SendDeadline;
 use super::waits::{WaitReason, Waits};
 
@@ -53,6 +54,7 @@ const RECEIPT_MARGIN: Duration = Duration::from_secs(3_600);
 /// What the SQL destinations of a host share.
 pub(super) struct SqlContext {
     pub(super) guard: Guard,
+    pub(super) permits: PermitPool,
     pub(super) channels: Channels,
     pub(super) response_memory: Arc<FairSemaphore>,
     pub(super) waits: Arc<Waits>,
@@ -100,11 +102,11 @@ impl SqlDestination {
     /// Tries the login, the receipts and each statement, and returns the problems for the operator.
     pub(super) async fn check(&self) -> Vec<String> {
         let problems = async {
-            let mut reservation = self.pool.reserve(None).await;
-            let session = match reservation.connect().await {
-                Ok(session) => session,
+            let mut pooled = match self.pool.connect().await {
+                Ok(pooled) => pooled,
                 Err(error) => return vec![format!("cannot connect: {}", error.explain())],
             };
+            let session = &mut pooled.session;
             let mut problems = Vec::new();
             if self.receipts.is_some() {
                 problems.extend(session.ensure_receipts().await.err().map(|error| error.to_string()));
@@ -120,7 +122,13 @@ impl SqlDestination {
         problems.unwrap_or_else(|_| vec!["the database does not answer".to_owned()])
     }
 
-    async fn send(&self, tenant: &TenantName, payload: &Payload, send_deadline: &SendDeadline) -> AttemptReport {
+    async fn send(
+        &self,
+        tenant: &TenantName,
+        connection: ConnectionPermit,
+        payload: &Payload,
+        send_deadline: &SendDeadline,
+    ) -> AttemptReport {
         let Some((step, name)) = payload.step.as_ref().and_then(|step| Some((step, statement_name(step)?))) else {
             return AttemptResult::invalid("a SQL destination takes only a flow's `execute` and `query`").into();
         };
@@ -148,7 +156,7 @@ impl SqlDestination {
             may_lack_receipt: is_too_old && payload.uncertain_attempts > 0,
             send_deadline,
         };
-        attempt.run().await
+        attempt.run(connection).await
     }
 }
 
@@ -173,15 +181,11 @@ struct SqlAttempt<'a> {
 }
 
 impl SqlAttempt<'_> {
-    async fn run(&self) -> AttemptReport {
+    async fn run(&self, connection: ConnectionPermit) -> AttemptReport {
         let tenant = Some(self.call.tenant);
         let waits = &self.pool.context.waits;
         let destination = &self.pool.destination.name;
-        let connection = waits.observe(WaitReason::Connection, destination, self.pool.reserve(tenant));
-        let Ok(mut reservation) = timeout_at(env::deadline(self.call.timeout), connection).await else {
-            waits.record_postponed(WaitReason::Connection, destination, self.failed_attempts);
-            return AttemptReport::waiting("the destination's `connections` are busy", self.failed_attempts);
-        };
+        let mut reservation = self.pool.reserve(connection);
         let deadline = env::deadline(self.call.timeout);
         let executed = match timeout_at(deadline, self.execute(&mut reservation)).await {
             Ok(Ok(executed)) => executed,
@@ -211,7 +215,7 @@ impl SqlAttempt<'_> {
         if let Some(session) = reservation.reuse() {
             match session.execute(&self.call).await {
                 // The server may have closed it while it was idle. Nothing has been committed.
-                Err(CallError::Disconnected(_)) => {}
+                Err(CallError::Disconnected(_)) if !session.may_be_running() => {}
                 executed => return Ok(executed),
             }
         }
@@ -315,13 +319,17 @@ impl Adapter for SqlDestination {
         &'a self,
         message: &'a ClaimedMessage,
         access: &'a Access,
+        connection: Option<ConnectionPermit>,
         payload: Option<Payload>,
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
         async move {
-            let mut report = match payload {
-                Some(payload) => self.send(&message.tenant, &payload, send_deadline).await,
-                None => AttemptResult::Aborted("failed to load the message body".to_owned()).into(),
+            let mut report = match (connection, payload) {
+                (Some(connection), Some(payload)) => {
+                    self.send(&message.tenant, connection, &payload, send_deadline).await
+                }
+                (None, _) => AttemptResult::Aborted("the destination has just become a database".to_owned()).into(),
+                (_, None) => AttemptResult::Aborted("failed to load the message body".to_owned()).into(),
             };
             // A statement for which the account lacks a privilege waits, like one that does not fit its table.
             let is_waiting = matches!(report.result, AttemptResult::Aborted(_)) && report.delay.is_some();

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 
 use super::adapter::Adapter;
 use super::attempt_result::{AttemptReport, AttemptResult};
+use super::permits::ConnectionPermit;
 use super::{ClaimedMessage, PublishOptions, Publisher, SendDeadline};
 
 /// Stands in for all destinations. Resolves to whether the message was accepted.
@@ -59,6 +60,7 @@ impl Adapter for StubDestination {
         &'a self,
         message: &'a ClaimedMessage,
         _: &'a Access,
+        _: Option<ConnectionPermit>,
         _: Option<Payload>,
         _: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {

@@ -31,8 +31,6 @@ const SHOWN_FOR: Duration = Duration::from_secs(70);
 pub(super) enum WaitReason {
     /// The share of an origin outside the base URL (HTP-10).
     Origin,
-    /// A connection to a SQL destination.
-    Connection,
     /// Memory to decode or buffer a response.
     Memory,
 }
@@ -45,7 +43,6 @@ impl WaitReason {
     fn finding(self, destination: &DestinationName) -> Finding {
         let (awaited, remedy) = match self {
             Self::Origin => ("a slow host outside its URL", "check the pack's `hosts`, or raise `in_flight_messages`"),
-            Self::Connection => ("a connection", "look for slow statements, or raise its `connections`"),
             Self::Memory => ("memory for their responses", "raise `memory.buffers_mib`"),
         };
         let detail = format!("requests to `{destination}` have had to wait for {awaited} ({})", self.as_str());

@@ -101,7 +101,9 @@ impl EndpointReport {
             BlockReason::Recovering => "see `forebay status shards`",
             BlockReason::Throttled => "check the destination's rate limits and its credential",
             BlockReason::LaneFull => "see `forebay lane show`, and set `in_flight_messages` if the API can take more",
-            BlockReason::Capacity => "check the database, raise `publish.in_flight_max`, or add hosts",
+            BlockReason::Capacity => {
+                "check the database, raise `publish.in_flight_max` or a SQL destination's `connections`, or add hosts"
+            }
             BlockReason::Fairness => "check the CPU, or add hosts",
         };
         Some((lag, reason, remedy))

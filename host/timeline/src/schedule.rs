@@ -373,8 +373,7 @@ impl Schedule {
             return None;
         };
         let Some(in_flight_permit) = self.endpoints.acquire_permit(endpoint, permits, demand.bytes, backlog) else {
-            self.settle(number, permit, AttemptHealth::NotCalled, Load::Unknown, now);
-            self.finish_claim(number);
+            self.endpoints.update(endpoint, now, |endpoint| lane.withdraw(endpoint, permit, now));
             return None;
         };
         Some((permit, in_flight_permit))

@@ -326,10 +326,10 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
             ),
         ),
         BlockReason::Capacity => (
-            "The shard or the host has reached its in-flight limit, the store is not accepting Publish Admissions, or \
-             the host is low on a resource."
+            "The shard or the host has reached its in-flight limit, a SQL destination has no connection for the tenant, \
+             the store is not accepting Publish Admissions, or the host is low on a resource."
                 .to_owned(),
-            "See forebay status shards and /readyz, or raise publish.in_flight_max.".to_owned(),
+            "See forebay status shards and /readyz, or raise publish.in_flight_max or the connections.".to_owned(),
         ),
         BlockReason::Fairness => ("The lane is waiting for its turn behind other lanes.".to_owned(), show_lane),
     };

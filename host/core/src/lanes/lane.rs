@@ -197,6 +197,17 @@ impl DestinationLane {
         endpoint.end(&permit.ticket, health, now);
     }
 
+    /// Undoes the claim that was just made, because the host has no capacity for it.
+    ///
+    /// The lane keeps its turn. Otherwise its sibling would get every permit of an endpoint that can hold only one.
+    pub fn withdraw(&mut self, endpoint: &mut Endpoint, permit: Permit, now: Timestamp) {
+        if let Some(shared) = &permit.shared {
+            endpoint.shared.restore_turn(shared);
+        }
+        self.release(endpoint, permit, AttemptHealth::NotCalled, Load::Unknown, now);
+        self.resolve_claim();
+    }
+
     /// Registers an attempt that the shard's previous owner has admitted, and may still be sending.
     ///
     /// It counts against the limits even if it exceeds them, and tells the circuit nothing.

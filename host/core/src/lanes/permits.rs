@@ -12,6 +12,11 @@
 //!
 //! A denied stream queues a batch of requests, sized like its next message and corrected on use. This lets one
 //! [`PermitAllocator::poll`] divide many permits by weight, without switching threads for each message.
+//!
+//! A permit for a SQL destination also includes one of its [`connections`]. These have queues of their own, so a stream
+//! that waits for one holds up no other destination.
+
+mod connections;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
@@ -20,6 +25,7 @@ use std::time::Duration;
 
 use slab::Slab;
 
+use self::connections::Connections;
 use super::drr::{Drr, DrrStart, MESSAGE_DRR_OPTIONS, WEIGHT_MAX};
 use super::turn::message_cost;
 use crate::model::names::{DestinationName, TenantName};
@@ -80,6 +86,9 @@ pub struct PermitAllocator<S> {
     grant_deadlines: BTreeMap<StreamId, Duration>,
     /// Denied streams that should try again, in the order of their grants.
     ready: BTreeMap<S, Vec<StreamId>>,
+    connections: BTreeMap<DestinationName, Connections>,
+    /// The time of the latest poll.
+    polled_at: Duration,
 }
 
 #[derive(Debug)]
@@ -97,6 +106,16 @@ struct Stream<S> {
     permits: usize,
     /// If not, the stream is removed with its last permit.
     is_registered: bool,
+    connection: ConnectionRequest,
+}
+
+/// The state of a stream's request for its next connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConnectionRequest {
+    None,
+    Waiting,
+    /// The connection counts as held.
+    Granted,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -121,6 +140,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
             waiters: BTreeSet::new(),
             grant_deadlines: BTreeMap::new(),
             ready: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            polled_at: Duration::ZERO,
         }
     }
 
@@ -141,6 +162,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
                 is_denied: false,
                 permits: 0,
                 is_registered: true,
+                connection: ConnectionRequest::None,
             }))
         });
         let stream = &mut self.streams[id.0];
@@ -193,11 +215,119 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         shard_shares(&mut self.shard_messages, shard).set_capacity(messages as u64);
     }
 
+    /// Sets the number of connections of every destination that has such a limit. Those in use count against it.
+    pub fn set_connections(&mut self, limits: impl IntoIterator<Item = (DestinationName, u16)>) {
+        // A destination that has lost its limit is forgotten by a later call, once its connections have been released.
+        self.connections.values_mut().for_each(|connections| connections.ledger.set_capacity(u64::MAX));
+        for (destination, limit) in limits {
+            self.connections.entry(destination).or_insert_with(Connections::new).ledger.set_capacity(limit.into());
+        }
+        for destination in Vec::from_iter(self.connections.keys().cloned()) {
+            self.grant_connections(&destination);
+        }
+        self.connections.retain(|_, Connections { ledger, .. }| ledger.capacity() < u64::MAX || ledger.total() > 0);
+    }
+
+    /// Returns the destination and the tenant of a stream whose permits include a connection.
+    ///
+    /// The caller must [release](Self::release_connection) that separately from the permit.
+    pub fn connection_of(&self, id: StreamId) -> Option<(DestinationName, TenantName)> {
+        let Stream { tenant, part, .. } = &self.streams[id.0];
+        self.connections.contains_key(&part.name).then(|| (part.name.clone(), tenant.clone()))
+    }
+
+    /// Reserves the next free connection for the host's own work, unless the host already has one.
+    ///
+    /// It may be used once the destination is not [overdrawn](Self::is_overdrawn).
+    pub fn reserve_connection(&mut self, destination: &DestinationName) -> bool {
+        let Some(Connections { ledger, .. }) = self.connections.get_mut(destination) else { return false };
+        let is_first = ledger.held(&None) == 0;
+        if is_first {
+            ledger.take(&None, 1, 1);
+        }
+        is_first
+    }
+
+    /// Returns `true` if more connections of a destination are held than it allows.
+    pub fn is_overdrawn(&self, destination: &DestinationName) -> bool {
+        self.connections.get(destination).is_some_and(|Connections { ledger, .. }| ledger.total() > ledger.capacity())
+    }
+
+    /// Releases a connection of a tenant or the host. The [ready shards](Self::ready_shards) should then poll.
+    pub fn release_connection(&mut self, destination: &DestinationName, tenant: Option<TenantName>) {
+        let connections = self.connections.get_mut(destination).expect("they are kept while one is held");
+        connections.ledger.release(&tenant, 1);
+        self.grant_connections(destination);
+    }
+
     /// Tries to acquire a permit for a message of size `bytes`.
     ///
     /// On failure, queues requests for the `backlog` of messages that the stream could send now. The caller must then
     /// [`poll`](Self::poll) until the stream is ready, and [`cancel`](Self::cancel) once it has nothing to send.
     pub fn try_acquire(&mut self, id: StreamId, bytes: u32, backlog: usize) -> bool {
+        let Some((destination, tenant)) = self.connection_of(id) else {
+            return self.try_acquire_permit(id, bytes, backlog);
+        };
+        if !self.try_acquire_connection(id) {
+            return false;
+        }
+        let limit = usize::try_from(self.connections[&destination].ledger.capacity()).unwrap_or(usize::MAX);
+        let is_acquired = self.try_acquire_permit(id, bytes, backlog.min(limit));
+        if !is_acquired {
+            // Other tenants can use the connection meanwhile. The stream keeps its grants if it then has to wait for one.
+            self.release_connection(&destination, Some(tenant));
+        }
+        is_acquired
+    }
+
+    /// Takes a connection, or queues the stream for one.
+    fn try_acquire_connection(&mut self, id: StreamId) -> bool {
+        let stream = &mut self.streams[id.0];
+        match stream.connection {
+            ConnectionRequest::Waiting => false,
+            ConnectionRequest::Granted => {
+                stream.connection = ConnectionRequest::None;
+                if stream.grants.is_empty() {
+                    self.grant_deadlines.remove(&id);
+                }
+                true
+            }
+            ConnectionRequest::None => {
+                let connections = self.connections.get_mut(&stream.part.name).expect("the caller has found them");
+                let tenant = Some(stream.tenant.clone());
+                if connections.try_take(&tenant, stream.part.holder_weight) {
+                    return true;
+                }
+                connections.enqueue(tenant, stream.part.holder_weight, id);
+                stream.connection = ConnectionRequest::Waiting;
+                false
+            }
+        }
+    }
+
+    /// Hands the free connections of a destination to the streams that wait for them.
+    fn grant_connections(&mut self, destination: &DestinationName) {
+        while let Some(id) = self.connections.get_mut(destination).and_then(Connections::grant_next) {
+            let stream = &mut self.streams[id.0];
+            stream.connection = ConnectionRequest::Granted;
+            self.ready.entry(stream.shard).or_default().push(id);
+            self.grant_deadlines.entry(id).or_insert(self.polled_at + GRANT_TTL);
+        }
+    }
+
+    fn cancel_connection(&mut self, id: StreamId) {
+        let request = std::mem::replace(&mut self.streams[id.0].connection, ConnectionRequest::None);
+        let Some((destination, tenant)) = self.connection_of(id) else { return };
+        match request {
+            ConnectionRequest::None => {}
+            ConnectionRequest::Waiting => {
+                self.connections.entry(destination).and_modify(|connections| connections.dequeue(id));
+            }
+            ConnectionRequest::Granted => self.release_connection(&destination, Some(tenant)),
+        }
+    }
+
+    fn try_acquire_permit(&mut self, id: StreamId, bytes: u32, backlog: usize) -> bool {
         let tenant = self.streams[id.0].part.holder;
         // Otherwise a tenant that has never had to wait would keep taking released permits ahead of those that do.
         let required = if self.waiters.is_empty() { Standing::Shared } else { Standing::Guaranteed };
@@ -226,6 +356,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     /// Grants free capacity to the waiters of all shards, and returns the streams of `shard` that should try again.
     pub fn poll(&mut self, shard: S, now: Duration) -> Vec<StreamId> {
+        self.polled_at = now;
         let mut expired = Vec::new();
         for (id, deadline) in &mut self.grant_deadlines {
             if self.streams[id.0].shard == shard {
@@ -234,7 +365,14 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
                 expired.push(*id);
             }
         }
-        expired.into_iter().for_each(|id| self.cancel(id));
+        for id in expired {
+            let stream = &self.streams[id.0];
+            // It loses its place in the queue too, so it has to ask again.
+            if stream.connection == ConnectionRequest::Waiting {
+                self.ready.entry(stream.shard).or_default().push(id);
+            }
+            self.cancel(id);
+        }
         self.dispatch(now);
         for id in Vec::from_iter(self.waiters_of(shard)) {
             while let Some(&bytes) = self.streams[id.0].requests.front()
@@ -257,6 +395,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.grant_deadlines.remove(&id);
         self.streams[id.0].requests.clear();
         self.remove_waiter(id);
+        self.cancel_connection(id);
     }
 
     /// Cancels all streams of a shard.

@@ -48,6 +48,7 @@ pub(super) struct SharedPermit {
     is_write: bool,
     ticket: Option<LimitTicket>,
     write_ticket: Option<LimitTicket>,
+    served_before: LaneClass,
 }
 
 impl SharedLimits {
@@ -142,11 +143,16 @@ impl SharedLimits {
         self.messages[class as usize] += 1;
         self.writes += u32::from(is_write);
         self.bytes += bytes;
-        self.served_last = class;
+        let served_before = std::mem::replace(&mut self.served_last, class);
         let in_flight = self.in_flight();
         let ticket = self.is_adaptive().then(|| self.adaptive.begin(in_flight, now));
         let write_ticket = (self.is_adaptive() && is_write).then(|| self.adaptive_writes.begin(self.writes, now));
-        SharedPermit { class, bytes, is_write, ticket, write_ticket }
+        SharedPermit { class, bytes, is_write, ticket, write_ticket, served_before }
+    }
+
+    /// Gives a lane back the turn that it has spent on the latest permit.
+    pub(super) fn restore_turn(&mut self, permit: &SharedPermit) {
+        self.served_last = permit.served_before;
     }
 
     pub(super) fn release(&mut self, permit: SharedPermit, attempt: AttemptKind, load: Load, now: Timestamp) {

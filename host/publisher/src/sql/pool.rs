@@ -1,16 +1,18 @@
 //! The connections of one host to a SQL destination, which its tenants share.
+//!
+//! Nothing waits here. A call arrives with a [`ConnectionPermit`], which its lane has taken before Publish Admission. It
+//! opens a connection only if none is idle, so the permits also bound the connections that are open.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use forebay_core::model::destination::Destination;
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::names::DestinationName;
 use forebay_core::model::sql::SqlTarget;
 use forebay_platform::env;
 use forebay_platform::outbound::Counted;
 use forebay_platform::rate_limited_log::RateLimitedLog;
-use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_sql::destination::{Account, ConnectError, ServerAddress, Session};
 use forebay_sql::{Class, SqlError};
 use forebay_tenants::Tenants;
@@ -18,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use super::SqlContext;
+use crate::permits::ConnectionPermit;
 
 /// Time after which a connection is no longer reused. It bounds how long a change in DNS goes unnoticed.
 const LIFETIME: Duration = Duration::from_secs(60);
@@ -34,26 +37,20 @@ pub(super) struct Pool {
     pub(super) tenants: Tenants,
     pub(super) destination: Arc<Destination>,
     url: String,
-    connections: Arc<Connections>,
+    idle: Arc<IdleConnections>,
     failure_log: RateLimitedLog,
 }
 
 /// The part of a [`Pool`] that outlives a change of its destination.
-struct Connections {
-    /// Keeps a tenant whose statements wait for a lock from holding all connections. It can be overdrawn (SHR-2).
-    shares: Arc<FairSemaphore>,
-    /// The database's own limit cannot.
-    limit: Arc<FairSemaphore>,
-    idle: Mutex<Vec<Pooled>>,
-}
+type IdleConnections = Mutex<Vec<Pooled>>;
 
-/// The connections of all pools that still exist, by destination, URL and limit.
+/// The idle connections of all pools that still exist, by destination, URL and limit.
 #[derive(Default)]
-pub(crate) struct Pools(Mutex<BTreeMap<(DestinationName, String, u16), Weak<Connections>>>);
+pub(crate) struct Pools(Mutex<BTreeMap<(DestinationName, String, u16), Weak<IdleConnections>>>);
 
 /// An open connection.
-struct Pooled {
-    session: Session,
+pub(super) struct Pooled {
+    pub(super) session: Session,
     account: Option<Account>,
     retire_at: Instant,
     channel: Counted,
@@ -66,15 +63,9 @@ impl Pool {
         destination: Arc<Destination>,
         target: &SqlTarget,
     ) -> Self {
-        let connections = Arc::new(Connections {
-            // A lone tenant gets all of these, so the last quarter is what newcomers overdraw.
-            shares: FairSemaphore::new(usize::from(target.connections) * 3 / 4, tenants.resources().tenants().clone()),
-            limit: FairSemaphore::strict(target.connections.into()),
-            idle: Mutex::default(),
-        });
         Self {
             url: target.url.clone(),
-            connections,
+            idle: Arc::default(),
             failure_log: RateLimitedLog::default(),
             context,
             tenants,
@@ -86,11 +77,11 @@ impl Pool {
     /// also closes idle connections and deletes expired receipts, until it is dropped.
     pub(super) fn start(mut self, target: &SqlTarget) -> Arc<Self> {
         let mut pools = self.context.pools.0.lock();
-        pools.retain(|_, connections| connections.strong_count() > 0);
+        pools.retain(|_, idle| idle.strong_count() > 0);
         let known = pools.entry((self.destination.name.clone(), target.url.clone(), target.connections)).or_default();
         match known.upgrade() {
-            Some(connections) => self.connections = connections,
-            None => *known = Arc::downgrade(&self.connections),
+            Some(idle) => self.idle = idle,
+            None => *known = Arc::downgrade(&self.idle),
         }
         drop(pools);
         let pool = Arc::new(self);
@@ -98,14 +89,13 @@ impl Pool {
         pool
     }
 
-    /// Waits for the right to use a connection.
-    pub(super) async fn reserve(&self, tenant: Option<&TenantName>) -> Reservation<'_> {
-        let Connections { shares, limit, .. } = &*self.connections;
-        let permits = [shares.acquire(tenant, 1).await, limit.acquire(tenant, 1).await];
-        Reservation { pool: self, permits: Some(permits), pooled: None }
+    /// Returns the means to use the connection that `permit` stands for.
+    pub(super) fn reserve(&self, permit: ConnectionPermit) -> Reservation<'_> {
+        Reservation { pool: self, permit: Some(permit), pooled: None }
     }
 
-    async fn connect(&self) -> Result<Pooled, ConnectError> {
+    /// Opens a connection that does not count against `connections`. A call uses [`Reservation::connect`].
+    pub(super) async fn connect(&self) -> Result<Pooled, ConnectError> {
         let account = self.account()?;
         let address = ServerAddress::parse(&self.url, account.as_ref()).map_err(ConnectError::Refused)?;
         let channel = self.context.channels.count();
@@ -128,7 +118,7 @@ impl Pool {
     /// Closes the idle connections that are too old or have another account, and returns the rest.
     fn close_outdated(&self) -> MutexGuard<'_, Vec<Pooled>> {
         let account = self.account().ok().flatten();
-        let mut idle = self.connections.idle.lock();
+        let mut idle = self.idle.lock();
         idle.retain(|pooled| pooled.account == account && !env::has_passed(pooled.retire_at));
         idle
     }
@@ -136,7 +126,7 @@ impl Pool {
     /// Deletes the expired receipts, and gives its connection back after each page.
     async fn purge_receipts(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         loop {
-            let mut reservation = self.reserve(None).await;
+            let mut reservation = self.reserve(self.context.permits.reserve_connection(&self.destination.name).await);
             let session = match reservation.reuse() {
                 Some(session) => session,
                 None => reservation.connect().await?,
@@ -153,7 +143,7 @@ impl Pool {
 /// The right to use one connection. It lasts until the server has stopped working on that, even if it is dropped earlier.
 pub(super) struct Reservation<'a> {
     pool: &'a Pool,
-    permits: Option<[FairPermit; 2]>,
+    permit: Option<ConnectionPermit>,
     pooled: Option<Pooled>,
 }
 
@@ -180,14 +170,13 @@ impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         let Some(pooled) = self.pooled.take() else { return };
         if pooled.session.is_idle() {
-            self.pool.connections.idle.lock().push(pooled);
+            self.pool.idle.lock().push(pooled);
             return;
         }
-        let permits = self.permits.take();
-        let connections = Arc::clone(&self.pool.connections);
+        let permit = self.permit.take();
         let destination = self.pool.destination.name.clone();
         env::spawn("abandoned SQL session", async move {
-            let _held = (permits, connections, pooled.channel);
+            let _held = (permit, pooled.channel);
             if timeout_at(env::deadline(ABANDON_TIMEOUT), pooled.session.abandon()).await.is_err() {
                 tracing::warn!(%destination, "the database has not confirmed the end of an abandoned statement");
             }

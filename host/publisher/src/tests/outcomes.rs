@@ -254,7 +254,9 @@ async fn admitted_attempt_survives_a_change_of_host() {
     let route = fixture.publisher.engine.routes.get(&message.destination).unwrap();
     fixture.publisher.set_destinations(&[destination(&sink)].into_iter().collect());
     let payload = fixture.store.messages().payloads(&[message.id]).await.unwrap().pop();
-    let report =
-        route.adapter.attempt(&message, &forebay_tenants::Access::default(), payload, &fixture.no_deadline()).await;
+    let report = route
+        .adapter
+        .attempt(&message, &forebay_tenants::Access::default(), None, payload, &fixture.no_deadline())
+        .await;
     assert_eq!(report.result.status(), Some(200));
 }

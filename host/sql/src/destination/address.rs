@@ -124,7 +124,13 @@ impl ServerAddress {
                 match timeout_at(env::deadline(url.connect_timeout()), self.log_in(address, socket, &meter)).await {
                     Ok(Ok(server)) => {
                         url.prefer(address);
-                        return Ok(Session { server, meter, has_receipts: false, is_idle: true, may_be_running: false });
+                        return Ok(Session {
+                            server,
+                            meter,
+                            has_receipts: false,
+                            is_idle: true,
+                            may_be_running: false,
+                        });
                     }
                     // A wrong password, user or database, on PostgreSQL and then on MySQL.
                     Ok(Err(error))

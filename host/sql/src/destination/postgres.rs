@@ -216,7 +216,8 @@ async fn read_output(stream: RowStream, budget: &mut usize) -> Result<Output, Ca
     while let Some(row) = stream.try_next().await? {
         let bytes_max = *budget;
         let columns = row.columns().iter().enumerate().map(|(index, column)| {
-            let json = row.try_get::<_, Raw<'_>>(index).ok().and_then(|raw| raw.to_json(column.type_(), bytes_max).ok());
+            let json =
+                row.try_get::<_, Raw<'_>>(index).ok().and_then(|raw| raw.to_json(column.type_(), bytes_max).ok());
             Ok((column.name(), json.ok_or_else(|| CallError::unreadable(column.name(), column.type_().name()))?))
         });
         output.push(columns, budget)?;

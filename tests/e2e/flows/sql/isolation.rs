@@ -27,7 +27,8 @@ impl Host {
     }
 
     fn peak_memory_mib(&self) -> anyhow::Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.env.harness.host()?.pid()?.as_raw_nonzero()))?;
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.env.harness.host()?.pid()?.as_raw_nonzero()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no peak")?;
         Ok(line.trim_end_matches("kB").trim().parse::<u64>()? >> 10)
     }
@@ -62,7 +63,8 @@ async fn backlog_waits_in_its_lane_where_classes_and_pauses_apply() -> anyhow::R
     let applied = host.counter()?;
     assert!(applied < BACKLOG / 2, "{applied} bulk writes have come before the interactive one or the pause");
 
-    host.define(json!({"slow": {"sql": format!("{ADD} AND :s > 0.0").replace(":n", "1"), "types": {"s": "float"}}})).await?;
+    host.define(json!({"slow": {"sql": format!("{ADD} AND :s > 0.0").replace(":n", "1"), "types": {"s": "float"}}}))
+        .await?;
     env.forebay("lane set db open").await?;
     env.finished(&bulk, 0).await?;
     assert_eq!(host.counter()?, BACKLOG);
@@ -153,7 +155,8 @@ async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result
     });
     host.define(statements).await?;
     let own = r#"200 {"rows":[{"i":7}],"count":1}"#;
-    for (tenant, statement) in [("7", "integer"), ("7", "decimal"), (UUID, "uuid"), ("7", "name"), ("7", "misdeclared")] {
+    for (tenant, statement) in [("7", "integer"), ("7", "decimal"), (UUID, "uuid"), ("7", "name"), ("7", "misdeclared")]
+    {
         assert_eq!(host.call_as(tenant, query(statement, "{}")).await?, own, "{statement}");
     }
     assert_eq!(host.call_as("7-up", query("name", "{}")).await?, own.replace('7', "9"));
@@ -161,7 +164,8 @@ async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result
 
     let mut refused = vec![(bare_uuid.as_str(), query("uuid", "{}"))];
     for tenant in ["7-up", "07", "7e0"] {
-        refused.extend([query("integer", "{}"), query("decimal", "{}"), execute("insert", "{}")].map(|op| (tenant, op)));
+        refused
+            .extend([query("integer", "{}"), query("decimal", "{}"), execute("insert", "{}")].map(|op| (tenant, op)));
     }
     refused.extend(["7x", "07", "7 ", "7.0", "7e0"].map(|id| (TENANT, query("id", json!({"id": id})))));
     // PostgreSQL has no such comparison.

@@ -204,3 +204,14 @@ fn lanes_of_one_endpoint_share_circuit() {
     assert!(lanes[0].claim(&mut endpoint, Pick::Oldest, Demand { bytes: 1, is_read: false }, until).is_ok());
     assert_eq!(lanes[1].block_reason(&endpoint, until), Some(BlockReason::CircuitOpen), "the probe limit is shared");
 }
+
+// DST-5
+#[test]
+fn lane_that_the_host_has_no_capacity_for_keeps_its_turn() {
+    let mut regular = Harness::new(DestinationLane::unordered(LaneClass::Regular));
+    regular.endpoint.set_limits(LaneLimits::exact(8, 1_000));
+    let permit = regular.claim(1, NOW).unwrap();
+    regular.lane.withdraw(&mut regular.endpoint, permit, NOW);
+    assert_eq!(regular.endpoint.shared_limits().next_class(), LaneClass::Regular);
+    assert!(!regular.lane.is_busy());
+}

@@ -277,3 +277,77 @@ mod extended {
         }
     }
 }
+
+/// Returns a host whose destination `db` has this many connections, and a stream to it for each of `tenants`.
+fn database<const N: usize>(connections: u16, tenants: [&str; N]) -> (Host, [StreamId; N]) {
+    let mut host = Host::new(512, 1 << 40);
+    host.allocator.set_connections([("db".parse().unwrap(), connections)]);
+    let streams = std::array::from_fn(|shard| host.weighted((shard, 1), (tenants[shard], 1), "db"));
+    (host, streams)
+}
+
+fn finish_call(host: &mut Host, id: StreamId) {
+    let (destination, tenant) = host.allocator.connection_of(id).unwrap();
+    host.allocator.release_connection(&destination, Some(tenant));
+    host.allocator.release(id, 1);
+}
+
+// DST-5
+#[test]
+fn connections_are_shared_and_never_overdrawn() {
+    for (connections, expected) in [(16, [12, 3, 1, 0]), (4, [3, 1, 0, 0])] {
+        let (mut host, streams) = database(connections, ["a", "b", "c", "d"]);
+        assert_eq!(streams.map(|id| host.fill(id, 1)), expected);
+        // Their waits do not even make another destination of the same tenant queue.
+        let api = host.weighted((0, 1), ("a", 1), "api");
+        assert!((0..300).all(|_| host.allocator.try_acquire(api, 1, 1)));
+        finish_call(&mut host, streams[0]);
+        let first_without = expected.iter().position(|held| *held == 0).unwrap();
+        assert_eq!(Vec::from_iter(host.allocator.ready_shards()), [first_without]);
+    }
+}
+
+// DST-5, SHR-4
+#[test]
+fn tenants_take_turns_at_a_connection_however_many_shards_they_use() {
+    let (mut host, streams) = database(1, ["a", "a", "a", "b"]);
+    assert_eq!(streams.map(|id| host.fill(id, 1)), [1, 0, 0, 0]);
+    let mut order = vec![0];
+    for _ in 0..6 {
+        finish_call(&mut host, streams[order[order.len() - 1]]);
+        order.push(streams.map(|id| host.fill(id, 1)).iter().position(|taken| *taken == 1).unwrap());
+    }
+    assert_eq!(order, [0, 0, 3, 1, 3, 2, 3]);
+}
+
+// DST-5
+#[test]
+fn connection_that_a_stream_does_not_use_goes_to_the_next() {
+    let (mut host, [holder, paused, stalled, refused, last]) = database(1, ["a", "b", "c", "d", "e"]);
+    assert!(host.acquire(holder, 1, 1));
+    assert!([paused, stalled, refused, last].iter().all(|id| !host.acquire(*id, 1, 1)));
+    finish_call(&mut host, holder);
+    host.allocator.cancel(paused);
+    host.allocator.set_shard_limit(3, 0);
+    assert_eq!(host.allocator.poll(3, GRANT_TTL), [refused]);
+    assert!(!host.allocator.try_acquire(refused, 1, 1));
+    assert_eq!(host.allocator.poll(4, GRANT_TTL), [last]);
+}
+
+// DST-5
+#[test]
+fn connections_in_use_count_against_a_new_limit_and_the_hosts_own() {
+    let (mut host, [id]) = database(4, ["a"]);
+    let name: DestinationName = "db".parse().unwrap();
+    assert_eq!(host.fill(id, 1), 3);
+    host.allocator.set_connections([(name.clone(), 1)]);
+    assert!(host.allocator.reserve_connection(&name) && !host.allocator.reserve_connection(&name));
+    for _ in 0..3 {
+        assert!(host.allocator.is_overdrawn(&name));
+        finish_call(&mut host, id);
+        assert_eq!(host.fill(id, 1), 0);
+    }
+    assert!(!host.allocator.is_overdrawn(&name));
+    host.allocator.set_connections([]);
+    assert_eq!(host.allocator.poll(0, Duration::ZERO), [id]);
+}

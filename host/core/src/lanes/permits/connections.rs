@@ -1,0 +1,89 @@
+//! A host's connections to one SQL destination, and the streams that wait for them (DST-5).
+//!
+//! The database's limit cannot be overdrawn, so a share consists of what the others have to leave free. A tenant that
+//! holds nothing gets any free connection. One that holds some gets another only if that leaves
+//! [spare capacity](crate::share).
+//!
+//! Invariant: the owner calls [`Connections::grant_next`] after each release, so no waiting tenant is admissible, and a
+//! request that is admissible overtakes nobody.
+
+use std::collections::VecDeque;
+
+use super::StreamId;
+use crate::lanes::drr::WEIGHT_MAX;
+use crate::model::names::TenantName;
+use crate::share::{Ledger, leaves_spare_capacity};
+
+/// A tenant, or the host itself.
+pub(super) type Holder = Option<TenantName>;
+
+#[derive(Debug)]
+pub(super) struct Connections {
+    pub(super) ledger: Ledger<Holder>,
+    /// In the order of their turns.
+    waiters: VecDeque<Waiter>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    tenant: Holder,
+    weight: u32,
+    /// One for each shard that waits. Never empty.
+    streams: VecDeque<StreamId>,
+}
+
+impl Connections {
+    pub(super) fn new() -> Self {
+        Self { ledger: Ledger::new(0), waiters: VecDeque::new() }
+    }
+
+    /// Takes a connection if the tenant's share admits it, and returns whether it did.
+    pub(super) fn try_take(&mut self, tenant: &Holder, weight: u32) -> bool {
+        let is_admitted = self.admits(tenant, weight);
+        if is_admitted {
+            self.ledger.take(tenant, weight, 1);
+        }
+        is_admitted
+    }
+
+    /// Queues a stream that is not waiting yet.
+    pub(super) fn enqueue(&mut self, tenant: Holder, weight: u32, stream: StreamId) {
+        match self.waiters.iter_mut().find(|waiter| waiter.tenant == tenant) {
+            Some(waiter) => {
+                waiter.weight = weight;
+                waiter.streams.push_back(stream);
+            }
+            None => self.waiters.push_back(Waiter { tenant, weight, streams: VecDeque::from([stream]) }),
+        }
+    }
+
+    pub(super) fn dequeue(&mut self, stream: StreamId) {
+        self.waiters.retain_mut(|waiter| {
+            waiter.streams.retain(|other| *other != stream);
+            !waiter.streams.is_empty()
+        });
+    }
+
+    /// Takes a connection for the waiting tenant that holds least for its weight. Equal ones take turns.
+    pub(super) fn grant_next(&mut self) -> Option<StreamId> {
+        // At least one of this many tenants holds nothing, so no later one can come first.
+        let candidates = self.waiters.iter().enumerate().take(self.ledger.total() as usize + 1);
+        let admitted = candidates.filter(|(_, waiter)| self.admits(&waiter.tenant, waiter.weight));
+        let (index, _) = admitted.min_by_key(|(_, waiter)| {
+            self.ledger.held(&waiter.tenant) * u64::from(WEIGHT_MAX) / u64::from(waiter.weight.max(1))
+        })?;
+        let mut waiter = self.waiters.remove(index)?;
+        self.ledger.take(&waiter.tenant, waiter.weight, 1);
+        let stream = waiter.streams.pop_front();
+        if !waiter.streams.is_empty() {
+            self.waiters.push_back(waiter);
+        }
+        stream
+    }
+
+    fn admits(&self, tenant: &Holder, weight: u32) -> bool {
+        let Some(free) = self.ledger.capacity().checked_sub(self.ledger.total() + 1) else { return false };
+        let held = self.ledger.held(tenant);
+        held == 0 || leaves_spare_capacity(held + 1, weight.max(1), free)
+    }
+}
