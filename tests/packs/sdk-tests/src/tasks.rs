@@ -31,7 +31,83 @@ fn task_that_nobody_awaits_makes_its_requests_but_does_not_hold_the_run() {
     })
     .unwrap();
     assert_eq!((&*attempts(&host), host.elapsed()), ("/read /write /read /write", SECOND * 4));
-    assert!(host.logged()[0].1.contains("await its handle"));
+    assert_eq!(host.logged(), []);
+}
+
+// STP-12
+#[cfg_attr(test, test)]
+fn task_that_nobody_awaits_goes_on_after_a_pause_and_never_early() {
+    let mut host = api(&[(200, 1); 2]);
+    run!(host, |ctx| drop(spawn(async {
+        let ctx = Context::current();
+        #[expect(clippy::disallowed_methods, reason = "this tests the standard clock of a guest")]
+        let began = std::time::Instant::now();
+        ctx.sleep(SECOND * 2).await?;
+        assert_eq!(began.elapsed(), SECOND * 2);
+        get(ctx, "/a").await?;
+        ctx.sleep(SECOND).await?;
+        ctx.sleep_until(clock::now() + SECOND).await?;
+        assert!(ctx.timeout(SECOND, ctx.sleep(SECOND * 60)).await.is_err());
+        assert_eq!(began.elapsed(), SECOND * 6);
+        get(ctx, "/b").await
+    })))
+    .unwrap();
+    assert_eq!((&*attempts(&host), host.elapsed(), host.logged().len()), ("/a /b", SECOND * 7, 0));
+
+    let mut host = api(&[]);
+    let output = flow!(host, (), |ctx| {
+        spawn(async { Context::current().sleep(SECOND * 2).await.map(|()| Context::current().note("late")) });
+        ctx.set_result(&())
+    });
+    assert_eq!((output.unwrap().note.as_deref(), host.elapsed()), (Some("late"), SECOND * 2));
+}
+
+// STP-12
+#[cfg_attr(test, test)]
+fn task_that_nobody_awaits_goes_on_after_a_call_and_finishes_its_compensation() {
+    let mut host = api(&[(200, 1); 2]);
+    run!(host, |ctx| drop(spawn(async {
+        let ctx = Context::current();
+        ctx.call::<()>("f", &()).await?;
+        get(ctx, "/a").await?;
+        ctx.compensate(async { ctx.sleep(SECOND * 600).await.and(get(ctx, "/b").await) }).await
+    })))
+    .unwrap();
+    assert_eq!((&*attempts(&host), host.elapsed()), ("/a /b", SECOND * 602));
+}
+
+// STP-12
+#[cfg_attr(test, test)]
+fn task_that_waits_or_sleeps_for_long_is_left_behind_with_a_warning() {
+    async fn repeat(pause: Duration, path: Option<&str>) -> Result<(), Failure> {
+        loop {
+            Context::current().sleep(pause).await?;
+            if let Some(path) = path {
+                get(Context::current(), path).await?;
+            }
+        }
+    }
+
+    let mut host = api(&[(200, 0); 2]);
+    run!(host, |ctx| drop(spawn(repeat(SECOND * 3_600, Some("/late"))))).unwrap();
+    run!(host, |ctx| drop(spawn(repeat(Duration::ZERO, None)))).unwrap();
+    run!(host, |ctx| drop(spawn(Context::current().wait_for("x", "k")))).unwrap();
+    assert_eq!(host.elapsed(), Duration::ZERO);
+    assert!(host.logged().last().unwrap().1.contains("await its handle"));
+    run!(host, |ctx| drop(spawn(repeat(SECOND * 120, Some("/beat"))))).unwrap();
+    assert_eq!((&*attempts(&host), host.elapsed()), ("/beat /beat", SECOND * 240));
+}
+
+// STP-12, CAN-1
+#[cfg_attr(test, test)]
+fn cancellation_reaches_a_task_that_sleeps_after_the_flow_has_returned() {
+    let mut host = api(&[(200, 1)]).cancel();
+    let result = run!(host, |ctx| drop(spawn(async {
+        Context::current().sleep(SECOND).await?;
+        Context::current().delete_state();
+        Ok::<_, Failure>(())
+    })));
+    assert!(result.unwrap_err().is_cancelled());
 }
 
 // STP-12, STP-4
@@ -48,19 +124,21 @@ fn failure_of_a_task_that_nobody_awaits_is_that_of_the_run() {
     assert_eq!((result.is_ok(), &*attempts(&host)), (true, "/a /a"));
 }
 
-// STP-15
+// STP-12
 #[cfg_attr(test, test)]
-fn error_of_the_flow_drops_its_tasks_unless_they_compensate() {
-    let mut host = api(&[(200, 5), (200, 1)]);
+fn tasks_go_on_after_an_error_of_the_flow() {
+    let mut host = api(&[(200, 5), (200, 1), (200, 1)]);
     run!(host, |ctx| {
         spawn(copy());
         ctx.sleep(SECOND).await?;
-        spawn(copy());
-        ctx.compensate(async { drop(spawn(get(Context::current(), "/undo"))) }).await;
+        spawn(async {
+            Context::current().sleep(SECOND * 10).await?;
+            get(Context::current(), "/unlock").await
+        });
         ctx.event().json::<u32>()?
     })
     .unwrap_err();
-    assert_eq!(attempts(&host), "/read! /undo");
+    assert_eq!(attempts(&host), "/read /write /unlock");
 }
 
 // GST-15
