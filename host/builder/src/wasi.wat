@@ -9,9 +9,19 @@
 (import "forebay:connector/log@0.1.0" "print" (func $print (param i32 i32 i32)))
 (import "forebay:connector/diagnostics@0.1.0" "panicked" (func $panicked (param i32 i32)))
 
+;; Not part of WASI. The Rust SDK moves the clocks ahead to find out whether a task does anything after its sleep.
+(global $skipped_to (mut i64) (i64.const 0))
+
+(func (export "forebay_skip_to") (param $millis i64)
+  (global.set $skipped_to (local.get $millis)))
+
 ;; Every clock is the run's, which never goes backwards.
 (func (export "clock_time_get") (param $clock i32) (param $precision i64) (param $nanos i32) (result i32)
-  (i64.store (local.get $nanos) (i64.mul (call $now) (i64.const 1_000_000)))
+  (local $millis i64)
+  (local.set $millis (call $now))
+  (if (i64.lt_s (local.get $millis) (global.get $skipped_to))
+    (then (local.set $millis (global.get $skipped_to))))
+  (i64.store (local.get $nanos) (i64.mul (local.get $millis) (i64.const 1_000_000)))
   (i32.const 0))
 
 (func (export "clock_res_get") (param $clock i32) (param $nanos i32) (result i32)

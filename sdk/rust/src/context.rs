@@ -1,6 +1,6 @@
 //! A flow's view of its event, its source and its destinations.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -58,6 +58,11 @@ impl Context {
         CURRENT.get().expect("steps and tasks are available only within `Connector::run`")
     }
 
+    pub(crate) fn output_mut(&self) -> RefMut<'_, Output> {
+        self.steps.has_new_output.set(true);
+        self.output.borrow_mut()
+    }
+
     /// Returns the event.
     pub fn event(&self) -> &Event {
         &self.event
@@ -79,7 +84,7 @@ impl Context {
     /// Sends a message after the flow has finished.
     pub fn send(&self, message: Message) {
         self.steps.add_output();
-        self.output.borrow_mut().messages.push(message);
+        self.output_mut().messages.push(message);
     }
 
     /// Returns the state of the event's source, including this flow's changes.
@@ -101,6 +106,7 @@ impl Context {
     ///
     /// A flow may add 16 tags, each of 1 to 128 bytes without control characters. Any other fails the run.
     pub fn tag(&self, tag: impl AsRef<str>) {
+        self.steps.has_new_output.set(true);
         host::tag(tag.as_ref());
     }
 
@@ -119,28 +125,28 @@ impl Context {
             )));
         }
         self.steps.add_output();
-        self.output.borrow_mut().state = StateChange::Set(state.into());
+        self.output_mut().state = StateChange::Set(state.into());
         Ok(())
     }
 
     /// Deletes the state of the event's source.
     pub fn delete_state(&self) {
         self.steps.add_output();
-        self.output.borrow_mut().state = StateChange::Delete;
+        self.output_mut().state = StateChange::Delete;
     }
 
     /// Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name.
     pub fn set_timer(&self, name: &str, due: impl Into<Due>, payload: &impl Serialize) -> Result<(), Failure> {
         let timer = Timer { due: due.into(), body: write_json(payload)?.into() };
         self.steps.add_output();
-        self.output.borrow_mut().timers.insert(name.to_owned(), Some(timer));
+        self.output_mut().timers.insert(name.to_owned(), Some(timer));
         Ok(())
     }
 
     /// Cancels a timer of this source, if it is pending.
     pub fn cancel_timer(&self, name: &str) {
         self.steps.add_output();
-        self.output.borrow_mut().timers.insert(name.to_owned(), None);
+        self.output_mut().timers.insert(name.to_owned(), None);
     }
 
     /// Returns the results of the reads that [`prepare`](crate::Connector::prepare) requested.
@@ -158,13 +164,13 @@ impl Context {
     ///
     /// Its JSON must fit in `limits.response_kib`.
     pub fn set_result(&self, result: &impl Serialize) -> Result<(), Failure> {
-        self.output.borrow_mut().value = Some(write_json(result)?.into());
+        self.output_mut().value = Some(write_json(result)?.into());
         Ok(())
     }
 
     /// Sets a short note for operators.
     pub fn note(&self, note: impl Into<String>) {
-        self.output.borrow_mut().note = Some(note.into());
+        self.output_mut().note = Some(note.into());
     }
 
     /// Marks the event as being of no interest: `return ctx.ignore("..")`.
@@ -172,7 +178,7 @@ impl Context {
     /// The flow must not also set a result, send messages or change timers or state.
     pub fn ignore(&self, reason: impl Into<String>) -> Result<(), Failure> {
         self.note(reason);
-        self.output.borrow_mut().ignored = true;
+        self.output_mut().ignored = true;
         Ok(())
     }
 }

@@ -82,7 +82,7 @@ pub mod clock {
     #[allow(clippy::disallowed_methods, reason = "only a native test reads the real clock")]
     pub fn now() -> Timestamp {
         if super::IS_PACK {
-            Timestamp::from_millis(super::wire::clock::now())
+            Timestamp::from_millis(super::wire::clock::now()).max(crate::runtime::SKIPPED_TO.get())
         } else {
             std::time::SystemTime::now().into()
         }

@@ -1,8 +1,10 @@
 //! Connects the standard library and `log` to the host, at the start of each call.
 #![allow(unexpected_cfgs, reason = "`forebay pack build` sets `forebay_system_libc`")]
 
+use std::cell::Cell;
 use std::io::Write;
 
+use crate::Timestamp;
 use crate::bindings::forebay::connector::diagnostics;
 
 const NO_FILES: &str = "a pack has no files: use `include_bytes!`, a setting or `ctx.records()`";
@@ -64,6 +66,24 @@ fn seed_hash_maps() {
     forebay_fix_random(true);
     _ = std::hash::RandomState::new();
     forebay_fix_random(false);
+}
+
+thread_local! {
+    /// The time to which the flow has skipped ahead. No clock shows an earlier one.
+    pub(crate) static SKIPPED_TO: Cell<Timestamp> = const { Cell::new(Timestamp::from_millis(i64::MIN)) };
+}
+
+/// Moves the clocks of the SDK and of the standard library ahead of the host's.
+pub(crate) fn skip_to(time: Timestamp) {
+    SKIPPED_TO.set(time);
+    #[cfg(target_os = "wasi")]
+    {
+        #[link(wasm_import_module = "wasi_snapshot_preview1")]
+        unsafe extern "C" {
+            safe fn forebay_skip_to(millis: i64);
+        }
+        forebay_skip_to(time.as_millis());
+    }
 }
 
 struct Logger;

@@ -1,5 +1,6 @@
 //! Timeouts and compensation, which apply to all steps within a future.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
@@ -71,6 +72,12 @@ impl Context {
     /// # }
     /// ```
     pub async fn compensate<F: Future>(&self, future: F) -> F::Output {
+        let _open = OpenCompensation::new(&self.steps.compensations);
+        self.shield(future).await
+    }
+
+    /// Awaits `future`, and shields its steps from a cancellation.
+    pub(crate) async fn shield<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         poll_fn(|cx| {
             let outer = self.steps.is_shielded.replace(true);
@@ -79,5 +86,21 @@ impl Context {
             poll
         })
         .await
+    }
+}
+
+/// Counts a compensation until it ends or is dropped.
+struct OpenCompensation<'a>(&'a Cell<usize>);
+
+impl<'a> OpenCompensation<'a> {
+    fn new(count: &'a Cell<usize>) -> Self {
+        count.update(|count| count + 1);
+        Self(count)
+    }
+}
+
+impl Drop for OpenCompensation<'_> {
+    fn drop(&mut self) {
+        self.0.update(|count| count - 1);
     }
 }

@@ -7,6 +7,8 @@
 //! All timeouts share the host's one timer. The executor adds up how long that has run, and sets it to the next
 //! deadline.
 
+mod linger;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -16,12 +18,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Wake, Waker};
 use std::time::Duration;
 
+use self::linger::Skips;
 pub(crate) use crate::bindings::forebay::connector::steps::Step;
 use crate::bindings::forebay::connector::steps::{self, ErrorKind, Outcome, Response};
 use crate::bindings::forebay::connector::types::Due;
 use crate::encode::write_json;
 use crate::time::millis;
-use crate::{Connector, Context, Failure, Output};
+use crate::{Connector, Context, Failure, Output, Timestamp, clock};
 
 /// The reason why a step did not succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,8 +57,9 @@ pub(crate) enum Class {
     Request,
     /// A wait for a signal or a callback.
     Wait,
-    /// A sleep, or the wait for a child.
-    Pause,
+    Sleep { ends_at: Timestamp },
+    /// The wait for a child.
+    Call,
     /// A step that ends when it is stored, and so cannot be withdrawn.
     Immediate,
 }
@@ -65,7 +69,10 @@ impl Step {
         match self {
             Self::Request(_) => Class::Request,
             Self::Wait(_) | Self::WaitCallback(_) => Class::Wait,
-            Self::Sleep(_) | Self::Call(_) => Class::Pause,
+            Self::Sleep(Due::Now) => Class::Sleep { ends_at: clock::now() },
+            Self::Sleep(Due::After(delay)) => Class::Sleep { ends_at: clock::now() + Duration::from_millis(*delay) },
+            Self::Sleep(Due::At(time)) => Class::Sleep { ends_at: Timestamp::from_millis(*time) },
+            Self::Call(_) => Class::Call,
             Self::CreateCallback | Self::Start(_) | Self::Signal(_) | Self::Respond(_) => Class::Immediate,
             Self::GetRecords(_) | Self::ListRecords(_) | Self::WriteRecords(_) => Class::Immediate,
             Self::BeginRound | Self::DeleteRecords(_) => Class::Immediate,
@@ -81,6 +88,10 @@ pub(crate) struct StepQueue {
     withdrawals: RefCell<Vec<(u32, Class)>>,
     /// Set while a [compensation](Context::compensate) is polled.
     pub(crate) is_shielded: Cell<bool>,
+    /// The compensations that have begun and not ended.
+    pub(crate) compensations: Cell<usize>,
+    /// Whether the flow has changed any of its output since it last skipped ahead.
+    pub(crate) has_new_output: Cell<bool>,
     /// Whether the flow has learned that its run has been cancelled.
     is_cancelled: Cell<bool>,
     /// Whether the flow has since changed its messages, timers or state, outside a compensation.
@@ -140,6 +151,23 @@ struct Slot {
 }
 
 impl Slot {
+    fn new(class: Class, is_shielded: bool) -> Rc<Self> {
+        let state = Cell::new(State::Queued);
+        Rc::new(Self { class, is_shielded, state, result: Cell::new(None), waker: Cell::new(None) })
+    }
+
+    fn is_pending(&self) -> bool {
+        matches!(self.state.get(), State::Queued | State::Started(_))
+    }
+
+    fn complete(&self, handle: u32, result: StepResult) {
+        self.state.set(State::Completed(handle));
+        self.result.set(Some(result));
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
     /// Returns `true` if the step has an effect, as opposed to only waiting.
     fn is_work(&self) -> bool {
         matches!(self.class, Class::Request | Class::Immediate)
@@ -149,7 +177,7 @@ impl Slot {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Queued,
-    /// Its future was dropped before the host started it.
+    /// Its future was dropped, so it is not started or is withdrawn.
     Discarded,
     Started(u32),
     Completed(u32),
@@ -221,13 +249,7 @@ impl<'a, D> StepFuture<'a, D> {
     fn enqueue(&mut self, build: impl FnOnce(D) -> (Step, String)) -> Result<(), Failure> {
         if self.is_draft() {
             let (step, label) = build(self.take_draft()?);
-            let slot = Rc::new(Slot {
-                class: step.class(),
-                is_shielded: self.queue.is_shielded.get(),
-                state: Cell::new(State::Queued),
-                result: Cell::new(None),
-                waker: Cell::new(None),
-            });
+            let slot = Slot::new(step.class(), self.queue.is_shielded.get());
             self.label = label;
             self.slot = Some(Rc::clone(&slot));
             self.queue.starts.borrow_mut().push((step, slot));
@@ -290,6 +312,7 @@ impl<D> Drop for StepFuture<'_, D> {
         match slot.state.get() {
             State::Queued => slot.state.set(State::Discarded),
             State::Started(handle) if slot.class != Class::Immediate => {
+                slot.state.set(State::Discarded);
                 self.queue.withdrawals.borrow_mut().push((handle, slot.class));
             }
             State::Started(_) | State::Completed(_) | State::Discarded => {}
@@ -318,6 +341,7 @@ struct Executor<'a> {
     outstanding: BTreeMap<u32, Rc<Slot>>,
     /// As the host has it.
     is_shielded: bool,
+    skips: Skips,
 }
 
 impl Executor<'_> {
@@ -327,13 +351,17 @@ impl Executor<'_> {
         }
     }
 
-    /// Passes the queue to the host.
-    fn flush(&mut self) {
-        // Withdrawals come first, so that a signal which they release can go to a new wait.
+    fn flush_withdrawals(&mut self) {
         for (handle, _) in self.queue.withdrawals.take() {
             self.outstanding.remove(&handle);
             steps::withdraw(handle);
         }
+    }
+
+    /// Passes the queue to the host.
+    fn flush(&mut self) {
+        // Withdrawals come first, so that a signal which they release can go to a new wait.
+        self.flush_withdrawals();
         for (step, slot) in self.queue.starts.take() {
             if slot.state.get() == State::Queued {
                 self.shield(slot.is_shielded);
@@ -348,8 +376,7 @@ impl Executor<'_> {
 
     /// Waits for one completion or for the next deadline, and wakes the futures that it concerns.
     fn wait(&mut self) -> Result<(), Failure> {
-        let queue = self.queue;
-        let timer = queue.deadlines.borrow().first_key_value().map(|((time, _), _)| time - queue.timer_clock.get());
+        let timer = self.next_timeout();
         let elapsed = match timer {
             _ if !self.outstanding.is_empty() => self.receive(timer),
             // The host's timer needs a step to wait for. Like that timer, this sleep is not affected by a cancellation.
@@ -363,12 +390,23 @@ impl Executor<'_> {
                 return Err(Failure::reject("the flow awaits something other than a step; use `ctx.sleep` to wait"));
             }
         };
+        self.advance(elapsed);
+        Ok(())
+    }
+
+    /// Returns the milliseconds until the next deadline.
+    fn next_timeout(&self) -> Option<u64> {
+        self.queue.deadlines.borrow().first_key_value().map(|((time, _), _)| time - self.queue.timer_clock.get())
+    }
+
+    /// Advances the clock of the timeouts, and wakes those that have elapsed.
+    fn advance(&self, elapsed: u64) {
+        let queue = self.queue;
         queue.timer_clock.set(queue.timer_clock.get().saturating_add(elapsed));
         let mut deadlines = queue.deadlines.borrow_mut();
         while let Some(due) = deadlines.first_entry().filter(|first| first.key().0 <= queue.timer_clock.get()) {
             due.remove().wake();
         }
-        Ok(())
     }
 
     /// Delivers one completion, and returns how long the timer has run.
@@ -386,11 +424,7 @@ impl Executor<'_> {
             if result.is_ok() && slot.class == Class::Wait {
                 self.queue.unread.borrow_mut().push(handle);
             }
-            slot.state.set(State::Completed(handle));
-            slot.result.set(Some(result));
-            if let Some(waker) = slot.waker.take() {
-                waker.wake();
-            }
+            slot.complete(handle, result);
         }
         elapsed
     }
@@ -422,17 +456,15 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
     let waker = Waker::from(Arc::clone(&woken));
     let cx = &mut task::Context::from_waker(&waker);
     let mut flow = pin!(C::run(ctx));
-    let mut executor = Executor { queue: &ctx.steps, outstanding: BTreeMap::new(), is_shielded: false };
+    let mut executor = Executor { queue: &ctx.steps, outstanding: BTreeMap::new(), is_shielded: false, skips: Skips::default() };
     let mut returned = None;
     let mut result = loop {
         if returned.is_none()
             && let Poll::Ready(result) = flow.as_mut().poll(cx)
         {
-            match result {
-                // The flow will be replayed, and then needs the steps that it has dropped on its way out.
-                Err(failure @ Failure::RetryStep { .. }) => return Err(failure),
-                Err(_) => ctx.tasks.keep_shielded(),
-                Ok(()) => {}
+            // The flow will be replayed, and then needs the steps that it has dropped on its way out.
+            if let Err(failure @ Failure::RetryStep { .. }) = result {
+                return Err(failure);
             }
             returned = Some(result);
         }
@@ -447,17 +479,15 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
         if woken.take() {
             continue;
         }
-        executor.flush();
-        // Tasks that nobody awaits still do what they have begun (STP-12).
-        if returned.is_none() || executor.has_work() {
+        if returned.is_none() {
+            executor.flush();
             executor.wait()?;
-            continue;
+        } else if !executor.linger()? {
+            ctx.tasks.clear();
         }
-        if !executor.outstanding.is_empty() || !ctx.steps.deadlines.borrow().is_empty() {
-            crate::log::warn("the flow has ended while a task was sleeping or waiting: await its handle");
-        }
-        ctx.tasks.clear();
     };
+    // The last task may have changed the output, or detached a request, just before it ended.
+    executor.catch_up()?;
     if result.is_ok() && ctx.steps.has_late_output.get() {
         let reason = "the run was cancelled, and the flow then changed its output outside `ctx.compensate`";
         result = Err(Failure::Step { kind: StepErrorKind::Cancelled, reason: reason.to_owned(), response: None });

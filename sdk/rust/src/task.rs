@@ -13,12 +13,11 @@ use crate::{Context, Failure};
 
 /// Runs `future` concurrently with the flow, whether or not the handle is awaited.
 ///
-/// If the task fails and nobody awaits it, the run fails when the flow ends. After the flow has returned `Ok`, tasks go on
-/// for as long as any waits for a request or for records. Then they are dropped, with a warning if one waits for anything
-/// else. An error of the flow drops them at once.
+/// If the task fails and nobody awaits it, the run fails when the flow ends. After the flow has returned or failed, the
+/// run waits for its tasks' requests, calls and compensations, and for a sleep or timeout that is due within five minutes
+/// and leads to another step or changes the output. Tasks that wait for anything else are dropped, with a warning.
 ///
 /// A task is part of a compensation if it is spawned while that runs, as in `ctx.compensate(async { spawn(undo).await })`.
-/// It then outlasts the flow's error too.
 ///
 /// ```
 /// # use forebay_sdk::{Context, Failure, spawn};
@@ -40,12 +39,12 @@ pub fn spawn<F: Future<Output: TaskOutput> + 'static>(future: F) -> JoinHandle<F
     let shared = Rc::new(Shared { output: Cell::new(None), waker: Cell::new(None) });
     let handle = JoinHandle(Rc::clone(&shared));
     let future = Box::pin(async move {
-        shared.output.set(Some(if is_shielded { ctx.compensate(future).await } else { future.await }));
+        shared.output.set(Some(if is_shielded { ctx.shield(future).await } else { future.await }));
         if let Some(waker) = shared.waker.take() {
             waker.wake();
         }
     });
-    ctx.tasks.spawned.borrow_mut().push(Task { future, is_shielded });
+    ctx.tasks.spawned.borrow_mut().push(future);
     handle
 }
 
@@ -92,18 +91,7 @@ impl<T: TaskOutput> Future for JoinHandle<T> {
     }
 }
 
-struct Task {
-    future: LocalBoxFuture<'static, ()>,
-    is_shielded: bool,
-}
-
-impl Future for Task {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<()> {
-        self.future.as_mut().poll(cx)
-    }
-}
+type Task = LocalBoxFuture<'static, ()>;
 
 /// The tasks of a flow.
 #[derive(Default)]
@@ -134,13 +122,6 @@ impl Tasks {
         }
         self.running.set(Some(running));
         true
-    }
-
-    /// Drops the tasks that are not part of a compensation.
-    pub(crate) fn keep_shielded(&self) {
-        let all = self.running.take().into_iter().flatten().chain(self.spawned.take());
-        let kept = Vec::from_iter(all.filter(|task| task.is_shielded));
-        self.spawned.borrow_mut().extend(kept);
     }
 
     /// Drops the tasks, which gives up their steps.
