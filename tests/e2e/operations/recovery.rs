@@ -86,7 +86,8 @@ async fn resumed_replay_skips_events_that_were_replayed() -> anyhow::Result<()> 
     // Simulate a second run that stops halfway.
     let events = harness.admin().events().await?;
     let token = events.iter().filter_map(|event| event["run_ids"][0].as_str()).max().context("no events")?;
-    assert_eq!(forebay(&harness, "event replay --status succeeded --key a&b#0").await?.0["applied"], 2);
+    let by_key = "event replay --status succeeded --key a&b#0 --key-kind source --route batch";
+    assert_eq!(forebay(&harness, by_key).await?.0["applied"], 2);
     harness.settle().await?;
     assert_eq!(forebay(&harness, &format!("event replay --status succeeded --resume {token}")).await?.0["applied"], 2);
     Ok(())

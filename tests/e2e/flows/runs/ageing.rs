@@ -267,3 +267,18 @@ mod smoke {
         Ok(())
     }
 }
+
+// CAN-3, RET-7
+#[tokio::test(flavor = "multi_thread")]
+async fn search_cancels_the_child_of_a_run_whose_journal_is_gone() -> anyhow::Result<()> {
+    let ageing = AgeingHost::start("", "").await?;
+    let host = &ageing.host;
+    let parent = host.begin(json!([tag("order"), start(&json!([sleep(20 * DAY_MS)]))])).await?;
+    let child = id(&host.ended(&parent, "succeeded").await?["children"][0]["id"])?;
+    host.waiting(&child, "sleep").await?;
+    ageing.go_to_day(4).await?;
+    assert_eq!(host.show(&parent).await?["journal_pruned"], true);
+    host.env.forebay("run cancel --tag order").await?;
+    assert_ne!(host.show(&child).await?["status"], "waiting");
+    Ok(())
+}

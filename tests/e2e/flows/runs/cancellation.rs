@@ -3,7 +3,8 @@
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use super::{Host, NEVER_MS, assert_refused, call, child, id, sleep, wait};
+use super::{Host, NEVER_MS, apply, assert_refused, call, child, continue_with, id, sleep, start, wait};
+use crate::flows::{Reply, StatusCode, TestEnv, one_and_two_hosts, timer};
 
 impl Host {
     pub(super) async fn cancel(&self, run: &str, query: &str) -> anyhow::Result<Value> {
@@ -111,7 +112,7 @@ async fn search_cancels_a_lane_without_starting_its_runs(host: &Host) -> anyhow:
     host.waiting(&runs[0], "sleep").await?;
     let cancel = async |options: &str| {
         anyhow::Ok(serde_json::from_str::<Value>(
-            &host.env.forebay(&format!("run cancel --key bulk --json{options}")).await?,
+            &host.env.forebay(&format!("run cancel --key bulk --key-kind source --route ordered --json{options}")).await?,
         )?)
     };
     assert_eq!(cancel(" --dry-run").await?["matched"], 4);
@@ -122,4 +123,61 @@ async fn search_cancels_a_lane_without_starting_its_runs(host: &Host) -> anyhow:
     }
     assert_eq!([host.env.count("/bulk/do/"), host.env.count("/bulk/undo")], [(1, 1), (1, 1)]);
     host.waiting(&bystander, "sleep").await.map(drop)
+}
+
+// CAN-5
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_work_of_a_cancelled_order_is_left_out_and_named() -> anyhow::Result<()> {
+    let mut env = TestEnv::prepare("", "permanent_statuses = ['400']").await?;
+    env.start_hosts().await?;
+    let host = Host { env, pack: "scripted", peer: None };
+    let admin = host.env.harness.admin();
+    let await_failed = async |path: &str, count: usize| {
+        let has_count = |list: &Value| list["items"].as_array().is_some_and(|items| items.len() == count);
+        wait::until("the work has failed", async || admin.get(path).await, has_count).await
+    };
+    let refusal = Reply::Custom { status: StatusCode::BAD_REQUEST, headers: Default::default(), body: "no".into() };
+    host.env.overrides.lock().push(("/api".to_owned(), refusal));
+    let failing = |path: &str| json!([{"reject_unless": "fixed"}, call(path)]);
+    let sets_timer = json!([timer("later", 0, &failing("/ship/timer")), {"emit": "api"}]);
+    let last = guarded(&json!([sleep(NEVER_MS)]), &start(&failing("/refund")));
+    let order = host
+        .begin(json!([
+            start(&failing("/ship/child")),
+            start(&json!([start(&failing("/ship/grandchild"))])),
+            start(&json!([continue_with(&failing("/ship/successor"))])),
+            {"start": {"ops": sets_timer, "source_key": "order"}},
+            continue_with(&last),
+        ]))
+        .await?;
+    host.begin(failing("/other")).await?;
+    host.waiting(&host.successor(&order).await?, "sleep").await?;
+    await_failed("/api/v1/events?status=failed", 5).await?;
+    let messages = await_failed("/api/v1/messages?state=failed", 1).await?;
+    host.cancel(&order, "").await?;
+    await_failed("/api/v1/events?status=failed", 6).await?;
+    host.env.overrides.lock().clear();
+    host.deploy_value("fixed").await?;
+
+    let bulk = async |command: &str| {
+        let output = host.env.try_forebay(&format!("{command} --json")).await?;
+        anyhow::Ok(serde_json::from_slice::<Value>(&output.stdout)?)
+    };
+    let plan = bulk("event replay --status failed --dry-run").await?;
+    let report = bulk("event replay --status failed").await?;
+    assert_eq!((&report["applied"], &report["skipped"]), (&json!(2), &json!({"run_cancelled": 4})), "{report}");
+    assert_eq!(report["left_out"], plan["left_out"]);
+    assert!(report["left_out"][3]["error"]["message"].to_string().contains(&order), "{report}");
+    host.env.await_requests("/api/refund", 1).await?;
+    host.env.await_requests("/api/other", 1).await?;
+    assert_eq!(host.env.count("/ship/").0, 0);
+    for command in ["message redrive --state failed --dry-run", "message redrive --state failed"] {
+        let report = bulk(command).await?;
+        assert_eq!((&report["applied"], &report["left_out"][0]["id"]), (&json!(0), &messages["items"][0]["id"]));
+    }
+
+    assert_eq!(bulk("message redrive --state failed --include-cancelled").await?["applied"], 1);
+    assert_eq!(bulk("event replay --status failed --include-cancelled").await?["applied"], 4);
+    host.env.await_requests("/api/ship/", 4).await.map(drop)
 }
