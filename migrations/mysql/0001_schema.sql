@@ -263,6 +263,7 @@ CREATE TABLE work_item (
     replay_of             BINARY(16),
     replay_event          BIGINT,
     coalesces             VARCHAR(63),
+    superseded_by         BINARY(16),
     projection_key        VARBINARY(512),
     projection_active_key VARBINARY(512),
     action                BIGINT,
@@ -287,6 +288,7 @@ CREATE TABLE work_item (
     blob_group_id         BINARY(16),
     family_size           BIGINT NOT NULL DEFAULT 0,
     live_descendants      BIGINT NOT NULL DEFAULT 0,
+    chain_cancellation    BIGINT NOT NULL DEFAULT 0,
     chain_id              BINARY(16),
     is_continued          BIGINT NOT NULL DEFAULT 0,
     tags                  VARBINARY(2064),
@@ -328,6 +330,7 @@ CREATE TABLE work_item (
     KEY work_item_status (status_key, event_id),
     KEY work_item_failure (failure_class, event_id),
     KEY work_item_parent (parent_id, event_id),
+    KEY work_item_superseded (superseded_by),
     KEY work_item_ancestry (ancestry)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 

@@ -263,6 +263,7 @@ CREATE TABLE work_item (
     replay_of             BYTEA,
     replay_event          BIGINT,
     coalesces             TEXT COLLATE "C",
+    superseded_by         BYTEA,
     projection_key        TEXT COLLATE "C",
     projection_active_key TEXT COLLATE "C",
     action                BIGINT,
@@ -287,6 +288,7 @@ CREATE TABLE work_item (
     blob_group_id         BYTEA,
     family_size           BIGINT NOT NULL DEFAULT 0,
     live_descendants      BIGINT NOT NULL DEFAULT 0,
+    chain_cancellation    BIGINT NOT NULL DEFAULT 0,
     chain_id              BYTEA,
     is_continued          BIGINT NOT NULL DEFAULT 0,
     tags                  BYTEA,
@@ -338,6 +340,7 @@ CREATE INDEX work_item_journal ON work_item (journal_key, ordinal) WHERE journal
 CREATE INDEX work_item_status ON work_item (status_key, event_id) WHERE status_key IS NOT NULL;
 CREATE INDEX work_item_failure ON work_item (failure_class, event_id) WHERE failure_class IS NOT NULL;
 CREATE INDEX work_item_parent ON work_item (parent_id, event_id) WHERE parent_id IS NOT NULL;
+CREATE INDEX work_item_superseded ON work_item (superseded_by) WHERE superseded_by IS NOT NULL;
 CREATE INDEX work_item_ancestry ON work_item (ancestry) WHERE ancestry IS NOT NULL;
 
 CREATE TABLE run_tag (

@@ -340,6 +340,8 @@ CREATE TABLE work_item (
     replay_event          INTEGER,
     -- While the item waits, a later one from the same source and this route supersedes it.
     coalesces             TEXT,
+    -- The later item that has superseded it. An erasure of that covers this one, which never got any tags.
+    superseded_by         BLOB,
     -- The source key, if the item is a generation of a projection.
     projection_key        TEXT,
     -- Equal to `projection_key` from activation until the item releases its lane. NULL for a queued successor.
@@ -387,6 +389,8 @@ CREATE TABLE work_item (
     family_size           INTEGER NOT NULL DEFAULT 0,
     -- For the first run of a family: an upper bound of the family's unfinished descendants.
     live_descendants      INTEGER NOT NULL DEFAULT 0,
+    -- For the first run of a chain: 1 if the chain has been cancelled, and 2 if by force.
+    chain_cancellation    INTEGER NOT NULL DEFAULT 0,
     -- For a successor, or the replay of a dead item: the first run of its chain.
     chain_id              BLOB,
     -- 1 if the item has a successor.
@@ -454,6 +458,7 @@ CREATE INDEX work_item_journal ON work_item (journal_key) WHERE journal_key IS N
 CREATE INDEX work_item_status ON work_item (status_key, event_id) WHERE status_key IS NOT NULL;
 CREATE INDEX work_item_failure ON work_item (failure_class, event_id) WHERE failure_class IS NOT NULL;
 CREATE INDEX work_item_parent ON work_item (parent_id, event_id) WHERE parent_id IS NOT NULL;
+CREATE INDEX work_item_superseded ON work_item (superseded_by) WHERE superseded_by IS NOT NULL;
 CREATE INDEX work_item_ancestry ON work_item (ancestry) WHERE ancestry IS NOT NULL;
 
 -- Finds Events by the tags of their runs.

@@ -218,10 +218,11 @@ fn is_audited(operation: &Operation, caller: &Caller) -> bool {
     }
 }
 
-/// Returns `true` for the dry run with which clients precede every replay. It changes nothing, and an entry for it would
-/// look like a second replay. A repeated `dry_run` never reaches the handler.
-pub(crate) fn is_replay_forecast(operation: &Operation, uri: &Uri) -> bool {
-    operation.id == "replay_runs" && uri.query().unwrap_or_default().split('&').any(|pair| pair == "dry_run=true")
+/// Returns `true` for the dry run with which clients precede a replay or redrive. It changes nothing, and an entry for it
+/// would look like a second one. A repeated `dry_run` never reaches the handler.
+pub(crate) fn is_forecast(operation: &Operation, uri: &Uri) -> bool {
+    matches!(operation.id, "replay_runs" | "redrive_messages")
+        && uri.query().unwrap_or_default().split('&').any(|pair| pair == "dry_run=true")
 }
 
 /// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). One that has

@@ -28,7 +28,7 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::AdminOptions;
 use crate::access::{AccessControl, denied, guard, reauthenticate};
-use crate::audit::{Audit, AuditDetails, RecentReads, check_quota, is_replay_forecast};
+use crate::audit::{Audit, AuditDetails, RecentReads, check_quota, is_forecast};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::{Query, WaitTime, read_json};
@@ -187,7 +187,7 @@ impl Endpoint {
             (Err(error), _) => return Err(error),
         };
         let (body, json) = body?;
-        let is_forecast = is_replay_forecast(operation, &parts.uri);
+        let is_forecast = is_forecast(operation, &parts.uri);
         if !is_read
             && !is_forecast
             && let Some(audit) = &mut audit

@@ -43,6 +43,8 @@ codes! {
     NOT_SKIPPABLE = 409 "not_skippable": "Only a failed run that blocks its lane can be skipped. See `state`.";
     NOT_FINISHED = 409 "not_finished": "Only a run that has ended can be replayed.";
     ALREADY_ENDED = 409 "already_ended": "The run ended before it could be cancelled.";
+    RUN_CANCELLED = 409 "run_cancelled":
+        "The run or message belongs to a chain that was cancelled. Pass `include_cancelled` to carry it out anyway.";
     WOULD_REPEAT = 409 "would_repeat":
         "The replay could repeat a write that has succeeded. See `conflicts`, and pass `allow_repeats` if that is safe.";
     NOT_REPLAYABLE = 409 "not_replayable": "The event is a signal, which has no flow to replay.";

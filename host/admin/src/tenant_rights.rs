@@ -43,7 +43,10 @@ const ALLOWED: &[(&str, &str)] = &[
     ("list_routes", "tenant"),
     ("list_rejections", "tenant route limit"),
     // Events and runs.
-    ("list_events", "tenant pack route type key tag status failure parent signal active_since since until after limit"),
+    (
+        "list_events",
+        "tenant pack route type key key_kind tag status failure parent signal active_since since until after limit",
+    ),
     ("show_event", ""),
     ("export_fixture", "run"),
     ("show_run", "journal from_step from_child wait_ms"),
@@ -53,7 +56,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("cancel_runs", "ids"),
     ("replay_runs", "ids dry_run"),
     // Messages and lanes.
-    ("list_messages", "tenant destination event type key kind state failure since until after limit"),
+    ("list_messages", "tenant destination event type key key_kind kind state failure since until after limit"),
     ("show_message", "why"),
     (
         "send_messages",
@@ -63,7 +66,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("cancel_message", ""),
     ("cancel_messages", "ids"),
     ("reschedule_message", "due_at delay_ms"),
-    ("redrive_messages", "ids"),
+    ("redrive_messages", "ids dry_run"),
     ("resolve_message", "as"),
     ("list_lanes", "tenant destination degraded"),
     ("set_gate", "tenant destination gate reason"),

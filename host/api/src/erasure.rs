@@ -1,7 +1,8 @@
 //! Types for the erasure of runs.
 
-use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::TenantName;
+use forebay_core::model::event::KeyKind;
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
@@ -15,8 +16,14 @@ pub struct EraseRuns {
     pub tenant: Option<TenantName>,
     /// Selects this run.
     pub id: Option<WorkItemId>,
-    /// Selects the runs and signals with this dedup key, idempotency key or source key.
+    /// Selects the runs and signals with this key. Except in a dry run, it needs `key_kind` and `route`.
     pub key: Option<String>,
+    /// What `key` is: `source`, `dedup` or `idempotency`.
+    pub key_kind: Option<KeyKind>,
+    /// The route, flow, schedule or signal on which `key` has that meaning.
+    pub route: Option<RouteName>,
+    /// The pack of `route`. Required if the key matches in several.
+    pub pack: Option<PackName>,
     /// Selects the runs with this tag.
     pub tag: Option<String>,
     /// Whether only to report what would be erased.
@@ -27,6 +34,8 @@ pub struct EraseRuns {
 #[apply(response!)]
 #[derive(Default)]
 pub struct RunErasure {
+    /// What the key or tag selects. The counts also include what derives from that.
+    pub selected: Vec<Selection>,
     /// Number of events, including signals.
     pub events: u64,
     /// Number of their runs.
@@ -39,10 +48,25 @@ pub struct RunErasure {
     pub blobs: u64,
     /// What is not erased, although it may hold the same data.
     pub remains: Vec<Remnant>,
-    /// Whether there is more than this response counts and lists. All of it is erased anyway.
+    /// Whether there is more than this response counts and lists. That does not limit what is erased.
     pub truncated: bool,
     /// Whether no erasure is under way in the tenant, or in any if none was named. If one is, it goes on by itself.
     pub complete: bool,
+}
+
+/// The events that a key or tag selects on one route.
+#[apply(response!)]
+pub struct Selection {
+    /// Pack name.
+    pub pack: PackName,
+    /// The route, flow, schedule or signal.
+    pub route: RouteName,
+    /// What the key is to these events, or null for a tag.
+    pub key_kind: Option<KeyKind>,
+    /// Their number.
+    pub events: u64,
+    /// The IDs of the newest ten.
+    pub event_ids: Vec<EventId>,
 }
 
 /// Something that an erasure leaves.
@@ -74,4 +98,10 @@ pub enum RemnantKind {
     LegacyEvent,
     /// The parked events of an app, which have neither source keys nor tags yet.
     ParkedEvents,
+    /// An event that has the key in another kind or on another route, and so may concern somebody else.
+    SameKey,
+    /// An event without tags that has the source of an erased one.
+    SameSource,
+    /// The unfinished runs of a pack that have no tags, and may yet get this one.
+    UntaggedRuns,
 }

@@ -41,6 +41,9 @@ pub(super) struct ReplayOptions {
     /// Keep the recorded result of a request whose headers, query, body or API version have changed
     #[arg(long)]
     same_writes: bool,
+    /// Also replay the runs whose chain or ancestor was cancelled
+    #[arg(long)]
+    include_cancelled: bool,
 }
 
 impl ReplayOptions {
@@ -52,6 +55,7 @@ impl ReplayOptions {
             .param("from_step", self.from_step)
             .param("allow_repeats", self.allow_repeats.then_some(true))
             .param("same_writes", self.same_writes.then_some(true))
+            .param("include_cancelled", self.include_cancelled.then_some(true))
     }
 
     /// Asks the host what would become of the replays.
@@ -100,6 +104,9 @@ struct Report {
     applied: usize,
     /// Number of skipped items by error code.
     skipped: BTreeMap<String, usize>,
+    /// The items that were skipped because they belong to a cancelled run.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    left_out: Vec<api::Skipped>,
     /// The steps of the first replays that were skipped because they could repeat a write.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     conflicts: Vec<api::StepConflict>,
@@ -110,11 +117,13 @@ struct Report {
 
 impl Report {
     fn skip(&mut self, skipped: Vec<api::Skipped>) {
-        for api::Skipped { id, error } in skipped {
-            // Show one example of each error.
-            let count = self.skipped.entry(error.code).or_default();
-            if *count == 0 {
-                note(&sanitize(&format!("skipped {id}: {}", error.message)));
+        for item in skipped {
+            let count = self.skipped.entry(item.error.code.clone()).or_default();
+            if item.error.code == "run_cancelled" {
+                self.left_out.push(item);
+            } else if *count == 0 {
+                // Show one example of each other error.
+                note(&sanitize(&format!("skipped {}: {}", item.id, item.error.message)));
             }
             *count += 1;
         }
@@ -146,7 +155,7 @@ impl Bulk {
             run_ids.sort_unstable_by(|a, b| b.cmp(a));
             run_ids.into_iter().map(move |id| Target { position, id: id.to_string() })
         };
-        let mut targets = self.select(filter.into_query(), runs).await?;
+        let mut targets = self.select_events(filter, runs).await?;
         if let Some(newest) = resume.map(|id| id.to_string()) {
             targets.retain(|target| target.id <= newest);
         }
@@ -174,12 +183,23 @@ impl Bulk {
     }
 
     /// Redrives the matching failed messages.
-    pub(super) async fn redrive(&self, mut filter: MessageFilter) -> Result<(), CliError> {
+    pub(super) async fn redrive(&self, mut filter: MessageFilter, operation: &Query) -> Result<(), CliError> {
         if *filter.state.get_or_insert(MessageState::Dead) != MessageState::Dead {
             return Err(CliError::Usage("--state must be failed for this command".to_owned()));
         }
-        let targets = self.select(filter.into_query(), |message| [message_target(&message)]).await?;
-        self.apply("/api/v1/messages/redrive", &targets, "messages", "redriven").await
+        let mut targets = self.select_messages(filter, |message| [message_target(&message)]).await?;
+        let mut report = Report { dry_run: self.dry_run, matched: targets.len(), ..Report::default() };
+        if self.dry_run {
+            let forecast = operation.clone().param("dry_run", Some(true));
+            for batch in std::mem::take(&mut targets).chunks(api::BATCH_IDS_MAX) {
+                let ids = batch.iter().map(|target| target.id.clone()).collect();
+                let response = self.client.post_json(forecast.as_str(), &api::Batch { ids }).await?;
+                let api::BatchResult { skipped, .. } = response.json()?;
+                targets.extend(batch.iter().filter(|target| skipped.iter().all(|item| item.id != target.id)).cloned());
+                report.skip(skipped);
+            }
+        }
+        self.submit(operation.as_str(), &targets, report, "messages", "redriven").await
     }
 
     /// Cancels the matching unfinished messages. Those in flight or uncertain are reported as skipped, and a dry run
@@ -198,7 +218,7 @@ impl Bulk {
             let is_selected = if self.dry_run { message.state.is_pending() } else { !message.state.is_terminal() };
             (is_selected && message.kind != MessageKind::Timer).then(|| message_target(&message))
         };
-        let targets = self.select(filter.into_query(), unfinished).await?;
+        let targets = self.select_messages(filter, unfinished).await?;
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
     }
 
@@ -208,9 +228,9 @@ impl Bulk {
             return Err(CliError::Usage("--status must be that of a run that has not ended".to_owned()));
         }
         let mut ended = Vec::new();
-        let unfinished = |api::EventSummary { queued_for, finished_at, position, mut run_ids, progress, .. }| {
-            // Only a run with steps can have started another.
-            if finished_at.is_some() && progress.is_some() {
+        let unfinished = |api::EventSummary { queued_for, finished_at, position, mut run_ids, .. }| {
+            // Even a run that shows no steps may have started another, because retention deletes journals early.
+            if finished_at.is_some() {
                 ended.append(&mut run_ids);
             }
             // Blocked runs go first. They would otherwise start as soon as the heads of their lanes are cancelled.
@@ -218,8 +238,13 @@ impl Bulk {
             let runs = run_ids.into_iter().filter(move |_| finished_at.is_none());
             runs.map(move |id| Target { position, id: id.to_string() })
         };
-        let targets = self.select(filter.into_query(), unfinished).await?;
+        let targets = self.select_events(filter, unfinished).await?;
         let result = self.apply(operation.as_str(), &targets, "runs", "cancelled").await;
+        if !self.dry_run && !targets.is_empty() {
+            note(
+                "a run that is `cancelling` may still compensate or succeed: see `forebay event show --status cancelling`",
+            );
+        }
         // A conflict only means that some runs were skipped.
         if matches!(result, Ok(()) | Err(CliError::Conflict(_))) && !ended.is_empty() {
             self.cancel_families(&ended, operation).await?;
@@ -229,29 +254,92 @@ impl Bulk {
 
     /// Cancels the successors and descendants of runs that have ended. Most have none, so skipping them is no error.
     async fn cancel_families(&self, ended: &[WorkItemId], operation: &Query) -> Result<(), CliError> {
+        let mut report = Report::default();
         if !self.dry_run {
             for (index, batch) in ended.chunks(api::BATCH_IDS_MAX).enumerate() {
                 progress(&format!("{} of {} ended runs checked", index * api::BATCH_IDS_MAX, ended.len()));
                 let batch = api::Batch { ids: batch.iter().map(ToString::to_string).collect() };
-                self.client.post_json(operation.as_str(), &batch).await?;
+                let mut result: api::BatchResult = self.client.post_json(operation.as_str(), &batch).await?.json()?;
+                result.skipped.retain(|item| !matches!(item.error.code.as_str(), "already_ended" | "not_found"));
+                report.skip(result.skipped);
             }
         }
         let verb = if self.dry_run { "would be" } else { "are" };
-        let runs = plural(ended.len(), "ended run");
+        let refused: usize = report.skipped.values().sum();
+        let runs = plural(ended.len() - refused, "ended run");
         note(&format!("any unfinished successors and descendants of {runs} {verb} cancelled too"));
-        Ok(())
+        if refused == 0 {
+            Ok(())
+        } else {
+            Err(CliError::Conflict(format!("skipped: {}", plural(refused, "ended run"))))
+        }
     }
 
-    /// Returns all matches of a search, in source order.
+    async fn select_events<I: IntoIterator<Item = Target>>(
+        &self,
+        filter: EventFilter,
+        to_targets: impl FnMut(api::EventSummary) -> I,
+    ) -> Result<Vec<Target>, CliError> {
+        self.check_key(filter.missing_for_key())?;
+        let place: fn(&api::EventSummary) -> String =
+            |event| format!("--tenant {} --pack {} --route {}", event.tenant, event.pack, event.route);
+        let place = filter.key.is_some().then_some(place);
+        self.select(filter.into_query(), place, to_targets).await
+    }
+
+    async fn select_messages<I: IntoIterator<Item = Target>>(
+        &self,
+        filter: MessageFilter,
+        to_targets: impl FnMut(api::MessageSummary) -> I,
+    ) -> Result<Vec<Target>, CliError> {
+        self.check_key(filter.missing_for_key())?;
+        let place: fn(&api::MessageSummary) -> String =
+            |message| format!("--tenant {} --destination {}", message.tenant, message.destination);
+        let place = filter.key.is_some().then_some(place);
+        self.select(filter.into_query(), place, to_targets).await
+    }
+
+    /// Refuses to change anything by a key that lacks the `missing` options (ERA-5).
+    fn check_key(&self, missing: Option<&str>) -> Result<(), CliError> {
+        match missing {
+            Some(options) if !self.dry_run => Err(CliError::Usage(format!(
+                "the same key can stand for unrelated things: add {options}, or --dry-run to see where it matches"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lists where a key has matched in a dry run. Otherwise, fails unless that is in only one tenant and pack.
+    fn check_places(&self, places: &BTreeMap<String, usize>) -> Result<(), CliError> {
+        if !self.dry_run && places.len() <= 1 {
+            return Ok(());
+        }
+        for (place, count) in places {
+            note(&format!("{count} with {place}"));
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+        Err(CliError::Usage("the key matches in several places: add the options of one".to_owned()))
+    }
+
+    /// Returns all matches of a search, in source order. For a search by key, `place` tells where a match is.
     async fn select<T: DeserializeOwned, I: IntoIterator<Item = Target>>(
         &self,
         query: Query,
+        place: Option<fn(&T) -> String>,
         mut to_targets: impl FnMut(T) -> I,
     ) -> Result<Vec<Target>, CliError> {
         let mut targets = Vec::new();
+        let mut places = BTreeMap::<String, usize>::new();
         let mut after = None;
         loop {
             let page = search::page(&self.client, &query, after, PAGE_ROWS_MAX as usize).await?;
+            if let Some(place) = place {
+                for item in &page.items {
+                    *places.entry(place(item)).or_default() += 1;
+                }
+            }
             targets.extend(page.items.into_iter().flat_map(&mut to_targets));
             if targets.len() > TARGETS_MAX {
                 return Err(CliError::Usage(format!(
@@ -260,6 +348,7 @@ impl Bulk {
             }
             after = page.next;
             if after.is_none() {
+                self.check_places(&places)?;
                 // Lists are newest first, which decides between equal positions.
                 targets.reverse();
                 targets.sort_by_key(|target| target.position);
@@ -298,6 +387,9 @@ impl Bulk {
         }
         let counts = Vec::from_iter(report.skipped.iter().map(|(code, count)| format!("{count} {code}"))).join(", ");
         let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
+        for api::Skipped { id, error } in &report.left_out {
+            text += &(sanitize(&format!("left out {id}: {}", error.message)) + "\n");
+        }
         text += &match (self.dry_run, counts.is_empty()) {
             (true, true) => format!("{matched} {noun} would be {verb}\n"),
             (true, false) => format!("{} of {matched} {noun} would be {verb}; skipped: {counts}\n", targets.len()),

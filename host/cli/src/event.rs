@@ -104,7 +104,8 @@ ID shows the same replay.
 A run is skipped if its replay could repeat a write that has succeeded, because it starts over or because the code has \
 changed. The command then shows the difference. Pass --allow-repeats if repeating the write is safe.
 
-With filters, all matching failed runs are replayed in source order. Add --status succeeded for those that succeeded.
+With filters, all matching failed runs are replayed in source order. Add --status succeeded for those that succeeded. \
+A run whose chain or ancestor was cancelled is left out, and named.
 
 Examples:
   forebay event replay evt_019a…
@@ -112,7 +113,7 @@ Examples:
   forebay event replay --status failed --dry-run
   forebay event replay --pack github --failure panic --since 2d
 
-Exit code 4: a run could repeat a write, has not finished or has no generation to run on, or a legacy host \
+Exit code 4: a run could repeat a write, was left out, has not finished or has no generation to run on, or a legacy host \
 replayed its event.";
 
 const PRIORITIZE_HELP: &str = "\

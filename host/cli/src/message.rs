@@ -12,7 +12,7 @@ use forebay_store::Resolution;
 
 use super::bulk::{Bulk, apply_one};
 use super::choice::one_of;
-use super::client::{Client, HostArguments};
+use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, optional, plural,
@@ -69,7 +69,13 @@ pub(super) enum Command {
     },
     /// Resend one failed message, or all that match the filters, with the same idempotency keys
     #[command(after_help = REDRIVE_HELP)]
-    Redrive(SelectionArguments),
+    Redrive {
+        #[command(flatten)]
+        selection: SelectionArguments,
+        /// Also resend the messages of cancelled runs, their chains and their descendants
+        #[arg(long)]
+        include_cancelled: bool,
+    },
     /// Record the outcome of an uncertain message
     #[command(after_help = RESOLVE_HELP)]
     Resolve {
@@ -111,7 +117,7 @@ Examples:
   forebay message redrive --tenant acme --destination crm
   forebay message redrive --failure 5xx --since 2d --dry-run
 
-Exit code 4: a message has not failed, or has expired.";
+Exit code 4: a message has not failed, has expired, or belongs to a cancelled run.";
 
 const RESOLVE_HELP: &str = "\
 For messages that are uncertain or waiting for a retry after an uncertain attempt. Check with the receiver first.
@@ -159,6 +165,10 @@ pub(super) struct DueTime {
     delay_ms: Option<u64>,
 }
 
+fn redrive_query(include_cancelled: bool) -> Query {
+    Query::new("/api/v1/messages/redrive").param("include_cancelled", include_cancelled.then_some(true))
+}
+
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Send(args) => send::run(*args).await,
@@ -186,13 +196,13 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}?why=true")).await?;
             response.field("diagnosis")?.print(&host, |diagnosis| format_diagnosis(&diagnosis))
         }
-        Command::Redrive(SelectionArguments { id: Some(id), host, .. }) => {
+        Command::Redrive { selection: SelectionArguments { id: Some(id), host, .. }, include_cancelled } => {
             let client = Client::new(&host)?;
-            apply_one(&client, "/api/v1/messages/redrive", id).await?;
+            apply_one(&client, redrive_query(include_cancelled).as_str(), id).await?;
             client.get(&format!("/api/v1/messages/{id}")).await?.print(&host, format_message)
         }
-        Command::Redrive(SelectionArguments { id: None, filter, dry_run, host }) => {
-            Bulk::new(&host, dry_run)?.redrive(filter).await
+        Command::Redrive { selection: SelectionArguments { id: None, filter, dry_run, host }, include_cancelled } => {
+            Bulk::new(&host, dry_run)?.redrive(filter, &redrive_query(include_cancelled)).await
         }
         Command::Resolve { id, resolution, host } => {
             let request = api::Resolve { resolution };

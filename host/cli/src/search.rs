@@ -2,6 +2,7 @@
 
 use clap::Args;
 use forebay_api::{List, RunStatus, SignalState};
+use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
@@ -47,7 +48,7 @@ impl Scope {
     id = "filter",
     args = [
         "tenant", "since", "until", "pack", "route", "event_type", "key", "status", "failure", "parent", "signal",
-        "active_since", "tag",
+        "active_since", "tag", "key_kind",
     ]
 )]
 pub(super) struct EventFilter {
@@ -64,7 +65,10 @@ pub(super) struct EventFilter {
     event_type: Option<String>,
     /// Filter by dedup key, source key or the idempotency key of a start
     #[arg(long, help_heading = FILTERS, value_name = "KEY")]
-    key: Option<String>,
+    pub(super) key: Option<String>,
+    /// What the key is. A command that changes the matches needs this and --route
+    #[arg(long, help_heading = FILTERS, value_name = "KIND", requires = "key", value_parser = one_of(KeyKind::OF_EVENTS))]
+    key_kind: Option<KeyKind>,
     /// Filter by a tag that a flow has given its run
     #[arg(long, help_heading = FILTERS, value_name = "TAG")]
     tag: Option<String>,
@@ -86,6 +90,12 @@ pub(super) struct EventFilter {
 }
 
 impl EventFilter {
+    /// Returns the options that a key still needs to stand for only one thing (ERA-5).
+    pub(super) fn missing_for_key(&self) -> Option<&'static str> {
+        let is_vague = self.key.is_some() && (self.key_kind.is_none() || self.route.is_none());
+        is_vague.then_some("--key-kind and --route")
+    }
+
     pub(super) fn into_query(self) -> Query {
         self.scope
             .into_query("/api/v1/events")
@@ -97,6 +107,7 @@ impl EventFilter {
             .param("active_since", self.active_since)
             .param("type", self.event_type)
             .param("key", self.key)
+            .param("key_kind", self.key_kind)
             .param("tag", self.tag)
             .param("failure", self.failure)
     }
@@ -105,7 +116,7 @@ impl EventFilter {
 #[derive(Debug, Args)]
 #[group(
     id = "filter",
-    args = ["tenant", "since", "until", "destination", "event", "event_type", "key", "kind", "state", "failure"]
+    args = ["tenant", "since", "until", "destination", "event", "event_type", "key", "key_kind", "kind", "state", "failure"]
 )]
 pub(super) struct MessageFilter {
     #[command(flatten)]
@@ -121,7 +132,10 @@ pub(super) struct MessageFilter {
     event_type: Option<String>,
     /// Filter by ordering key or idempotency key
     #[arg(long, help_heading = FILTERS, value_name = "KEY")]
-    key: Option<String>,
+    pub(super) key: Option<String>,
+    /// What the key is. A command that changes the matches needs this and --destination
+    #[arg(long, help_heading = FILTERS, value_name = "KIND", requires = "key", value_parser = one_of(KeyKind::OF_MESSAGES))]
+    key_kind: Option<KeyKind>,
     /// Filter by kind: messages of their own, or the requests or timers of steps
     #[arg(long, help_heading = FILTERS, value_name = "KIND", value_parser = one_of(MessageKind::ALL))]
     pub(super) kind: Option<MessageKind>,
@@ -134,6 +148,12 @@ pub(super) struct MessageFilter {
 }
 
 impl MessageFilter {
+    /// Returns the options that a key still needs to stand for only one thing (ERA-5).
+    pub(super) fn missing_for_key(&self) -> Option<&'static str> {
+        let is_vague = self.key.is_some() && (self.key_kind.is_none() || self.destination.is_none());
+        is_vague.then_some("--key-kind and --destination")
+    }
+
     pub(super) fn into_query(self) -> Query {
         self.scope
             .into_query("/api/v1/messages")
@@ -141,6 +161,7 @@ impl MessageFilter {
             .param("event", self.event)
             .param("type", self.event_type)
             .param("key", self.key)
+            .param("key_kind", self.key_kind)
             .param("kind", self.kind)
             .param("state", self.state)
             .param("failure", self.failure)

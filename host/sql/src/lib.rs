@@ -86,6 +86,7 @@ pub mod backup;
 pub mod file_identity;
 mod file_pool;
 pub mod schema;
+mod scrub;
 pub mod sync_failure;
 pub mod wal_checkpoint;
 

@@ -15,7 +15,7 @@ use sqlx::{ConnectOptions, Connection as _};
 use crate::connection::Connection;
 use crate::error::{Class, SqlError};
 use crate::migrations::{self, MIGRATIONS, MigrationError, MigrationReport};
-use crate::query;
+use crate::{query, scrub};
 
 /// Name of the SQLite database in the data directory.
 pub const DATABASE_FILE: &str = "forebay.sqlite";
@@ -336,12 +336,15 @@ pub async fn reconnect(path: &Path, shards: u16) -> Result<FileConnection, SqlEr
 }
 
 pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
+    scrub::install();
     SqliteConnectOptions::new()
         .filename(path)
         .foreign_keys(false)
         .statement_cache_capacity(STATEMENTS_MAX)
         .row_buffer_size(ROW_BUFFER)
         .pragma("temp_store", "MEMORY")
+        // An erasure alone could not do this, because earlier updates and deletions have left copies of its rows (ERA-6).
+        .pragma("secure_delete", "ON")
         // On macOS, `fsync` leaves the data in the drive's cache. Other systems ignore this.
         .pragma("fullfsync", "ON")
         // Otherwise SQLite may index the small parameter batch and drive the join with a full table scan.

@@ -7,6 +7,8 @@
 //! An open read, by this or any other process, keeps the WAL from restarting. The task therefore also watches the size
 //! of the file. While that exceeds `schema::WAL_BYTES_MAX`, it keeps checkpointing even if little is written, and
 //! raises an [`Alarm`]. The first restart after the read has ended cuts the file back to that size (SQL-9).
+//!
+//! A restart only overwrites the start of the file. An erasure therefore ends with a [`Truncator`], which empties it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,8 +17,9 @@ use std::time::Duration;
 
 use forebay_core::health::Finding;
 use forebay_platform::env::{self, spawn};
+use sqlx::sqlite::SqliteConnection;
 use sqlx::{ConnectOptions, Row};
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, MutexGuard, Notify};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
@@ -44,6 +47,12 @@ const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time for which the WAL may be oversized without an alarm. A burst of writes can cause that too.
 const ALARM_AFTER: Duration = Duration::from_secs(3);
+
+/// Attempts of one truncation. Its caller tries again later.
+const TRUNCATE_ATTEMPTS: u32 = 5;
+
+/// Time for which one attempt may keep the writer waiting for readers, and the pause before the next.
+const TRUNCATE_WAIT: Duration = Duration::from_millis(50);
 
 /// The size in bytes of a WAL that has been oversized for too long, or zero. Clones share state.
 #[derive(Clone, Default)]
@@ -100,16 +109,86 @@ impl Checkpointer {
     }
 }
 
-/// Spawns the checkpoint task.
-pub fn start(path: PathBuf, alarm: Alarm, sync_failure: SyncFailure) -> Checkpointer {
+/// Empties the WAL, which holds earlier versions of rows (ERA-6).
+pub struct Truncator {
+    path: PathBuf,
+    sync_failure: SyncFailure,
+    /// Truncations and the checkpoint task take turns, so only one of them has a connection at a time.
+    running: Mutex<()>,
+    /// SQLite's own write lock is polled, so a busy writer and a truncation could each time out waiting for the other.
+    writing: Mutex<()>,
+}
+
+impl Truncator {
+    /// Creates the truncator of the database at `path`.
+    pub fn new(path: PathBuf, sync_failure: SyncFailure) -> Self {
+        Self { path, sync_failure, running: Mutex::default(), writing: Mutex::default() }
+    }
+
+    /// Waits for the turn to write, which the writer holds for each transaction.
+    pub async fn write_turn(&self) -> MutexGuard<'_, ()> {
+        self.writing.lock().await
+    }
+
+    /// Copies the WAL to the database, and cuts it to zero bytes. Returns `false` if a long read has prevented that.
+    ///
+    /// Other connections see that the WAL has changed and drop their caches, so no stale copy is written back from there.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the files cannot be opened, written or synced.
+    pub async fn truncate(&self) -> Result<bool, SqlError> {
+        let _running = self.running.lock().await;
+        let options = schema::checkpoint_options(&self.path).busy_timeout(TRUNCATE_WAIT);
+        let mut connection = env::threaded(Box::pin(options.connect())).await?;
+        let result = self.truncate_on(&mut connection).await.inspect_err(|error| self.sync_failure.observe(error));
+        env::threaded(sqlx::Connection::close(connection)).await?;
+        result
+    }
+
+    async fn truncate_on(&self, connection: &mut SqliteConnection) -> Result<bool, SqlError> {
+        let mut first_frames = None;
+        for _ in 0..TRUNCATE_ATTEMPTS {
+            // Most of the copying happens here, while the writer goes on.
+            let progress = env::threaded(checkpoint(connection, "PRAGMA wal_checkpoint(PASSIVE)")).await?;
+            // If the frames that were there at first cannot be copied, a long read is open, and waiting for it is futile.
+            if !progress.is_busy && progress.copied >= progress.frames.min(*first_frames.get_or_insert(progress.frames))
+            {
+                let _turn = self.write_turn().await;
+                if !env::threaded(checkpoint(connection, "PRAGMA wal_checkpoint(TRUNCATE)")).await?.is_busy {
+                    return Ok(true);
+                }
+            }
+            env::sleep(TRUNCATE_WAIT).await;
+        }
+        Ok(false)
+    }
+}
+
+/// The result of a checkpoint.
+struct Progress {
+    /// Whether another connection has kept it from completing, or from starting.
+    is_busy: bool,
+    frames: i64,
+    copied: i64,
+}
+
+async fn checkpoint(connection: &mut SqliteConnection, pragma: &'static str) -> Result<Progress, SqlError> {
+    let row = sqlx::query(pragma).fetch_one(connection).await?;
+    Ok(Progress { is_busy: row.try_get(0)?, frames: row.try_get(1)?, copied: row.try_get(2)? })
+}
+
+/// Spawns the checkpoint task for the database of `truncator`.
+pub fn start(truncator: Arc<Truncator>, alarm: Alarm) -> Checkpointer {
     let trigger = Arc::new(Notify::new());
     let restart = Arc::new(AtomicBool::new(false));
-    let task = spawn("store-checkpoint", run(path, Arc::clone(&trigger), Arc::clone(&restart), alarm, sync_failure));
+    let task = spawn("store-checkpoint", run(truncator, Arc::clone(&trigger), Arc::clone(&restart), alarm));
     Checkpointer { trigger, restart, bytes_written: 0, task }
 }
 
-async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alarm: Alarm, sync_failure: SyncFailure) {
-    let wal = schema::wal_path(&path);
+async fn run(truncator: Arc<Truncator>, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alarm: Alarm) {
+    let Truncator { path, sync_failure, running, .. } = &*truncator;
+    let wal = schema::wal_path(path);
     let mut alarm_at = None::<Instant>;
     loop {
         let is_triggered = timeout_at(env::deadline(SIZE_CHECK_INTERVAL), trigger.notified()).await.is_ok();
@@ -119,7 +198,8 @@ async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alar
         if !is_triggered && alarm_at.is_none() {
             continue;
         }
-        match env::threaded(async { run_passive(&path).await.inspect_err(|error| sync_failure.observe(error)) }).await {
+        let _running = running.lock().await;
+        match env::threaded(async { run_passive(path).await.inspect_err(|error| sync_failure.observe(error)) }).await {
             Ok(should_restart) => restart.store(should_restart, Ordering::Relaxed),
             Err(error) => tracing::warn!(%error, "WAL checkpoint failed"),
         }
@@ -131,10 +211,8 @@ async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alar
 /// Returns `true` if the writer should restart the WAL.
 async fn run_passive(path: &Path) -> Result<bool, SqlError> {
     let mut connection = schema::checkpoint_options(path).connect().await?;
-    let row = sqlx::query("PRAGMA wal_checkpoint(PASSIVE)").fetch_one(&mut connection).await?;
+    let Progress { frames, copied, .. } = checkpoint(&mut connection, "PRAGMA wal_checkpoint(PASSIVE)").await?;
     sqlx::Connection::close(connection).await?;
-    let frames: i64 = row.try_get(1)?;
-    let copied: i64 = row.try_get(2)?;
     let nearly_copied = frames >= RESTART_FRAMES_MIN && frames - copied <= RESTART_REMAINING_MAX;
     Ok(nearly_copied || frames >= WAL_FRAMES_MAX)
 }
@@ -148,13 +226,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn enough_writing_wakes_the_task() {
         let trigger = Arc::new(Notify::new());
-        let task = Sleeper::new(run(
-            PathBuf::from("unused"),
-            Arc::clone(&trigger),
-            Arc::default(),
-            Alarm::default(),
-            SyncFailure::default(),
-        ));
+        let truncator = Arc::new(Truncator::new(PathBuf::from("unused"), SyncFailure::default()));
+        let task = Sleeper::new(run(truncator, Arc::clone(&trigger), Arc::default(), Alarm::default()));
         let mut checkpointer =
             Checkpointer { trigger, restart: Arc::default(), bytes_written: 0, task: spawn("unused", async {}) };
         checkpointer.record_write(0, CHECKPOINT_BYTES - 1);

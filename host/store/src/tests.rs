@@ -104,6 +104,7 @@ impl Fixture {
             from_step: None,
             allows_repeats: false,
             same_writes: false,
+            includes_cancelled: false,
         }
     }
 

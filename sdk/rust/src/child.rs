@@ -43,8 +43,7 @@ impl Context {
     /// The new run has an empty journal, the same source, and this run's place in the lane. Whoever awaits this run
     /// gets the result of the last one, so this one must set none. A cancelled run does not continue.
     pub fn continue_as(&self, flow: &str, input: &impl Serialize) -> Result<(), Failure> {
-        self.output_mut().successor =
-            Some(Successor { flow: flow.to_owned(), input: write_json(input)?.into() });
+        self.output_mut().successor = Some(Successor { flow: flow.to_owned(), input: write_json(input)?.into() });
         Ok(())
     }
 

@@ -57,7 +57,9 @@ pub(crate) enum Class {
     Request,
     /// A wait for a signal or a callback.
     Wait,
-    Sleep { ends_at: Timestamp },
+    Sleep {
+        ends_at: Timestamp,
+    },
     /// The wait for a child.
     Call,
     /// A step that ends when it is stored, and so cannot be withdrawn.
@@ -456,7 +458,8 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
     let waker = Waker::from(Arc::clone(&woken));
     let cx = &mut task::Context::from_waker(&waker);
     let mut flow = pin!(C::run(ctx));
-    let mut executor = Executor { queue: &ctx.steps, outstanding: BTreeMap::new(), is_shielded: false, skips: Skips::default() };
+    let mut executor =
+        Executor { queue: &ctx.steps, outstanding: BTreeMap::new(), is_shielded: false, skips: Skips::default() };
     let mut returned = None;
     let mut result = loop {
         if returned.is_none()

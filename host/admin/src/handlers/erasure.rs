@@ -1,4 +1,4 @@
-//! Erases the runs of one person (ERA-1 to ERA-4).
+//! Erases the runs of one person (ERA-1 to ERA-6).
 
 use std::time::Duration;
 
@@ -7,8 +7,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use forebay_api as api;
+use forebay_core::model::event::KeyKind;
 use forebay_platform::env;
-use forebay_store::ErasureSelector;
+use forebay_store::{ErasureSelector, EventFilter};
 
 use super::packs::PACK_TIMEOUT;
 use crate::audit::AuditDetails;
@@ -25,13 +26,13 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         post("/api/v1/runs/erase", "erase_runs", erase)
             // The key or tag may itself identify the person.
-            .audit_values(&["tenant", "id", "dry_run"])
+            .audit_values(&["tenant", "id", "key_kind", "route", "pack", "dry_run"])
             .timeout(PACK_TIMEOUT)
             .summary("Irrevocably cancels and deletes runs, with everything that derives from them")
             .description(
-                "That is their events, chains, descendants, replays, timers and signals, with bodies, journals, logs, \
-                 messages and blobs. The request waits for up to 20 seconds, and the erasure goes on after it. It is \
-                 idempotent, so repeat it until `complete` is true.",
+                "That is their events, chains, descendants, replays, timers, signals and the events that they have \
+                 superseded, with bodies, journals, logs, messages and blobs. The request waits for up to 20 seconds, \
+                 and the erasure goes on after it. It is idempotent, so repeat it until `complete` is true.",
             )
             .response(StatusCode::OK, api::RunErasure::content())
             .errors(&[codes::NOT_FOUND, codes::CONFLICT, codes::REJECTED]),
@@ -55,6 +56,11 @@ async fn erase(State(deps): Deps, JsonBody(request): JsonBody<api::EraseRuns>) -
     let retention = deps.store.retention();
     let mut report = retention.describe_erasure(&selector).await?;
     if !request.dry_run {
+        // Packs name their flows and signals independently.
+        if request.key.is_some() && report.selected.len() > 1 {
+            let message = "the key and route match in several packs, which a dry run lists: add `pack` (--pack)";
+            return Err(ApiError::Unprocessable(message.to_owned()));
+        }
         retention.begin_erasure(&selector).await?;
     }
     let deadline = env::deadline(WAIT_MAX);
@@ -68,16 +74,27 @@ async fn erase(State(deps): Deps, JsonBody(request): JsonBody<api::EraseRuns>) -
     }
 }
 
-fn selector(api::EraseRuns { tenant, id, key, tag, dry_run: _ }: api::EraseRuns) -> Result<ErasureSelector, ApiError> {
-    let problem = match (tenant, id, key, tag) {
-        (tenant, Some(id), None, None) => return Ok(ErasureSelector::Run(tenant, id)),
-        (_, None, Some(text), None) | (_, None, None, Some(text)) if text.is_empty() || text.contains('\0') => {
-            "the key or tag must not be empty or contain NUL"
-        }
-        (Some(tenant), None, Some(key), None) => return Ok(ErasureSelector::Key(tenant, key)),
-        (Some(tenant), None, None, Some(tag)) => return Ok(ErasureSelector::Tag(tenant, tag)),
-        (None, None, Some(_), None) | (None, None, None, Some(_)) => "`key` and `tag` need a `tenant`",
-        _ => "specify exactly one of `id`, `key` and `tag`",
+fn selector(request: api::EraseRuns) -> Result<ErasureSelector, ApiError> {
+    let api::EraseRuns { tenant, id, key, key_kind, route, pack, tag, dry_run } = request;
+    let text = key.as_ref().or(tag.as_ref());
+    let problem = if [id.is_some(), key.is_some(), tag.is_some()].into_iter().filter(|is_set| *is_set).count() != 1 {
+        "specify exactly one of `id`, `key` and `tag`"
+    } else if key.is_none() && (key_kind.is_some() || route.is_some() || pack.is_some()) {
+        "`key_kind`, `route` and `pack` apply only to a `key`"
+    } else if let Some(id) = id {
+        return Ok(ErasureSelector::Run(tenant, id));
+    } else if text.is_some_and(|text| text.is_empty() || text.contains('\0')) {
+        "the key or tag must not be empty or contain NUL"
+    } else if tenant.is_none() {
+        "`key` and `tag` need a `tenant`"
+    } else if key_kind.is_some_and(|kind| !KeyKind::OF_EVENTS.contains(&kind)) {
+        "`key_kind` must be `source`, `dedup` or `idempotency`"
+    } else if key.is_some() && !dry_run && (key_kind.is_none() || route.is_none()) {
+        // Even a single match may be somebody else's, as when the request is repeated.
+        "the same key can stand for unrelated things: add `key_kind` (--key-kind) and `route` (--route), which a dry run lists"
+    } else {
+        let filter = EventFilter { tenant, key, key_kind, route, pack, tag, ..EventFilter::default() };
+        return Ok(ErasureSelector::Search(Box::new(filter)));
     };
     Err(ApiError::Unprocessable(problem.to_owned()))
 }

@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use forebay_api as api;
+use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
@@ -67,8 +68,10 @@ struct Filter {
     /// Filter by event type.
     #[serde(rename = "type")]
     event_type: Option<String>,
-    /// Filter by dedup key or source key.
+    /// Filter by source key, dedup key or idempotency key.
     key: Option<String>,
+    /// Let `key` match only a `source`, `dedup` or `idempotency` key.
+    key_kind: Option<KeyKind>,
     /// Select events of which a run has this tag.
     tag: Option<String>,
     /// Filter by the status of the event's latest run. `failed` excludes events whose failed run was replayed.
@@ -90,7 +93,8 @@ async fn list(
     Query(period): Query<Period>,
     Query(mut page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
-    let Filter { tenant, pack, route, event_type, key, tag, status, failure, parent, signal, active_since } = filter;
+    let Filter { tenant, pack, route, event_type, key, key_kind, tag, status, failure, parent, signal, active_since } =
+        filter;
     let (since, until) = period.bounds()?;
     let now = deps.env.now();
     let signal = signal.map(|state| (state, now));
@@ -103,6 +107,7 @@ async fn list(
         active_since,
         event_type,
         key,
+        key_kind,
         tag,
         status,
         failure,

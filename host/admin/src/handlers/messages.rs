@@ -1,10 +1,12 @@
 //! Outgoing messages. A message cannot be cancelled or rescheduled after Publish Admission.
 
+use std::future::ready;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
+use forebay_core::model::event::KeyKind;
 use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::message::{MessageKind, MessageState, TooLate};
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -16,6 +18,7 @@ use futures_util::future::try_join_all;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::cancel::left_out;
 use super::diagnosis::diagnose;
 use crate::batch::{Batch, Ids};
 use crate::cursor::CursorCipher;
@@ -69,10 +72,11 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[codes::TOO_LATE]),
         post("/api/v1/messages/redrive", "redrive_messages", redrive)
             .requires(Role::Operate, Scope::Handler)
-            .audit_values(&["ids"])
+            .option("include_cancelled", Role::Operate, Scope::Host)
+            .audit_values(&["ids", "include_cancelled", "dry_run"])
             .summary("Redrives failed messages in lane order, with their original idempotency keys")
             .description("To keep the order across batches, reverse a search and sort it stably by `position`.")
-            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::NOT_FAILED, codes::EXPIRED]),
+            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::NOT_FAILED, codes::EXPIRED, codes::RUN_CANCELLED]),
         post("/api/v1/messages/{id}/resolve", "resolve_message", resolve)
             .requires(Role::Operate, Scope::Message)
             .audit_values(&["as"])
@@ -96,6 +100,8 @@ struct Filter {
     event_type: Option<String>,
     /// Filter by ordering key or idempotency key.
     key: Option<String>,
+    /// Let `key` match only an `ordering` or `idempotency` key.
+    key_kind: Option<KeyKind>,
     /// Filter by kind.
     kind: Option<MessageKind>,
     /// Filter by state.
@@ -108,14 +114,15 @@ struct Filter {
 async fn list(
     State(deps): Deps,
     caller: Caller,
-    Query(Filter { tenant, destination, event_id, event_type, key, kind, state, failure }): Query<Filter>,
+    Query(Filter { tenant, destination, event_id, event_type, key, key_kind, kind, state, failure }): Query<Filter>,
     Query(period): Query<Period>,
     Query(mut page): Query<Page<MessageId>>,
 ) -> Result<Paged<api::MessageSummary>, ApiError> {
     let (since, until) = period.bounds()?;
     let failure = failure.map(|text| text.parse()).transpose();
     let failure = failure.map_err(|reason| ApiError::Invalid(format!("parameter `failure`: {reason}")))?;
-    let filter = MessageFilter { tenant, destination, event_id, since, until, event_type, key, kind, state, failure };
+    let filter =
+        MessageFilter { tenant, destination, event_id, since, until, event_type, key, key_kind, kind, state, failure };
     let cipher = CursorCipher::load(&deps, &caller).await?;
     page.after = page.after.map(|cursor| MessageId::from_bytes(cipher.decrypt(cursor.as_bytes())));
     if !page.after.is_none_or(forebay_store::is_message_cursor) {
@@ -213,13 +220,33 @@ async fn reschedule(
     Ok(Json(redact::message(&caller, find(&deps, id).await?.detail)))
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct RedriveOptions {
+    /// Also redrive the messages of a cancelled chain and of its descendants.
+    #[serde(default)]
+    include_cancelled: bool,
+    /// Only report the messages that would be skipped as `forbidden` or `run_cancelled`.
+    #[serde(default)]
+    dry_run: bool,
+}
+
 async fn redrive(
     State(deps): Deps,
     caller: Caller,
+    Query(options): Query<RedriveOptions>,
     JsonBody(ids): JsonBody<Ids<MessageId>>,
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
-    let batch = batch.retain(|id| check_message(&deps, &caller, id, MessageChange::Redrive)).await?;
+    let mut batch = batch.retain(|id| check_message(&deps, &caller, id, MessageChange::Redrive)).await?;
+    if !options.include_cancelled {
+        let chains = deps.store.runs().cancelled_chains_of(&batch.ids).await?;
+        batch = batch.retain(|id| ready(chains.get(&id).map_or(Ok(()), |chain| Err(left_out(*chain))))).await?;
+    }
+    if options.dry_run {
+        let outcomes = vec![(); batch.ids.len()];
+        return Ok(Json(batch.summarize(outcomes, |_, ()| Ok(()))));
+    }
     let outcomes = deps.store.messages().redrive(batch.ids.clone(), deps.env.now()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),

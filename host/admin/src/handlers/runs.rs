@@ -47,7 +47,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .option("from_step", Role::Operate, Scope::Host)
             .option("allow_repeats", Role::Operate, Scope::Host)
             .option("same_writes", Role::Operate, Scope::Host)
-            .audit_values(&["ids", "generation", "from_start", "from_step", "allow_repeats", "same_writes", "dry_run"])
+            .option("include_cancelled", Role::Operate, Scope::Host)
+            .audit_values(&["ids", "generation", "from_start", "from_step", "allow_repeats", "same_writes", "include_cancelled", "dry_run"])
             .timeout(PACK_TIMEOUT)
             .summary("Replays finished runs as new runs, in the given order and each at most once")
             .description(
@@ -60,6 +61,7 @@ pub(super) fn operations() -> Vec<Operation> {
                 codes::FORBIDDEN,
                 codes::NOT_FINISHED,
                 codes::WOULD_REPEAT,
+                codes::RUN_CANCELLED,
                 codes::NOT_REPLAYABLE,
                 codes::LEGACY_REPLAY,
                 codes::NO_GENERATION,
@@ -183,6 +185,9 @@ struct ReplayOptions {
     /// Keep the recorded result of a request if only its headers, query, body or API version have changed.
     #[serde(default)]
     same_writes: bool,
+    /// Also replay the runs of a cancelled chain and of its descendants.
+    #[serde(default)]
+    include_cancelled: bool,
     /// Only report what would happen.
     #[serde(default)]
     dry_run: bool,
@@ -194,15 +199,15 @@ async fn replay(
     Query(options): Query<ReplayOptions>,
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
 ) -> Result<(Option<Extension<AuditDetails>>, Json<api::Replays>), ApiError> {
-    let ReplayOptions { generation, from_start, from_step, allow_repeats: allows_repeats, same_writes, dry_run } =
-        options;
-    let from_step = if from_start { Some(0) } else { from_step };
+    let ReplayOptions { generation, allow_repeats: allows_repeats, same_writes, dry_run, .. } = options;
+    let includes_cancelled = options.include_cancelled;
+    let from_step = if options.from_start { Some(0) } else { options.from_step };
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
     let batch = batch.retain(|id| tenant_rights::check_replay(&deps, &caller, id)).await?;
     let now = deps.env.now();
     let requests = Vec::from_iter(batch.ids.iter().map(|&parent| {
         let child = WorkItemId::new(now, deps.env.id_entropy());
-        Replay { parent, child, generation, from_step, allows_repeats, same_writes, now }
+        Replay { parent, child, generation, from_step, allows_repeats, same_writes, includes_cancelled, now }
     }));
     let outcomes = match dry_run {
         true => deps.services()?.supervisor.dry_runner().forecast_replays(requests).await?,
@@ -227,6 +232,7 @@ async fn replay(
                 replays.push(api::Replay { replay_of: id, run_id, already_replayed });
                 return Ok(());
             }
+            ReplayOutcome::Cancelled(chain) => return Err(super::cancel::left_out(chain)),
             ReplayOutcome::OverQuota => return Err(ApiError::QuotaExceeded),
             ReplayOutcome::NotFound => return Err(deps.not_found(RowId::WorkItem(id))),
             ReplayOutcome::NotFinished(state) if state.is_terminal() => {

@@ -2,14 +2,16 @@
 
 use clap::{ArgGroup, Args};
 use forebay_api::{self as api, RemnantKind};
+use forebay_core::model::event::KeyKind;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 
 use crate::bulk::note;
+use crate::choice::one_of;
 use crate::client::{Client, HostArguments};
 use crate::event_or_run::EventOrRun;
 use crate::exit::CliError;
-use crate::output::{Table, plural, print_as};
+use crate::output::{Table, display_or, plural, print_as};
 
 const PATH: &str = "/api/v1/runs/erase";
 
@@ -20,7 +22,8 @@ remains, such as records and a parent's journal. If the command is interrupted, 
 
 Examples:
   forebay run erase --tenant acme --tag customer:42 --dry-run
-  forebay run erase --tenant acme --key cus_42 --yes
+  forebay run erase --tenant acme --key cus_42 --dry-run
+  forebay run erase --tenant acme --key cus_42 --key-kind source --route customers --yes
   forebay run erase run_019a… --yes";
 
 #[derive(Debug, Args)]
@@ -29,9 +32,18 @@ pub(crate) struct Arguments {
     /// Run ID or event ID
     #[arg(group = "selector")]
     id: Option<EventOrRun>,
-    /// Select runs and signals by dedup key, source key or idempotency key
+    /// Select runs and signals by a key. Except in a dry run, it needs --key-kind and --route
     #[arg(long, value_name = "KEY", group = "selector", requires = "tenant")]
     key: Option<String>,
+    /// What the key is
+    #[arg(long, value_name = "KIND", requires = "key", value_parser = one_of(KeyKind::OF_EVENTS))]
+    key_kind: Option<KeyKind>,
+    /// The route, flow, schedule or signal on which the key has that meaning
+    #[arg(long, value_name = "NAME", requires = "key")]
+    route: Option<RouteName>,
+    /// The pack of the route, if the key matches in several
+    #[arg(long, value_name = "NAME", requires = "key")]
+    pack: Option<PackName>,
     /// Select runs by tag
     #[arg(long, value_name = "TAG", group = "selector", requires = "tenant")]
     tag: Option<String>,
@@ -48,13 +60,14 @@ pub(crate) struct Arguments {
     host: HostArguments,
 }
 
-pub(super) async fn run(Arguments { id, key, tag, tenant, dry_run, host, .. }: Arguments) -> Result<(), CliError> {
+pub(super) async fn run(arguments: Arguments) -> Result<(), CliError> {
+    let Arguments { id, key, key_kind, route, pack, tag, tenant, dry_run, host, .. } = arguments;
     let client = Client::for_packs(&host)?;
     let id = match id {
         Some(target) => Some(run_of(&client, target).await?),
         None => None,
     };
-    let request = api::EraseRuns { tenant, id, key, tag, dry_run };
+    let request = api::EraseRuns { tenant, id, key, key_kind, route, pack, tag, dry_run };
     let mut report: api::RunErasure = client.post_json(PATH, &request).await?.json()?;
     if report.events == 0 {
         note("nothing matches: it has been erased or has expired, or the tenant, ID, key or tag is wrong");
@@ -91,6 +104,14 @@ fn format_report(report: &api::RunErasure, verb: &str) -> String {
         plural(report.messages, "message"),
         plural(report.blobs, "blob"),
     );
+    if !report.selected.is_empty() {
+        let mut table = Table::new(["SELECTED BY", "PACK", "ROUTE", "EVENTS", "NEWEST"]);
+        for api::Selection { pack, route, key_kind, events, event_ids } in &report.selected {
+            let by = key_kind.map_or_else(|| "tag".to_owned(), |kind| format!("{kind} key"));
+            table.row([&by, pack, route, events, &display_or(&event_ids.first(), "")]);
+        }
+        text += &format!("\n{}", table.render());
+    }
     if !report.remains.is_empty() {
         let mut table = Table::new(["REMAINS", "OF", "TO REMOVE IT"]);
         for api::Remnant { kind, subject } in &report.remains {
@@ -111,5 +132,7 @@ fn remedy(kind: RemnantKind) -> &'static str {
         RemnantKind::Message => "wait for retention",
         RemnantKind::LegacyEvent => "finish the cutover, and erase it then",
         RemnantKind::ParkedEvents => "see `forebay event parked`",
+        RemnantKind::SameKey | RemnantKind::SameSource => "if it concerns the same person, erase it too",
+        RemnantKind::UntaggedRuns => "repeat the erasure when those runs have ended",
     }
 }

@@ -1,6 +1,8 @@
 //! Events: immutable records of provider webhooks.
 
 use bytes::Bytes;
+use macro_rules_attribute::apply;
+use sha2::{Digest, Sha256};
 
 use super::header::Header;
 use super::ids::{EventId, ReceiptId, WorkItemId};
@@ -8,6 +10,7 @@ use super::names::{PackName, RouteName, TenantName};
 use super::pack::GenerationNumber;
 use super::time::Timestamp;
 use super::trace::TraceContext;
+use crate::named_enum;
 
 /// Maximum length of an event's or message's content type, in bytes. Far above any real provider's.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 1_024;
@@ -21,6 +24,38 @@ pub const API_KEY_PREFIX: &str = "forebay:";
 /// Prefix of the dedup keys of the Events that start a connection's flows. It extends [`API_KEY_PREFIX`] in a way that
 /// no key from the API does, so only the host can create such an Event (APP-14).
 pub const CONNECTION_KEY_PREFIX: &str = "forebay:connection:";
+
+/// What a key is to its event or message. The same text can stand for unrelated things in each kind.
+#[apply(named_enum!)]
+pub enum KeyKind {
+    /// The source key of an event.
+    Source,
+    /// The dedup key of a webhook.
+    Dedup,
+    /// The idempotency key of a start, a signal or a message.
+    Idempotency,
+    /// The ordering key of a message.
+    Ordering,
+}
+
+impl KeyKind {
+    /// The kinds that an event has.
+    pub const OF_EVENTS: [Self; 3] = [Self::Source, Self::Dedup, Self::Idempotency];
+    /// The kinds that a message has.
+    pub const OF_MESSAGES: [Self; 2] = [Self::Ordering, Self::Idempotency];
+}
+
+/// Returns what precedes the `#` and the 32 digits in the dedup key of an Event that has reused `key` (ADM-5).
+pub fn reused_key_stem(key: &str) -> String {
+    const SUFFIX_BYTES: usize = 33;
+    if key.len() + SUFFIX_BYTES <= KEY_BYTES_MAX {
+        return key.to_owned();
+    }
+    // A digest stands for the end of a long key, so that a search tells it from others with the same beginning.
+    let digest = Sha256::digest(key);
+    let digest = u128::from_be_bytes(std::array::from_fn(|index| digest[index]));
+    format!("{}~{digest:032x}", &key[..key.floor_char_boundary(KEY_BYTES_MAX - 2 * SUFFIX_BYTES)])
+}
 
 /// Maximum length of an event's type, in bytes.
 pub const EVENT_TYPE_BYTES_MAX: usize = 128;

@@ -189,8 +189,16 @@ impl TestEnv {
         let (parent, now) = (self.id, self.harness.now());
         self.id = WorkItemId::new(now, self.harness.env.id_entropy());
         let generation = Some(self.harness.generation);
-        let replay =
-            Replay { parent, child: self.id, generation, from_step: None, allows_repeats, same_writes: false, now };
+        let replay = Replay {
+            parent,
+            child: self.id,
+            generation,
+            from_step: None,
+            allows_repeats,
+            same_writes: false,
+            includes_cancelled: false,
+            now,
+        };
         assert_eq!(self.harness.store.work().replay(vec![replay]).await.unwrap(), [ReplayOutcome::Replayed(self.id)]);
         self.load(script);
         self.settle().await;

@@ -176,6 +176,10 @@ const PURGE_NAMED: &str = "DELETE FROM resource WHERE kind = :kind AND name = :n
 const LOCK_OWNED: &str = "SELECT id FROM {batch} {join} resource ON tenant = :tenant FOR UPDATE OF resource";
 const PURGE_OWNED: &str = "DELETE FROM resource WHERE tenant IN {batch}";
 
+const CONTENTS: &str =
+    "SELECT id FROM {batch} {join} resource ON tenant = :tenant AND kind <> :kind FOR UPDATE OF resource";
+const PURGE_CONTENTS: &str = "DELETE FROM resource WHERE tenant = :tenant AND kind <> :kind";
+
 const PURGES: &str = "SELECT version, resource_id FROM resource_purge WHERE version > :after";
 const LOG_PURGES: &str = "INSERT INTO resource_purge (version, resource_id) VALUES {batch}";
 const TRIM_PURGES: &str = "DELETE FROM resource_purge WHERE version <= :version";
@@ -364,6 +368,16 @@ pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantNam
     let head = lock_all(tx).await?;
     let ids = tx.connection.query_all(tenants.iter().map(|tenant| query!(LOCK_OWNED, tenant))).await?;
     tx.connection.buffer(tenants.iter().map(|tenant| query!(PURGE_OWNED, tenant)));
+    log_purges(tx, head, ids);
+    Ok(())
+}
+
+/// Like [`purge_tenants`], but leaves the resources that stand for the tenants themselves.
+pub(crate) async fn empty_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), SqlError> {
+    let head = lock_all(tx).await?;
+    let ids =
+        tx.connection.query_all(tenants.iter().map(|tenant| query!(CONTENTS, tenant, kind = TENANT_KIND))).await?;
+    tx.connection.buffer(tenants.iter().map(|tenant| query!(PURGE_CONTENTS, tenant, kind = TENANT_KIND)));
     log_purges(tx, head, ids);
     Ok(())
 }

@@ -31,7 +31,7 @@ use forebay_sql::schema::DataDir;
 use forebay_sql::sequences::Sequences;
 use forebay_sql::server::Server;
 use forebay_sql::sync_failure::SyncFailure;
-use forebay_sql::wal_checkpoint;
+use forebay_sql::wal_checkpoint::{self, Truncator};
 use forebay_sql::witness::{LiveWitness, WitnessSlot};
 use futures_util::FutureExt as _;
 use strum::VariantArray as _;
@@ -82,6 +82,8 @@ pub(crate) struct Writer {
     pub(crate) horizon: Arc<Horizon>,
     /// SQLite only.
     barrier: Option<SyncBarrier>,
+    /// SQLite only.
+    truncator: Option<Arc<Truncator>>,
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) faults: FaultInjector,
 }
@@ -113,6 +115,7 @@ impl Writer {
             writer.faults.clone(),
         )?;
         writer.barrier = Some(durability.barrier());
+        writer.truncator = Some(Arc::new(Truncator::new(deps.dir.database_path(), writer.sync_failure.clone())));
         let connector = Connector::File(deps.dir.database_path());
         let task = Task::new(writer.task_deps(deps, connector, options), 0, Level::in_use("writer", 1));
         task::start(vec![(task.for_file(connection, durability), inbox)], writer.closing.subscribe())?;
@@ -179,6 +182,7 @@ impl Writer {
             sync_failure: SyncFailure::default(),
             horizon: Arc::new(Horizon::new(deps.env.clone())),
             barrier: None,
+            truncator: None,
             #[cfg(any(test, feature = "test-util"))]
             faults: FaultInjector::default(),
         }
@@ -198,6 +202,7 @@ impl Writer {
             read_pool: deps.read_pool,
             notifiers: self.notifiers.clone(),
             wal_alarm: self.wal_alarm.clone(),
+            truncator: self.truncator.clone(),
             sync_failure: self.sync_failure.clone(),
             env: deps.env,
             #[cfg(any(test, feature = "test-util"))]
@@ -272,6 +277,15 @@ impl Writer {
         match &self.barrier {
             Some(barrier) => barrier.wait().await,
             None => Ok(()),
+        }
+    }
+
+    /// On SQLite, removes what has been deleted so far from the database's files (ERA-6). Returns `false` if a long read
+    /// still needs it.
+    pub(crate) async fn overwrite_deleted(&self) -> Result<bool, StoreError> {
+        match &self.truncator {
+            Some(truncator) => Ok(truncator.truncate().await?),
+            None => Ok(true),
         }
     }
 

@@ -11,6 +11,7 @@
 //! holds a parent skips its locked children, because they may be waiting for it.
 
 pub(crate) mod cancel;
+pub(crate) mod cancelled_chains;
 pub(crate) mod children;
 mod descendants;
 pub(crate) mod lookup;
@@ -19,6 +20,7 @@ pub(crate) mod truncation;
 pub(crate) mod waiters;
 pub(crate) mod wind_down;
 
+use std::collections::BTreeSet;
 use std::mem::take;
 
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
@@ -121,12 +123,25 @@ pub(crate) async fn cancel_chains(
     while children::follow_chains(tx, &mut ids).await? {
         outcomes = cancel::apply(tx, ids.clone(), mode, now).await?;
     }
-    let ancestors = descendants::begin(tx, ids.iter().copied().collect(), mode, now).await?;
+    let runs = Relative::load(&mut tx.connection, ids.iter().copied().collect()).await?;
+    let mut chains = BTreeSet::new();
+    for (id, outcome) in ids.iter().zip(&outcomes) {
+        if matches!(outcome, CancelRunOutcome::Cancelled | CancelRunOutcome::Cancelling) {
+            chains.extend(runs.get(id).map(Relative::chain));
+        }
+    }
+    // This waits for replays that have not seen the mark, so that their runs are among the descendants.
+    cancelled_chains::mark(tx, chains, mode);
+    let sorted = BTreeSet::from_iter(&ids).into_iter().filter_map(|id| runs.get(id)).collect();
+    let ancestors = descendants::begin(tx, sorted, mode, now).await?;
+    let mut chains = BTreeSet::new();
     for (id, outcome) in ids.iter().zip(&mut outcomes) {
         if *outcome == CancelRunOutcome::TooLate && ancestors.contains(id) {
             *outcome = CancelRunOutcome::Cancelling;
+            chains.insert(runs[id].chain());
         }
     }
+    cancelled_chains::mark(tx, chains, mode);
     Ok(outcomes)
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use forebay_api::{Body, EventVariant};
-use forebay_core::model::event::KEY_BYTES_MAX;
+use forebay_core::model::event::reused_key_stem;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::Usage;
@@ -152,8 +152,7 @@ pub(super) fn derived_key(event: &NewEvent) -> String {
     let key = &event.dedup_key;
     let digest =
         Sha256::new().chain_update(fingerprint(event, event.source_key.as_deref())).chain_update(key).finalize();
-    let suffix = format!("#{:032x}", u128::from_be_bytes(std::array::from_fn(|index| digest[index])));
-    format!("{}{suffix}", &key[..key.floor_char_boundary(KEY_BYTES_MAX - suffix.len())])
+    format!("{}#{:032x}", reused_key_stem(key), u128::from_be_bytes(std::array::from_fn(|index| digest[index])))
 }
 
 fn fingerprint(event: &NewEvent, label: Option<&str>) -> [u8; 32] {
@@ -177,6 +176,7 @@ from_row!(|row| EventVariant {
 
 #[cfg(test)]
 mod tests {
+    use forebay_core::model::event::KEY_BYTES_MAX;
     use forebay_core::testing::assert_parts_matter;
 
     use super::*;

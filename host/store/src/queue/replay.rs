@@ -20,7 +20,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
-use forebay_sql::{Connection, ReadBatch, SqlError, columns, query, row_struct};
+use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, query, row_struct};
 
 use super::create::{EventOrdering, NewRun, Origin, create_runs};
 use super::dead_heads;
@@ -30,6 +30,7 @@ use crate::StoreError;
 use crate::commit::transaction::usage::UsageByTenant;
 use crate::commit::transaction::{Scope, Transaction};
 use crate::flows::inheritance::{self, Inheritance};
+use crate::flows::runs::cancelled_chains;
 use crate::handles::Work;
 
 /// Result of [`Work::replay`](crate::handles::Work::replay).
@@ -51,6 +52,8 @@ pub enum ReplayOutcome {
     WouldRepeat(u32),
     /// Retention has deleted the steps that the replay would take over, or that would show what it repeats (RET-7).
     JournalPruned,
+    /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled (CAN-5).
+    Cancelled(WorkItemId),
     /// The Event is a signal, which has no flow to run.
     Signal,
     /// The WorkItem does not exist, or is being erased.
@@ -84,6 +87,8 @@ pub struct Replay {
     pub allows_repeats: bool,
     /// Whether a changed write counts as the recorded one, if it has the same target (STP-18).
     pub same_writes: bool,
+    /// Whether the WorkItem is replayed even if it belongs to a cancelled chain (CAN-5).
+    pub includes_cancelled: bool,
     /// Current time.
     pub now: Timestamp,
 }
@@ -173,6 +178,8 @@ struct LockedRows {
     orderings: HashMap<EventId, EventOrdering>,
     parents: HashMap<WorkItemId, Parent>,
     children: HashMap<WorkItemId, WorkItemId>,
+    /// The cancelled chain of each parent that belongs to one.
+    cancelled: HashMap<WorkItemId, WorkItemId>,
     /// See [`first_writes`].
     first_writes: HashMap<WorkItemId, ReplayOutcome>,
     /// The generation to run, by pack and requested generation.
@@ -282,6 +289,7 @@ impl LockedRows {
         let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
         let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));
         let results = reads.fetch(connection).await?;
+        let cancelled = cancelled_chains::find(connection, &parents, Lock::Share).await?;
         let parents: HashMap<WorkItemId, Parent> = HashMap::from_iter(results.read_with(locked, columns!(id, parent))?);
         // The child repeats what its parent does not have, which may include the writes of earlier replays.
         let start = |request: &Replay| {
@@ -301,7 +309,7 @@ impl LockedRows {
         let events = HashMap::from_iter(results.read_with(events, columns!(id, event))?);
         let children = HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?);
         let orderings = HashMap::from_iter(results.read_with(orderings, columns!(id, ordering))?);
-        Ok(Self { events, orderings, parents, children, first_writes, generations, usage })
+        Ok(Self { events, orderings, parents, children, cancelled, first_writes, generations, usage })
     }
 
     fn decide(&mut self, tx: &mut Transaction<'_>, plan: &mut Plan, request: &Replay) -> ReplayOutcome {
@@ -344,6 +352,11 @@ impl LockedRows {
         }
         if event.is_signal {
             return Err(ReplayOutcome::Signal);
+        }
+        if !request.includes_cancelled
+            && let Some(&chain) = self.cancelled.get(&request.parent)
+        {
+            return Err(ReplayOutcome::Cancelled(chain));
         }
         // A replay that takes over all steps finds out itself whether it would repeat one.
         let is_guarded = !request.allows_repeats && parent.steps_passed_on(request) < u32::MAX;

@@ -13,7 +13,8 @@ use crate::commit::transaction::{Scope, Transaction};
 
 pub(crate) const SUPERSEDE: &str = "
     UPDATE work_item {index:PRIMARY}
-    SET state = {done}, conclusion = {conclusion_ignored}, blockers = 0, finished_at = :at, note = :note
+    SET state = {done}, conclusion = {conclusion_ignored}, blockers = 0, finished_at = :at, note = :note,
+        superseded_by = :superseded_by
     FROM {batch} WHERE ordinal = :ordinal AND state = {blocked}
         AND (coalesces IS NOT NULL OR projection_key IS NOT NULL AND projection_active_key IS NULL)";
 
@@ -33,6 +34,6 @@ pub(crate) fn apply(tx: &mut Transaction<'_>, items: Vec<SupersededItem>) {
         tx.milestones.push((item.id, Milestone::Ended));
     }
     tx.connection.buffer_exact(items.into_iter().map(|SupersededItem { ordinal, superseded_by, at, .. }| {
-        query!(SUPERSEDE, ordinal, at, note = format!("superseded by {superseded_by}"))
+        query!(SUPERSEDE, ordinal, at, superseded_by, note = format!("superseded by {superseded_by}"))
     }));
 }

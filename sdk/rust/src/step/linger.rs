@@ -103,7 +103,8 @@ impl Executor<'_> {
                 self.queue.withdrawals.borrow_mut().push((handle, slot.class));
             }
             // Only errors name the handle, which a sleep that was held back does not have.
-            let slept = Response { status: 200, headers: Vec::new(), body: Vec::new(), blob: None, redirected_to: None };
+            let slept =
+                Response { status: 200, headers: Vec::new(), body: Vec::new(), blob: None, redirected_to: None };
             slot.complete(0, Ok(slept));
         }
         true

@@ -112,7 +112,10 @@ async fn search_cancels_a_lane_without_starting_its_runs(host: &Host) -> anyhow:
     host.waiting(&runs[0], "sleep").await?;
     let cancel = async |options: &str| {
         anyhow::Ok(serde_json::from_str::<Value>(
-            &host.env.forebay(&format!("run cancel --key bulk --key-kind source --route ordered --json{options}")).await?,
+            &host
+                .env
+                .forebay(&format!("run cancel --key bulk --key-kind source --route ordered --json{options}"))
+                .await?,
         )?)
     };
     assert_eq!(cancel(" --dry-run").await?["matched"], 4);

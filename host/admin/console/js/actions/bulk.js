@@ -102,6 +102,9 @@ const stateOf = (item) => item.status ?? item.state;
 /** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
 const targetOf = (item) => ({ position: item.position, ids: "run_ids" in item ? item.run_ids : [item.id] });
 
+/** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
+const placeOf = (item) => `${item.tenant} ${"run_ids" in item ? `${item.pack} ${item.route}` : item.destination}`;
+
 /** @param {string} text @param {Action} action @param {Options} options */
 function bulkButton(text, action, { title, command, find }) {
   const { operation, kind, description, submit, noun, verb, isLastFirst } = action;
@@ -132,7 +135,9 @@ function bulkButton(text, action, { title, command, find }) {
       }
       const [first] = skipped;
       const suffix = first ? ` ${skipped.length} skipped, such as ${first.id}: ${first.error.message}.` : "";
-      return `${count(ids.length - skipped.length)} ${verb}.${suffix}`;
+      const leftOut = skipped.filter(({ error }) => error.code === "run_cancelled").map(({ id }) => id);
+      const names = leftOut.length > 0 ? ` Left out as part of a cancelled run: ${leftOut.join(", ")}.` : "";
+      return `${count(ids.length - skipped.length)} ${verb}.${suffix}${names}`;
     },
   });
 }
@@ -140,10 +145,15 @@ function bulkButton(text, action, { title, command, find }) {
 /** Runs a search to its end. @param {"/api/v1/events" | "/api/v1/messages"} path */
 async function search(path, filter, progress, signal) {
   const targets = [];
+  const places = new Set();
   let after = "";
   do {
     progress(`Searching: ${targets.length} found…`);
     const page = await get(path, { ...filter, after, limit: SEARCH_PAGE_ROWS }, signal);
+    for (const item of page.items) places.add(placeOf(item));
+    if (filter.key && places.size > 1) {
+      throw new Error("The key matches in several places, where it may mean different things. Narrow the search.");
+    }
     targets.push(...page.items.map(targetOf));
     if (targets.length > TARGETS_MAX) throw new Error("Too many matches. Narrow the search or use the command above.");
     after = page.next ?? "";

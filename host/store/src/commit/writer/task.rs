@@ -21,7 +21,7 @@ use forebay_sql::read_pool::ReadPool;
 use forebay_sql::schema::DataDir;
 use forebay_sql::sync_failure::SyncFailure;
 use forebay_sql::timeouts::TransactionTimeouts;
-use forebay_sql::wal_checkpoint::{self, Checkpointer};
+use forebay_sql::wal_checkpoint::{self, Checkpointer, Truncator};
 use forebay_sql::witness::WitnessSlot;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -62,6 +62,8 @@ pub(crate) struct TaskDeps {
     pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) notifiers: Notifiers,
     pub(crate) wal_alarm: wal_checkpoint::Alarm,
+    /// SQLite only.
+    pub(crate) truncator: Option<Arc<Truncator>>,
     pub(crate) sync_failure: SyncFailure,
     pub(crate) env: Env,
     #[cfg(any(test, feature = "test-util"))]
@@ -105,16 +107,14 @@ impl Task {
 
     /// Serves `inbox` until `closing` is set and the inbox is empty.
     async fn run(mut self, inbox: Arc<Mutex<Inbox>>, mut closing: watch::Receiver<bool>) {
-        let mut checkpointer = match &self.deps.connector {
-            Connector::File(path) => {
-                Some(wal_checkpoint::start(path.clone(), self.deps.wal_alarm.clone(), self.deps.sync_failure.clone()))
-            }
-            Connector::Server(..) => None,
-        };
+        let truncator = self.deps.truncator.clone();
+        let mut checkpointer =
+            truncator.clone().map(|truncator| wal_checkpoint::start(truncator, self.deps.wal_alarm.clone()));
         loop {
             let mut inbox = inbox.lock().await;
             let Some(group) = collect(&mut inbox, &mut closing).await else { break };
-            if let Some(checkpointer) = &mut checkpointer {
+            if let (Some(checkpointer), Some(truncator)) = (&mut checkpointer, &truncator) {
+                let _turn = truncator.write_turn().await;
                 let rows = group.rows;
                 let body_bytes = group.body_bytes;
                 if checkpointer.take_restart() {

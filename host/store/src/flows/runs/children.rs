@@ -189,6 +189,7 @@ async fn resume(
             from_step: None,
             allows_repeats: new.source.allows_repeats,
             same_writes: new.source.same_writes,
+            includes_cancelled: false,
             now,
         };
         if let [ReplayOutcome::Replayed(replay) | ReplayOutcome::AlreadyReplayed(replay)] =

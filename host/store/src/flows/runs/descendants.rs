@@ -42,12 +42,10 @@ pub(super) async fn count(tx: &mut Transaction<'_>, family: WorkItemId) -> Resul
 /// Begins to cancel the descendants of the chains of these locked runs. Returns those of the runs that have any.
 pub(super) async fn begin(
     tx: &mut Transaction<'_>,
-    runs: BTreeSet<WorkItemId>,
+    runs: Vec<&Relative>,
     mode: CancelMode,
     now: Timestamp,
 ) -> Result<BTreeSet<WorkItemId>, SqlError> {
-    let found = Relative::load(&mut tx.connection, runs.clone()).await?;
-    let runs = Vec::from_iter(runs.iter().filter_map(|id| found.get(id)));
     let mut reads = ReadBatch::default();
     let probes = Vec::from_iter(runs.iter().map(|run| reads.add(affected(run, mode, 1))));
     let results = reads.fetch(&mut tx.connection).await?;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_api::{EventSummary, RunStatus, SignalState};
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
-use forebay_core::model::event::API_KEY_PREFIX;
+use forebay_core::model::event::{API_KEY_PREFIX, KeyKind, reused_key_stem};
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::time::Timestamp;
@@ -168,6 +168,7 @@ fn sources(filter: &EventFilter) -> Vec<Source> {
         signal,
         active_since,
         key: _,
+        key_kind: _,
         since: _,
         until: _,
     } = filter;
@@ -205,8 +206,9 @@ fn sources(filter: &EventFilter) -> Vec<Source> {
 async fn key_source(connection: &mut Connection<'_>, key: &str) -> Result<Source, SqlError> {
     let packs: Vec<PackName> = connection.query_all(query!("SELECT name FROM pack")).await?;
     let keys = packs.iter().flat_map(|pack| api_keys(pack, key)).chain([key.to_owned()]);
-    let start = format!("{key}#");
-    let end = format!("{key}$");
+    let stem = reused_key_stem(key);
+    let start = format!("{stem}#");
+    let end = format!("{stem}$");
     let reused = query!(BY_REUSED_KEY, start, end, limit = LOOKUP_ROWS_MAX);
     Ok(Source {
         ranges: vec![events_with("event {indexed_by:event_by_source}", "source_key", key)],
@@ -217,6 +219,21 @@ async fn key_source(connection: &mut Connection<'_>, key: &str) -> Result<Source
 /// Returns the dedup keys of a start and of a signal with this idempotency key. See `Recipient` in the admission crate.
 fn api_keys(pack: &PackName, key: &str) -> [String; 2] {
     ["run", "signal"].map(|kind| format!("{API_KEY_PREFIX}{kind}:{pack}:{key}"))
+}
+
+/// Returns the kinds in which an event has `key`, or at most the one that is `wanted`.
+pub(crate) fn key_kinds(event: &EventSummary, key: &str, wanted: Option<KeyKind>) -> Vec<KeyKind> {
+    let EventSummary { dedup_key, source_key, pack, anomalies, .. } = event;
+    let is_reused = anomalies.contains(&Anomaly::DedupKeyReused)
+        && dedup_key.rsplit_once('#').is_some_and(|(stem, _)| stem == reused_key_stem(key));
+    let mut kinds = Vec::from_iter(KeyKind::OF_EVENTS.into_iter().filter(|kind| admits(&wanted, Some(kind))));
+    kinds.retain(|kind| match kind {
+        KeyKind::Source => source_key.as_deref() == Some(key),
+        KeyKind::Dedup => dedup_key == key || is_reused,
+        KeyKind::Idempotency => api_keys(pack, key).contains(dedup_key),
+        KeyKind::Ordering => false,
+    });
+    kinds
 }
 
 /// Returns the value of the generated column `work_item.status_key`.
@@ -298,18 +315,9 @@ impl EventRow {
             // The replay of a parent takes over its children, and the replay of a child need not have a parent.
             && (admits(&filter.parent, self.parent_id.as_ref()) || filter.parent == self.first_parent_id)
             && (filter.tag.is_none() || self.has_tag)
-            && filter.key.as_deref().is_none_or(|key| self.has_key(key))
+            && filter.key.as_deref().is_none_or(|key| !key_kinds(event, key, filter.key_kind).is_empty())
             && filter.signal.is_none_or(|(state, now)| self.signal_state(now) == Some(state))
             && filter.active_since.is_none_or(|since| self.was_active_since(since))
-    }
-
-    fn has_key(&self, key: &str) -> bool {
-        let EventSummary { dedup_key, source_key, pack, anomalies, .. } = &self.summary;
-        let is_reused = anomalies.contains(&Anomaly::DedupKeyReused);
-        dedup_key == key
-            || source_key.as_deref() == Some(key)
-            || api_keys(pack, key).contains(dedup_key)
-            || is_reused && dedup_key.rsplit_once('#').is_some_and(|(original, _)| original == key)
     }
 
     fn signal_state(&self, now: Timestamp) -> Option<SignalState> {

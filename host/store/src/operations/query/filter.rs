@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use forebay_api::{RunStatus, SignalState};
+use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
@@ -28,6 +29,8 @@ pub struct EventFilter {
     pub event_type: Option<String>,
     /// Matches the dedup key or the source key.
     pub key: Option<String>,
+    /// Lets `key` match only keys of this kind.
+    pub key_kind: Option<KeyKind>,
     /// Matches events of which any run has this tag.
     pub tag: Option<String>,
     /// Matches the status of the event's latest run, and no signals. `Failed` and `Retrying` also match the runs of its
@@ -58,6 +61,8 @@ pub struct MessageFilter {
     pub event_type: Option<String>,
     /// Matches the ordering key or the idempotency key, with or without its tenant prefix.
     pub key: Option<String>,
+    /// Lets `key` match only keys of this kind.
+    pub key_kind: Option<KeyKind>,
     /// Matches messages of this kind.
     pub kind: Option<MessageKind>,
     /// Matches messages in this state.

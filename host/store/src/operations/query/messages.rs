@@ -1,6 +1,7 @@
 //! Searches for messages. A message's ID has the time of its Event, so its position is its creation time and ordinal.
 
 use forebay_api::MessageSummary;
+use forebay_core::model::event::KeyKind;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageKind;
 use forebay_core::model::time::Timestamp;
@@ -124,8 +125,19 @@ fn of_kind(kind: MessageKind) -> Range {
 /// Returns the sources of all filters but the period.
 fn sources(filter: &MessageFilter) -> Vec<Source> {
     // Every field is named, so that a new filter does not compile without an index.
-    let MessageFilter { tenant, destination, event_id, event_type, key, kind, state, failure, since: _, until: _ } =
-        filter;
+    let MessageFilter {
+        tenant,
+        destination,
+        event_id,
+        event_type,
+        key,
+        key_kind: _,
+        kind,
+        state,
+        failure,
+        since: _,
+        until: _,
+    } = filter;
     let failure_key = failure.map(|failure| match failure {
         AttemptFailure::Status(first, _) => first / 100,
         AttemptFailure::NoResponse => 0,
@@ -194,14 +206,20 @@ impl MessageRow {
             && admits(&filter.event_type, message.event_type.as_ref())
             && admits(&filter.kind, Some(&message.kind))
             && admits(&filter.state, Some(&message.state))
-            && filter.key.as_deref().is_none_or(|key| self.has_key(key))
+            && filter.key.as_deref().is_none_or(|key| self.has_key(key, filter.key_kind))
             && filter.failure.is_none_or(|failure| self.has_failed(failure))
     }
 
-    fn has_key(&self, key: &str) -> bool {
-        self.ordering_key.as_deref() == Some(key)
-            || self.idempotency_key.as_deref() == Some(key)
-            || self.idempotency_key == Some(format!("{}:{key}", self.summary.tenant))
+    fn has_key(&self, key: &str, wanted: Option<KeyKind>) -> bool {
+        let is_ordering_key = self.ordering_key.as_deref() == Some(key);
+        let is_idempotency_key = self.idempotency_key.as_deref() == Some(key)
+            || self.idempotency_key == Some(format!("{}:{key}", self.summary.tenant));
+        match wanted {
+            None => is_ordering_key || is_idempotency_key,
+            Some(KeyKind::Ordering) => is_ordering_key,
+            Some(KeyKind::Idempotency) => is_idempotency_key,
+            Some(KeyKind::Source | KeyKind::Dedup) => false,
+        }
     }
 
     fn has_failed(&self, failure: AttemptFailure) -> bool {

@@ -7,7 +7,8 @@
 //! 2. Messages. Live ones are first cancelled, so that the feed removes them from the shard indexes.
 //! 3. The steps of long journals, parked events, lanes, source state and blobs. Blobs are only discarded here, and the
 //!    last stage waits until their objects have been deleted.
-//! 4. The small tables, the resources and the tenant itself, atomically.
+//! 4. The small tables, the resources and the tenant itself, atomically. On SQLite, the tenant stays until the rest has
+//!    left the database's files too (ERA-6).
 //!
 //! Invariants:
 //! - The remaining rows are the only state, so any host can resume an erasure at any point.
@@ -173,11 +174,24 @@ impl Retention<'_> {
         let unfinished = self.erase_messages(&deletions, allowance, env).await?;
         deletions.retain(|name, _| !unfinished.contains(name) && !allowance.large.contains(name));
         while !deletions.is_empty() && paced(env, self.store.journals().purge(1)).await? {}
-        let mut erased = Vec::new();
+        let mut emptied = Vec::new();
         for mut batch in batches(&deletions) {
             self.erase_stage(batch.clone(), Stage::Sources, allowance, env).await?;
             let with_blobs = self.store.blobs().tenants_with_blobs(batch.keys().cloned().collect()).await?;
             batch.retain(|name, _| !allowance.large.contains(name) && !with_blobs.contains(name));
+            if batch.is_empty() {
+                continue;
+            }
+            emptied.push(batch.clone());
+            if !self.store.is_shared() {
+                paced(env, self.store.write("empty_tenants", move |tx| Box::pin(empty(tx, batch)))).await?;
+            }
+        }
+        if emptied.is_empty() || !self.store.writer.overwrite_deleted().await? {
+            return Ok(Vec::new());
+        }
+        let mut erased = Vec::new();
+        for batch in emptied {
             erased.extend(paced(env, self.store.write("erase_tenants", move |tx| Box::pin(finish(tx, batch)))).await?);
         }
         Ok(erased)
@@ -367,6 +381,16 @@ fn record_progress(tx: &mut Transaction<'_>, deletions: &Deletions, events: &[Te
     }));
 }
 
+/// Does all of [`finish`], but leaves the tenants themselves, so that their erasure is still under way.
+async fn empty(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<(), SqlError> {
+    let tenants = Vec::from_iter(lock(tx, deletions).await?.into_keys());
+    if !tenants.is_empty() {
+        resources::empty_tenants(tx, &tenants).await?;
+        delete_small_rows(tx, &tenants);
+    }
+    Ok(())
+}
+
 /// Deletes the tenants, with their resources and their rows in the tables that have few per tenant.
 async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<TenantName>, SqlError> {
     let tenants = Vec::from_iter(lock(tx, deletions).await?.into_keys());
@@ -374,6 +398,12 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
         return Ok(tenants);
     }
     resources::purge_tenants(tx, &tenants).await?;
+    delete_small_rows(tx, &tenants);
+    tx.connection.buffer_exact(tenants.iter().map(|name| query!("DELETE FROM tenant WHERE name IN {batch}", name)));
+    Ok(tenants)
+}
+
+fn delete_small_rows(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
     gates::begin_change(tx);
     let connection = &mut tx.connection;
     let each = || tenants.iter();
@@ -394,6 +424,4 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
     connection.buffer(
         ranges().map(|(low, high)| query!("DELETE FROM rate_bucket WHERE id > :low AND id < :high", low, high)),
     );
-    connection.buffer_exact(each().map(|name| query!("DELETE FROM tenant WHERE name IN {batch}", name)));
-    Ok(tenants)
 }

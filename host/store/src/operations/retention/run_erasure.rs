@@ -7,6 +7,7 @@
 //! 2. Its pending messages are cancelled. An attempt that is in flight is waited for.
 //! 3. Its blobs are discarded, and its messages deleted once their shards have dropped them.
 //! 4. It is replaced with a tombstone (see `queue::erased`), and its lanes are deleted if they are empty.
+//! 5. On SQLite, the WAL is emptied, which is the last place where its rows are (ERA-6).
 //!
 //! Invariants:
 //! - The remaining rows are the only state, so an erasure can be interrupted at any point (ERA-2).
@@ -18,6 +19,7 @@ mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forebay_api::EventSummary;
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::names::TenantName;
@@ -67,10 +69,8 @@ const MESSAGES: &str = "
 pub enum ErasureSelector {
     /// A run, provided that it belongs to the tenant, if one is given.
     Run(Option<TenantName>, WorkItemId),
-    /// The runs and signals of a tenant that have this dedup key, idempotency key or source key.
-    Key(TenantName, String),
-    /// The runs of a tenant that have this tag.
-    Tag(TenantName, String),
+    /// The runs and signals that a search by key or tag finds. It names their tenant.
+    Search(Box<EventFilter>),
 }
 
 /// Result of [`Retention::advance_erasures`].
@@ -78,7 +78,7 @@ pub enum ErasureSelector {
 pub enum ErasureRound {
     /// Nothing is being erased.
     Idle,
-    /// All that is left waits for attempts, shard owners or the object store.
+    /// All that is left waits for attempts, shard owners, the object store or a long read of SQLite.
     Waiting,
     /// Another round may do more at once.
     Progressed,
@@ -94,7 +94,7 @@ impl Retention<'_> {
         self.erasure_key()?;
         let mut after = None;
         loop {
-            let page = self.select(selector, after).await?;
+            let (page, _) = self.select(selector, after).await?;
             let members =
                 Members::load(&mut self.store.read_connection().await?.connection(), page.items, Lock::None).await?;
             let chains = members.own_chains().into_iter().chain(members.derived_chains());
@@ -150,26 +150,24 @@ impl Retention<'_> {
         })
     }
 
-    /// Returns a page of the selected Events. The newest come first, so that none starts because one ahead of it is cancelled.
+    /// Returns a page of the selected Events, with their summaries if a search has found them. The newest come first, so that
+    /// none starts because one ahead of it is cancelled.
     async fn select(
         self,
         selector: &ErasureSelector,
         after: Option<EventId>,
-    ) -> Result<Page<EventId, EventId>, StoreError> {
-        let filter = match selector.clone() {
+    ) -> Result<(Page<EventId, EventId>, Vec<EventSummary>), StoreError> {
+        match selector {
             ErasureSelector::Run(tenant, id) => {
-                let items = self.store.query_all(query!(EVENT_OF_RUN, id, tenant = tenant.as_ref())).await?;
-                return Ok(Page { items, next: None });
+                let items = self.store.query_all(query!(EVENT_OF_RUN, id = *id, tenant = tenant.as_ref())).await?;
+                Ok((Page { items, next: None }, Vec::new()))
             }
-            ErasureSelector::Key(tenant, key) => {
-                EventFilter { tenant: Some(tenant), key: Some(key), ..EventFilter::default() }
+            ErasureSelector::Search(filter) => {
+                let request = PageRequest { after, limit: PAGE_ROWS as u32 };
+                let Page { items, next } = self.store.queries().list_events(filter, request).await?;
+                Ok((Page { items: items.iter().map(|event| event.id).collect(), next }, items))
             }
-            ErasureSelector::Tag(tenant, tag) => {
-                EventFilter { tenant: Some(tenant), tag: Some(tag), ..EventFilter::default() }
-            }
-        };
-        let page = self.store.queries().list_events(&filter, PageRequest { after, limit: PAGE_ROWS as u32 }).await?;
-        Ok(Page { items: page.items.iter().map(|event| event.id).collect(), next: page.next })
+        }
     }
 
     /// Returns `true` if anything has changed.
@@ -214,7 +212,7 @@ impl Retention<'_> {
         Ok(!pending.is_empty())
     }
 
-    /// Unlists chains that have no Event left, once their long journals and objects are gone too.
+    /// Unlists chains that have no Event left, once their long journals, objects and copies in files are gone too.
     async fn finish(self, mut chains: Vec<Chain>) -> Result<bool, StoreError> {
         if chains.is_empty() {
             return Ok(false);
@@ -226,9 +224,12 @@ impl Retention<'_> {
         let lookups = Vec::from_iter(tenants.into_iter().map(|tenant| query!(HAS_DISCARDED_BLOB, tenant)));
         let with_objects: Vec<TenantName> = self.store.query_all(lookups).await?;
         chains.retain(|chain| !with_objects.contains(&chain.tenant));
+        if chains.is_empty() || !self.store.writer.overwrite_deleted().await? {
+            return Ok(false);
+        }
         let deletes = chains.iter().map(|chain| query!(UNLIST, chain_id = chain.chain_id)).collect();
         self.store.write_queries("unlist_erasures", deletes).await?;
-        Ok(!chains.is_empty())
+        Ok(true)
     }
 }
 

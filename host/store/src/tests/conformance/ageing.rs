@@ -25,7 +25,8 @@ async fn purge_generations(fixture: &Fixture, closed: &mut ClosedGenerations) ->
 
 async fn erase_source(fixture: &Fixture, source: &str) {
     fixture.store.tenants().directory().set_erasure_key(ErasureKey::derive([7; 32]));
-    fixture.store.retention().begin_erasure(&ErasureSelector::Key(tenant(), source.to_owned())).await.unwrap();
+    let filter = EventFilter { tenant: Some(tenant()), key: Some(source.to_owned()), ..EventFilter::default() };
+    fixture.store.retention().begin_erasure(&ErasureSelector::Search(Box::new(filter))).await.unwrap();
     while fixture.store.retention().advance_erasures().await.unwrap() != ErasureRound::Idle {
         fixture.advance(Duration::from_secs(1));
     }

@@ -162,9 +162,10 @@ async fn erasure_selects_no_run_of_another_tenant() {
     fixture.store.tenants().directory().set_erasure_key(ErasureKey::derive([7; 32]));
     let tagged = || FlowChanges { tags: Tags::decode(NAME.as_bytes()), ..FlowChanges::default() };
     let foreign = other.complete_with(&fixture, tagged()).await;
+    let of_tenant = || EventFilter { tenant: Some(tenant()), ..EventFilter::default() };
     for (selector, is_own_erased) in [
-        (ErasureSelector::Key(tenant(), NAME.to_owned()), true),
-        (ErasureSelector::Tag(tenant(), NAME.to_owned()), true),
+        (ErasureSelector::Search(Box::new(EventFilter { key: Some(NAME.to_owned()), ..of_tenant() })), true),
+        (ErasureSelector::Search(Box::new(EventFilter { tag: Some(NAME.to_owned()), ..of_tenant() })), true),
         (ErasureSelector::Run(Some(tenant()), foreign), false),
     ] {
         let run = own.complete_with(&fixture, tagged()).await;

@@ -163,10 +163,14 @@ async fn erasure_by_key_covers_a_reused_key_and_leaves_no_ordering_key_in_the_in
     http::post(intake, &format!("/in/{TENANT}/relay"), &json!({"id": MARKER})).await?;
     host.env.harness.settle_all().await?;
     assert_eq!(host.search(&format!("key={long}")).await?.len(), 2);
-    for (key, kind, route, events) in
-        [("repo", "dedup", "keyed", 1), (&*long, "dedup", "keyed", 2), (MARKER, "dedup", "keyed", 2), (MARKER, "source", "relay", 1)]
-    {
-        let report = host.erase(&format!("--tenant {TENANT} --key {key} --key-kind {kind} --route {route} --yes")).await?;
+    for (key, kind, route, events) in [
+        ("repo", "dedup", "keyed", 1),
+        (&*long, "dedup", "keyed", 2),
+        (MARKER, "dedup", "keyed", 2),
+        (MARKER, "source", "relay", 1),
+    ] {
+        let report =
+            host.erase(&format!("--tenant {TENANT} --key {key} --key-kind {kind} --route {route} --yes")).await?;
         assert_eq!(report["events"], events, "{key} on {route}");
     }
     assert_eq!(host.traces().await?, [""; 0]);
@@ -200,7 +204,9 @@ async fn erasure_finds_a_descendant_that_outlives_the_period_of_its_parent() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_by_tag_covers_superseded_events_and_lists_those_that_have_no_tag_yet() -> anyhow::Result<()> {
     let route = |path: &str, rules: &str| {
-        format!("[[routes]]\npath = '{path}'\nverify = 'plain'\ndedup_key = 'body'\nsource_key = {{ pointer = '/key' }}\n{rules}\n")
+        format!(
+            "[[routes]]\npath = '{path}'\nverify = 'plain'\ndedup_key = 'body'\nsource_key = {{ pointer = '/key' }}\n{rules}\n"
+        )
     };
     let routes = route("latest", "ordering = 'source'\ncoalescing = 'latest_by_source'")
         + &route("projected", "coalescing = 'source_projection'");

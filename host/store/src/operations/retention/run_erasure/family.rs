@@ -6,6 +6,7 @@ use std::ops::Range;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::pack::Coalescing;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Lock, Query, SqlError, columns, from_row, query, row_struct};
 
@@ -58,6 +59,10 @@ const SENT_SIGNALS: &str = "
     FROM {batch} {join} signal_event AS event {indexed_by:signal_event_sender} ON sent_by = :run
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}";
 
+const SUPERSEDED: &str = "
+    SELECT id AS chain_id, tenant, ancestry
+    FROM {batch} {join} work_item {indexed_by:work_item_superseded} ON superseded_by = :run";
+
 row_struct! {
     /// A chain, or a signal, whose WorkItem stands in for one.
     #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,10 +103,11 @@ pub(super) struct Member {
 
 from_row!(Member { ordinal, receipt, identity, ordering, body_bytes, runs: Vec::new() });
 
-/// Some Events, and the signals that their runs have sent or received.
+/// Some Events, and what their runs lead to.
 pub(super) struct Members {
     pub(super) events: Vec<Member>,
-    signals: Vec<Chain>,
+    /// The signals that they have sent or received, and the runs that they have superseded.
+    linked: Vec<Chain>,
 }
 
 impl Chain {
@@ -148,15 +154,18 @@ impl Members {
         let with_steps = Vec::from_iter(runs.iter().filter(|run| run.has_steps).map(|run| run.id));
         let mut lookups = Vec::from_iter(with_steps.iter().map(|&run| query!(RECEIVED_SIGNALS, run)));
         lookups.extend(with_steps.iter().map(|&run| query!(SENT_SIGNALS, run)));
-        let signals = connection.query_all(lookups).await?;
         let mut by_event = HashMap::<_, Vec<_>>::new();
         for run in runs {
             by_event.entry(run.event_id).or_default().push(run);
         }
         for event in &mut events {
             event.runs = by_event.remove(&event.identity.id).unwrap_or_default();
+            if event.ordering.coalescing != Coalescing::None {
+                lookups.extend(event.runs.iter().map(|run| query!(SUPERSEDED, run = run.id)));
+            }
         }
-        Ok(Self { events, signals })
+        let linked = connection.query_all(lookups).await?;
+        Ok(Self { events, linked })
     }
 
     pub(super) fn runs(&self) -> impl Iterator<Item = &Run> {
@@ -171,7 +180,7 @@ impl Members {
     /// Returns the chains through which the Events lead to others.
     pub(super) fn derived_chains(&self) -> BTreeSet<Chain> {
         let chains = self.runs().filter(|run| run.has_family).map(|run| &run.chain);
-        chains.chain(&self.signals).cloned().collect()
+        chains.chain(&self.linked).cloned().collect()
     }
 }
 

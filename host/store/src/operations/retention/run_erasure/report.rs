@@ -1,8 +1,9 @@
 //! Tells what an erasure would delete, and what it would leave (ERA-4). It follows the same links as the erasure itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use forebay_api::{Remnant, RemnantKind, RunErasure};
+use forebay_api::{EventSummary, Remnant, RemnantKind, RunErasure, RunStatus, Selection};
+use forebay_core::model::event::KeyKind;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, query};
@@ -10,12 +11,17 @@ use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, query};
 use super::family::{self, Member, Members};
 use super::{ErasureSelector, PAGE_ROWS};
 use crate::handles::Retention;
-use crate::{MessageFilter, PageRequest, StoreError};
+use crate::operations::query::events::key_kinds;
+use crate::{EventFilter, MessageFilter, PageRequest, StoreError};
 
 /// Number of Events after which a report is truncated.
 const EVENTS_MAX: usize = 10_000;
 /// Number of remnants of one kind after which it is.
 const REMNANTS_MAX: usize = 100;
+/// Number of sources whose other Events are searched.
+const SOURCES_MAX: usize = 32;
+/// Number of IDs that a [`Selection`] shows.
+const EXAMPLES_MAX: usize = 10;
 
 const MESSAGE_COUNT: &str = "SELECT count(*) FROM message WHERE event_id = :id {union_all}";
 
@@ -49,11 +55,17 @@ impl Retention<'_> {
     ///
     /// Fails if the database cannot be read.
     pub async fn describe_erasure(self, selector: &ErasureSelector) -> Result<RunErasure, StoreError> {
-        let mut page = self.select(selector, None).await?;
-        let mut selected = page.items;
-        while page.next.is_some() && selected.len() <= EVENTS_MAX {
-            page = self.select(selector, page.next).await?;
-            selected.append(&mut page.items);
+        let mut selected = Vec::new();
+        let mut summaries = Vec::new();
+        let mut after = None;
+        loop {
+            let (page, found) = self.select(selector, after).await?;
+            selected.extend(page.items);
+            summaries.extend(found);
+            after = page.next;
+            if after.is_none() || selected.len() > EVENTS_MAX {
+                break;
+            }
         }
         let mut report = Report::default();
         let mut pooled = self.store.read_connection().await?;
@@ -62,17 +74,99 @@ impl Retention<'_> {
         report.find_journals(&mut pooled.connection(), &members).await?;
         report.find_shared_data(&mut pooled.connection(), &members).await?;
         drop(pooled);
-        if let ErasureSelector::Key(tenant, key) = selector.clone() {
-            let filter = MessageFilter { tenant: Some(tenant), key: Some(key), ..MessageFilter::default() };
-            let page = PageRequest { after: None, limit: u32::MAX };
-            let page = self.store.queries().list_messages(&filter, page).await?;
+        if let ErasureSelector::Search(filter) = selector {
+            report.counts.selected = group(&summaries, filter);
             let erased = BTreeSet::from_iter(members.iter().map(|event| event.identity.id));
-            let others = page.items.iter().filter(|message| message.event_id.is_none_or(|id| !erased.contains(&id)));
-            report.add(RemnantKind::Message, others.map(|message| message.id));
-            report.counts.truncated |= page.next.is_some();
+            if filter.key.is_some() {
+                self.find_same_key(&mut report, filter, &erased).await?;
+            } else {
+                self.find_untagged(&mut report, filter, &members, &erased).await?;
+            }
         }
         Ok(RunErasure { remains: Vec::from_iter(report.remains), ..report.counts })
     }
+
+    /// Adds the Events and messages that have the key too, in another kind or on another route.
+    async fn find_same_key(
+        self,
+        report: &mut Report,
+        EventFilter { tenant, key, .. }: &EventFilter,
+        erased: &BTreeSet<EventId>,
+    ) -> Result<(), StoreError> {
+        let filter = EventFilter { tenant: tenant.clone(), key: key.clone(), ..EventFilter::default() };
+        let others = self.search_others(report, &filter, erased).await?;
+        report.add(RemnantKind::SameKey, others.iter().map(|event| event.id));
+        let filter = MessageFilter { tenant: tenant.clone(), key: key.clone(), ..MessageFilter::default() };
+        let page = self.store.queries().list_messages(&filter, PageRequest { after: None, limit: u32::MAX }).await?;
+        let others = page.items.iter().filter(|message| message.event_id.is_none_or(|id| !erased.contains(&id)));
+        report.add(RemnantKind::Message, others.map(|message| message.id));
+        report.counts.truncated |= page.next.is_some();
+        Ok(())
+    }
+
+    /// Adds what a tag cannot select, because no flow has come to the point where it would add one.
+    async fn find_untagged(
+        self,
+        report: &mut Report,
+        EventFilter { tenant, .. }: &EventFilter,
+        members: &[Member],
+        erased: &BTreeSet<EventId>,
+    ) -> Result<(), StoreError> {
+        let of_tenant = EventFilter { tenant: tenant.clone(), ..EventFilter::default() };
+        let sources = BTreeSet::from_iter(
+            members.iter().filter_map(|event| Some((event.identity.pack.clone(), event.ordering.source_key.clone()?))),
+        );
+        report.counts.truncated |= sources.len() > SOURCES_MAX;
+        let mut same_source = Vec::new();
+        for (pack, key) in sources.into_iter().take(SOURCES_MAX) {
+            let key_kind = Some(KeyKind::Source);
+            let filter = EventFilter { pack: Some(pack), key: Some(key), key_kind, ..of_tenant.clone() };
+            let others = self.search_others(report, &filter, erased).await?;
+            same_source.extend(others.into_iter().filter(|event| event.tags.is_empty()).map(|event| event.id));
+        }
+        report.add(RemnantKind::SameSource, same_source);
+        for status in [RunStatus::Queued, RunStatus::Running, RunStatus::Waiting, RunStatus::Retrying] {
+            let filter = EventFilter { status: Some(status), ..of_tenant.clone() };
+            let others = self.search_others(report, &filter, erased).await?;
+            let untagged = others.into_iter().filter(|event| event.tags.is_empty());
+            report.add(RemnantKind::UntaggedRuns, untagged.map(|event| event.pack));
+        }
+        Ok(())
+    }
+
+    /// Returns the matches on the first page of a search that are not `erased`.
+    async fn search_others(
+        self,
+        report: &mut Report,
+        filter: &EventFilter,
+        erased: &BTreeSet<EventId>,
+    ) -> Result<Vec<EventSummary>, StoreError> {
+        let mut page = self.store.queries().list_events(filter, PageRequest { after: None, limit: u32::MAX }).await?;
+        report.counts.truncated |= page.next.is_some();
+        page.items.retain(|event| !erased.contains(&event.id));
+        Ok(page.items)
+    }
+}
+
+/// Groups the matches of `filter` by their route, and by the kind in which they have its key.
+fn group(events: &[EventSummary], filter: &EventFilter) -> Vec<Selection> {
+    let mut groups = BTreeMap::<_, Vec<EventId>>::new();
+    for event in events {
+        let kinds = match &filter.key {
+            Some(key) => Vec::from_iter(key_kinds(event, key, filter.key_kind).into_iter().map(Some)),
+            None => vec![None],
+        };
+        for kind in kinds {
+            groups.entry((event.pack.clone(), event.route.clone(), kind)).or_default().push(event.id);
+        }
+    }
+    let mut selections = Vec::new();
+    for ((pack, route, key_kind), mut event_ids) in groups {
+        let events = event_ids.len() as u64;
+        event_ids.truncate(EXAMPLES_MAX);
+        selections.push(Selection { pack, route, key_kind, events, event_ids });
+    }
+    selections
 }
 
 impl Report {

@@ -1,0 +1,119 @@
+//! Remembers that a chain was cancelled, so that no replay or redrive brings its work back unasked (CAN-5).
+//!
+//! A cancellation changes only unfinished runs, so one that had failed before shows nothing of it. The mark is therefore on
+//! the chain's first run, which is kept as long as any later run or failed descendant (RET-6).
+
+use std::collections::{BTreeSet, HashMap};
+
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::lineage::Ancestry;
+use forebay_sql::{Connection, Lock, SqlError, columns, query, row_struct};
+
+use super::cancel::CancelMode;
+use crate::StoreError;
+use crate::commit::transaction::Transaction;
+use crate::handles::Runs;
+
+/// The values of `work_item.chain_cancellation`.
+const CANCELLED: u32 = 1;
+const FORCED: u32 = 2;
+
+const MARK: &str = "
+    UPDATE work_item {index:work_item_id} SET chain_cancellation = greatest(chain_cancellation, :strength)
+    FROM {batch} WHERE id = :id";
+
+const PLACES: &str = "
+    SELECT id AS run, coalesce(chain_id, id) AS chain, ancestry, shielded_depth, cancellation
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
+
+/// A timer's run begins a family of its own. It also counts as part of that of its Event's first run.
+const PLACES_OF_TIMERS: &str = "
+    SELECT own.id AS run, coalesce(original.chain_id, original.id) AS chain, original.ancestry, original.shielded_depth,
+        original.cancellation
+    FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id AND own.action IS NOT NULL
+    {join} event ON event.id = own.event_id
+    {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item}";
+
+const MARKS: &str = "
+    SELECT id, chain_cancellation FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR SHARE OF work_item";
+
+const EMITTERS: &str = "
+    SELECT id, work_item_id FROM {batch} {join} message ON id = :id AND state = {message_dead} AND work_item_id IS NOT NULL";
+
+row_struct! {
+    /// A run's place in a family.
+    struct Place {
+        run: WorkItemId,
+        chain: WorkItemId,
+        ancestry: Option<Ancestry>,
+        shielded_depth: u32,
+        cancellation: Cancellation,
+    }
+}
+
+impl Place {
+    /// Returns the chains whose cancellation concerns the run, each with the least mark that does.
+    fn chains(&self) -> Vec<(WorkItemId, u32)> {
+        let mut chains = Vec::new();
+        for (depth, &ancestor) in self.ancestry.iter().flat_map(Ancestry::chains).enumerate() {
+            // A compensation must still be completed.
+            chains.push((ancestor, if depth < self.shielded_depth as usize { FORCED } else { CANCELLED }));
+        }
+        // Whoever selects a run that shows as cancelled knows that it was.
+        if self.cancellation != Cancellation::Completed {
+            chains.push((self.chain, CANCELLED));
+        }
+        chains
+    }
+}
+
+impl Runs<'_> {
+    /// Returns the cancelled chain that each of the failed `messages` belongs to, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn cancelled_chains_of(
+        self,
+        messages: &[MessageId],
+    ) -> Result<HashMap<MessageId, WorkItemId>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
+        let mut connection = pooled.connection();
+        let rows = connection.query(messages.iter().map(|&id| query!(EMITTERS, id))).await?;
+        let emitters: Vec<(MessageId, WorkItemId)> = rows.all(columns!(id, work_item_id))?;
+        let runs = BTreeSet::from_iter(emitters.iter().map(|(_, run)| *run));
+        let chains = find(&mut connection, &runs, Lock::None).await?;
+        Ok(emitters.into_iter().filter_map(|(message, run)| Some((message, *chains.get(&run)?))).collect())
+    }
+}
+
+/// Records the cancellation of `chains`.
+pub(super) fn mark(tx: &mut Transaction<'_>, chains: BTreeSet<WorkItemId>, mode: CancelMode) {
+    let strength = if mode == CancelMode::Force { FORCED } else { CANCELLED };
+    tx.connection.buffer(chains.into_iter().map(|id| query!(MARK, id, strength)));
+}
+
+/// Returns the topmost cancelled chain that each of `runs` belongs to, if there is one. `lock` applies to the marks.
+pub(crate) async fn find(
+    connection: &mut Connection<'_>,
+    runs: &BTreeSet<WorkItemId>,
+    lock: Lock,
+) -> Result<HashMap<WorkItemId, WorkItemId>, SqlError> {
+    let mut lookups = Vec::from_iter(runs.iter().map(|&id| query!(PLACES_OF_TIMERS, id)));
+    lookups.extend(runs.iter().map(|&id| query!(PLACES, id)));
+    let places: Vec<Place> = connection.query_all(lookups).await?;
+    let chains = BTreeSet::from_iter(places.iter().flat_map(Place::chains).map(|(chain, _)| chain));
+    let lookups = Vec::from_iter(chains.into_iter().map(|id| query!(MARKS, id).with_lock(lock)));
+    let marks: Vec<(WorkItemId, u32)> = connection.query(lookups).await?.all(columns!(id, chain_cancellation))?;
+    let marks = HashMap::<WorkItemId, u32>::from_iter(marks);
+    let mut found = HashMap::new();
+    for place in places {
+        for (chain, least) in place.chains() {
+            if marks.get(&chain).is_some_and(|mark| *mark >= least) {
+                found.entry(place.run).or_insert(chain);
+            }
+        }
+    }
+    Ok(found)
+}
