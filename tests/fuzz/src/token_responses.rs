@@ -91,7 +91,7 @@ fn seeds() -> Vec<Vec<u8>> {
             r#"{"access_token":"e30.eyJleHAiOjE4MDAwMDM2MDB9.","expires_on":"/Date(1800003600000+0100)/"}"#,
         ],
         [nested, "200", "", r#"{"access_token":"bot","user":{"token":"t"},"ttl":"1e300"}"#],
-        [reveals, "200", "", r#"{"access_token":"t","team":{"id":7},"url":"https://eu.crm.example:8443/api"}"#],
+        [reveals, "200", "", r#"{"access_token":"t","team":{"id":7},"url":"https://eu.crm.example:443/api"}"#],
         [
             reveals,
             "200",

@@ -25,7 +25,7 @@ pub struct Scope<'a> {
     pub base: &'a Uri,
     /// Hosts that may be called without it.
     pub hosts: &'a [HostPattern],
-    /// Hosts that count as the base URL once the API itself has redirected to them (HTP-9).
+    /// Hosts that count as the base URL once the API itself has redirected to them, on the same scheme and port (HTP-9).
     pub redirect_hosts: &'a [HostPattern],
     /// The redirects to follow.
     pub redirects: Redirects,
@@ -79,7 +79,8 @@ pub enum RedirectError {
     /// The target is out of scope.
     #[error(
         "it leaves the destination's base URL: correct that URL or, for a step, add the target's host to the \
-         destination's `hosts` in pack.toml (or to its `redirect_hosts` on the host, if it needs the credential)"
+         destination's `hosts` in pack.toml (or to its `redirect_hosts` on the host, if it needs the credential \
+         and has the same scheme and port)"
     )]
     Undeclared,
     /// The target is not a valid outbound URL, or overrides the base URL's query.
@@ -162,7 +163,10 @@ impl Scope<'_> {
     /// Returns the URL for a redirect to `target` if that keeps the credential. It has the base URL's parameters again.
     fn keep_inside(&self, target: &Uri) -> Result<Option<Uri>, RedirectError> {
         let mut base = self.base.clone();
-        if self.redirect_hosts.iter().any(|pattern| pattern.matches(target)) {
+        // A pattern names only hosts, and another port of one may be anybody's service.
+        let is_same_service =
+            target.scheme() == base.scheme() && url::port_or_default(target) == url::port_or_default(&base);
+        if is_same_service && self.redirect_hosts.iter().any(|pattern| pattern.matches(target)) {
             let query = base.query().map(|query| format!("?{query}")).unwrap_or_default();
             base = url::parse(&format!("{}/{query}", url::origin(target))).map_err(|_| RedirectError::Invalid)?;
         }

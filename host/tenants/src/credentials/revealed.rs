@@ -167,8 +167,16 @@ pub(super) fn check_api_url(client: AppKeys<'_>, variables: &Variables, text: &s
     if !client.api_hosts.iter().any(|pattern| pattern.matches(&url)) {
         return Err(format!("is at {}, which is not among the `api_hosts`", url::origin(&url)));
     }
-    if url.scheme() != Some(&Scheme::HTTPS) && !client.proof_url.starts_with("http://") {
+    if client.proof_url.starts_with("http://") {
+        return Ok(url);
+    }
+    if url.scheme() != Some(&Scheme::HTTPS) {
         return Err("must use HTTPS".to_owned());
+    }
+    // A pattern names only hosts, and another port of one may be anybody's service.
+    let port = url::port_or_default(&url);
+    if port != Ok(443) && port != url::parse(client.proof_url).and_then(|proof| url::port_or_default(&proof)) {
+        return Err("must use port 443, or that of the URL that has revealed it".to_owned());
     }
     Ok(url)
 }
