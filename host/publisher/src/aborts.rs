@@ -1,12 +1,14 @@
-//! Tells the attempts in flight that their flows have aborted them (STP-15).
+//! Tells the attempts in flight that nobody wants their steps any more: the flow has aborted one (STP-15), its run was
+//! cancelled by force or is being erased (CAN-2), or its tenant was deleted (TEN-6).
 //!
-//! A run on any host can abort a step, so this polls the store, but only while a step is in flight.
+//! That can happen on any host, so this polls the store, but only while a step is in flight.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::names::TenantName;
 use forebay_platform::env;
 use forebay_store::Store;
 use parking_lot::Mutex;
@@ -18,7 +20,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Aborts {
     store: Store,
     /// `None` while nothing polls.
-    attempts: Mutex<Option<HashMap<MessageId, oneshot::Sender<()>>>>,
+    attempts: Mutex<Option<HashMap<MessageId, InFlight>>>,
+}
+
+struct InFlight {
+    run: WorkItemId,
+    /// `None` if this host does not know the tenant, which may be configured on another.
+    tenant: Option<TenantName>,
+    abort: oneshot::Sender<()>,
 }
 
 impl Aborts {
@@ -27,13 +36,14 @@ impl Aborts {
     }
 
     /// Resolves once the step that has this message is aborted.
-    pub(super) async fn wait_for(self: &Arc<Self>, id: MessageId) {
-        let (sender, receiver) = oneshot::channel();
+    pub(super) async fn wait_for(self: &Arc<Self>, id: MessageId, run: WorkItemId, tenant: &TenantName) {
+        let (abort, receiver) = oneshot::channel();
+        let tenant = self.store.tenants().directory().get(tenant).map(|_| tenant.clone());
         let start_polling = || {
             env::spawn("abort poll", Self::poll(Arc::downgrade(self)));
             HashMap::new()
         };
-        self.attempts.lock().get_or_insert_with(start_polling).insert(id, sender);
+        self.attempts.lock().get_or_insert_with(start_polling).insert(id, InFlight { run, tenant, abort });
         if receiver.await.is_err() {
             std::future::pending().await
         }
@@ -43,19 +53,30 @@ impl Aborts {
         loop {
             env::sleep(POLL_INTERVAL).await;
             let Some(aborts) = aborts.upgrade() else { return };
-            let is_idle = |attempts: &mut HashMap<_, oneshot::Sender<()>>| {
-                attempts.retain(|_, sender| !sender.is_closed());
+            let is_idle = |attempts: &mut HashMap<_, InFlight>| {
+                attempts.retain(|_, attempt| !attempt.abort.is_closed());
                 attempts.is_empty()
             };
             if aborts.attempts.lock().take_if(is_idle).is_some() {
                 return;
             }
-            // If the store fails, an attempt goes on until the next poll that succeeds.
-            for id in aborts.store.runs().aborted_requests().await.unwrap_or_default() {
-                if let Some(sender) = aborts.attempts.lock().as_mut().and_then(|attempts| attempts.remove(&id)) {
-                    _ = sender.send(());
-                }
-            }
+            aborts.abort_unwanted().await;
+        }
+    }
+
+    async fn abort_unwanted(&self) {
+        // If the store fails, an attempt goes on until the next poll that succeeds.
+        let requests: HashSet<_> = self.store.runs().aborted_requests().await.into_iter().flatten().collect();
+        let runs: HashSet<_> = self.store.runs().forced().await.into_iter().flatten().collect();
+        let tenants = self.store.tenants().directory();
+        let mut attempts = self.attempts.lock();
+        let Some(attempts) = attempts.as_mut() else { return };
+        let unwanted = attempts.extract_if(|id, attempt| {
+            let is_deleted = attempt.tenant.as_ref().is_some_and(|tenant| !tenants.serves(tenant));
+            is_deleted || requests.contains(id) || runs.contains(&attempt.run)
+        });
+        for (_, attempt) in unwanted {
+            _ = attempt.abort.send(());
         }
     }
 }

@@ -352,10 +352,10 @@ impl Engine {
         let is_aborted = report.is_none();
         let mut report = report.unwrap_or_else(|| AttemptReport {
             is_unrelated: true,
-            ..AttemptResult::no_response("the flow aborted the request").into()
+            ..AttemptResult::no_response("the request was aborted").into()
         });
         let mut policy = claim.route.policy;
-        // In both cases the flow has asked that a request which may have arrived is not sent again.
+        // In both cases a request that may have arrived is not wanted again.
         if reports_uncertain || is_aborted {
             policy.uncertain = UncertainPolicy::End;
         }
@@ -410,7 +410,7 @@ impl Engine {
         self.offer(finished, step, load).await
     }
 
-    /// Makes the request, if it may still be sent. Returns `None` if its flow has aborted it meanwhile.
+    /// Makes the request, if it may still be sent. Returns `None` if it is a step that was aborted meanwhile.
     async fn call_adapter(
         &self,
         claim: &Claim,
@@ -431,12 +431,13 @@ impl Engine {
         {
             return Some(AttemptReport::waiting(CAPABILITY_LOST, payload.failed_attempts));
         }
-        let is_step = payload.as_ref().is_some_and(|payload| payload.work_item_id.is_some() && payload.step.is_some());
+        let run = payload.as_ref().filter(|payload| payload.step.is_some()).and_then(|payload| payload.work_item_id);
         let request = claim.route.adapter.attempt(&claim.message, &claim.access, connection, payload, &send_deadline);
+        let Some(run) = run else { return Some(request.await) };
         tokio::select! {
             biased;
             report = request => Some(report),
-            () = self.aborts.wait_for(*id), if is_step => {
+            () = self.aborts.wait_for(*id, run, tenant) => {
                 tracing::trace!("an aborted request was dropped in flight");
                 None
             }

@@ -176,7 +176,7 @@ async fn abort_drops_only_its_own_attempt() {
 async fn abort_wakes_its_attempt_at_the_first_poll() {
     let sink = Sink::start(|_| SinkResponse::Hang).await;
     let fixture = Fixture::new(&sink).await;
-    let (_, claims) = fixture.start_steps(1, Retries::default()).await;
+    let (run, claims) = fixture.start_steps(1, Retries::default()).await;
     let id = claims[0].id;
     fixture.store.messages().admit(fixture.lease, vec![AdmissionRequest { id, generation: 1 }], START).await.unwrap();
     fixture.suspend(JournalUpdate { effects: vec![Effect::Abort(0)], ..JournalUpdate::default() }, vec![]).await;
@@ -189,7 +189,7 @@ async fn abort_wakes_its_attempt_at_the_first_poll() {
             tokio::task::yield_now().await;
             tokio::time::advance(Duration::from_millis(150)).await;
         };
-        without_timers(futures_util::future::join(aborts.wait_for(id), one_poll)).await;
+        without_timers(futures_util::future::join(aborts.wait_for(id, run, &tenant()), one_poll)).await;
         // The poller ends, so that the next attempt has to start another.
         env::sleep(Duration::from_secs(1)).await;
     }

@@ -6,8 +6,8 @@
 //! | sleep, wait | withdrawn | withdrawn | fails as cancelled | withdrawn |
 //! | call | withdrawn | withdrawn | ends with its child | withdrawn |
 //!
-//! `Cancelled` spares shielded steps. `Aborted` cancels a single request, and makes the publisher drop its attempt. Children
-//! go on, unless `descendants` cancels them.
+//! `Cancelled` spares shielded steps. `Aborted` cancels a single request. It and `Forced` also make the publisher drop
+//! the attempts in flight. Children go on, unless `descendants` cancels them.
 //!
 //! A run can have 100,000 steps, so this works in pages. The transaction that ends a run does the
 //! first, which is usually all. The rest is recorded in the table `wind_down`, from which any host continues. So is a request
@@ -76,6 +76,8 @@ const ABORTED: &str = "
     {join} step {index:PRIMARY} ON step.work_item_id = wind_down.work_item_id AND step.number = wind_down.end_step - 1
     WHERE cause = :cause";
 
+const RUNS: &str = "SELECT work_item_id FROM wind_down WHERE cause = :cause";
+
 from_row!(|row| WindDown { run: row.get("work_item_id")?, cause, next_step, end_step, has_skipped });
 
 row_struct! {
@@ -125,6 +127,15 @@ impl Runs<'_> {
     /// A [read error](StoreError#reads).
     pub async fn aborted_requests(self) -> Result<Vec<MessageId>, StoreError> {
         self.store.query_all(query!(ABORTED, cause = Ending::Aborted)).await
+    }
+
+    /// Returns the runs that were cancelled by force and have steps left, which includes all with a request in flight.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn forced(self) -> Result<Vec<WorkItemId>, StoreError> {
+        self.store.query_all(query!(RUNS, cause = Ending::Forced)).await
     }
 }
 

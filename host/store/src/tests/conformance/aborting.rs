@@ -79,6 +79,26 @@ async fn request_in_flight_keeps_its_run_open_and_gets_no_further_attempt() {
     }
 }
 
+// CAN-1, CAN-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn forced_run_is_listed_until_its_request_has_ended() {
+    let (fixture, lease) = start_with_shard().await;
+    let id = run_with(&fixture, [request().into()]).await;
+    let message = steps(&fixture, id).await[0].message;
+    admit(&fixture, lease, message, 1).await;
+    for (mode, expected) in [(CancelMode::Compensate, vec![]), (CancelMode::Force, vec![id])] {
+        cancel(&fixture, id, mode).await;
+        wind_down_later(&fixture).await;
+        assert_eq!(fixture.store.runs().forced().await.unwrap(), expected);
+    }
+    let dropped = OutcomeRecord { uncertain: true, ..outcome(message, 1, 1, AfterAttempt::Dead) };
+    assert_eq!(fixture.store.messages().record_outcomes(lease, vec![dropped], fixture.now()).await.unwrap(), [true]);
+    wind_down_later(&fixture).await;
+    assert_eq!(fixture.store.runs().forced().await.unwrap(), []);
+    assert_settled(&fixture).await;
+}
+
 // STP-15
 #[apply(all_engines)]
 #[tokio::test]
