@@ -107,6 +107,9 @@ pub struct DestinationSettings {
     /// The API's other hosts, to which a redirect keeps the credential.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redirect_hosts: Vec<String>,
+    /// Set if requests offer HTTP/2.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http2: Option<bool>,
     /// The statements of a database, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub statements: BTreeMap<String, StatementSpec>,
@@ -208,6 +211,7 @@ impl From<&Destination> for DestinationSettings {
                 .collect(),
             idempotency_header: http.map(|http| http.idempotency_header.to_string()),
             redirect_hosts: http.iter().flat_map(|http| &http.redirect_hosts).map(ToString::to_string).collect(),
+            http2: http.is_some_and(|http| http.http2).then_some(true),
             statements: sql.map(|sql| sql.statements.clone()).unwrap_or_default(),
             receipt_days: sql.map(|sql| sql.receipts.unwrap_or_default().as_secs() / 86_400),
             connections: sql.map(|sql| sql.connections),

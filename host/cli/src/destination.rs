@@ -305,6 +305,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("uncertain", Some(&settings.uncertain)),
             ("idempotency_header", optional(&settings.idempotency_header)),
             ("redirect_hosts", optional(&redirect_hosts)),
+            ("http2", optional(&settings.http2)),
             ("statements", optional(&statements)),
             ("writes", optional(&writes)),
             ("receipt_days", optional(&settings.receipt_days)),

@@ -4,12 +4,15 @@
 //! - Every connection's actual address is checked when it is dialled.
 //! - Redirects are left to the caller, and only an explicitly configured proxy is used.
 //! - Every call has a response size limit and a deadline that covers DNS, connect, TLS, response head and body.
+//! - A connection carries one request at a time. It uses HTTP/1.1, unless the request has [`AllowHttp2`].
 
 mod body;
 mod channel;
 mod client;
 mod connect;
 mod guard;
+mod incoming;
+mod meter;
 mod pool;
 mod proxy;
 mod resolver;
@@ -27,9 +30,10 @@ pub use ipnet::IpNet;
 pub use self::body::{BodyError, DecodedBody};
 pub use self::channel::{Channels, Counted};
 pub use self::client::{CallFailure, Client, ClientOptions, Response};
-pub use self::connect::{ConnectError, Dialer, describe_refused_certificate};
+pub use self::connect::{ConnectError, Dialer, HTTP2_HINT, describe_broken_connection, describe_refused_certificate};
 pub use self::guard::Guard;
-pub use self::pool::{Pool, PoolKey, PoolLimits};
+pub use self::incoming::IncomingBody;
+pub use self::pool::{AllowHttp2, Pool, PoolKey, PoolLimits};
 pub use self::proxy::Proxy;
 pub use self::tls::{ClientIdentity, IdentityError, check_ca_file, client_config, default_authorities, default_roots};
 

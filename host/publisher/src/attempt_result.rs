@@ -13,6 +13,7 @@ use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after_attempt};
 use forebay_core::model::retry::{RetryPolicy, outage_wait_max};
 use forebay_core::model::time::Timestamp;
+use forebay_platform::outbound::HTTP2_HINT;
 use forebay_platform::semaphore::FairPermit;
 use forebay_store::{AttemptTrace, Payload};
 use forebay_tenants::{Access, MatchedRule};
@@ -21,6 +22,8 @@ use super::message::ClaimedMessage;
 
 /// `410 Gone` (RFC 9110, 15.5.11).
 pub(super) const GONE: u16 = 410;
+/// `505 HTTP Version Not Supported` (RFC 9110, 15.6.6).
+const VERSION_NOT_SUPPORTED: u16 = 505;
 /// Statuses besides `401` with which APIs answer a wrong key or signature, or one that lacks a permission.
 const WRONG_KEY: [u16; 4] = [400, 402, 403, 404];
 /// Statuses with which a working receiver refuses the content of a request (RFC 9110, 15.5).
@@ -379,6 +382,9 @@ impl AttemptResult {
 }
 
 pub(super) fn describe_failure(status: u16) -> String {
+    if status == VERSION_NOT_SUPPORTED {
+        return format!("destination returned HTTP {status} ({HTTP2_HINT})");
+    }
     format!("destination returned HTTP {status}")
 }
 

@@ -26,7 +26,8 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::url;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{
-    ConnectError, DecodedBody, Dialer, Pool, PoolKey, PoolLimits, describe_refused_certificate, find_cause, root_cause,
+    ConnectError, DecodedBody, Dialer, Pool, PoolKey, PoolLimits, describe_broken_connection,
+    describe_refused_certificate, find_cause,
 };
 use forebay_platform::secrets::Secret;
 use forebay_platform::semaphore::FairSemaphore;
@@ -35,7 +36,7 @@ use forebay_tenants::{Access, ExchangeError, Judgement};
 use http::{HeaderMap, Response};
 use http_body_util::{Either, Full};
 use hyper_util::client::legacy::Error;
-use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
+use hyper_util::client::legacy::connect::CaptureConnection;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 
@@ -218,14 +219,13 @@ impl HttpAdapter {
             Some(upload) => Either::Right(upload.open()),
             None => Either::Left(Full::new(if hop.is_retrieval { Bytes::new() } else { payload.body.clone() })),
         };
-        let mut request =
-            DeadlineBody::wrap(attempt.access.request(hop.clone(), headers, body), (*send_deadline).clone());
-        let connection = capture_connection(&mut request);
+        let request = attempt.access.request(attempt.target, hop.clone(), headers, body);
+        let request = DeadlineBody::wrap(request, (*send_deadline).clone());
         let pool_key = PoolKey::of(&request);
         let client = if hop.is_outside { self.outside.as_deref().unwrap_or(self) } else { self };
         let pool = if attempt.retries_uncertain() { &client.keep_alive } else { &client.single_use };
-        let response_future =
-            with_send_deadline(pool.request(Some(identity.tenant), request), send_deadline, || was_sent(&connection));
+        let (response_future, connection) = pool.request(Some(identity.tenant), request);
+        let response_future = with_send_deadline(response_future, send_deadline, || was_sent(&connection));
         let response = match upload {
             None => attempt.timer.limit(response_future).await,
             Some(upload) => Box::pin(upload.send(response_future, &attempt.timer))
@@ -330,7 +330,7 @@ fn classify_error(error: &Error, connection: &CaptureConnection) -> AttemptResul
         return AttemptResult::not_sent(reason);
     }
     let cancelled = find_cause::<hyper::Error>(error).is_some_and(hyper::Error::is_canceled);
-    let text = format!("connection error: {}", root_cause(error));
+    let text = describe_broken_connection(error);
     // hyper reports cancellation only if none of the request was written.
     if error.is_connect() || cancelled || !was_sent(connection) {
         AttemptResult::not_sent(text)

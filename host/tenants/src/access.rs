@@ -12,6 +12,7 @@ use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::url::{self, decode_fully};
 use forebay_platform::offload;
+use forebay_platform::outbound::AllowHttp2;
 use forebay_platform::secrets::Secret;
 use forebay_platform::semaphore::FairSemaphore;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
@@ -357,12 +358,15 @@ impl Access {
         self.route_secrets.push(secret);
     }
 
-    /// Builds the request for a hop. Below the base URL, it has the credential's client certificate.
-    pub fn request<B>(&self, hop: Hop, headers: HeaderMap, body: B) -> Request<B> {
+    /// Builds the request for a hop. Below the base URL, it has the credential's client certificate, and may use HTTP/2.
+    pub fn request<B>(&self, target: &HttpTarget, hop: Hop, headers: HeaderMap, body: B) -> Request<B> {
         let is_outside = hop.is_outside;
         let mut request = hop.into_request(headers, body);
         if !is_outside && let Some(identity) = self.credential.as_ref().and_then(|own| own.rendered.identity.clone()) {
             request.extensions_mut().insert(identity);
+        }
+        if !is_outside && target.http2 {
+            request.extensions_mut().insert(AllowHttp2);
         }
         request
     }

@@ -52,14 +52,14 @@ async fn nginx_gets_http2_and_each_tenants_own_certificate() -> anyhow::Result<(
     std::fs::write(dir.path().join("clients"), pems[1..].concat())?;
     let mut env = prepare(
         &format!("https://{address}/v1"),
-        "credential = 'client'\nin_flight_messages = 200\ndeadline_ms = 200000",
+        "http2 = true\ncredential = 'client'\nin_flight_messages = 200\ndeadline_ms = 200000",
     )
     .await?;
     let server = format!(
         "listen {address} ssl http2; ssl_certificate {0}/server.crt; ssl_certificate_key {0}/server.key; \
-         ssl_client_certificate {0}/clients; ssl_verify_client optional; keepalive_requests 150; \
-         if ($server_protocol != HTTP/2.0) {{ return 505; }} \
-         location / {{ return 200 $ssl_client_s_dn; }} location /v1/slow {{ proxy_pass http://{1}/slow; }}",
+         ssl_client_certificate {0}/clients; ssl_verify_client optional; keepalive_requests 2; \
+         location / {{ return 200 $server_protocol,$ssl_client_s_dn; }} \
+         location /v1/slow {{ if ($server_protocol != HTTP/2.0) {{ return 505; }} proxy_pass http://{1}/slow; }}",
         dir.path().display(),
         env.api.address
     );
@@ -73,10 +73,10 @@ async fn nginx_gets_http2_and_each_tenants_own_certificate() -> anyhow::Result<(
     env.waits_because(&untrusted, "self-signed (add that very certificate").await?;
     env.set_env(&[("FOREBAY_PUBLISH_CA_FILE", dir.path().join("server.crt").to_str().unwrap())]);
     env.crash().await?;
-    assert_eq!(env.results(&untrusted).await?, ["200 CN=ada", "200 "]);
+    assert_eq!(env.results(&untrusted).await?, ["200 HTTP/2.0,CN=ada", "200 HTTP/1.1,"]);
     assert_eq!(
         env.results(&env.send_to("other", json!({"key": "k", "ops": [call_server("/")]})).await?).await?,
-        ["200 CN=bob"]
+        ["200 HTTP/2.0,CN=bob"]
     );
 
     let path = format!("credentials/client?tenant={TENANT}");
@@ -86,14 +86,14 @@ async fn nginx_gets_http2_and_each_tenants_own_certificate() -> anyhow::Result<(
         422
     );
     env.api("PATCH", &path, json!({"certificate": pems[3]})).await?;
-    assert_eq!(env.run("k", json!([call_server("/")])).await?, ["200 CN=new"]);
+    assert_eq!(env.run("k", json!([call_server("/")])).await?, ["200 HTTP/2.0,CN=new"]);
 
-    // nginx allows 128 streams on a connection, and here ends it after 150.
+    // nginx here ends a connection after its second request.
     let latch = env.hold("/slow");
     let write = json!({"to": "server", "method": "POST", "path": "/slow/{index}"});
     let many = env.send("k", json!([{"repeat": {"times": 600, "width": 300, "op": write}}])).await?;
     env.await_requests("/slow", 200).await?;
-    assert_eq!(env.requests.lock().len(), 200, "each stream needs a permit");
+    assert_eq!(env.requests.lock().len(), 200, "each request needs a permit");
     latch.open();
     assert_eq!(env.results(&many).await?, ["600"]);
     assert_eq!(env.requests.lock().len(), 600);

@@ -34,8 +34,9 @@ impl Nginx {
             .map(|name| format!("{name}_temp_path {name};"))
             .concat();
         let server = format!("server {{ {server} }}");
-        let config =
-            format!("daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {paths} {server} }}");
+        let config = format!(
+            "daemon off; master_process off; pid pid; events {{ worker_connections 1000; }} http {{ access_log off; {paths} {server} }}"
+        );
         std::fs::write(dir.path().join("nginx.conf"), config)?;
         let mut command = Command::new(needs::program("browser", "nginx")?);
         command.arg("-p").arg(dir.path()).args(["-c", "nginx.conf", "-e", "stderr"]);

@@ -39,6 +39,7 @@ const AUDITED_KEYS: &[&str] = &[
     "uncertain",
     "pack_retries",
     "redirect_hosts",
+    "http2",
     "receipt_days",
 ];
 const CHANGE_ERRORS: &[Code] = &[codes::CONFIGURED, codes::MESSAGES_PENDING, codes::VERSION_CONFLICT];

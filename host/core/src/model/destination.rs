@@ -210,6 +210,8 @@ pub struct HttpTarget {
     pub idempotency_header: http::HeaderName,
     /// The API's other hosts, to which it may redirect a request together with its credential.
     pub redirect_hosts: Vec<HostPattern>,
+    /// Whether requests below the base URL offer HTTP/2.
+    pub http2: bool,
 }
 
 impl HttpTarget {
@@ -223,6 +225,7 @@ impl HttpTarget {
             headers: Vec::new(),
             idempotency_header: http::HeaderName::from_static(DEFAULT_IDEMPOTENCY_HEADER),
             redirect_hosts: Vec::new(),
+            http2: false,
         }
     }
 }

@@ -59,7 +59,7 @@ impl DestinationTransport {
         let send = |mut hop: Hop, mut headers| {
             let body = if hop.is_retrieval { Bytes::new() } else { body.clone() };
             let signed = access.sign(&mut hop, &mut headers, SignedBody::Bytes(&body));
-            let request = access.request(hop, headers, Full::new(body));
+            let request = access.request(target, hop, headers, Full::new(body));
             async move {
                 signed.map_err(invalid)?;
                 let response = self.client.send(Some(call.tenant), request, deadline);

@@ -11,18 +11,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_compression::tokio::bufread::{BrotliDecoder, DeflateDecoder, GzipDecoder, ZlibDecoder, ZstdDecoder};
 use async_compression::zstd::DParameter;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use forebay_core::model::names::TenantName;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
 use http::{HeaderMap, Response};
 use http_body_util::BodyExt;
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use tokio::io::{AsyncBufReadExt, AsyncRead};
+use tokio::sync::mpsc;
 use tokio_util::io::{ReaderStream, StreamReader};
 
-use super::root_cause;
-use crate::offload;
+use super::IncomingBody;
+use crate::{env, offload};
 
 /// Maximum number of codings applied on top of each other.
 const CODINGS_MAX: usize = 3;
@@ -44,7 +45,7 @@ type Chunks = BoxStream<'static, Result<Bytes, BodyError>>;
 pub struct DecodedBody(Source);
 
 enum Source {
-    Plain(Incoming),
+    Plain(IncomingBody),
     Encoded { chunks: Chunks, window_bytes: u64, tenant: Option<TenantName> },
 }
 
@@ -92,13 +93,14 @@ impl DecodedBody {
     /// Wraps the body of `response`. If it is encoded, removes the headers that describe the encoded form.
     ///
     /// Decoding counts against `tenant`.
-    pub fn wrap(tenant: Option<&TenantName>, response: Response<Incoming>) -> Response<Self> {
+    pub fn wrap(tenant: Option<&TenantName>, response: Response<impl Into<IncomingBody>>) -> Response<Self> {
         let (mut head, body) = response.into_parts();
+        let body: IncomingBody = body.into();
         // The headers of a response to `HEAD`, or of a `304`, describe a body that is not there.
         if body.is_end_stream() || !head.headers.contains_key(CONTENT_ENCODING) {
             return Response::from_parts(head, Self(Source::Plain(body)));
         }
-        let chunks = body.into_data_stream().map_err(interrupted).boxed();
+        let chunks = in_batches(body);
         let codings = parse_codings(&head.headers);
         let window_bytes = codings.iter().flatten().map(|coding| coding.window_bytes()).sum();
         let chunks = match codings {
@@ -135,7 +137,7 @@ impl DecodedBody {
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         match &mut self.0 {
             Source::Plain(body) => {
-                let frame = body.frame().await.transpose().map_err(interrupted)?;
+                let frame = body.frame().await.transpose()?;
                 // Only trailers are not data, and they come last.
                 Ok(frame.and_then(|frame| frame.into_data().ok()))
             }
@@ -144,8 +146,45 @@ impl DecodedBody {
     }
 }
 
-fn interrupted(error: hyper::Error) -> BodyError {
-    BodyError::Interrupted(root_cause(&error).to_string())
+/// Receives `body` in a task of its own, which joins the chunks that arrive while the decoder is busy.
+///
+/// Each input of a decoder takes several turns, which cost far more than a tiny chunk takes to send.
+fn in_batches(body: IncomingBody) -> Chunks {
+    let (sender, mut receiver) = mpsc::channel(1);
+    env::spawn("encoded response", async move {
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            () = send_batches(body, &sender) => {}
+        }
+    });
+    stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+}
+
+async fn send_batches(mut body: IncomingBody, sender: &mpsc::Sender<Result<Bytes, BodyError>>) {
+    let mut batch = BytesMut::new();
+    let ending = loop {
+        tokio::select! {
+            biased;
+            frame = body.frame(), if batch.len() < SLICE_BYTES_MAX => match frame {
+                Some(Ok(frame)) => batch.extend_from_slice(&frame.into_data().unwrap_or_default()),
+                Some(Err(error)) => break Err(error),
+                None => break Ok(()),
+            },
+            permit = sender.reserve(), if !batch.is_empty() => {
+                let Ok(permit) = permit else { return };
+                permit.send(Ok(batch.split().freeze()));
+            }
+        }
+    };
+    // The connection need not wait for the decoder.
+    drop(body);
+    if !batch.is_empty() {
+        _ = sender.send(Ok(batch.freeze())).await;
+    }
+    if let Err(error) = ending {
+        _ = sender.send(Err(error)).await;
+    }
 }
 
 /// Returns the codings in the order in which they were applied, or `None` if they cannot be undone.

@@ -1,29 +1,23 @@
 //! Counts open outbound connections: active ones, idle ones, and those that the pool completed for a cancelled request.
 //!
-//! A connection also ends here if its server keeps sending interim responses, which hyper would skip without end.
+//! Each connection reports what it reads and writes to its [`Meter`].
 
-use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use http::Request;
+use futures_util::future::BoxFuture;
 use hyper::rt::Executor;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::meter::{IDLE_MAX, LINGER, Meter};
+use crate::env;
 use crate::net::Socket;
-
-/// Maximum number of `1xx` responses to one request.
-const INTERIM_RESPONSES_MAX: usize = 64;
-
-tokio::task_local! {
-    /// Whether the connection that this task drives has exceeded [`INTERIM_RESPONSES_MAX`].
-    static IS_FLOODED: Cell<bool>;
-}
 
 /// Spawns the tasks of hyper's client, each of which drives one connection.
 #[derive(Clone)]
@@ -31,18 +25,8 @@ pub(super) struct ChannelExecutor;
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ChannelExecutor {
     fn execute(&self, connection: F) {
-        crate::env::spawn("outbound connection", IS_FLOODED.scope(Cell::new(false), connection));
+        env::spawn("outbound connection", connection);
     }
-}
-
-/// Makes `request` fail if it gets too many interim responses. Hyper reports them in the connection's task.
-pub(super) fn limit_interim_responses<B>(request: &mut Request<B>) {
-    let count = AtomicUsize::new(0);
-    hyper::ext::on_informational(request, move |_| {
-        if count.fetch_add(1, Ordering::Relaxed) >= INTERIM_RESPONSES_MAX {
-            let _ = IS_FLOODED.try_with(|is_flooded| is_flooded.set(true));
-        }
-    });
 }
 
 /// Number of open connections of a dialer or to a host. Clones share the counter.
@@ -73,22 +57,47 @@ impl Drop for Counted {
 }
 
 /// A socket that is counted until dropped.
-#[derive(Debug)]
 pub struct Channel {
     stream: Socket,
+    meter: Arc<Meter>,
+    /// Wakes the connection when it may not wait any longer.
+    timer: Option<BoxFuture<'static, ()>>,
     _counts: [Counted; 2],
 }
 
 impl Channel {
     /// Wraps a stream that is counted for its dialer and for its host.
     pub(super) fn new(stream: Socket, counts: [Counted; 2]) -> Self {
-        Self { stream, _counts: counts }
+        Self { stream, meter: Meter::new(), timer: None, _counts: counts }
+    }
+
+    fn poll_metered_write(
+        &mut self,
+        context: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut Socket>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        self.meter.check_open()?;
+        if let Poll::Ready(written) = write(Pin::new(&mut self.stream), context) {
+            return Poll::Ready(written.inspect(|bytes| self.meter.record_write(*bytes)));
+        }
+        self.wait(context, LINGER)
+    }
+
+    /// Returns `Pending`, unless the connection has waited for too long while no request has used it.
+    fn wait<T>(&mut self, context: &mut Context<'_>, limit: Duration) -> Poll<io::Result<T>> {
+        if let Some(remaining) = self.meter.record_wait(context.waker(), limit)? {
+            let timer = self.timer.insert(Box::pin(env::sleep(remaining)));
+            if timer.as_mut().poll(context).is_ready() {
+                context.waker().wake_by_ref();
+            }
+        }
+        Poll::Pending
     }
 }
 
 impl Connection for Channel {
     fn connected(&self) -> Connected {
-        Connected::new()
+        Connected::new().extra(Arc::clone(&self.meter))
     }
 }
 
@@ -98,16 +107,19 @@ impl AsyncRead for Channel {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if IS_FLOODED.try_with(Cell::get) == Ok(true) {
-            return Poll::Ready(Err(io::Error::other("the server has sent too many interim responses")));
+        ready!(self.meter.poll_readable(context.waker()))?;
+        let filled = buffer.filled().len();
+        if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() {
+            return self.wait(context, IDLE_MAX);
         }
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        let metered = self.meter.record_read(buffer.filled().len() - filled);
+        Poll::Ready(metered.inspect_err(|_| buffer.set_filled(filled)))
     }
 }
 
 impl AsyncWrite for Channel {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        self.poll_metered_write(context, |stream, context| stream.poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -115,7 +127,7 @@ impl AsyncWrite for Channel {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+        self.poll_metered_write(context, |stream, context| stream.poll_write_vectored(context, slices))
     }
 
     fn is_write_vectored(&self) -> bool {

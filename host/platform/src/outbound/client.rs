@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     BodyError, ConnectError, DecodedBody, Dialer, Guard, Pool, PoolKey, PoolLimits, Proxy, client_config,
-    describe_refused_certificate, find_cause, root_cause,
+    describe_broken_connection, describe_refused_certificate, find_cause,
 };
 
 /// Configuration of a [`Client`].
@@ -129,7 +129,8 @@ impl Client {
             request.headers_mut().insert(CONTENT_LENGTH, 0.into());
         }
         let key = PoolKey::of(&request);
-        let failure = match timeout_at(deadline, self.pool.request(tenant, request)).await {
+        let (response, _connection) = self.pool.request(tenant, request);
+        let failure = match timeout_at(deadline, response).await {
             Ok(Ok(response)) => return Ok(DecodedBody::wrap(tenant, response)),
             Ok(Err(error)) => classify_error(&error),
             Err(_elapsed) => CallFailure::TimedOut,
@@ -154,7 +155,7 @@ fn classify_error(error: &hyper_util::client::legacy::Error) -> CallFailure {
     match find_cause::<ConnectError>(error) {
         Some(error @ (ConnectError::Denied(_) | ConnectError::Host(_))) => CallFailure::Denied(error.to_string()),
         Some(error) => CallFailure::Unreachable(error.to_string()),
-        None => CallFailure::Interrupted(format!("connection error: {}", root_cause(error))),
+        None => CallFailure::Interrupted(describe_broken_connection(error)),
     }
 }
 

@@ -13,7 +13,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,8 +23,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::Uri;
 use http::uri::Scheme;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
-use hyper_util::client::legacy::connect::Connection as _;
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use socket2::{SockRef, TcpKeepalive};
@@ -68,6 +66,9 @@ const NO_ALLOWED_ADDRESS: &str = "the URL's host does not resolve, or its addres
 
 const CLIENT_REFUSED: &str =
     "the server needs a valid client certificate: give the destination a `template` credential with a `certificate`";
+
+/// Ends the error of a request whose server may not speak HTTP/1.1.
+pub const HTTP2_HINT: &str = "if the server speaks only HTTP/2, an operator must set `http2 = true` on the destination";
 
 /// Failure to establish a connection. No part of the request was sent.
 ///
@@ -137,9 +138,19 @@ pub fn describe_refused_certificate(error: &(dyn StdError + 'static)) -> Option<
     }
 }
 
+/// Describes the failure of a request on an established connection.
+pub fn describe_broken_connection(error: &(dyn StdError + 'static)) -> String {
+    let cause = root_cause(error);
+    // A server that ignores ALPN answers with its HTTP/2 settings, which are no status line.
+    if find_cause::<hyper::Error>(error).is_some_and(|error| error.is_parse() && !error.is_parse_too_large()) {
+        return format!("connection error: {cause} ({HTTP2_HINT})");
+    }
+    format!("connection error: {cause}")
+}
+
 /// Describes a TLS error for operators. rustls prints only variant names for certificate errors.
 fn describe_tls_error(error: &(dyn StdError + 'static)) -> String {
-    use rustls::AlertDescription::{HandshakeFailure, ProtocolVersion};
+    use rustls::AlertDescription::{HandshakeFailure, NoApplicationProtocol, ProtocolVersion};
     use rustls::CertificateError;
 
     let certificate_error = match find_tls_error(error) {
@@ -147,6 +158,9 @@ fn describe_tls_error(error: &(dyn StdError + 'static)) -> String {
         Some(rustls::Error::AlertReceived(alert)) if is_about_certificate(*alert) => return CLIENT_REFUSED.to_owned(),
         Some(error @ rustls::Error::AlertReceived(HandshakeFailure | ProtocolVersion)) => {
             return format!("{error} (the server needs a client certificate, or lacks TLS 1.2 with ECDHE and an AEAD)");
+        }
+        Some(rustls::Error::AlertReceived(NoApplicationProtocol)) => {
+            return format!("the server has refused HTTP/1.1 ({HTTP2_HINT})");
         }
         Some(_) | None => return root_cause(error).to_string(),
     };
@@ -337,21 +351,13 @@ impl Service<Uri> for Dialer {
 #[derive(Clone)]
 pub(super) struct Connector {
     inner: HttpsConnector<Dialer>,
-    /// Set to whether the last connection has negotiated HTTP/2.
-    is_multiplexed: Arc<AtomicBool>,
 }
 
 impl Connector {
     /// Creates a connector that uses `tls` for `https` URLs and plain TCP for `http` URLs, and counts its connections in
     /// `host_channels`.
-    pub(super) fn new(
-        dialer: Dialer,
-        tls: ClientConfig,
-        host_channels: Channels,
-        is_multiplexed: Arc<AtomicBool>,
-    ) -> Self {
-        let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_all_versions();
-        Self { inner: builder.wrap_connector(Dialer { host_channels, ..dialer }), is_multiplexed }
+    pub(super) fn new(dialer: Dialer, tls: ClientConfig, host_channels: Channels) -> Self {
+        Self { inner: HttpsConnector::from((Dialer { host_channels, ..dialer }, tls)) }
     }
 }
 
@@ -372,12 +378,8 @@ impl Service<Uri> for Connector {
         let connecting =
             async move { if is_tls { offload::run(tenant.as_ref(), connecting).await } else { connecting.await } };
         let connecting = timeout_at(env::deadline(CONNECT_TIMEOUT), connecting);
-        let is_multiplexed = Arc::clone(&self.is_multiplexed);
         Box::pin(async move {
             let connected = connecting.await.map_err(|_elapsed| ConnectError::TimedOut)?;
-            if let Ok(stream) = &connected {
-                is_multiplexed.store(stream.connected().is_negotiated_h2(), Ordering::Relaxed);
-            }
             // Any error that is not the dialer's comes from the TLS handshake.
             connected.map_err(|error| match error.downcast::<ConnectError>() {
                 Ok(error) => *error,

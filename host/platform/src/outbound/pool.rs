@@ -1,6 +1,10 @@
-//! Keep-alive connections, pooled per host, port and client certificate.
+//! Keep-alive connections, pooled per host, port, client certificate and protocol.
 //!
-//! A host's connections are retired together, by replacing its hyper client. Requests in progress are unaffected.
+//! A connection carries one request at a time, also with HTTP/2 (HTP-11). Streams would share its fate, its windows and
+//! the server's limit on their number, so one request could break or hold up the others. hyper's client always
+//! multiplexes, so each request that allows HTTP/2 borrows a client of its own, which has one connection.
+//!
+//! A host's connections are retired together, by replacing its hyper clients. Requests in progress are unaffected.
 //! This happens:
 //!
 //! - Periodically, because a busy connection never becomes idle and would hide a DNS change forever.
@@ -10,22 +14,26 @@
 
 use std::collections::HashMap;
 use std::error::Error as StdError;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use forebay_core::model::names::TenantName;
 use http::uri::Authority;
-use http::{Request, Response};
-use hyper::body::{Body, Incoming};
-use hyper_util::client::legacy::{Client, Error};
+use http::{Extensions, Request, Response};
+use hyper::body::Body;
+use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
+use hyper_util::client::legacy::{Client, Error, ResponseFuture};
 use hyper_util::rt::TokioTimer;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::Instant;
 
-use super::channel::{ChannelExecutor, Channels, limit_interim_responses};
+use super::channel::{ChannelExecutor, Channels};
 use super::connect::{Connector, Dialer, REQUESTER};
+use super::incoming::{IncomingBody, Reuse};
+use super::meter::{InUse, Meter};
 use super::tls::ClientIdentity;
 use crate::env;
 use crate::eviction::{EvictionQueue, Ticket};
@@ -35,25 +43,31 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// Minimum time between searches for hosts that are due to be retired.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of requests that wait on one HTTP/2 connection before another is opened. Servers commonly allow 100 streams,
-/// and hyper would queue the others behind them, whichever tenant they belong to.
-const STREAMS_MAX: usize = 64;
-/// What a server may send ahead on one stream, which is about what a socket buffers for HTTP/1.
+/// What an HTTP/2 server may send ahead. It waits in the socket, because the [`Meter`] paces the connection.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
-/// Too large to fill, so that a response that waits for memory never stops the other streams.
-const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+/// h2 closes a connection that has one tiny unread frame for each 512 bytes of this. Pacing stays below that number.
+const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+
+/// An extension that lets a request use HTTP/2, if its server chooses that during the TLS handshake.
+#[derive(Debug, Clone, Copy)]
+pub struct AllowHttp2;
 
 /// The requests that may share connections.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct PoolKey {
     authority: Option<Authority>,
     identity: Option<ClientIdentity>,
+    allows_http2: bool,
 }
 
 impl PoolKey {
     /// Returns the key of `request`.
     pub fn of<B>(request: &Request<B>) -> Self {
-        Self { authority: request.uri().authority().cloned(), identity: request.extensions().get().cloned() }
+        Self {
+            authority: request.uri().authority().cloned(),
+            identity: request.extensions().get().cloned(),
+            allows_http2: request.extensions().get::<AllowHttp2>().is_some(),
+        }
     }
 }
 
@@ -89,17 +103,19 @@ struct Hosts<B> {
 
 struct HostPool<B> {
     clients: HostClients<B>,
+    channels: Channels,
     ticket: Ticket,
     retire_at: Instant,
 }
 
-struct HostClients<B> {
-    /// Each with its requests that await a response. A client has many HTTP/1 connections, or one of HTTP/2.
-    clients: Vec<(Client<Connector, B>, Channels)>,
-    /// Whether the host's last connection has negotiated HTTP/2.
-    is_multiplexed: Arc<AtomicBool>,
-    channels: Channels,
+enum HostClients<B> {
+    /// One client for all requests, which gives each an HTTP/1.1 connection.
+    Shared(Box<Client<Connector, B>>),
+    /// The clients that may use HTTP/2, and that no request has borrowed.
+    Exclusive(Arc<IdleClients<B>>),
 }
+
+type IdleClients<B> = Mutex<Vec<Client<Connector, B>>>;
 
 impl<B> Hosts<B> {
     fn remove(&mut self, key: &PoolKey) -> Option<HostPool<B>> {
@@ -138,7 +154,7 @@ where
     }
 
     /// Sends a request, whose lookup and connection count against `tenant`. If there is no response, the caller should
-    /// [retire](Self::retire) the host's connections.
+    /// [retire](Self::retire) the host's connections. Also returns a handle that tells whether it has got a connection.
     ///
     /// # Errors
     ///
@@ -148,35 +164,40 @@ where
         &self,
         tenant: Option<&TenantName>,
         mut request: Request<B>,
-    ) -> impl Future<Output = Result<Response<Incoming>, Error>> + Send + use<B> {
-        limit_interim_responses(&mut request);
+    ) -> (impl Future<Output = Result<Response<IncomingBody>, Error>> + Send + use<B>, CaptureConnection) {
+        let connection = capture_connection(&mut request);
         let key = PoolKey::of(&request);
         let mut hosts = self.hosts.lock();
-        let (mut clients, retire_at) = match hosts.remove(&key) {
-            Some(host) if !env::has_passed(host.retire_at) => (host.clients, host.retire_at),
-            old => {
+        let (clients, channels, retire_at) = match hosts.remove(&key) {
+            Some(host) if !env::has_passed(host.retire_at) => (host.clients, host.channels, host.retire_at),
+            _ => {
                 hosts.sweep();
-                let is_multiplexed = old.map(|host| host.clients.is_multiplexed).unwrap_or_default();
-                let clients = HostClients { clients: Vec::new(), is_multiplexed, channels: Channels::default() };
-                (clients, env::deadline(self.limits.connection_lifetime))
+                let channels = Channels::default();
+                let clients = if key.allows_http2 {
+                    HostClients::Exclusive(Arc::default())
+                } else {
+                    HostClients::Shared(Box::new(self.client(&key, &channels)))
+                };
+                (clients, channels, env::deadline(self.limits.connection_lifetime))
             }
         };
-        let (client, streams) = self.choose_client(&mut clients, &key);
-        let stream = streams.count();
-        let response = client.request(request);
+        let (response, reuse) = match &clients {
+            HostClients::Shared(client) => (client.request(request), Reuse::Shared),
+            HostClients::Exclusive(idle) => {
+                let client = idle.lock().pop().unwrap_or_else(|| self.client(&key, &channels));
+                (client.request(request), self.release(client, Arc::downgrade(idle)))
+            }
+        };
         // This request may open one more.
-        let connections = (clients.channels.open() + 1).min(self.limits.idle_connections_max).max(1);
+        let connections = (channels.open() + 1).min(self.limits.idle_connections_max).max(1);
         let ticket = hosts.queue.insert(tenant.cloned(), connections as u64, key.clone());
-        hosts.pools.insert(key, HostPool { clients, ticket, retire_at });
+        hosts.pools.insert(key, HostPool { clients, channels, ticket, retire_at });
         while hosts.queue.total() > self.connections_max
             && let Some(evicted) = hosts.queue.evict()
         {
             hosts.pools.remove(&evicted);
         }
-        REQUESTER.scope(tenant.cloned(), async move {
-            let _stream = stream;
-            response.await
-        })
+        (REQUESTER.scope(tenant.cloned(), receive(response, connection.clone(), reuse)), connection)
     }
 
     /// Stops reusing the existing connections of `key`.
@@ -184,18 +205,25 @@ where
         self.hosts.lock().remove(key);
     }
 
-    /// Returns the first client that has room for a request, which may be a new one.
-    fn choose_client<'a>(&self, host: &'a mut HostClients<B>, key: &PoolKey) -> &'a (Client<Connector, B>, Channels) {
-        let streams_max = if host.is_multiplexed.load(Ordering::Relaxed) { STREAMS_MAX } else { usize::MAX };
-        let index = host.clients.iter().take_while(|(_, streams)| streams.open() >= streams_max).count();
-        if index == host.clients.len() {
-            host.clients.push((self.client(host, key), Channels::default()));
-        }
-        &host.clients[index]
+    /// Returns the function that makes `client` idle again, unless its host has been retired by then.
+    fn release(&self, client: Client<Connector, B>, idle: Weak<IdleClients<B>>) -> Reuse {
+        let idle_max = self.limits.idle_connections_max;
+        Reuse::Release(Box::new(move || {
+            let Some(idle) = idle.upgrade() else { return };
+            let mut idle = idle.lock();
+            if idle.len() < idle_max {
+                idle.push(client);
+            }
+        }))
     }
 
-    fn client(&self, host: &HostClients<B>, key: &PoolKey) -> Client<Connector, B> {
+    fn client(&self, key: &PoolKey, channels: &Channels) -> Client<Connector, B> {
         let mut tls = self.tls.clone();
+        // Offering HTTP/1.1 by name lets a server that lacks it say so.
+        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+        if key.allows_http2 {
+            tls.alpn_protocols.insert(0, b"h2".to_vec());
+        }
         if let Some(identity) = &key.identity {
             identity.apply(&mut tls);
         }
@@ -207,7 +235,67 @@ where
             .http2_max_header_list_size(HEAD_BYTES_MAX as u32)
             .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
             .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .build(Connector::new(self.dialer.clone(), tls, host.channels.clone(), Arc::clone(&host.is_multiplexed)))
+            .build(Connector::new(self.dialer.clone(), tls, channels.clone()))
+    }
+}
+
+/// Waits for the head of a response.
+async fn receive(
+    response: ResponseFuture,
+    connection: CaptureConnection,
+    mut reuse: Reuse,
+) -> Result<Response<IncomingBody>, Error> {
+    let mut response = pin!(response);
+    // Declared second, so that it is dropped before hyper can give the connection to another request.
+    let mut unanswered = Unanswered { connection, in_use: None };
+    let is_exclusive = reuse.is_exclusive();
+    let result = poll_fn(|context| {
+        let poll = response.as_mut().poll(context);
+        if let Some(in_use) = unanswered.follow_connection()
+            && is_exclusive
+            && poll.is_pending()
+        {
+            in_use.request_more(context.waker());
+        }
+        poll
+    })
+    .await;
+    // From here on, a shared client's connection may be another request's, so it must not be closed.
+    let in_use = if result.is_ok() || !is_exclusive { unanswered.in_use.take() } else { None };
+    let response = result?;
+    // A server may refuse a request without reading it. Its stream then stays open, and could hold up the next one.
+    if response.status().as_u16() >= 400 {
+        reuse.forbid();
+    }
+    Ok(IncomingBody::wrap(response, in_use, reuse))
+}
+
+/// A request that awaits its response. If it is dropped, its connection is closed.
+struct Unanswered {
+    connection: CaptureConnection,
+    in_use: Option<InUse>,
+}
+
+impl Unanswered {
+    /// Returns the request's connection, if it has one. hyper replaces one that has closed before the request was sent.
+    fn follow_connection(&mut self) -> Option<&InUse> {
+        let mut extras = Extensions::new();
+        self.connection.connection_metadata().as_ref()?.get_extras(&mut extras);
+        let meter: Arc<Meter> = extras.remove()?;
+        if !self.in_use.as_ref().is_some_and(|in_use| in_use.is_of(&meter)) {
+            self.in_use = Some(InUse::new(meter));
+        }
+        self.in_use.as_ref()
+    }
+}
+
+impl Drop for Unanswered {
+    fn drop(&mut self) {
+        let Some(in_use) = self.in_use.take() else { return };
+        if let Some(connected) = self.connection.connection_metadata().as_ref() {
+            connected.poison();
+        }
+        in_use.close();
     }
 }
 

@@ -105,9 +105,13 @@ section! {
         headers: BTreeMap<String, String> = BTreeMap::new(),
         /// Header that carries the idempotency key of a step, unless the flow sets that header itself.
         idempotency_header: String = DEFAULT_IDEMPOTENCY_HEADER.to_owned(),
-        /// The API's other hosts, such as `["*.api.example"]`. A redirect to one of them keeps the credential.
+        /// The API's other hosts, such as `["*.api.example"]`. A redirect to one of them keeps the credential, if it
+        /// has the scheme and port of the base URL.
         #[schemars(length(max = 16))]
         redirect_hosts: Vec<String> = Vec::new(),
+        /// Whether to offer HTTP/2 over TLS, for a server that needs it. A connection still carries one request at a
+        /// time. Not for a tenant's own destination.
+        http2: bool = false,
         /// For a database: the statements that flows may call, by name, such as `{ add = { sql = "INSERT …" } }`.
         #[schemars(extend("maxProperties" = 128))]
         statements: BTreeMap<String, StatementSpec> = BTreeMap::new(),
@@ -261,7 +265,7 @@ impl RawDestination {
         }
         let mut redirect_hosts = Vec::new();
         for text in &self.redirect_hosts {
-            if text.starts_with('*') && text.matches('.').count() < 2 {
+            if text.starts_with('*') && text.trim_end_matches('.').matches('.').count() < 2 {
                 report.reject(&path("redirect_hosts"), "must name the API's own domains, such as `*.api.example`");
             }
             redirect_hosts.extend(parse_key::<HostPattern>(Some(text), &path("redirect_hosts"), report));
@@ -274,6 +278,7 @@ impl RawDestination {
             headers,
             idempotency_header: idempotency_header?,
             redirect_hosts,
+            http2: self.http2,
         })
     }
 
@@ -285,6 +290,7 @@ impl RawDestination {
             ("headers", !self.headers.is_empty()),
             ("idempotency_header", self.idempotency_header != DEFAULT_IDEMPOTENCY_HEADER),
             ("redirect_hosts", !self.redirect_hosts.is_empty()),
+            ("http2", self.http2),
         ];
         reject_keys(&http_keys, name, "an `http` or `https` URL", report);
         let url = self.url.clone()?;
@@ -390,7 +396,7 @@ fn lane_limits(messages: Option<u32>, initial: u32, bytes: u64, host: InFlightMa
 
 /// Rejects the settings with which a tenant could affect others (TEN-3), and fits the defaults to the host's limits.
 fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlightMax, report: &mut Report) {
-    for key in ["allow_shared_credential", "total_rate_limit", "ordering", "ordering_domains", "partitions"] {
+    for key in ["allow_shared_credential", "total_rate_limit", "ordering", "ordering_domains", "partitions", "http2"] {
         if !document[key].is_null() {
             report.reject(&format!("destinations.{name}.{key}"), "cannot be set for a tenant's own destination");
         }

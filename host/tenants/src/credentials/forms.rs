@@ -107,7 +107,7 @@ fn failed(cause: impl ToString) -> FormError {
 async fn check(caller: Caller<'_>, target: &HttpTarget, path: String, access: &Access) -> Result<Value, FormError> {
     let send = |mut hop: Hop, mut headers| async move {
         access.sign(&mut hop, &mut headers, SignedBody::Bytes(&[])).map_err(CallFailure::Denied)?;
-        caller.client.send(caller.tenant, access.request(hop, headers, Full::default()), caller.deadline).await
+        caller.client.send(caller.tenant, access.request(target, hop, headers, Full::default()), caller.deadline).await
     };
     let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
     // A wrong key is often redirected to a page for logging in, which has the status 200.

@@ -179,7 +179,9 @@ fn validate_keys(client: AppKeys<'_>, examples: &Variables) -> Result<(), Tenant
         }
         None => {}
     }
-    let is_wide = |pattern: String| pattern.strip_prefix('*').is_some_and(|domain| domain.trim_end_matches('.').matches('.').count() < 2);
+    let is_wide = |pattern: String| {
+        pattern.strip_prefix('*').is_some_and(|domain| domain.trim_end_matches('.').matches('.').count() < 2)
+    };
     if client.api_hosts.iter().map(ToString::to_string).any(is_wide) {
         return Err(invalid_key("api_hosts", "must name the provider's domains, such as `*.my.example.com`"));
     }

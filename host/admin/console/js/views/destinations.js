@@ -131,6 +131,7 @@ function settingSection(item) {
     ["Backoff", `${duration(settings.retry_initial_ms)} to ${duration(settings.retry_max_ms)}`],
     ["Permanent statuses", settings.permanent_statuses?.join(", ")],
     ["Redirect hosts", settings.redirect_hosts?.join(", ")],
+    ["HTTP/2", settings.http2 ? "offered" : null],
     ["Writes", guarantee(settings.receipt_days)],
     ["Connections per host", settings.connections],
     ["Response rules", settings.response_rules?.length],

@@ -11,6 +11,8 @@ use crate::outbound::resolver::Resolver;
 use crate::outbound::testing::{Sink, SinkResponse};
 use crate::outbound::{Guard, client_config};
 
+mod http2;
+
 type TestPool = Pool<Full<Bytes>>;
 
 /// Returns a pool in which `look_up` is called for every name, which then resolves to the loopback address.
@@ -29,7 +31,7 @@ fn pool(look_up: impl Fn(&str) + Send + Sync + 'static) -> TestPool {
 
 async fn get(pool: &TestPool, sink: &Sink, tenant: &str, name: &str) {
     let request = Request::get(format!("http://{name}:{}/", sink.address.port())).body(Full::default()).unwrap();
-    pool.request(tenant.parse().ok().as_ref(), request).await.unwrap();
+    pool.request(tenant.parse().ok().as_ref(), request).0.await.unwrap();
 }
 
 // SHR-7

@@ -1,0 +1,125 @@
+//! The body of a response as it arrives, which keeps its connection in use.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::{Response, Version};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+use super::meter::InUse;
+use super::{BodyError, root_cause};
+
+/// What becomes of a connection when its response ends.
+pub(super) enum Reuse {
+    /// It is a shared client's, and hyper decides. It may be another request's before this body is dropped.
+    Shared,
+    /// The function gives it back to its pool.
+    Release(Box<dyn FnOnce() + Send>),
+    /// It is closed.
+    Never,
+}
+
+impl Reuse {
+    /// Returns `true` if the request has the connection to itself, and paces it.
+    pub(super) fn is_exclusive(&self) -> bool {
+        !matches!(self, Self::Shared)
+    }
+
+    /// Rules out another request on an exclusive connection.
+    pub(super) fn forbid(&mut self) {
+        if self.is_exclusive() {
+            *self = Self::Never;
+        }
+    }
+}
+
+/// The body of a response, still in its content codings.
+pub struct IncomingBody {
+    body: Incoming,
+    is_http2: bool,
+    /// `None` once the body has ended.
+    connection: Option<InUse>,
+    reuse: Reuse,
+}
+
+impl IncomingBody {
+    pub(super) fn wrap(response: Response<Incoming>, connection: Option<InUse>, reuse: Reuse) -> Response<Self> {
+        let is_http2 = response.version() == Version::HTTP_2;
+        response.map(|body| Self { body, is_http2, connection, reuse })
+    }
+
+    fn finish(&mut self) {
+        let Some(connection) = self.connection.take() else { return };
+        match std::mem::replace(&mut self.reuse, Reuse::Never) {
+            Reuse::Shared => {}
+            Reuse::Release(release) => {
+                // This ends the pacing, which it must not do to the next request.
+                drop(connection);
+                release();
+            }
+            Reuse::Never => connection.close(),
+        }
+    }
+}
+
+impl From<Incoming> for IncomingBody {
+    fn from(body: Incoming) -> Self {
+        Self { body, is_http2: false, connection: None, reuse: Reuse::Shared }
+    }
+}
+
+impl Body for IncomingBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+            if let Some(connection) = &self.connection
+                && self.reuse.is_exclusive()
+            {
+                connection.request_more(context.waker());
+            }
+            return Poll::Pending;
+        };
+        Poll::Ready(match frame {
+            Some(Ok(frame)) => {
+                if let (Some(connection), Some(data)) = (&self.connection, frame.data_ref())
+                    && let Err(flooded) = connection.record_chunk(data.len())
+                {
+                    return Poll::Ready(Some(Err(BodyError::Interrupted(flooded.to_string()))));
+                }
+                Some(Ok(frame))
+            }
+            Some(Err(error)) => Some(Err(BodyError::Interrupted(root_cause(&error).to_string()))),
+            // hyper takes a reset with the code NO_ERROR for the end of the body, even in the middle of it.
+            None if self.is_http2 && !self.body.is_end_stream() && self.body.size_hint().exact() != Some(0) => {
+                Some(Err(BodyError::Interrupted("the server has reset the HTTP/2 stream".to_owned())))
+            }
+            None => {
+                self.finish();
+                None
+            }
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for IncomingBody {
+    fn drop(&mut self) {
+        if !self.body.is_end_stream() {
+            self.reuse.forbid();
+        }
+        self.finish();
+    }
+}
