@@ -27,6 +27,7 @@ use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
 use forebay_core::model::step::StepCall;
+use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
@@ -94,6 +95,8 @@ impl Engine {
     pub(super) async fn publish(self: Arc<Self>, class: SizeClass) {
         while let Some((mut batches, call_permit)) = self.admission_queues[class as usize].next_batches().await {
             for AdmissionBatch { latest, claims, .. } in &mut batches {
+                // This comes first, so that a held step takes nothing from a rate limit.
+                Box::pin(self.postpone_held_steps(claims)).await;
                 let RoutedClaims { mut granted, postponed } = self.refresh_routes(std::mem::take(claims), |_| None);
                 if !postponed.is_empty() {
                     granted.extend(Box::pin(self.connect_steps(postponed)).await);
@@ -117,6 +120,29 @@ impl Engine {
                     env::spawn("publish attempt", attempt);
                 }
             }
+        }
+    }
+
+    /// Returns the requests of runs that a quota holds to their lanes, because each response would be stored (QUO-4).
+    ///
+    /// Messages go on, as only a finished one can be deleted. A claim does not know its run, so this reads the store if
+    /// a tenant is far over its quota. If that fails, all claims of such tenants are postponed.
+    async fn postpone_held_steps(&self, claims: &mut Vec<Claim>) {
+        let tenants = self.store.tenants().directory();
+        let suspects = claims.iter().filter(|claim| tenants.level(&claim.message.tenant) >= QuotaLevel::Overrun);
+        let ids: Vec<MessageId> = suspects.map(|claim| claim.message.id).collect();
+        if ids.is_empty() {
+            return;
+        }
+        let held = match self.store.messages().held_by_quota(&ids).await {
+            Ok(held) => held,
+            Err(error) => {
+                tracing::debug!(messages = ids.len(), %error, "failed to look up the runs of messages over a quota");
+                ids
+            }
+        };
+        for claim in claims.extract_if(.., |claim| held.contains(&claim.message.id)) {
+            claim.settle(ClaimResult::Postponed);
         }
     }
 

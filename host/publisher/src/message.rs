@@ -98,7 +98,8 @@ pub enum ClaimResult {
     /// Not admitted: the tenant must wait this long for a credential or a rate limit. The message is unchanged.
     Held(Duration),
     /// Not admitted: the message must wait for its tenant's connect flows, but its lane must not, because it may hold
-    /// their steps. The same goes for a due time that a clock has stepped back from. The message is unchanged.
+    /// their steps. The same goes for a step whose run a quota holds, and for a due time that a clock has stepped back
+    /// from. The message is unchanged.
     Postponed,
     /// Admitted, and the outcome is durable.
     Outcome {

@@ -35,6 +35,8 @@ use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, 
 
 /// Tenants' guarantees can overdraw a shard's claim limit. Its claims never exceed this multiple of the limit.
 pub(super) const OVERDRAFT_MAX: usize = 4;
+/// The longest time for which a message is [postponed](ClaimResult::Postponed).
+pub(super) const POSTPONEMENT_MAX: Duration = Duration::from_secs(5);
 /// Backoff after `410 Gone`. Long enough for the shard to observe the paused gate.
 const GONE_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -399,7 +401,11 @@ impl Claims {
                 summary.fenced |= result == ClaimResult::Fenced;
                 Disposition::RequeueAt(entry.eligible_at)
             }
-            ClaimResult::Postponed => Disposition::RequeueAt(now + Hold::CONNECTING_WAIT),
+            ClaimResult::Postponed => {
+                // A whole backlog may be postponed again and again, so each queued message adds a millisecond.
+                let delay = Duration::from_millis(batch.lane(entry.lane).pending());
+                Disposition::RequeueAt(now + delay.clamp(Hold::CONNECTING_WAIT, POSTPONEMENT_MAX))
+            }
             ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
         };
         if matches!(result, ClaimResult::NotAdmitted | ClaimResult::Recalled) && !superseded {

@@ -90,6 +90,13 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
     if let Some(diagnosis) = diagnose_hold(deps, entry) {
         return Ok(diagnosis);
     }
+    if entry.step.is_some() && !deps.store.messages().held_by_quota(&[entry.id]).await?.is_empty() {
+        return Ok(Diagnosis {
+            reason: Some(BlockReason::LanePaused),
+            explanation: "The tenant is far over its storage quota, which holds the step's run.".to_owned(),
+            advice: Some(format!("Free space or raise the quota. See: forebay tenant show {}", entry.tenant)),
+        });
+    }
     if let Some(diagnosis) = diagnose_gates(deps, entry).await? {
         return Ok(diagnosis);
     }

@@ -147,11 +147,20 @@ impl TenantDirectory {
     /// Returns `true` if the tenant's runs of this pack and origin must wait: the tenant is on hold, disabled or far over
     /// its quota, or no longer has the pack.
     pub fn holds_runs(&self, tenant: &TenantName, pack: &PackName, origin: RunOrigin) -> bool {
+        // The timeline holds the timers of a suspended tenant, but successors do not pass through it.
+        let is_origin_held =
+            self.quota_holds_runs(tenant, origin) || (origin == RunOrigin::Successor && self.is_held(tenant));
+        let has_lost_pack = self.get(tenant).and_then(|tenant| tenant.packs).is_some_and(|packs| !packs.contains(pack));
+        is_origin_held || has_lost_pack || self.is_on_hold() || self.is_disabled(tenant)
+    }
+
+    /// Returns `true` if the tenant is so far over its quota that its runs of this origin, and their unsent requests,
+    /// must wait (QUO-4).
+    pub fn quota_holds_runs(&self, tenant: &TenantName, origin: RunOrigin) -> bool {
         let level = self.level(tenant);
-        let is_origin_held = match origin {
-            // Each of these can cause another without end. The timeline holds the timers of a suspended tenant.
-            RunOrigin::Timer => level >= QuotaLevel::Overrun,
-            RunOrigin::Successor => level >= QuotaLevel::Overrun || self.is_held(tenant),
+        match origin {
+            // Each of these can cause another without end.
+            RunOrigin::Timer | RunOrigin::Successor => level >= QuotaLevel::Overrun,
             RunOrigin::Route
             | RunOrigin::App
             | RunOrigin::Api
@@ -159,9 +168,7 @@ impl TenantDirectory {
             | RunOrigin::Child
             | RunOrigin::Connection
             | RunOrigin::Replay => level >= QuotaLevel::Runaway,
-        };
-        let has_lost_pack = self.get(tenant).and_then(|tenant| tenant.packs).is_some_and(|packs| !packs.contains(pack));
-        is_origin_held || has_lost_pack || self.is_on_hold() || self.is_disabled(tenant)
+        }
     }
 
     /// Returns the number of the key from which the seeds of new runs derive. The first has the number 1.

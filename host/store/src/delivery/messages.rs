@@ -19,10 +19,11 @@ use forebay_core::model::journal::StepOutcome;
 pub use forebay_core::model::message::Resolution;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, NewMessage, TooLate};
 use forebay_core::model::names::TenantName;
-use forebay_core::model::step::StepCall;
+use forebay_core::model::origin::RunOrigin;
+use forebay_core::model::step::{StepCall, StepTag};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
-use forebay_sql::{Row, SqlError, from_row, query};
+use forebay_sql::{Row, SqlError, from_row, query, row_struct};
 
 pub use self::attempts::AttemptTrace;
 use crate::handles::Messages;
@@ -263,6 +264,23 @@ impl Messages<'_> {
             .await
     }
 
+    /// Returns those of `ids` that are requests of runs which their tenant's quota holds (QUO-4).
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn held_by_quota(self, ids: &[MessageId]) -> Result<Vec<MessageId>, StoreError> {
+        let steps: Vec<StepOfRun> = self.store.query_all(ids.iter().map(|&id| query!(STEPS_OF_RUNS, id))).await?;
+        let tenants = self.store.tenants().directory();
+        let mut held = Vec::new();
+        for StepOfRun { id, step, tenant, origin } in steps {
+            if !step.is_timer && tenants.quota_holds_runs(&tenant, origin) {
+                held.push(id);
+            }
+        }
+        Ok(held)
+    }
+
     /// Returns the payloads for `ids`. Missing messages are omitted.
     ///
     /// # Errors
@@ -346,6 +364,21 @@ const PUBLISHING: &str = "
     ORDER BY id LIMIT :limit";
 
 const ENTRIES: &str = "SELECT {message_entry}, shard FROM {batch} {join} message ON id = :id";
+
+const STEPS_OF_RUNS: &str = "
+    SELECT message.id AS id, message.step AS step, work_item.tenant AS tenant, work_item.origin AS origin
+    FROM {batch} {join} message {index:message_id} ON message.id = :id AND message.step IS NOT NULL
+    {join} work_item {index:work_item_id} ON work_item.id = message.work_item_id";
+
+row_struct! {
+    /// A row of [`STEPS_OF_RUNS`].
+    struct StepOfRun {
+        id: MessageId,
+        step: StepTag,
+        tenant: TenantName,
+        origin: RunOrigin,
+    }
+}
 
 /// A row of [`ENTRIES`].
 struct PlacedEntry {

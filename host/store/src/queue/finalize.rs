@@ -345,7 +345,9 @@ impl Plan<'_> {
         };
         let Some(head) = head else { return Ok(FinishOutcome::NotRecorded) };
         if !finish.admissions.is_empty() {
-            let admitted = self.admit(tx, &head.tenant, &mut finish);
+            // The quota may have begun to hold the run since its claim. Its steps then wait in their lanes (QUO-4).
+            let is_held = tx.tenants.quota_holds_runs(&head.tenant, head.origin);
+            let admitted = if is_held { Vec::new() } else { self.admit(tx, &head.tenant, &mut finish) };
             self.update(head, finish.disposition, finish.now);
             return Ok(FinishOutcome::Admitted(admitted));
         }

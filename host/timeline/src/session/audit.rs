@@ -3,9 +3,9 @@
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
-use forebay_tenants::Hold;
 
 use super::queues::Queues;
+use crate::claims::POSTPONEMENT_MAX;
 use crate::database::IndexError;
 use crate::request::Verdict;
 use crate::values::EntryState;
@@ -25,7 +25,7 @@ pub(super) fn verdict(
     // has been postponed, which only the index knows.
     if row.state == MessageState::Publishing
         || entry.generation != row.generation
-        || entry.eligible_at > row.eligible_at.max(now + Hold::CONNECTING_WAIT)
+        || entry.eligible_at > row.eligible_at.max(now + POSTPONEMENT_MAX)
     {
         return Ok(Verdict::Unknown);
     }
