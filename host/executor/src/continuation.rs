@@ -92,6 +92,8 @@ impl AnsweredRun<'_> {
             let record = &outcome.record;
             if let Some(outcome) = record.response().cloned() {
                 let finished = Finished { sent_at: Some(record.sent_at()), ..Finished::new(outcome, record.ended_at) };
+                // No claim brings the size up to date. If these answers are not recorded, the next step is a claim.
+                run.item.journal_bytes += finished.bytes;
                 cursor.finish(*number, finished);
             }
         }

@@ -13,7 +13,7 @@ use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass, truncate_message};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::journal::{
-    Cursor, JournalHead, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext,
+    Cursor, Effect, JournalHead, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext,
 };
 use forebay_core::model::keys::RunKeys;
 use forebay_core::model::message::NewMessage;
@@ -272,14 +272,18 @@ impl Execution {
         // A failure waits for the outstanding requests. Otherwise the next event of its source could overtake them, and
         // a replay would repeat them. One that ends a replay early has not come across all of them.
         let cursor = &self.run.cursor;
-        if cursor.has_new_aborts() && cursor.check_age(context).is_ok() {
+        let is_full = cursor.check_stored_size(item.journal_bytes, &limits).is_err();
+        if !is_full && cursor.has_new_aborts() && cursor.check_age(context).is_ok() {
             return Ok(self.suspend(context));
         }
         let is_recorded = self.unrecorded.is_none();
         let has_outstanding = cursor.outstanding().any(|kind| kind == StepKind::Request);
         let unseen = cursor.started();
         if has_outstanding || (is_recorded && has_unfinished_request(journal, unseen).await?) {
-            return Ok(Disposition::Wait { messages: Vec::new(), reads: RecordedReads::NONE, changes: Box::default() });
+            // Every further outcome would be stored too, so a full journal waits only for what is in flight (STP-6).
+            let journal = is_full.then(|| JournalUpdate { effects: vec![Effect::Abandon], ..JournalUpdate::default() });
+            let changes = Box::new(FlowChanges { journal, ..FlowChanges::default() });
+            return Ok(Disposition::Wait { messages: Vec::new(), reads: RecordedReads::NONE, changes });
         }
         // Once the flow knows of its cancellation, any other failure is one of its compensation, and must be seen.
         let is_cancelled = if cursor.knows_cancellation() {
@@ -358,7 +362,12 @@ impl Execution {
         journal: &dyn JournalSource,
         context: StepContext<'_>,
     ) -> Result<Disposition, Failure> {
-        let output = match self.run.outcome().cloned().transpose()? {
+        let outcome = self.run.outcome().cloned().transpose();
+        // The steps of a full journal are abandoned, so what the guest has made of their errors must not count.
+        if !outcome.as_ref().is_err_and(|failure| failure.class == FailureClass::NotRun) {
+            self.run.cursor.check_stored_size(item.journal_bytes, context.limits)?;
+        }
+        let output = match outcome? {
             None | Some(RunOutcome::Unanswered) => None,
             Some(RunOutcome::Cancelled { reason }) => return Err(Failure::new(FailureClass::Rejected, reason)),
             Some(RunOutcome::RetryStep { index, delay, reason }) => {
@@ -370,7 +379,6 @@ impl Execution {
         };
         let cursor = &self.run.cursor;
         cursor.check_age(context)?;
-        cursor.check_stored_size(item.journal_bytes, context.limits)?;
         if let Some(number) = self.run.endangered_write() {
             let instead = replacement(cursor, number);
             return Err(repeated_write(journal, number, &instead).await);

@@ -172,6 +172,8 @@ impl Recorder {
             match result {
                 RecordResult::Applied { .. } => {
                     run.execution.confirm(update.as_ref());
+                    let growth = update.as_ref().map_or(0, |update| update.bytes);
+                    run.item.journal_bytes = run.item.journal_bytes.saturating_add_signed(growth);
                     run.unconfirmed.clear();
                 }
                 // The publisher records the answers instead, and the next claim goes on from where the guest is.

@@ -247,6 +247,8 @@ pub enum Effect {
     Withdraw(u32),
     /// Prevents further attempts of the request with this number, and drops one that is in flight.
     Abort(u32),
+    /// Ends all outstanding steps, because the journal is full. Only requests that are in flight go on.
+    Abandon,
     /// Reads or writes records, and ends the step.
     Records {
         /// Number of the step.
@@ -430,7 +432,7 @@ pub fn step_error(message: &Lifecycle, last_error: Option<&str>) -> StepError {
             (StepErrorKind::Cancelled, "the run was cancelled, but the request may have taken effect")
         }
         _ if message.uncertain_attempts > 0 => (StepErrorKind::Uncertain, "the request may have taken effect"),
-        MessageState::Cancelled => (StepErrorKind::Cancelled, "an operator cancelled the step or its run"),
+        MessageState::Cancelled => (StepErrorKind::Cancelled, "the step was cancelled by an operator, or with its run"),
         MessageState::Expired => {
             (StepErrorKind::Expired, "the request's time for retries or the flow's maximum age has passed")
         }

@@ -37,7 +37,7 @@ use self::cancel::{CancelMode, CancelRunOutcome};
 use self::children::NewChild;
 use self::signals::{NewWait, Rendezvous};
 use crate::catalog::blobs::references;
-use crate::commit::transaction::effects::WindDown;
+use crate::commit::transaction::effects::{Ending, WindDown};
 use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Scope, Transaction};
 use crate::flows::records::{self, StepOnRecords};
@@ -165,7 +165,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
 
 async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), SqlError> {
     let effects = take(&mut tx.effects.steps);
-    let needs_source = |effect: &Effect| !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_));
+    let needs_source = |effect: &Effect| !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_) | Effect::Abandon);
     let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
     runs.dedup();
     let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
@@ -177,6 +177,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     let mut responses = Vec::new();
     let mut withdrawn = Vec::new();
     let mut aborted = Vec::new();
+    let mut abandoned = Vec::new();
     let mut record_steps = Vec::new();
     for (run, effect) in effects {
         match effect {
@@ -217,6 +218,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
             }
             Effect::Withdraw(number) => withdrawn.push((run, number)),
             Effect::Abort(number) => aborted.push((run, number)),
+            Effect::Abandon => abandoned.push((run, Ending::DeadLettered)),
             Effect::Records { number, id: message, call, bytes_max, .. } => {
                 let Source { tenant, scope: Scope { pack, .. }, .. } = &sources[&run];
                 record_steps.push(((run, number), StepOnRecords { tenant, pack, message, call, bytes_max }));
@@ -229,6 +231,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     let growth = children::start(tx, children, now).await?;
     use_records(tx, record_steps, now).await?;
     wind_down::abort(tx, aborted);
+    WindDown::begin(tx, abandoned).await?;
     rendezvous.withdraw(tx, withdrawn, now).await?;
     descendants::cancel_growth(tx, growth, now).await
 }

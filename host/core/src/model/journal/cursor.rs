@@ -567,15 +567,13 @@ impl Cursor {
         check_size(self.total_bytes, limits)
     }
 
-    /// Checks the size of the stored journal, if the run has more new steps than a commit holds.
-    ///
-    /// Outcomes count when the guest receives them, and it receives none until all those steps are stored.
+    /// Checks the size of the stored journal, which includes the outcomes that the guest has yet to receive.
     ///
     /// # Errors
     ///
-    /// [`FailureClass::FlowLimit`] if such a run's `stored_bytes` exceed its limit. An inherited journal is not checked.
+    /// [`FailureClass::FlowLimit`] if `stored_bytes` exceed the limit. An inherited journal is not checked.
     pub fn check_stored_size(&self, stored_bytes: u64, limits: &GuestLimits) -> Result<(), Failure> {
-        if self.origin == Origin::Own && self.commit_len() < self.unsent.len() {
+        if self.origin == Origin::Own {
             check_size(stored_bytes, limits)?;
         }
         Ok(())

@@ -50,7 +50,7 @@ pub(crate) enum Ending {
     Aborted,
     /// Its flow has returned or failed, so it has no outstanding request. Its children go on.
     Finished,
-    /// An operator has marked it dead. Its requests are cancelled.
+    /// An operator has marked it dead, or it will fail because its journal is full. Its requests are cancelled.
     DeadLettered,
     /// It is being cancelled, and goes on with its shielded steps.
     Cancelled,
