@@ -250,7 +250,7 @@ async fn certify_reaches_the_worst_case_and_leaves_a_used_database_alone() -> an
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn any_host_says_which_other_lacks_a_destination_or_is_full() -> anyhow::Result<()> {
-    let mut env = TestEnv::prepare("", "partitions = 2\nin_flight_messages = 1\ndeadline_ms = 300_000").await?;
+    let mut env = TestEnv::prepare("", "partitions = 2\nin_flight_initial = 4\ndeadline_ms = 300_000").await?;
     env.start_hosts().await?;
     let _latch = env.hold("/api");
     // The second host has read the file already.

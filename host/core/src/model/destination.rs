@@ -167,6 +167,8 @@ pub struct Destination {
     pub ordering: Ordering,
     /// In-flight limits for the destination's lanes.
     pub limits: LaneLimits,
+    /// Whether the limit on bytes is configured. It then holds for all hosts together, and the default for each.
+    pub has_byte_limit: bool,
     /// Scheduling weight relative to other destinations; at least 1.
     pub weight: u32,
     /// Number of shards that each tenant's messages are spread over; 1 if the destination is ordered.
@@ -329,6 +331,7 @@ impl Destination {
             pack_retries: true,
             ordering,
             limits,
+            has_byte_limit: false,
             weight,
             partitions: 1,
         }
@@ -362,7 +365,7 @@ impl Destination {
     /// Returns which shards the destination's messages may be stored in.
     pub fn spread(&self) -> Spread {
         // Order and a configured limit hold only within a shard.
-        let keeps_steps_local = self.ordering == Ordering::None && self.limits.adaptive_max.is_some();
+        let keeps_steps_local = self.ordering == Ordering::None && self.limits.adaptive_max.is_some() && !self.has_byte_limit;
         Spread { partitions: self.partitions, keeps_steps_local }
     }
 

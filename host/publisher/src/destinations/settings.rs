@@ -22,7 +22,7 @@ use forebay_core::model::sql::{SqlTarget, StatementSpec};
 use forebay_core::model::url::{self, HostPattern, UrlError};
 use forebay_sql::destination::{Family, ServerAddress, Statement};
 use forebay_tenants::ApiPreset;
-use forebay_toml_schema::units::{MIB, Mib, Millis};
+use forebay_toml_schema::units::{MIB, Millis};
 use forebay_toml_schema::{Report, schema, section, validate};
 use http::{HeaderName, HeaderValue};
 use schemars::JsonSchema;
@@ -131,11 +131,11 @@ section! {
         /// requests at once. It is capped at half of `publish.in_flight_max`, and ignored with `in_flight_messages`.
         #[schemars(range(min = 4, max = 1_024))]
         in_flight_initial: u32 = DEFAULT_DELIVERY_POLICY.limits.messages,
-        /// Maximum in-flight bytes per lane. Must not exceed an eighth of `memory.buffers_mib`. A message larger than
-        /// the limit is sent alone.
-        #[serde(rename = "in_flight_mib", with = "Mib")]
+        /// Exact limit on the bodies and headers in flight in each lane, in MiB. Must not exceed an eighth of
+        /// `memory.buffers_mib`. A message larger than the limit is sent alone. By default a lane has 16 MiB on each
+        /// host.
         #[schemars(range(min = 1, max = 65_536))]
-        in_flight_bytes: usize = DEFAULT_DELIVERY_POLICY.limits.bytes as usize,
+        in_flight_mib: Option<u32> = None,
         /// Ordering mode for messages with the same ordering key. `none` does not preserve order, `exact` uses one lane
         /// per key, and `hashed` spreads keys over `ordering_domains` lanes. An ordered lane has one message in flight,
         /// and a retrying or uncertain message blocks those behind it. Changing the mode rebuilds every shard index.
@@ -144,7 +144,8 @@ section! {
         #[schemars(range(min = 1, max = 4_096))]
         ordering_domains: u16 = 64,
         /// Number of shards that each tenant's messages are spread over, so that several hosts can send them. Each
-        /// partition has its own in-flight limits and circuit. Requires `ordering = "none"`.
+        /// partition has its own in-flight limits and circuit. Requires `ordering = "none"`, and neither
+        /// `in_flight_messages` nor `in_flight_mib`.
         #[schemars(range(min = 1, max = 64))]
         partitions: u16 = 1,
         /// Scheduling weight relative to other destinations.
@@ -196,6 +197,13 @@ impl RawDestination {
             report
                 .reject(&path("partitions"), "must be 1 unless `ordering` is `none`: order holds only within a shard");
         }
+        if self.partitions > 1 && (self.in_flight_messages.is_some() || self.in_flight_mib.is_some()) {
+            report.reject(
+                &path("partitions"),
+                "must be 1 if the destination or its preset sets `in_flight_messages` or `in_flight_mib`: each \
+                 partition would use the whole limit",
+            );
+        }
         if self.retry_initial > self.retry_max {
             report.reject(&path("retry_initial_ms"), "must not exceed `retry_max_ms`");
         }
@@ -204,7 +212,8 @@ impl RawDestination {
         {
             report.reject(&path("in_flight_messages"), reason);
         }
-        if let Err(reason) = check_byte_share(self.in_flight_bytes, limits.bytes) {
+        let bytes = self.in_flight_mib.map_or(DEFAULT_DELIVERY_POLICY.limits.bytes as usize, |mib| mib as usize * MIB);
+        if let Err(reason) = check_byte_share(bytes, limits.bytes) {
             report.reject(&path("in_flight_mib"), reason);
         }
         let access = AccessPolicy {
@@ -229,7 +238,8 @@ impl RawDestination {
                 RawOrdering::Exact => Ordering::Exact,
                 RawOrdering::Hashed => Ordering::Hashed { domains: self.ordering_domains },
             },
-            limits: lane_limits(self.in_flight_messages, self.in_flight_initial, self.in_flight_bytes as u64, limits),
+            limits: lane_limits(self.in_flight_messages, self.in_flight_initial, bytes as u64, limits),
+            has_byte_limit: self.in_flight_mib.is_some(),
             weight: self.weight,
             partitions: self.partitions,
         })

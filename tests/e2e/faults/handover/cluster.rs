@@ -28,7 +28,7 @@ pub(super) const CALLERS: [&str; 2] = ["caller0", "caller1"];
 pub(super) const BYSTANDERS: [&str; 2] = ["bystander0", "bystander1"];
 const SHARDS: usize = 2;
 
-/// A limit on messages also keeps the steps of a lane in its home shard.
+/// A configured limit also keeps the steps of a lane in its home shard.
 const DESTINATIONS: [(&str, &str); 10] = [
     ("quick", ""),
     ("plain", ""),
