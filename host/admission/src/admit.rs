@@ -63,8 +63,10 @@ pub(super) struct Intake {
     /// Limits the lookups of callback tokens.
     lookups: Semaphore,
     pub(super) apps: Apps,
-    /// Limits the writes that park events.
+    /// Limits the writes that park the events of connected accounts.
     parking: Arc<Semaphore>,
+    /// The same for unknown accounts, in events.
+    pub(super) parking_unknown: Arc<Semaphore>,
     /// Limits the writes that tie signatures to accounts. A flood of events to park must not hold them up.
     claiming: Semaphore,
     /// Unfinished requests and store writes. Closed at shutdown.
@@ -110,6 +112,7 @@ impl Intake {
             lookups: Semaphore::new(callback::LOOKUPS_MAX),
             apps,
             parking: Arc::new(Semaphore::new(distribute::WRITES_MAX)),
+            parking_unknown: Arc::new(Semaphore::new(distribute::UNKNOWN_EVENTS_MAX as usize)),
             claiming: Semaphore::new(distribute::WRITES_MAX),
             unfinished: TaskTracker::new(),
             rejections,

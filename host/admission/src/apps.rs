@@ -3,7 +3,9 @@
 //! A parked event keeps the dedup key that it arrived with. In all other respects it is admitted when it is handed over,
 //! by the generation that is active then.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forebay_api as api;
 use forebay_core::health::{Finding, SECRETS_CHECK};
@@ -18,6 +20,7 @@ use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
+use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_store::{
     AccountEvents, EnqueueOutcome, NewEvent, PARKED_PAGE_MAX, PageRequest, ParkedAccount, ParkedEvent, Store,
@@ -29,6 +32,7 @@ use metrics::counter;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
+use super::hand_over::{CHECK, REMEDY};
 use super::keys::{self, Extent};
 use super::metrics::PARKING;
 use super::routes::{RouteEntry, RouteTable};
@@ -38,6 +42,9 @@ use super::verify;
 
 /// Name of the header that tells when an event arrived, if it was parked then.
 const PARKED_AT_HEADER: &str = "forebay-parked-at";
+
+/// Time for which a dropped event is reported as a finding.
+const DROP_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
 /// A host's view of the apps that its routes name. Clones share state.
 #[derive(Clone)]
@@ -50,6 +57,16 @@ pub struct Apps {
     handing_over: Arc<tokio::sync::Mutex<()>>,
     /// The problems that the latest pass over the parked events has found.
     pub(super) findings: Arc<Mutex<Vec<Finding>>>,
+    dropped: Arc<Mutex<BTreeMap<CredentialName, Dropped>>>,
+}
+
+/// The events of an app that this host has dropped since it started.
+#[derive(Default)]
+struct Dropped {
+    events: usize,
+    /// The monotonic time of the latest.
+    last_at: Duration,
+    log: RateLimitedLog,
 }
 
 /// The routes that one pack has for one app. They share source lanes, so their parked events are handed over together.
@@ -76,12 +93,38 @@ pub(super) struct HandedOver {
 impl Apps {
     /// Creates the view of the apps in `routes`.
     pub fn new(store: Store, routes: RouteTable, tenants: Tenants, env: Env) -> Self {
-        Self { store, routes, tenants, env, handing_over: Arc::default(), findings: Arc::default() }
+        Self { store, routes, tenants, env, handing_over: Arc::default(), findings: Arc::default(), dropped: Arc::default() }
     }
 
     /// Returns the problems with parked events.
     pub fn findings(&self) -> Vec<Finding> {
-        self.findings.lock().clone()
+        let mut findings = self.findings.lock().clone();
+        let now = self.env.clock.monotonic();
+        for (app, Dropped { events, last_at, .. }) in self.dropped.lock().iter() {
+            if now < *last_at + DROP_REPORTED_FOR {
+                let detail = format!(
+                    "this host has dropped {events} events of accounts that no tenant has connected to app `{app}`"
+                );
+                findings.push(Finding::warning(CHECK, detail).with_remedy(REMEDY));
+            }
+        }
+        findings
+    }
+
+    /// Reports events of unknown accounts that are acknowledged without being stored (APP-18).
+    pub(super) fn record_dropped(&self, app: &CredentialName, events: usize) {
+        counter!(PARKING, "outcome" => "dropped").increment(events as u64);
+        if events == 0 {
+            return;
+        }
+        let mut apps = self.dropped.lock();
+        let dropped = apps.entry(app.clone()).or_default();
+        dropped.events += events;
+        dropped.last_at = self.env.clock.monotonic();
+        if dropped.log.should_log(dropped.last_at) {
+            let total = dropped.events;
+            tracing::warn!(%app, events, total, "dropped events of accounts that no tenant has connected");
+        }
     }
 
     /// Returns a failure for each route of an app that cannot verify requests.

@@ -24,18 +24,39 @@ use super::response::Rejection;
 const QUEUED_BYTES: usize = 4 << 20;
 /// What each event or message counts as in [`QUEUED_BYTES`], apart from its body.
 const ROW_BYTES: usize = 1_024;
-/// Maximum number of requests that wait to park the events of unknown accounts.
-const UNKNOWN_REQUESTS_MAX: usize = 256;
+/// Maximum number of permits of each [`AppBudget`].
+const APP_REQUESTS_MAX: usize = 256;
 
 /// Limits shared by all admitted requests.
 pub(super) struct Budget {
     requests: Arc<Quota>,
     bytes: Arc<Quota>,
-    unknown_requests: Arc<Quota>,
-    unknown_bytes: Arc<Quota>,
+    unknown: AppBudget,
+    spare: AppBudget,
     cores: Arc<FairSemaphore>,
     queued_bytes: Arc<FairSemaphore>,
     tenants: TenantDirectory,
+}
+
+/// A budget for events on the routes of apps that no tenant's share covers.
+struct AppBudget {
+    requests: Arc<Quota>,
+    bytes: Arc<Quota>,
+}
+
+impl AppBudget {
+    fn new(options: &IntakeOptions) -> Self {
+        Self {
+            requests: Quota::new(APP_REQUESTS_MAX, Gauge::noop()),
+            bytes: Quota::new((options.bytes_max / 8).max(options.body_bytes_max), Gauge::noop()),
+        }
+    }
+
+    fn admit(&self, bytes: usize) -> Result<RequestPermit, QuotaError> {
+        let request = self.requests.acquire(None, 1)?;
+        let bytes = self.bytes.acquire(None, bytes)?;
+        Ok(RequestPermit { request, bytes, queue: None })
+    }
 }
 
 impl Budget {
@@ -44,8 +65,8 @@ impl Budget {
         Self {
             requests: Quota::weighted(options.requests_max, tenants.clone(), in_flight),
             bytes: Quota::weighted(options.bytes_max, tenants.clone(), bytes_in_flight),
-            unknown_requests: Quota::new(UNKNOWN_REQUESTS_MAX, Gauge::noop()),
-            unknown_bytes: Quota::new((options.bytes_max / 8).max(options.body_bytes_max), Gauge::noop()),
+            unknown: AppBudget::new(options),
+            spare: AppBudget::new(options),
             cores: FairSemaphore::strict(env::cores().div_ceil(2)),
             queued_bytes: FairSemaphore::new(QUEUED_BYTES, tenants.clone()),
             tenants,
@@ -60,12 +81,19 @@ impl Budget {
         Ok(permit)
     }
 
+    /// Like [`Self::admit`], for the events of a connected account.
+    ///
+    /// Its tenant can use up its own share through its other routes, which must not fail the URL of all accounts.
+    pub(super) fn admit_connected(&self, tenant: &TenantName, bytes: usize) -> Result<RequestPermit, Rejection> {
+        match self.admit(tenant, bytes) {
+            Err(Rejection::TenantFull) => self.spare.admit(bytes).map_err(|_| Rejection::TenantFull),
+            result => result,
+        }
+    }
+
     /// Like [`Self::admit`], for events whose accounts belong to no tenant.
-    pub(super) fn admit_unknown(&self, bytes: usize) -> Result<RequestPermit, Rejection> {
-        let acquire = |quota: &Arc<Quota>, amount| quota.acquire(None, amount).map_err(|_| Rejection::ParkingBusy);
-        let request = acquire(&self.unknown_requests, 1)?;
-        let bytes = acquire(&self.unknown_bytes, bytes)?;
-        Ok(RequestPermit { request, bytes, queue: None })
+    pub(super) fn admit_unknown(&self, bytes: usize) -> Result<RequestPermit, QuotaError> {
+        self.unknown.admit(bytes)
     }
 
     /// Returns a permit that holds nothing yet, for a request whose body is still arriving.

@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use super::apps::Apps;
 use super::metrics::{PARKED_BYTES, PARKED_EVENTS};
 
-const CHECK: &str = "parked";
-const REMEDY: &str = "see `forebay event parked`, and fix the reason or discard them";
+pub(super) const CHECK: &str = "parked";
+pub(super) const REMEDY: &str = "see `forebay event parked`, and fix the reason or discard them";
 
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two pages of accounts, which bounds what a flood of unknown ones costs.
@@ -114,7 +114,7 @@ fn check_app(app: &CredentialName, total: Amount) -> Option<Finding> {
     let severity = severity(total, UNKNOWN_MAX)?;
     let state = if severity == Severity::Failure { "at" } else { "near" };
     let detail =
-        format!("the parked events of app `{app}` are {state} the bound that refuses those of unknown accounts");
+        format!("the parked events of app `{app}` are {state} the bound that drops those of unknown accounts");
     Some(Finding::new(CHECK, severity, detail).with_remedy(REMEDY))
 }
 

@@ -165,7 +165,7 @@ rejections! {
     "Some events belong to no tenant that can take them, and there is no room to park them. Retry later." {
         /// The app has reached a bound on parked events.
         ParkingFull "parking_full"
-        /// Events of unknown accounts arrive faster than they can be parked.
+        /// Events of connected accounts arrive faster than they can be parked.
         ParkingBusy "parking_busy"
     }
     SERVICE_UNAVAILABLE "unknown"

@@ -2,11 +2,13 @@
 //!
 //! Invariants:
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
-//! - A stranger cannot make that happen to the URL that all accounts share by filling its own room for parked events.
+//! - Strangers cannot make that happen to the URL that all accounts share. Their events come last, wait for nothing that
+//!   connected accounts need, and are dropped if there is no room or no time to park them.
 //! - The owner of an account is read after the request has arrived, so a stale cache cannot misdirect events.
 //! - An event never overtakes those that its account has parked. It is parked behind them if they cannot be handed over.
 //! - An account's events count against the budget of its tenant, or else against that of unknown accounts.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use futures_util::future::join_all;
 use http::request::Parts;
 use metrics::counter;
 use sha2::{Digest, Sha256};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Intake, Outcome};
@@ -31,12 +34,16 @@ use crate::response::{self, Accepted, DedupStatus, Distribution, Rejection};
 use crate::routes::RouteEntry;
 use crate::verify::SignedDigest;
 
-/// Number of accounts that are stored concurrently. Each needs a permit, so a large batch takes several rounds.
-pub(crate) const ACCOUNTS_PER_ROUND: usize = 16;
+/// Number of connected accounts that are stored concurrently. Each needs a permit, so a large batch takes several rounds.
+const ACCOUNTS_PER_ROUND: usize = 16;
 
-/// Maximum number of requests that park events at once, and of those that claim a signature. They share the queue of the
-/// store's maintenance writes.
+/// Maximum number of requests that park the events of connected accounts at once, of those that park others, and of those
+/// that claim a signature. They share the queue of the store's maintenance writes.
 pub(super) const WRITES_MAX: usize = 16;
+
+/// Number of events of unknown accounts that are being parked at once. All parking takes one lock, so this is what a
+/// connected account's events can find ahead of them.
+pub(crate) const UNKNOWN_EVENTS_MAX: u32 = 4_096;
 
 /// Time that a request may spend on handing over its account's parked events, before it is parked behind them.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
@@ -50,6 +57,9 @@ pub(super) struct AppRequest<'a> {
     pub(super) received: Duration,
     pub(super) deadline: Instant,
 }
+
+/// A signed message, and the [digest](accounts_digest) of the accounts that its request names.
+type SignatureClaim = (SignedDigest, [u8; 32]);
 
 /// The events of one account, and the permit that covers them.
 struct Admitted {
@@ -81,30 +91,53 @@ impl Progress {
         }
         result.ok()
     }
+
+    fn add_parked(&mut self, result: Result<ParkOutcome, Rejection>) {
+        let Some(outcome) = self.check(result) else { return };
+        self.distribution.parked += outcome.parked;
+        self.distribution.duplicates += outcome.duplicates;
+        self.distribution.dropped += outcome.dropped;
+        if outcome.refused > 0 {
+            self.rejection.get_or_insert(Rejection::ParkingFull);
+        }
+    }
 }
 
 impl Intake {
     pub(super) async fn distribute(
         &self,
         request: AppRequest<'_>,
-        mut accounts: Vec<AccountEvents>,
+        accounts: Vec<AccountEvents>,
         signed: SignedDigest,
     ) -> Result<Outcome, Rejection> {
         let routes = self.apps.pack_routes(&request.entry).ok_or(Rejection::NoRoute)?;
         let mut progress = Progress::default();
-        let claim = self.apps.has_movable_accounts(&routes.app).then(|| accounts_digest(&accounts));
-        while !accounts.is_empty() {
-            let rest = accounts.split_off(accounts.len().min(ACCOUNTS_PER_ROUND));
-            let mut admitted = self.admit_accounts(&routes.app, std::mem::replace(&mut accounts, rest), &mut progress);
-            // The permits account for the bodies while the claim waits for the store.
-            if let Some(claim) = claim
-                && !admitted.is_empty()
-                && !self.claim_signature(signed, claim, request.deadline).await?
-            {
-                // The events now belong to no tenant, so one permit of the unknown accounts has to cover them all.
-                admitted = self.admit_accounts(&routes.app, Vec::from_iter(disown(admitted)), &mut progress);
+        let claim = self.apps.has_movable_accounts(&routes.app).then(|| (signed, accounts_digest(&accounts)));
+        // Permits only account for memory, so the cached owners are good enough to choose them.
+        let mut connected = Vec::new();
+        let mut unknown = Vec::new();
+        for events in accounts {
+            match self.apps.owner(&routes.app, &events.account) {
+                Some(tenant) => connected.push((tenant, events)),
+                None => unknown.push(events),
             }
-            self.store_accounts(&request, &routes, admitted, &mut progress).await?;
+        }
+        while !connected.is_empty() {
+            let mut admitted = Vec::new();
+            for (tenant, events) in connected.drain(..connected.len().min(ACCOUNTS_PER_ROUND)) {
+                if let Some(permit) = progress.check(self.budget.admit_connected(&tenant, events.body_bytes())) {
+                    admitted.push(Admitted { events, permit: Arc::new(permit) });
+                }
+            }
+            // The permits account for the bodies while the claim waits for the store.
+            if admitted.is_empty() || self.claim_signature(claim, request.deadline).await? {
+                self.store_accounts(&request, &routes, admitted, &mut progress).await?;
+            } else {
+                unknown.extend(disown(admitted.into_iter().map(|admitted| admitted.events)));
+            }
+        }
+        if !unknown.is_empty() {
+            self.store_unknown(&request, &routes, unknown, claim, &mut progress).await?;
         }
         match (progress, &request.entry.route.response) {
             (Progress { rejection: Some(rejection), .. }, _) => Err(rejection),
@@ -117,13 +150,10 @@ impl Intake {
         }
     }
 
-    /// Ties a signed message to the accounts that its request names. Returns `false` if others have used it (APP-21).
-    async fn claim_signature(
-        &self,
-        signed: SignedDigest,
-        accounts: [u8; 32],
-        deadline: Instant,
-    ) -> Result<bool, Rejection> {
+    /// Ties a signed message to the accounts that its request names, if the route needs that. Returns `false` if others
+    /// have used it (APP-21).
+    async fn claim_signature(&self, claim: Option<SignatureClaim>, deadline: Instant) -> Result<bool, Rejection> {
+        let Some((signed, accounts)) = claim else { return Ok(true) };
         let claim = async {
             let _turn = self.claiming.acquire().await;
             self.store.signatures().claim(signed, accounts, self.env.now()).await
@@ -148,37 +178,48 @@ impl Intake {
         Outcome::Answered(response)
     }
 
-    /// Acquires permits without waiting. They only account for memory, so the cached owners are good enough.
-    fn admit_accounts(
+    /// Stores, parks or drops the events of the accounts that had no owner in the cache.
+    ///
+    /// They take one round and one permit, so that no number of them can outlast the request's deadline.
+    async fn store_unknown(
         &self,
+        request: &AppRequest<'_>,
+        routes: &PackRoutes,
+        mut accounts: Vec<AccountEvents>,
+        claim: Option<SignatureClaim>,
+        progress: &mut Progress,
+    ) -> Result<(), Rejection> {
+        let Ok(permit) = self.budget.admit_unknown(accounts.iter().map(AccountEvents::body_bytes).sum()) else {
+            return self.drop_unknown(request, &routes.app, accounts, progress).await;
+        };
+        let permit = Arc::new(permit);
+        if !self.claim_signature(claim, request.deadline).await? {
+            accounts = Vec::from_iter(disown(accounts.into_iter()));
+        }
+        let admitted = accounts.into_iter().map(|events| Admitted { events, permit: Arc::clone(&permit) }).collect();
+        self.store_accounts(request, routes, admitted, progress).await
+    }
+
+    /// Drops events that have got no permit, once it is certain that their accounts are unknown.
+    async fn drop_unknown(
+        &self,
+        request: &AppRequest<'_>,
         app: &CredentialName,
         accounts: Vec<AccountEvents>,
         progress: &mut Progress,
-    ) -> Vec<Admitted> {
-        let mut admitted = Vec::new();
-        let mut unknown = Vec::new();
-        for events in accounts {
-            let Some(tenant) = self.apps.owner(app, &events.account) else {
-                unknown.push(events);
-                continue;
-            };
-            match self.budget.admit(&tenant, events.body_bytes()) {
-                // A tenant can use up its own share through its other routes.
-                Err(Rejection::TenantFull) => unknown.push(events),
-                result => {
-                    if let Some(permit) = progress.check(result) {
-                        admitted.push(Admitted { events, permit: Arc::new(permit) });
-                    }
-                }
-            }
+    ) -> Result<(), Rejection> {
+        // Without a permit, the bodies must not wait for the store.
+        let counts = Vec::from_iter(accounts.into_iter().map(|events| (events.account, events.events.len())));
+        let synced = timeout_at(request.deadline, self.apps.sync()).await.map_err(|_| Rejection::StoreBusy)?;
+        synced.map_err(|error| self.store_rejection(&error))?;
+        if counts.iter().any(|(account, _)| self.apps.owner(app, account).is_some()) {
+            // The account has just been connected on another host. The provider's retry finds it in the cache.
+            return Err(Rejection::ParkingBusy);
         }
-        let bytes = unknown.iter().map(AccountEvents::body_bytes).sum();
-        if !unknown.is_empty()
-            && let Some(permit) = progress.check(self.budget.admit_unknown(bytes).map(Arc::new))
-        {
-            admitted.extend(unknown.into_iter().map(|events| Admitted { events, permit: Arc::clone(&permit) }));
-        }
-        admitted
+        let dropped = counts.iter().map(|(_, events)| events).sum();
+        self.apps.record_dropped(app, dropped);
+        progress.distribution.dropped += dropped;
+        Ok(())
     }
 
     /// Stores or parks the events of one round. Fails only if the store cannot be read.
@@ -195,12 +236,13 @@ impl Intake {
         let accounts = Vec::from_iter(admitted.iter().map(|admitted| admitted.events.account.as_str()));
         let reads = async { tokio::try_join!(self.apps.sync(), self.store.parked().accounts(&routes.app, &accounts)) };
         let reads = timeout_at(request.deadline, reads).await.map_err(|_| Rejection::StoreBusy)?;
-        let ((), mut parked) = reads.map_err(|error| self.store_rejection(&error))?;
-        parked.retain(|parked| routes.get(&parked.route).is_some());
+        let ((), parked) = reads.map_err(|error| self.store_rejection(&error))?;
+        let parked = parked.into_iter().filter(|parked| routes.get(&parked.route).is_some());
+        let parked: HashSet<String> = parked.map(|parked| parked.account).collect();
 
         let mut placements = Vec::new();
         for admitted in admitted {
-            let has_parked = parked.iter().any(|parked| parked.account == admitted.events.account);
+            let has_parked = parked.contains(&admitted.events.account);
             placements.push(async move {
                 if has_parked && !self.catch_up(routes, &admitted.events.account, request.deadline).await {
                     return Ok(Placement::Unplaced(admitted));
@@ -220,15 +262,13 @@ impl Intake {
                 None => {}
             }
         }
-        if !unplaced.is_empty()
-            && let Some(outcome) = progress.check(self.park(request, &routes.app, unplaced).await)
-        {
-            progress.distribution.parked += outcome.parked;
-            progress.distribution.duplicates += outcome.duplicates;
-            progress.distribution.dropped += outcome.dropped;
-            if outcome.refused > 0 {
-                progress.rejection.get_or_insert(Rejection::ParkingFull);
-            }
+        let (connected, unknown): (Vec<_>, Vec<_>) =
+            unplaced.into_iter().partition(|admitted| self.apps.owner(&routes.app, &admitted.events.account).is_some());
+        if !connected.is_empty() {
+            progress.add_parked(self.park_connected(request, &routes.app, connected).await);
+        }
+        if !unknown.is_empty() {
+            progress.add_parked(self.park_unknown(request, &routes.app, unknown).await);
         }
         Ok(())
     }
@@ -269,15 +309,45 @@ impl Intake {
         }
     }
 
+    async fn park_connected(
+        &self,
+        request: &AppRequest<'_>,
+        app: &CredentialName,
+        unplaced: Vec<Admitted>,
+    ) -> Result<ParkOutcome, Rejection> {
+        let Ok(Ok(turn)) = timeout_at(request.deadline, Arc::clone(&self.parking).acquire_owned()).await else {
+            return Err(Rejection::ParkingBusy);
+        };
+        self.park(request, app, unplaced, turn).await
+    }
+
+    /// Parks the events of unknown accounts, or drops them if other such events keep them waiting for too long.
+    async fn park_unknown(
+        &self,
+        request: &AppRequest<'_>,
+        app: &CredentialName,
+        unplaced: Vec<Admitted>,
+    ) -> Result<ParkOutcome, Rejection> {
+        let events: usize = unplaced.iter().map(|admitted| admitted.events.events.len()).sum();
+        let weight_min = UNKNOWN_EVENTS_MAX / WRITES_MAX as u32;
+        let weight = u32::try_from(events).unwrap_or(u32::MAX).clamp(weight_min, UNKNOWN_EVENTS_MAX);
+        // The other half of the request's time is left for the commit.
+        let deadline = request.deadline - self.options.deadline / 2;
+        let Ok(Ok(turn)) = timeout_at(deadline, Arc::clone(&self.parking_unknown).acquire_many_owned(weight)).await else {
+            self.apps.record_dropped(app, events);
+            return Ok(ParkOutcome { dropped: events, ..ParkOutcome::default() });
+        };
+        self.park(request, app, unplaced, turn).await
+    }
+
     /// Parks events in a separate task, which holds their permits until the store responds.
     async fn park(
         &self,
         request: &AppRequest<'_>,
         app: &CredentialName,
         unplaced: Vec<Admitted>,
+        turn: OwnedSemaphorePermit,
     ) -> Result<ParkOutcome, Rejection> {
-        let turn = timeout_at(request.deadline, Arc::clone(&self.parking).acquire_owned()).await;
-        let turn = turn.map_err(|_| Rejection::ParkingBusy)?;
         let mut accounts = Vec::with_capacity(unplaced.len());
         let mut permits = Vec::with_capacity(unplaced.len());
         for Admitted { events, permit } in unplaced {
@@ -285,9 +355,8 @@ impl Intake {
             permits.push(permit);
         }
         let route = &request.entry.route;
-        let app = app.clone();
         let now = self.env.now();
-        let parking = ParkRequest { app, route: route.path.clone(), accounts, now };
+        let parking = ParkRequest { app: app.clone(), route: route.path.clone(), accounts, now };
         let store = self.store.clone();
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake park", async move {
@@ -298,7 +367,7 @@ impl Intake {
         let joined = timeout_at(request.deadline, task).await.map_err(|_| Rejection::CommitTimeout)?;
         let outcome = joined.map_err(|_| Rejection::StoreUnknown)?.map_err(|error| self.store_rejection(&error))?;
         counter!(PARKING, "outcome" => "parked").increment(outcome.parked as u64);
-        counter!(PARKING, "outcome" => "dropped").increment(outcome.dropped as u64);
+        self.apps.record_dropped(app, outcome.dropped);
         counter!(PARKING, "outcome" => "refused").increment(outcome.refused as u64);
         Ok(outcome)
     }
@@ -316,8 +385,7 @@ fn accounts_digest(accounts: &[AccountEvents]) -> [u8; 32] {
 /// Takes the events of a reused signature from their accounts, so that they are parked and never run.
 ///
 /// They are not rejected, because a provider may send the same body for two accounts, and would keep retrying.
-fn disown(admitted: Vec<Admitted>) -> Option<AccountEvents> {
-    let mut accounts = admitted.into_iter().map(|admitted| admitted.events);
+fn disown(mut accounts: impl Iterator<Item = AccountEvents>) -> Option<AccountEvents> {
     let mut merged = accounts.next()?;
     merged.events.extend(accounts.flat_map(|account| account.events));
     merged.account.clear();

@@ -145,7 +145,7 @@ fn general_advice(rejection: Rejection) -> &'static str {
              `forebay event parked`."
         }
         Rejection::ParkingBusy => {
-            "Events of accounts that no tenant has connected arrive faster than the database parks them. See \
+            "Events that their tenants cannot take yet arrive faster than the database parks them. See \
              `forebay event parked`."
         }
         Rejection::Stopping => "The host was shutting down.",

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::client::{Reply, request};
 use super::fixture::{Harness, NOW, SECRET, Setup, manifest, options, signature, tenants};
-use crate::admit::distribute::ACCOUNTS_PER_ROUND;
+use crate::admit::distribute::UNKNOWN_EVENTS_MAX;
 use crate::validate::{Submission, resolve_aliases};
 use crate::{ActiveGeneration, IntakeOptions, RouteEntry, hand_over};
 
@@ -49,8 +49,12 @@ struct Hosts {
 
 impl Hosts {
     async fn start(routes: Vec<Route>) -> Self {
+        Self::start_with(routes, options()).await
+    }
+
+    async fn start_with(routes: Vec<Route>, options: IntakeOptions) -> Self {
         let directory = tenants(&["acme", "beta"]);
-        let options = IntakeOptions { tenants: directory.clone(), ..options() };
+        let options = IntakeOptions { tenants: directory.clone(), ..options };
         let harness = Harness::start(Setup { routes, options, ..Setup::default() }).await;
         let (store, env) = (harness.store.clone(), harness.fixture.env.clone());
         store.packs().ensure_tenants(&directory.configured(), NOW).await.unwrap();
@@ -195,8 +199,7 @@ async fn event_is_listed_after_those_that_its_request_has_handed_over() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
     hosts.send("a", &[1]).await;
     hosts.connect("acme", "1").await;
-    // The tenant's account is stored in a second round, so the clock can advance while the first one commits.
-    let accounts = Vec::from_iter((100..).take(ACCOUNTS_PER_ROUND).chain([1]));
+    // The clock advances while the hand-over commits.
     let fixture = &hosts.harness.fixture;
     let paused = fixture.store.pause_sync().await;
     let (attempts, _) = fixture.store.attempts_and_conflicts();
@@ -205,7 +208,7 @@ async fn event_is_listed_after_those_that_its_request_has_handed_over() {
         fixture.advance(Duration::from_secs(1));
         drop(paused);
     };
-    tokio::join!(hosts.send("b", &accounts), advance_clock);
+    tokio::join!(hosts.send("b", &[1]), advance_clock);
 
     assert_eq!(hosts.keys("acme").await, ["a#0", "b#0"]);
     // A search by time reads the IDs.
@@ -351,6 +354,18 @@ async fn strangers_that_have_used_up_their_budget_fail_no_request() {
     hosts.connect("beta", "2").await;
     assert_eq!(hosts.post("/in/hooks", "d", &batch(&[2])).await.status, 503);
     assert_eq!(hosts.send("d", &[2]).await, [1, 0, 0]);
+}
+
+// APP-18
+#[tokio::test]
+async fn strangers_that_wait_to_be_parked_hold_up_no_customer() {
+    let options = IntakeOptions { deadline: Duration::from_secs(4), ..options() };
+    let hosts = Hosts::start_with(vec![route("hooks", "github", BATCHES)], options).await;
+    hosts.connect("acme", "1").await;
+    hosts.change("acme", |tenant| tenant.state = TenantState::Disabled);
+    let _flood = hosts.harness.intake.parking_unknown.try_acquire_many(UNKNOWN_EVENTS_MAX).unwrap();
+    let reply = hosts.post("/in/hooks", "a", &batch(&[7, 1])).await;
+    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 0, "duplicates": 0, "parked": 1, "dropped": 1})));
 }
 
 // APP-18

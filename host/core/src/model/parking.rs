@@ -19,7 +19,7 @@ const CONNECTED_MAX: Amount = Amount { events: 50_000, bytes: 512 << 20 };
 /// [`CONNECTED_MAX`], so that strangers cannot take that room from a customer.
 const OVERDRAFT_MAX: Amount = Amount { events: 150_000, bytes: 1_536 << 20 };
 
-/// What an app can have parked before events of unknown accounts are refused.
+/// What an app can have parked before events of unknown accounts are dropped.
 pub const UNKNOWN_MAX: Amount = Amount { events: 100_000, bytes: 1 << 30 };
 
 /// What an app can have parked in all. The difference from [`UNKNOWN_MAX`] is reserved for connected accounts.
@@ -39,14 +39,12 @@ pub enum Room {
 impl Room {
     /// Decides for an account of `tenant`, given what the account and its app have parked.
     pub fn of(tenant: Option<&TenantName>, account: Amount, app: Amount) -> Self {
-        let is_full = if tenant.is_some() {
-            let is_overdrawn = account.reaches(ACCOUNT_MAX) && app.reaches(OVERDRAFT_MAX);
-            is_overdrawn || account.reaches(CONNECTED_MAX) || app.reaches(APP_MAX)
-        } else if account.reaches(ACCOUNT_MAX) {
-            return Self::Drop;
-        } else {
-            app.reaches(UNKNOWN_MAX)
-        };
+        if tenant.is_none() {
+            let is_full = account.reaches(ACCOUNT_MAX) || app.reaches(UNKNOWN_MAX);
+            return if is_full { Self::Drop } else { Self::Available };
+        }
+        let is_overdrawn = account.reaches(ACCOUNT_MAX) && app.reaches(OVERDRAFT_MAX);
+        let is_full = is_overdrawn || account.reaches(CONNECTED_MAX) || app.reaches(APP_MAX);
         if is_full { Self::Refuse } else { Self::Available }
     }
 }
