@@ -93,7 +93,15 @@ pub(super) struct HandedOver {
 impl Apps {
     /// Creates the view of the apps in `routes`.
     pub fn new(store: Store, routes: RouteTable, tenants: Tenants, env: Env) -> Self {
-        Self { store, routes, tenants, env, handing_over: Arc::default(), findings: Arc::default(), dropped: Arc::default() }
+        Self {
+            store,
+            routes,
+            tenants,
+            env,
+            handing_over: Arc::default(),
+            findings: Arc::default(),
+            dropped: Arc::default(),
+        }
     }
 
     /// Returns the problems with parked events.

@@ -113,8 +113,7 @@ async fn drain(apps: &Apps, parked: &ParkedAccount) -> Result<(), StoreError> {
 fn check_app(app: &CredentialName, total: Amount) -> Option<Finding> {
     let severity = severity(total, UNKNOWN_MAX)?;
     let state = if severity == Severity::Failure { "at" } else { "near" };
-    let detail =
-        format!("the parked events of app `{app}` are {state} the bound that drops those of unknown accounts");
+    let detail = format!("the parked events of app `{app}` are {state} the bound that drops those of unknown accounts");
     Some(Finding::new(CHECK, severity, detail).with_remedy(REMEDY))
 }
 

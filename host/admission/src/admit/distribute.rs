@@ -333,7 +333,8 @@ impl Intake {
         let weight = u32::try_from(events).unwrap_or(u32::MAX).clamp(weight_min, UNKNOWN_EVENTS_MAX);
         // The other half of the request's time is left for the commit.
         let deadline = request.deadline - self.options.deadline / 2;
-        let Ok(Ok(turn)) = timeout_at(deadline, Arc::clone(&self.parking_unknown).acquire_many_owned(weight)).await else {
+        let Ok(Ok(turn)) = timeout_at(deadline, Arc::clone(&self.parking_unknown).acquire_many_owned(weight)).await
+        else {
             self.apps.record_dropped(app, events);
             return Ok(ParkOutcome { dropped: events, ..ParkOutcome::default() });
         };

@@ -365,7 +365,8 @@ impl Destination {
     /// Returns which shards the destination's messages may be stored in.
     pub fn spread(&self) -> Spread {
         // Order and a configured limit hold only within a shard.
-        let keeps_steps_local = self.ordering == Ordering::None && self.limits.adaptive_max.is_some() && !self.has_byte_limit;
+        let keeps_steps_local =
+            self.ordering == Ordering::None && self.limits.adaptive_max.is_some() && !self.has_byte_limit;
         Spread { partitions: self.partitions, keeps_steps_local }
     }
 

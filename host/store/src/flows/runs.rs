@@ -165,7 +165,9 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
 
 async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), SqlError> {
     let effects = take(&mut tx.effects.steps);
-    let needs_source = |effect: &Effect| !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_) | Effect::Abandon);
+    let needs_source = |effect: &Effect| {
+        !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_) | Effect::Abandon)
+    };
     let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
     runs.dedup();
     let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
