@@ -35,7 +35,7 @@ pub struct ClaimedMessage {
 pub struct ServiceGap {
     /// All of that time.
     pub total: Duration,
-    /// The part since its endpoint last held its share of the permits with slow requests. Only this has a bound.
+    /// The part since its endpoint last waited for its own destination. Only this has a bound.
     pub while_healthy: Duration,
 }
 

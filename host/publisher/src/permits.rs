@@ -153,6 +153,11 @@ impl ShardPermits {
         self.shared.state.lock().allocator.is_saturated(self.shard)
     }
 
+    /// Returns `true` if a stream waits for a connection of its destination.
+    pub fn waits_for_connection(&self, stream: StreamId) -> bool {
+        self.shared.state.lock().allocator.waits_for_connection(stream)
+    }
+
     /// Waits until it is worth calling [`Self::poll`].
     pub async fn notified(&self) {
         self.waker.notified().await;
@@ -260,9 +265,11 @@ mod tests {
         let connection = holder.try_acquire(holder.register(&spec), 1, 1).unwrap().take_connection();
         let stream = waiter.register(&spec);
         assert!(waiter.try_acquire(stream, 1, 1).is_none());
+        assert!(waiter.waits_for_connection(stream));
         let wait = Sleeper::new(waiter.notified());
         drop(connection);
         wait.finish();
+        assert!(!waiter.waits_for_connection(stream));
         assert_eq!(waiter.poll(&[]), [stream]);
         assert!(waiter.try_acquire(stream, 1, 1).is_some());
     }

@@ -245,7 +245,7 @@ impl<'s> Session<'s> {
         }
         // Waits go on while the lease has lapsed, because the store that fails to renew it fails the lanes too.
         let measured = if self.is_up_to_date() { time.ok() } else { None };
-        self.observer.tick(&mut self.queues, measured);
+        self.observer.tick(&mut self.queues, &self.claimer.permits, measured);
         let next = match (self.next_class(now.is_some()), time) {
             (Some(class), _) => {
                 self.run_turn(class, held.lease, now).await?;

@@ -409,6 +409,11 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.waiters_of(shard).next().is_some()
     }
 
+    /// Returns `true` if a stream waits for a connection of its destination.
+    pub fn waits_for_connection(&self, id: StreamId) -> bool {
+        self.streams.get(id.0).is_some_and(|stream| stream.connection == ConnectionRequest::Waiting)
+    }
+
     /// Returns the number of streams that take up memory.
     pub fn stream_count(&self) -> usize {
         self.streams.len()

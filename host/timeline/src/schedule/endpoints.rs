@@ -42,7 +42,7 @@ struct ScheduledEndpoint {
     is_suspended: bool,
     /// End of the last suspension.
     resumed_at: Timestamp,
-    /// When it was last seen to wait for a permit while it had a slow request.
+    /// When it was last seen to wait for its destination: for a connection, or for a permit while it had a slow request.
     saturated_at: Timestamp,
     /// End of the latest stored backoff that was applied. A change of URL lifts that for good.
     adopted_backoff: Option<Timestamp>,
@@ -298,6 +298,15 @@ impl Endpoints {
         let state = &mut self.endpoints[number.0];
         if state.requested.is_some() {
             state.saturated_at = now;
+        }
+    }
+
+    /// Notes which endpoints wait for a connection. That is their destination's limit, which no share of the host covers.
+    pub(crate) fn record_connection_waits(&mut self, permits: &ShardPermits, now: Timestamp) {
+        for (stream, number) in &self.requesters {
+            if permits.waits_for_connection(*stream) {
+                self.endpoints[number.0].saturated_at = now;
+            }
         }
     }
 

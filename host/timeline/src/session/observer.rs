@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::lanes::BlockReason;
+use forebay_publisher::ShardPermits;
 use forebay_store::ShardId;
 
 use super::queues::Queues;
@@ -48,7 +49,7 @@ impl<'s> Observer<'s> {
     }
 
     /// Runs before every turn. `serving` is the time if the clock is trusted and the shard has caught up.
-    pub(super) fn tick(&mut self, queues: &mut Queues, serving: Option<Interval>) {
+    pub(super) fn tick(&mut self, queues: &mut Queues, permits: &ShardPermits, serving: Option<Interval>) {
         let Queues { index, schedule, .. } = queues;
         let Some(now) = serving else {
             self.was_measuring = false;
@@ -66,6 +67,7 @@ impl<'s> Observer<'s> {
         }
         if now.at >= self.slow_check_at && schedule.endpoints.has_waiters() {
             self.slow_check_at = now.at + SLOW_CHECK_INTERVAL;
+            schedule.endpoints.record_connection_waits(permits, now.earliest);
             for (_, tenant, destination) in self.evidence.slow_endpoints(self.shard) {
                 schedule.endpoints.record_slow_request(&tenant, destination, now.earliest);
             }
