@@ -12,6 +12,10 @@ mod server;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use forebay_core::model::destination::{HttpTarget, Target};
+use forebay_publisher::destinations::{InFlightMax, parse_destination};
+use forebay_sql::destination::Family;
+
 use self::server::{Gate, Server};
 use super::*;
 use crate::support::harness::edit_config;
@@ -32,6 +36,40 @@ enum Adapter {
     Http2,
     Postgres,
     MySql,
+}
+
+impl Adapter {
+    /// Returns the adapter that the host chooses for a destination with these settings.
+    ///
+    /// The patterns have no wildcard, so that the host cannot get another adapter without this suite getting it too.
+    fn of(mut settings: Value) -> anyhow::Result<Self> {
+        settings.as_object_mut().context("the settings are no object")?.remove("account");
+        let limits = InFlightMax { messages: 2_048, bytes: 256 << 20 };
+        let destination = parse_destination(&"server".parse()?, &settings.to_string(), limits);
+        Ok(match destination.map_err(|problems| anyhow::anyhow!("{problems:?}"))?.target {
+            // A new field could select another protocol.
+            Target::Http(HttpTarget {
+                http2,
+                url: _,
+                secret: _,
+                permanent_statuses: _,
+                response_rules: _,
+                headers: _,
+                idempotency_header: _,
+                redirect_hosts: _,
+            }) => {
+                if http2 {
+                    Self::Http2
+                } else {
+                    Self::Http1
+                }
+            }
+            Target::Sql(target) => match Family::of_url(&target.url).context("the URL has no family")? {
+                Family::Postgres => Self::Postgres,
+                Family::MySql => Self::MySql,
+            },
+        })
+    }
 }
 
 /// Makes a cell of a rule for each [`Adapter`]. CI runs all but the one on MySQL itself, whose adapter MariaDB has too.

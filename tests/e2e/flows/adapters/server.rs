@@ -43,6 +43,7 @@ impl Server {
             Adapter::Http1 | Adapter::Http2 => Self::Api(Api::start(adapter).await?),
             Adapter::Postgres | Adapter::MySql => Self::Database(Database::with_gates(adapter).await?),
         };
+        assert_eq!(Adapter::of(server.settings())?, adapter);
         server.open(Gate::Open).await?;
         Ok(server)
     }
