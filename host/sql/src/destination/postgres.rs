@@ -91,7 +91,7 @@ impl Driver for Postgres {
         let millis = call.timeout.as_millis();
         // Nobody reads notices, and those of a trigger would count against the result.
         self.script(&format!(
-            "BEGIN {access}; SET LOCAL statement_timeout = {millis}; SET LOCAL client_min_messages = error; \
+            "BEGIN {access}; SET LOCAL statement_timeout = {millis}; SET LOCAL client_min_messages = warning; \
              SET LOCAL idle_in_transaction_session_timeout = {millis}; SET LOCAL TIME ZONE 'UTC'"
         ))
         .await
