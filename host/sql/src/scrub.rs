@@ -21,6 +21,12 @@ use parking_lot::Mutex;
 /// A checkpoint is taken to grow the file by fewer pages than this, which is 128 GiB.
 const GROWTH_PAGES_MAX: i64 = 1 << 24;
 
+/// Where the file's header has four bytes that are zero unless `auto_vacuum` is on.
+const AUTO_VACUUM_OFFSET: i64 = 52;
+/// The offset of the page that SQLite keeps free for its locks.
+const LOCK_PAGE_OFFSET: i64 = 1 << 30;
+const POINTER_MAP_ENTRY_BYTES: i64 = 5;
+
 const INTERIOR_TYPES: [u8; 2] = [2, 5];
 const LEAF_TYPES: [u8; 2] = [10, 13];
 
@@ -95,7 +101,22 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, by
     let (system, page) = unsafe {
         ((*(*file).pMethods.cast::<Methods>()).system, std::slice::from_raw_parts(data.cast::<u8>(), bytes as usize))
     };
-    let (Some(system_write), Some(system_size)) = (system.xWrite, system.xFileSize) else { return ffi::SQLITE_MISUSE };
+    let (Some(system_read), Some(system_write), Some(system_size)) = (system.xRead, system.xWrite, system.xFileSize)
+    else {
+        return ffi::SQLITE_MISUSE;
+    };
+    // Forebay leaves `auto_vacuum` off, but an operator may turn it on. The file then has pointer maps, which can look
+    // like b-tree pages, and hold only page numbers.
+    if is_place_of_pointer_map(offset, i64::from(bytes)) {
+        let mut auto_vacuum = [0_u8; 4];
+        // SAFETY: the file is open, and the buffer has four bytes. SQLite writes pages in ascending order, so the header
+        // is the current one.
+        let code = unsafe { system_read(file, auto_vacuum.as_mut_ptr().cast(), 4, AUTO_VACUUM_OFFSET) };
+        if code != ffi::SQLITE_OK || auto_vacuum != [0; 4] {
+            // SAFETY: the arguments are SQLite's own.
+            return unsafe { system_write(file, data, bytes, offset) };
+        }
+    }
     let mut file_bytes = 0;
     // SAFETY: the file is open, and belongs to these methods.
     let code = unsafe { system_size(file, &raw mut file_bytes) };
@@ -111,6 +132,15 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, by
     }
     // SAFETY: as above, and the copy is as long as the original.
     unsafe { system_write(file, page.as_ptr().cast(), bytes, offset) }
+}
+
+/// Returns `true` if the page at `offset` is a pointer map in a file that has them.
+fn is_place_of_pointer_map(offset: i64, page_bytes: i64) -> bool {
+    // The second page is the first map, and each is followed by the pages that it describes.
+    let interval = (page_bytes / POINTER_MAP_ENTRY_BYTES + 1) * page_bytes;
+    let is_regular_place = |offset: i64| offset.checked_rem(interval) == Some(page_bytes);
+    // A map that would be on the page for locks comes after it.
+    is_regular_place(offset) || (offset == LOCK_PAGE_OFFSET + page_bytes && is_regular_place(LOCK_PAGE_OFFSET))
 }
 
 /// Returns the space between the cell pointers and the cells of a b-tree page, or `None` if it may be another kind of page.
@@ -186,6 +216,26 @@ mod tests {
         let intact = "SELECT count(*) = sum(body LIKE '%keeper' AND instr(body, char(0)) = 0) FROM t";
         let is_intact: bool = sqlx::query_scalar(intact).fetch_one(&mut writer).await.unwrap();
         assert_eq!((check.as_str(), is_intact), ("ok", true));
+    }
+
+    #[tokio::test]
+    async fn file_with_auto_vacuum_stays_intact() {
+        // The second map begins with a leaf of `c`, whose parent has a low number. So it looks like an interior page.
+        const FILL: &str = "
+            CREATE TABLE a AS WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 350)
+                SELECT printf('%.*c', 3000, 'x') AS body FROM n;
+            CREATE TABLE b AS SELECT body FROM a;
+            CREATE TABLE c AS SELECT body FROM a";
+        let directory = tempfile::tempdir().unwrap();
+        let options = schema::options(&directory.path().join("test.sqlite")).create_if_missing(true);
+        let options = options.page_size(4096).auto_vacuum(sqlx::sqlite::SqliteAutoVacuum::Full);
+        let mut writer = options.connect().await.unwrap();
+        sqlx::raw_sql(FILL).execute(&mut writer).await.unwrap();
+        writer.close().await.unwrap();
+
+        let mut reader = options.connect().await.unwrap();
+        let check: String = sqlx::query_scalar("PRAGMA integrity_check").fetch_one(&mut reader).await.unwrap();
+        assert_eq!(check, "ok");
     }
 
     #[test]
