@@ -12,7 +12,7 @@ use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
 
 use self::connection::{Connection, Values};
-use self::inference::Conversions;
+use self::inference::{Conversion, Conversions};
 pub(super) use self::login::Login;
 use self::packets::Error;
 use self::types::to_parameter;
@@ -234,11 +234,15 @@ impl Driver for MySql {
 }
 
 /// Returns the value of a placeholder. It must fit the `declared` type, and any to which the server would convert it.
-fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<ValueType>) -> Result<Bound, CallError> {
+fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<Conversion>) -> Result<Bound, CallError> {
     row.check_tenant(name, Some(declared))?;
     let value = row.bind(name, |json| to_parameter(json, declared))?;
     match (conversion, value) {
-        (Some(kind), _) => {
+        (Some(Conversion::Temporal), value) => {
+            row.check_tenant(name, None)?;
+            Ok(value)
+        }
+        (Some(Conversion::Known(kind)), _) => {
             row.check_tenant(name, Some(kind))?;
             row.bind(name, |json| to_parameter(json, kind))
         }

@@ -132,15 +132,15 @@ async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result
     let mut host = Host::prepare().await?;
     let bare_uuid = UUID.replace('-', "");
     let config = &host.env.harness.deployment.host.config;
-    let tenants = format!("tenants = ['7', '7-up', '07', '7e0', '{UUID}', '{bare_uuid}', ");
+    let tenants = format!("tenants = ['7', '7-up', '07', '7e0', '20200101', '{UUID}', '{bare_uuid}', ");
     std::fs::write(config, std::fs::read_to_string(config)?.replace("tenants = [", &tenants))?;
     host.env.harness.restart().await?;
     let uuid_type = if host.is_postgres() { "uuid" } else { "char(36)" };
     database::execute(
         &host.url,
         &format!(
-            "CREATE TABLE owned (i bigint, d decimal(9), u {uuid_type}, name varchar(63));
-             INSERT INTO owned VALUES (7, 7, '{UUID}', '7'), (8, 8, NULL, '07'), (9, 9, NULL, '7-up')"
+            "CREATE TABLE owned (i bigint, d decimal(9), u {uuid_type}, name varchar(63), day date DEFAULT '2020-01-01');
+             INSERT INTO owned (i, d, u, name) VALUES (7, 7, '{UUID}', '7'), (8, 8, NULL, '07'), (9, 9, NULL, '7-up')"
         ),
     )?;
     let statements = json!({
@@ -151,6 +151,7 @@ async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result
         "name": {"sql": "SELECT i FROM owned WHERE name = :tenant"},
         "misdeclared": {"sql": "SELECT i FROM owned WHERE name = :tenant", "types": {"tenant": "integer"}},
         "id": {"sql": "SELECT i FROM owned WHERE name <> :tenant AND i = :id", "types": {"id": "text"}},
+        "day": {"sql": "SELECT i FROM owned WHERE day = :tenant"},
         "hidden": {"sql": "SELECT i FROM owned WHERE i = lower(:tenant)"},
     });
     host.define(statements).await?;
@@ -162,7 +163,7 @@ async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result
     assert_eq!(host.call_as("7-up", query("name", "{}")).await?, own.replace('7', "9"));
     assert_eq!(host.call_as(TENANT, query("id", json!({"id": "7"}))).await?, own);
 
-    let mut refused = vec![(bare_uuid.as_str(), query("uuid", "{}"))];
+    let mut refused = vec![(bare_uuid.as_str(), query("uuid", "{}")), ("20200101", query("day", "{}"))];
     for tenant in ["7-up", "07", "7e0"] {
         refused
             .extend([query("integer", "{}"), query("decimal", "{}"), execute("insert", "{}")].map(|op| (tenant, op)));

@@ -10,6 +10,7 @@ use forebay_core::model::sql::ValueType;
 
 use super::connection::Connection;
 use super::packets::Error;
+use super::types::Column;
 use crate::destination::statement::TENANT;
 use crate::destination::values::Bound;
 use crate::destination::{CallError, Statement};
@@ -17,8 +18,17 @@ use crate::destination::{CallError, Statement};
 /// MariaDB's error for operands or assignments whose types do not fit together.
 const ILLEGAL_TYPES: u16 = 4078;
 
-/// For each placeholder that may be sent as a string, the type to which the server would convert it, if that is known.
-pub(super) type Conversions = Vec<Option<ValueType>>;
+/// What the server would make of a string.
+#[derive(Clone, Copy)]
+pub(in crate::destination) enum Conversion {
+    /// A type whose spellings the host knows.
+    Known(ValueType),
+    /// A date, a time or a year. Only the server knows its spellings, such as `2020-1-1` and `20200101`.
+    Temporal,
+}
+
+/// For each placeholder that may be sent as a string, how the server would convert it, if that is known.
+pub(super) type Conversions = Vec<Option<Conversion>>;
 
 /// Returns the indexes of the placeholders that may be sent as arbitrary strings.
 pub(super) fn string_placeholders(statement: &Statement) -> Vec<usize> {
@@ -34,7 +44,7 @@ pub(super) async fn infer(connection: &mut Connection, statement: &Statement) ->
     let mut conversions = vec![None; statement.parameters.len()];
     if !connection.is_mariadb {
         for index in strings {
-            conversions[index] = prepared.parameters.get(index).and_then(|parameter| parameter.numeric_type());
+            conversions[index] = prepared.parameters.get(index).and_then(Column::conversion);
         }
     } else if !strings.is_empty() {
         // The planner calls functions that claim to be deterministic, and those could write.
@@ -100,13 +110,14 @@ async fn explain(connection: &mut Connection, sql: &str, values: &[Bound]) -> Re
 
 /// Finds the type in a message such as "Illegal parameter data types int and point for operation '='". Its language
 /// depends on the server's settings, but the names of types do not.
-fn named_type(message: &str) -> Option<ValueType> {
+fn named_type(message: &str) -> Option<Conversion> {
     // What follows a backtick names a column.
     let types = message.split('`').next()?;
     types.split(|character: char| !character.is_ascii_alphanumeric()).find_map(|word| match word {
-        "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "year" => Some(ValueType::Integer),
-        "decimal" | "float" | "double" => Some(ValueType::Decimal),
-        "uuid" => Some(ValueType::Uuid),
+        "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "bit" => Some(Conversion::Known(ValueType::Integer)),
+        "decimal" | "float" | "double" => Some(Conversion::Known(ValueType::Decimal)),
+        "uuid" => Some(Conversion::Known(ValueType::Uuid)),
+        "date" | "time" | "datetime" | "timestamp" | "year" => Some(Conversion::Temporal),
         _ => None,
     })
 }

@@ -5,6 +5,7 @@ use data_encoding::BASE64;
 use forebay_core::model::sql::ValueType;
 use serde_json::value::RawValue;
 
+use super::inference::Conversion;
 use super::packets::{Error, put_string, take_bytes, take_string};
 use crate::destination::CallError;
 use crate::destination::values::{Bound, convert, decimal_digits, float_json, quote};
@@ -72,8 +73,17 @@ impl Column {
         }
     }
 
+    /// Returns what a string becomes if it is bound to this parameter.
+    pub(super) fn conversion(&self) -> Option<Conversion> {
+        match self.kind {
+            DATE | TIME | DATETIME | TIMESTAMP | YEAR => Some(Conversion::Temporal),
+            BIT => Some(Conversion::Known(ValueType::Integer)),
+            _ => self.numeric_type().map(Conversion::Known),
+        }
+    }
+
     /// Returns the form of the column's values, if they are numbers.
-    pub(super) fn numeric_type(&self) -> Option<ValueType> {
+    fn numeric_type(&self) -> Option<ValueType> {
         match self.kind {
             TINY | SHORT | INT24 | LONG | LONGLONG | YEAR => Some(ValueType::Integer),
             OLD_DECIMAL | DECIMAL | FLOAT | DOUBLE => Some(ValueType::Decimal),
