@@ -240,7 +240,9 @@ pub(crate) async fn check_message(
         return caller.require_host("change a message that it has not sent, unless that goes to its own destination");
     }
     match change {
-        MessageChange::Cancel | MessageChange::Reschedule => Ok(()),
+        MessageChange::Cancel => Ok(()),
+        // It could hold up an ordered lane, or undo an operator's postponement.
+        MessageChange::Reschedule => caller.require_host("reschedule a message to a shared destination"),
         MessageChange::Redrive if message.uncertain_attempts == 0 => Ok(()),
         MessageChange::Redrive => caller.require_host("repeat a message that a shared destination may have received"),
         MessageChange::Resolve => caller.require_host("decide what a shared destination has received"),

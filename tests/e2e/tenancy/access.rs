@@ -213,7 +213,7 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
         finished.await.map(|message| message["state"].clone())
     };
     assert_eq!(root.cli("destination bind sink --tenant demo --delete").0, 0);
-    tenant.expect(200, &format!("POST {path}/reschedule"), json!({"delay_ms": 0})).await;
+    root.expect(200, &format!("POST {path}/reschedule"), json!({"delay_ms": 0})).await;
     assert_eq!(state().await?, "failed");
     assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
     root.expect(200, "POST messages/redrive", json!({"ids": [root.get(&path).await["id"]]})).await;

@@ -171,9 +171,14 @@ pub(super) async fn receive<T: Send + 'static>(
 /// operator's signature, credential and network access (ACC-3).
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
-    for NewMessage { destination, headers, .. } in request.items.iter_mut().flat_map(|item| &mut item.messages) {
+    for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {
+        let NewMessage { destination, headers, ordering_key, due_after, .. } = message;
         if destination.owner() == caller.tenant {
             continue;
+        }
+        // Later messages would wait behind it. The destination's `ordering` is not consulted, because it can change.
+        if ordering_key.is_some() && *due_after != Some(Duration::ZERO) {
+            return caller.require_host("schedule a message with an `ordering_key` for a shared destination");
         }
         let is_reserved_type = |header: &Header| {
             header.name == TYPE_HEADER && header.value.starts_with(OPERATIONAL_TYPE_PREFIX.as_bytes())

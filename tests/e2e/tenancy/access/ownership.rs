@@ -157,3 +157,24 @@ async fn tenant_replays_nothing_that_was_given_up_or_is_a_child() -> anyhow::Res
     assert_eq!(admitted(&tenant, &replays).await, [""; 0]);
     Ok(())
 }
+
+// ACC-16, ACC-19
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_cannot_postpone_a_shared_ordered_lane() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("app --role send --tenant demo");
+    root.expect(200, "PUT destinations/ordered", json!({"url": "https://example.com", "ordering": "exact"})).await;
+    root.expect(200, "PUT destinations/ordered/bindings/demo", json!({})).await;
+    root.expect(200, "POST lanes/gate", json!({"destination": "ordered", "gate": "paused"})).await;
+    let message = json!({"destination": "ordered", "body": 1, "ordering_key": "k"});
+    let sent = tenant.expect(202, "POST messages", message.clone()).await;
+    let path = format!("messages/{}", id(&sent["items"][0]["messages"][0]));
+    tenant.expect(403, &format!("POST {path}/reschedule"), json!({"delay_ms": 3_600_000})).await;
+    for (key, value) in [("delay_ms", json!(3_600_000)), ("due_at", json!("2030-01-01T00:00:00Z"))] {
+        let mut scheduled = message.clone();
+        scheduled[key] = value;
+        tenant.expect(403, "POST messages", scheduled).await;
+    }
+    tenant.expect(202, "POST messages", json!({"destination": "ordered", "body": 1, "delay_ms": 3_600_000})).await;
+    Ok(())
+}
