@@ -129,6 +129,10 @@ impl Adapter for HttpDestination {
                 // Never fall back to sending unsigned.
                 Err(error) => return marked(AttemptResult::Misconfigured(error.to_string()).into(), &[]),
             };
+            // An operator may have replaced the secret since access was granted.
+            if let Err(hold) = tenants.check_signing_secret(destination) {
+                return AttemptResult::Aborted(hold.reason.to_string()).into();
+            }
             let Some(registration) = payload.step.as_ref().and_then(|call| call.options.registers.clone()) else {
                 let report = http.call(destination, tenant, access, &secrets, payload, send_deadline).await;
                 return marked(report, &secrets);

@@ -170,6 +170,7 @@ impl Tenants {
             let credential = database_credential(destination).and_then(|id| self.credentials.peek(&id));
             return Ok((Access { credential, binding: bound, ..Access::default() }, limits));
         };
+        self.check_signing_secret(destination)?;
         let route_secrets = self.registered_secrets(tenant, &destination.name);
         let Some(id) = self.credential_id(tenant, destination, binding)? else {
             let url = Some(effective_url(target, binding, None));
@@ -179,6 +180,9 @@ impl Tenants {
         credential.check_user(run)?;
         if credential.is_connection() && (destination.name.is_owned() || policy.credential.as_ref() != Some(&id.name)) {
             return Err(misused_connection(&id.name));
+        }
+        if !credential.is_tenant_defined() && binding.is_none_or(|own| own.credential.is_none()) {
+            self.check_named_by_operator(&destination.name, "credential", id.name.as_str())?;
         }
         if credential.has_tenant_url() && !destination.name.is_owned() && binding.is_none_or(|own| own.url.is_none()) {
             return Err(Hold::unusable(format!(
@@ -196,6 +200,32 @@ impl Tenants {
             Access { route_secrets, has_tenant_secrets, is_renewable, observer, binding: bound, windows, ..access },
             limits,
         ))
+    }
+
+    /// Checks that a tenant's destination signs with an operator's secret only if an operator has named that there.
+    ///
+    /// # Errors
+    ///
+    /// A [`Hold`] if the tenant has named the secret, and an operator has stored it since (ACC-19).
+    pub fn check_signing_secret(&self, destination: &Destination) -> Result<(), Hold> {
+        if let Some(owner) = destination.name.owner()
+            && let Some(name) = destination.signing_secret()
+            && self.check_own_secret(&owner, name).is_err()
+        {
+            return self.check_named_by_operator(&destination.name, "secret", name.as_str());
+        }
+        Ok(())
+    }
+
+    /// Fails if a tenant's destination refers to an operator's credential or secret by the tenant's choice.
+    fn check_named_by_operator(&self, destination: &DestinationName, key: &str, name: &str) -> Result<(), Hold> {
+        if !destination.is_owned() || self.resources.is_set_by_operator(destination, key, name) {
+            return Ok(());
+        }
+        Err(Hold::unusable(format!(
+            "{key} `{name}` is an operator's, but the tenant has named it: choose another, or have an operator unset \
+             the destination's `{key}` and set it again"
+        )))
     }
 
     /// Returns the user name and password with which the host logs in to a SQL destination, if it has a credential.

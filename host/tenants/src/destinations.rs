@@ -6,14 +6,19 @@ use forebay_core::model::destination::Destination;
 use forebay_core::model::names::{DestinationName, MessageType, TenantName, TypePattern};
 use forebay_store::{DESTINATION_KIND, ResourceKey};
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::entry::Entry;
 use crate::resources::{Listing, ResourceCache};
+
+/// The key of a stored destination that lists the other keys whose values a tenant's token has set. It is no setting.
+pub const TENANT_KEYS: &str = "tenant_keys";
 
 struct Owned {
     name: DestinationName,
     /// Parsed separately, so that a destination that is invalid on this host still gets its messages queued.
     subscribe: Vec<TypePattern>,
+    document: Value,
     settings: OnceLock<Option<Arc<Destination>>>,
 }
 
@@ -37,6 +42,7 @@ fn load(entry: &Entry) -> Option<Arc<Owned>> {
         Ok(Owned {
             name: DestinationName::within(Some(owner), &entry.resource.key.name).map_err(|_| entry.unsupported())?,
             subscribe: subscribe.iter().flatten().filter_map(|pattern| pattern.parse().ok()).collect(),
+            document: entry.parse()?,
             settings: OnceLock::new(),
         })
     };
@@ -55,6 +61,15 @@ impl ResourceCache {
     /// Returns `true` if the destination, shared or owned, is stored and has not been removed.
     pub fn has_destination(&self, name: &DestinationName) -> bool {
         self.get(&key(name)).is_some_and(|entry| !entry.resource.removed)
+    }
+
+    /// Returns `true` if an operator has set `setting` to `value` in the latest version of a tenant's destination.
+    ///
+    /// The value is compared because the caller may have an earlier version, in which the tenant had set it.
+    pub(crate) fn is_set_by_operator(&self, name: &DestinationName, setting: &str, value: &str) -> bool {
+        let Some(owned) = self.get(&key(name)).and_then(|entry| load(&entry)) else { return false };
+        let mut tenant_keys = owned.document[TENANT_KEYS].as_array().into_iter().flatten();
+        owned.document[setting].as_str() == Some(value) && !tenant_keys.any(|listed| listed.as_str() == Some(setting))
     }
 
     /// Returns the names of all tenants' destinations.

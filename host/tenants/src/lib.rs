@@ -48,6 +48,7 @@ pub use self::credentials::{
     Author, Change, CredentialId, Credentials, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignedBody,
     TokenClients, redirect_uri, uses_links,
 };
+pub use self::destinations::TENANT_KEYS;
 pub use self::encryption_check::{EncryptionCheck, check_encryption};
 pub use self::exchange::{Exchange, ExchangeError, Judgement, MatchedRule, Reply, ReplyBody};
 use self::keyring::Keyring;

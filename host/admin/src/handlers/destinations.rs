@@ -13,7 +13,7 @@ use forebay_publisher::destinations::{DestinationRegistry, RawDestination};
 use forebay_store::{
     DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, ResourceOp, ResourceOutcome,
 };
-use forebay_tenants::{ApiPreset, BINDING_KIND, CredentialId, Tenants};
+use forebay_tenants::{ApiPreset, BINDING_KIND, CredentialId, TENANT_KEYS, Tenants};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use utoipa::{IntoParams, ToSchema};
@@ -171,8 +171,9 @@ async fn set(
     registry.tenants().resources().sync().await?;
     let row = find_row(deps, &name).await?;
     let live_row = row.as_ref().filter(|row| !row.removed);
-    let current: Document = live_row.and_then(|row| serde_json::from_str(&row.document).ok()).unwrap_or_default();
+    let (current, tenant_keys) = live_row.map(parse_row).unwrap_or_default();
     let mut document = update(current.clone());
+    document.remove(TENANT_KEYS);
     let preset = ApiPreset::expand_destination(&mut document)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.preset` {reason}")))?;
     tenant_rights::check_destination_keys(caller, &current, &document)?;
@@ -180,6 +181,7 @@ async fn set(
         check_new_references(registry.tenants(), tenant, &current, &document)?;
     }
     let kept = preset.and_then(|preset| describe_kept(preset, &current, &document));
+    record_tenant_keys(caller, &current, &tenant_keys, &mut document);
     let mut document = Value::Object(document);
     convert_whole_floats(&mut document);
     let document = document.to_string();
@@ -202,7 +204,11 @@ async fn set(
             return Err(messages_pending(&name, pending, advice));
         }
     }
-    let expected = version.unwrap_or(live_row.map_or(0, |row| row.version));
+    let expected = live_row.map_or(0, |row| row.version);
+    // A guess at the next version would otherwise overwrite a change that the checks above have not seen.
+    if version.is_some_and(|version| version != expected) {
+        return Err(version_conflict(&name, expected));
+    }
     if live_row.is_none() && expected == 0 && !name.is_owned() {
         let purged = registry.tenants().resources().purge_stale_bindings(|bound| *bound == name).await?;
         if purged > 0 {
@@ -217,6 +223,28 @@ async fn set(
         notes.push("without receipts, a write is applied again if its commit is unconfirmed".to_owned());
     }
     Ok(Json(api::DestinationUpdated { destination: find(registry, &name).await?, notes }))
+}
+
+/// Returns the settings in a row, and the keys of those that a tenant's token has set.
+fn parse_row(row: &DestinationRow) -> (Document, Vec<String>) {
+    let mut document: Document = serde_json::from_str(&row.document).unwrap_or_default();
+    let tenant_keys = document.remove(TENANT_KEYS).and_then(|keys| serde_json::from_value(keys).ok());
+    (document, tenant_keys.unwrap_or_default())
+}
+
+/// Lists the tenant's keys in `new`. A key belongs to whoever has last changed its value.
+fn record_tenant_keys(caller: &Caller, old: &Document, old_tenant_keys: &[String], new: &mut Document) {
+    let mut tenant_keys = Vec::new();
+    for (key, value) in &*new {
+        let is_tenants =
+            if old.get(key) == Some(value) { old_tenant_keys.contains(key) } else { caller.tenant.is_some() };
+        if is_tenants {
+            tenant_keys.push(Value::String(key.clone()));
+        }
+    }
+    if !tenant_keys.is_empty() {
+        new.insert(TENANT_KEYS.to_owned(), Value::Array(tenant_keys));
+    }
 }
 
 /// Fails if a tenant names a secret or a credential that is not its own. Its server would get the credential, and
@@ -278,7 +306,7 @@ async fn remove(
     let row = row.ok_or_else(|| if configured { read_only(&name) } else { not_found(&name) })?;
     // Otherwise a tenant could create the destination again without the operator's gate or keys.
     tenant_rights::check_gates(&deps, &caller, &name).await?;
-    let keys: Document = serde_json::from_str(&row.document).unwrap_or_default();
+    let (keys, _) = parse_row(&row);
     tenant_rights::check_destination_keys(&caller, &keys, &Document::new())?;
     let pending = deps.store.destinations().count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
@@ -334,10 +362,7 @@ async fn change(
             Ok(version)
         }
         ResourceOutcome::NoTenant => Err(ApiError::NotFound(format!("the tenant of destination `{name}`"))),
-        ResourceOutcome::Stale(version) => {
-            let state = if version == 0 { "not set".to_owned() } else { format!("now at version {version}") };
-            Err(ApiError::new(codes::VERSION_CONFLICT, format!("update rejected: destination `{name}` is {state}")))
-        }
+        ResourceOutcome::Stale(version) => Err(version_conflict(name, version)),
         ResourceOutcome::NotFound => Err(not_found(name)),
         ResourceOutcome::Taken => unreachable!("destinations have no unique key"),
         ResourceOutcome::TooMany => Err(ApiError::new(
@@ -348,6 +373,11 @@ async fn change(
             ),
         )),
     }
+}
+
+fn version_conflict(name: &DestinationName, version: u64) -> ApiError {
+    let state = if version == 0 { "not set".to_owned() } else { format!("now at version {version}") };
+    ApiError::new(codes::VERSION_CONFLICT, format!("update rejected: destination `{name}` is {state}"))
 }
 
 fn read_only(name: &DestinationName) -> ApiError {

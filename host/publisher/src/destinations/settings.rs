@@ -358,8 +358,10 @@ pub fn parse_destination(
     document: &str,
     limits: InFlightMax,
 ) -> Result<Destination, Vec<String>> {
-    let mut document =
-        Value::Object(serde_json::from_str(document).map_err(|error| vec![format!("invalid JSON: {error}")])?);
+    let mut document: Map<String, Value> =
+        serde_json::from_str(document).map_err(|error| vec![format!("invalid JSON: {error}")])?;
+    document.retain(|key, _| key != forebay_tenants::TENANT_KEYS);
+    let mut document = Value::Object(document);
     let mut report = Report::default();
     expand_preset(name.as_str(), &mut document, &mut report);
     validate(&SCHEMA, &format!("destinations.{name}"), &mut document, &mut report);

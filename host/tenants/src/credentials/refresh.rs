@@ -290,6 +290,11 @@ impl ActiveCredential {
         self.document.is_tenant_defined && (self.api_url.is_some() || !self.rendered.url_suffix.is_empty())
     }
 
+    /// Returns `true` if a tenant's token has defined it, and not only rotated its secrets.
+    pub(crate) fn is_tenant_defined(&self) -> bool {
+        self.document.is_tenant_defined
+    }
+
     /// Returns `true` if a tenant has chosen its secrets, which may then be any text.
     pub(crate) fn has_tenant_secrets(&self) -> bool {
         self.document.has_tenant_secrets

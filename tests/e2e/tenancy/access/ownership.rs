@@ -178,3 +178,28 @@ async fn tenant_cannot_postpone_a_shared_ordered_lane() -> anyhow::Result<()> {
     tenant.expect(202, "POST messages", json!({"destination": "ordered", "body": 1, "delay_ms": 3_600_000})).await;
     Ok(())
 }
+
+// ACC-19
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_gets_nothing_of_the_operators_by_naming_it_first() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    let secret = json!({"values": [format!("whsec_{}", "A".repeat(32))]});
+    tenant.expect(200, "PUT tenants/demo/secrets/bank", secret.clone()).await;
+    for key in ["credential", "secret"] {
+        let destination = json!({"url": "https://example.com", key: "bank"});
+        tenant.expect(200, &format!("PUT destinations/demo.{key}"), destination).await;
+    }
+    root.expect(200, "PUT credentials/bank?tenant=demo", json!({"type": "bearer", "token": "of-the-operator"})).await;
+    root.expect(200, "PUT tenants/demo/secrets/bank", secret).await;
+    for key in ["credential", "secret"] {
+        // Neither change makes the name the operator's choice.
+        let line = format!("PATCH destinations/demo.{key}");
+        tenant.expect(200, &line, json!({"tenant_keys": []})).await;
+        root.expect(200, &line, json!({"attempts_max": 5})).await;
+        let path = send(&tenant, "demo", &format!("demo.{key}")).await;
+        let is_held = |message: &Value| message.to_string().contains("but the tenant has named it");
+        wait_for(&root, &format!("{path}?why=true"), is_held).await?;
+    }
+    Ok(())
+}

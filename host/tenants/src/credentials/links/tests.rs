@@ -578,6 +578,12 @@ async fn tenant_may_only_rotate_what_an_operator_has_set() {
 async fn nothing_passes_between_the_credentials_of_an_operator_and_a_tenant() {
     let mut world = World::new().await;
     world.destination.name = "ada.own".parse().unwrap();
+    // An operator has named the credential, so the destination may send the operator's.
+    let resources = &world.hosts[0].resources;
+    let op = forebay_store::ResourceOp::Set(json!({"credential": "crm"}).to_string());
+    let name = world.destination.name.clone();
+    let change = forebay_store::DestinationChange { name, op, expected: None, now: resources.env.now() };
+    resources.store.destinations().change(change).await.unwrap();
     let mut own = world.app();
     (own["return_urls"], own["webhook_secrets"]) = (json!([]), json!(["signing"]));
     let mut other = own.clone();
