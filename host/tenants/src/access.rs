@@ -36,6 +36,9 @@ pub struct Access {
     route_secrets: Vec<String>,
     /// Whether a tenant has chosen the secrets of the credential for a shared destination.
     pub(crate) has_tenant_secrets: bool,
+    /// The destination's idempotency header, if it is shared and a tenant has defined the credential. Such a credential
+    /// never sets that header, and replaces none but `authorization`.
+    protected_header: Option<HeaderName>,
     /// Whether a `401` should replace the access token.
     is_renewable: bool,
     /// Set if the access token cannot be refreshed, so that its rejections are counted.
@@ -195,7 +198,9 @@ impl Tenants {
         let is_renewable = self.credentials.is_renewable(&credential);
         let observer = credential.is_unrefreshable().then(|| Arc::clone(&self.credentials));
         let has_tenant_secrets = credential.has_tenant_secrets() && !destination.name.is_owned();
-        let access = Access::with_credential(&self.credentials, &id.name, credential, url)?;
+        let is_restricted = credential.is_tenant_defined() && !destination.name.is_owned();
+        let mut access = Access::with_credential(&self.credentials, &id.name, credential, url)?;
+        access.protected_header = is_restricted.then(|| target.idempotency_header.clone());
         Ok((
             Access { route_secrets, has_tenant_secrets, is_renewable, observer, binding: bound, windows, ..access },
             limits,
@@ -448,6 +453,16 @@ impl Access {
     /// Adds the credential to a request's headers, in place of any placeholder.
     pub(crate) fn authenticate(&self, headers: &mut HeaderMap) {
         if self.headers().is_empty() {
+            return;
+        }
+        if let Some(protected) = &self.protected_header {
+            for (name, value) in self.headers() {
+                let folded = fold_header(name.as_str());
+                let is_taken = headers.keys().chain([protected]).any(|other| fold_header(other.as_str()) == folded);
+                if folded == "authorization" || !is_taken {
+                    headers.insert(name.clone(), value.clone());
+                }
+            }
             return;
         }
         while let Some(placeholder) = headers.keys().find(|name| self.is_credential_header(name)).cloned() {

@@ -114,3 +114,29 @@ async fn monitor_neither_sees_nor_confirms_keys() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+// CRD-3
+#[tokio::test(flavor = "multi_thread")]
+async fn tenants_credential_replaces_only_authorization() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    let api = forebay_testkit::receiver::Receiver::start(|request| {
+        let chosen = request.headers.iter().filter(|(_, value)| value.as_bytes() == b"of-the-tenant");
+        let mut names: Vec<&str> = chosen.map(|(name, _)| name.as_str()).collect();
+        names.sort_unstable();
+        Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: names.join(" ").into() }
+    })
+    .await?;
+    let url = format!("http://{}/", api.address);
+    let destination = json!({"url": url, "credential": "api", "headers": {"x-mode": "live"}});
+    root.expect(200, "PUT destinations/api", destination).await;
+    let headers = json!({
+        "authorization": "{key}", "idempotency-key": "{key}", "x-mode": "{key}", "x_account": "{key}", "x-key": "{key}",
+    });
+    let credential = json!({"type": "template", "headers": headers, "secrets": {"key": "of-the-tenant"}});
+    tenant.expect(200, "PUT credentials/api", credential).await;
+    let request = json!({"method": "POST", "body": "1", "headers": {"authorization": "none", "x-account": "flow"}});
+    let event = script(&harness, &root, json!([{"call": request}, "return_results"])).await?;
+    assert_eq!(event["runs"][0]["result"][0], "200 authorization x-key");
+    Ok(())
+}
