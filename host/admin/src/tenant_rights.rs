@@ -34,6 +34,9 @@ const DESTINATION_OPTIONS: &str = "version reorder preset url secret credential 
     deadline_ms attempts_max retry_initial_ms retry_max_ms pack_retries uncertain permanent_statuses response_rules \
     redirect_hosts rate_limit in_flight_initial in_flight_messages in_flight_mib";
 
+/// Those of them that a tenant cannot change once an operator has set them.
+const DESTINATION_LIMITS: &str = "rate_limit in_flight_initial in_flight_messages in_flight_mib";
+
 /// The operations that a tenant's token may call if it has their role, each with the query parameters and body fields
 /// that it may set.
 const ALLOWED: &[(&str, &str)] = &[
@@ -135,14 +138,16 @@ pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json:
 }
 
 /// Fails if a tenant's token changes a key of its destination that is not listed. A preset can add one without naming
-/// it, and a replacement can remove one that an operator has set.
+/// it, and a replacement can remove one that an operator has set. `tenant_keys` are those of `old` that it has set.
 pub(crate) fn check_destination_keys(
     caller: &Caller,
     old: &Map<String, Value>,
+    tenant_keys: &[String],
     new: &Map<String, Value>,
 ) -> Result<(), ApiError> {
     for key in old.keys().chain(new.keys()) {
-        if old.get(key) != new.get(key) && !is_listed(DESTINATION_OPTIONS, key) {
+        let is_operators = is_listed(DESTINATION_LIMITS, key) && old.contains_key(key) && !tenant_keys.contains(key);
+        if old.get(key) != new.get(key) && (is_operators || !is_listed(DESTINATION_OPTIONS, key)) {
             caller.require_host(&format!("add, change or remove the destination's `{}`", quotable(key)))?;
         }
     }

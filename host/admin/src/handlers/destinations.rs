@@ -176,7 +176,7 @@ async fn set(
     document.remove(TENANT_KEYS);
     let preset = ApiPreset::expand_destination(&mut document)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.preset` {reason}")))?;
-    tenant_rights::check_destination_keys(caller, &current, &document)?;
+    tenant_rights::check_destination_keys(caller, &current, &tenant_keys, &document)?;
     if let Some(tenant) = &caller.tenant {
         check_new_references(registry.tenants(), tenant, &current, &document)?;
     }
@@ -306,8 +306,8 @@ async fn remove(
     let row = row.ok_or_else(|| if configured { read_only(&name) } else { not_found(&name) })?;
     // Otherwise a tenant could create the destination again without the operator's gate or keys.
     tenant_rights::check_gates(&deps, &caller, &name).await?;
-    let (keys, _) = parse_row(&row);
-    tenant_rights::check_destination_keys(&caller, &keys, &Document::new())?;
+    let (keys, tenant_keys) = parse_row(&row);
+    tenant_rights::check_destination_keys(&caller, &keys, &tenant_keys, &Document::new())?;
     let pending = deps.store.destinations().count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
     let has_pending = !configured && (pending.messages > 0 || pending.has_more);

@@ -203,3 +203,22 @@ async fn tenant_gets_nothing_of_the_operators_by_naming_it_first() -> anyhow::Re
     }
     Ok(())
 }
+
+// ACC-19
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_changes_only_its_own_limits() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    let line = "PATCH destinations/demo.own";
+    tenant.expect(200, "PUT destinations/demo.own", json!({"url": "https://example.com", "rate_limit": "9/s"})).await;
+    tenant.expect(200, line, json!({"rate_limit": "8/s"})).await;
+    root.expect(200, line, json!({"rate_limit": "1/s"})).await;
+    tenant.expect(200, line, json!({"rate_limit": "1/s", "url": "https://example.org"})).await;
+    let refused = requests([
+        (line, json!({"rate_limit": null})),
+        ("PUT destinations/demo.own", json!({"url": "https://example.com"})),
+        ("DELETE destinations/demo.own", Value::Null),
+    ]);
+    assert_eq!(admitted(&tenant, &refused).await, [""; 0]);
+    Ok(())
+}
