@@ -101,6 +101,15 @@ const ALLOWED: &[(&str, &str)] = &[
     ("revoke_token", "tenant"),
 ];
 
+/// Starts the stored form of a tenant's idempotency keys. No key that a client sends has a space.
+const TENANT_KEY_PREFIX: &str = "tenant ";
+
+/// Returns the key under which a request is deduplicated. A tenant's tokens cannot use up the keys of the operator.
+pub(crate) fn scoped_key(caller: &Caller, key: &str) -> String {
+    let prefix = if caller.tenant.is_some() { TENANT_KEY_PREFIX } else { "" };
+    format!("{prefix}{key}")
+}
+
 /// Returns `true` if a tenant's token may call the operation with this ID.
 pub(crate) fn allows_operation(operation: &str) -> bool {
     ALLOWED.iter().any(|(id, _)| *id == operation)

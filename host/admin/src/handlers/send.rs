@@ -41,6 +41,7 @@ use crate::extract::{Deps, Query};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::redact::OPERATIONAL_TYPE_PREFIX;
 use crate::scope::{Caller, Role, Scope};
+use crate::tenant_rights::scoped_key;
 
 /// What a message counts as, in bytes to parse. It is matched against all subscriptions, and copied for each match.
 const MESSAGE_WORK_BYTES: usize = 1_024;
@@ -120,7 +121,10 @@ async fn accept(
     let own_tenant = tenant.clone();
     let own_services = Arc::clone(&services);
     let env = deps.env.clone();
-    let parse = move |json| Sender { tenant: own_tenant, services: own_services, now: env.now(), env }.parse(json);
+    let own_caller = caller.clone();
+    let parse = move |json| {
+        Sender { caller: own_caller, tenant: own_tenant, services: own_services, now: env.now(), env }.parse(json)
+    };
     let (mut request, permit) = receive(deps, caller, &tenant, headers, body, parse).await?;
     require_bindings(&services, caller, &mut request)?;
     let mut span = start_span(deps, &tenant, headers, started);
@@ -172,7 +176,7 @@ pub(super) async fn receive<T: Send + 'static>(
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {
-        let NewMessage { destination, headers, ordering_key, due_after, .. } = message;
+        let NewMessage { destination, headers, ordering_key, idempotency_key, due_after, .. } = message;
         if destination.owner() == caller.tenant {
             continue;
         }
@@ -186,6 +190,8 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
         if headers.iter().any(is_reserved_type) {
             return caller.require_host("send the types of operational events to a shared destination");
         }
+        // The receiver would drop an operator's later message with this key. It gets the message's ID instead.
+        *idempotency_key = None;
         headers.push(Header { name: Access::REQUIRES_BINDING.to_owned(), value: Bytes::from_static(b"true") });
         if services.resources().binding(tenant, destination)?.is_none() {
             let command = format!("forebay destination bind {destination} --tenant {tenant}");
@@ -228,6 +234,7 @@ fn to_response(outcome: SendOutcome) -> Result<api::SendResponse, ApiError> {
 
 /// Converts the request of one tenant into messages.
 struct Sender {
+    caller: Caller,
     tenant: TenantName,
     services: Arc<Services>,
     now: Timestamp,
@@ -265,7 +272,7 @@ impl Sender {
     fn item(&self, message: api::SendMessage, destinations: Vec<DestinationName>) -> Result<SendItem, String> {
         let key = message.idempotency_key.as_ref().map(|key| {
             let content = serde_json::to_vec(&message).expect("all map keys are strings");
-            SendKey::new(&self.tenant, key, Sha256::digest(content).into())
+            SendKey::new(&self.tenant, &scoped_key(&self.caller, key), Sha256::digest(content).into())
         });
         let (body, default_type): (Bytes, _) = match (message.body, message.body_text, message.body_base64) {
             (Some(json), None, None) => (Box::<str>::from(json).into_string().into(), "application/json"),

@@ -35,6 +35,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, Query, WaitTime, reject_array};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::scope::{Caller, Role, Scope};
+use crate::tenant_rights::scoped_key;
 use crate::waits::{Waits, wait_for_end};
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -195,7 +196,7 @@ impl Parser {
     fn start(&self, json: &[u8]) -> Result<Webhook, ApiError> {
         let api::StartRun { pack, flow, input, source_key, idempotency_key } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
-        let key = idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
+        let key = self.scoped_key(idempotency_key)?;
         if let Some(schedule) = manifest.schedule(&flow) {
             super::schedules::check_offered(&self.caller, schedule)?;
             let id = ScheduleId { tenant: self.tenant.clone(), pack: recipient.pack.clone(), name: flow.clone() };
@@ -248,9 +249,14 @@ impl Parser {
                 format!("the signal exceeds {limit} bytes: send less, or raise the pack's `limits.response_kib`");
             return Err(ApiError::new(codes::TOO_LARGE, message));
         }
-        let idempotency_key =
-            idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
+        let idempotency_key = self.scoped_key(idempotency_key)?;
         Ok(recipient.signal(SignalAddress { name, key }, body, idempotency_key.as_deref(), &self.env))
+    }
+
+    /// Validates an idempotency key, and returns its stored form.
+    fn scoped_key(&self, key: Option<String>) -> Result<Option<String>, ApiError> {
+        let key = key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
+        Ok(key.map(|key| scoped_key(&self.caller, &key)))
     }
 
     /// Fails unless the pack offers `name` under `key`, or the caller is an operator (ACC-15).

@@ -222,3 +222,24 @@ async fn tenant_changes_only_its_own_limits() -> anyhow::Result<()> {
     assert_eq!(admitted(&tenant, &refused).await, [""; 0]);
     Ok(())
 }
+
+// SND-2
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_uses_up_no_idempotency_key_of_the_operator() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("app --role send --tenant demo");
+    activate_with(&harness, &root, "api = { flows = ['child'], signals = ['go'] }")?;
+    root.expect(200, "PUT destinations/sink/bindings/demo", json!({})).await;
+    for (line, field, mut body) in [
+        ("POST messages?tenant=demo", "body", json!({"destination": "sink"})),
+        ("POST runs?tenant=demo", "input", json!({"pack": "scripted", "flow": "child"})),
+        ("POST signals?tenant=demo", "body", json!({"pack": "scripted", "name": "go"})),
+    ] {
+        body["idempotency_key"] = json!("invoice");
+        for (client, content, status) in [(&tenant, "a", 202), (&root, "b", 202), (&tenant, "b", 409)] {
+            body[field] = json!({"key": content, "ops": []});
+            client.expect(status, line, body.clone()).await;
+        }
+    }
+    Ok(())
+}
