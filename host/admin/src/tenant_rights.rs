@@ -163,17 +163,22 @@ pub(crate) fn check_destination_keys(
     Ok(())
 }
 
-/// Allows a tenant's token to cancel only a run that it could have started itself.
+/// Allows a tenant's token to cancel only a run that one of its tokens has started.
 pub(crate) async fn check_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<(), ApiError> {
     if caller.tenant.is_none() {
         return Ok(());
     }
     // The runs of a flow's timers share its Event, so that alone does not tell.
     let first = deps.store.queries().work_item(deps.store.runs().first_predecessor(id).await?).await?;
-    if first.is_some_and(|first| first.origin == RunOrigin::Api) && is_application_run(deps, id).await? {
+    if let Some(first) = first
+        && first.origin == RunOrigin::Api
+        && is_application_run(deps, id).await?
+        && let Some(detail) = deps.store.queries().event(first.event_id).await?
+        && detail.event.dedup_key.contains(TENANT_KEY_PREFIX)
+    {
         return Ok(());
     }
-    caller.require_host("cancel a run unless it was started through the API, for a flow that its pack offers")
+    caller.require_host("cancel a run that it has not started, or whose flow its pack does not offer")
 }
 
 /// Allows a tenant's token to replay only a failed run that it could have caused, and that nobody has given up.

@@ -196,7 +196,11 @@ impl Parser {
     fn start(&self, json: &[u8]) -> Result<Webhook, ApiError> {
         let api::StartRun { pack, flow, input, source_key, idempotency_key } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
-        let key = self.scoped_key(idempotency_key)?;
+        let mut key = self.scoped_key(idempotency_key)?;
+        // The key also records that the tenant has started the run, and so may cancel it.
+        if key.is_none() && self.caller.tenant.is_some() {
+            key = Some(scoped_key(&self.caller, &EventId::new(self.env.now(), self.env.id_entropy()).to_string()));
+        }
         if let Some(schedule) = manifest.schedule(&flow) {
             super::schedules::check_offered(&self.caller, schedule)?;
             let id = ScheduleId { tenant: self.tenant.clone(), pack: recipient.pack.clone(), name: flow.clone() };

@@ -243,3 +243,17 @@ async fn tenant_uses_up_no_idempotency_key_of_the_operator() -> anyhow::Result<(
     }
     Ok(())
 }
+
+// ACC-16
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_cancels_only_the_runs_that_it_has_started() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("owner --role operate --tenant demo");
+    activate_with(&harness, &root, "api.flows = ['child']")?;
+    let request = json!({"pack": "scripted", "flow": "child", "input": {"ops": [{"sleep": 3_600_000}]}});
+    for (starter, status) in [(&root, 403), (&tenant, 200)] {
+        let run = starter.expect(202, "POST runs?tenant=demo", request.clone()).await;
+        tenant.expect(status, &format!("POST runs/{}/cancel", id(&run)), Value::Null).await;
+    }
+    Ok(())
+}
