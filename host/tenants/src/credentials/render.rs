@@ -31,6 +31,8 @@ pub(crate) struct Rendered {
 
 /// What a value keeps in a path. Telegram's tokens have a colon, which it does not accept encoded.
 const PATH_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
+/// The passwords that APIs prescribe when the user name is the key. They are public, and occur in ordinary responses.
+const PUBLIC_PASSWORDS: [&str; 5] = ["api", "api_key", "api_token", "apikey", "x-oauth-basic"];
 /// Maximum number of a template's headers, parameters and values together. Every response is searched for each secret.
 const TEMPLATE_ENTRIES_MAX: usize = 32;
 /// Maximum size of each of them once it is filled in.
@@ -48,7 +50,8 @@ pub(super) fn render(
         (CredentialSpec::Basic { username, password }, _) => {
             rendered.add_token(AUTHORIZATION, "Basic ", &BASE64.encode(format!("{username}:{password}").as_bytes()))?;
             // Many APIs take their key as the user name, with an empty or dummy password.
-            rendered.secrets.push(if password.len() > 1 { password } else { username }.clone());
+            let is_dummy = password.len() <= 1 || PUBLIC_PASSWORDS.contains(&password.as_str());
+            rendered.secrets.push(if is_dummy { username } else { password }.clone());
         }
         (CredentialSpec::ApiKey { header, prefix, key }, _) => rendered.add_token(header_name(header)?, prefix, key)?,
         (CredentialSpec::Template(template), _) => {

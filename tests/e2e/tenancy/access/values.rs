@@ -140,3 +140,16 @@ async fn tenants_credential_replaces_only_authorization() -> anyhow::Result<()> 
     assert_eq!(event["runs"][0]["result"][0], "200 authorization x-key");
     Ok(())
 }
+
+// CRD-1
+#[tokio::test(flavor = "multi_thread")]
+async fn conventional_password_is_no_secret() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let credential = json!({"type": "basic", "username": "the-real-key", "password": "api_token"});
+    root.expect(200, "PUT credentials/api?tenant=demo", credential).await;
+    let url = format!("http://{}/", harness.sink.address());
+    root.expect(200, "PUT destinations/api", json!({"url": url, "credential": "api"})).await;
+    reply_with(&harness, StatusCode::OK, "api_token: the-real-key");
+    assert_eq!(call(&harness, &root, "api").await?, "200 api_token: ************");
+    Ok(())
+}
