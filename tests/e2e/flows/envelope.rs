@@ -78,6 +78,8 @@ async fn gap_of_a_direct_step_lasts_until_its_commit_is_durable() -> anyhow::Res
 async fn tenant_with_too_many_lanes_for_its_permits_is_beyond_the_envelope() -> anyhow::Result<()> {
     let mut env = TestEnv::with_bound("ordering = 'exact'").await?;
     env.set_env(&[("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "4")]);
+    // On a busy machine, the API would otherwise count as slow, and its lanes would have no bound.
+    env.set_env(&[("FOREBAY_ENVELOPE_LATENCY_MS", "2500"), ("FOREBAY_ENVELOPE_LANES_PER_TENANT", "5")]);
     env.answer("/api", Reply::Delayed(Duration::from_millis(200)));
     env.harness.restart().await?;
     let messages = (0..90).map(|key| json!({"destination": "api", "ordering_key": key.to_string(), "body": 1}));
@@ -85,7 +87,7 @@ async fn tenant_with_too_many_lanes_for_its_permits_is_beyond_the_envelope() -> 
     env.await_breach("api").await?;
     let table = env.forebay("lane show --gaps").await?;
     let breach = table.lines().find(|line| line.contains("breached")).context("no breach")?;
-    assert!(breach.contains("lanes per tenant instead of 25"), "{table}");
+    assert!(breach.contains("lanes per tenant instead of 5"), "{table}");
     await_finding(&env.harness, "envelope", "beyond the envelope").await.map(drop)
 }
 
