@@ -96,20 +96,18 @@ async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<(
     host.waiting(&bystander, "sleep").await.map(drop)
 }
 
-// RPL-1, RPL-6
+// CAN-2, RPL-6
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
-async fn run_is_not_replayed_while_its_write_is_in_flight() -> anyhow::Result<()> {
+async fn write_that_a_forced_cancellation_has_aborted_is_not_replayed() -> anyhow::Result<()> {
     let host = Host::start_hosts().await?;
-    let latch = host.env.hold("/api/charge");
+    let _latch = host.env.hold("/api/charge");
     let run = host.begin(json!([post("/charge")])).await?;
     host.env.await_requests("/api/charge", 1).await?;
     host.env.forebay(&format!("run cancel {run} --force")).await?;
-    let replay = async || host.api("runs/replay", json!({"ids": [run]})).await?.json();
-    assert_eq!(replay().await?["skipped"][0]["error"]["code"], "not_finished");
-    latch.open();
     host.until(&run, "the write has ended", |run| run["steps"][0]["finished_at"].is_string()).await?;
-    assert_eq!(replay().await?["skipped"][0]["error"]["code"], "would_repeat");
+    let replay = host.api("runs/replay", json!({"ids": [run]})).await?.json()?;
+    assert_eq!(replay["skipped"][0]["error"]["code"], "would_repeat");
     Ok(())
 }
 

@@ -79,10 +79,10 @@ async fn request_in_flight_keeps_its_run_open_and_gets_no_further_attempt() {
     }
 }
 
-// CAN-1, CAN-2
+// CAN-1, CAN-2, RPL-1
 #[apply(all_engines)]
 #[tokio::test]
-async fn forced_run_is_listed_until_its_request_has_ended() {
+async fn forced_run_is_listed_and_not_replayed_until_its_request_has_ended() {
     let (fixture, lease) = start_with_shard().await;
     let id = run_with(&fixture, [request().into()]).await;
     let message = steps(&fixture, id).await[0].message;
@@ -92,6 +92,8 @@ async fn forced_run_is_listed_until_its_request_has_ended() {
         wind_down_later(&fixture).await;
         assert_eq!(fixture.store.runs().forced().await.unwrap(), expected);
     }
+    assert!(fixture.state(id).await.is_terminal());
+    assert!(matches!(fixture.replay(id).await, ReplayOutcome::NotFinished(_)));
     let dropped = OutcomeRecord { uncertain: true, ..outcome(message, 1, 1, AfterAttempt::Dead) };
     assert_eq!(fixture.store.messages().record_outcomes(lease, vec![dropped], fixture.now()).await.unwrap(), [true]);
     wind_down_later(&fixture).await;
