@@ -72,7 +72,7 @@ impl Adapter {
     }
 }
 
-/// Makes a cell of a rule for each [`Adapter`]. CI runs all but the one on MySQL itself, whose adapter MariaDB has too.
+/// Makes a cell of a rule for each [`Adapter`]. CI omits MySQL itself and PgBouncer, which need no adapter of their own.
 macro_rules! all_adapters {
     ($(#[$doc:meta])* async fn $rule:ident $($rest:tt)*) => {
         $(#[$doc])*
@@ -89,6 +89,9 @@ macro_rules! all_adapters {
             mod extended {
                 $crate::flows::adapters::all_adapters! {
                     @cell super::super::$rule => to_mysql: MySql on MySql if "needs mysql"
+                }
+                $crate::flows::adapters::all_adapters! {
+                    @cell super::super::$rule => to_pgbouncer: Postgres on PgBouncer if "needs postgres pgbouncer"
                 }
             }
         }

@@ -22,7 +22,9 @@ impl Database {
             _ => Backend::MariaDb,
         };
         let url: url::Url = backend.create_database().parse()?;
-        let address = &url[url::Position::BeforeHost..url::Position::AfterPath];
+        // The session holds locks between its transactions, so it never goes through a pooler.
+        let reached: url::Url = Backend::current().reach(url.as_str()).parse()?;
+        let address = &reached[url::Position::BeforeHost..url::Position::AfterPath];
         let settings = json!({
             "url": format!("{}://{address}?sslmode=disable", url.scheme()),
             "account": {"type": "basic", "username": url.username(), "password": url.password().unwrap_or("")},

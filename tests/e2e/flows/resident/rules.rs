@@ -287,3 +287,40 @@ async fn ordered_lane_keeps_its_order_beside_steps() -> anyhow::Result<()> {
     assert_eq!(received, Vec::from_iter(0..MESSAGES));
     Ok(())
 }
+
+mod extended {
+    use super::*;
+
+    // QUO-4, STP-6
+    #[tokio::test(flavor = "multi_thread")]
+    async fn thousands_of_large_responses_are_not_stored_past_a_quota() -> anyhow::Result<()> {
+        let env = TestEnv::with_hosts("", &[]).await?;
+        let body = vec![b'x'; 1_000_000].into();
+        env.answer("/api/", Reply::Custom { status: StatusCode::OK, headers: Default::default(), body });
+        env.forebay("tenant set demo --quota-mib 10").await?;
+        env.forebay("lane set api paused").await?;
+        let mut events = Vec::new();
+        for name in ["first", "second"] {
+            events.push(env.send(name, json!([{"join": calls("api", name, 1_000)}])).await?);
+        }
+        env.await_queued(2_000, |lane| lane["gate"] == "paused").await?;
+        env.forebay("lane set api open").await?;
+
+        let admin = env.harness.admin();
+        let has_stopped = async || {
+            let mut running = 0;
+            for event in &events {
+                running += usize::from(admin.event(event).await?["runs"][0]["status"] != "failed");
+            }
+            let storage = admin.get("/api/v1/tenants/demo").await?["storage"].take();
+            let is_held = storage["level"] == "runaway" && total(&env.lanes().await?, "in_flight_messages") == 0;
+            Ok((running == 0 || is_held, storage))
+        };
+        let patience = std::time::Duration::from_secs(200);
+        let (_, storage) = wait::within(patience, "the runs stop", has_stopped, |(stopped, _)| *stopped).await?;
+        // That is twenty times the quota, and the responses that were in flight then.
+        let (sent, _) = env.sent("/api/");
+        assert!(sent <= 400 && storage["bytes"].as_u64().is_some_and(|bytes| bytes <= 400 << 20), "{sent}: {storage}");
+        Ok(())
+    }
+}

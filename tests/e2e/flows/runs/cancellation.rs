@@ -184,3 +184,51 @@ async fn failed_work_of_a_cancelled_order_is_left_out_and_named() -> anyhow::Res
     assert_eq!(bulk("event replay --status failed --include-cancelled").await?["applied"], 4);
     host.env.await_requests("/api/ship/", 4).await.map(drop)
 }
+
+// CAN-3
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn cancellation_reaches_timers_and_what_they_have_started() -> anyhow::Result<()> {
+    let host = Host::start_hosts().await?;
+    let admin = host.env.harness.admin();
+    let await_timers = async |count: usize| {
+        let list = async || admin.get("/api/v1/messages?destination=timer:scripted&kind=message&state=scheduled").await;
+        let has_count = |list: &Value| list["items"].as_array().is_some_and(|items| items.len() == count);
+        wait::until(&format!("{count} timers are pending"), list, has_count).await.map(drop)
+    };
+    let await_runs = async |count: u64| {
+        wait::until(&format!("{count} runs are left"), async || host.unfinished().await, |runs| *runs == count).await
+    };
+    let pending = timer("pending", NEVER_MS, &json!([]));
+    let stays = |path: &str| json!([call(path), sleep(NEVER_MS)]);
+    let repeated = timer("again", 0, &json!([start(&stays("/fired/child")), pending]));
+    let last = json!([sleep(NEVER_MS)]);
+    // This timer belongs to no order.
+    host.run(json!([pending])).await?;
+    let latch = host.env.hold("/api/held");
+    let order = host
+        .begin(json!([
+            start(&json!([pending])),
+            start(&json!([timer("now", 0, &stays("/fired/run"))])),
+            start(&json!([timer("now", 0, &json!([repeated]))])),
+            start(&json!([call("/held"), pending])),
+            {"compensate": [start(&json!([pending]))]},
+            pending,
+            continue_with(&last),
+        ]))
+        .await?;
+    host.env.await_requests("/api/fired/", 2).await?;
+    host.env.await_requests("/api/held", 1).await?;
+    host.waiting(&host.successor(&order).await?, "sleep").await?;
+    await_runs(4).await?;
+    await_timers(5).await?;
+
+    host.cancel(&order, "").await?;
+    await_runs(1).await?;
+    // This child succeeds, because it needs no further step.
+    latch.open();
+    await_runs(0).await?;
+    await_timers(2).await?;
+    host.cancel(&order, "?force=true").await?;
+    await_timers(1).await
+}

@@ -39,7 +39,8 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("monitor", true, "list_destinations show_destination show_tenant list_secrets list_schedules"),
     ("read", false, "list_legacy_events"),
     ("read", true, "export_fixture list_records list_record_changes show_record show_settings"),
-    ("send", true, "send_messages cancel_message cancel_messages reschedule_message start_run send_signal"),
+    ("send", true, "send_messages cancel_message cancel_messages start_run send_signal"),
+    ("send", false, "reschedule_message"),
     ("connect", true, "create_link"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
     ("operate", false, "claim_legacy_event update_legacy_event update_rewinds accept_clock"),
@@ -56,8 +57,8 @@ const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
 /// The operations that the role `send` may call only for messages that no run has emitted.
 const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
 /// The operations that a tenant's token may call only for its own runs, messages and destinations.
-const FOR_OWNERS: &str = "replay_runs cancel_run cancel_runs set_gate cancel_message cancel_messages reschedule_message redrive_messages \
-     resolve_message";
+const FOR_OWNERS: &str =
+    "replay_runs cancel_run cancel_runs set_gate cancel_message cancel_messages redrive_messages resolve_message";
 /// The operations that the role `connect` may also call, but only for connections.
 const FOR_CONNECTORS: [&str; 3] = ["show_credential", "set_credential", "remove_credential"];
 /// The operations that it may call for the schedules of connections. `options.rs` tries the other schedules.

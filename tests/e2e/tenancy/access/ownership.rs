@@ -158,24 +158,79 @@ async fn tenant_replays_nothing_that_was_given_up_or_is_a_child() -> anyhow::Res
     Ok(())
 }
 
-// ACC-16, ACC-19
+// ACC-16
 #[tokio::test(flavor = "multi_thread")]
-async fn tenant_cannot_postpone_a_shared_ordered_lane() -> anyhow::Result<()> {
+async fn tenant_chooses_no_lane_and_no_header_at_a_shared_destination() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     let tenant = root.create_token("app --role send --tenant demo");
     root.expect(200, "PUT destinations/ordered", json!({"url": "https://example.com", "ordering": "exact"})).await;
     root.expect(200, "PUT destinations/ordered/bindings/demo", json!({})).await;
-    root.expect(200, "POST lanes/gate", json!({"destination": "ordered", "gate": "paused"})).await;
-    let message = json!({"destination": "ordered", "body": 1, "ordering_key": "k"});
-    let sent = tenant.expect(202, "POST messages", message.clone()).await;
-    let path = format!("messages/{}", id(&sent["items"][0]["messages"][0]));
-    tenant.expect(403, &format!("POST {path}/reschedule"), json!({"delay_ms": 3_600_000})).await;
-    for (key, value) in [("delay_ms", json!(3_600_000)), ("due_at", json!("2030-01-01T00:00:00Z"))] {
-        let mut scheduled = message.clone();
-        scheduled[key] = value;
-        tenant.expect(403, "POST messages", scheduled).await;
+    root.expect(200, "PUT destinations/demo.own", json!({"url": "https://example.com"})).await;
+    for (key, value) in [
+        ("ordering_key", json!("k")),
+        ("headers", json!({"Idempotency-Key": "invoice-7"})),
+        ("headers", json!({"x-account": "other"})),
+    ] {
+        let message = |destination: &str| json!({"destination": destination, "body": 1, "type": "a", key: value});
+        tenant.expect(403, "POST messages", message("ordered")).await;
+        tenant.expect(403, "POST messages", json!({"messages": [message("demo.own"), message("ordered")]})).await;
+        tenant.expect(202, "POST messages", message("demo.own")).await;
+        root.expect(202, "POST messages?tenant=demo", message("ordered")).await;
     }
-    tenant.expect(202, "POST messages", json!({"destination": "ordered", "body": 1, "delay_ms": 3_600_000})).await;
+    let scheduled = json!({"destination": "ordered", "body": 1, "type": "a", "delay_ms": 3_600_000});
+    tenant.expect(202, "POST messages", scheduled).await;
+    Ok(())
+}
+
+// ACC-19
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_cannot_undo_a_postponement() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    tenant.expect(200, "PUT destinations/demo.own", json!({"url": "https://example.com"})).await;
+    let message = json!({"destination": "demo.own", "body": 1, "delay_ms": 3_600_000});
+    let sent = tenant.expect(202, "POST messages", message).await;
+    let line = format!("POST messages/{}/reschedule", id(&sent["items"][0]["messages"][0]));
+    root.expect(200, &line, json!({"delay_ms": 7_200_000})).await;
+    tenant.expect(403, &line, json!({"delay_ms": 0})).await;
+    Ok(())
+}
+
+// ACC-19
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_cannot_patch_a_secret_into_a_tenants_credential() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    tenant.expect(200, "PUT credentials/bank", json!({"type": "bearer", "token": "of-the-tenant"})).await;
+    let refusal = root.expect(409, "PATCH credentials/bank?tenant=demo", json!({"token": "of-the-operator"})).await;
+    assert!(refusal.to_string().contains("replace"), "{refusal}");
+    tenant.expect(200, "PATCH credentials/bank", json!({"token": "a-rotated-token"})).await;
+    root.expect(200, "PUT credentials/bank?tenant=demo", json!({"type": "bearer", "token": "of-the-operator"})).await;
+    root.expect(200, "PATCH credentials/bank?tenant=demo", json!({"token": "a-rotated-token"})).await;
+    Ok(())
+}
+
+// ACC-16
+#[tokio::test(flavor = "multi_thread")]
+async fn send_with_an_unlisted_field_is_refused() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("app --role send --tenant demo");
+    activate_with(&harness, &root, "api = { flows = ['child'], signals = ['go'] }")?;
+    root.expect(200, "PUT destinations/sink/bindings/demo", json!({})).await;
+    let message = json!({"destination": "sink", "body": 1});
+    for (line, body, pointer) in [
+        ("POST messages", message.clone(), ""),
+        ("POST messages", json!({"messages": [message]}), ""),
+        ("POST messages", json!({"messages": [message]}), "/messages/0"),
+        ("POST runs", json!({"pack": "scripted", "flow": "child", "input": {"ops": []}}), ""),
+        ("POST signals", json!({"pack": "scripted", "name": "go", "key": "k", "body": 1}), ""),
+    ] {
+        let mut unlisted = body.clone();
+        unlisted.pointer_mut(pointer).unwrap()["queue_class"] = json!("interactive");
+        let (status, refusal) = tenant.call(line, unlisted).await;
+        assert!((400..500).contains(&status) && refusal.to_string().contains("queue_class"), "{line}: {refusal}");
+        tenant.expect(202, line, body).await;
+    }
     Ok(())
 }
 
@@ -255,5 +310,13 @@ async fn tenant_cancels_only_the_runs_that_it_has_started() -> anyhow::Result<()
         let run = starter.expect(202, "POST runs?tenant=demo", request.clone()).await;
         tenant.expect(status, &format!("POST runs/{}/cancel", id(&run)), Value::Null).await;
     }
+
+    // What a finished run has left behind is the pack's.
+    let input = json!({"ops": [{"start": request["input"]}]});
+    let run = tenant.expect(202, "POST runs", json!({"pack": "scripted", "flow": "child", "input": input})).await;
+    let path = format!("runs/{}", id(&run));
+    wait_for(&root, &path, |run| run["status"] == "succeeded").await?;
+    tenant.expect(409, &format!("POST {path}/cancel"), Value::Null).await;
+    root.expect(200, &format!("POST {path}/cancel"), Value::Null).await;
     Ok(())
 }

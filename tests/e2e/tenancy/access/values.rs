@@ -145,11 +145,26 @@ async fn tenants_credential_replaces_only_authorization() -> anyhow::Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn conventional_password_is_no_secret() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
-    let credential = json!({"type": "basic", "username": "the-real-key", "password": "api_token"});
-    root.expect(200, "PUT credentials/api?tenant=demo", credential).await;
     let url = format!("http://{}/", harness.sink.address());
     root.expect(200, "PUT destinations/api", json!({"url": url, "credential": "api"})).await;
-    reply_with(&harness, StatusCode::OK, "api_token: the-real-key");
-    assert_eq!(call(&harness, &root, "api").await?, "200 api_token: ************");
+    let key = "k3y-of-twenty-or-more-bytes";
+    for (username, password, is_public) in [
+        ("the-real-key", "api_token", true),
+        (key, "X", true),
+        (key, "unused", true),
+        (key, "X-Api-Token", true),
+        (key, "hunter2", false),
+        (key, "hUnTeRtwo", false),
+        ("reporting", "swordfish", false),
+        ("reporting@accounts.example.com", "swordfish", false),
+    ] {
+        let credential = json!({"type": "basic", "username": username, "password": password});
+        root.expect(200, "PUT credentials/api?tenant=demo", credential).await;
+        let echo = format!("{password}: {username}");
+        reply_with(&harness, StatusCode::OK, &echo);
+        let secret = if is_public { username } else { password };
+        let masked = echo.replace(secret, &"*".repeat(secret.len()));
+        assert_eq!(call(&harness, &root, "api").await?, format!("200 {masked}"));
+    }
     Ok(())
 }

@@ -110,10 +110,15 @@ impl Backend {
         let name = name.expect("failed to create a database");
         let url = self.server().url(&name);
         DATABASES.with_borrow_mut(|databases| databases.push((self, name)));
+        self.reach(&url)
+    }
+
+    /// Returns the URL by which this backend reaches the database that its server has at `url`.
+    pub fn reach(self, url: &str) -> String {
         match self {
             Self::Tidb => format!("{url}?dialect=tidb"),
-            Self::PgBouncer => with_address(&url, PGBOUNCER.address()),
-            _ => url,
+            Self::PgBouncer => with_address(url, PGBOUNCER.address()),
+            _ => url.to_owned(),
         }
     }
 }
