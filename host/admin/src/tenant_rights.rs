@@ -68,7 +68,6 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     ("cancel_message", ""),
     ("cancel_messages", "ids"),
-    ("reschedule_message", "due_at delay_ms"),
     ("redrive_messages", "ids dry_run"),
     ("resolve_message", "as"),
     ("list_lanes", "tenant destination degraded"),
@@ -176,6 +175,11 @@ pub(crate) async fn check_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItem
         && let Some(detail) = deps.store.queries().event(first.event_id).await?
         && detail.event.dedup_key.contains(TENANT_KEY_PREFIX)
     {
+        // The children and timers that a finished chain has left behind are the pack's.
+        let last = deps.store.queries().work_item(deps.store.runs().last_successor(id).await?).await?;
+        if last.is_some_and(|last| last.status.is_terminal() && last.status != RunStatus::Cancelled) {
+            return Err(ApiError::new(codes::ALREADY_ENDED, "too late to cancel: the run has ended"));
+        }
         return Ok(());
     }
     caller.require_host("cancel a run that it has not started, or whose flow its pack does not offer")
@@ -234,7 +238,6 @@ fn is_offered(deps: &AdminDeps, run: &api::Run) -> Result<bool, ApiError> {
 #[derive(Clone, Copy)]
 pub(crate) enum MessageChange {
     Cancel,
-    Reschedule,
     Redrive,
     Resolve,
 }
@@ -260,8 +263,6 @@ pub(crate) async fn check_message(
     }
     match change {
         MessageChange::Cancel => Ok(()),
-        // It could hold up an ordered lane, or undo an operator's postponement.
-        MessageChange::Reschedule => caller.require_host("reschedule a message to a shared destination"),
         MessageChange::Redrive if message.uncertain_attempts == 0 => Ok(()),
         MessageChange::Redrive => caller.require_host("repeat a message that a shared destination may have received"),
         MessageChange::Resolve => caller.require_host("decide what a shared destination has received"),

@@ -203,7 +203,6 @@ async fn reschedule(
     Path(id): Path<MessageId>,
     JsonBody(request): JsonBody<api::Reschedule>,
 ) -> Reply<api::MessageDetail> {
-    check_message(&deps, &caller, id, MessageChange::Reschedule).await?;
     let now = deps.env.now();
     let api::Reschedule { due_at, delay_ms } = request;
     let due = parse_due(due_at, delay_ms, now).map_err(ApiError::Unprocessable)?;

@@ -176,13 +176,18 @@ pub(super) async fn receive<T: Send + 'static>(
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {
-        let NewMessage { destination, headers, ordering_key, idempotency_key, due_after, .. } = message;
+        let NewMessage { destination, headers, ordering_key, idempotency_key, .. } = message;
         if destination.owner() == caller.tenant {
             continue;
         }
-        // Later messages would wait behind it. The destination's `ordering` is not consulted, because it can change.
-        if ordering_key.is_some() && *due_after != Some(Duration::ZERO) {
-            return caller.require_host("schedule a message with an `ordering_key` for a shared destination");
+        // The operator's messages would wait for its delay and its retries. The destination's `ordering` is not consulted,
+        // because it can change.
+        if ordering_key.is_some() {
+            return caller.require_host("set an `ordering_key` for a shared destination");
+        }
+        // The receiver may take any header for an idempotency key or an account, which all tenants share there.
+        if headers.iter().any(|header| header.name != TYPE_HEADER) {
+            return caller.require_host("set `headers` for a shared destination");
         }
         let is_reserved_type = |header: &Header| {
             header.name == TYPE_HEADER && header.value.starts_with(OPERATIONAL_TYPE_PREFIX.as_bytes())

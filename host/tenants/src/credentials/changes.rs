@@ -312,6 +312,13 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
     if old.is_connection() {
         return Err(TenantError::Conflict("a connection has no keys of its own: change its app".to_owned()));
     }
+    // The tenant has chosen where the secrets go, and could change that or undo the patch afterwards.
+    if old.is_tenant_defined && author != Author::Tenant {
+        return Err(TenantError::Conflict(
+            "the tenant has defined this credential, and could read what is patched into it: replace it as a whole"
+                .to_owned(),
+        ));
+    }
     let kind: &str = (&old.spec).into();
     if patch.get("type").is_some_and(|new| new != kind) {
         return Err(TenantError::Invalid(format!("the credential has the type `{kind}`: replace it to change that")));
