@@ -155,7 +155,7 @@ CREATE TABLE erased_event (
 CREATE TABLE erasure (
     chain_id BINARY(16) NOT NULL,
     tenant   VARCHAR(63) NOT NULL,
-    ancestry VARBINARY(2048),
+    ancestry VARBINARY(2320),
     PRIMARY KEY (chain_id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
@@ -283,7 +283,7 @@ CREATE TABLE work_item (
     parent_id             BINARY(16),
     parent_step           BIGINT,
     lineage               BLOB,
-    ancestry              VARBINARY(2048),
+    ancestry              VARBINARY(2320),
     shielded_depth        BIGINT NOT NULL DEFAULT 0,
     blob_group_id         BINARY(16),
     family_size           BIGINT NOT NULL DEFAULT 0,
@@ -297,7 +297,7 @@ CREATE TABLE work_item (
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
     waiting_route         BIGINT AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
     handoff_action        BIGINT AS (CASE WHEN replay_of IS NULL THEN action END) VIRTUAL,
-    live_ancestry         VARBINARY(2048) AS (CASE WHEN state < 4 THEN ancestry END) VIRTUAL,
+    live_ancestry         VARBINARY(2320) AS (CASE WHEN state < 4 THEN ancestry END) VIRTUAL,
     status_key            BIGINT AS (
         CASE WHEN replayed_at IS NOT NULL THEN 6 WHEN state = 5 THEN 5
         WHEN state = 2 AND cancellation = 0 AND sort_key < 250000000000000 THEN 3
@@ -483,10 +483,14 @@ CREATE TABLE record_feed (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE timer (
-    id         BINARY(32) NOT NULL,
-    message_id BINARY(16) NOT NULL,
+    id             BINARY(32) NOT NULL,
+    message_id     BINARY(16) NOT NULL,
+    ancestry       VARBINARY(2320),
+    shielded_depth BIGINT NOT NULL,
+    run_depth      BIGINT NOT NULL,
     PRIMARY KEY (id),
-    KEY timer_message (message_id)
+    KEY timer_message (message_id),
+    KEY timer_ancestry (ancestry)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE signal_event (

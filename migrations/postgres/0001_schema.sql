@@ -496,12 +496,16 @@ CREATE TABLE record_feed (
 );
 
 CREATE TABLE timer (
-    id         BYTEA NOT NULL,
-    message_id BYTEA NOT NULL,
+    id             BYTEA NOT NULL,
+    message_id     BYTEA NOT NULL,
+    ancestry       BYTEA,
+    shielded_depth BIGINT NOT NULL,
+    run_depth      BIGINT NOT NULL,
     PRIMARY KEY (id)
 );
 
 CREATE INDEX timer_message ON timer (message_id);
+CREATE INDEX timer_ancestry ON timer (ancestry) WHERE ancestry IS NOT NULL;
 
 CREATE TABLE signal_event (
     event_id    BYTEA NOT NULL,

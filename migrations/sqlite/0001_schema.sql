@@ -664,12 +664,18 @@ CREATE TABLE record_feed (
 
 -- The action that a timer currently stands for. `id` is a digest of its source and name.
 CREATE TABLE timer (
-    id         BLOB NOT NULL,
-    message_id BLOB NOT NULL,
+    id             BLOB NOT NULL,
+    message_id     BLOB NOT NULL,
+    -- As for a child of the run that has set it. NULL once it has fired.
+    ancestry       BLOB,
+    shielded_depth INTEGER NOT NULL,
+    -- The number of those ancestors that its own run gets.
+    run_depth      INTEGER NOT NULL,
     PRIMARY KEY (id)
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX timer_message ON timer (message_id);
+CREATE INDEX timer_ancestry ON timer (ancestry) WHERE ancestry IS NOT NULL;
 
 -- The Events that are signals. `address` is a digest of the tenant, pack, name and key.
 CREATE TABLE signal_event (

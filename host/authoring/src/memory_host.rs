@@ -140,6 +140,8 @@ pub(crate) struct MemoryHost {
     timers: Vec<(Timestamp, TimerKey, RunInput)>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
     fired: BTreeMap<TimerKey, RunIndex>,
+    /// The run that has set each timer last.
+    setters: BTreeMap<TimerKey, RunIndex>,
     pub(crate) runs: Vec<HostedRun>,
     /// The unfinished runs of each lane, in order.
     lanes: BTreeMap<Lane, VecDeque<RunIndex>>,
@@ -186,6 +188,7 @@ impl MemoryHost {
             seen_rounds: BTreeMap::new(),
             timers: Vec::new(),
             fired: BTreeMap::new(),
+            setters: BTreeMap::new(),
             runs: Vec::new(),
             lanes: BTreeMap::new(),
             startable: BTreeSet::new(),
@@ -258,6 +261,7 @@ impl MemoryHost {
             self.now = self.now.max(timer?);
             let (_, key, input) = self.timers.remove(0);
             let run = self.create(input);
+            self.runs[self.setters[&key]].family.timer_runs.push(run);
             self.fired.insert(key, run);
             Fired::Timer
         };
@@ -409,12 +413,13 @@ impl MemoryHost {
     }
 
     /// Applies the state and the timers of a run that is done.
-    fn commit_output(&mut self, event: &Event, changes: FlowChanges, messages: &[NewMessage]) {
+    fn commit_output(&mut self, index: RunIndex, event: &Event, changes: FlowChanges, messages: &[NewMessage]) {
         if let Some((source, state)) = changes.state {
             self.states.remove(&source.key);
             self.states.extend(state.map(|state| (source.key, state)));
         }
         for (key, id) in changes.timers {
+            self.setters.insert(key, index);
             self.timers.retain(|(_, pending, _)| *pending != key);
             if let Some(run) = self.fired.remove(&key) {
                 self.runs[run].is_obsolete = !self.runs[run].has_begun;

@@ -120,7 +120,9 @@ pub(crate) async fn write(
             journals.push((work_item, update));
         }
         states.extend(changes.state);
-        timers.extend(changes.timers);
+        for (key, message) in changes.timers {
+            timers.insert(key, message.map(|message_id| timers::NewTimer { message_id, setter: work_item }));
+        }
     }
     timers::write(tx, timers, now).await?;
     journal::write(tx, inputs, finished, journals, admissions);

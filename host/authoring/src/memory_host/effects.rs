@@ -79,16 +79,31 @@ impl MemoryHost {
         &self.signals.callbacks
     }
 
-    /// Cancels the chain that begins with a run, and its descendants. Returns `false` if all of them have ended.
+    /// Cancels the chain that begins with a run, its descendants and their timers. Returns `false`, and changes nothing,
+    /// if all of these runs have ended.
     pub(crate) fn cancel(&mut self, first: RunIndex, mode: CancelMode) -> bool {
-        let chain = Vec::from_iter(std::iter::successors(Some(first), |run| self.runs[*run].family.successor));
-        let mut has_cancelled = self.cancel_run(chain[chain.len() - 1], mode);
-        for index in chain {
-            for (number, child) in self.runs[index].family.children.clone() {
-                if mode == CancelMode::Force || !self.runs[index].journal[number as usize].is_shielded {
-                    has_cancelled |= self.cancel(child, mode);
+        let mut has_cancelled = false;
+        let mut setters = BTreeSet::new();
+        let mut chains = VecDeque::from([first]);
+        while let Some(first) = chains.pop_front() {
+            let chain = Vec::from_iter(std::iter::successors(Some(first), |run| self.runs[*run].family.successor));
+            has_cancelled |= self.cancel_run(chain[chain.len() - 1], mode);
+            for index in chain {
+                let run = &self.runs[index];
+                for (&number, &child) in &run.family.children {
+                    if mode == CancelMode::Force || !run.journal[number as usize].is_shielded {
+                        chains.push_back(child);
+                    }
+                }
+                // The timers of a run that has ended as cancelled are part of its compensation.
+                if mode == CancelMode::Force || run.rerun.cancellation != Cancellation::Completed {
+                    setters.insert(index);
+                    chains.extend(&run.family.timer_runs);
                 }
             }
+        }
+        if has_cancelled {
+            self.timers.retain(|(_, key, _)| !setters.contains(&self.setters[key]));
         }
         has_cancelled
     }

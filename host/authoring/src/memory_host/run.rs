@@ -100,6 +100,8 @@ pub(crate) struct Family {
     pub(crate) successor: Option<RunIndex>,
     /// The children by the number of their step. A stubbed step has none.
     pub(crate) children: BTreeMap<u32, RunIndex>,
+    /// The runs of the timers that it has set.
+    pub(super) timer_runs: Vec<RunIndex>,
 }
 
 impl HostedRun {
@@ -124,6 +126,7 @@ impl HostedRun {
                 caller: None,
                 successor: None,
                 children: BTreeMap::new(),
+                timer_runs: Vec::new(),
             },
             created_at: now,
             sent: Vec::new(),
@@ -279,7 +282,7 @@ impl MemoryHost {
         let outcome = rerun.outcome();
         let event = rerun.input.event.clone();
         self.commit_steps(index, update, stubs, &messages);
-        self.commit_output(&event, changes, &messages);
+        self.commit_output(index, &event, changes, &messages);
         self.runs[index].check_replay(self.now).await;
         self.end(index, outcome, ending);
     }

@@ -34,6 +34,12 @@ impl Ancestry {
         Self([&self.0[..], &[chain]].concat())
     }
 
+    /// Returns the `depth` chains that are nearest to the root, or `None` if that leaves none.
+    pub fn truncated(mut self, depth: u32) -> Option<Self> {
+        self.0.truncate(depth as usize);
+        if self.0.is_empty() { None } else { Some(self) }
+    }
+
     /// Returns the chains, from the root down.
     pub fn chains(&self) -> &[WorkItemId] {
         &self.0

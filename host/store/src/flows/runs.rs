@@ -131,9 +131,9 @@ pub(crate) async fn cancel_chains(
         }
     }
     // This waits for replays that have not seen the mark, so that their runs are among the descendants.
-    cancelled_chains::mark(tx, chains, mode);
+    cancelled_chains::mark(tx, chains.clone(), mode);
     let sorted = BTreeSet::from_iter(&ids).into_iter().filter_map(|id| runs.get(id)).collect();
-    let ancestors = descendants::begin(tx, sorted, mode, now).await?;
+    let ancestors = descendants::begin(tx, sorted, &chains, mode, now).await?;
     let mut chains = BTreeSet::new();
     for (id, outcome) in ids.iter().zip(&mut outcomes) {
         if *outcome == CancelRunOutcome::TooLate && ancestors.contains(id) {

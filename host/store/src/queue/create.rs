@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::{Blockers, LaneKind};
+use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::Coalescing;
@@ -62,9 +63,11 @@ pub(crate) enum Origin {
     Api,
     Schedule,
     Connection,
-    /// With the ordinal of the timer's message.
+    /// With the ordinal of the timer's message, and its place in the family of the run that has set it.
     Timer {
         action: i64,
+        ancestry: Option<Ancestry>,
+        shielded_depth: u32,
     },
     Child {
         parent: Box<Relative>,
@@ -182,12 +185,14 @@ impl NewRun {
             Origin::Api => original(RunOrigin::Api),
             Origin::Schedule => original(RunOrigin::Schedule),
             Origin::Connection => original(RunOrigin::Connection),
-            Origin::Timer { action } => Inherited {
+            Origin::Timer { action, ref ancestry, shielded_depth } => Inherited {
                 is_original: false,
                 action: Some(action),
                 // A timer that keeps setting itself would otherwise keep the blobs of all its runs.
                 kinship: Kinship {
                     blob_group_id: Some(EventId::from_bytes(*self.id.as_bytes())),
+                    ancestry: ancestry.clone(),
+                    shielded_depth,
                     ..Kinship::default()
                 },
                 ..original(RunOrigin::Timer)

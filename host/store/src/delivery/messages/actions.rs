@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::message::DueAction;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
@@ -23,6 +24,7 @@ use sha2::{Digest, Sha256};
 use super::bodies;
 use crate::StoreError;
 use crate::commit::transaction::{Scope, Transaction};
+use crate::flows::timers;
 use crate::handles::Messages;
 use crate::queue::create::{EventOrdering, NewRun, Origin, create_runs};
 use crate::queue::lane::Lanes;
@@ -41,6 +43,10 @@ row_struct! {
         queue_class: QueueClass,
         ordering: EventOrdering,
         due_at: Timestamp,
+        /// `None` if its timer has been replaced or cancelled.
+        ancestry: Option<Ancestry>,
+        shielded_depth: Option<u32>,
+        run_depth: Option<u32>,
     }
 }
 
@@ -48,9 +54,10 @@ row_struct! {
 const LOAD: &str = "
     SELECT message.ordinal, message.id, message.generation, message.event_id, message.tenant,
         message.action_pack AS pack, message.action_generation AS pack_generation, message.queue_class, message.due_at,
-        event.ordinal AS event_ordinal, {event_ordering}
+        event.ordinal AS event_ordinal, timer.ancestry, timer.shielded_depth, timer.run_depth, {event_ordering}
     FROM {batch} {join} message ON message.ordinal = :ordinal
     {join} event ON event.id = message.event_id
+    LEFT JOIN timer {index:timer_message} ON timer.message_id = message.id
     LEFT JOIN receipt ON receipt.ordinal = event.receipt
     LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
 
@@ -109,16 +116,21 @@ pub(crate) async fn hand_off(
     let mut actions: Vec<ActionRow> =
         tx.connection.query_all(handoff_times.keys().map(|&ordinal| query!(LOAD, ordinal))).await?;
     actions.sort_unstable_by_key(|action| (action.due_at, action.ordinal));
+    let fired = Vec::from_iter(actions.iter().map(|action| query!(timers::MARK_FIRED, message_id = action.id)));
     let mut runs = Vec::with_capacity(actions.len());
     for action in actions {
         let at = handoff_times[&action.ordinal];
         runs.push(action.into_run(at));
     }
-    create_runs(tx, Lanes::default(), runs).await
+    create_runs(tx, Lanes::default(), runs).await?;
+    // A run that replaces a timer also locks its lane first.
+    tx.connection.buffer(fired);
+    Ok(())
 }
 
 impl ActionRow {
     fn into_run(self, at: Timestamp) -> NewRun {
+        let depth = self.run_depth.unwrap_or(0);
         NewRun {
             id: self.work_item_id(at),
             event_id: self.event_id,
@@ -131,7 +143,11 @@ impl ActionRow {
             },
             queue_class: self.queue_class,
             ordering: self.ordering,
-            origin: Origin::Timer { action: self.ordinal },
+            origin: Origin::Timer {
+                action: self.ordinal,
+                ancestry: self.ancestry.and_then(|ancestry| ancestry.truncated(depth)),
+                shielded_depth: self.shielded_depth.unwrap_or(0).min(depth),
+            },
             created_at: at,
         }
     }

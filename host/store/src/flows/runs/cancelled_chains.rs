@@ -27,14 +27,6 @@ const PLACES: &str = "
     SELECT id AS run, coalesce(chain_id, id) AS chain, ancestry, shielded_depth, cancellation
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
 
-/// A timer's run begins a family of its own. It also counts as part of that of its Event's first run.
-const PLACES_OF_TIMERS: &str = "
-    SELECT own.id AS run, coalesce(original.chain_id, original.id) AS chain, original.ancestry, original.shielded_depth,
-        original.cancellation
-    FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id AND own.action IS NOT NULL
-    {join} event ON event.id = own.event_id
-    {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item}";
-
 const MARKS: &str = "
     SELECT id, chain_cancellation FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR SHARE OF work_item";
 
@@ -100,8 +92,7 @@ pub(crate) async fn find(
     runs: &BTreeSet<WorkItemId>,
     lock: Lock,
 ) -> Result<HashMap<WorkItemId, WorkItemId>, SqlError> {
-    let mut lookups = Vec::from_iter(runs.iter().map(|&id| query!(PLACES_OF_TIMERS, id)));
-    lookups.extend(runs.iter().map(|&id| query!(PLACES, id)));
+    let lookups = Vec::from_iter(runs.iter().map(|&id| query!(PLACES, id)));
     let places: Vec<Place> = connection.query_all(lookups).await?;
     let chains = BTreeSet::from_iter(places.iter().flat_map(Place::chains).map(|(chain, _)| chain));
     let lookups = Vec::from_iter(chains.into_iter().map(|id| query!(MARKS, id).with_lock(lock)));

@@ -5,6 +5,7 @@
 //!
 //! A cancellation works in pages, and is a row of `wind_down` until the range has nothing left for it. Meanwhile the range
 //! cannot grow: a descendant that starts another is cancelled, together with that one, in the same transaction.
+//! It also cancels the pending [`timers`] of the chain and its descendants, whose runs would join the range.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,11 +14,12 @@ use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{Query, ReadBatch, SqlError, columns, query};
+use forebay_sql::{Query, ReadBatch, SqlError, columns, query, row_struct};
 
 use super::cancel::{self, CancelMode};
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::effects::{Ending, WindDown};
+use crate::flows::timers;
 use crate::queue::kinship::{Kinship, Relative};
 
 const COUNT: &str = "
@@ -28,10 +30,57 @@ const AFFECTED: &str = "
     WHERE live_ancestry >= :start AND live_ancestry < :end AND cancellation <= :cancellation AND shielded_depth < :depth
     ORDER BY live_ancestry LIMIT :limit";
 
+/// This is one statement, because a timer can become a run, and a run can end with a timer, between two.
+const REMAINING: &str = "
+    SELECT EXISTS (SELECT 1 FROM work_item {indexed_by:work_item_descendants}
+            WHERE live_ancestry >= :start AND live_ancestry < :end AND cancellation <= :cancellation
+                AND shielded_depth < :depth) AS has_runs,
+        EXISTS (SELECT 1 FROM timer {indexed_by:timer_ancestry}
+            WHERE ancestry >= :start AND ancestry < :end AND shielded_depth < :depth) AS has_timers";
+
 const TRY_LOCK: &str = "
     SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item SKIP LOCKED";
 
 const WIND_DOWNS: &str = "SELECT work_item_id, cause FROM {batch} {join} wind_down ON work_item_id = :chain";
+
+row_struct! {
+    /// What a cancellation has yet to reach.
+    struct Remaining {
+        has_runs: bool,
+        has_timers: bool,
+    }
+}
+
+/// The descendants of a chain that a cancellation would change.
+struct Reach {
+    /// What their ancestries begin with.
+    ancestry: Ancestry,
+    /// The furthest that their own cancellations have come.
+    cancellation: Cancellation,
+    /// What their `shielded_depth` is less than.
+    depth: u32,
+}
+
+impl Reach {
+    fn new(run: &Relative, mode: CancelMode) -> Self {
+        let ancestry = run.child_ancestry();
+        let (cancellation, depth) = match mode {
+            CancelMode::Compensate => (Cancellation::None, ancestry.chains().len() as u32),
+            CancelMode::Force => (Cancellation::Requested, u32::MAX),
+        };
+        Self { ancestry, cancellation, depth }
+    }
+
+    fn runs(&self, limit: usize) -> Query {
+        let Range { start, end } = self.ancestry.key_range();
+        query!(AFFECTED, start, end, cancellation = self.cancellation, depth = self.depth, limit)
+    }
+
+    fn remaining(&self) -> Query {
+        let Range { start, end } = self.ancestry.key_range();
+        query!(REMAINING, start, end, cancellation = self.cancellation, depth = self.depth)
+    }
+}
 
 /// Returns the number of unfinished descendants in a family.
 pub(super) async fn count(tx: &mut Transaction<'_>, family: WorkItemId) -> Result<u32, SqlError> {
@@ -40,18 +89,22 @@ pub(super) async fn count(tx: &mut Transaction<'_>, family: WorkItemId) -> Resul
 }
 
 /// Begins to cancel the descendants of the chains of these locked runs. Returns those of the runs that have any.
+///
+/// Timers alone count only for the `cancelled` chains, so that a search does not take them from runs that have succeeded.
 pub(super) async fn begin(
     tx: &mut Transaction<'_>,
     runs: Vec<&Relative>,
+    cancelled: &BTreeSet<WorkItemId>,
     mode: CancelMode,
     now: Timestamp,
 ) -> Result<BTreeSet<WorkItemId>, SqlError> {
     let mut reads = ReadBatch::default();
-    let probes = Vec::from_iter(runs.iter().map(|run| reads.add(affected(run, mode, 1))));
+    let probes = Vec::from_iter(runs.iter().map(|run| reads.add(Reach::new(run, mode).remaining())));
     let results = reads.fetch(&mut tx.connection).await?;
     let mut ancestors = BTreeSet::new();
     for (run, probe) in runs.into_iter().zip(probes) {
-        if !results.read_with::<WorkItemId>(probe, |row| row.get("id"))?.is_empty() {
+        let found: Vec<Remaining> = results.read(probe)?;
+        if found.iter().any(|found| found.has_runs || found.has_timers && cancelled.contains(&run.chain())) {
             ancestors.insert(run.id);
             tx.effects.wind_downs.push(pending(run.chain(), mode));
             tx.effects.touch(now);
@@ -77,8 +130,9 @@ pub(super) async fn advance(
     for (chain, mode) in cancellations {
         // A chain's first run is retained while it has unfinished descendants.
         let Some(first) = chains.get(&chain) else { continue };
-        let page: Vec<(WorkItemId, WorkItemId)> =
-            tx.connection.query(affected(first, mode, limit)).await?.all(columns!(id, parent_id))?;
+        let reach = Reach::new(first, mode);
+        let page: Vec<(WorkItemId, Option<WorkItemId>)> =
+            tx.connection.query(reach.runs(limit)).await?.all(columns!(id, parent_id))?;
         // The holder of a child's lock may be waiting for its parent, which this transaction holds.
         let locks = Vec::from_iter(page.iter().map(|&(id, _)| query!(TRY_LOCK, id)));
         let locked = BTreeSet::from_iter(tx.connection.query_all::<WorkItemId, _>(locks).await?);
@@ -86,17 +140,18 @@ pub(super) async fn advance(
         let mut postponed = BTreeSet::new();
         for (id, parent) in page {
             // A parent must know of its own cancellation when it learns of its child's.
-            if locked.contains(&id) && !postponed.contains(&parent) {
+            if locked.contains(&id) && parent.is_none_or(|parent| !postponed.contains(&parent)) {
                 ready.push(id);
             } else {
                 postponed.insert(id);
             }
         }
-        let has_progressed = !ready.is_empty();
+        let mut has_progressed = !ready.is_empty();
         cancel::apply(tx, ready, mode, now).await?;
+        has_progressed |= timers::cancel_below(tx, &reach.ancestry, reach.depth, limit, now).await?;
         // One of them may have started another before it was locked.
-        let rest = tx.connection.query(affected(first, mode, 1)).await?.optional(|row| row.get::<WorkItemId>("id"))?;
-        if rest.is_some() {
+        let rest: Remaining = tx.connection.query_one(reach.remaining()).await?;
+        if rest.has_runs || rest.has_timers {
             // A wind-down that has come to its end is visited again after a pause.
             tx.effects.wind_downs.push(WindDown { next_step: u32::from(!has_progressed), ..pending(chain, mode) });
         }
@@ -127,17 +182,6 @@ pub(super) async fn cancel_growth(
         }
     }
     Ok(())
-}
-
-/// Selects the descendants of a run's chain that a cancellation would change.
-fn affected(run: &Relative, mode: CancelMode, limit: usize) -> Query {
-    let ancestry = run.child_ancestry();
-    let Range { start, end } = ancestry.key_range();
-    let (cancellation, depth) = match mode {
-        CancelMode::Compensate => (Cancellation::None, ancestry.chains().len() as u32),
-        CancelMode::Force => (Cancellation::Requested, u32::MAX),
-    };
-    query!(AFFECTED, start, end, cancellation, depth, limit)
 }
 
 fn pending(chain: WorkItemId, mode: CancelMode) -> WindDown {
