@@ -3,10 +3,9 @@
 //! A flow can encode a URL before it hands it on, and the API itself shows a binary body in base64. Encoded text is
 //! therefore decoded on trial, and masked as a whole if it contains a token.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::url::decode_fully;
 
@@ -18,6 +17,8 @@ const SEPARATOR_BYTES_MAX: usize = 8;
 const PUBLIC_DIGITS: usize = 40;
 /// The leading digits of a token's step number, which are 0.
 const ZERO_DIGITS: Range<usize> = 32..35;
+/// Number of digits in a probe. An encoded token has at least 52 in whole groups, and so covers a whole probe.
+const PROBE_DIGITS: usize = 24;
 const PATH_WORD: &[u8] = b"callbacks";
 
 /// Returns `None` if `json` contains no token.
@@ -68,8 +69,7 @@ fn words(text: &[u8]) -> Vec<Range<usize>> {
         let (is_part, length) = match &text[position..] {
             [b'\\', b'u', ..] => (false, 6),
             [b'\\', escaped, ..] => (b"\\/rn".contains(escaped), 2),
-            // A MIME body breaks its lines.
-            [byte, ..] => (byte.is_ascii_alphanumeric() || b"+/-_%\r\n".contains(byte), 1),
+            [byte, ..] => (is_in_word(*byte), 1),
             [] => (false, 1),
         };
         if !is_part {
@@ -83,28 +83,42 @@ fn words(text: &[u8]) -> Vec<Range<usize>> {
     words
 }
 
-/// Returns `true` if undoing up to `depth` encodings of `word` yields a token.
+/// Returns `true` for the digits of the encodings, for their escapes, and for the line breaks of a MIME body.
+fn is_in_word(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'-' | b'_' | b'%' | b'\\' | b'\r' | b'\n')
+}
+
+/// Returns `true` if undoing up to `depth` encodings of `word` yields a token. The word itself has been searched.
 fn encodes_token(word: &[u8], depth: usize) -> bool {
-    // The trials take a dozen passes. A token's zeros become digits or capitals in each encoding, so text that has
-    // neither, such as a long name or path, needs none.
-    if !word.iter().any(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'Z')) {
-        return false;
-    }
-    let has_token = |decoded: &[u8]| {
-        !plain_tokens(decoded).is_empty()
-            || depth > 1 && words(decoded).into_iter().any(|inner| encodes_token(&decoded[inner], depth - 1))
-    };
     let text = unescape(word);
-    if !plain_tokens(&text).is_empty() {
+    if text.len() < word.len() && !plain_tokens(&text).is_empty() {
         return true;
     }
+    trials(&text).any(|decoded| {
+        !plain_tokens(&decoded).is_empty()
+            || depth > 1 && words(&decoded).into_iter().any(|inner| encodes_token(&decoded[inner], depth - 1))
+    })
+}
+
+/// Decodes `text` in each way that could yield a token.
+fn trials(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     // Other text may precede the encoded part, so each alignment is tried.
-    (0..4).any(|skipped| has_token(&decode_base64(text.get(skipped..).unwrap_or_default())))
-        || (0..2).any(|skipped| has_token(&decode_hex(text.get(skipped..).unwrap_or_default())))
+    let ways = [Encoding::Base64, Encoding::Hex]
+        .into_iter()
+        .flat_map(|encoding| (0..encoding.group_digits()).map(move |skipped| (encoding, skipped)));
+    ways.filter_map(move |(encoding, skipped)| {
+        let digits = text.get(skipped..)?;
+        // A token is a word at every depth. Most probes end at their first byte, so they cost a fraction of a pass.
+        let has_word = digits.chunks_exact(PROBE_DIGITS).any(|probe| encoding.decode(probe).all(is_in_word));
+        has_word.then(|| encoding.decode(digits).collect())
+    })
 }
 
 /// Undoes percent-encoding, and removes backslashes and line breaks.
-fn unescape(word: &[u8]) -> Vec<u8> {
+fn unescape(word: &[u8]) -> Cow<'_, [u8]> {
+    if !b"%\\\r\n".iter().any(|escape| word.contains(escape)) {
+        return Cow::Borrowed(word);
+    }
     let mut text = Vec::new();
     let mut is_escaped = false;
     for &byte in decode_fully(&String::from_utf8_lossy(word)).iter() {
@@ -114,28 +128,53 @@ fn unescape(word: &[u8]) -> Vec<u8> {
         }
         is_escaped = byte == b'\\';
     }
-    text
+    Cow::Owned(text)
 }
 
-/// Decodes either alphabet. Any other byte counts as a digit, so that the rest keeps its alignment.
-fn decode_base64(text: &[u8]) -> Vec<u8> {
-    let mut digits = Vec::from_iter(text.iter().map(|&byte| match byte {
-        b'+' | b'-' => b'+',
-        _ if byte.is_ascii_alphanumeric() => byte,
-        _ => b'/',
-    }));
-    digits.resize(digits.len().next_multiple_of(4), b'A');
-    STANDARD_NO_PAD.decode(digits).unwrap_or_default()
+#[derive(Clone, Copy)]
+enum Encoding {
+    /// In either alphabet.
+    Base64,
+    Hex,
 }
 
-/// Decodes pairs of hexadecimal digits. Any other pair becomes a zero byte.
-fn decode_hex(text: &[u8]) -> Vec<u8> {
-    let value = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    text.chunks(2).map(|pair| value(pair).unwrap_or(0)).collect()
+impl Encoding {
+    /// Returns the least number of digits that stand for whole bytes.
+    fn group_digits(self) -> usize {
+        match self {
+            Self::Base64 => 4,
+            Self::Hex => 2,
+        }
+    }
+
+    /// Returns the value and the number of bits of a digit. Any other byte counts too, so that the rest stays aligned.
+    fn digit(self, byte: u8) -> (u32, u32) {
+        match (self, byte) {
+            (Self::Hex, _) => (char::from(byte).to_digit(16).unwrap_or(0), 4),
+            (Self::Base64, b'A'..=b'Z') => (u32::from(byte - b'A'), 6),
+            (Self::Base64, b'a'..=b'z') => (u32::from(byte - b'a') + 26, 6),
+            (Self::Base64, b'0'..=b'9') => (u32::from(byte - b'0') + 52, 6),
+            (Self::Base64, b'+' | b'-') => (62, 6),
+            (Self::Base64, _) => (63, 6),
+        }
+    }
+
+    fn decode(self, digits: &[u8]) -> impl Iterator<Item = u8> {
+        let mut pending = 0_u32;
+        let mut pending_bits = 0_u32;
+        digits.iter().filter_map(move |&byte| {
+            let (value, bits) = self.digit(byte);
+            pending = (pending << bits) | value;
+            pending_bits += bits;
+            pending_bits = pending_bits.checked_sub(8)?;
+            Some((pending >> pending_bits).to_le_bytes()[0])
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine;
     use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
     use forebay_core::model::ids::WorkItemId;
     use serde_json::{Value, json};
@@ -160,6 +199,29 @@ mod tests {
         let cut = format!("/callbacks/{}…", &token().to_string()[..71]);
         assert_eq!(masked(&cut), Some(format!("/callbacks/{}…", "*".repeat(71))));
         assert_eq!(masked("/callbacks/0123 and callbacksä"), None);
+    }
+
+    // ACC-14
+    #[test]
+    fn shortest_token_is_found_wherever_it_lies_between_the_probes() {
+        let cut = format!("/callbacks/{}", &token().to_string()[..=PUBLIC_DIGITS]);
+        for offset in 0..2 * PROBE_DIGITS {
+            let bytes = [&vec![0xff; offset], cut.as_bytes()].concat();
+            let hex = Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02X}"))).concat();
+            for encoded in [STANDARD.encode(&bytes), hex] {
+                for prefix in ["", "x", "xx", "xxx"] {
+                    assert!(masked(&format!("{prefix}{encoded}")).is_some(), "{prefix}{encoded}");
+                }
+            }
+        }
+    }
+
+    // SHR-8
+    #[test]
+    fn long_word_is_decoded_only_if_it_encodes_text() {
+        for (unit, expected) in [("A1", 0), ("aB3", 0), ("Zx09Qw7", 0), ("0", 0), ("Y2FsbGJhY2tz", 1)] {
+            assert_eq!(trials(unit.repeat(1_000).as_bytes()).count(), expected, "{unit}");
+        }
     }
 
     // ACC-14

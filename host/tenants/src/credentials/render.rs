@@ -33,6 +33,10 @@ pub(crate) struct Rendered {
 const PATH_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 /// The passwords that APIs prescribe when the user name is the key. They are public, and occur in ordinary responses.
 const PUBLIC_PASSWORDS: [&str; 5] = ["api", "api_key", "api_token", "apikey", "x-oauth-basic"];
+/// Maximum size of any other such password.
+const PUBLIC_PASSWORD_BYTES_MAX: usize = 16;
+/// Minimum size of a user name that is taken for a key.
+const KEY_BYTES_MIN: usize = 20;
 /// Maximum number of a template's headers, parameters and values together. Every response is searched for each secret.
 const TEMPLATE_ENTRIES_MAX: usize = 32;
 /// Maximum size of each of them once it is filled in.
@@ -50,8 +54,7 @@ pub(super) fn render(
         (CredentialSpec::Basic { username, password }, _) => {
             rendered.add_token(AUTHORIZATION, "Basic ", &BASE64.encode(format!("{username}:{password}").as_bytes()))?;
             // Many APIs take their key as the user name, with an empty or dummy password.
-            let is_dummy = password.len() <= 1 || PUBLIC_PASSWORDS.contains(&password.as_str());
-            rendered.secrets.push(if is_dummy { username } else { password }.clone());
+            rendered.secrets.push(if is_public(password, username) { username } else { password }.clone());
         }
         (CredentialSpec::ApiKey { header, prefix, key }, _) => rendered.add_token(header_name(header)?, prefix, key)?,
         (CredentialSpec::Template(template), _) => {
@@ -63,6 +66,21 @@ pub(super) fn render(
         | (CredentialSpec::AwsSigv4(_) | CredentialSpec::Form(_) | CredentialSpec::Connection(_), _) => {}
     }
     Ok(rendered)
+}
+
+/// Returns `true` if the password of a `basic` credential is a fixed word, and the user name is the secret.
+fn is_public(password: &str, username: &str) -> bool {
+    if password.len() <= 1 || PUBLIC_PASSWORDS.contains(&password) {
+        return true;
+    }
+    // Unlike a generated password, a word has no digits, and changes its case only after its first letter.
+    let is_word = |word: &str| {
+        word.bytes().all(|byte| byte.is_ascii_alphabetic())
+            && (word.bytes().skip(1).all(|byte| byte.is_ascii_lowercase())
+                || word.bytes().all(|byte| byte.is_ascii_uppercase()))
+    };
+    let is_key = username.len() >= KEY_BYTES_MIN && !username.contains('@');
+    is_key && password.len() <= PUBLIC_PASSWORD_BYTES_MAX && password.split(['-', '_', ' ']).all(is_word)
 }
 
 /// Returns the names that a template's headers, query and path refer to.
