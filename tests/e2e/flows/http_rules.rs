@@ -11,7 +11,7 @@ use crate::support::harness::edit_config;
 
 const TOKEN: &str = "the-secret-token";
 const BASE_QUERY: &str = "account=the-secret-account";
-const DESTINATIONS: &str = r#"destinations = [{ name = "api", hosts = ["127.0.0.1", "localhost"] }, "sink"]"#;
+const DESTINATIONS: &str = r#"destinations = [{ name = "api", hosts = ["127.0.0.1:*", "localhost:*"] }, "sink"]"#;
 
 /// A host whose destination `api` has a credential, and another server that it reaches through `hosts`.
 struct HttpEnv {

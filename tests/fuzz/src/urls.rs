@@ -71,7 +71,9 @@ fn count_parameters(url: &Url) -> BTreeMap<Cow<'_, str>, usize> {
 
 /// Returns `true` if `pattern` covers the host that the WHATWG parser has found in `url`.
 pub(crate) fn covers(pattern: &HostPattern, url: &Url) -> bool {
-    match pattern.to_string().strip_prefix('*') {
+    let text = pattern.to_string();
+    let pattern = text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(&*text, |(host, _)| host);
+    match pattern.strip_prefix('*') {
         Some(suffix) => url.host_str().unwrap().ends_with(suffix),
         None => Url::parse(&format!("http://{pattern}")).is_ok_and(|own| own.host() == url.host()),
     }

@@ -175,7 +175,7 @@ impl Scope<'_> {
     }
 
     fn declares(&self, url: &Uri) -> bool {
-        self.hosts.iter().any(|pattern| pattern.matches(url))
+        self.hosts.iter().any(|pattern| pattern.covers(url))
     }
 
     /// Resolves a `Location` as browsers do. Removes the base URL's parameters, which servers often copy into it.
@@ -236,7 +236,7 @@ mod tests {
     // HTP-1, CRD-3
     #[test]
     fn absolute_url_is_inside_only_below_the_base_url() {
-        let hosts = ["a.example".parse().unwrap()];
+        let hosts = ["a.example:*".parse().unwrap()];
         let scope =
             Scope { base: &url::parse(BASE).unwrap(), hosts: &hosts, redirect_hosts: &[], redirects: Redirects::All };
         let inside = scope.first(Method::GET, "https://A.example:443/api/x?page=2").unwrap();
@@ -296,6 +296,7 @@ mod tests {
         ] {
             assert_eq!(chain(Method::GET, false, &[(307, location)]), Err(error), "{location}");
         }
+        assert_eq!(chain(Method::GET, true, &[(307, "https://eu.files.example:8443/")]), Err(RedirectError::Undeclared));
         assert!(chain(Method::GET, false, &[(307, "x"); REDIRECTS_MAX as usize]).is_ok());
         assert_eq!(chain(Method::GET, false, &[(307, "x"); REDIRECTS_MAX as usize + 1]), Err(RedirectError::TooMany));
     }

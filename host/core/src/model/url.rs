@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
+use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use http::Uri;
@@ -82,25 +83,34 @@ impl Host {
 
 /// Hosts that a pack may call without a credential: a name or address, `*.DOMAIN` for its subdomains, or `*` for all.
 ///
-/// A pattern matches any scheme and port. The address guard applies as well.
+/// It may end in `:PORT`, or in `:*` for any port. It matches either scheme. The address guard applies as well.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPattern(String);
 
 /// Error returned when parsing a malformed [`HostPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("expected a host such as `files.example.com` or `*.example.com`, without a scheme, port or path")]
+#[error("expected a host such as `files.example.com` or `*.example.com:8443`, without a scheme or path")]
 pub struct HostPatternError;
 
 impl HostPattern {
-    /// Returns `true` if the pattern covers the host of `url`.
+    /// Returns `true` if `url` has the pattern's host, and its port if it names one. The caller must judge any other port.
     pub fn matches(&self, url: &Uri) -> bool {
+        let (own, port) = split_port(&self.0);
         let host = url.host().unwrap_or_default().to_ascii_lowercase();
-        self.0.strip_prefix('*').map_or(host == self.0, |suffix| host.ends_with(suffix))
+        let has_port = port.is_none_or(|port| port == "*" || port.parse().ok() == port_or_default(url).ok());
+        has_port && own.strip_prefix('*').map_or(host == own, |suffix| host.ends_with(suffix))
+    }
+
+    /// Like [`Self::matches`], but a host without a port stands for the default port of the scheme.
+    ///
+    /// Another port of a host may be anybody's service. `*` has no such boundary to keep.
+    pub fn covers(&self, url: &Uri) -> bool {
+        self.matches(url) && (self.0 == "*" || split_port(&self.0).1.is_some() || unusual_port(url).is_none())
     }
 
     /// Orders the patterns that match one host, from the widest to the narrowest.
     pub fn specificity(&self) -> usize {
-        self.0.trim_start_matches('*').len()
+        split_port(&self.0).0.trim_start_matches('*').len()
     }
 }
 
@@ -108,10 +118,27 @@ impl FromStr for HostPattern {
     type Err = HostPatternError;
 
     fn from_str(text: &str) -> Result<Self, HostPatternError> {
-        let is_host = || parse(&format!("http://{text}/")).is_ok_and(|url| url.host() == Some(text));
-        let is_valid = text == "*" || text.strip_prefix("*.").map_or_else(is_host, is_dns_name);
+        let (host, port) = split_port(text);
+        let is_host = || parse(&format!("http://{host}/")).is_ok_and(|url| url.host() == Some(host));
+        let is_port = |port: &str| port.parse::<NonZeroU16>().is_ok_and(|number| number.to_string() == port);
+        let is_valid = (host == "*" || host.strip_prefix("*.").map_or_else(is_host, is_dns_name))
+            && port.is_none_or(|port| port == "*" || is_port(port));
         is_valid.then(|| Self(text.to_ascii_lowercase())).ok_or(HostPatternError)
     }
+}
+
+/// Splits a pattern into its host and its port. An IPv6 address has colons too, but ends in a bracket.
+fn split_port(pattern: &str) -> (&str, Option<&str>) {
+    match pattern.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
+        _ => (pattern, None),
+    }
+}
+
+/// Returns the port of `url`, unless that is the default port of its scheme.
+pub fn unusual_port(url: &Uri) -> Option<u16> {
+    let default = if url.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
+    url.port_u16().filter(|port| *port != default)
 }
 
 impl fmt::Display for HostPattern {
@@ -472,8 +499,28 @@ mod tests {
         assert!(matches("*.a.example", "x.y.A.example") && matches("a.example", "a.example") && matches("*", "[::1]"));
         assert!(!matches("*.a.example", "a.example") && !matches("*.a.example", "xa.example"));
         assert!(!matches("a.example", "x.a.example") && !matches("*.a.example", "x.a.example.b.example"));
-        for pattern in ["", "*a.example", "a.*.example", "https://a.example", "a.example:1", "a.example/x", "*.0.0.1"] {
+        for pattern in ["", "*a.example", "a.*.example", "https://a.example", "a.example:0", "a.example/x", "*.0.0.1"] {
             assert_eq!(pattern.parse::<HostPattern>(), Err(HostPatternError), "{pattern}");
+        }
+    }
+
+    // HTP-1
+    #[test]
+    fn host_pattern_covers_only_the_port_that_it_names() {
+        for (pattern, url, expected) in [
+            ("a.example", "https://a.example:443", true),
+            ("a.example", "http://a.example", true),
+            ("a.example", "https://a.example:8443", false),
+            ("*.a.example", "http://x.a.example:443", false),
+            ("*.a.example:8443", "https://x.a.example:8443", true),
+            ("a.example:8443", "https://a.example", false),
+            ("a.example:*", "https://a.example:8443", true),
+            ("[::1]", "http://[::1]:81", false),
+            ("[::1]:81", "http://[::1]:81", true),
+            ("*", "http://a.example:81", true),
+            ("*:443", "https://a.example:81", false),
+        ] {
+            assert_eq!(pattern.parse::<HostPattern>().unwrap().covers(&parse(url).unwrap()), expected, "{pattern} {url}");
         }
     }
 

@@ -57,7 +57,7 @@ pub enum ResolveError {
         name: DestinationName,
         /// The URL's origin.
         origin: String,
-        /// The URL's host.
+        /// The URL's host, with its port unless that is the default.
         host: String,
     },
     /// No destination covers its origin.
@@ -68,7 +68,7 @@ pub enum ResolveError {
     Undeclared {
         /// The URL's origin.
         origin: String,
-        /// The URL's host.
+        /// The URL's host, with its port unless that is the default.
         host: String,
     },
 }
@@ -120,7 +120,7 @@ pub fn resolve<'a>(
 
     let patterns = candidates(declared, named)
         .flat_map(|declared| declared.hosts.iter().map(|pattern| (pattern, &declared.name)))
-        .filter(|(pattern, _)| pattern.matches(&url));
+        .filter(|(pattern, _)| pattern.covers(&url));
     if let Some((_, name)) = patterns.min_by_key(|(pattern, _)| std::cmp::Reverse(pattern.specificity())) {
         return Ok(name);
     }
@@ -131,7 +131,8 @@ pub fn resolve<'a>(
     if let Some(DeclaredDestination { name, .. }) = candidates(declared, named).find(has_same_origin) {
         return Err(ResolveError::OutsideBase { name: name.clone(), origin });
     }
-    let host = url.host().unwrap_or_default().to_owned();
+    let port = url::unusual_port(&url).map(|port| format!(":{port}")).unwrap_or_default();
+    let host = format!("{}{port}", url.host().unwrap_or_default());
     match named {
         Some(name) => Err(ResolveError::OutsideNamed { name: name.clone(), origin, host }),
         None => Err(ResolveError::Undeclared { origin, host }),
@@ -239,7 +240,7 @@ mod tests {
             (Some("shop"), "https://a.cdn.example/shop/admin/users", "shop"),
             (None, "https://a.cdn.example/file", "upload"),
             (None, "https://b.eu.cdn.example/file", "upload"),
-            (None, "http://b.cdn.example:81//a%2F..%2Fb", "api"),
+            (None, "http://b.cdn.example:80//a%2F..%2Fb", "api"),
             (Some("shop"), "https://a.cdn.example/file", "shop"),
         ] {
             assert_eq!(resolved(&bases, named, url).as_deref(), Ok(expected), "{url}");
@@ -252,7 +253,8 @@ mod tests {
         let bases = [("shop", "https://shop.example/api"), ("admin", "https://shop.example/api/")];
         for (named, url, expected) in [
             (None, "https://b.example:8/secret?secret", r#"`{ name = "NAME", url = "https://b.example:8" }`"#),
-            (None, "https://b.example:8/secret?secret", r#"`hosts = ["b.example"]`"#),
+            (None, "https://b.example:8/secret?secret", r#"`hosts = ["b.example:8"]`"#),
+            (None, "https://b.cdn.example:8/secret", r#"`hosts = ["b.cdn.example:8"]`"#),
             (Some("admin"), "https://b.cdn.example/secret", r#"`{ name = "admin", hosts = ["b.cdn.example"] }`"#),
             (None, "https://shop.example/secret", "is not below the base URL of `shop`"),
             (None, "https://shop.example/api/secret", "`shop` and `admin` have the same base URL"),

@@ -157,7 +157,7 @@ async fn outside_host_affects_neither_circuit_nor_lane() {
         let sink = Sink::start(move |_| response.clone()).await;
         let (adapter, destination) = setup(sink.address);
         let mut step = StepCall { path: format!("http://{}/elsewhere", sink.address), ..StepCall::default() };
-        step.options.hosts = vec!["127.0.0.1".parse().unwrap()];
+        step.options.hosts = vec!["127.0.0.1:*".parse().unwrap()];
         let (tenant, payload) = ("acme".parse().unwrap(), Payload { step: Some(step), ..payload() });
         let report = adapter.call(&destination, &tenant, &Access::default(), &[], payload, &no_deadline()).await;
         assert_eq!(sink.received.len(), 1);

@@ -97,7 +97,7 @@ async fn success_is_uncertain_if_the_rules_cannot_see_its_body() {
 async fn rules_and_headers_apply_only_below_the_base_url() {
     let mut sink = Sink::start(|_| error("transient")).await;
     let mut outside = StepCall { path: format!("http://{}/elsewhere", sink.address), ..step(Method::GET) };
-    outside.options.hosts = vec!["127.0.0.1".parse().unwrap()];
+    outside.options.hosts = vec!["127.0.0.1:*".parse().unwrap()];
     let own = Header { name: "api-version".to_owned(), value: Bytes::from("2") };
     for (step, headers, outcome, version) in [
         (None, vec![], RETRIABLE, Some("3")),

@@ -72,7 +72,7 @@ async fn only_the_credential_of_the_host_hides_a_401_or_a_cookie() {
     {
         let send = async |path: &str| {
             let mut step = StepCall { path: format!("{base}{path}"), ..step() };
-            step.options.hosts = vec!["127.0.0.1".parse().unwrap()];
+            step.options.hosts = vec!["127.0.0.1:*".parse().unwrap()];
             final_response(&sink, access, step).await
         };
         assert_eq!(send("/denied").await.is_none(), is_hidden);
