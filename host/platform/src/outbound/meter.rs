@@ -150,7 +150,9 @@ impl Meter {
         let amount = (bytes / WRITTEN_BYTES_PER_CREDIT) as i64;
         let mut state = self.0.lock();
         state.earn(amount);
-        if let Some(read_ahead) = state.read_ahead.filter(|_| amount > 0) {
+        if amount > 0
+            && let Some(read_ahead) = state.read_ahead
+        {
             state.set_read_ahead(Some(READ_AHEAD_BYTES.min(read_ahead + amount)));
         }
     }
