@@ -12,6 +12,13 @@ const EMPTY_PAGES_MAX = 5;
 
 /** @type {Input<"tenant">} */
 export const TENANT_FILTER = { name: "tenant", label: "Tenant" };
+/** @type {Input<"key_kind">} */
+export const EVENT_KEY_KIND_FILTER = {
+  name: "key_kind",
+  label: "Kind of key",
+  options: ["source", "dedup", "idempotency"],
+};
+
 /** @type {Input<"since" | "until">[]} */
 export const TIME_FILTERS = [
   { name: "since", label: "Since (UTC)", type: "datetime-local", more: true },

@@ -296,7 +296,10 @@ mod tests {
         ] {
             assert_eq!(chain(Method::GET, false, &[(307, location)]), Err(error), "{location}");
         }
-        assert_eq!(chain(Method::GET, true, &[(307, "https://eu.files.example:8443/")]), Err(RedirectError::Undeclared));
+        assert_eq!(
+            chain(Method::GET, true, &[(307, "https://eu.files.example:8443/")]),
+            Err(RedirectError::Undeclared)
+        );
         assert!(chain(Method::GET, false, &[(307, "x"); REDIRECTS_MAX as usize]).is_ok());
         assert_eq!(chain(Method::GET, false, &[(307, "x"); REDIRECTS_MAX as usize + 1]), Err(RedirectError::TooMany));
     }

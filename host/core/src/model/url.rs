@@ -520,7 +520,11 @@ mod tests {
             ("*", "http://a.example:81", true),
             ("*:443", "https://a.example:81", false),
         ] {
-            assert_eq!(pattern.parse::<HostPattern>().unwrap().covers(&parse(url).unwrap()), expected, "{pattern} {url}");
+            assert_eq!(
+                pattern.parse::<HostPattern>().unwrap().covers(&parse(url).unwrap()),
+                expected,
+                "{pattern} {url}"
+            );
         }
     }
 

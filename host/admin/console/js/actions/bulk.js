@@ -34,7 +34,7 @@ export const CANCEL_RUNS = {
   // A run would otherwise start when the one ahead of it ends.
   isLastFirst: true,
   submit: (ids) => post("/api/v1/runs/cancel", {}, { ids }),
-  description: "Their pending steps fail, so that they can compensate, and their children are cancelled too.",
+  description: "Their pending steps fail, so that they can compensate, and their children and timers are cancelled too.",
 };
 
 /** @typedef {typeof REDRIVE & { command?: string, isLastFirst?: boolean }} Action */
@@ -144,6 +144,9 @@ function bulkButton(text, action, { title, command, find }) {
 
 /** Runs a search to its end. @param {"/api/v1/events" | "/api/v1/messages"} path */
 async function search(path, filter, progress, signal) {
+  if (filter.key && !filter.key_kind) {
+    throw new Error("The same key can stand for unrelated things. Select the kind of key in the search.");
+  }
   const targets = [];
   const places = new Set();
   let after = "";

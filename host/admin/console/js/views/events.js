@@ -2,14 +2,25 @@
 
 import { CANCEL_RUNS, REPLAY, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, clip, heading, idLink, table, time } from "../components.js";
-import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
+import {
+  EVENT_KEY_KIND_FILTER,
+  TENANT_FILTER,
+  TIME_FILTERS,
+  emptyText,
+  fetchPage,
+  filterOf,
+  filters,
+  pager,
+  selection,
+} from "../lists.js";
 import { can } from "../session.js";
 import { RUN_STATUSES } from "../states.js";
 
 /** @type {Filters<"/api/v1/events">} */
 const FILTERS = [
   { name: "type", label: "Event type" },
-  { name: "key", label: "Source or dedup key" },
+  { name: "key", label: "Key" },
+  EVENT_KEY_KIND_FILTER,
   { name: "route", label: "Route" },
   TENANT_FILTER,
   { name: "tag", label: "Tag", more: true },

@@ -16,6 +16,7 @@ const FILTERS = [
   { name: "kind", label: "Kind", options: ["request", "timer", "all"], placeholder: "message", more: true },
   { name: "event", label: "Event ID", more: true },
   { name: "key", label: "Key", more: true },
+  { name: "key_kind", label: "Kind of key", options: ["idempotency", "ordering"], more: true },
   { name: "failure", label: "Failure", placeholder: "404, 5xx, no_response", more: true },
   ...TIME_FILTERS,
 ];

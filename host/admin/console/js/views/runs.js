@@ -3,7 +3,7 @@
 import { aside, badge, idLink, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { count, elapsed, plural, relative } from "../format.js";
-import { TENANT_FILTER, TIME_FILTERS } from "../lists.js";
+import { EVENT_KEY_KIND_FILTER, TENANT_FILTER, TIME_FILTERS } from "../lists.js";
 import { can, ownTenant } from "../session.js";
 import { RUN_STATUSES, stateLabel } from "../states.js";
 import { eventList } from "./events.js";
@@ -14,7 +14,8 @@ const FILTERS = [
   { name: "status", label: "Status", options: RUN_STATUSES },
   { name: "pack", label: "Pack" },
   { name: "route", label: "Flow" },
-  { name: "key", label: "Source or dedup key" },
+  { name: "key", label: "Key" },
+  EVENT_KEY_KIND_FILTER,
   { name: "tag", label: "Tag" },
   { ...TENANT_FILTER, more: true },
   { name: "type", label: "Event type", more: true },
