@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use forebay_testkit::database::{self, Backend};
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, destination};
 use forebay_testkit::http::{Connection, post};
 use forebay_testkit::needs;
@@ -143,6 +144,34 @@ async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
 
     let output = session.interrupt().await?;
     assert!(output.trim_end().ends_with("stopping"), "{output}");
+    Ok(())
+}
+
+// DST-1
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
+async fn statements_run_on_the_database_that_the_author_names() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sources = scripted_pack(dir.path(), "[statements.sink.save]\nsql = 'INSERT INTO saved VALUES (:n)'\n")?;
+    let call = json!({"call": {"to": "sink", "method": "POST", "path": "/save", "body": r#"{"n":7}"#}});
+    let fixture = json!({"body": {"key": "k", "ops": [{"try": {"ops": [call]}}]}});
+    std::fs::write(sources.join("fixtures/save.request.json"), fixture.to_string())?;
+    let session = Session::start(dir.path(), &[])?;
+    // It is said at the start, and again for the call.
+    session.wait_for_output("pass --destination sink=postgres://", 2).await?;
+    session.interrupt().await?;
+
+    let url = Backend::Postgres.create_database();
+    database::execute(&url, "CREATE TABLE saved (n int)")?;
+    let session = Session::start(dir.path(), &["--destination", &format!("sink={url}")])?;
+    let saved = async || database::query(&url, "SELECT n FROM saved ORDER BY n");
+    wait::until_built("the row is saved", &saved, |rows| rows == &["7"]).await?;
+    replace_in_file(&sources.join("pack.toml"), "INTO saved", "INTO misspelled");
+    session.wait_for_output("relation \"misspelled\" does not exist", 1).await?;
+    replace_in_file(&sources.join("pack.toml"), "misspelled VALUES (:n)", "saved VALUES (:n + 1)");
+    wait::until_built("the new text runs", &saved, |rows| rows == &["7", "8"]).await?;
+    let output = session.interrupt().await?;
+    assert!(output.contains("destination `sink` calls postgres://127.0.0.1"), "{output}");
     Ok(())
 }
 
