@@ -35,6 +35,7 @@ CREATE TABLE generation (
     installed_at     BIGINT NOT NULL,
     manifest         MEDIUMTEXT NOT NULL,
     entry_points     MEDIUMTEXT NOT NULL,
+    statements       MEDIUMTEXT NOT NULL,
     component_digest BINARY(32) NOT NULL,
     component_bytes  BIGINT NOT NULL,
     activated_at     BIGINT,

@@ -30,6 +30,7 @@ CREATE TABLE generation (
     installed_at     BIGINT NOT NULL,
     manifest         TEXT NOT NULL,
     entry_points     TEXT NOT NULL,
+    statements       TEXT NOT NULL,
     component_digest BYTEA NOT NULL,
     component_bytes  BIGINT NOT NULL,
     activated_at     BIGINT,

@@ -38,6 +38,8 @@ CREATE TABLE generation (
     manifest         TEXT NOT NULL,
     -- The `EntryPoints` of the manifest, as JSON.
     entry_points     TEXT NOT NULL,
+    -- The `GenerationStatements` of the manifest, with their approvals, as JSON.
+    statements       TEXT NOT NULL,
     component_digest BLOB NOT NULL,
     component_bytes  INTEGER NOT NULL,
     -- Time of the last activation, or NULL if the generation was never active.

@@ -215,6 +215,23 @@ impl TestEnv {
         Ok(std::fs::write(path, PackFile::encode(&pack.manifest_text.replace(from, to), &pack.component)?)?)
     }
 
+    /// Returns the pack that the host starts with, with `{DESTINATION: {NAME: {sql, ..}}}` and those destinations.
+    fn with_statements(&self, statements: &Value) -> anyhow::Result<Vec<u8>> {
+        let pack = PackFile::parse(&std::fs::read(&self.harness.deployment.host.packs[0])?)?;
+        let mut manifest = pack.manifest_text;
+        for name in statements.as_object().context("the statements are no object")?.keys() {
+            if pack.manifest.destination_names().all(|declared| declared.as_str() != name) {
+                manifest = manifest.replace("destinations = [", &format!("destinations = ['{name}', "));
+            }
+        }
+        forebay_testkit::pack_file::with_statements(&PackFile::encode(&manifest, &pack.component)?, statements)
+    }
+
+    /// Approves and activates [`Self::with_statements`].
+    async fn deploy_statements(&self, statements: Value) -> anyhow::Result<()> {
+        self.harness.admin().deploy(&self.with_statements(&statements)?).await.map(drop)
+    }
+
     async fn try_api(&self, method: &str, path: &str, body: Value) -> anyhow::Result<HttpResponse> {
         Connection::open(self.harness.admin().address).await?.call(method, &format!("/api/v1/{path}"), &body).await
     }

@@ -101,6 +101,7 @@ impl ApiError {
             ApiError::NotFound(_) => error_codes::NOT_FOUND,
             ApiError::TooLarge(_) => error_codes::TOO_LARGE,
             ApiError::Busy | ApiError::UnreadResponses => error_codes::BUSY,
+            ApiError::Rollout(RolloutError::Unapproved(_)) => error_codes::UNAPPROVED,
             ApiError::Rollout(RolloutError::Busy | RolloutError::Interrupted(_)) => error_codes::BUSY,
             ApiError::QuotaExceeded => error_codes::QUOTA_EXCEEDED,
             ApiError::TenantDisabled => error_codes::TENANT_DISABLED,

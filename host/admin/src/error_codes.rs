@@ -59,6 +59,8 @@ codes! {
         "The destination's version does not match, so the change was not applied. See `message` for the current version.";
     TOO_MANY_DESTINATIONS = 409 "too_many_destinations": "The limit on destinations has been reached.";
     CONFIGURED = 409 "configured": "The destination is defined in the configuration file and must be changed there.";
+    UNAPPROVED = 409 "unapproved":
+        "The generation has SQL statements that need an admin's approval. `message` shows them, and the digest to pass.";
     CONFLICT = 409 "conflict": "The operation conflicts with the resource's state, and was not applied. See `message`.";
     REJECTED = 409 "rejected": "The store rejected the operation. See `message` for details.";
     CURSOR_EXPIRED = 410 "cursor_expired": "The feed cannot go on from this cursor. Start again without one.";

@@ -6,9 +6,8 @@ use forebay_core::http::ResponseRule;
 use forebay_core::model::destination::{Destination, Target};
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::message::UncertainPolicy;
-use forebay_core::model::names::{CredentialName, DestinationName, SecretName, TenantName, TypePattern};
+use forebay_core::model::names::{CredentialName, DestinationName, PackName, SecretName, TenantName, TypePattern};
 use forebay_core::model::rate_limit::RateLimit;
-use forebay_core::model::sql::StatementSpec;
 use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
@@ -110,9 +109,9 @@ pub struct DestinationSettings {
     /// Set if requests offer HTTP/2.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http2: Option<bool>,
-    /// The statements of a database, by name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub statements: BTreeMap<String, StatementSpec>,
+    /// The packs that may run any statement on a database, without an admin's approval.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trusted_packs: Vec<PackName>,
     /// Days for which a database keeps receipts. With 0, its writes are at-least-once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt_days: Option<u64>,
@@ -212,7 +211,7 @@ impl From<&Destination> for DestinationSettings {
             idempotency_header: http.map(|http| http.idempotency_header.to_string()),
             redirect_hosts: http.iter().flat_map(|http| &http.redirect_hosts).map(ToString::to_string).collect(),
             http2: http.is_some_and(|http| http.http2).then_some(true),
-            statements: sql.map(|sql| sql.statements.clone()).unwrap_or_default(),
+            trusted_packs: sql.map(|sql| sql.trusted_packs.clone()).unwrap_or_default(),
             receipt_days: sql.map(|sql| sql.receipts.unwrap_or_default().as_secs() / 86_400),
             connections: sql.map(|sql| sql.connections),
             in_flight_messages: destination.limits.adaptive_max.is_none().then_some(destination.limits.messages),

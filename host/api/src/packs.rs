@@ -1,8 +1,12 @@
 //! Request and response types for packs and generations.
 
+use std::collections::BTreeMap;
+
 use forebay_core::model::generation::{GenerationStage, StayReason};
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{self, GenerationNumber};
+use forebay_core::model::sql::StatementSpec;
+use forebay_core::model::statements::PendingApproval;
 use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
@@ -41,6 +45,8 @@ pub struct Generation {
     pub pending_timers: u64,
     /// The destinations that the manifest declares.
     pub destinations: Vec<DeclaredDestination>,
+    /// Its SQL statements that may not run until an admin approves them, if there are any.
+    pub unapproved: Option<PendingApproval>,
 }
 
 /// A destination that a pack declares.
@@ -54,6 +60,8 @@ pub struct DeclaredDestination {
     pub hosts: Vec<String>,
     /// Time that one attempt of a step may take, instead of the destination's deadline.
     pub timeout_ms: Option<u64>,
+    /// The SQL statements that the pack runs there, by name.
+    pub statements: BTreeMap<String, StatementSpec>,
     /// If the host has no such destination, the command that creates it.
     pub create_with: Option<String>,
 }
@@ -65,6 +73,7 @@ impl From<&pack::DeclaredDestination> for DeclaredDestination {
             url: declared.url.as_ref().map(ToString::to_string),
             hosts: declared.hosts.iter().map(ToString::to_string).collect(),
             timeout_ms: declared.timeout.map(|timeout| timeout.as_millis() as u64),
+            statements: declared.statements.clone(),
             create_with: None,
         }
     }
@@ -83,6 +92,8 @@ pub struct InstallResponse {
     pub activation: Option<Activation>,
     /// The destinations that the manifest declares.
     pub destinations: Vec<DeclaredDestination>,
+    /// The SQL statements that an admin must approve before it can be activated, if there are any.
+    pub unapproved: Option<PendingApproval>,
 }
 
 /// Result of changing a pack's active generation.
@@ -98,6 +109,8 @@ pub struct Activation {
     /// What has become of the work of other generations. Null if the pack is deactivated, or if it could not all be
     /// looked at in time. Runs then still move just before they start.
     pub runs: Option<MovedRuns>,
+    /// Warnings, such as that a database could not be asked about the generation's statements.
+    pub notes: Vec<String>,
 }
 
 /// What an activation has done with the unfinished runs and timers of other generations.
@@ -131,6 +144,9 @@ pub struct Activate {
     /// Whether runs and timers that have not started, and later successors, stay on their generations too.
     #[serde(default)]
     pub keep_runs: bool,
+    /// The `digest` of the generation's `unapproved` SQL statements, to approve them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub approve: Option<String>,
 }
 
 /// The generation that becomes active.

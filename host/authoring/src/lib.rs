@@ -4,6 +4,7 @@
 //! Only the CLI depends on this crate, so nothing that serves traffic can reach it. The CLI keeps the commands
 //! themselves, which parse arguments, start a host and print.
 
+pub mod database;
 pub mod demo;
 pub mod dev;
 pub mod duration;

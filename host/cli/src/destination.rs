@@ -274,7 +274,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
     let subscribe = settings.and_then(|settings| join_any(&settings.subscribe, ", "));
     let permanent_statuses = settings.and_then(|settings| join_any(settings.permanent_statuses.as_ref()?, ", "));
     let redirect_hosts = settings.and_then(|settings| join_any(&settings.redirect_hosts, ", "));
-    let statements = settings.and_then(|settings| join_any(settings.statements.keys(), ", "));
+    let trusted_packs = settings.and_then(|settings| join_any(&settings.trusted_packs, ", "));
     let writes = settings
         .and_then(|settings| settings.receipt_days)
         .map(|days| if days > 0 { "exactly once" } else { "at least once" });
@@ -306,7 +306,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("idempotency_header", optional(&settings.idempotency_header)),
             ("redirect_hosts", optional(&redirect_hosts)),
             ("http2", optional(&settings.http2)),
-            ("statements", optional(&statements)),
+            ("trusted_packs", optional(&trusted_packs)),
             ("writes", optional(&writes)),
             ("receipt_days", optional(&settings.receipt_days)),
             ("connections", optional(&settings.connections)),

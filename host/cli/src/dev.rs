@@ -23,7 +23,7 @@ use forebay_platform::env::{self, Env};
 use forebay_server::telemetry;
 use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
 use forebay_wasm::parse_manifest;
-use http::Uri;
+use http::{StatusCode, Uri};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -51,6 +51,9 @@ Without --config, emitted messages are printed as they reach a local receiver. S
 nothing is simulated, and steps and readers call the destinations that you have chosen. One that has the name of an \
 app uses its connections, and the API preset of that name. `forebay destination set` changes any other key.
 
+SQL statements run on the database whose URL, with its user and password, you pass to --destination. Saving a \
+statement approves it.
+
 Steps, children and results are printed as they happen, also for runs from `forebay run start`. A run that waits is \
 shown with the command that sends its signal. After an edit it keeps its code, and is cancelled only if a run of the \
 new code queues behind it or waits for the same signal.
@@ -67,6 +70,7 @@ Examples:
   forebay dev orders billing --send new-order
   forebay dev orders --destination github=http://localhost:3000/api/v1
   forebay dev orders --destination github --bearer github=GITHUB_TOKEN
+  forebay dev orders --destination app=postgres://me:secret@localhost/app
   forebay dev orders --config forebay.toml";
 
 /// The address at which other commands look for the admin API.
@@ -463,9 +467,17 @@ fn stdin_lines() -> io::Result<mpsc::Receiver<String>> {
     Ok(rx)
 }
 
-async fn print_delivery(uri: Uri, body: Bytes) {
+async fn print_delivery(uri: Uri, body: Bytes) -> (StatusCode, String) {
+    if let Some(call) = uri.path().strip_prefix(destinations::NO_DATABASE_PATH) {
+        let reason = destinations::describe_missing_database(call.split('/').next().unwrap_or(call));
+        print_line(&format!("  {reason}"));
+        // This has the form of a database's refusal, and the SQLSTATE for a call that is wrong whatever its values are.
+        let refusal = serde_json::json!({"code": "07001", "row": null, "reason": reason, "message": reason});
+        return (StatusCode::UNPROCESSABLE_ENTITY, refusal.to_string());
+    }
     let body = String::from_utf8_lossy(&body);
     print_line(&format!("  published to {}: {}", uri.path().trim_start_matches('/'), body.trim_end()));
+    (StatusCode::OK, String::new())
 }
 
 /// Prints a sanitized line, ignoring write errors.

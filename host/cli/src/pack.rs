@@ -19,6 +19,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_wasm::read_pack_file;
 
 use super::exit::CliError;
+use super::output::join_any;
 
 pub(super) const HELP: &str = "\
 Typical workflow:
@@ -117,9 +118,10 @@ fn read_file(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
 
 /// Formats a destination with what its pack declares, as in `crm (url https://crm.example/; timeout 60000 ms)`.
 fn format_destination(destination: &forebay_api::DeclaredDestination) -> String {
-    let forebay_api::DeclaredDestination { name, url, hosts, timeout_ms, .. } = destination;
+    let forebay_api::DeclaredDestination { name, url, hosts, timeout_ms, statements, .. } = destination;
     let mut details = Vec::from_iter(url.iter().map(|url| format!("url {url}")));
     details.extend((!hosts.is_empty()).then(|| format!("without a credential: {}", hosts.join(" "))));
     details.extend(timeout_ms.map(|timeout| format!("timeout {timeout} ms")));
+    details.extend(join_any(statements.keys(), " ").map(|names| format!("statements {names}")));
     if details.is_empty() { name.to_string() } else { format!("{name} ({})", details.join("; ")) }
 }

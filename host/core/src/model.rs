@@ -48,6 +48,7 @@ pub mod run_status;
 pub mod same_request;
 pub mod signal;
 pub mod sql;
+pub mod statements;
 pub mod step;
 pub mod storage;
 pub mod tags;

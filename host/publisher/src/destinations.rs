@@ -261,6 +261,12 @@ impl DestinationRegistry {
             .collect()
     }
 
+    /// Returns the destinations as they are stored now, even if another host has only just changed them.
+    pub(crate) async fn latest(&self, publisher: &Publisher) -> Result<Arc<Destinations>, StoreError> {
+        self.refresh(Some(publisher)).await?;
+        Ok(Arc::clone(&self.shared.current.borrow()))
+    }
+
     /// Applies the stored destinations that have changed.
     async fn refresh(&self, publisher: Option<&Publisher>) -> Result<(), StoreError> {
         let store = &self.shared.deps.store;

@@ -90,7 +90,8 @@ pub use permits::{InFlightPermit, PermitPool, ShardPermits};
 use routes::Routes;
 pub use send_deadline::SendDeadline;
 pub use service_log::{ServedEndpoint, Service, ServiceLog};
-use sql::{SqlContext, SqlDestination};
+pub use sql::{Databases, Preparation};
+use sql::{SqlContext, SqlDestination, StatementCache};
 pub use step_lanes::{DIRECT_STEPS_MAX, NewStep, PermitChannel, PermitRequest, StepLanes};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -206,6 +207,7 @@ impl Publisher {
             response_memory,
             waits,
             pools: Default::default(),
+            statements: StatementCache::new(store.clone()),
             env: env.clone(),
         });
         let sql_context = Arc::clone(&sql);
@@ -269,11 +271,15 @@ impl Publisher {
         self.tenant_http.dialer.check(url).map_err(|error| error.explain())
     }
 
-    /// Tries a SQL destination on its server, and returns what would make its steps wait.
+    /// Tries a SQL destination on its server with the statements of the active packs, and returns what would make its steps wait.
     pub async fn check_database(&self, destination: &Destination, tenants: &Tenants) -> Vec<String> {
         let Some(target) = destination.sql() else { return Vec::new() };
+        let packs = match self.engine.store.packs().active_statements().await {
+            Ok(packs) => packs,
+            Err(error) => return vec![format!("cannot read the statements of packs: {error}")],
+        };
         SqlDestination::detached(Arc::clone(&self.sql), tenants.clone(), Arc::new(destination.clone()), target)
-            .check()
+            .check(&packs)
             .await
     }
 

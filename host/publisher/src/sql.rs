@@ -9,11 +9,12 @@
 //! | no connection, or lost before the commit      | retriable               | failed       |
 //! | connection lost, or timeout, in the commit    | unknown                 | rejected     |
 //! | login refused                                 | retriable, refunded     | failed       |
-//! | statement is missing, or does not fit a table | retriable, refunded     | not called   |
+//! | statement is missing, unapproved or rejected  | retriable, refunded     | not called   |
 
+mod databases;
 mod pool;
+mod statements;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,13 +22,14 @@ use forebay_core::model::destination::Destination;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::StepOutcome;
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::sql::SqlTarget;
+use forebay_core::model::statements::GenerationStatements;
 use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{Channels, Guard};
 use forebay_platform::semaphore::FairSemaphore;
-use forebay_sql::destination::{Call, CallError, ConnectError, Executed, Family, Mode, Session, Statement};
+use forebay_sql::destination::{Call, CallError, ConnectError, Executed, Mode, Session};
 use forebay_store::Payload;
 use forebay_tenants::{Access, Hold, Tenants, Traffic};
 use futures_util::FutureExt;
@@ -36,7 +38,10 @@ use http::Method;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
+pub use self::databases::{Databases, Preparation};
 use self::pool::{Pool, Pools, Reservation};
+use self::statements::LookupError;
+pub(super) use self::statements::StatementCache;
 use super::adapter::Adapter;
 use super::attempt::SMALL_RESPONSE_BYTES;
 use super::attempt_result::{AttemptReport, AttemptResult};
@@ -46,7 +51,7 @@ use super::permits::{ConnectionPermit, PermitPool};
 use super::send_deadline::SendDeadline;
 use super::waits::{WaitReason, Waits};
 
-/// Time allowed for checking a destination that an operator has just set.
+/// Time allowed for checking a destination that an operator has just set, or the statements of an activation.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Receipts stay for this much longer than promised, which covers the difference between the hosts' clocks.
 const RECEIPT_MARGIN: Duration = Duration::from_secs(3_600);
@@ -59,13 +64,14 @@ pub(super) struct SqlContext {
     pub(super) response_memory: Arc<FairSemaphore>,
     pub(super) waits: Arc<Waits>,
     pub(super) pools: Pools,
+    pub(super) statements: StatementCache,
     pub(super) env: Env,
 }
 
 /// Adapter for one SQL destination.
 pub(super) struct SqlDestination {
     pool: Arc<Pool>,
-    statements: BTreeMap<String, Statement>,
+    target: SqlTarget,
     receipts: Option<Duration>,
 }
 
@@ -91,16 +97,11 @@ impl SqlDestination {
     }
 
     fn new(pool: Arc<Pool>, target: &SqlTarget) -> Self {
-        let family = Family::of_url(&target.url).expect("the URL has been validated");
-        let mut statements = BTreeMap::new();
-        for (name, spec) in &target.statements {
-            statements.insert(name.clone(), Statement::parse(name, spec, family).expect("it has been validated"));
-        }
-        Self { pool, statements, receipts: target.receipts }
+        Self { pool, target: target.clone(), receipts: target.receipts }
     }
 
-    /// Tries the login, the receipts and each statement, and returns the problems for the operator.
-    pub(super) async fn check(&self) -> Vec<String> {
+    /// Tries the login, the receipts and the statements of `packs`, and returns the problems for the operator.
+    pub(super) async fn check(&self, packs: &[(PackName, GenerationStatements)]) -> Vec<String> {
         let problems = async {
             let mut pooled = match self.pool.connect().await {
                 Ok(pooled) => pooled,
@@ -111,10 +112,8 @@ impl SqlDestination {
             if self.receipts.is_some() {
                 problems.extend(session.ensure_receipts().await.err().map(|error| error.to_string()));
             }
-            for (name, statement) in &self.statements {
-                if let Err(error) = session.check(statement).await {
-                    problems.push(format!("statement `{name}`: {error}"));
-                }
+            for (pack, statements) in packs {
+                problems.extend(self.check_pack(session, pack, statements).await);
             }
             problems
         };
@@ -132,10 +131,14 @@ impl SqlDestination {
         let Some((step, name)) = payload.step.as_ref().and_then(|step| Some((step, statement_name(step)?))) else {
             return AttemptResult::invalid("a SQL destination takes only a flow's `execute` and `query`").into();
         };
-        // A pack may be deployed before its statement, and an earlier attempt may have applied one that is now gone.
-        let Some(statement) = self.statements.get(name) else {
-            let reason = format!("the destination has no statement `{name:.63}`: add it to its `statements`");
-            return AttemptReport::waiting(reason, payload.failed_attempts);
+        let destination = &self.pool.destination.name;
+        let lookup = self.pool.context.statements.find(payload.work_item_id, destination, &self.target, name);
+        let statement = match lookup.await {
+            Ok(statement) => statement,
+            Err(error @ LookupError::NoRun) => return AttemptResult::invalid(error.to_string()).into(),
+            Err(error @ LookupError::Store(_)) => return AttemptResult::Aborted(error.to_string()).into(),
+            // An approval or a drain can put this right, and an earlier attempt may already have applied the call.
+            Err(error) => return AttemptReport::waiting(error.to_string(), payload.failed_attempts),
         };
         let now = self.pool.context.env.now();
         let mode = match self.receipts.max(step.options.receipts) {
@@ -150,7 +153,7 @@ impl SqlDestination {
         let is_too_old = step.options.receipts.is_some_and(|period| now > payload.id.time() + period);
         let attempt = SqlAttempt {
             pool: &self.pool,
-            call: Call { statement, tenant, body: &payload.body, mode, bytes_max, timeout },
+            call: Call { statement: &statement, tenant, body: &payload.body, mode, bytes_max, timeout },
             name,
             failed_attempts: payload.failed_attempts,
             may_lack_receipt: is_too_old && payload.uncertain_attempts > 0,

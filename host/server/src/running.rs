@@ -13,9 +13,9 @@ use forebay_executor::{DestinationTransport, Residents};
 use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_platform::{env, listener};
-use forebay_publisher::Publisher;
 use forebay_publisher::blobs::Blobs;
 use forebay_publisher::destinations::DestinationRegistry;
+use forebay_publisher::{Databases, Publisher};
 use forebay_store::Store;
 use forebay_supervisor::operational_events::OperationalEvents;
 use forebay_supervisor::{RetentionTask, Supervisor, SupervisorDeps, Watchdog, history};
@@ -314,6 +314,7 @@ impl RunningApp {
         let deps = SupervisorDeps {
             residents,
             lanes: timeline.step_lanes(),
+            databases: Some(Databases { registry: registry.clone(), publisher: publisher.clone() }),
             resources: Arc::clone(tenants.resources()),
             credentials: Arc::clone(tenants.credentials()),
             service: WorkItemService::new(self.store.clone()),

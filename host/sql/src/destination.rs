@@ -1,4 +1,4 @@
-//! Calls an operator's statements in another application's database (DST-1 to DST-7). The publisher's SQL adapter owns
+//! Calls a pack's statements in another application's database (DST-1 to DST-7). The publisher's SQL adapter owns
 //! the connections, the retries and the deadline.
 //!
 //! A call is one transaction, whatever its number of rows:

@@ -45,6 +45,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use catalog::blobs::{BlobCatalog, BlobOrigin, BlobReservation, BlobRoom, BlobRow};
+pub use catalog::packs::statements::RunGeneration;
 pub use catalog::packs::{
     ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
     ServingGeneration, StoredManifest,

@@ -10,6 +10,9 @@ pub enum RolloutError {
     /// The pack is invalid or cannot be served.
     #[error("{0}")]
     Rejected(String),
+    /// The generation has SQL statements that need an admin's approval. The message shows them.
+    #[error("{0}")]
+    Unapproved(String),
     /// The pack or generation does not exist.
     #[error("{0} not found: run `forebay pack show` to see the installed packs")]
     NotFound(String),

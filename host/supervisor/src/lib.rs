@@ -44,6 +44,7 @@ mod rollout;
 mod routes;
 mod schedules;
 mod start;
+mod statements;
 mod sweeper;
 mod tasks;
 #[cfg(test)]
@@ -71,7 +72,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_executor::service::WorkItemService;
 use forebay_executor::{ExecuteOptions, Generations, ReadTransport, Residents};
 use forebay_platform::env::{self, Env};
-use forebay_publisher::StepLanes;
+use forebay_publisher::{Databases, StepLanes};
 use forebay_scheduler::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
 use forebay_store::{Store, StoreError};
 use forebay_tenants::{Credentials, ResourceCache};
@@ -183,6 +184,8 @@ pub struct SupervisorDeps {
     pub residents: Residents,
     /// The lanes that may admit steps at once.
     pub lanes: StepLanes,
+    /// Where an activation prepares SQL statements. `None` in tests that have no publisher.
+    pub databases: Option<Databases>,
     /// Dedicated Tokio runtime for guests, so that CPU-bound guests cannot starve other tasks.
     pub guest_runtime: Handle,
 }
@@ -307,7 +310,8 @@ impl Supervisor {
             tasks.clone(),
         ));
         let dry_runner = DryRunner::new(&deps, loader.clone(), &options);
-        let rollouts = Rollouts::new(dry_runner.clone(), Arc::clone(&routes), Arc::clone(&reconciler));
+        let rollouts =
+            Rollouts::new(dry_runner.clone(), Arc::clone(&routes), Arc::clone(&reconciler), deps.databases.clone());
         let shared = Shared {
             options,
             deps,

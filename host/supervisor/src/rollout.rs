@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A pack is validated, compiled and test-loaded before it is stored, and a generation is loaded before it is
 //!   activated. A rejected rollout changes nothing, so the current generation keeps serving.
+//! - Runs are moved only to a generation whose SQL statements are approved. An activation also prepares them.
 //! - Pack files are read, validated and compiled off the serving path, with bounded concurrency.
 //! - Steps are idempotent: reinstalling a file returns its existing number, and activating the active generation only
 //!   moves the runs that have become able to.
@@ -16,7 +17,9 @@ use forebay_api::{Activation, Drain, DrainReport, MovedRuns};
 use forebay_core::model::generation::{EntryPoints, GenerationStage, UnstartedRuns};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
+use forebay_core::model::statements::PendingApproval;
 use forebay_platform::env::{self, Env};
+use forebay_publisher::Databases;
 use forebay_store::{ActivateOutcome, Generation, InstallMode, InstallOutcome, Store, StoreError, StoredManifest};
 use forebay_wasm::{LoadError, PackFile, generation_label, parse_manifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -26,6 +29,7 @@ use super::error::RolloutError;
 use super::loader::Loader;
 use super::reconciler::Reconciler;
 use super::routes::Routes;
+use super::statements::StatementReview;
 
 /// Maximum number of pack files that are read, validated and compiled concurrently.
 const UPLOADS_MAX: usize = 1;
@@ -59,13 +63,21 @@ pub struct Rollouts {
     dry_runner: DryRunner,
     routes: Arc<Routes>,
     reconciler: Arc<Reconciler>,
+    statements: StatementReview,
     uploads: Arc<Semaphore>,
 }
 
 impl Rollouts {
-    pub(super) fn new(dry_runner: DryRunner, routes: Arc<Routes>, reconciler: Arc<Reconciler>) -> Self {
+    pub(super) fn new(
+        dry_runner: DryRunner,
+        routes: Arc<Routes>,
+        reconciler: Arc<Reconciler>,
+        databases: Option<Databases>,
+    ) -> Self {
         let DryRunner { store, env, loader, .. } = dry_runner.clone();
-        Self { store, env, loader, dry_runner, routes, reconciler, uploads: Arc::new(Semaphore::new(UPLOADS_MAX)) }
+        let statements = StatementReview { store: store.clone(), databases };
+        let uploads = Arc::new(Semaphore::new(UPLOADS_MAX));
+        Self { store, env, loader, dry_runner, routes, reconciler, statements, uploads }
     }
 
     /// Waits for an upload permit, in the order of the calls. Call this before buffering the pack file.
@@ -95,10 +107,35 @@ impl Rollouts {
         let PackFile { manifest, manifest_text, component, digest } = file;
         let pack = manifest.name.clone();
         let now = self.env.now();
-        let stored = StoredManifest { text: manifest_text, entry_points: EntryPoints::of(&manifest) };
+        let statements = self.statements.inherit(&manifest).await?;
+        let stored = StoredManifest { text: manifest_text, entry_points: EntryPoints::of(&manifest), statements };
         let installed = self.store.packs().install(&pack, digest, stored, component, mode, now).await?;
         tracing::info!(generation = %generation_label(&pack, installed.number), new = installed.is_new, "generation installed");
         Ok(InstalledPack { pack, installed, manifest })
+    }
+
+    /// Returns the SQL statements of a generation that may not run until an admin approves them.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::NotFound`] for an unknown generation.
+    pub async fn unapproved(
+        &self,
+        pack: &PackName,
+        number: GenerationNumber,
+    ) -> Result<Option<PendingApproval>, RolloutError> {
+        let generation = require_generation(&self.store, pack, number).await?;
+        Ok(self.statements.pending(&generation).await?)
+    }
+
+    /// Approves the statements that [`Self::unapproved`] returns.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::NotFound`] for an unknown generation, and [`RolloutError::Unapproved`] if `digest` is not theirs.
+    pub async fn approve(&self, pack: &PackName, number: GenerationNumber, digest: &str) -> Result<(), RolloutError> {
+        let generation = require_generation(&self.store, pack, number).await?;
+        self.statements.approve(&generation, digest).await
     }
 
     /// Loads a generation on this host and activates it. If `expected` is set, that generation must currently be
@@ -108,9 +145,9 @@ impl Rollouts {
     ///
     /// # Errors
     ///
-    /// [`RolloutError::NotFound`] for an unknown generation, [`RolloutError::Rejected`] if it cannot be loaded or its
-    /// routes conflict, and [`RolloutError::Conflict`] if `expected` is not active. After [`RolloutError::Store`], the
-    /// change may have been stored anyway.
+    /// [`RolloutError::NotFound`] for an unknown generation, [`RolloutError::Rejected`] if it cannot be loaded, its
+    /// routes conflict or a database rejects a statement, [`RolloutError::Unapproved`] if its statements need an approval,
+    /// and [`RolloutError::Conflict`] if `expected` is not active. After [`RolloutError::Store`], the change may have been stored anyway.
     pub async fn activate(
         &self,
         pack: &PackName,
@@ -133,6 +170,9 @@ impl Rollouts {
     ) -> Result<Activation, RolloutError> {
         let generation = require_generation(&self.store, &pack, number).await?;
         self.check_route_conflicts(&generation).await?;
+        // This comes first, so that no database sees text that nobody has approved.
+        self.statements.require_approval(&generation).await?;
+        let notes = self.statements.prepare(&generation).await?;
         self.reconciler.ensure_loaded(&pack, number).await.map_err(|error| match error {
             RolloutError::Rejected(reason) => RolloutError::Rejected(format!(
                 "failed to load generation {number} of pack `{pack}`; the active generation is unchanged: {reason}"
@@ -141,16 +181,21 @@ impl Rollouts {
         })?;
         let now = self.env.now();
         let result = self.store.packs().activate(&pack, Some(number), expected, runs, now).await?;
-        self.finish_switch(pack, Some(number), result).await
+        Ok(Activation { notes, ..self.finish_switch(pack, Some(number), result).await? })
     }
 
-    /// Activates the newest earlier generation that has ever been active.
+    /// Activates the newest earlier generation that has ever been active. `approve` is as for [`Self::approve`].
     ///
     /// # Errors
     ///
     /// [`RolloutError::Conflict`] if no generation is active, or no earlier one ever was. Otherwise like
     /// [`Self::activate`].
-    pub async fn rollback(&self, pack: &PackName, runs: UnstartedRuns) -> Result<Activation, RolloutError> {
+    pub async fn rollback(
+        &self,
+        pack: &PackName,
+        runs: UnstartedRuns,
+        approve: Option<&str>,
+    ) -> Result<Activation, RolloutError> {
         let generations = self.store.packs().generations(pack).await?;
         if generations.is_empty() {
             return Err(RolloutError::NotFound(format!("pack `{pack}`")));
@@ -168,6 +213,9 @@ impl Rollouts {
                 "cannot roll back pack `{pack}` from generation {active}: no earlier generation was ever active"
             ))
         })?;
+        if let Some(digest) = approve {
+            self.approve(pack, target, digest).await?;
+        }
         self.activate(pack, target, Some(active), runs).await
     }
 
@@ -235,7 +283,8 @@ impl Rollouts {
             if !request.dry_run {
                 self.store.packs().keep(pack, to, self.env.now()).await?;
             }
-            require_generation(&self.store, pack, to).await?;
+            let target = require_generation(&self.store, pack, to).await?;
+            self.statements.require_approval(&target).await?;
         }
         let drained = self.dry_runner.drain(pack, request).await?;
         if !request.dry_run {
@@ -269,7 +318,7 @@ impl Rollouts {
         tracing::info!(%pack, generation = current, previous = before, "active generation changed");
         self.reconcile_now().await;
         let runs = if number.is_some() { self.move_unstarted(&pack).await } else { None };
-        Ok(Activation { pack, active: number, previous, runs })
+        Ok(Activation { pack, active: number, previous, runs, notes: Vec::new() })
     }
 
     /// Moves what has not started to the active generation. Returns `None` if that fails or takes too long, which does not

@@ -140,5 +140,11 @@ async fn install_if_new(
     let digest = file.digest;
     let installation = rollouts.stage(file, mode).await?;
     store.packs().record_startup_file(&pack, digest, installation.installed.number).await?;
-    Ok(replaces.map(|replaces| Staged { pack, number: installation.installed.number, replaces }))
+    let number = installation.installed.number;
+    // Whoever has built the file need not be an admin, so starting a host with it approves nothing.
+    if let Ok(Some(_)) = rollouts.unapproved(&pack, number).await {
+        let generation = generation_label(&pack, number);
+        tracing::warn!(generation, "the pack has SQL statements to approve: run `forebay pack activate {generation}`");
+    }
+    Ok(replaces.map(|replaces| Staged { pack, number, replaces }))
 }

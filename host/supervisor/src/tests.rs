@@ -50,6 +50,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         caller: Arc::new(DisabledTransport),
         residents: forebay_executor::Residents::new(Default::default(), harness.env.clone()),
         lanes: StepLanes::new([], harness.store.clone()),
+        databases: None,
         guest_runtime: Handle::current(),
     }
 }

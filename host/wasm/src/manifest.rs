@@ -15,6 +15,7 @@ mod reader;
 mod response;
 mod route;
 mod schedule;
+mod statements;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -43,6 +44,7 @@ use self::reader::RawReader;
 use self::route::RawRoute;
 use self::schedule::RawSchedule;
 pub use self::schedule::{latest_tick, next_tick};
+use self::statements::RawStatements;
 use self::values::{Invalid, Parsed, default, invalid, unique};
 pub use self::verification::verify_names;
 use super::LoadError;
@@ -103,6 +105,9 @@ struct RawManifest {
     #[serde(default)]
     #[schemars(length(max = 64))]
     destinations: Vec<DestinationEntry>,
+    /// The SQL statements that flows call, as `[statements.DESTINATION.NAME]`. An admin approves them at the install.
+    #[serde(default)]
+    statements: RawStatements,
     /// Values exposed through the `config` import.
     #[serde(default)]
     #[schemars(extend("maxProperties" = 256))]
@@ -327,7 +332,7 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         None if state.is_some() => require_serial(route.check()?),
         None => route.check(),
     };
-    let manifest = Manifest {
+    let mut manifest = Manifest {
         name: raw.name.0,
         version: raw.version,
         imports,
@@ -362,6 +367,10 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         connections: collect("connections", raw.connections.into_iter().map(|table| table.check(&taken)), report),
         forward: raw.forward.map(Into::into),
     };
+    // An invalid destination is missing from the manifest, and its statements must not be blamed for that.
+    if report.is_ok() {
+        statements::attach(raw.statements, &mut manifest.destinations, report);
+    }
     if let Err(Invalid { key, reason }) = forward::check_types(&manifest) {
         report.reject(key, reason);
     }

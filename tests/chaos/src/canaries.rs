@@ -6,10 +6,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
 use forebay_testkit::database;
 use forebay_testkit::deployment::destination;
+use forebay_testkit::pack_file::with_statements;
 use http::{Method, Uri};
 use rand::RngExt;
 use serde_json::json;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::api;
 use crate::cluster::RETRIES;
+use crate::faults::roll_out;
 use crate::history::{Feature, Operation, Stage, Target, now};
 use crate::workload::Stream;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT};
@@ -111,8 +113,11 @@ impl Stream<'_> {
         // A write that is applied twice violates the primary key, and so fails its run.
         let insert = json!({"sql": "INSERT INTO canary VALUES (:tenant, :seq)", "types": types});
         let address = format!("{scheme}://{address}{}?sslmode=disable", uri.path());
-        let settings = json!({"url": address, "credential": SQL, "statements": {"insert": insert}, "connections": 4});
+        let settings = json!({"url": address, "credential": SQL, "trusted_packs": ["ledger"], "connections": 4});
         self.client.call(api(Method::PUT, &format!("destinations/{SQL}"), &settings)?, &[200, 201]).await?;
+        let pack = with_statements(&self.driver.pack.lock(), &json!({SQL: {"insert": insert}}))?;
+        *self.driver.pack.lock() = pack;
+        ensure!(roll_out(self.driver, RECOVERY_TIMEOUT).await?.is_some(), "the statement was not deployed");
 
         let stream = "first-sql-write";
         let first = Operation::new(Feature::SqlCanary, stream, 0);

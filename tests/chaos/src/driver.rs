@@ -34,8 +34,8 @@ pub(crate) struct Driver {
     pub(crate) receiver: RecordingReceiver,
     pub(crate) hosts: Vec<Listeners>,
     pub(crate) balancer: Balancer,
-    /// The file of the `ledger` pack.
-    pub(crate) pack: Vec<u8>,
+    /// The file of the `ledger` pack. It gains a statement if there is a SQL destination.
+    pub(crate) pack: Mutex<Vec<u8>>,
     /// Its newest generation.
     pub(crate) generation: AtomicU64,
     /// The ID of the event or message of each acknowledged operation. Only kept if there are faults.
@@ -72,7 +72,7 @@ impl Driver {
             receiver,
             balancer: Balancer::new(hosts.len()),
             hosts,
-            pack,
+            pack: Mutex::new(pack),
             generation: 1.into(),
             rows: Mutex::default(),
             rollbacks: 0.into(),

@@ -234,7 +234,8 @@ async fn step_clock(machine: &Machine, step_ms: i64, duration: Duration) -> anyh
 
 /// Installs and activates a new generation. Other faults may interrupt that.
 pub(crate) async fn roll_out(driver: &Driver, timeout: Duration) -> anyhow::Result<Evidence> {
-    let Ok(active) = within(timeout, install_again(driver, &driver.pack)).await else { return Ok(None) };
+    let pack = driver.pack.lock().clone();
+    let Ok(active) = within(timeout, install_again(driver, &pack)).await else { return Ok(None) };
     let active = active?;
     Ok((driver.generation.fetch_max(active, Ordering::Relaxed) < active)
         .then(|| format!("generation {active} is active")))

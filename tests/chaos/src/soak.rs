@@ -162,10 +162,13 @@ impl Soak {
     async fn observe(&self, run: &Run, recorder: &Recorder<'_>, mut rng: StdRng) -> anyhow::Result<()> {
         let stop = &|| recorder.elapsed() >= self.duration() || run.driver.has_failed();
         let (hosts, period) = (&run.cluster.hosts, self.period());
-        let packs = [run.driver.pack.clone(), std::fs::read(&self.typescript_pack)?];
+        let typescript_pack = std::fs::read(&self.typescript_pack)?;
         let mut client = Client { driver: &run.driver, rng: StdRng::from_rng(&mut rng) };
         let mut prober = |language| Stream::new(&run.driver, language, &mut rng);
-        let roll_out = async |round: usize| faults::install_again(&run.driver, &packs[round % 2]).await.map(drop);
+        let roll_out = async |round: usize| {
+            let pack = if round.is_multiple_of(2) { run.driver.pack.lock().clone() } else { typescript_pack.clone() };
+            faults::install_again(&run.driver, &pack).await.map(drop)
+        };
         let send_refused = async |_| {
             let message = json!({"destination": "refusing", "body": {}});
             client.call(api(Method::POST, &format!("messages?tenant={TENANT}"), &message)?, &[202]).await.map(drop)

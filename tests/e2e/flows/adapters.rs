@@ -43,7 +43,8 @@ impl Adapter {
     ///
     /// The patterns have no wildcard, so that the host cannot get another adapter without this suite getting it too.
     fn of(mut settings: Value) -> anyhow::Result<Self> {
-        settings.as_object_mut().context("the settings are no object")?.remove("account");
+        let keys = settings.as_object_mut().context("the settings are no object")?;
+        keys.retain(|key, _| key != "account" && key != "statements");
         let limits = InFlightMax { messages: 2_048, bytes: 256 << 20 };
         let destination = parse_destination(&"server".parse()?, &settings.to_string(), limits);
         Ok(match destination.map_err(|problems| anyhow::anyhow!("{problems:?}"))?.target {
@@ -124,6 +125,8 @@ fn run_cell(cell: Pin<Box<dyn Future<Output = anyhow::Result<()>>>>) {
 struct Host {
     env: TestEnv,
     runs: AtomicUsize,
+    /// The statements of the pack, by destination.
+    statements: Mutex<Value>,
 }
 
 /// A run that has started several calls at once.
@@ -160,7 +163,7 @@ impl Host {
         // On a busy machine, a shorter lease could expire and repeat the calls in flight.
         env.set_env(&[("FOREBAY_TIMELINE_LEASE_SECONDS", "15")]);
         env.set_env(&[("FOREBAY_PUBLISH_CA_FILE", ca_file().to_str().context("the path is not UTF-8")?)]);
-        Ok(Self { env, runs: AtomicUsize::new(0) })
+        Ok(Self { env, runs: AtomicUsize::new(0), statements: Mutex::default() })
     }
 
     /// Starts a server, and a host that has it as the destination `server`, with these further `settings`.
@@ -172,7 +175,8 @@ impl Host {
         Ok((host, server))
     }
 
-    /// Creates a destination whose calls do not time out. An `account` in the settings becomes its credential.
+    /// Creates a destination whose calls do not time out. An `account` in the settings becomes its credential, and
+    /// `statements` go into the pack.
     async fn define(&self, name: &str, mut settings: Value, further: Value) -> anyhow::Result<()> {
         let keys = settings.as_object_mut().context("the settings are no object")?;
         keys.insert("deadline_ms".to_owned(), 300_000.into());
@@ -181,8 +185,13 @@ impl Host {
             self.env.api("PUT", &format!("credentials/{name}?shared=true"), account).await?;
             keys.insert("credential".to_owned(), name.into());
         }
-        let notes = self.env.api("PUT", &format!("destinations/{name}"), settings).await?["notes"].take();
-        ensure!(!notes.to_string().contains("statement `"), "{notes}");
+        let statements = keys.remove("statements");
+        self.env.api("PUT", &format!("destinations/{name}"), settings).await?;
+        if let Some(statements) = statements {
+            self.statements.lock()[name] = statements;
+            let all = self.statements.lock().clone();
+            self.env.deploy_statements(all).await?;
+        }
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! SQL destinations on real servers.
 
 mod isolation;
+mod statements;
 
 use forebay_testkit::database::{self, DatabaseServer, Product};
 use forebay_testkit::local_servers;
@@ -59,8 +60,8 @@ impl Host {
         self.url.starts_with("postgres")
     }
 
-    /// Creates the destination with `add` and these statements. Returns the host's notes.
-    async fn define(&self, mut statements: Value) -> anyhow::Result<Value> {
+    /// Returns the pack's statements for `db`, which are `add` and these, in the form for this family of servers.
+    fn statements(&self, mut statements: Value) -> Value {
         statements["add"] = json!({"sql": ADD, "types": {"n": "integer"}});
         for statement in statements.as_object_mut().unwrap().values_mut() {
             if self.is_postgres() {
@@ -69,12 +70,29 @@ impl Host {
                 statement["types"]["tenant"] = "text".into();
             }
         }
+        json!({"db": statements})
+    }
+
+    /// Deploys `add` and these statements, and then sets the destination. Returns the host's notes on that.
+    async fn define(&self, statements: Value) -> anyhow::Result<Value> {
+        // Without a login, the activation cannot ask the database, so it also takes statements that are rejected.
+        self.env.api("PUT", "destinations/db", json!({"url": self.destination_url()?, "credential": "none"})).await?;
+        self.env.deploy_statements(self.statements(statements)).await?;
+        self.connect().await
+    }
+
+    fn destination_url(&self) -> anyhow::Result<String> {
+        let url: url::Url = self.url.parse()?;
+        Ok(format!("{}://{}{}?sslmode=disable", url.scheme(), self.proxy.address(), url.path()))
+    }
+
+    /// Sets the destination, and returns the host's notes.
+    async fn connect(&self) -> anyhow::Result<Value> {
         let url: url::Url = self.url.parse()?;
         let account = json!({"type": "basic", "username": url.username(), "password": url.password().unwrap_or("")});
         self.env.api("PUT", "credentials/db?shared=true", account).await?;
-        let url = format!("{}://{}{}?sslmode=disable", url.scheme(), self.proxy.address(), url.path());
         let settings = json!({
-            "url": url, "credential": "db", "statements": statements, "retry_initial_ms": 20, "retry_max_ms": 200,
+            "url": self.destination_url()?, "credential": "db", "retry_initial_ms": 20, "retry_max_ms": 200,
             "connections": 4,
         });
         Ok(self.env.api("PUT", "destinations/db", settings).await?["notes"].take())
@@ -245,10 +263,8 @@ async fn rules_of_destinations_apply() -> anyhow::Result<()> {
     env.waiting_at(&limited, 1).await?;
     assert_eq!(host.counter()?, 5);
 
-    env.forebay(
-        "destination set db rate_limit= url=postgres://u@10.1.2.3/app statements={\"add\":{\"sql\":\"SELECT(1)\"}}",
-    )
-    .await?;
+    let scheme = if host.is_postgres() { "postgres" } else { "mysql" };
+    env.forebay(&format!("destination set db rate_limit= url={scheme}://u@10.1.2.3/app")).await?;
     env.waits_because(&env.send_to("other", json!({"key": "k", "ops": [add(1)]})).await?, "allow_networks").await?;
     for (name, url, problem) in
         [("other.db", "postgres://db.example/app", "tenant's own"), ("db", "postgres://u:hunter2@db/app", "plain text")]

@@ -30,6 +30,24 @@ impl AdminClient {
         http::post(self.address, path, &body).await
     }
 
+    /// Uploads a pack file with these query parameters, and returns the response, whatever its status.
+    pub(crate) async fn install(&self, file: &[u8], parameters: &str) -> anyhow::Result<HttpResponse> {
+        let request = ::http::Request::post(format!("/api/v1/packs?{parameters}")).header("host", "localhost");
+        let request = request.header("content-type", "application/octet-stream").body(file.to_vec().into())?;
+        http::Connection::open(self.address).await?.send(request).await
+    }
+
+    /// Installs a pack file, approves its statements and activates it. Returns the activation.
+    pub(crate) async fn deploy(&self, file: &[u8]) -> anyhow::Result<Value> {
+        let installed = self.install(file, "activate=false").await?.json()?;
+        let pack = installed["pack"].as_str().with_context(|| installed.to_string())?;
+        let request =
+            serde_json::json!({"generation": installed["generation"], "approve": installed["unapproved"]["digest"]});
+        let response = self.post(&format!("/api/v1/packs/{pack}/activate"), request).await?;
+        ensure!(response.status.is_success(), "{response:?}");
+        response.json()
+    }
+
     /// Fetches `/api/v1/stats`.
     pub(crate) async fn stats(&self) -> anyhow::Result<Value> {
         self.get("/api/v1/stats").await

@@ -15,6 +15,7 @@ pub mod hostile;
 pub mod http;
 pub mod moto;
 pub mod needs;
+pub mod pack_file;
 pub mod paths;
 pub mod process;
 pub mod providers;

@@ -40,6 +40,7 @@ const AUDITED_KEYS: &[&str] = &[
     "pack_retries",
     "redirect_hosts",
     "http2",
+    "trusted_packs",
     "receipt_days",
 ];
 const CHANGE_ERRORS: &[Code] = &[codes::CONFIGURED, codes::MESSAGES_PENDING, codes::VERSION_CONFLICT];

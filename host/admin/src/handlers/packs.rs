@@ -34,17 +34,19 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Monitor, Scope::Host)
             .summary("Lists pack generations, newest first"),
         post("/api/v1/packs", "install_pack", install)
-            .audit_values(&["activate", "keep_runs"])
+            .audit_values(&["activate", "approve", "keep_runs"])
             .timeout(PACK_TIMEOUT)
             .summary("Installs a pack file as a generation")
-            .errors(ROLLOUT_ERRORS),
+            .errors(ROLLOUT_ERRORS)
+            .errors(&[codes::UNAPPROVED]),
         post("/api/v1/packs/{pack}/activate", "activate_pack", activate)
-            .audit_values(&["generation", "keep_runs"])
+            .audit_values(&["approve", "generation", "keep_runs"])
             .timeout(PACK_TIMEOUT)
             .summary("Activates a generation, rolls back to the previous one or deactivates the pack")
             .description("New events use this generation. So do runs and timers that have not started, if it has their flow, or their \
                  route with the same keys, ordering and use of state.")
-            .errors(ROLLOUT_ERRORS),
+            .errors(ROLLOUT_ERRORS)
+            .errors(&[codes::UNAPPROVED]),
         post("/api/v1/packs/{pack}/drain", "drain_pack", drain)
             .audit_values(&["generation", "to", "fail", "allow_repeats", "same_writes", "dry_run"])
             .timeout(PACK_TIMEOUT)
@@ -54,7 +56,8 @@ pub(super) fn operations() -> Vec<Operation> {
                  While `next` is set, repeat the request with it as `after`. Then begin again, for as long as `remaining` \
                  exceeds the sum of `would_repeat` and `failing` over the last pass.",
             )
-            .errors(ROLLOUT_ERRORS),
+            .errors(ROLLOUT_ERRORS)
+            .errors(&[codes::UNAPPROVED]),
         delete("/api/v1/packs/{pack}", "remove_pack", remove)
             .summary("Removes an inactive pack, and returns its generations")
             .description(
@@ -89,6 +92,8 @@ struct InstallOptions {
     /// With `activate`, leave runs and timers that have not started on their generations.
     #[serde(default)]
     keep_runs: bool,
+    /// The `digest` of the file's `unapproved` SQL statements, to approve them. Install it without this to see them.
+    approve: Option<String>,
 }
 
 fn unstarted_runs(keep_runs: bool) -> UnstartedRuns {
@@ -97,7 +102,7 @@ fn unstarted_runs(keep_runs: bool) -> UnstartedRuns {
 
 async fn install(
     State(deps): Deps,
-    Query(InstallOptions { activate, keep_runs }): Query<InstallOptions>,
+    Query(InstallOptions { activate, keep_runs, approve }): Query<InstallOptions>,
     upload: PackUpload,
 ) -> Reply<api::InstallResponse> {
     let supervisor = &deps.services()?.supervisor;
@@ -105,6 +110,10 @@ async fn install(
     let file = upload.read(&deps, &permit).await?;
     let InstalledPack { pack, installed, manifest } = supervisor.rollouts().install(file, &permit).await?;
     drop(permit);
+    if let Some(digest) = &approve {
+        supervisor.rollouts().approve(&pack, installed.number, digest).await?;
+    }
+    let unapproved = supervisor.rollouts().unapproved(&pack, installed.number).await?;
     let activation = match activate {
         true => Some(supervisor.rollouts().activate(&pack, installed.number, None, unstarted_runs(keep_runs)).await?),
         false => None,
@@ -116,6 +125,7 @@ async fn install(
         new: installed.is_new,
         activation,
         destinations,
+        unapproved,
     }))
 }
 
@@ -127,9 +137,15 @@ async fn activate(
     let services = deps.services()?;
     let rollouts = services.supervisor.rollouts();
     let runs = unstarted_runs(request.keep_runs);
+    let approve = request.approve.as_deref();
     Ok(Json(match request.generation {
-        ActivationTarget::Number(number) => rollouts.activate(&pack, number, None, runs).await?,
-        ActivationTarget::Keyword(ActivationKeyword::Previous) => rollouts.rollback(&pack, runs).await?,
+        ActivationTarget::Number(number) => {
+            if let Some(digest) = approve {
+                rollouts.approve(&pack, number, digest).await?;
+            }
+            rollouts.activate(&pack, number, None, runs).await?
+        }
+        ActivationTarget::Keyword(ActivationKeyword::Previous) => rollouts.rollback(&pack, runs, approve).await?,
         ActivationTarget::Keyword(ActivationKeyword::None) => rollouts.deactivate(&pack).await?,
     }))
 }
@@ -175,6 +191,9 @@ fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
     let stage = status.stage();
     let GenerationStatus { generation, unfinished, actions } = status;
     let manifest = parse_manifest(&generation.manifest).ok();
+    let destinations = deps.services().map(|services| services.destinations.subscribe().borrow().clone());
+    let statements = generation.statements().unwrap_or_default();
+    let unapproved = statements.pending(&generation.pack, &destinations.unwrap_or_default());
     api::Generation {
         pack: generation.pack,
         generation: generation.number,
@@ -187,6 +206,7 @@ fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
         activated_at: generation.activated_at,
         unfinished_runs: unfinished,
         pending_timers: actions,
+        unapproved,
     }
 }
 

@@ -66,14 +66,20 @@ pub(super) async fn deactivate_all_but(client: &Client, names: &[&PackName]) -> 
 }
 
 async fn deactivate(client: &Client, pack: &PackName) -> Result<(), CliError> {
-    let request =
-        api::Activate { generation: api::ActivationTarget::Keyword(api::ActivationKeyword::None), keep_runs: false };
+    let generation = api::ActivationTarget::Keyword(api::ActivationKeyword::None);
+    let request = api::Activate { generation, keep_runs: false, approve: None };
     client.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await.map(drop)
 }
 
+/// Installs and activates a pack file. The author is the admin of a dev host, so saving a statement approves it.
 async fn install(client: &Client, file: Vec<u8>) -> Result<api::InstallResponse, CliError> {
     let _guard = UPLOAD.lock().await;
-    client.post_file("/api/v1/packs?activate=true", file).await?.json()
+    let installed: api::InstallResponse = client.post_file("/api/v1/packs", file).await?.json()?;
+    let approve = installed.unapproved.as_ref().map(|pending| pending.digest.clone());
+    let generation = api::ActivationTarget::Number(installed.generation);
+    let request = api::Activate { generation, keep_runs: false, approve };
+    client.post_json(&format!("/api/v1/packs/{}/activate", installed.pack), &request).await?;
+    Ok(installed)
 }
 
 impl Builder {

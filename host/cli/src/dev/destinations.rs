@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use clap::Args;
-use forebay_api::CredentialSpec;
+use forebay_api::{CredentialSpec, DestinationUpdated};
 use forebay_core::model::pack::Manifest;
 use forebay_tenants::ApiPreset;
 use serde_json::{Value, json};
@@ -15,12 +15,16 @@ use serde_json::{Value, json};
 use super::print_line;
 use crate::client::Client;
 use crate::exit::CliError;
+use forebay_authoring::database::DatabaseLogin;
 use forebay_authoring::dev::setup::TENANT;
+
+/// Start of the local receiver's paths for the destinations that have statements, but no database.
+pub(super) const NO_DATABASE_PATH: &str = "/.no-database/";
 
 /// The flags that override the local receiver.
 #[derive(Debug, Default, Args)]
 pub(super) struct DestinationArguments {
-    /// Send a destination's requests to URL, or without one, to its `url` in pack.toml; repeatable
+    /// Send a destination's requests to URL, which may be a database's, or without one to its `url` in pack.toml; repeatable
     #[arg(long, value_name = "NAME[=URL]", conflicts_with = "config")]
     destination: Vec<String>,
     /// Give such a destination the bearer token in an environment variable; repeatable
@@ -35,6 +39,10 @@ pub(super) struct DevDestinations {
     /// The URLs of those that do not use the local receiver.
     urls: BTreeMap<String, String>,
     tokens: BTreeMap<String, String>,
+    /// The user and the password of each database in `urls`.
+    logins: BTreeMap<String, (String, String)>,
+    /// The destinations for which a pack has statements.
+    databases: BTreeSet<String>,
     /// The apps that the packs name. A destination with the name of one uses its connections.
     apps: BTreeSet<String>,
 }
@@ -43,6 +51,18 @@ pub(super) struct DevDestinations {
 fn names(manifest: &Manifest) -> impl Iterator<Item = String> {
     let read = manifest.readers.iter().map(|reader| &reader.destination);
     manifest.destination_names().chain(read).map(ToString::to_string)
+}
+
+fn databases(manifest: &Manifest) -> impl Iterator<Item = String> {
+    let with_statements = manifest.destinations.iter().filter(|declared| !declared.statements.is_empty());
+    with_statements.map(|declared| declared.name.to_string())
+}
+
+/// Says how to give the destination `name` a database.
+pub(super) fn describe_missing_database(name: &str) -> String {
+    format!(
+        "`{name}` has no database: pass --destination {name}=postgres://USER:PASSWORD@localhost/DATABASE, or a mysql URL"
+    )
 }
 
 fn apps(manifest: &Manifest) -> impl Iterator<Item = String> {
@@ -69,6 +89,7 @@ impl DevDestinations {
                 ApiPreset::find(name).ok().and_then(|preset| preset.destination.get("url")?.as_str()).map(Into::into);
         }
         let mut urls = BTreeMap::new();
+        let mut logins = BTreeMap::new();
         for argument in &args.destination {
             let (name, url) =
                 argument.split_once('=').map_or((argument.as_str(), None), |(name, url)| (name, Some(url)));
@@ -78,7 +99,13 @@ impl DevDestinations {
             let url = url.or(default.as_deref()).ok_or_else(|| {
                 CliError::Usage(format!("`{name}` has no `url` in pack.toml: pass --destination {name}=URL"))
             })?;
-            urls.insert(name.to_owned(), url.to_owned());
+            match DatabaseLogin::parse(url) {
+                Some(DatabaseLogin { url, user, password }) => {
+                    urls.insert(name.to_owned(), url);
+                    logins.insert(name.to_owned(), (user, password));
+                }
+                None => _ = urls.insert(name.to_owned(), url.to_owned()),
+            }
         }
         let mut tokens = BTreeMap::new();
         for (name, variable) in &args.bearer {
@@ -91,7 +118,8 @@ impl DevDestinations {
             })?;
             tokens.insert(name.clone(), token);
         }
-        Ok(Self { declared, urls, tokens, apps })
+        let databases = manifests.iter().flat_map(|manifest| databases(manifest)).collect();
+        Ok(Self { declared, urls, tokens, logins, databases, apps })
     }
 
     /// Stores the destinations that an edit has added to a pack. They use the local receiver.
@@ -101,6 +129,13 @@ impl DevDestinations {
         client: &Client,
         receiver: SocketAddr,
     ) -> Result<(), CliError> {
+        for name in databases(manifest) {
+            if self.databases.insert(name.clone()) && !self.urls.contains_key(&name) {
+                self.store_destination(&name, client, receiver).await?;
+                print_line(&describe_missing_database(&name));
+                self.declared.entry(name).or_default();
+            }
+        }
         for name in names(manifest) {
             if !self.declared.contains_key(&name) {
                 self.store_destination(&name, client, receiver).await?;
@@ -120,10 +155,13 @@ impl DevDestinations {
     ///
     /// The local receiver gets no credential. It would make requests wait for a connection, and then follow its `api_url`.
     fn document(&self, name: &str, receiver: SocketAddr) -> Value {
-        let Some(url) = self.urls.get(name) else { return json!({ "url": format!("http://{receiver}/{name}") }) };
+        let Some(url) = self.urls.get(name) else {
+            let path = if self.databases.contains(name) { NO_DATABASE_PATH } else { "/" };
+            return json!({ "url": format!("http://{receiver}{path}{name}") });
+        };
         let mut document = json!({ "url": url });
         let is_app = self.apps.contains(name);
-        if is_app || self.tokens.contains_key(name) {
+        if is_app || self.tokens.contains_key(name) || self.logins.contains_key(name) {
             document["credential"] = name.into();
         }
         if is_app && ApiPreset::find(name).is_ok() {
@@ -132,11 +170,15 @@ impl DevDestinations {
         document
     }
 
-    /// Stores the destinations, and the tokens as credentials of the same names.
+    /// Stores the destinations, and the tokens and logins as credentials of the same names.
     pub(super) async fn store(&self, client: &Client, receiver: SocketAddr) -> Result<(), CliError> {
         for (name, token) in &self.tokens {
             let credential = CredentialSpec::Bearer { token: token.clone() };
             client.put(&format!("/api/v1/credentials/{name}?tenant={TENANT}"), &credential).await?;
+        }
+        for (name, (username, password)) in &self.logins {
+            let credential = json!({ "type": "basic", "username": username, "password": password });
+            client.put(&format!("/api/v1/credentials/{name}?shared=true"), &credential).await?;
         }
         for name in self.declared.keys() {
             self.store_destination(name, client, receiver).await?;
@@ -145,7 +187,14 @@ impl DevDestinations {
     }
 
     async fn store_destination(&self, name: &str, client: &Client, receiver: SocketAddr) -> Result<(), CliError> {
-        client.put(&format!("/api/v1/destinations/{name}?reorder=true"), &self.document(name, receiver)).await.map(drop)
+        let path = format!("/api/v1/destinations/{name}?reorder=true");
+        let updated: DestinationUpdated = client.put(&path, &self.document(name, receiver)).await?.json()?;
+        if self.logins.contains_key(name) {
+            for note in updated.notes {
+                print_line(&format!("database `{name}`: {note}"));
+            }
+        }
+        Ok(())
     }
 
     /// Says where each destination points that has a URL, and how to connect to each app.
@@ -153,6 +202,7 @@ impl DevDestinations {
         let describe_destination = |(name, declared): (&String, &Option<String>)| {
             Some(match (self.urls.get(name), declared) {
                 (Some(url), _) => format!("destination `{name}` calls {url}"),
+                (None, _) if self.databases.contains(name) => describe_missing_database(name),
                 (None, Some(url)) => {
                     format!("destination `{name}` goes to a local receiver: to call {url}, pass --destination {name}")
                 }

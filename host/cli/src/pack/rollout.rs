@@ -22,6 +22,9 @@ pub(super) const INSTALL_HELP: &str = "\
 The host validates and compiles the pack before storing it. An invalid pack is rejected and nothing changes. \
 Installing the same file again returns its existing generation.
 
+SQL statements that are new or have changed are shown with a digest. Unless their destination has the pack in its \
+`trusted_packs`, the generation cannot be activated until you pass that to --approve.
+
 Examples:
   forebay pack install orders-1.2.0.fpk
   forebay pack install orders-1.2.0.fpk --activate";
@@ -38,8 +41,8 @@ Examples:
   forebay pack show orders --json";
 
 pub(super) const ACTIVATE_HELP: &str = "\
-The host loads the generation first, and nothing changes if that fails. Other hosts that share the database switch \
-within seconds.
+The host first loads the generation and has each database prepare its SQL statements. Nothing changes if it cannot \
+be loaded or a statement is rejected. Other hosts that share the database switch within seconds.
 
 Runs and timers that have not started move to it, and so does the next run of each chain, if it has their flow, or their \
 route with the same keys, ordering and use of state. The command says what stays, and why.
@@ -82,6 +85,9 @@ pub(crate) struct InstallArguments {
     /// Leave runs and timers that have not started on their generations
     #[arg(long, requires = "activate")]
     keep_runs: bool,
+    /// Approve the SQL statements that were shown with this digest
+    #[arg(long, value_name = "DIGEST")]
+    approve: Option<String>,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -103,6 +109,9 @@ pub(crate) struct ActivateArguments {
     /// Leave runs and timers that have not started on their generations
     #[arg(long)]
     keep_runs: bool,
+    /// Approve the SQL statements that were shown with this digest
+    #[arg(long, value_name = "DIGEST")]
+    approve: Option<String>,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -147,16 +156,23 @@ pub(crate) struct DrainArguments {
 pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
     let client = Client::for_packs(&args.host)?;
     let file = read_file(&args.file)?;
-    let response = client
-        .post_file(&format!("/api/v1/packs?activate={}&keep_runs={}", args.activate, args.keep_runs), file)
-        .await?;
+    let query = Query::new("/api/v1/packs")
+        .param("activate", Some(args.activate))
+        .param("keep_runs", Some(args.keep_runs))
+        .param("approve", args.approve.as_ref());
+    let response = client.post_file(query.as_str(), file).await?;
     response.print(&args.host, |installed: api::InstallResponse| {
-        let api::InstallResponse { pack, generation, new, activation, destinations } = installed;
+        let api::InstallResponse { pack, generation, new, activation, destinations, unapproved } = installed;
         let destinations = format_destinations(&destinations);
         let status = if new { "installed" } else { "already installed" };
-        let next = match activation {
-            Some(activation) => format!("\n{}", format_activation(&activation)),
-            None => format!("\nnext: forebay pack activate {pack}@{generation}"),
+        let next = match (activation, unapproved) {
+            (Some(activation), _) => format!("\n{}", format_activation(&activation)),
+            (None, Some(pending)) => format!(
+                "\nthese SQL statements are new, and would run with the login of their destination:\n{pending}\
+                 next: forebay pack activate {pack}@{generation} --approve {}",
+                pending.digest
+            ),
+            (None, None) => format!("\nnext: forebay pack activate {pack}@{generation}"),
         };
         format!("{pack}@{generation} {status}{destinations}{next}\n")
     })?;
@@ -170,7 +186,10 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
         let mut table = Table::new(["GENERATION", "STAGE", "VERSION", "INSTALLED", "ACTIVATED", "RUNS", "TIMERS"]);
         let mut notes = String::new();
         for item in packs.items {
-            let destinations = format_destinations(&item.destinations);
+            let mut destinations = format_destinations(&item.destinations);
+            if item.unapproved.is_some() {
+                destinations += "\n  has SQL statements that are not approved: activating it shows them";
+            }
             if item.stage != GenerationStage::Retired && !destinations.is_empty() {
                 notes += &format!("\n{}{destinations}\n", format_generation(&item.pack, item.generation));
             }
@@ -188,10 +207,11 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
     })
 }
 
-pub(super) async fn activate(ActivateArguments { target, keep_runs, host }: ActivateArguments) -> Result<(), CliError> {
-    let (pack, generation) = target;
+pub(super) async fn activate(args: ActivateArguments) -> Result<(), CliError> {
+    let ActivateArguments { target: (pack, generation), keep_runs, approve, host } = args;
     let path = format!("/api/v1/packs/{pack}/activate");
-    let response = Client::for_packs(&host)?.post_json(&path, &api::Activate { generation, keep_runs }).await?;
+    let response =
+        Client::for_packs(&host)?.post_json(&path, &api::Activate { generation, keep_runs, approve }).await?;
     response.print(&host, |activation| format!("{}\n", format_activation(&activation)))?;
     print_warnings(&host).await
 }
@@ -317,7 +337,7 @@ async fn print_warnings(host: &HostArguments) -> Result<(), CliError> {
 }
 
 fn format_activation(activation: &api::Activation) -> String {
-    let api::Activation { pack, active, previous, runs } = activation;
+    let api::Activation { pack, active, previous, runs, notes } = activation;
     let mut text = match (active, previous) {
         (Some(active), Some(previous)) if active == previous => format!("{pack}@{active} is already active"),
         (Some(active), Some(previous)) => format!("{pack}@{active} is active (previous: {pack}@{previous})"),
@@ -329,6 +349,9 @@ fn format_activation(activation: &api::Activation) -> String {
         (Some(active), Some(runs)) => text += &format_moved(pack, *active, runs),
         (Some(_), None) => text += "\nnot all waiting work could be counted: run the command again to see what stays",
         (None, _) => {}
+    }
+    for note in notes {
+        text += &format!("\nwarning: {note}");
     }
     text
 }

@@ -12,6 +12,7 @@ use super::names::{
     CredentialName, DestinationName, PackName, ReaderName, RouteName, SecretName, SignalName, TenantName, TypePattern,
 };
 use super::queue::{QueueClass, QueueClasses};
+use super::sql::StatementSpec;
 use super::step::Retries;
 use super::step::StepResponse;
 use super::url::HostPattern;
@@ -90,11 +91,20 @@ pub struct DeclaredDestination {
     pub timeout: Option<Duration>,
     /// When the host stops retrying a step.
     pub retries: Retries,
+    /// For a database, the statements that the pack's flows call, by name.
+    pub statements: BTreeMap<String, StatementSpec>,
 }
 
 impl From<DestinationName> for DeclaredDestination {
     fn from(name: DestinationName) -> Self {
-        Self { name, url: None, hosts: Vec::new(), timeout: None, retries: Retries::default() }
+        Self {
+            name,
+            url: None,
+            hosts: Vec::new(),
+            timeout: None,
+            retries: Retries::default(),
+            statements: BTreeMap::new(),
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The settings of SQL destinations, whose statements an operator defines and flows call by name (DST-1).
+//! The settings of SQL destinations, and the statements that packs define and their flows call by name (DST-1).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 
+use super::names::PackName;
 use crate::named_enum;
 
 /// The settings of a SQL destination.
@@ -13,8 +14,8 @@ use crate::named_enum;
 pub struct SqlTarget {
     /// A `postgres` or `mysql` URL without a password.
     pub url: String,
-    /// The statements by name.
-    pub statements: BTreeMap<String, StatementSpec>,
+    /// The packs whose statements run without an admin's approval.
+    pub trusted_packs: Vec<PackName>,
     /// For how long the database keeps the receipts that make writes apply once. With `None`, they are at-least-once.
     pub receipts: Option<Duration>,
     /// Maximum number of connections from each host.

@@ -18,9 +18,9 @@ use forebay_core::model::message::{UncertainPolicy, fold_header, is_privileged_h
 use forebay_core::model::names::{DestinationName, SecretName};
 use forebay_core::model::redact::quotable;
 use forebay_core::model::retry::RetryPolicy;
-use forebay_core::model::sql::{SqlTarget, StatementSpec};
+use forebay_core::model::sql::SqlTarget;
 use forebay_core::model::url::{self, HostPattern, UrlError};
-use forebay_sql::destination::{Family, ServerAddress, Statement};
+use forebay_sql::destination::{Family, ServerAddress};
 use forebay_tenants::ApiPreset;
 use forebay_toml_schema::units::{MIB, Millis};
 use forebay_toml_schema::{Report, schema, section, validate};
@@ -112,9 +112,10 @@ section! {
         /// Whether to offer HTTP/2 over TLS, for a server that needs it. A connection still carries one request at a
         /// time. Not for a tenant's own destination.
         http2: bool = false,
-        /// For a database: the statements that flows may call, by name, such as `{ add = { sql = "INSERT …" } }`.
-        #[schemars(extend("maxProperties" = 128))]
-        statements: BTreeMap<String, StatementSpec> = BTreeMap::new(),
+        /// For a database: the packs that may run any statement with its login, such as `["issue-sync"]`. The statements
+        /// of other packs need an admin's approval.
+        #[schemars(length(max = 64))]
+        trusted_packs: Vec<String> = Vec::new(),
         /// For a database: days for which it keeps the receipts that make writes apply exactly once. With 0, it keeps
         /// none, and writes are at-least-once.
         #[schemars(range(min = 0, max = 3_650))]
@@ -190,7 +191,7 @@ impl RawDestination {
                 report.reject(&path("url"), "must be http or https for a tenant's own destination");
                 None
             }
-            Some(family) => self.sql_target(name, family, report).map(Target::Sql),
+            Some(_) => self.sql_target(name, report).map(Target::Sql),
             None => self.http_target(name, report).map(Target::Http),
         };
         if self.partitions > 1 && self.ordering != RawOrdering::None {
@@ -249,7 +250,7 @@ impl RawDestination {
         let path = |key: &str| format!("destinations.{name}.{key}");
         let defaults = Self::default();
         let sql_keys = [
-            ("statements", !self.statements.is_empty()),
+            ("trusted_packs", !self.trusted_packs.is_empty()),
             ("receipt_days", self.receipt_days != defaults.receipt_days),
             ("connections", self.connections != defaults.connections),
         ];
@@ -292,7 +293,7 @@ impl RawDestination {
         })
     }
 
-    fn sql_target(&self, name: &str, family: Family, report: &mut Report) -> Option<SqlTarget> {
+    fn sql_target(&self, name: &str, report: &mut Report) -> Option<SqlTarget> {
         let http_keys = [
             ("secret", self.secret.is_some()),
             ("permanent_statuses", !self.permanent_statuses.is_empty()),
@@ -307,16 +308,10 @@ impl RawDestination {
         if let Err(error) = ServerAddress::parse(&url, None) {
             report.reject(&format!("destinations.{name}.url"), format_args!("is invalid: {error}"));
         }
-        for (statement, spec) in &self.statements {
-            let path = format!("destinations.{name}.statements.{statement}");
-            if let Err(error) = Statement::parse(statement, spec, family) {
-                report.reject(&path, error);
-            } else if self.receipt_days == 0 && !spec.key.is_empty() {
-                report.reject(&path, "has a `key`, which needs receipts: raise `receipt_days`");
-            }
-        }
+        let path = format!("destinations.{name}.trusted_packs");
+        let trusted_packs = self.trusted_packs.iter().filter_map(|text| parse_key(Some(text), &path, report)).collect();
         let receipts = (self.receipt_days > 0).then(|| Duration::from_secs(u64::from(self.receipt_days) * 86_400));
-        Some(SqlTarget { url, statements: self.statements.clone(), receipts, connections: self.connections })
+        Some(SqlTarget { url, trusted_packs, receipts, connections: self.connections })
     }
 
     /// Checks `response_rules` and `headers`, and returns the valid headers.

@@ -1,4 +1,4 @@
-//! Finds the named parameters of an operator's statement, and replaces them with the server's placeholders.
+//! Finds the named parameters of a pack's statement, and replaces them with the server's placeholders.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +42,8 @@ pub enum InvalidStatement {
     Verb,
     #[error("has a quotation or a comment that does not end")]
     Unterminated,
+    #[error("must have no comment that contains `/*` or starts with `/*!`, because servers do not simply skip those")]
+    ActiveComment,
     #[error("must name its parameters, as in `:id`")]
     Positional,
     #[error("has `{0}` in its `key`, but no parameter `:{0}`")]
@@ -87,6 +89,8 @@ impl Statement {
             (token, rest) = rest.split_at(token_bytes(rest, family).ok_or(InvalidStatement::Unterminated)?);
             match token.as_bytes() {
                 b";" => return Err(InvalidStatement::Verb),
+                [b'/', b'*', b'!', ..] | [b'/', b'*', b'M', b'!', ..] => return Err(InvalidStatement::ActiveComment),
+                [b'/', b'*', ..] if token[2..].contains("/*") => return Err(InvalidStatement::ActiveComment),
                 b"?" if family == Family::MySql => return Err(InvalidStatement::Positional),
                 [b'$', b'0'..=b'9', ..] => return Err(InvalidStatement::Positional),
                 [b':', b'a'..=b'z' | b'A'..=b'Z' | b'_', ..] => statement.push_parameter(&token[1..], family)?,
@@ -188,6 +192,9 @@ mod tests {
         for (sql, expected) in [
             ("COMMIT", InvalidStatement::Verb),
             ("/* SELECT */ TRUNCATE t", InvalidStatement::Verb),
+            ("/*! CREATE TABLE t */ SELECT 1", InvalidStatement::ActiveComment),
+            ("/*M! CREATE TABLE t */ SELECT 1", InvalidStatement::ActiveComment),
+            ("/* /* */ SELECT */ COMMIT", InvalidStatement::ActiveComment),
             ("CALL p()", InvalidStatement::Verb),
             ("SELECT 1; COMMIT", InvalidStatement::Verb),
             ("SELECT 'a", InvalidStatement::Unterminated),

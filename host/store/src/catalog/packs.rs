@@ -1,6 +1,7 @@
 //! Installed packs, their generations, and tenants. The write path is in `install`.
 
 pub(crate) mod install;
+pub(crate) mod statements;
 
 use std::collections::BTreeMap;
 
@@ -8,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use forebay_core::model::generation::{EntryPoints, GenerationStage};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::statements::GenerationStatements;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Rows;
 use forebay_sql::{SqlError, Sum, columns, from_row, query, row_struct};
@@ -62,6 +64,8 @@ row_struct! {
         pub closed_at: Option<Timestamp>,
         /// Manifest source.
         pub manifest: String,
+        /// The JSON that [`Self::statements`] parses.
+        pub statements: String,
     }
 }
 
@@ -83,6 +87,8 @@ pub struct StoredManifest {
     pub text: String,
     /// What decides whether runs can move between it and another.
     pub entry_points: EntryPoints,
+    /// Its SQL statements, with the approvals that it inherits.
+    pub statements: GenerationStatements,
 }
 
 /// Result of [`Packs::install`](crate::handles::Packs::install).
@@ -267,7 +273,7 @@ pub(crate) const SERVING: &str = "
 
 const GENERATION: &str = "
     SELECT generation.pack, number, number = active_generation AS active, digest, component_digest, component_bytes,
-        installed_at, activated_at, closed_at, manifest
+        installed_at, activated_at, closed_at, manifest, statements
     FROM generation JOIN pack ON name = generation.pack
     WHERE generation.pack = :pack AND number = :number";
 
@@ -280,7 +286,7 @@ const BY_DIGEST: &str = "
 
 const GENERATIONS: &str = "
     SELECT generation.pack, number, number = active_generation AS active, digest, component_digest, component_bytes,
-        installed_at, activated_at, closed_at, manifest
+        installed_at, activated_at, closed_at, manifest, statements
     FROM generation JOIN pack ON name = generation.pack
     WHERE (:pack IS NULL OR generation.pack = :pack) ORDER BY generation.pack, number DESC LIMIT :limit";
 

@@ -64,6 +64,7 @@ impl TestHost {
             caller: Arc::new(forebay_executor::stubs::DisabledTransport),
             residents: forebay_executor::Residents::new(Default::default(), fixture.env.clone()),
             lanes: StepLanes::new([], fixture.store.clone()),
+            databases: None,
             guest_runtime: Handle::current(),
         };
         let supervisor = Supervisor::start(options(), packs, deps).await.unwrap();
@@ -159,7 +160,7 @@ async fn rollback_activates_earlier_generation() {
     }
     let never_active = host.install(version(4)).await.unwrap();
     assert_eq!(never_active.installed.number, GenerationNumber(4));
-    let rollback = async || host.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep).await;
+    let rollback = async || host.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep, None).await;
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(2), Some(3)));
     host.deliver_until_done(2, "after the rollback").await;
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(1), Some(2)));
@@ -245,7 +246,7 @@ async fn startup_activates_new_file_but_preserves_rollback() {
     while host.active().await != Some(2) {
         tokio::task::yield_now().await;
     }
-    host.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep).await.unwrap();
+    host.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep, None).await.unwrap();
     host.supervisor.drain().await;
 
     let host = TestHost::start_with(host.fixture, vec![parse(2)]).await;
@@ -308,7 +309,9 @@ async fn activation_propagates_to_all_hosts() {
         second.deliver_until_done(number, &format!("d-{number}")).await;
     }
     assert_eq!(
-        active_and_previous(&second.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep).await.unwrap()),
+        active_and_previous(
+            &second.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep, None).await.unwrap()
+        ),
         (Some(2), Some(3))
     );
     first.supervisor.tick().await;

@@ -68,7 +68,7 @@ impl DestinationEntry {
         }
         let hosts = unique("hosts", hosts.into_iter().map(|pattern| pattern.0))?;
         let retries = Retries { attempts, time: retry_time_ms.map(Duration::from_millis), allow };
-        Ok(DeclaredDestination { name, url, hosts, timeout: timeout_ms.map(Duration::from_millis), retries })
+        Ok(DeclaredDestination { url, hosts, timeout: timeout_ms.map(Duration::from_millis), retries, ..name.into() })
     }
 }
 

@@ -34,6 +34,7 @@ impl RawForward {
             ("readers", !manifest.readers.is_empty()),
             ("schedules", !manifest.schedules.is_empty()),
             ("state", manifest.state.is_some()),
+            ("statements", !manifest.statements.is_empty()),
         ];
         forbid(&code_keys, "has no effect with `[forward]`, which runs no code: remove it")?;
         if !(1..=DESTINATIONS_MAX).contains(&manifest.destinations.len()) {

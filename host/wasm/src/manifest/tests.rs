@@ -693,6 +693,7 @@ fn destination_is_a_name_or_a_table() {
         hosts: vec!["*.cdn.example".parse().unwrap()],
         timeout: Some(forebay_core::model::step::TIMEOUT_MAX),
         retries: Retries { attempts: Some(3), time: Some(Duration::from_secs(5)), allow: vec![401, 503] },
+        statements: BTreeMap::new(),
     };
     let inline = format!("destinations = ['a', {{ {} }}]", keys.replace('\n', ", "));
     for text in [inline, format!("[[destinations]]\nname = 'a'\n[[destinations]]\n{keys}")] {
@@ -724,6 +725,27 @@ fn invalid_destination_is_reported_with_its_line() {
         let text = format!("{MINIMAL}{first}\n[[destinations]]\nname = 'b'\n{keys}");
         let error = parse_manifest(&text).unwrap_err().to_string();
         assert!(error.starts_with(&format!("pack.toml line 12: {expected}")) && !error.contains("secret"), "{error}");
+    }
+}
+
+// DST-1
+#[test]
+fn statements_belong_to_a_declared_destination_and_hide_nothing() {
+    let parse = |tables: &str| parse_manifest(&format!("{PREAMBLE}flows = ['f']\ndestinations = ['db']\n{tables}"));
+    let manifest = parse("[statements.db.get]\nsql = \"SELECT\\r\\n\\t1\"").unwrap();
+    assert_eq!(manifest.destinations[0].statements["get"].sql, "SELECT\n\t1");
+    let long = format!("[statements.db.get]\nsql = '{}'", "x".repeat(16_385));
+    for (tables, expected) in [
+        ("[statements.other.get]\nsql = 'SELECT 1'", "`statements.other` must be named after one of `destinations`"),
+        ("[statements.db.'a b']\nsql = 'SELECT 1'", "must have a name of 1 to 63"),
+        ("[statements.db.get]\ntext = 'SELECT 1'", "`statements.db.get.sql` is missing"),
+        ("[statements.db.get]\nsql = \"SELECT 1 -- \\r, secret\"", "control character U+000D"),
+        ("[statements.db.get]\nsql = \"SELECT \\u202e1\"", "control character U+202E"),
+        ("[statements.db.get]\nsql = \"SELECT \\u001b[2K1\"", "control character U+001B"),
+        (long.as_str(), "is too long"),
+    ] {
+        let error = parse(tables).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
     }
 }
 

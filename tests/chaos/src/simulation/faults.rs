@@ -254,7 +254,8 @@ impl Simulation {
 
     /// Activates a new generation, and moves the runs of the previous one to it.
     async fn drain(&self) -> anyhow::Result<Evidence> {
-        let active = install_again(&self.driver, &self.driver.pack).await?;
+        let pack = self.driver.pack.lock().clone();
+        let active = install_again(&self.driver, &pack).await?;
         let report = self.post("packs/ledger/drain", json!({"generation": active - 1, "to": active})).await?;
         Ok(counted(report["rows"].as_u64().unwrap_or(0), "runs were moved"))
     }

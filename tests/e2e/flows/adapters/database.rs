@@ -7,7 +7,7 @@ use super::Adapter;
 use super::server::{Gate, WIDTH};
 
 pub(super) struct Database {
-    /// The settings of a destination that leads here.
+    /// The settings of a destination that leads here, and the pack's `statements` for it.
     pub(super) settings: Value,
     pub(super) session: Session,
     is_postgres: bool,

@@ -210,6 +210,7 @@ async fn every_binary_form_of_mysql_is_read() -> anyhow::Result<()> {
 async fn login_verifies_the_server_and_limits_apply_above_tls() -> anyhow::Result<()> {
     let host = Host::start().await?;
     let env = &host.env;
+    env.deploy_statements(json!({"db": {"large": Host::large_row(1)}})).await?;
     let product = Backend::current().product().unwrap();
     let server = DatabaseServer::start_with(product, ServerOptions { tls: true, ..ServerOptions::default() })?;
     let url: url::Url = server.create_database()?.parse()?;
@@ -221,7 +222,7 @@ async fn login_verifies_the_server_and_limits_apply_above_tls() -> anyhow::Resul
         let account = json!({"type": "basic", "username": url.username(), "password": password});
         env.api("PUT", "credentials/db?shared=true", account).await?;
         let url = format!("{}://{}{}?{parameters}", url.scheme(), server.address(), url.path());
-        let settings = json!({"url": url, "credential": "db", "statements": {"large": Host::large_row(1)}});
+        let settings = json!({"url": url, "credential": "db"});
         Ok(env.api("PUT", "destinations/db", settings).await?["notes"].to_string())
     };
     let password = url.password().unwrap();

@@ -38,7 +38,7 @@ function settingFields(isOwned) {
     { name: "allow_shared_credential", label: "Allow shared credential", options: choices(true, false), when },
     { name: "redirect_hosts", label: "Redirects that keep the credential", type: "list", placeholder: "*.api.example" },
     { name: "http2", label: "Offer HTTP/2", options: choices(true, false), when },
-    { name: "statements", label: "SQL statements", type: "json", placeholder: '{"name": {"sql": "SELECT …"}}', when },
+    { name: "trusted_packs", label: "Packs whose SQL needs no approval", type: "list", when },
     { name: "receipt_days", label: "Days to keep SQL receipts", type: "number", when },
     { name: "connections", label: "SQL connections per host", type: "number", when },
     { name: "weight", label: "Weight", type: "number", when },

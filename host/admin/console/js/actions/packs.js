@@ -1,6 +1,7 @@
 // Pack and generation actions.
 
 import { post } from "../api.js";
+import { h } from "../dom.js";
 import { plural } from "../format.js";
 import { actionButton } from "./common.js";
 
@@ -31,9 +32,9 @@ const UNSTARTED_RUNS = {
 const keepOption = (unstarted) => (unstarted === "keep" ? " --keep-runs" : "");
 
 /** Sets a pack's active generation, and describes the result. @param {Schema<"Activate">["generation"]} generation */
-async function activate(pack, generation, unstarted = "move") {
-  const request = { generation, keep_runs: unstarted === "keep" };
-  const { active, previous, runs } = await post("/api/v1/packs/{pack}/activate", { pack }, request);
+async function activate(pack, generation, unstarted = "move", approve = undefined) {
+  const request = { generation, keep_runs: unstarted === "keep", approve };
+  const { active, previous, runs, notes } = await post("/api/v1/packs/{pack}/activate", { pack }, request);
   if (active === null) return `Pack ${pack} has no active generation, so its routes are closed.`;
   let text = active === previous ? `${pack}@${active} was already active.` : `${pack}@${active} is active.`;
   if (runs?.moved) text += ` ${plural(runs.moved, "run or timer", "runs and timers")} moved to it.`;
@@ -41,7 +42,13 @@ async function activate(pack, generation, unstarted = "move") {
     const groups = runs.staying.map((group) => `${group.count} on @${group.generation} ${STAY_REASONS[group.reason]}`);
     text += ` Staying until their generation is drained: ${groups.join(", ")}.`;
   }
-  return text;
+  return [text, ...notes.map((note) => `Warning: ${note}.`)].join(" ");
+}
+
+/** Shows a statement with all of its keys. @param {Schema<"PackStatement">} statement */
+function showStatement({ destination, name, definition: { sql, ...keys } }) {
+  const lines = Object.entries(keys).map(([key, value]) => `${key} = ${JSON.stringify(value)}`);
+  return h("code", { class: "statement" }, [`[statements.${destination}.${name}]`, ...lines, sql].join("\n"));
 }
 
 /** Goes through a generation's runs once. @param {Schema<"Drain">} request */
@@ -63,15 +70,21 @@ async function drainPass(pack, request) {
 /** Returns the button that activates a generation. @param {Schema<"Generation">} generation */
 export function activateGeneration(generation) {
   const name = `${generation.pack}@${generation.generation}`;
-  return actionButton("Activate…", "primary", {
+  const { unapproved } = generation;
+  const approveOption = unapproved ? ` --approve ${unapproved.digest}` : "";
+  const approval = unapproved
+    ? ["This approves these SQL statements, which run with the login of their destination:", ...unapproved.statements.map(showStatement)]
+    : [];
+  return actionButton(unapproved ? "Approve and activate…" : "Activate…", "primary", {
     operation: "activate_pack",
     title: `Activate ${name}`,
     paragraphs: [
       "The generation is loaded first, and nothing changes if that fails. New events will use it. Runs that have started finish on their own generation.",
+      ...approval,
     ],
     fields: [UNSTARTED_RUNS],
-    command: ({ unstarted }) => `forebay pack activate ${name}${keepOption(unstarted)}`,
-    run: ({ unstarted }) => activate(generation.pack, generation.generation, unstarted),
+    command: ({ unstarted }) => `forebay pack activate ${name}${keepOption(unstarted)}${approveOption}`,
+    run: ({ unstarted }) => activate(generation.pack, generation.generation, unstarted, unapproved?.digest),
   });
 }
 

@@ -10,7 +10,6 @@ import {
 } from "../actions/destinations.js";
 import { pauseLane, resumeLane } from "../actions/lanes.js";
 import { badge, clip, heading, link, notice, panel, propertyList, rowActions, section, table } from "../components.js";
-import { h } from "../dom.js";
 import { count, duration } from "../format.js";
 import { TENANT_FILTER, fetchPage, filters, pager } from "../lists.js";
 import { ownTenant } from "../session.js";
@@ -77,7 +76,6 @@ export async function destination({ id, path, query, get }) {
     item.error ? notice("bad", item.error) : null,
     item.missing_secrets.slice(0, 3).map(({ reason }) => notice("warn", reason)),
     settingSection(item),
-    item.settings?.statements && section("Statements", statementTable(item.settings.statements)),
     panel(
       "Latest messages",
       [link("Lanes", "/lanes", target), link("View all", "/messages", { ...target, kind: "all" })],
@@ -133,6 +131,7 @@ function settingSection(item) {
     ["Redirect hosts", settings.redirect_hosts?.join(", ")],
     ["HTTP/2", settings.http2 ? "offered" : null],
     ["Writes", guarantee(settings.receipt_days)],
+    ["Trusted packs", settings.trusted_packs?.join(", ")],
     ["Connections per host", settings.connections],
     ["Response rules", settings.response_rules?.length],
     ["Headers", settings.headers && JSON.stringify(settings.headers)],
@@ -148,17 +147,6 @@ function settingSection(item) {
 function guarantee(receiptDays) {
   if (receiptDays == null) return null;
   return receiptDays > 0 ? `Exactly once, with receipts for ${receiptDays} days` : "At least once, without receipts";
-}
-
-/** @param {Record<string, Schema<"StatementSpec">>} statements */
-function statementTable(statements) {
-  /** @type {Column<string>[]} */
-  const columns = [
-    ["Statement", (name) => name, "fit primary"],
-    ["SQL", (name) => h("code", null, statements[name].sql), "wide"],
-    ["Business key", (name) => statements[name].key?.join(", "), "fit"],
-  ];
-  return table("Statements", columns, Object.keys(statements), (name) => name, "");
 }
 
 function bindingTable(name, bindings) {

@@ -49,7 +49,26 @@ function pack(name, generations) {
       (generation) => String(generation.generation),
       "",
     ),
+    active?.unapproved ? notice("bad", "The active generation has SQL statements that are not approved. Their calls wait.") : null,
+    active ? statementTable(active) : null,
   );
+}
+
+/** @param {Schema<"Generation">} generation */
+function statementTable(generation) {
+  const statements = generation.destinations.flatMap(({ name: destination, statements }) =>
+    Object.entries(statements).map(([name, definition]) => ({ destination, name, definition })),
+  );
+  if (!statements.length) return null;
+  /** @type {Columns<"PackStatement">} */
+  const columns = [
+    ["Statement", ({ name }) => name, "fit primary"],
+    ["Destination", ({ destination }) => link(destination, `/destinations/${destination}`), "fit"],
+    ["SQL", ({ definition }) => h("code", null, definition.sql), "wide"],
+    ["Business key", ({ definition }) => definition.key?.join(", "), "fit"],
+  ];
+  const key = ({ destination, name }) => `${destination}.${name}`;
+  return table(`Statements of ${generationName(generation)}`, columns, statements, key, "");
 }
 
 /** @type {(generations: Schema<"Generation">[]) => Columns<"Generation">} */
@@ -59,7 +78,7 @@ function columns(generations) {
     generations.map((other) => other.generation).filter((number) => number !== generation.generation);
   /** @param {Schema<"Generation">} generation */
   const actions = (generation) => [
-    generation.stage === "active" ? null : activateGeneration(generation),
+    generation.stage === "active" && !generation.unapproved ? null : activateGeneration(generation),
     generation.unfinished_runs + generation.pending_timers > 0 && generation.stage !== "active"
       ? drainGeneration(generation, otherGenerations(generation))
       : null,

@@ -68,7 +68,8 @@ const NUMBERS: &str = "
         last_generation + 1 AS unused FROM pack WHERE name = :pack";
 
 const INSERT_GENERATION: &str = "
-    INSERT INTO generation (pack, number, digest, installed_at, manifest, entry_points, component_digest, component_bytes)
+    INSERT INTO generation (pack, number, digest, installed_at, manifest, entry_points, statements, component_digest,
+        component_bytes)
     VALUES {batch}";
 
 const SET_LAST: &str = "UPDATE pack SET last_generation = :number WHERE name = :pack";
@@ -230,6 +231,7 @@ async fn install(
             installed_at = now,
             manifest = manifest.text,
             entry_points = serde_json::json!(manifest.entry_points).to_string(),
+            statements = serde_json::json!(manifest.statements).to_string(),
             component_digest,
             component_bytes
         ));

@@ -1,0 +1,108 @@
+//! Finds the statement that a call names, in the generation that its run is on (DST-1, DST-8).
+//!
+//! A stored call has only the statement's name, and each attempt looks that up. So a run keeps its generation's text
+//! through a deploy, and a drain also corrects the calls that already wait in their lanes. Every call passes through
+//! here, which makes this the one place that keeps unapproved text from running, however a run came by its generation.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::DestinationName;
+use forebay_core::model::sql::SqlTarget;
+use forebay_core::model::statements::{GenerationStatements, PackStatement};
+use forebay_sql::destination::{Family, InvalidStatement, Statement};
+use forebay_store::{RunGeneration, Store, StoreError};
+use parking_lot::Mutex;
+
+/// Number of generations whose statements stay in memory. The size of a manifest bounds those of each.
+const GENERATIONS_MAX: usize = 128;
+
+/// The statements of the generations that have made calls, by the digest of the pack file.
+pub(crate) struct StatementCache {
+    store: Store,
+    generations: Mutex<BTreeMap<[u8; 32], Arc<GenerationStatements>>>,
+}
+
+/// Why a call has no statement to run.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LookupError {
+    #[error("the call's run has been deleted, so its statement is no longer known")]
+    NoRun,
+    #[error("failed to load the call's statement")]
+    Store(#[from] StoreError),
+    #[error(
+        "{generation} has no statement `{name:.63}` for this destination: add it to pack.toml, and drain the run to that"
+    )]
+    Missing { generation: String, name: String },
+    #[error(
+        "statement `{name}` of {generation} is not approved: install its pack file again to see and approve the text"
+    )]
+    Unapproved { generation: String, name: String },
+    #[error(transparent)]
+    Unfit(#[from] UnfitStatement),
+}
+
+/// Why a destination cannot run a statement, whatever its server would say.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnfitStatement {
+    #[error("statement `{0}` {1}")]
+    Invalid(String, InvalidStatement),
+    #[error("statement `{0}` has a `key`, which needs receipts: raise the destination's `receipt_days`")]
+    NeedsReceipts(String),
+}
+
+impl StatementCache {
+    pub(crate) fn new(store: Store) -> Self {
+        Self { store, generations: Mutex::default() }
+    }
+
+    /// Returns the statement `name` that `run` may execute on a destination.
+    pub(super) async fn find(
+        &self,
+        run: Option<WorkItemId>,
+        destination: &DestinationName,
+        target: &SqlTarget,
+        name: &str,
+    ) -> Result<Statement, LookupError> {
+        let generation = self.store.packs().generation_of_run(run.ok_or(LookupError::NoRun)?).await?;
+        let RunGeneration { pack, number, digest } = generation.ok_or(LookupError::NoRun)?;
+        let is_trusted = target.trusted_packs.contains(&pack);
+        let select = |statements: &GenerationStatements| {
+            let generation = || format!("{pack}@{number}");
+            let Some(statement) = statements.on(destination).find(|statement| statement.name == name) else {
+                return Err(LookupError::Missing { generation: generation(), name: name.to_owned() });
+            };
+            if !is_trusted && !statements.approved().contains(statement) {
+                return Err(LookupError::Unapproved { generation: generation(), name: name.to_owned() });
+            }
+            Ok(parse(statement, target)?)
+        };
+        let cached = self.generations.lock().get(&digest).cloned();
+        match cached.map(|statements| select(&statements)) {
+            // An admin may have approved it since it was loaded.
+            None | Some(Err(LookupError::Unapproved { .. })) => {}
+            Some(result) => return result,
+        }
+        let statements = Arc::new(self.store.packs().statements(&pack, digest).await?);
+        let mut generations = self.generations.lock();
+        if generations.len() >= GENERATIONS_MAX {
+            generations.pop_first();
+        }
+        generations.insert(digest, Arc::clone(&statements));
+        drop(generations);
+        select(&statements)
+    }
+}
+
+/// Parses a statement in the dialect of its destination.
+pub(super) fn parse(statement: &PackStatement, target: &SqlTarget) -> Result<Statement, UnfitStatement> {
+    let PackStatement { name, definition, .. } = statement;
+    let family = Family::of_url(&target.url).expect("the URL has been validated");
+    let parsed = Statement::parse(name, definition, family);
+    let parsed = parsed.map_err(|error| UnfitStatement::Invalid(name.clone(), error))?;
+    if target.receipts.is_none() && !definition.key.is_empty() {
+        return Err(UnfitStatement::NeedsReceipts(name.clone()));
+    }
+    Ok(parsed)
+}

@@ -1,0 +1,121 @@
+//! The SQL statements of generations, and their approvals (DST-1).
+//!
+//! They are stored apart from the manifest, so that the publisher needs no parser for that. Only the approvals change.
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::statements::GenerationStatements;
+use forebay_sql::{corrupt, query, row_struct};
+
+use super::Generation;
+use crate::StoreError;
+use crate::handles::Packs;
+
+const OF_RUN: &str = "
+    SELECT installed.pack, installed.number, installed.digest
+    FROM work_item JOIN generation AS installed
+        ON installed.pack = work_item.pack AND installed.number = work_item.generation
+    WHERE work_item.id = :run";
+
+const STATEMENTS: &str = "SELECT statements FROM generation WHERE pack = :pack AND digest = :digest";
+
+const OF_ACTIVE: &str = "
+    SELECT generation.pack, statements FROM generation JOIN pack ON name = generation.pack
+    WHERE number = active_generation ORDER BY generation.pack";
+
+const SET_STATEMENTS: &str = "UPDATE generation SET statements = :statements WHERE pack = :pack AND digest = :digest";
+
+row_struct! {
+    /// The generation that a run is on.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct RunGeneration {
+        /// Pack name.
+        pub pack: PackName,
+        /// Generation number.
+        pub number: GenerationNumber,
+        /// SHA-256 of the pack file. Unlike a number, it never comes to mean other statements.
+        pub digest: [u8; 32],
+    }
+}
+
+row_struct! {
+    struct ActiveStatements {
+        pack: PackName,
+        statements: String,
+    }
+}
+
+fn decode(json: &str) -> Result<GenerationStatements, StoreError> {
+    serde_json::from_str(json).map_err(|error| corrupt("statements", error).into())
+}
+
+impl Generation {
+    /// Returns its SQL statements.
+    ///
+    /// # Errors
+    ///
+    /// Fails if they have a key that this version does not know.
+    pub fn statements(&self) -> Result<GenerationStatements, StoreError> {
+        decode(&self.statements)
+    }
+}
+
+impl Packs<'_> {
+    /// Returns the generation that `run` is on now, unless either has been deleted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn generation_of_run(self, run: WorkItemId) -> Result<Option<RunGeneration>, StoreError> {
+        self.store
+            .read_with_timeout("generation_of_run", async |connection| {
+                Ok(connection.query_optional::<RunGeneration, _>(query!(OF_RUN, run)).await?)
+            })
+            .await
+    }
+
+    /// Returns the statements of the generation with this `digest`. The read is witnessed, because hosts keep approvals.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
+    /// the read.
+    pub async fn statements(self, pack: &PackName, digest: [u8; 32]) -> Result<GenerationStatements, StoreError> {
+        let rows: Vec<String> =
+            self.store.query_witnessed("statements", vec![query!(STATEMENTS, pack, digest)]).await?;
+        match rows.first() {
+            Some(json) => decode(json),
+            None => Ok(GenerationStatements::default()),
+        }
+    }
+
+    /// Returns the statements of each pack's active generation.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn active_statements(self) -> Result<Vec<(PackName, GenerationStatements)>, StoreError> {
+        let rows: Vec<ActiveStatements> = self.store.query_all(query!(OF_ACTIVE)).await?;
+        let mut packs = Vec::new();
+        for ActiveStatements { pack, statements } in rows {
+            packs.push((pack, decode(&statements)?));
+        }
+        Ok(packs)
+    }
+
+    /// Stores the approvals in `statements` for the generation with this `digest`.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn set_approvals(
+        self,
+        pack: &PackName,
+        digest: [u8; 32],
+        statements: &GenerationStatements,
+    ) -> Result<(), StoreError> {
+        let statements = serde_json::json!(statements).to_string();
+        self.store.write_queries("set_approvals", vec![query!(SET_STATEMENTS, pack, digest, statements)]).await
+    }
+}
