@@ -63,14 +63,25 @@ test("a flow reads each cookie, and sends repeated headers", async () => {
 });
 
 // DST-4
-test("a statement gets no number that may have been rounded", async () => {
-  for (const id of [2 ** 53, [-(2 ** 60)]]) {
-    const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", [{ id: 1 }, { id }]) });
-    await assert.rejects(resultOf(host), /`:id` is beyond 2\^53/);
-    assert.equal(host.requests.length, 0);
-  }
+test("a statement gets what JSON cannot hold with a tag", async () => {
   const id = 2n ** 53n + 1n;
-  const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", { id }) });
+  const values = { id, none: undefined, rounded: [2 ** 53, NaN], bytes: Uint8Array.of(0, 255), at: new Date(0) };
+  const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", [values, { at: new Date(NaN) }]) });
   await resultOf(host.respond("api", 200, { json: { rows: [], count: 1 } }));
-  assert.deepEqual(host.requests[0].json(), { id });
+  const [first, second] = host.requests[0].json();
+  assert.deepEqual(first, {
+    id,
+    none: null,
+    rounded: [{ "forebay:number": "9007199254740992" }, { "forebay:number": "NaN" }],
+    bytes: { "forebay:bytes": "AP8=" },
+    at: "1970-01-01T00:00:00.000Z",
+  });
+  assert.deepEqual(Object.keys(second.at), ["forebay:invalid"]);
+});
+
+// DST-30
+test("a refusal's reason is in the failure, and the server's message is not", async () => {
+  const json = { code: "23505", row: 0, reason: "statement `put`, row 0: why", message: "secret" };
+  const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", { id: 1 }) });
+  await assert.rejects(resultOf(host.respond("api", 409, { json })), /status 409: statement `put`, row 0: why$/m);
 });

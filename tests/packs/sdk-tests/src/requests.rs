@@ -173,3 +173,17 @@ fn builder_keeps_one_content_type_and_a_valid_query() {
     assert_eq!(request.path, "/a?id=x&created%5Bgt%5D=5");
     assert_eq!(request.headers, [Header::new("content-type", "c/d+json")]);
 }
+
+// DST-30
+#[cfg_attr(test, test)]
+fn only_a_statement_puts_the_reason_of_a_refusal_into_its_failure() {
+    let body = serde_json::json!({"code": "23505", "row": 1, "reason": "why", "message": "secret"});
+    let mut host = TestHost::new().respond("api", 409, &body).respond("api", 409, &body);
+    let result = run!(host, |ctx| {
+        let refused = ctx.destination("api").execute("put", &()).await.unwrap_err();
+        let other = ctx.destination("api").post("/put").await.unwrap_err();
+        (refused.to_string(), refused.refusal().unwrap().row, other.to_string())
+    });
+    let expected = r#"["step 0 (POST to `api`) failed: status 409: why",1,"step 1 (POST to `api`) failed: status 409"]"#;
+    assert_eq!(result.unwrap(), expected);
+}
