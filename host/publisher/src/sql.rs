@@ -265,8 +265,10 @@ impl SqlAttempt<'_> {
     fn report(&self, error: CallError) -> AttemptReport {
         match error {
             CallError::Refused(refusal) => {
-                let body = json!({"code": refusal.code, "message": refusal.message, "row": refusal.row}).to_string();
-                respond(if refusal.is_violation() { 409 } else { 422 }, body)
+                let reason = refusal.reason(self.name);
+                let body =
+                    json!({"code": refusal.code, "row": refusal.row, "reason": reason, "message": refusal.message});
+                respond(if refusal.is_violation() { 409 } else { 422 }, body.to_string())
             }
             CallError::TooLarge => {
                 let limit = self.call.bytes_max;

@@ -13,9 +13,11 @@
 //! rollback, and then knows its outcome. A receipt without a result is never committed.
 
 mod address;
+mod coercion;
 mod mysql;
 mod postgres;
 mod postgres_types;
+mod refusal;
 mod statement;
 mod values;
 
@@ -31,6 +33,7 @@ use serde_json::value::RawValue;
 use tokio::time::timeout_at;
 
 pub use self::address::{Account, ConnectError, ServerAddress};
+pub use self::refusal::Refusal;
 pub use self::statement::{Family, InvalidStatement, Statement};
 use self::values::Row;
 use crate::SqlError;
@@ -116,32 +119,16 @@ pub enum CallError {
     Disconnected(#[source] SqlError),
 }
 
-/// What a flow is told about values that were refused. It may quote them.
-#[derive(Debug)]
-pub struct Refusal {
-    /// The SQLSTATE.
-    pub code: String,
-    /// What is wrong.
-    pub message: String,
-    /// The index of the row, if one is to blame.
-    pub row: Option<usize>,
-}
-
-impl Refusal {
-    /// Returns `true` if the values are valid, but violate a constraint.
-    pub fn is_violation(&self) -> bool {
-        self.code.starts_with("23")
-    }
-}
-
 impl CallError {
     /// Returns the error for values that the host itself refuses, with the SQLSTATE for an invalid parameter.
     fn invalid(message: impl Into<String>) -> Self {
         Self::refused("22023", message)
     }
 
-    fn refused(code: &str, message: impl Into<String>) -> Self {
-        Self::Refused(Refusal { code: code.to_owned(), message: truncate_message(message.into()), row: None })
+    /// Returns the error for a refusal in the host's own words. They go into the run's failure, so they quote no value.
+    fn refused(code: &str, problem: impl Into<String>) -> Self {
+        let problem = truncate_message(problem.into());
+        Self::Refused(Refusal { code: code.to_owned(), message: problem.clone(), problem, row: None })
     }
 
     fn in_row(self, index: usize) -> Self {
@@ -155,6 +142,12 @@ impl CallError {
         Self::Misconfigured(format!(
             "the result's column `{column}` has a value of the type {type_name} that has no form in JSON: cast it to text"
         ))
+    }
+
+    /// Returns the error for one value of a column whose other values can be read, so that waiting would not help.
+    fn unreadable_value(column: &str) -> Self {
+        let problem = format!("a value in the result's column `{column:.64}` has no form in JSON: cast it to text");
+        Self::refused("22000", problem)
     }
 
     /// Explains a refused write. In a transaction that may write, it means that the server is no longer the primary.

@@ -132,7 +132,7 @@ pub use self::request::{Destination, Detached, ROUTE_SECRET, Request};
 pub use self::respond::Respond;
 pub use self::response::{RedirectedTo, Response};
 pub use self::scope::Elapsed;
-pub use self::sql::Rows;
+pub use self::sql::{Refusal, Rows};
 pub use self::step::StepErrorKind;
 pub use self::task::{JoinHandle, TaskOutput, spawn};
 pub use self::time::Timestamp;

@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::bindings::forebay::connector::{steps, types as wire};
 use crate::step::{Step, StepFuture, StepQueue};
 use crate::time::millis;
-use crate::{Body, Context, Failure, Header, HttpRequest, Multipart, Response, StepErrorKind, form};
+use crate::{Body, Context, Failure, Header, HttpRequest, Multipart, Refusal, Response, StepErrorKind, form};
 
 /// The text that the host replaces with a route's secret in a request that [registers](Request::registers) it.
 pub const ROUTE_SECRET: &str = "FOREBAY_ROUTE_SECRET";
@@ -101,6 +101,8 @@ impl<'a> Destination<'a> {
 pub struct Request<'a, R = Response> {
     step: StepFuture<'a, steps::Request>,
     allowed: Vec<u16>,
+    /// Whether it calls a statement. No other response has a reason that is fit for a failure.
+    is_statement: bool,
     output: PhantomData<fn() -> R>,
 }
 
@@ -108,7 +110,7 @@ impl<'a, R> Request<'a, R> {
     fn new(queue: &'a StepQueue, destination: Option<&str>, request: HttpRequest) -> Self {
         let draft =
             steps::Request { destination: destination.map(str::to_owned), request: request.into(), options: None };
-        Self { step: StepFuture::new(queue, draft), allowed: Vec::new(), output: PhantomData }
+        Self { step: StepFuture::new(queue, draft), allowed: Vec::new(), is_statement: false, output: PhantomData }
     }
 
     fn from_http(queue: &'a StepQueue, destination: Option<&str>, request: http::Request<Body>) -> Self {
@@ -239,6 +241,11 @@ impl<'a, R> Request<'a, R> {
         Ok(Detached(self))
     }
 
+    pub(crate) fn for_statement(mut self) -> Self {
+        self.is_statement = true;
+        self
+    }
+
     fn options(&mut self) -> &mut steps::RequestOptions {
         self.step.draft().options.get_or_insert(steps::RequestOptions {
             report_uncertain: false,
@@ -298,7 +305,12 @@ impl Future for Request<'_> {
         if response.status().is_success() || self.allowed.contains(&status) {
             return Poll::Ready(Ok(response));
         }
-        let reason = self.step.reason(index, &format!("status {status}"));
+        let mut reason = self.step.reason(index, &format!("status {status}"));
+        if self.is_statement
+            && let Ok(refusal) = response.json::<Refusal>()
+        {
+            reason = format!("{reason}: {}", refusal.reason);
+        }
         Poll::Ready(Err(Failure::Step { kind: StepErrorKind::Status(status), reason, response: Some(response.into()) }))
     }
 }

@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::{Destination, Failure, Request, Response};
+use crate::{Destination, Failure, Request, Response, StepErrorKind};
 
 /// The result of a statement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,6 +12,20 @@ pub struct Rows<T> {
     pub rows: Vec<T>,
     /// The number of rows that it has changed, or else returned.
     pub count: u64,
+}
+
+/// Why a database has refused a call. See [`Failure::refusal`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    /// The SQLSTATE. It is `07001` if the values do not have the statement's parameters.
+    pub code: String,
+    /// The index of a row of values that is to blame, if that is known. It is not for a deferred constraint.
+    pub row: Option<usize>,
+    /// Names the statement, the row and the parameter or constraint, but no value.
+    pub reason: String,
+    /// The server's own words. They may quote a value, so keep them out of failures and logs.
+    #[serde(default)]
+    pub message: String,
 }
 
 impl<'a> Destination<'a> {
@@ -31,12 +45,22 @@ impl<'a> Destination<'a> {
     /// # }
     /// ```
     pub fn execute(self, statement: &str, values: &impl Serialize) -> Request<'a> {
-        self.post(format!("/{statement}")).json(values)
+        self.post(format!("/{statement}")).json(values).for_statement()
     }
 
     /// Like [`Self::execute`], for a statement that only reads. It needs no receipt.
     pub fn query(self, statement: &str, values: &impl Serialize) -> Request<'a> {
-        self.get(format!("/{statement}")).json(values)
+        self.get(format!("/{statement}")).json(values).for_statement()
+    }
+}
+
+impl Failure {
+    /// Returns the details, if this is a call of a statement that has failed with the status 409 or 422.
+    pub fn refusal(&self) -> Option<Refusal> {
+        match self {
+            Self::Step { kind: StepErrorKind::Status(409 | 422), response: Some(response), .. } => response.json().ok(),
+            _ => None,
+        }
     }
 }
 

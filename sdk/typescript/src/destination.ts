@@ -3,9 +3,10 @@ import type { HostResponse, Outcome } from "./contract.js";
 import { Failure, STEP, StepError, latestRequest } from "./failure.js";
 import { type DeliveryOptions, Payload, type RequestOptions } from "./http.js";
 import { REDIRECT_STATUSES, toHostOptions, toRequest } from "./http.js";
-import { type Part, partsOf, readParts, tagOf } from "./parts.js";
+import { type Part, copyBytes, partsOf, readParts } from "./parts.js";
 import type { Response } from "./payload.js";
 import type { Steps } from "./steps.js";
+import { decodeLatin1, encodeJson } from "./text.js";
 
 /** The options of a step. */
 export interface StepOptions extends RequestOptions, DeliveryOptions {
@@ -24,6 +25,18 @@ export interface Rows<T = Record<string, unknown>> {
   rows: T[];
   /** The number of rows that it has changed, or else returned. */
   count: number;
+}
+
+/** The body of the response with which a database has refused a call. Read it with `error.response.json()`. */
+export interface Refusal {
+  /** The SQLSTATE. It is `07001` if the values do not have the statement's parameters. */
+  code: string;
+  /** The index of a row of values that is to blame, if that is known. It is not for a deferred constraint. */
+  row: number | null;
+  /** Names the statement, the row and the parameter or constraint, but no value. */
+  reason: string;
+  /** The server's own words. They may quote a value, so keep them out of failures and logs. */
+  message: string;
 }
 
 /**
@@ -47,6 +60,10 @@ export class Destination {
 
   /** Sends a request. */
   request(method: string, path: string | URL, options: StepOptions = {}): Promise<Response> {
+    return this.#send(method, path, options, readResponse);
+  }
+
+  #send(method: string, path: string | URL, options: StepOptions, read: typeof readResponse): Promise<Response> {
     const destination = this.#name;
     try {
       const { allow, redirect, body, signal } = options;
@@ -57,7 +74,7 @@ export class Destination {
       const val = { destination, request, options: toHostOptions(options, isManual, attachments) };
       const sent: Sent = { method, destination };
       if (allow || isManual) sent.allow = isManual ? [...REDIRECT_STATUSES, ...(allow ?? [])] : allow;
-      return this.#steps.start({ tag: "request", val }, readResponse, sent, signal);
+      return this.#steps.start({ tag: "request", val }, read, sent, signal);
     } catch (error) {
       return Promise.reject(error);
     }
@@ -93,7 +110,7 @@ export class Destination {
    *
    * `values` has a property for each parameter, or is an array of up to 1,000 such rows, which share a transaction. A
    * violated constraint throws a `StepError` with the status 409, and an invalid value one with 422. Nothing has then
-   * changed, and its response is `{ code, message, row }`.
+   * changed, and its response is a {@link Refusal}. An explicit `undefined` is `NULL`.
    */
   execute<T = Record<string, unknown>>(name: string, values: object = {}, options?: StatementOptions): Promise<Rows<T>> {
     return this.#call("POST", name, values, options);
@@ -104,25 +121,37 @@ export class Destination {
     return this.#call("GET", name, values, options);
   }
 
-  async #call<T>(method: string, name: string, json: object, options: StatementOptions = {}): Promise<Rows<T>> {
-    for (const row of Array.isArray(json) ? json : [json]) {
-      for (const [parameter, value] of Object.entries(row ?? {})) checkValue(parameter, value);
-    }
+  async #call<T>(method: string, name: string, values: object, options: StatementOptions = {}): Promise<Rows<T>> {
+    const json = Array.isArray(values) ? values.map(toRow) : toRow(values);
     const { timeout, attempts, retryTime, signal } = options;
-    return (await this.request(method, `/${name}`, { json, timeout, attempts, retryTime, signal })).json();
+    return (await this.#send(method, `/${name}`, { json, timeout, attempts, retryTime, signal }, readResult)).json();
   }
 }
 
-/** Refuses what JSON would turn into `null`, or spell with other digits, and a database would then store. */
-function checkValue(parameter: string, value: unknown): void {
-  if (Array.isArray(value)) return value.forEach((item) => checkValue(parameter, item));
-  // From 1e21 on, a number has an exponent, which only a float accepts.
-  if (typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER && Math.abs(value) < 1e21) {
-    throw Failure.reject(`the value of \`:${parameter}\` is beyond 2^53, and may have been rounded: pass a BigInt`);
+function toRow(row: any): unknown {
+  if (typeof row?.toJSON === "function") row = row.toJSON();
+  if (typeof row !== "object" || row === null || Array.isArray(row)) return row;
+  return Object.fromEntries(Object.entries(row).map(([name, value]) => [name, toParameter(value)]));
+}
+
+/** Tags what JSON cannot hold. The host knows whether the parameter's type takes it, and otherwise refuses its row. */
+function toParameter(value: unknown): unknown {
+  if (value == null) return null;
+  if (typeof value === "string" || typeof value === "boolean" || typeof value === "bigint") return value;
+  if (typeof value === "number") {
+    // From 1e21 on, a number has an exponent, and claims no more digits than it shows.
+    const isExact = Math.abs(value) <= Number.MAX_SAFE_INTEGER || (Math.abs(value) >= 1e21 && isFinite(value));
+    return isExact ? value : { "forebay:number": `${value}` };
   }
-  const isNumeric = typeof value === "number" || tagOf(value) === "Date";
-  if (isNumeric && !Number.isFinite(Number(value))) {
-    throw Failure.reject(`the value of \`:${parameter}\` is not a finite number or a valid date: pass null if that is meant`);
+  if (Array.isArray(value)) return value.map(toParameter);
+  const bytes = copyBytes(value);
+  if (bytes) return { "forebay:bytes": btoa(decodeLatin1(bytes)) };
+  try {
+    encodeJson(value);
+    return value;
+  } catch (error) {
+    if (!(error instanceof Failure)) throw error;
+    return { "forebay:invalid": error.message };
   }
 }
 
@@ -145,6 +174,24 @@ function readResponse(outcome: Outcome, handle: number, sent: Sent): Response {
   const response = new StepResponse(outcome.val, handle);
   if ((status >= 200 && status <= 299) || sent.allow?.includes(status)) return response;
   throw new StepError(status, describe(handle, sent, `status ${status}; see \`run show\` for the response`), response);
+}
+
+/** Like `readResponse` for a statement, whose refusal has a reason that is fit for a failure. */
+function readResult(outcome: Outcome, handle: number, sent: Sent): Response {
+  const response = readResponse(outcome, handle, { ...sent, allow: [409, 422] });
+  const { status } = response;
+  if (status < 300) return response;
+  const reason = reasonOf(response) ?? "see `run show` for the response";
+  throw new StepError(status, describe(handle, sent, `status ${status}: ${reason}`), response);
+}
+
+function reasonOf(response: Response): string | undefined {
+  try {
+    return response.json<Refusal>().reason;
+  } catch {
+    // A test's stub may have no body.
+    return undefined;
+  }
 }
 
 function describe(handle: number, { method, destination }: Sent, problem: string): string {

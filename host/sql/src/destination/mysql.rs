@@ -1,6 +1,7 @@
 //! A destination on the MySQL family. The protocol has no pipelining, so each row of a call takes a round trip.
 
 mod connection;
+mod errors;
 mod inference;
 mod login;
 mod packets;
@@ -12,13 +13,15 @@ use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
 
 use self::connection::{Connection, Values};
+use self::errors::{TRUNCATED, names_number, not_a_number};
 use self::inference::{Conversion, Conversions};
 pub(super) use self::login::Login;
 use self::packets::Error;
-use self::types::to_parameter;
+use self::types::check_range;
+use super::coercion::{coerce, has_long_number};
 use super::statement::TENANT;
-use super::values::{Bound, Row};
-use super::{Call, CallError, Driver, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
+use super::values::{Bound, Row, convert};
+use super::{Call, CallError, Driver, Family, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
 use crate::SqlError;
 use crate::meter::Meter;
 
@@ -35,8 +38,7 @@ const SESSION: &str = "SELECT id, host FROM information_schema.processlist WHERE
 const PURGE: &str =
     "DELETE FROM forebay_receipt WHERE expire_at < LEAST(?, UNIX_TIMESTAMP() * 1000) ORDER BY expire_at LIMIT ?";
 
-/// The number of the warning, or in a write the error, for a value that the server has cut in order to convert it.
-const TRUNCATED: u16 = 1292;
+const WITHOUT_LONG_NUMBERS: &str = "JSON without a number that MySQL would round: pass that number as a string";
 
 pub(super) struct MySql {
     connection: Connection,
@@ -194,7 +196,12 @@ impl Driver for MySql {
         for row in rows {
             let mut values = Vec::new();
             for (name, conversion) in statement.parameters.iter().zip(conversions) {
-                values.push(bind(row, name, statement.types[name], *conversion)?);
+                let declared = statement.types[name];
+                // MariaDB keeps JSON as text, but MySQL would round such a number to a double.
+                if declared == ValueType::Json && !self.connection.is_mariadb {
+                    row.bind(name, |json| if has_long_number(json) { Err(WITHOUT_LONG_NUMBERS) } else { Ok(()) })?;
+                }
+                values.push(bind(row, name, declared, *conversion)?);
             }
             outputs.push(self.run_row(statement, &values, &mut budget).await.map_err(|error| error.in_row(row.index))?);
         }
@@ -236,7 +243,10 @@ impl Driver for MySql {
 /// Returns the value of a placeholder. It must fit the `declared` type, and any to which the server would convert it.
 fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<Conversion>) -> Result<Bound, CallError> {
     row.check_tenant(name, Some(declared))?;
-    let value = row.bind(name, |json| to_parameter(json, declared))?;
+    let value = row.bind(name, |json| {
+        let value = if name == TENANT { convert(json, declared) } else { coerce(json, declared, Family::MySql) };
+        check_range(value?, declared)
+    })?;
     match (conversion, value) {
         (Some(Conversion::Temporal), value) => {
             row.check_tenant(name, None)?;
@@ -244,7 +254,7 @@ fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<Conversio
         }
         (Some(Conversion::Known(kind)), _) => {
             row.check_tenant(name, Some(kind))?;
-            row.bind(name, |json| to_parameter(json, kind))
+            row.bind(name, |json| check_range(convert(json, kind)?, kind))
         }
         // The number 7 would equal the texts `7-up` and `07` in a column, whereas the text `7` equals only the number.
         (None, Bound::Integer(number)) if name == TENANT => Ok(Bound::Text(number.to_string())),
@@ -255,45 +265,4 @@ fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<Conversio
 /// Returns a value in a row of text, which is empty if it is missing.
 fn text(row: &Values, index: usize) -> &str {
     row.get(index).and_then(|value| str::from_utf8(value.as_ref()?).ok()).unwrap_or_default()
-}
-
-/// Returns `true` if a message for [`TRUNCATED`] is about a number. The names of types are the same in every language.
-fn names_number(message: &str) -> bool {
-    ["DOUBLE", "DECIMAL", "INTEGER"].iter().any(|kind| message.contains(kind))
-}
-
-/// The server's own message is left out, because it can quote another tenant's row.
-fn not_a_number() -> CallError {
-    CallError::refused("22007", "the server has taken a text for a number: check the statement's `types`")
-}
-
-/// Classifies an error by its SQLSTATE, and by its number where that is the general `HY000`
-/// (<https://dev.mysql.com/doc/mysql-errors/8.4/en/server-error-reference.html>).
-impl From<Error> for CallError {
-    fn from(error: Error) -> Self {
-        let Error::Server { number, state, message } = error else { return Self::Disconnected(error.into()) };
-        match (number, state.get(..2).unwrap_or_default()) {
-            // A lock's timeout, a changed snapshot, and a statement's timeout on MariaDB and on MySQL.
-            (1205 | 1020 | 1969 | 3024, _) | (_, "40") => Self::Conflict(number.to_string()),
-            (TRUNCATED, _) if names_number(&message) => not_a_number(),
-            // MySQL's CHECK.
-            (3819, _) => Self::refused("23000", message),
-            // A value that would be cut, or that is not of the column's type or character set, a wrong regular
-            // expression, or a value that no partition takes.
-            (1139 | 1210 | 1265 | 1267 | 1300 | 1366 | 1411 | 1525 | 1526 | 3685..=3697 | 3854 | 3988, _) => {
-                Self::refused("22000", message)
-            }
-            // A trigger's SIGNAL has the number 1644.
-            (1644, _) | (_, "21" | "22" | "23" | "44" | "45") => Self::refused(&state, message),
-            // The message names the host's address (ACC-11).
-            (1142 | 1143, _) => Self::Misconfigured(format!("the account lacks a privilege (error {number})")),
-            // A column without a default has the number 1364.
-            (1364, _) | (_, "0A" | "42") => Self::Misconfigured(format!("{message} (error {number})")),
-            // The numbers are those of a server that has become read-only.
-            (1290 | 1836, _) | (_, "08" | "25" | "28" | "70") => {
-                Self::Disconnected(SqlError::from_mysql(number, &message).redact("the statement"))
-            }
-            _ => Self::Other(number),
-        }
-    }
 }

@@ -9,10 +9,13 @@ use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
 use futures_util::future::{maybe_done, try_join};
 use futures_util::{FutureExt as _, TryStreamExt as _};
+use tokio_postgres::error::DbError;
 use tokio_postgres::types::{FromSql as _, Type};
 use tokio_postgres::{CancelToken, Client, RowStream};
 
 use super::postgres_types::{Parameter, Raw, is_array, value_type};
+use super::refusal::{RAISED, by_server, problem};
+use super::statement::TENANT;
 use super::values::Row;
 use super::{Call, CallError, Driver, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
 use crate::SqlError;
@@ -190,7 +193,8 @@ async fn run_pipeline(
         let mut values = Vec::new();
         for (name, kind) in statement.parameters.iter().zip(prepared.params()) {
             row.check_tenant(name, value_type(kind))?;
-            values.push(row.bind(name, |json| Parameter::new(json, kind))?);
+            let convert = if name == TENANT { Parameter::tenant } else { Parameter::new };
+            values.push(row.bind(name, |json| convert(json, kind))?);
         }
         requests.push(Box::pin(maybe_done(client.query_raw(prepared, values))));
     }
@@ -203,7 +207,7 @@ async fn run_pipeline(
         request.as_mut().await;
         let output = match request.as_mut().take_output().expect("the request has completed") {
             Ok(stream) => read_output(stream, &mut budget).await,
-            Err(error) => Err(error.into()),
+            Err(error) => Err(classify(error, Some(Bindings { statement, types: prepared.params(), row }))),
         };
         outputs.push(output.map_err(|error| error.in_row(row.index))?);
     }
@@ -218,7 +222,7 @@ async fn read_output(stream: RowStream, budget: &mut usize) -> Result<Output, Ca
         let columns = row.columns().iter().enumerate().map(|(index, column)| {
             let json =
                 row.try_get::<_, Raw<'_>>(index).ok().and_then(|raw| raw.to_json(column.type_(), bytes_max).ok());
-            Ok((column.name(), json.ok_or_else(|| CallError::unreadable(column.name(), column.type_().name()))?))
+            Ok((column.name(), json.ok_or_else(|| CallError::unreadable_value(column.name()))?))
         });
         output.push(columns, budget)?;
     }
@@ -226,24 +230,72 @@ async fn read_output(stream: RowStream, budget: &mut usize) -> Result<Output, Ca
     Ok(output)
 }
 
-/// Classifies an error by its SQLSTATE (<https://www.postgresql.org/docs/current/errcodes-appendix.html>).
+/// The parameters of an execution that has failed before it began, which is when the server converts them.
+#[derive(Clone, Copy)]
+struct Bindings<'a> {
+    statement: &'a Statement,
+    types: &'a [Type],
+    row: &'a Row,
+}
+
+impl Bindings<'_> {
+    /// Describes the parameter whose text the server could not parse, if that is the error.
+    fn unparsed(self, reported: &DbError) -> Option<String> {
+        let (_, rest) = reported.where_()?.rsplit_once("unnamed portal parameter $")?;
+        let index = rest.split(' ').next()?.parse::<usize>().ok()?.checked_sub(1)?;
+        Some(format!("`:{}` of the type {:.64}", self.statement.parameters.get(index)?, self.types.get(index)?.name()))
+    }
+
+    /// Describes the parameters that exceed the length in "value too long for type character varying(12)". The server
+    /// names neither a parameter nor a column.
+    fn too_long(self, reported: &DbError) -> Option<String> {
+        let length = reported.message().strip_prefix("value too long for type ")?.strip_suffix(')')?;
+        let length: usize = length.rsplit_once('(')?.1.parse().ok()?;
+        let names = self.row.longer_than(length).into_iter().filter(|name| *name != TENANT);
+        let names = Vec::from_iter(names.map(|name| format!("`:{name}`")));
+        (!names.is_empty()).then(|| format!("{} with over {length} characters", names.join(" or ")))
+    }
+}
+
 impl From<tokio_postgres::Error> for CallError {
     fn from(error: tokio_postgres::Error) -> Self {
-        let Some(reported) = error.as_db_error() else { return Self::Disconnected(error.into()) };
-        let code = reported.code().code();
-        match code.get(..2).unwrap_or_default() {
-            // The outcome of the statement is unknown.
-            _ if code == "40003" => Self::Disconnected(error.into()),
-            // A function such as `to_tsquery` cannot parse a value, or a row violates a policy of row-level security.
-            "42" if code == "42601" || reported.routine() == Some("ExecWithCheckOptions") => {
-                Self::refused(code, reported.message())
+        classify(error, None)
+    }
+}
+
+/// Classifies an error by its SQLSTATE (<https://www.postgresql.org/docs/current/errcodes-appendix.html>).
+fn classify(error: tokio_postgres::Error, bindings: Option<Bindings<'_>>) -> CallError {
+    let Some(reported) = error.as_db_error() else { return CallError::Disconnected(error.into()) };
+    let code = reported.code().code();
+    let unparsed = bindings.and_then(|bindings| bindings.unparsed(reported));
+    let is_about_value = unparsed.is_some()
+        // A function such as `to_tsquery` cannot parse a value, or a row violates a policy of row-level security.
+        || code == "42601"
+        || reported.routine() == Some("ExecWithCheckOptions");
+    match code.get(..2).unwrap_or_default() {
+        // The outcome of the statement is unknown.
+        _ if code == "40003" => CallError::Disconnected(error.into()),
+        "40" => CallError::Conflict(code.to_owned()),
+        _ if matches!(code, "55P03" | "57014") => CallError::Conflict(code.to_owned()),
+        // A trigger can raise any code, and put a value into any field.
+        _ if matches!(reported.routine(), Some("exec_stmt_raise" | "exec_stmt_assert")) => {
+            by_server(code, RAISED, &[], reported.message())
+        }
+        "08" | "25" | "26" | "53" | "57" | "58" => CallError::Disconnected(error.into()),
+        // An extension's type, such as a geometry, reports a wrong value as an internal error.
+        "XX" if !is_about_value => CallError::Disconnected(error.into()),
+        "0A" | "3F" | "42" | "55" if !is_about_value => {
+            CallError::Misconfigured(format!("{} (error {code})", reported.message()))
+        }
+        _ => {
+            let mut subjects = Vec::from_iter(unparsed.or_else(|| bindings?.too_long(reported)));
+            for (kind, name) in
+                [("constraint", reported.constraint()), ("column", reported.column()), ("table", reported.table())]
+            {
+                subjects.extend(name.map(|name| format!("{kind} `{name:.64}`")));
             }
-            "40" => Self::Conflict(code.to_owned()),
-            _ if matches!(code, "55P03" | "57014") => Self::Conflict(code.to_owned()),
-            "08" | "25" | "26" | "53" | "57" | "58" | "XX" => Self::Disconnected(error.into()),
-            "0A" | "3F" | "42" | "55" => Self::Misconfigured(format!("{} (error {code})", reported.message())),
-            // A trigger can raise any code. The detail is left out, because it can quote another tenant's row.
-            _ => Self::refused(code, reported.message()),
+            // The detail is left out, because it can quote another tenant's row.
+            by_server(code, problem(code), &subjects, reported.message())
         }
     }
 }

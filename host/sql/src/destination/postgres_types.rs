@@ -8,13 +8,20 @@ use forebay_core::model::sql::ValueType;
 use serde_json::value::RawValue;
 use tokio_postgres::types::{Format, FromSql, IsNull, Kind, ToSql, Type, to_sql_checked};
 
+use super::Family;
+use super::coercion::coerce;
 use super::values::{Bound, convert, float_json, quote};
 
 type ConversionError = Box<dyn Error + Send + Sync>;
 
 /// PostgreSQL counts from the year 2000.
-const EPOCH_MICROS: i64 = 946_684_800_000_000;
+const EPOCH: jiff::civil::DateTime = jiff::civil::datetime(2000, 1, 1, 0, 0, 0, 0);
 const DAY_MICROS: i64 = 86_400_000_000;
+/// The calendar repeats after 400 years, which have this many days.
+const CYCLE_DAYS: i64 = 146_097;
+
+/// PostgreSQL's own limit on an array.
+const DIMENSIONS_MAX: usize = 6;
 
 /// Returns the form that the scalar type `kind` has in JSON, unless it is one that only the server can read and write.
 pub(super) fn value_type(kind: &Type) -> Option<ValueType> {
@@ -46,25 +53,70 @@ impl Parameter {
     pub(super) fn new(json: &str, kind: &Type) -> Result<Self, &'static str> {
         match kind.kind() {
             Kind::Domain(base) => Self::new(json, base),
-            Kind::Array(member) if json != "null" => {
-                let mut items = Vec::new();
-                for item in serde_json::from_str::<Vec<&RawValue>>(json).map_err(|_| "an array")? {
-                    items.push(match Self::new(item.get(), member)?.0 {
-                        Some(text) => format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\"")),
-                        None => "NULL".to_owned(),
-                    });
-                }
-                Ok(Self(Some(format!("{{{}}}", items.join(",")))))
-            }
-            _ => Ok(Self(match convert(json, value_type(kind).unwrap_or(ValueType::Text))? {
-                Bound::Null => None,
-                // The transaction's time zone is UTC.
-                Bound::Text(text) | Bound::Timestamp(text) => Some(text),
-                Bound::Integer(number) => Some(number.to_string()),
-                Bound::Float(_) | Bound::Boolean(_) => Some(json.to_owned()),
-                Bound::Bytes(bytes) => Some(format!(r"\x{}", HEXLOWER.encode(&bytes))),
-            })),
+            Kind::Array(member) if json.starts_with('[') => Ok(Self(Some(array_literal(json, member, 1)?))),
+            // The server parses a string such as `{1,2}`.
+            Kind::Array(_) if json != "null" && !json.starts_with('"') => Err("an array"),
+            _ => match coerce(json, value_type(kind).unwrap_or(ValueType::Text), Family::Postgres) {
+                Ok(value) => Ok(value.into()),
+                Err(expected) => match serde_json::from_str::<String>(json) {
+                    Ok(text) if is_time_for_server(&text, kind) => Ok(Self(Some(text))),
+                    _ => Err(expected),
+                },
+            },
         }
+    }
+
+    /// Like [`Self::new`] for `:tenant`, which is never coerced (DST-7).
+    pub(super) fn tenant(json: &str, kind: &Type) -> Result<Self, &'static str> {
+        convert(json, value_type(kind).unwrap_or(ValueType::Text)).map(Self::from)
+    }
+}
+
+impl From<Bound> for Parameter {
+    fn from(value: Bound) -> Self {
+        Self(match value {
+            Bound::Null => None,
+            // The transaction's time zone is UTC.
+            Bound::Text(text) | Bound::Timestamp(text) => Some(text),
+            Bound::Integer(number) => Some(number.to_string()),
+            Bound::Float(number) => Some(format!("{number:e}")),
+            Bound::Boolean(value) => Some(value.to_string()),
+            Bound::Bytes(bytes) => Some(format!(r"\x{}", HEXLOWER.encode(&bytes))),
+        })
+    }
+}
+
+/// Writes a JSON array, which is the `dimension`th of its parameter, in PostgreSQL's syntax.
+fn array_literal(json: &str, member: &Type, dimension: usize) -> Result<String, &'static str> {
+    if dimension > DIMENSIONS_MAX {
+        return Err("an array of at most six dimensions");
+    }
+    let takes_arrays = is_array(member) || matches!(value_type(member), Some(ValueType::Json | ValueType::Bytes));
+    let mut items = Vec::new();
+    for item in serde_json::from_str::<Vec<&RawValue>>(json).map_err(|_| "an array")? {
+        if item.get().starts_with('[') && !takes_arrays {
+            items.push(array_literal(item.get(), member, dimension + 1)?);
+            continue;
+        }
+        items.push(match Parameter::new(item.get(), member)?.0 {
+            Some(text) => format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\"")),
+            None => "NULL".to_owned(),
+        });
+    }
+    Ok(format!("{{{}}}", items.join(",")))
+}
+
+/// Returns `true` if the server can be left to parse a date or time that is not in ISO 8601, such as `infinity`.
+fn is_time_for_server(text: &str, kind: &Type) -> bool {
+    // It would take the Unix time 1701011201 for a day in the year 170101, and move a leap second.
+    if text.trim().parse::<f64>().is_ok_and(f64::is_finite) || text.contains(":60") {
+        return false;
+    }
+    match *kind {
+        Type::DATE | Type::TIMESTAMPTZ => true,
+        // It would ignore an offset.
+        Type::TIMESTAMP => !text.contains(':') || ["Z", "GMT", "UTC"].iter().any(|zone| text.ends_with(zone)),
+        _ => false,
     }
 }
 
@@ -131,11 +183,16 @@ impl Raw<'_> {
             Type::FLOAT4 => float_json(f32::from_sql(kind, raw)?),
             Type::FLOAT8 => float_json(f64::from_sql(kind, raw)?),
             Type::NUMERIC => quote(&numeric(raw)?),
-            Type::TIMESTAMP | Type::TIMESTAMPTZ => quote(&time(i64::from_sql(kind, raw)?)?),
-            Type::DATE => {
-                let midnight = time(i64::from(i32::from_sql(kind, raw)?).saturating_mul(DAY_MICROS))?;
-                quote(midnight.trim_end_matches("T00:00:00Z"))
-            }
+            Type::TIMESTAMP | Type::TIMESTAMPTZ => quote(&match i64::from_sql(kind, raw)? {
+                i64::MAX => "infinity".to_owned(),
+                i64::MIN => "-infinity".to_owned(),
+                micros => time(micros.div_euclid(DAY_MICROS), micros.rem_euclid(DAY_MICROS))?,
+            }),
+            Type::DATE => quote(&match i32::from_sql(kind, raw)? {
+                i32::MAX => "infinity".to_owned(),
+                i32::MIN => "-infinity".to_owned(),
+                days => time(days.into(), 0)?.replace("T00:00:00Z", ""),
+            }),
             Type::BYTEA => quote(&BASE64.encode(raw)),
             Type::JSON => str::from_utf8(raw)?.to_owned(),
             Type::JSONB => str::from_utf8(raw.strip_prefix(&[1]).ok_or("unknown version of jsonb")?)?.to_owned(),
@@ -173,16 +230,16 @@ fn array(mut raw: &[u8], member: &Type, bytes_max: usize) -> Result<String, Conv
     Ok(json)
 }
 
-/// Formats a time in UTC. A civil time is used because it reaches 9999-12-31, which often stands for "never".
-fn time(micros: i64) -> Result<String, ConversionError> {
-    Ok(match micros {
-        i64::MAX => "infinity".to_owned(),
-        i64::MIN => "-infinity".to_owned(),
-        _ => {
-            let since = jiff::SignedDuration::from_micros(micros.saturating_add(EPOCH_MICROS));
-            format!("{}Z", jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0).checked_add(since)?)
-        }
-    })
+/// Formats a time in UTC, given its day since the epoch, and its microseconds within that day.
+///
+/// A year beyond 0 to 9999 gets a sign, as in JavaScript. jiff has no such years, but .NET's last time rounds to one.
+fn time(days: i64, micros: i64) -> Result<String, ConversionError> {
+    let in_cycle = jiff::SignedDuration::from_micros(days.rem_euclid(CYCLE_DAYS) * DAY_MICROS + micros);
+    let time = EPOCH.checked_add(in_cycle)?;
+    let year = i64::from(time.year()) + 400 * days.div_euclid(CYCLE_DAYS);
+    let text = time.to_string();
+    let rest = &text["2000".len()..];
+    Ok(if (0..=9_999).contains(&year) { format!("{year:04}{rest}Z") } else { format!("{year:+07}{rest}Z") })
 }
 
 /// Formats a `numeric`, which has digits to the base 10,000 (`numeric_send` in PostgreSQL's `numeric.c`).

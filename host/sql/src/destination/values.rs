@@ -1,4 +1,4 @@
-//! The values of a call, which pass from JSON to the server exactly, or are refused (DST-4).
+//! The values of a call, and their exact forms in JSON. [`super::coercion`] adds the other forms (DST-4).
 //!
 //! They stay JSON text until their type is known, because a parser would round large numbers.
 
@@ -10,6 +10,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::sql::ValueType;
 use serde_json::value::{RawValue, to_raw_value};
 
+use super::refusal::WRONG_PARAMETERS;
 use super::statement::TENANT;
 use super::{Call, CallError, ReceiptId};
 
@@ -38,19 +39,20 @@ pub(super) enum Bound {
 
 /// Parses the body of a call.
 pub(super) fn parse_rows(call: &Call<'_>) -> Result<Vec<Row>, CallError> {
-    let malformed = |_| CallError::invalid("the values must be a JSON object, or an array of objects");
+    let malformed =
+        |_| CallError::refused(WRONG_PARAMETERS, "the values must be a JSON object, or an array of objects");
     let objects: Vec<&RawValue> = match call.body.trim_ascii_start().first() {
         Some(b'[') => serde_json::from_slice(call.body).map_err(malformed)?,
         _ => vec![serde_json::from_slice(call.body).map_err(malformed)?],
     };
     if objects.len() > ROWS_MAX {
-        return Err(CallError::invalid(format!("a call may have up to {ROWS_MAX} rows: split it")));
+        return Err(CallError::refused(WRONG_PARAMETERS, format!("a call may have up to {ROWS_MAX} rows: split it")));
     }
     let mut rows = Vec::new();
     for (index, object) in objects.into_iter().enumerate() {
         let mut values: BTreeMap<String, Box<RawValue>> = serde_json::from_str(object.get()).map_err(malformed)?;
         let parameters = &call.statement.parameters;
-        let invalid = |message: String| Err(CallError::invalid(message).in_row(index));
+        let invalid = |message: String| Err(CallError::refused(WRONG_PARAMETERS, message).in_row(index));
         if values.contains_key(TENANT) {
             return invalid(format!("the host binds `:{TENANT}`: remove it from the values"));
         }
@@ -75,6 +77,17 @@ impl Row {
     ) -> Result<T, CallError> {
         let converted = convert(self.values[name].get());
         converted.map_err(|expected| CallError::invalid(format!("`:{name}` must be {expected}")).in_row(self.index))
+    }
+
+    /// Returns the parameters whose values are strings of more than `length` characters.
+    pub(super) fn longer_than(&self, length: usize) -> Vec<&str> {
+        let mut names = Vec::new();
+        for (name, json) in &self.values {
+            if serde_json::from_str::<String>(json.get()).is_ok_and(|text| text.chars().count() > length) {
+                names.push(name.as_str());
+            }
+        }
+        names
     }
 
     /// Refuses the tenant as a value of the type `kind`, unless its name is that value's one spelling (DST-7).
@@ -151,7 +164,7 @@ pub(super) fn float_json<T: Into<f64> + std::fmt::Debug + Copy>(value: T) -> Str
     }
 }
 
-/// Converts JSON text for a parameter of the type `kind`, or returns what was expected instead.
+/// Converts JSON text that is in the exact form of the type `kind`, or returns what was expected instead.
 pub(super) fn convert(json: &str, kind: ValueType) -> Result<Bound, &'static str> {
     if json == "null" {
         return Ok(Bound::Null);
@@ -160,7 +173,7 @@ pub(super) fn convert(json: &str, kind: ValueType) -> Result<Bound, &'static str
     let digits = string.as_deref().unwrap_or(json);
     match kind {
         ValueType::Json => Ok(Bound::Text(json.to_owned())),
-        ValueType::Text => string.map(Bound::Text).ok_or("a string"),
+        ValueType::Text => string.map(Bound::Text).ok_or("a string without a lone surrogate"),
         ValueType::Uuid => match string.as_deref().map(uuid::Uuid::try_parse) {
             Some(Ok(uuid)) => Ok(Bound::Text(uuid.to_string())),
             _ => Err("a UUID such as \"0b7c1d52-6e0f-4a39-8c11-5d2f9e7ab304\""),

@@ -119,9 +119,7 @@ async fn refusal_of_a_record_names_its_row_and_no_value() -> anyhow::Result<()> 
             (json!({"title": String::from_iter(incompressible)}), "422", "too large"),
         ]);
     }
-    let row = |n: u8| {
-        json!({"id": n.to_string(), "owner": TENANT, "title": format!("secret-{n}"), "n": n, "doc": null, "lang": null})
-    };
+    let row = |n: u8| json!({"id": n.to_string(), "owner": TENANT, "title": format!("secret-{n}"), "n": n, "doc": null, "lang": null});
     let mut calls = Vec::new();
     for (changes, ..) in &cases {
         let mut bad = row(1);
@@ -148,7 +146,10 @@ async fn refusal_of_a_record_names_its_row_and_no_value() -> anyhow::Result<()> 
 async fn value_that_a_function_or_a_result_cannot_take_fails_its_step() -> anyhow::Result<()> {
     let host = Host::start().await?;
     let cases = if host.is_postgres() {
-        database::execute(&host.url, "CREATE TABLE note (v text CONSTRAINT late UNIQUE DEFERRABLE INITIALLY DEFERRED)")?;
+        database::execute(
+            &host.url,
+            "CREATE TABLE note (v text CONSTRAINT late UNIQUE DEFERRABLE INITIALLY DEFERRED)",
+        )?;
         [
             ("INSERT INTO note VALUES (:v), (:v)", "secret", "constraint `late`"),
             ("SELECT :v::text::int[] AS grid", "{{1},{2}}", "column `grid`"),
@@ -194,7 +195,8 @@ async fn parameters_of_a_business_key_are_never_coerced() -> anyhow::Result<()> 
     assert_eq!(host.define(statements).await?, json!([]));
     for (_, cast, id) in cases {
         let values = format!(r#"{{"id":{id},"n":1}}"#);
-        let results = host.env.run("k", json!([execute(cast, &values), execute(&format!("plain_{cast}"), &values)])).await?;
+        let results =
+            host.env.run("k", json!([execute(cast, &values), execute(&format!("plain_{cast}"), &values)])).await?;
         assert!(results[0].starts_with("422") && results[1].starts_with("200"), "{id}: {results:#?}");
     }
     assert_eq!(host.counter()?, cases.len());

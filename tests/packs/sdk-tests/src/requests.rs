@@ -184,6 +184,7 @@ fn only_a_statement_puts_the_reason_of_a_refusal_into_its_failure() {
         let other = ctx.destination("api").post("/put").await.unwrap_err();
         (refused.to_string(), refused.refusal().unwrap().row, other.to_string())
     });
-    let expected = r#"["step 0 (POST to `api`) failed: status 409: why",1,"step 1 (POST to `api`) failed: status 409"]"#;
+    let expected =
+        r#"["step 0 (POST to `api`) failed: status 409: why",1,"step 1 (POST to `api`) failed: status 409"]"#;
     assert_eq!(result.unwrap(), expected);
 }

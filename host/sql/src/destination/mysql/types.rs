@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use super::inference::Conversion;
 use super::packets::{Error, put_string, take_bytes, take_string};
 use crate::destination::CallError;
-use crate::destination::values::{Bound, convert, decimal_digits, float_json, quote};
+use crate::destination::values::{Bound, decimal_digits, float_json, quote};
 
 const OLD_DECIMAL: u8 = 0;
 const TINY: u8 = 1;
@@ -95,16 +95,12 @@ impl Column {
     /// text, so those have to be `declared`.
     pub(super) fn to_json(&self, raw: Option<&[u8]>, declared: Option<ValueType>) -> Result<String, CallError> {
         let Some(raw) = raw else { return Ok("null".to_owned()) };
-        self.convert(raw, declared).ok_or_else(|| {
-            let type_name = match self.kind {
-                DATE => "DATE",
-                TIME => "TIME",
-                DATETIME | TIMESTAMP => "DATETIME",
-                GEOMETRY => "GEOMETRY",
-                VARCHAR | JSON | ENUM..=STRING => "TEXT",
-                other => &other.to_string(),
-            };
-            CallError::unreadable(&self.name, type_name)
+        self.convert(raw, declared).ok_or_else(|| match self.kind {
+            // Such as the date 0000-00-00, or a text that is not JSON.
+            DATE | DATETIME | TIMESTAMP | VARCHAR | JSON | ENUM..=STRING => CallError::unreadable_value(&self.name),
+            TIME => CallError::unreadable(&self.name, "TIME"),
+            GEOMETRY => CallError::unreadable(&self.name, "GEOMETRY"),
+            other => CallError::unreadable(&self.name, &other.to_string()),
         })
     }
 
@@ -148,11 +144,12 @@ fn date_time(raw: &[u8]) -> Option<jiff::civil::DateTime> {
     jiff::civil::DateTime::new(i16::from_le_bytes([year_low, year_high]), month, day, hour, minute, second, nanos).ok()
 }
 
-/// Like [`convert`], within the ranges of MySQL's types.
-pub(super) fn to_parameter(json: &str, kind: ValueType) -> Result<Bound, &'static str> {
-    match convert(json, kind)? {
-        Bound::Text(text) if kind == ValueType::Decimal && !matches!(decimal_digits(&text), Some((..=35, ..=30))) => {
-            Err("a decimal with at most 35 digits before the point, and 30 after it")
+/// Returns a value of the type `kind` if it is within the range of MySQL's types.
+pub(super) fn check_range(value: Bound, kind: ValueType) -> Result<Bound, &'static str> {
+    match value {
+        // The cast rounds to 30 places, which is as many as a column of MySQL can have.
+        Bound::Text(text) if kind == ValueType::Decimal && !matches!(decimal_digits(&text), Some((..=35, _))) => {
+            Err("a decimal with at most 35 digits before the point")
         }
         Bound::Integer(number) if i64::try_from(number).is_err() && u64::try_from(number).is_err() => {
             Err("an integer of at most 64 bits")

@@ -1,0 +1,119 @@
+//! Classifies the errors of the MySQL family
+//! (<https://dev.mysql.com/doc/mysql-errors/8.4/en/server-error-reference.html>).
+
+use super::packets::Error;
+use crate::SqlError;
+use crate::destination::CallError;
+use crate::destination::refusal::{RAISED, by_server, problem};
+
+/// The number of the warning, or in a write the error, for a value that the server has cut in order to convert it.
+pub(super) const TRUNCATED: u16 = 1292;
+
+/// No server has an error from this number on, so it is that of a trigger's `SIGNAL`.
+const FIRST_USER_ERROR: u16 = 30_000;
+
+/// Length of a name together with that of its table.
+const NAME_BYTES_MAX: usize = 129;
+
+/// Returns `true` if a message for [`TRUNCATED`] is about a number. The names of types are the same in every language.
+pub(super) fn names_number(message: &str) -> bool {
+    ["DOUBLE", "DECIMAL", "INTEGER"].iter().any(|kind| message.contains(kind))
+}
+
+/// The server's own message is left out, because it can quote another tenant's row.
+pub(super) fn not_a_number() -> CallError {
+    CallError::refused("22007", "the server has taken a text for a number: check the statement's `types`")
+}
+
+/// Classifies an error by its SQLSTATE, and by its number where that is the general `HY000` or `42000`.
+impl From<Error> for CallError {
+    fn from(error: Error) -> Self {
+        let Error::Server { number, state, message } = error else { return Self::Disconnected(error.into()) };
+        let refused =
+            |code: &str| by_server(code, problem_of(number, code), subject(number, &message).as_slice(), &message);
+        match (number, state.get(..2).unwrap_or_default()) {
+            // A lock's timeout, a changed snapshot, and a statement's timeout on MariaDB and on MySQL.
+            (1205 | 1020 | 1969 | 3024, _) | (_, "40") => Self::Conflict(number.to_string()),
+            // A trigger's SIGNAL has one of the first two numbers, unless it sets its own.
+            (1643 | 1644 | FIRST_USER_ERROR.., _) | (_, "45") => by_server(&state, RAISED, &[], &message),
+            (TRUNCATED, _) if names_number(&message) => not_a_number(),
+            // MySQL's CHECK, and a view's check option.
+            (3819, _) => refused("23000"),
+            (1369, _) => refused("44000"),
+            // A value that would be cut, that is not of the column's type or character set, or that no partition takes.
+            (1210 | 1265 | 1267 | 1298 | 1300 | 1366 | 1411 | 1525 | 1526 | 1748 | 1977 | 3854 | 3988, _) => {
+                refused("22000")
+            }
+            // A row, a result or an indexed value that is too large.
+            (1118 | 1301 | 3751 | 3905 | 3906, _) => refused("54000"),
+            // A value that is not a valid full-text search, regular expression or JSON path. A syntax error in the
+            // statement itself is found when it is prepared.
+            (1064 | 1139 | 3143 | 3685..=3700 | 4007, _) => refused("42601"),
+            // MariaDB's errors for a JSON text or path.
+            (4035..=4046, "HY") if message.contains("JSON") => refused("42601"),
+            // A function's `SELECT INTO` has found several rows.
+            (1172, _) => refused("21000"),
+            (_, "02" | "20" | "21" | "22" | "23" | "44") => refused(&state),
+            // The message names the host's address (ACC-11).
+            (1142 | 1143, _) => Self::Misconfigured(format!("the account lacks a privilege (error {number})")),
+            // A column without a default has the number 1364.
+            (1364, _) | (_, "0A" | "42") => Self::Misconfigured(format!("{message} (error {number})")),
+            // The numbers are those of a server that has become read-only.
+            (1290 | 1836, _) | (_, "08" | "25" | "28" | "70") => {
+                Self::Disconnected(SqlError::from_mysql(number, &message).redact("the statement"))
+            }
+            _ => Self::Other(number),
+        }
+    }
+}
+
+/// Returns the problem for an error whose SQLSTATE is `code`, which tells fewer cases apart than its number.
+fn problem_of(number: u16, code: &str) -> &'static str {
+    match number {
+        1048 => problem("23502"),
+        1451 | 1452 => problem("23503"),
+        1062 | 1586 => problem("23505"),
+        3819 | 4025 => problem("23514"),
+        1265 | TRUNCATED => problem("22P02"),
+        1366 => "a value is not of its column's type, or has a character that the column's character set lacks",
+        _ => problem(code),
+    }
+}
+
+/// Returns the column or constraint that an error's message names, if that is in English.
+///
+/// A value in a message can imitate any text. So where a message has one, only what follows it is looked at.
+fn subject(number: u16, message: &str) -> Option<String> {
+    let (kind, name) = match number {
+        1048 => ("column", message.strip_prefix("Column '")?.split_once('\'')?.0),
+        1062 => ("constraint", message.strip_suffix('\'')?.rsplit_once("' for key '")?.1),
+        1451 | 1452 | 4025 => ("constraint", message.split_once("CONSTRAINT `")?.1.split_once('`')?.0),
+        3819 => ("constraint", message.strip_prefix("Check constraint '")?.split_once('\'')?.0),
+        1264 | 1265 | TRUNCATED | 1366 | 1406 => {
+            let head =
+                message.trim_end_matches(|character: char| character.is_ascii_digit()).strip_suffix(" at row ")?;
+            // MariaDB puts the database and the table before it.
+            ("column", head.strip_suffix(['\'', '`'])?.rsplit_once(['\'', '`'])?.1)
+        }
+        _ => return None,
+    };
+    (name.len() <= NAME_BYTES_MAX).then(|| format!("{kind} `{name}`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // DST-30
+    #[test]
+    fn value_is_never_taken_for_a_name() {
+        for (number, message, expected) in [
+            (1062, "Duplicate entry 'a' for key 'secret' for key 't.PRIMARY'", Some("constraint `t.PRIMARY`")),
+            (1366, "Incorrect integer value: 'secret' for column `d`.`t`.`n` at row 12", Some("column `n`")),
+            (1292, "Truncated incorrect time value: 'a for column 'secret' at row 1'", None),
+            (1062, "Doppelter Eintrag 'secret' für Schlüssel 'PRIMARY'", None),
+        ] {
+            assert_eq!(subject(number, message).as_deref(), expected);
+        }
+    }
+}
