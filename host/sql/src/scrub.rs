@@ -225,17 +225,23 @@ mod tests {
             CREATE TABLE a AS WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 350)
                 SELECT printf('%.*c', 3000, 'x') AS body FROM n;
             CREATE TABLE b AS SELECT body FROM a;
-            CREATE TABLE c AS SELECT body FROM a";
+            CREATE TABLE c AS SELECT body FROM a;
+            CREATE TABLE d AS SELECT body FROM a UNION ALL SELECT body FROM b UNION ALL SELECT body FROM c";
         let directory = tempfile::tempdir().unwrap();
-        let options = schema::options(&directory.path().join("test.sqlite")).create_if_missing(true);
+        let [original, copy] = ["original", "copy"].map(|name| directory.path().join(name));
+        let options = schema::options(&original).create_if_missing(true);
         let options = options.page_size(4096).auto_vacuum(sqlx::sqlite::SqliteAutoVacuum::Full);
-        let mut writer = options.connect().await.unwrap();
+        let mut writer = options.pragma("cache_size", "10").connect().await.unwrap();
         sqlx::raw_sql(FILL).execute(&mut writer).await.unwrap();
+        // This is how a backup is made. The copy gets its header last, after the maps that have left the cache.
+        sqlx::query("VACUUM INTO ?").bind(copy.to_str().unwrap()).execute(&mut writer).await.unwrap();
         writer.close().await.unwrap();
 
-        let mut reader = options.connect().await.unwrap();
-        let check: String = sqlx::query_scalar("PRAGMA integrity_check").fetch_one(&mut reader).await.unwrap();
-        assert_eq!(check, "ok");
+        for path in [original, copy] {
+            let mut reader = schema::options(&path).connect().await.unwrap();
+            let check: String = sqlx::query_scalar("PRAGMA integrity_check").fetch_one(&mut reader).await.unwrap();
+            assert_eq!(check, "ok", "{}", path.display());
+        }
     }
 
     #[test]
@@ -246,5 +252,13 @@ mod tests {
         assert_eq!(unallocated(&page(0), 100), None);
         assert_eq!(unallocated(&page(2), 2 << 24), None);
         assert_eq!(unallocated(&page(13)[..255], 100), None);
+    }
+
+    #[test]
+    fn pointer_map_is_left_alone() {
+        // Each entry has a type and a parent. Those of the type 2 are for free pages, which have none.
+        for first in [[1, 0, 0, 0, 0], [2, 0, 0, 0, 0], [3, 0, 0, 0, 9], [4, 0, 0, 0, 9], [5, 0, 0, 0, 9]] {
+            assert_eq!(unallocated(&[first.to_vec(), [5, 0, 0, 0, 9].repeat(800)].concat(), 100), None, "{first:?}");
+        }
     }
 }

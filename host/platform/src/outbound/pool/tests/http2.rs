@@ -133,6 +133,22 @@ async fn open_streams_hold_up_no_request_and_end_with_their_connections() {
 
 // HTP-11
 #[tokio::test]
+async fn upload_that_was_answered_early_holds_up_no_request() {
+    // The server never enlarges its window of 65,535 bytes.
+    for (bytes, connections) in [(10, 1), (65_536, 2), (300_000, 2)] {
+        let server = Server::start(|stream| response(stream, b"")).await;
+        let mut request = server.request().map(|_| Full::new(Bytes::from(vec![0; bytes])));
+        *request.method_mut() = http::Method::POST;
+        request.extensions_mut().insert(AllowHttp2);
+        server.pool.request(None, request).0.await.unwrap().into_body().collect().await.unwrap();
+        let next = tokio::time::timeout_at(env::deadline(Duration::from_secs(20)), server.read()).await;
+        assert!(matches!(next, Ok(Ok(_))), "{bytes}: {next:?}");
+        assert_eq!(server.connections.borrow().0, connections, "{bytes}");
+    }
+}
+
+// HTP-11
+#[tokio::test]
 async fn error_says_how_to_turn_http2_on() {
     for protocols in [vec![b"h2".to_vec()], Vec::new()] {
         let server = Server::with_protocols(protocols, |_| Vec::new()).await;
