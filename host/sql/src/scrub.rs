@@ -21,14 +21,10 @@ use parking_lot::Mutex;
 /// A checkpoint is taken to grow the file by fewer pages than this, which is 128 GiB.
 const GROWTH_PAGES_MAX: i64 = 1 << 24;
 
-/// Where the file's header has four bytes that are zero unless `auto_vacuum` is on.
-const AUTO_VACUUM_OFFSET: i64 = 52;
-/// The offset of the page that SQLite keeps free for its locks.
-const LOCK_PAGE_OFFSET: i64 = 1 << 30;
-const POINTER_MAP_ENTRY_BYTES: i64 = 5;
-
-const INTERIOR_TYPES: [u8; 2] = [2, 5];
-const LEAF_TYPES: [u8; 2] = [10, 13];
+/// The first byte of each kind of b-tree page that holds keys or rows.
+const INDEX_INTERIOR: u8 = 2;
+const INDEX_LEAF: u8 = 10;
+const TABLE_LEAF: u8 = 13;
 
 type Open = unsafe extern "C" fn(
     *mut ffi::sqlite3_vfs,
@@ -101,22 +97,7 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, by
     let (system, page) = unsafe {
         ((*(*file).pMethods.cast::<Methods>()).system, std::slice::from_raw_parts(data.cast::<u8>(), bytes as usize))
     };
-    let (Some(system_read), Some(system_write), Some(system_size)) = (system.xRead, system.xWrite, system.xFileSize)
-    else {
-        return ffi::SQLITE_MISUSE;
-    };
-    // Forebay leaves `auto_vacuum` off, but an operator may turn it on. The file then has pointer maps, which can look
-    // like b-tree pages, and hold only page numbers.
-    if is_place_of_pointer_map(offset, i64::from(bytes)) {
-        let mut auto_vacuum = [0_u8; 4];
-        // SAFETY: the file is open, and the buffer has four bytes. SQLite writes pages in ascending order, so the header
-        // is the current one.
-        let code = unsafe { system_read(file, auto_vacuum.as_mut_ptr().cast(), 4, AUTO_VACUUM_OFFSET) };
-        if code != ffi::SQLITE_OK || auto_vacuum != [0; 4] {
-            // SAFETY: the arguments are SQLite's own.
-            return unsafe { system_write(file, data, bytes, offset) };
-        }
-    }
+    let (Some(system_write), Some(system_size)) = (system.xWrite, system.xFileSize) else { return ffi::SQLITE_MISUSE };
     let mut file_bytes = 0;
     // SAFETY: the file is open, and belongs to these methods.
     let code = unsafe { system_size(file, &raw mut file_bytes) };
@@ -134,15 +115,6 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, by
     unsafe { system_write(file, page.as_ptr().cast(), bytes, offset) }
 }
 
-/// Returns `true` if the page at `offset` is a pointer map in a file that has them.
-fn is_place_of_pointer_map(offset: i64, page_bytes: i64) -> bool {
-    // The second page is the first map, and each is followed by the pages that it describes.
-    let interval = (page_bytes / POINTER_MAP_ENTRY_BYTES + 1) * page_bytes;
-    let is_regular_place = |offset: i64| offset.checked_rem(interval) == Some(page_bytes);
-    // A map that would be on the page for locks comes after it.
-    is_regular_place(offset) || (offset == LOCK_PAGE_OFFSET + page_bytes && is_regular_place(LOCK_PAGE_OFFSET))
-}
-
 /// Returns the space between the cell pointers and the cells of a b-tree page, or `None` if it may be another kind of page.
 fn unallocated(page: &[u8], file_pages: i64) -> Option<Range<usize>> {
     let &[kind, second, third, count_high, count_low, start_high, start_low] = page.first_chunk()?;
@@ -151,12 +123,16 @@ fn unallocated(page: &[u8], file_pages: i64) -> Option<Range<usize>> {
     if i64::from(u32::from_be_bytes([kind, second, third, count_high])) <= file_pages + GROWTH_PAGES_MAX {
         return None;
     }
+    let cells = usize::from(u16::from_be_bytes([count_high, count_low]));
+    // An operator may turn `auto_vacuum` on. The file then has pointer maps, whose entries have a type from 1 to 5 and a
+    // page number. With the type 2 that number is zero, whereas an interior page always has cells. The type 5 could be an
+    // interior page of a table, but that has only row IDs.
     let header_bytes = match kind {
-        _ if INTERIOR_TYPES.contains(&kind) => 12,
-        _ if LEAF_TYPES.contains(&kind) => 8,
+        INDEX_INTERIOR if cells > 0 => 12,
+        INDEX_LEAF | TABLE_LEAF => 8,
         _ => return None,
     };
-    let start = header_bytes + 2 * usize::from(u16::from_be_bytes([count_high, count_low]));
+    let start = header_bytes + 2 * cells;
     let end = usize::from(u16::from_be_bytes([start_high, start_low]));
     (start <= end && end <= page.len()).then_some(start..end)
 }
