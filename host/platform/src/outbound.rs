@@ -13,6 +13,7 @@ mod connect;
 mod guard;
 mod incoming;
 mod meter;
+mod outgoing;
 mod pool;
 mod proxy;
 mod resolver;

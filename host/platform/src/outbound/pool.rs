@@ -34,6 +34,7 @@ use super::channel::{ChannelExecutor, Channels};
 use super::connect::{Connector, Dialer, REQUESTER};
 use super::incoming::{IncomingBody, Reuse};
 use super::meter::{InUse, Meter};
+use super::outgoing::{Outgoing, Progress};
 use super::tls::ClientIdentity;
 use crate::env;
 use crate::eviction::{EvictionQueue, Ticket};
@@ -110,12 +111,12 @@ struct HostPool<B> {
 
 enum HostClients<B> {
     /// One client for all requests, which gives each an HTTP/1.1 connection.
-    Shared(Box<Client<Connector, B>>),
+    Shared(Box<Client<Connector, Outgoing<B>>>),
     /// The clients that may use HTTP/2, and that no request has borrowed.
     Exclusive(Arc<IdleClients<B>>),
 }
 
-type IdleClients<B> = Mutex<Vec<Client<Connector, B>>>;
+type IdleClients<B> = Mutex<Vec<Client<Connector, Outgoing<B>>>>;
 
 impl<B> Hosts<B> {
     fn remove(&mut self, key: &PoolKey) -> Option<HostPool<B>> {
@@ -163,8 +164,9 @@ where
     pub fn request(
         &self,
         tenant: Option<&TenantName>,
-        mut request: Request<B>,
+        request: Request<B>,
     ) -> (impl Future<Output = Result<Response<IncomingBody>, Error>> + Send + use<B>, CaptureConnection) {
+        let mut request = request.map(Outgoing::new);
         let connection = capture_connection(&mut request);
         let key = PoolKey::of(&request);
         let mut hosts = self.hosts.lock();
@@ -185,7 +187,8 @@ where
             HostClients::Shared(client) => (client.request(request), Reuse::Shared),
             HostClients::Exclusive(idle) => {
                 let client = idle.lock().pop().unwrap_or_else(|| self.client(&key, &channels));
-                (client.request(request), self.release(client, Arc::downgrade(idle)))
+                let upload = request.body().progress();
+                (client.request(request), self.release(client, Arc::downgrade(idle), upload))
             }
         };
         // This request may open one more.
@@ -206,9 +209,14 @@ where
     }
 
     /// Returns the function that makes `client` idle again, unless its host has been retired by then.
-    fn release(&self, client: Client<Connector, B>, idle: Weak<IdleClients<B>>) -> Reuse {
+    fn release(&self, client: Client<Connector, Outgoing<B>>, idle: Weak<IdleClients<B>>, upload: Progress) -> Reuse {
         let idle_max = self.limits.idle_connections_max;
         Reuse::Release(Box::new(move || {
+            // A server may respond before it has read the request, whose stream would then hold up the next one. Without
+            // its client, the connection closes when that stream ends.
+            if !upload.has_ended() {
+                return;
+            }
             let Some(idle) = idle.upgrade() else { return };
             let mut idle = idle.lock();
             if idle.len() < idle_max {
@@ -217,7 +225,7 @@ where
         }))
     }
 
-    fn client(&self, key: &PoolKey, channels: &Channels) -> Client<Connector, B> {
+    fn client(&self, key: &PoolKey, channels: &Channels) -> Client<Connector, Outgoing<B>> {
         let mut tls = self.tls.clone();
         // Offering HTTP/1.1 by name lets a server that lacks it say so.
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
