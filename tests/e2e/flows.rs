@@ -3,6 +3,7 @@
 //! The `scripted` pack performs the operations listed in each event, and notes their results.
 
 mod aborts;
+mod accounts;
 mod adapters;
 mod blobs;
 #[cfg(target_os = "linux")]

@@ -242,3 +242,41 @@ mod smoke {
         Ok(())
     }
 }
+
+// APP-24, APP-25
+#[tokio::test(flavor = "multi_thread")]
+async fn children_of_a_connect_flow_belong_to_its_grant() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.0;
+    let connect = async |account: u32| {
+        host.issue(StatusCode::OK, json!({"access_token": format!("token-{account}"), "refresh_token": "r"}));
+        let sync = json!([{"wait": {"name": "go", "key": "sync"}}, call(&format!("/sync/{account}/ok"))]);
+        let script = json!({"ops": [{"start": {"ops": sync}}, {"result": {"account": account}}]});
+        env.forebay(&format!("pack settings scripted --tenant {TENANT} subscribe={script}")).await?;
+        host.connect(TENANT).await?;
+        host.status(TENANT, |status| status["state"] == "ready").await?;
+        let events = env.harness.admin().events().await?;
+        let child = events.iter().find(|event| event["route"] == "child").context("no child")?;
+        anyhow::Ok(child["id"].as_str().context("no ID")?.to_owned())
+    };
+    let disconnect = async || {
+        host.disconnect(TENANT).await?;
+        host.status(TENANT, |status| status["state"].is_null()).await
+    };
+    let result = async |child: &str| {
+        env.forebay(&format!("run signal scripted go sync --tenant {TENANT}")).await?;
+        anyhow::Ok(env.results(child).await?.remove(1))
+    };
+    let first = connect(7).await?;
+    disconnect().await?;
+    let again = connect(7).await?;
+    assert_eq!([result(&first).await?, result(&again).await?], ["200 ok"; 2]);
+    let refused = connect(8).await?;
+    assert_eq!(result(&refused).await?, "error refused", "its grant was not kept");
+    let old = connect(7).await?;
+    disconnect().await?;
+    let new = connect(8).await?;
+    assert_eq!([result(&old).await?, result(&new).await?], ["error refused", "200 ok"]);
+    assert_eq!([env.count("/sync/7").0, env.count("/sync/8").0], [2, 1]);
+    Ok(())
+}

@@ -76,6 +76,7 @@ rules! {
     Cancellation cancellation_reaches_the_family,
     Descendants descendants_are_bounded,
     Retention chain_keeps_only_its_first_run,
+    Account run_belongs_to_its_account,
     Role causing_a_run_needs_a_role,
     Audit operators_are_audited,
     Metrics run_is_counted_once,
@@ -122,6 +123,13 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
         (Rule::Retention, New(Connection)) => DoesNotApply("the flow of a connection cannot continue (CHD-4)"),
         (Rule::Retention, New(Route | App | Api | Schedule | Timer | Child | Successor | Replay) | Drained) => {
             Holds(Scenario::Retention)
+        }
+
+        (Rule::Account, New(Connection)) => {
+            ShownBy("flows/connections.rs", "children_of_a_connect_flow_belong_to_its_grant")
+        }
+        (Rule::Account, New(Route | App | Api | Schedule | Timer | Child | Successor | Replay) | Drained) => {
+            Holds(Scenario::Account)
         }
 
         (Rule::Role | Rule::Audit, New(Route | App)) => {
@@ -177,6 +185,8 @@ fn has_own_code(origin: Origin, rule: Rule) -> bool {
         Rule::Ordering => matches!(origin, New(Timer | Child | Replay)),
         Rule::QueueClass => matches!(origin, New(Timer | Child | Successor | Replay)),
         Rule::FailedHead => matches!(origin, New(Timer | Successor | Replay)),
+        // `accounts` has the runs of routes, schedules and timers, as well as children and successors.
+        Rule::Account => matches!(origin, New(App | Replay)),
         // `chains` has both for children and successors.
         Rule::Cancellation | Rule::Descendants => origin == New(Replay),
         // Only a successor takes the place of another run.

@@ -29,6 +29,7 @@ pub(super) enum Scenario {
     Cancellation,
     Descendants,
     Retention,
+    Account,
     Audited(&'static str),
     Counted,
 }
@@ -53,6 +54,7 @@ impl Scenario {
             Self::Cancellation => cancellation(origin).await,
             Self::Descendants => descendants(origin).await,
             Self::Retention => retention(origin).await,
+            Self::Account => account(origin).await,
             Self::Audited(operation) => audited(origin, operation).await,
             Self::Counted => counted(origin).await,
         }
@@ -228,6 +230,26 @@ async fn retention(origin: Origin) -> anyhow::Result<()> {
     ensure!(!stage.host.exists(&middle).await?, "a run in the middle of the chain is kept");
     stage.cancel_by_force(&stage.first).await.context("the chain has lost its first ID")?;
     stage.host.ended(&last, "cancelled").await.map(drop)
+}
+
+/// The tenant connects another account just before the subject makes its request.
+async fn account(origin: Origin) -> anyhow::Result<()> {
+    let stage = Stage::new(origin, Setup { uses_app: true, ..script([call("/old")]) }).await?;
+    stage.api("DELETE", "credentials/crm?tenant=acme&force=true", Value::Null).await?;
+    let connection = json!({"type": "connection", "access_token": "other-token", "account": "8"});
+    stage.api("PUT", "credentials/crm?tenant=acme", connection).await?;
+    let subject = stage.finish().await?;
+    ensure!(stage.host.env.count("/old").0 == 0, "its request has reached the new account");
+    ensure!(subject.to_string().contains("account_changed"), "it has ended as {subject}");
+    if origin == Origin::New(RunOrigin::Replay) {
+        // The replay itself is made after the change.
+        stage.api("POST", "runs/replay?from_start=true", json!({"ids": [subject["id"]]})).await?;
+        stage.host.env.finished(subject["event_id"].as_str().context("no event")?, 2).await?;
+        ensure!(stage.host.env.count("/old").0 == 0, "a later replay has reached the new account");
+    }
+    let event = stage.host.env.send_to("acme", json!({"key": "new", "ops": [call("/new")]})).await?;
+    ensure!(stage.host.env.results(&event).await? == ["200 new"], "new work cannot use the new account");
+    Ok(())
 }
 
 async fn audited(origin: Origin, operation: &str) -> anyhow::Result<()> {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::super::{Host, continue_with, id, start, wait};
 use super::Origin;
-use crate::flows::{TestEnv, call, timer};
+use crate::flows::{API_SETTINGS, TestEnv, call, timer};
 
 /// A cadence that hardly ever ticks.
 pub(super) const RARELY: &str = "cron = '17 3 29 2 *'";
@@ -41,6 +41,8 @@ pub(super) struct Setup {
     /// The host's drain budget.
     pub(super) budget: Option<u32>,
     pub(super) has_later_event: bool,
+    /// Whether the destination `api` has the connection to `crm` as its credential.
+    pub(super) uses_app: bool,
 }
 
 impl Stage {
@@ -55,6 +57,11 @@ impl Stage {
              account = {{ pointer = '/account' }}\n{route}"
         );
         let mut env = TestEnv::prepare(&manifest, "").await?;
+        if setup.uses_app {
+            let path = &env.harness.deployment.host.config;
+            let settings = format!("{API_SETTINGS}\ncredential = 'crm'");
+            std::fs::write(path, std::fs::read_to_string(path)?.replace(API_SETTINGS, &settings))?;
+        }
         if let Some(rows) = setup.budget {
             env.harness.deployment.host.env.push(("FOREBAY_INBOUND_MAX_PROCESSING_ROWS", rows.to_string()));
         }

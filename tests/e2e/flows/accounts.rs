@@ -1,0 +1,305 @@
+//! Work belongs to an account. These tests use keys. `runs::origins` and `connections` have OAuth2.
+
+use http::Request;
+
+use super::*;
+
+const SECRET: &str = "the-webhook-secret-of-the-app";
+const MANIFEST: &str = "
+[settings]
+on_tick = '{}'
+[[schedules]]
+name = 'poll'
+cron = '17 3 29 2 *'
+app = 'crm'
+[[schedules]]
+name = 'digest'
+cron = '17 3 29 2 *'
+app = 'chat'
+[[routes]]
+path = 'hook'
+verify = 'gitlab'
+registered = true
+ordering = 'source'
+source_key = { pointer = '/key' }
+failed_head = { failed = 'block' }
+[[routes]]
+path = 'go'
+verify = 'gitlab'
+app = 'crm'
+account = { pointer = '/account' }
+signal = 'go'
+source_key = { pointer = '/key' }
+";
+const DESTINATION: &str = "credential = 'crm'
+headers = { x-version = '2', accept = 'application/vnd.crm+json' }
+response_rules = [{ statuses = [200], pointer = '/error', equals = ['invalid_auth'], means = 'unauthorized' }]";
+
+/// A host with the apps `crm` and `chat`, both of them forms. The destination `api` uses `crm`.
+struct Host(TestEnv);
+
+fn wait_for(key: &str) -> Value {
+    json!({"wait": {"name": "go", "key": key}})
+}
+
+fn post(path: &str) -> Value {
+    json!({"call": {"method": "POST", "path": path}})
+}
+
+fn put_record(key: &str) -> Value {
+    json!({"write_records": [{"key": key, "value": 1}]})
+}
+
+impl Host {
+    /// `account` is the template of the apps' accounts, or null.
+    async fn start(account: Value) -> anyhow::Result<Self> {
+        let mut env = TestEnv::prepare(MANIFEST, "").await?;
+        let path = &env.harness.deployment.host.config;
+        let config = std::fs::read_to_string(path)?.replace(API_SETTINGS, &format!("{API_SETTINGS}\n{DESTINATION}"));
+        std::fs::write(path, config)?;
+        env.start_hosts().await?;
+        let form = json!({
+            "type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"},
+            "check": format!("http://{}/me", env.api.address), "account": account, "webhook_secrets": [SECRET],
+        });
+        for app in ["crm", "chat"] {
+            env.api("PUT", &format!("credentials/{app}?shared=true"), form.clone()).await?;
+        }
+        Ok(Self(env))
+    }
+
+    async fn enter(&self, app: &str, key: &str, checked: Value) -> anyhow::Result<HttpResponse> {
+        let body = checked.to_string().into();
+        self.0.answer("/me", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body });
+        let connection = json!({"type": "connection", "fields": {"key": key}});
+        self.0.try_api("PUT", &format!("credentials/{app}?tenant={TENANT}"), connection).await
+    }
+
+    async fn connect(&self, app: &str, account: &str) -> anyhow::Result<()> {
+        let response = self.enter(app, &format!("key-of-{account}"), json!({"id": account})).await?;
+        ensure!(response.status == 200, "{response:?}");
+        Ok(())
+    }
+
+    async fn disconnect(&self) -> anyhow::Result<()> {
+        self.0.api("DELETE", &format!("credentials/crm?tenant={TENANT}"), Value::Null).await.map(drop)
+    }
+
+    async fn switch_to(&self, account: &str) -> anyhow::Result<()> {
+        self.disconnect().await?;
+        self.connect("crm", account).await
+    }
+
+    async fn signal(&self, key: &str) -> anyhow::Result<()> {
+        self.0.forebay(&format!("run signal scripted go {key} --tenant {TENANT}")).await.map(drop)
+    }
+
+    /// Runs a tick of a schedule with this script, and returns its results.
+    async fn tick(&self, schedule: &str, ops: Value) -> anyhow::Result<Vec<String>> {
+        let script = json!({"ops": ops});
+        self.0.forebay(&format!("pack settings scripted --tenant {TENANT} on_tick={script}")).await?;
+        // Any host may run it. This request makes each of them reload its settings.
+        for host in self.0.hosts() {
+            host.admin().get(&format!("/api/v1/packs/scripted/settings/{TENANT}")).await?;
+        }
+        let start = json!({"pack": "scripted", "flow": schedule});
+        let run = self.0.api("POST", &format!("runs?tenant={TENANT}"), start).await?;
+        let run = self.ended(&run["id"]).await?;
+        Ok(serde_json::from_str(run["note"].as_str().with_context(|| run.to_string())?)?)
+    }
+
+    async fn ended(&self, run: &Value) -> anyhow::Result<Value> {
+        let path = format!("/api/v1/runs/{}", run.as_str().context("no run")?);
+        let show = async || self.0.harness.admin().get(&path).await;
+        wait::until("the run ends", show, |run| run["finished_at"].is_string()).await
+    }
+
+    async fn webhook(&self, path: &str, secret: &str, body: Value) -> anyhow::Result<()> {
+        let request = Request::post(path).header("host", "forebay").header("x-gitlab-token", secret);
+        let mut connection = Connection::open(self.0.harness.deployment.host.intake).await?;
+        let response = connection.send(request.body(body.to_string().into())?).await?;
+        ensure!(response.status.is_success(), "{response:?}");
+        Ok(())
+    }
+
+    /// Returns the paths that have been requested with the key of `account`, apart from the checks.
+    fn paths_of(&self, account: &str) -> Vec<String> {
+        let key = format!("Bearer key-of-{account}");
+        let mut requests = self.0.requests.lock().clone();
+        requests.retain(|request| request.path != "/me" && request.headers["authorization"] == key);
+        requests.into_iter().map(|request| request.path).collect()
+    }
+}
+
+// APP-24
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_that_began_under_one_account_reaches_the_next() -> anyhow::Result<()> {
+    let host = Host::start("{/id}".into()).await?;
+    let env = &host.0;
+    host.connect("crm", "a").await?;
+    let old = json!([post("/old")]);
+    let rest = json!([post("/old"), {"child": {"ops": [post("/old"), "return_results"]}}, {"compensate": old}]);
+    let ops = json!([post("/first"), wait_for("job"), {"seq": rest}, {"emit": "api"}, {"continue": {"ops": old}}]);
+    let job = env.send("job", ops).await?;
+    let timed = env.send("timed", json!([timer("later", 0, &json!([wait_for("timer"), post("/old")]))])).await?;
+    env.finished(&timed, 0).await?;
+    let latch = Latch::default();
+    env.answer("/api/lost", Reply::After(latch.clone(), Box::new(Reply::Hangup)));
+    let in_flight = env.send("lost", json!([post("/lost")])).await?;
+    env.await_requests("/api/first", 1).await?;
+    env.await_requests("/api/lost", 1).await?;
+    let delayed = env.send_messages(TENANT, 1, json!({"destination": "api", "delay_ms": 3_600_000})).await?;
+
+    host.switch_to("b").await?;
+    // A host that still has the old key must not use it for this, and has the new one afterwards.
+    assert_eq!(env.run("new", json!([post("/new")])).await?, ["200 new"]);
+    latch.open();
+    host.signal("job").await?;
+    host.signal("timer").await?;
+    env.api("POST", &format!("messages/{}/reschedule", delayed[0]), json!({"delay_ms": 0})).await?;
+
+    assert_eq!(env.results(&job).await?[2..], ["error refused", r#"result ["error refused"]"#, "error refused"]);
+    let job = env.finished(&job, 0).await?;
+    assert_eq!(job["steps"][2]["error"]["kind"], "account_changed", "{job}");
+    let successor = host.ended(&host.ended(&job["id"]).await?["continued_as"]).await?;
+    for run in [successor, env.finished(&timed, 1).await?] {
+        assert!(run["note"].to_string().contains("error refused"), "{run}");
+    }
+    assert_eq!(env.results(&in_flight).await?, ["error uncertain"]);
+    let is_refused = |message: &&Value| message["state"] == "failed" && message["kind"] == "message";
+    let messages = async || env.harness.admin().messages().await;
+    wait::until("both messages fail", messages, |all| all.iter().filter(is_refused).count() == 2).await?;
+    let message = env.api("GET", &format!("messages/{}", delayed[0]), Value::Null).await?;
+    assert!(message["error"].to_string().contains("account_changed"), "{message}");
+    assert_eq!(host.paths_of("b"), ["/api/new"]);
+    assert_eq!(host.paths_of("a").len(), 2);
+    Ok(())
+}
+
+// APP-26
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn new_account_starts_afresh_and_leaves_the_old_records() -> anyhow::Result<()> {
+    let host = Host::start("{/id}".into()).await?;
+    let env = &host.0;
+    host.connect("crm", "a").await?;
+    host.connect("chat", "a").await?;
+    host.tick("poll", json!(["increment", put_record("r/1"), put_record("r/2"), put_record("r/3")])).await?;
+    host.tick("digest", json!(["increment", put_record("chat")])).await?;
+    env.run("own", json!(["increment", put_record("own")])).await?;
+    host.switch_to("a").await?;
+    assert_eq!(host.tick("poll", json!(["get_state", {"get_records": ["r/1"]}])).await?, ["1", "records r/1=1"]);
+    let writer = env.send("writer", json!([wait_for("late"), put_record("r/4")])).await?;
+    let counter = env.send("own", json!([wait_for("late"), "increment"])).await?;
+
+    host.switch_to("b").await?;
+    host.signal("late").await?;
+    host.signal("late").await?;
+    assert_eq!(env.results(&writer).await?[1], "error refused");
+    assert_eq!(env.finished(&counter, 0).await?["failure"]["class"], "account_changed");
+    let create = json!({"write_records": [{"key": "r/2", "value": 1, "if_unchanged": true}]});
+    let list = json!({"list_records": {"prefix": "r/", "limit": 1}});
+    let round = |ops: Value| json!({"round": {"prefix": "r/", "ops": ops}});
+    let ops = json!(["increment", list, round(json!([create])), round(json!([]))]);
+    assert_eq!(host.tick("poll", ops).await?, ["1", "records", "next r/1", "written", "deleted 0", "deleted 1"]);
+    let kept = env.forebay(&format!("record show scripted --tenant {TENANT}")).await?;
+    assert_eq!(["r/1", "r/2", "r/3", "r/4"].map(|key| kept.contains(key)), [true, false, true, false], "{kept}");
+
+    let others = json!(["get_state", {"get_records": ["chat", "own"]}]);
+    assert_eq!(host.tick("digest", others.clone()).await?, ["1", "records chat=1 own=1"]);
+    assert_eq!(env.run("own", others).await?, ["1", "records chat=1 own=1"]);
+    Ok(())
+}
+
+// APP-25
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_name_only_a_disconnect_changes_the_account() -> anyhow::Result<()> {
+    let host = Host::start(Value::Null).await?;
+    let env = &host.0;
+    let begin = async |key: &str| env.send(key, json!([wait_for(key), post("/old")])).await;
+    let result = async |key: &str, event: &str| {
+        host.signal(key).await?;
+        anyhow::Ok(env.results(event).await?.remove(1))
+    };
+    let (before_first, before_second) = (begin("first").await?, begin("second").await?);
+    host.connect("crm", "a").await?;
+    host.connect("crm", "b").await?;
+    assert_eq!(result("first", &before_first).await?, "200 old");
+    host.switch_to("b").await?;
+    assert_eq!(result("second", &before_second).await?, "error refused");
+
+    let before_key = begin("key").await?;
+    host.disconnect().await?;
+    let key = json!({"type": "bearer", "token": "key-of-c"});
+    env.api("PUT", &format!("credentials/crm?tenant={TENANT}"), key).await?;
+    assert_eq!(result("key", &before_key).await?, "error refused");
+    assert_eq!(env.run("new", json!([post("/new")])).await?, ["200 new"]);
+    Ok(())
+}
+
+// APP-26
+#[tokio::test(flavor = "multi_thread")]
+async fn registered_route_starts_afresh_and_is_not_blocked_by_old_runs() -> anyhow::Result<()> {
+    let host = Host::start("{/id}".into()).await?;
+    let env = &host.0;
+    let register = async || {
+        let call = json!({"method": "POST", "path": "/hooks", "body": "FOREBAY_ROUTE_SECRET", "registers": "hook"});
+        env.run("register", json!([{"call": call}])).await?;
+        anyhow::Ok(String::from_utf8(env.requests.lock().last().context("no request")?.body.to_vec())?)
+    };
+    let deliver = async |secret: &str, ops: Value| {
+        host.webhook(&format!("/in/{TENANT}/hook"), secret, json!({"key": "1", "ops": ops})).await?;
+        // The response of this provider's preset names no events.
+        let events = env.harness.admin().events().await?;
+        let newest = events.iter().find(|event| event["route"] == "hook").context("no event")?;
+        anyhow::Ok(newest["id"].as_str().context("no ID")?.to_owned())
+    };
+    host.connect("crm", "a").await?;
+    let secret = register().await?;
+    assert_eq!(env.results(&deliver(&secret, json!(["increment"])).await?).await?, ["1"]);
+    let failing = deliver(&secret, json!([wait_for("old"), {"try": {"ops": [post("/old")]}}])).await?;
+    host.switch_to("b").await?;
+    let next = deliver(&register().await?, json!(["increment"])).await?;
+    host.signal("old").await?;
+    let failure = env.finished(&failing, 0).await?["failure"].to_string();
+    assert!(failure.contains("account_changed"), "{failure}");
+    assert_eq!(env.results(&next).await?, ["1"]);
+    Ok(())
+}
+
+// APP-27
+#[apply(one_host_in_ci)]
+#[tokio::test(flavor = "multi_thread")]
+async fn signals_stay_with_their_account() -> anyhow::Result<()> {
+    let host = Host::start("{/id}".into()).await?;
+    let env = &host.0;
+    let signal = async |account: &str, key: &str| {
+        let body = json!({"account": account, "key": key});
+        host.webhook("/in/go", SECRET, body.clone()).await.map(|()| format!("signal {body}"))
+    };
+    host.connect("crm", "a").await?;
+    signal("a", "left").await?;
+    let old = env.send("old", json!([wait_for("awaited")])).await?;
+    env.item(&old, 0, |run| run["status"] == "waiting").await?;
+    host.switch_to("b").await?;
+    signal("a", "awaited").await?;
+    let expected = [signal("b", "left").await?, signal("b", "awaited").await?];
+    assert_eq!(env.results(&old).await?, ["error refused"]);
+    assert_eq!(env.run("new", json!([wait_for("left"), wait_for("awaited")])).await?, expected);
+    Ok(())
+}
+
+// APP-22
+#[tokio::test(flavor = "multi_thread")]
+async fn check_of_a_key_has_the_headers_and_rules_of_its_destination() -> anyhow::Result<()> {
+    let host = Host::start(Value::Null).await?;
+    host.connect("crm", "a").await?;
+    let headers = host.0.requests.lock()[0].headers.clone();
+    assert_eq!(headers.get("x-version").context("the check has no version")?, "2");
+    assert_eq!(headers["accept"], "application/vnd.crm+json");
+    assert_eq!(host.enter("crm", "a-wrong-key", json!({"error": "invalid_auth"})).await?.status, 422);
+    host.connect("chat", "a").await?;
+    assert!(!host.0.requests.lock()[2].headers.contains_key("x-version"));
+    Ok(())
+}
