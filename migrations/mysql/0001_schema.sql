@@ -13,11 +13,12 @@
 --   16 regions, where they would otherwise all be written to the last one.
 
 CREATE TABLE tenant (
-    name            VARCHAR(63) NOT NULL PRIMARY KEY,
-    created_at      BIGINT NOT NULL,
-    deleted_at      BIGINT,
-    erased_events   BIGINT NOT NULL DEFAULT 0,
-    erased_messages BIGINT NOT NULL DEFAULT 0
+    name             VARCHAR(63) NOT NULL PRIMARY KEY,
+    created_at       BIGINT NOT NULL,
+    current_accounts MEDIUMTEXT,
+    deleted_at       BIGINT,
+    erased_events    BIGINT NOT NULL DEFAULT 0,
+    erased_messages  BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE pack (
@@ -250,6 +251,7 @@ CREATE TABLE work_item (
     crashes               BIGINT NOT NULL DEFAULT 0,
     origin                BIGINT NOT NULL DEFAULT 0,
     seed_key              BIGINT NOT NULL DEFAULT 1,
+    accounts              MEDIUMTEXT,
     created_at            BIGINT NOT NULL,
     began_at              BIGINT,
     finished_at           BIGINT,
@@ -463,6 +465,7 @@ CREATE TABLE pack_record (
     version       BIGINT NOT NULL,
     updated_at    BIGINT NOT NULL,
     expire_at     BIGINT,
+    accounts      MEDIUMTEXT,
     change_number BIGINT,
     first_number  BIGINT,
     seen_round    BIGINT,
@@ -503,6 +506,7 @@ CREATE TABLE signal_event (
     is_consumed BIGINT NOT NULL,
     consumed_by BINARY(16),
     sent_by     BINARY(16),
+    accounts    MEDIUMTEXT,
     PRIMARY KEY (event_id),
     KEY signal_event_queue (address, is_consumed, expire_at, ordinal),
     KEY signal_event_state (is_consumed, event_id),
@@ -663,6 +667,7 @@ CREATE TABLE message_payload (
     blob_max        BIGINT,
     request_options MEDIUMTEXT,
     traceparent     VARCHAR(55),
+    accounts        MEDIUMTEXT,
     content_type    TEXT NOT NULL,
     headers         MEDIUMBLOB NOT NULL,
     body_bytes      BIGINT NOT NULL,

@@ -8,11 +8,12 @@
 --   because claims must step over dead index entries. They are not truncated, which takes an exclusive lock.
 
 CREATE TABLE tenant (
-    name            TEXT COLLATE "C" NOT NULL PRIMARY KEY,
-    created_at      BIGINT NOT NULL,
-    deleted_at      BIGINT,
-    erased_events   BIGINT NOT NULL DEFAULT 0,
-    erased_messages BIGINT NOT NULL DEFAULT 0
+    name             TEXT COLLATE "C" NOT NULL PRIMARY KEY,
+    created_at       BIGINT NOT NULL,
+    current_accounts TEXT,
+    deleted_at       BIGINT,
+    erased_events    BIGINT NOT NULL DEFAULT 0,
+    erased_messages  BIGINT NOT NULL DEFAULT 0
 );
 
 CREATE TABLE pack (
@@ -250,6 +251,7 @@ CREATE TABLE work_item (
     crashes               BIGINT NOT NULL DEFAULT 0,
     origin                BIGINT NOT NULL DEFAULT 0,
     seed_key              BIGINT NOT NULL DEFAULT 1,
+    accounts              TEXT,
     created_at            BIGINT NOT NULL,
     began_at              BIGINT,
     finished_at           BIGINT,
@@ -475,6 +477,7 @@ CREATE TABLE pack_record (
     version       BIGINT NOT NULL,
     updated_at    BIGINT NOT NULL,
     expire_at     BIGINT,
+    accounts      TEXT,
     change_number BIGINT,
     first_number  BIGINT,
     seen_round    BIGINT,
@@ -517,6 +520,7 @@ CREATE TABLE signal_event (
     is_consumed BIGINT NOT NULL,
     consumed_by BYTEA,
     sent_by     BYTEA,
+    accounts    TEXT,
     PRIMARY KEY (event_id)
 );
 
@@ -681,6 +685,7 @@ CREATE TABLE message_payload (
     blob_max        BIGINT,
     request_options TEXT,
     traceparent     TEXT,
+    accounts        TEXT,
     content_type    TEXT NOT NULL,
     headers         BYTEA NOT NULL,
     body_bytes      BIGINT NOT NULL,

@@ -9,12 +9,14 @@
 PRAGMA application_id = 1180852601;
 
 CREATE TABLE tenant (
-    name            TEXT NOT NULL PRIMARY KEY,
-    created_at      INTEGER NOT NULL,
+    name             TEXT NOT NULL PRIMARY KEY,
+    created_at       INTEGER NOT NULL,
+    -- Its account at each app that it has ever connected, as JSON.
+    current_accounts TEXT,
     -- Set while the tenant is being erased. The counts are its progress.
-    deleted_at      INTEGER,
-    erased_events   INTEGER NOT NULL DEFAULT 0,
-    erased_messages INTEGER NOT NULL DEFAULT 0
+    deleted_at       INTEGER,
+    erased_events    INTEGER NOT NULL DEFAULT 0,
+    erased_messages  INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;
 
 CREATE TABLE pack (
@@ -320,6 +322,8 @@ CREATE TABLE work_item (
     origin                INTEGER NOT NULL DEFAULT 0,
     -- Number of the key from which its seed derives.
     seed_key              INTEGER NOT NULL DEFAULT 1,
+    -- The accounts under which it began, as JSON. NULL stands for the first at each app.
+    accounts              TEXT,
     created_at            INTEGER NOT NULL,
     -- The guest's clock in its first segment.
     began_at              INTEGER,
@@ -637,6 +641,8 @@ CREATE TABLE pack_record (
     version       INTEGER NOT NULL,
     updated_at    INTEGER NOT NULL,
     expire_at     INTEGER,
+    -- The `accounts` of the run that has last written it.
+    accounts      TEXT,
     -- The positions in the feed of its last change and of its first. They are NULL for a state, as are the next two.
     change_number INTEGER,
     first_number  INTEGER,
@@ -691,6 +697,8 @@ CREATE TABLE signal_event (
     consumed_by BLOB,
     -- The run that has sent it.
     sent_by     BLOB,
+    -- Like `work_item.accounts`.
+    accounts    TEXT,
     PRIMARY KEY (event_id)
 ) STRICT, WITHOUT ROWID;
 
@@ -907,6 +915,8 @@ CREATE TABLE message_payload (
     request_options TEXT,
     -- The W3C trace context, if there is one.
     traceparent     TEXT,
+    -- Like `work_item.accounts`.
+    accounts        TEXT,
     content_type    TEXT NOT NULL,
     headers         BLOB NOT NULL,
     body_bytes      INTEGER NOT NULL,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use forebay_api as api;
 use forebay_core::health::{Finding, SECRETS_CHECK};
+use forebay_core::model::account::AppLink;
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::header::Header;
@@ -241,6 +242,12 @@ impl Apps {
         }
     }
 
+    /// Ties events to the account that they name, in case its tenant connects another before they are stored. Returns
+    /// `None` if it already has.
+    pub(super) fn link(&self, tenant: &TenantName, app: &CredentialName, account: &str) -> Option<AppLink> {
+        Some(AppLink::Grant(app.clone(), self.credentials().grant_of(tenant, app, account)?))
+    }
+
     /// Returns the route of parked events if they can be handed over, and otherwise the reason.
     pub(super) fn check_parked(&self, parked: &ParkedAccount) -> Result<RouteEntry, ParkedReason> {
         let is_same_app = |entry: &RouteEntry| app_of(entry) == Some(&parked.app);
@@ -272,13 +279,16 @@ impl Apps {
         }
         self.sync().await?;
         let Ok(tenant) = recipient() else { return Ok(HandedOver::default()) };
+        let Some(link) = self.link(&tenant, &routes.app, account) else { return Ok(HandedOver::default()) };
 
         let now = self.env.now();
         let mut seed = IdEntropy::default();
         self.env.entropy.fill(seed.as_flattened_mut());
         let readmit = |(position, event): (usize, ParkedEvent)| {
             let entry = routes.get(&event.route)?;
-            Some((event.ordinal, readmit(entry, tenant.clone(), event, now, derive_entropy(&seed, position))))
+            let ordinal = event.ordinal;
+            let webhook = readmit(entry, tenant.clone(), event, now, derive_entropy(&seed, position));
+            Some((ordinal, Webhook { app: Some(link.clone()), ..webhook }))
         };
         let mut webhooks = Vec::from_iter(page.items.into_iter().enumerate().filter_map(readmit));
         order_ids(webhooks.iter_mut().flat_map(|(_, webhook)| &mut webhook.events).collect());

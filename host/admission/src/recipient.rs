@@ -169,6 +169,7 @@ impl Recipient {
             coalescing: Coalescing::None,
             reused_key: ReusedKey::Refuse,
             kind,
+            app: None,
             trace: None,
             events: vec![event],
         }

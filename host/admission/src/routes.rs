@@ -11,6 +11,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use forebay_core::health::{self, Finding};
+use forebay_core::model::account::AppLink;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::ids::ReceiptId;
 use forebay_core::model::names::{PackName, SecretName, TenantName};
@@ -114,6 +115,10 @@ impl RouteEntry {
                 (Some(name), _) => WebhookKind::Signal(name.clone()),
                 (None, Some(_)) => WebhookKind::App,
                 (None, None) => WebhookKind::Provider,
+            },
+            app: match &route.app {
+                Some(app) => Some(AppLink::Current(app.name.clone())),
+                None => route.registered_secret().cloned().map(AppLink::Registered),
             },
             events,
             trace: None,

@@ -6,6 +6,7 @@
 //! It must not depend on tokio, sqlx, rocksdb, wasmtime or axum. Values that appear in the API define their JSON form
 //! here. Storage formats are defined at their own boundaries.
 
+pub mod account;
 pub mod anomaly;
 pub mod blob;
 pub mod cancellation;

@@ -201,7 +201,7 @@ impl Recorder {
         answers: &[Answer],
     ) -> Vec<StepPermit> {
         let Disposition::Wait { messages, .. } = disposition else { return Vec::new() };
-        self.deps.lanes.acquire(&item.tenant, item.id, item.class, messages, answers).await
+        self.deps.lanes.acquire(&item.tenant, item.id, &item.accounts, item.class, messages, answers).await
     }
 
     /// Frees the row's slot unless a `successor` may take it over, and records the outcome while the lease is renewed.

@@ -32,7 +32,7 @@ impl Input {
         let is_obsolete =
             journal.input.is_none() && action.as_ref().is_some_and(|action| !current_timers.contains(&action.id));
         let source = if states.is_empty() { None } else { RecordId::state_of(&event) };
-        let state = source.and_then(|source| states.get(&source)).map(|state| state.value.clone());
+        let state = source.and_then(|source| states.get(&source)).and_then(|state| state.value_for(&item.accounts));
         Self { event, action, is_obsolete, state, journal }
     }
 

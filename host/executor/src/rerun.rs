@@ -382,6 +382,7 @@ impl Rerun {
             failures: 0,
             crashes: 0,
             seed_key: 1,
+            accounts: Default::default(),
             reclaimed: false,
             replay: timer.is_some(),
             journal_bytes: 0,

@@ -8,6 +8,7 @@ use forebay_core::model::event::{CONNECTION_KEY_PREFIX, Event};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::CredentialName;
 use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::retry::RetryPolicy;
@@ -144,9 +145,26 @@ impl FlowRunner {
             log.tags(),
             usage,
         );
+        let is_dead = matches!(disposition, Disposition::Dead { .. });
+        if let Some(changes) = disposition.changes_mut()
+            && (is_dead || changes.changes_source() || changes.uses_records())
+        {
+            changes.pack_apps = self.pack_apps(item);
+        }
         let Timing { times, operation: mut span } = timing;
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })
+    }
+
+    /// Returns the names of the apps that the pack of `item` may use: those in its manifest, and the credentials of its
+    /// destinations.
+    fn pack_apps(&self, item: &ClaimedWorkItem) -> Vec<CredentialName> {
+        let Some(flow) = self.deps.generations.get(&self.deps.pack, item.generation) else { return Vec::new() };
+        let manifest = flow.manifest();
+        let destinations =
+            manifest.destination_names().chain(manifest.readers.iter().map(|reader| &reader.destination));
+        let credentials = destinations.filter_map(|name| self.deps.transport.credential(name));
+        manifest.apps().cloned().chain(credentials).collect()
     }
 
     /// Decides how a run that the host had no capacity for returns to the queue.
@@ -403,6 +421,7 @@ impl FlowRunner {
             generation: item.generation,
             tenant: event.tenant.clone(),
             connection_run: event.dedup_key.starts_with(CONNECTION_KEY_PREFIX).then_some(item.id),
+            accounts: item.accounts.clone(),
             received_at: event.received_at,
             settings: self.settings(event)?,
             reads,

@@ -111,6 +111,9 @@ impl Adapter for HttpDestination {
             let Some(payload) = payload else {
                 return AttemptResult::Aborted("failed to load the message body".to_owned()).into();
             };
+            if let Err(error) = access.check_account(&payload.accounts) {
+                return AttemptReport::for_wrong_account(error, &payload);
+            }
             // A missing binding makes the message dead, so that decision must not rest on a stale copy.
             if !access.is_bound()
                 && payload.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING)

@@ -6,12 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::http::ResponseMeaning;
 use forebay_core::lanes;
+use forebay_core::model::account::AccountError;
 use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::failure;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after_attempt};
 use forebay_core::model::retry::{RetryPolicy, outage_wait_max};
+use forebay_core::model::step::StepError;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::HTTP2_HINT;
 use forebay_platform::semaphore::FairPermit;
@@ -119,6 +121,19 @@ impl AttemptReport {
         // A refunded attempt does not advance the destination's backoff.
         let delay = Duration::from_secs(1 << failed_attempts.min(WAIT_EXPONENT_MAX));
         Self { delay: Some(delay), ..AttemptResult::Aborted(reason.into()).into() }
+    }
+
+    /// Returns the report for a request that was not sent, because its credential is not its account's (APP-24).
+    pub(super) fn for_wrong_account(error: AccountError, payload: &Payload) -> Self {
+        if error == AccountError::Behind {
+            return Self::waiting(error.to_string(), payload.failed_attempts);
+        }
+        if payload.uncertain_attempts > 0 {
+            // Without an outcome of its own, a step ends as uncertain.
+            return AttemptResult::invalid(format!("{error}. An earlier attempt may have taken effect")).into();
+        }
+        let step_outcome = payload.step.as_ref().map(|_| Err(StepError::account_changed()));
+        Self { step_outcome, ..AttemptResult::invalid(error.to_string()).into() }
     }
 
     /// Returns `true` if the request has had no effect, and might succeed with another credential than that of `access`.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
@@ -103,6 +104,7 @@ impl StepLanes {
         &self,
         tenant: &TenantName,
         run: WorkItemId,
+        accounts: &AccountStamp,
         class: QueueClass,
         steps: &[NewMessage],
         answers: &[Answer],
@@ -120,7 +122,7 @@ impl StepLanes {
         }
         let payload_of = |id| {
             let message = steps.iter().find(|message| message.id == id).expect("only these steps were asked for");
-            Payload::of_new(tenant, run, message)
+            Payload::of_new(tenant, run, accounts, message)
         };
         // The answers can no longer be withdrawn, so a longer wait could let a timer overtake their responses (SLP-2).
         let deadline = answers.iter().map(Answer::expires_at).fold(env::deadline(self.wait_max), Ord::min);

@@ -251,6 +251,7 @@ impl RunningApp {
         let secrets = tenants.overlay(secrets);
         let registry =
             DestinationRegistry::open(options::destinations(config, &secrets, &self.store, &tenants)).await?;
+        tenants.credentials().follow_destinations(registry.subscribe());
         // On a database server, a destination that this host lacks may be in the configuration of another.
         let is_only_host = config.database_url.is_none();
         tenants.resources().purge_stale_bindings(|name| is_only_host && !registry.is_configured(name)).await?;

@@ -1,9 +1,10 @@
 //! Encodings of the values that are neither plain numbers nor [codes](crate::codes).
 
+use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::step::StepTag;
 
-use crate::error::SqlError;
+use crate::error::{SqlError, corrupt};
 use crate::row::Column;
 use crate::values::Value;
 
@@ -24,6 +25,30 @@ impl Column for StepTag {
             throttles_lane: stored & 2 != 0,
             report_uncertain: stored & 1 != 0,
         })
+    }
+}
+
+impl Column for AccountStamp {
+    type Stored<'r> = &'r str;
+
+    fn from_stored(stored: &str) -> Result<Self, SqlError> {
+        serde_json::from_str(stored).map_err(|error| corrupt("account stamp", error))
+    }
+
+    fn from_null() -> Result<Self, SqlError> {
+        Ok(Self::default())
+    }
+}
+
+impl Column for Accounts {
+    type Stored<'r> = &'r str;
+
+    fn from_stored(stored: &str) -> Result<Self, SqlError> {
+        serde_json::from_str(stored).map_err(|error| corrupt("accounts", error))
+    }
+
+    fn from_null() -> Result<Self, SqlError> {
+        Ok(Self::default())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Bind parameters. The encodings here mirror the decoders in `row`.
 
 use bytes::Bytes;
+use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{
@@ -119,6 +120,8 @@ impl_into_value! {
     FailureClass as Text: |class| class.as_str().to_owned();
     TraceContext as Text: |context| context.to_string();
     &RequestOptions as Text: |options| serde_json::json!(options).to_string();
+    &AccountStamp as Text: |stamp| serde_json::json!(stamp).to_string();
+    &Accounts as Text: |accounts| serde_json::json!(accounts).to_string();
     &[u8] as Blob: |bytes| bytes.to_vec();
     Vec<u8> as Blob: |bytes| bytes;
     // Reuses the allocation if it is not shared, which avoids copying bodies.

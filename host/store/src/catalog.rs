@@ -3,6 +3,7 @@
 //! `packs` has the tenants and the generations of each pack, and `resources` the documents that are managed at run time.
 //! `blobs` lists what is in the object store, and `quotas` tells how much each tenant stores.
 
+pub(crate) mod accounts;
 pub(crate) mod blobs;
 pub(crate) mod packs;
 pub(crate) mod quotas;

@@ -20,14 +20,16 @@ pub(crate) mod timers;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::JournalHead;
-use forebay_core::model::record::{Record, RecordId};
+use forebay_core::model::record::RecordId;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, SqlError, columns, query};
 
 use self::journal::{Admissions, FinishedStep, HeadReads};
+pub use self::records::LoadedState;
 use self::records::LockedRecords;
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
 use crate::StoreError;
@@ -51,7 +53,7 @@ pub struct LoadedFlows {
     /// The heads of the journals that exist.
     pub journals: HashMap<WorkItemId, JournalHead>,
     /// The states that exist and have not expired.
-    pub states: HashMap<RecordId, Record>,
+    pub states: HashMap<RecordId, LoadedState>,
     /// The timers that were neither replaced nor cancelled.
     pub current_timers: HashSet<MessageId>,
 }
@@ -69,7 +71,7 @@ impl Journals<'_> {
         }
         let mut reads = ReadBatch::default();
         let journals = HeadReads::push(&mut reads, query.journals.clone());
-        let states = reads.add(query.sources.iter().map(records::select));
+        let states = reads.add(query.sources.iter().map(records::select_state));
         let timers = reads.add(query.timers.iter().map(|&message_id| query!(timers::CURRENT, message_id)));
         let results = reads.fetch(&mut self.store.read_connection().await?.connection()).await?;
         let incomplete = journals.incomplete(&results)?;
@@ -79,7 +81,7 @@ impl Journals<'_> {
             }
             return Box::pin(self.load_flows(query, now)).await;
         }
-        let mut states: Vec<(RecordId, Record)> = results.read_with(states, columns!(source, state))?;
+        let mut states: Vec<(RecordId, LoadedState)> = results.read_with(states, columns!(source, state))?;
         states.retain(|(_, state)| state.expire_at.is_none_or(|expire_at| now < expire_at));
         Ok(LoadedFlows {
             journals: journals.decode(&results)?,
@@ -92,6 +94,7 @@ impl Journals<'_> {
 /// The changes of one run whose lease has been verified.
 pub(crate) struct RunChanges {
     pub(crate) work_item: WorkItemId,
+    pub(crate) accounts: AccountStamp,
     pub(crate) changes: Box<FlowChanges>,
     pub(crate) now: Timestamp,
 }
@@ -110,7 +113,10 @@ pub(crate) async fn write(
     let mut journals = Vec::new();
     let mut states = BTreeMap::new();
     let mut timers = BTreeMap::new();
-    for RunChanges { work_item, changes, .. } in runs {
+    for RunChanges { work_item, accounts, changes, .. } in runs {
+        if !changes.pack_apps.is_empty() {
+            tx.effects.pack_apps.insert(work_item, changes.pack_apps);
+        }
         inputs.extend(changes.input.map(|input| (work_item, input)));
         if let Some(mut update) = changes.journal {
             if !update.effects.is_empty() {
@@ -119,7 +125,7 @@ pub(crate) async fn write(
             }
             journals.push((work_item, update));
         }
-        states.extend(changes.state);
+        states.extend(changes.state.map(|(source, state)| (source, (state, accounts))));
         for (key, message) in changes.timers {
             timers.insert(key, message.map(|message_id| timers::NewTimer { message_id, setter: work_item }));
         }

@@ -85,7 +85,7 @@ pub use flows::runs::cancel::{CancelMode, CancelRunOutcome};
 pub use flows::runs::lookup::Callback;
 pub use flows::runs::truncation::JournalTail;
 pub use flows::runs::waiters::RunResponse;
-pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
+pub use flows::{FlowQuery, LoadedFlows, LoadedState, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_core::clock::ClockName;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};

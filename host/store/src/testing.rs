@@ -240,6 +240,7 @@ impl Fixture {
             coalescing: pack::Coalescing::None,
             reused_key: pack::ReusedKey::NewEvent,
             kind: crate::WebhookKind::Provider,
+            app: None,
             events,
             trace: None,
         }

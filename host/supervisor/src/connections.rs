@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::{ConnectionInput, Run, RunStatus};
+use forebay_core::model::account::AppLink;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
@@ -39,9 +40,6 @@ const FLOW_TIMEOUT: Duration = Duration::from_secs(600);
 const REVOKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a connection in a phase is looked at again. The end of a run is noticed at once.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which the flows of a new grant wait on a shared database, if it replaces another. Hosts reload their
-/// resources every second, and one that has not would send the flows' steps with the previous grant.
-const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// Number of connections for which this host uses the store or calls a provider at once.
 const TURNS: usize = 16;
 /// Number of consecutive failures after which one is logged.
@@ -173,10 +171,6 @@ impl ConnectionRunner {
             return self.credentials.resume_revoking(id).await;
         }
         let Some(runs) = &phase.runs else {
-            if phase.input.reconnected && self.store.is_shared() && age < RECONNECT_DELAY {
-                env::sleep(POLL_INTERVAL).await;
-                return Ok(());
-            }
             let _turn = turn().await;
             return self.start(id, phase).await;
         };
@@ -221,7 +215,8 @@ impl ConnectionRunner {
         let routes = self.public_url.as_ref().map(|base| manifest.route_urls(base, tenant)).unwrap_or_default();
         let input = serde_json::json!(ConnectionInput { routes, ..phase.input.clone() }).to_string();
         let recipient = Recipient { tenant: tenant.clone(), pack, generation: number };
-        let webhook = recipient.connection(name, input.into(), source_key, &phase.id, &self.env);
+        let mut webhook = recipient.connection(name, input.into(), source_key, &phase.id, &self.env);
+        webhook.app = Some(AppLink::Grant(phase.input.app.clone(), phase.grant));
         let new_run = webhook.events[0].work_item_id;
         let run = match self.store.work().enqueue(webhook).await? {
             EnqueueOutcome::Stored { .. } => Some(new_run),

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::ScheduleState;
+use forebay_core::model::account::AppLink;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{Cadence, GenerationNumber};
 use forebay_core::model::tenant::TenantState;
@@ -63,6 +64,7 @@ type Times = HashMap<(Cadence, Duration), (Option<Timestamp>, Option<Timestamp>)
 struct Tick {
     schedule: ScheduleId,
     generation: GenerationNumber,
+    app: Option<AppLink>,
     cadence: String,
     /// When the tenant's own period was last changed.
     changed_at: Option<Timestamp>,
@@ -183,6 +185,7 @@ impl ScheduleRunner {
                     progress.handled.extend(latest.map(|at| Tick {
                         schedule,
                         generation: *number,
+                        app: declared.app.clone().map(AppLink::Current),
                         cadence,
                         changed_at,
                         at,
@@ -226,7 +229,7 @@ impl ScheduleRunner {
         );
         let span = Operation::entry(span, None);
         let recipient = Recipient { tenant, pack, generation: tick.generation };
-        Webhook { trace: span.context(), ..recipient.tick(name, tick.at, &self.env) }
+        Webhook { trace: span.context(), app: tick.app.clone(), ..recipient.tick(name, tick.at, &self.env) }
     }
 }
 

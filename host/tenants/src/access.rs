@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, Verdict};
+use forebay_core::model::account::{AccountError, AccountStamp};
 use forebay_core::model::destination::{Destination, HttpTarget, Target};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::fold_header;
@@ -31,6 +32,8 @@ const HOLD_MAX: Duration = Duration::from_secs(2);
 pub struct Access {
     url: Option<Uri>,
     credential: Option<Arc<ActiveCredential>>,
+    /// The name of the credential, if it belongs to an account at that app.
+    app: Option<CredentialName>,
     signer: Option<Arc<AwsSigner>>,
     /// The secrets that the tenant's flows have registered at the destination, which may show them in any response.
     route_secrets: Vec<String>,
@@ -385,7 +388,20 @@ impl Access {
             )
         })?;
         let signer = credentials.signer(name, &credential, &url)?;
-        Ok(Self { url: Some(url), credential: Some(credential), signer, ..Self::default() })
+        let app = credential.app_account().map(|_| name.clone());
+        Ok(Self { url: Some(url), credential: Some(credential), app, signer, ..Self::default() })
+    }
+
+    /// Checks that work with this stamp may use the credential (APP-24).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the work belongs to an earlier account than the credential, or to a later grant.
+    pub fn check_account(&self, stamp: &AccountStamp) -> Result<(), AccountError> {
+        match (&self.app, self.credential.as_deref().and_then(ActiveCredential::app_account)) {
+            (Some(app), Some(account)) => account.check(stamp.grant(app)),
+            _ => Ok(()),
+        }
     }
 
     /// Also masks `secret` in the response.

@@ -1,5 +1,6 @@
 //! Stored credentials, and the operator's commands on them.
 
+mod accounts;
 mod app_spec;
 mod apps;
 mod aws;
@@ -18,9 +19,11 @@ mod spec;
 mod template;
 mod variables;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use forebay_api::{Credential, CredentialSpec, CredentialState, ImportedGrant, OAuth2Spec};
+use forebay_core::model::account::Account;
+use forebay_core::model::destination::Destinations;
 use forebay_core::model::names::{CredentialName, SecretName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
@@ -31,6 +34,7 @@ use http::Uri;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -114,6 +118,8 @@ struct Document {
     /// For a connection, the secrets of the routes that have been registered through it. They end with it.
     route_secrets: Vec<SecretName>,
     revealed: Revealed,
+    /// Which work may use it. Set for a connection, and for a credential that has taken the place of one.
+    account: Option<Account>,
     /// Why a part of the last refresh's response was ignored.
     refusal: Option<String>,
     /// Set while flows run for a connection, or while the grant is being revoked.
@@ -141,6 +147,7 @@ impl Document {
             fields: Variables::new(),
             route_secrets: Vec::new(),
             revealed: Revealed::default(),
+            account: None,
             refusal: None,
             phase: None,
             failure: None,
@@ -220,6 +227,7 @@ pub struct Credentials {
     stopped: CancellationToken,
     tasks: TaskTracker,
     flow_check: RwLock<Box<FlowCheck>>,
+    destinations: OnceLock<watch::Receiver<Arc<Destinations>>>,
 }
 
 impl Credentials {
@@ -228,7 +236,19 @@ impl Credentials {
         let stopped = CancellationToken::new();
         let tasks = TaskTracker::new();
         let flow_check: RwLock<Box<FlowCheck>> = RwLock::new(Box::new(|_, _| false));
-        Self { resources, keyring, clients, env, runtime: Handle::current(), permits, stopped, tasks, flow_check }
+        let destinations = OnceLock::new();
+        Self {
+            resources,
+            keyring,
+            clients,
+            env,
+            runtime: Handle::current(),
+            permits,
+            stopped,
+            tasks,
+            flow_check,
+            destinations,
+        }
     }
 
     pub(crate) fn exists(&self, id: &CredentialId) -> bool {

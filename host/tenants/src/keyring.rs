@@ -90,6 +90,15 @@ impl Keyring {
         value: &impl Serialize,
         unique_key: Option<String>,
     ) -> Result<ResourceOp, TenantError> {
+        let document = self.encrypt(resource, value)?;
+        Ok(match unique_key {
+            Some(unique_key) => ResourceOp::SetUnique { document, unique_key },
+            None => ResourceOp::Set(document),
+        })
+    }
+
+    /// Returns the document that holds `value` encrypted.
+    pub(crate) fn encrypt(&self, resource: &ResourceKey, value: &impl Serialize) -> Result<String, TenantError> {
         let keys = self.keys()?;
         let mut nonce = [0; NONCE_LEN];
         self.env.entropy.fill(&mut nonce);
@@ -99,11 +108,7 @@ impl Keyring {
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), identity(resource), &mut data)
             .expect("documents are far below the cipher's size limit");
         let sealed = Sealed { key_id: keys[0].id.clone(), data: BASE64.encode(&[&nonce[..], &data[..]].concat()) };
-        let document = serde_json::json!(sealed).to_string();
-        Ok(match unique_key {
-            Some(unique_key) => ResourceOp::SetUnique { document, unique_key },
-            None => ResourceOp::Set(document),
-        })
+        Ok(serde_json::json!(sealed).to_string())
     }
 
     pub(crate) fn open<T: DeserializeOwned>(&self, entry: &Entry) -> Result<T, TenantError> {

@@ -116,7 +116,7 @@ pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
                 StepErrorKind::RunCancelled => steps::ErrorKind::RunCancelled,
                 StepErrorKind::TooLarge => steps::ErrorKind::TooLarge,
                 StepErrorKind::TimedOut => steps::ErrorKind::TimedOut,
-                StepErrorKind::Refused => steps::ErrorKind::Refused,
+                StepErrorKind::Refused | StepErrorKind::AccountChanged => steps::ErrorKind::Refused,
             },
             message: error.message,
         }),

@@ -11,6 +11,7 @@ use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use forebay_admission::{Recipient, RouteTable};
 use forebay_api as api;
+use forebay_core::model::account::AppLink;
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::limits::check_idempotency_key;
@@ -216,7 +217,8 @@ impl Parser {
                     format!("the tenant is not connected to the app of `{flow}`"),
                 ));
             }
-            return Ok(recipient.extra_tick(flow, key.as_deref(), &self.env));
+            let app = schedule.app.clone().map(AppLink::Current);
+            return Ok(Webhook { app, ..recipient.extra_tick(flow, key.as_deref(), &self.env) });
         }
         self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
         if source_key.is_some() {

@@ -292,9 +292,13 @@ impl Intake {
         let Ok(tenant) = self.apps.recipient(app, &request.entry.pack, &admitted.events.account) else {
             return Ok(Placement::Unplaced(admitted));
         };
+        let Some(link) = self.apps.link(&tenant, app, &admitted.events.account) else {
+            return Ok(Placement::Unplaced(admitted));
+        };
         let now = self.env.now();
         let receipt_id = ReceiptId::new(now, self.env.id_entropy());
         let mut webhook = webhook_for(&request.entry, tenant.clone(), receipt_id, now, admitted.events.clone());
+        webhook.app = Some(link);
         // The IDs date from the request's arrival, and would list its events before any that were handed over since.
         for event in &mut webhook.events {
             event.id = event.id.with_time(now);

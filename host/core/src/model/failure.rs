@@ -52,6 +52,9 @@ pub enum FailureClass {
     NonDeterministic,
     /// A replay might have repeated a write that had succeeded. Permanent.
     RepeatedWrite,
+    /// The run began under an account that has been replaced, and has tried to read from the new one, or to change
+    /// state or timers. Permanent.
+    AccountChanged,
     /// A batch read failed transiently: the provider timed out, was overloaded or returned an error. Or the host
     /// could not read a blob.
     ReadFailed {
@@ -118,6 +121,7 @@ impl FailureClass {
             | FailureClass::InvalidInput
             | FailureClass::NonDeterministic
             | FailureClass::RepeatedWrite
+            | FailureClass::AccountChanged
             | FailureClass::ReadRejected => true,
             FailureClass::Retry { .. }
             | FailureClass::Deadline

@@ -9,7 +9,7 @@ use super::cancellation::Cancellation;
 use super::event::Event;
 use super::ids::MessageId;
 use super::journal::{Effect, JournalUpdate, RecordedInput};
-use super::names::RouteName;
+use super::names::{CredentialName, RouteName};
 use super::record::{Record, RecordId};
 use super::run_log::RunLog;
 use super::step::Relation;
@@ -39,6 +39,8 @@ pub struct FlowChanges {
     pub tags: Tags,
     /// What its guest has needed so far, if one has run.
     pub usage: Option<GuestUsage>,
+    /// The apps that its pack uses, if the commit depends on whether their accounts have changed (APP-26).
+    pub pack_apps: Vec<CredentialName>,
 }
 
 /// The most that a run's guest has needed, and the limits under which it ran.
@@ -78,6 +80,16 @@ impl FlowChanges {
     pub fn has_successor(&self) -> bool {
         let mut effects = self.journal.iter().flat_map(|update| &update.effects);
         effects.any(|effect| matches!(effect, Effect::Child { child, .. } if child.relation == Relation::Successor))
+    }
+
+    /// Returns `true` if the run changes the state or the timers of its source.
+    pub fn changes_source(&self) -> bool {
+        self.state.is_some() || !self.timers.is_empty()
+    }
+
+    /// Returns `true` if the run has new steps on records.
+    pub fn uses_records(&self) -> bool {
+        self.journal.iter().flat_map(|update| &update.effects).any(|effect| matches!(effect, Effect::Records { .. }))
     }
 
     /// Returns the approximate number of bytes to write.

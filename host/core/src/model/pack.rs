@@ -228,6 +228,14 @@ impl Manifest {
         self.destinations.iter().map(|destination| &destination.name)
     }
 
+    /// Iterates over the apps that its connections, schedules and routes name. One can occur more than once.
+    pub fn apps(&self) -> impl Iterator<Item = &CredentialName> {
+        let of_connections = self.connections.iter().map(|flows| &flows.app);
+        let of_schedules = self.schedules.iter().filter_map(|schedule| schedule.app.as_ref());
+        let of_routes = self.routes.iter().filter_map(|route| route.app.as_ref()).map(|app| &app.name);
+        of_connections.chain(of_schedules).chain(of_routes)
+    }
+
     /// Returns the schedule called `name`.
     pub fn schedule(&self, name: &RouteName) -> Option<&Schedule> {
         self.schedules.iter().find(|schedule| schedule.name == *name)

@@ -446,6 +446,11 @@ impl StepError {
         Self { kind: StepErrorKind::Withdrawn, message: format!("the flow aborted the request{effect}") }
     }
 
+    /// Returns the error of a step whose run began under an account that has been replaced.
+    pub fn account_changed() -> Self {
+        Self { kind: StepErrorKind::AccountChanged, message: super::account::ACCOUNT_CHANGED.to_owned() }
+    }
+
     /// Returns the error that marks a withdrawn step.
     pub fn withdrawn() -> Self {
         Self { kind: StepErrorKind::Withdrawn, message: "the flow stopped waiting".to_owned() }
@@ -482,6 +487,8 @@ pub enum StepErrorKind {
     TimedOut,
     /// The host does not allow the step, which had no effect.
     Refused,
+    /// The run began under an account that has been replaced. The step had no effect, and the flow sees it as refused.
+    AccountChanged,
     /// The flow stopped waiting for the step, or aborted its request. It never receives this error.
     Withdrawn,
 }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use macro_rules_attribute::apply;
 
+use super::account::AccountStamp;
 use super::cancellation::Cancellation;
 use super::failure::{Failure, FailureClass};
 use super::ids::{EventId, LeaseToken, WorkItemId};
@@ -138,6 +139,8 @@ pub struct ClaimedWorkItem {
     pub crashes: u32,
     /// Number of the key from which its seed derives.
     pub seed_key: u32,
+    /// The accounts under which it began.
+    pub accounts: AccountStamp,
     /// Whether this claim took over an expired lease.
     pub reclaimed: bool,
     /// Whether the item replays another one, in which case its messages are emitted again.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{ReaderName, TenantName};
@@ -63,6 +64,7 @@ pub(crate) struct EventReads {
     pub(crate) tenant: TenantName,
     /// Set for the flows of a connection, which share no call because only they may use a new grant (APP-11).
     pub(crate) connection_run: Option<WorkItemId>,
+    pub(crate) accounts: AccountStamp,
     pub(crate) received_at: Timestamp,
     pub(crate) settings: Option<Arc<Settings>>,
     pub(crate) reads: Vec<RequestedRead>,
@@ -173,6 +175,7 @@ pub async fn read_all(
                 generation,
                 tenant,
                 connection_run: None,
+                accounts: AccountStamp::default(),
                 received_at,
                 settings: settings.clone(),
                 reads: specs,
@@ -187,11 +190,12 @@ pub async fn read_all(
     join_all(receivers).await.into_iter().map(|result| result.unwrap_or_else(on_dropped)).collect()
 }
 
-/// Partitions the requests by generation and tenant, and reads the partitions concurrently.
+/// Partitions the requests by generation, tenant and accounts, and reads the partitions concurrently.
 async fn read_batch(batch_reader: &BatchReader, waiters: Vec<Waiter>) {
-    let mut partitions: BTreeMap<(GenerationNumber, TenantName, Option<WorkItemId>), Vec<Waiter>> = BTreeMap::new();
+    let mut partitions: BTreeMap<_, Vec<Waiter>> = BTreeMap::new();
     for waiter in waiters {
-        let partition = (waiter.request.generation, waiter.request.tenant.clone(), waiter.request.connection_run);
+        let request = &waiter.request;
+        let partition = (request.generation, request.tenant.clone(), request.connection_run, request.accounts.clone());
         partitions.entry(partition).or_default().push(waiter);
     }
     join_all(partitions.into_values().map(|partition| read_partition(batch_reader, partition))).await;
@@ -203,6 +207,7 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
     let flow = Arc::clone(&first.request.flow);
     let tenant = first.request.tenant.clone();
     let connection_run = first.request.connection_run;
+    let accounts = first.request.accounts.clone();
     let now = partition.iter().map(|waiter| waiter.request.received_at).max().unwrap_or_default();
     let deadline = Deadline::last_of(partition.iter().map(|waiter| &waiter.request.deadline));
     let slots = Semaphore::new(partition.len());
@@ -224,6 +229,7 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
                 flow: flow.as_ref(),
                 tenant: &tenant,
                 connection_run,
+                accounts: &accounts,
                 reader,
                 context: context.clone(),
                 deadline: &deadline,

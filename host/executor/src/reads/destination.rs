@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, Redirects};
+use forebay_core::model::account::AccountError;
 use forebay_core::model::destination::{Destination, Destinations, StepTerms};
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::pack::Reader;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{CallFailure, Client};
@@ -117,7 +119,10 @@ impl DestinationTransport {
         let give_up_at = env::partial_deadline(deadline, 1, 2).min(env::deadline(WAIT_MAX));
         loop {
             match self.tenants.try_access(call.connection_run, call.tenant, destination, Traffic::Reads) {
-                Ok(access) => return Ok(access),
+                Ok(access) => {
+                    access.check_account(call.accounts).map_err(|error| wrong_account(error, call.reader))?;
+                    return Ok(access);
+                }
                 Err(Hold { reason: HoldReason::Unusable(reason), .. }) => {
                     return Err(ReadCallError::transient(CallOutcome::NoCredential, call.reader, None, reason));
                 }
@@ -149,9 +154,21 @@ impl ReadTransport for DestinationTransport {
         self.tenants.base_url(tenant, &destination)
     }
 
+    fn credential(&self, destination: &DestinationName) -> Option<CredentialName> {
+        self.destinations.borrow().get(destination)?.access.credential.clone()
+    }
+
     fn step_terms(&self, destination: &DestinationName) -> StepTerms {
         self.destinations.borrow().get(destination).map_or(StepTerms::DEFAULT, Destination::step_terms)
     }
+}
+
+fn wrong_account(error: AccountError, reader: &Reader) -> ReadCallError {
+    let mut failed = ReadCallError::transient(CallOutcome::NoCredential, reader, None, error);
+    if error == AccountError::Changed {
+        failed.failure.class = FailureClass::AccountChanged;
+    }
+    failed
 }
 
 fn classify(failure: CallFailure, reader: &Reader) -> ReadCallError {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, ReaderName, TenantName};
@@ -50,6 +51,7 @@ pub(super) struct ReadGroup<'a> {
     pub(super) flow: &'a dyn Flow,
     pub(super) tenant: &'a TenantName,
     pub(super) connection_run: Option<WorkItemId>,
+    pub(super) accounts: &'a AccountStamp,
     pub(super) reader: &'a Reader,
     pub(super) context: ReadContext,
     pub(super) deadline: &'a Deadline,
@@ -131,7 +133,7 @@ impl BatchReader {
         keys: &[String],
         bisection: &Bisection,
     ) -> Result<DecodedRecords, ReadCallError> {
-        let ReadGroup { flow, tenant, connection_run, reader, ref context, deadline, slots } = *group;
+        let ReadGroup { flow, tenant, connection_run, accounts, reader, ref context, deadline, slots } = *group;
         let guest_error = |function| move |failure| ReadCallError::guest(reader, function, failure);
         let request = {
             let _slot = slots.acquire().await;
@@ -142,7 +144,7 @@ impl BatchReader {
             || ReadCallError::transient(CallOutcome::TimedOut, reader, None, "timed out waiting for a call permit");
         let permit = deadline.timeout(Duration::ZERO, semaphore.acquire(Some(tenant), 1)).await;
         let _permit = permit.ok_or_else(timeout_error)?;
-        let call = ReaderCall { tenant, connection_run, reader, request };
+        let call = ReaderCall { tenant, connection_run, accounts, reader, request };
         let TimeFraction { numerator, denominator } = bisection.time_fraction(keys.len());
         let response =
             self.transport.call(call, env::partial_deadline(deadline.instant(), numerator, denominator)).await?;

@@ -521,6 +521,7 @@ async fn call_sizes(gaps: &[Duration], limit: Duration) -> Vec<usize> {
                 generation: forebay_core::model::pack::GenerationNumber(1),
                 tenant: "acme".parse().unwrap(),
                 connection_run: None,
+                accounts: Default::default(),
                 received_at: Default::default(),
                 settings: None,
                 reads: reads_for(&[&index.to_string()]),

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use forebay_core::http::Verdict;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::destination::StepTerms;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::time::Timestamp;
 use forebay_wasm::{ReadRequest, ReadResponse};
@@ -37,6 +38,11 @@ pub trait ReadTransport: Send + Sync {
         None
     }
 
+    /// Returns the name of the credential that a destination has, if any.
+    fn credential(&self, _destination: &DestinationName) -> Option<CredentialName> {
+        None
+    }
+
     /// Returns the terms under which the steps to a destination are stored.
     fn step_terms(&self, _destination: &DestinationName) -> StepTerms {
         StepTerms::DEFAULT
@@ -57,6 +63,8 @@ pub struct ReaderCall<'a> {
     pub tenant: &'a TenantName,
     /// The run that reads, if it is that of a connection's flow.
     pub connection_run: Option<WorkItemId>,
+    /// The accounts under which all of the runs that read began.
+    pub accounts: &'a AccountStamp,
     /// The reader's declaration.
     pub reader: &'a Reader,
     /// The request encoded by the guest.
@@ -146,6 +154,7 @@ impl ReadCallError {
             | FailureClass::Deadline
             | FailureClass::ReadFailed { .. }
             | FailureClass::ReadRejected
+            | FailureClass::AccountChanged
             | FailureClass::Host
             | FailureClass::NotRun => SuspectedCause::Systemic,
         };

@@ -22,6 +22,7 @@ fn payload(headers: &[(&str, &[u8])]) -> Payload {
         failed_attempts: 0,
         uncertain_attempts: 0,
         unfinished_writes: 0,
+        accounts: Default::default(),
         failing_since: None,
         step: None,
         work_item_id: None,

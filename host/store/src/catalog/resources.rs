@@ -11,11 +11,13 @@
 
 use std::borrow::Cow;
 
+use forebay_core::model::account::Account;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Column;
 use forebay_sql::{Connection, SqlError, columns, from_row, query, row_struct};
 
+use super::accounts;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Resources;
@@ -84,6 +86,15 @@ pub enum ResourceOp {
         document: String,
         /// A key of at most 64 bytes.
         unique_key: String,
+    },
+    /// Like `Set` or `SetUnique`, and also stores the tenant's account at the app that has the resource's name.
+    SetConnection {
+        /// Contents, as JSON.
+        document: String,
+        /// A key of at most 64 bytes.
+        unique_key: Option<String>,
+        /// It stays when the resource is deleted.
+        account: Box<Account>,
     },
     /// Leaves a tombstone that retains the document.
     Remove,
@@ -299,6 +310,8 @@ pub(crate) async fn lock_all(tx: &mut Transaction<'_>) -> Result<u64, SqlError> 
 }
 
 pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, SqlError> {
+    use ResourceOp::{Set, SetConnection, SetUnique};
+
     let ResourceChange { key, op, expected, count_max, now } = change;
     let kind = &*key.kind;
     let tenant = key.tenant();
@@ -314,9 +327,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
     {
         let deleted_at: Option<Option<Timestamp>> = tx.connection.query_optional(query!(LOCK_TENANT, tenant)).await?;
         match (deleted_at, &op) {
-            (None, ResourceOp::Set(_)) if kind == TENANT_KIND => {
-                tx.connection.buffer(query!(CREATE_TENANT, tenant, now))
-            }
+            (None, Set(_)) if kind == TENANT_KIND => tx.connection.buffer(query!(CREATE_TENANT, tenant, now)),
             (Some(None), ResourceOp::Remove) if row.is_some() => {
                 tx.connection.buffer(query!(DELETE_TENANT, tenant, now));
                 tx.authority.forget(tenant);
@@ -325,7 +336,11 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
             (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoTenant),
         }
     }
-    let unique_key = if let ResourceOp::SetUnique { unique_key, .. } = &op { Some(unique_key.clone()) } else { None };
+    let unique_key = match &op {
+        SetUnique { unique_key, .. } => Some(unique_key.clone()),
+        SetConnection { unique_key, .. } => unique_key.clone(),
+        _ => None,
+    };
     let unique_key = unique_key.as_deref();
     if unique_key.is_some() {
         let holder: Option<u64> = tx.connection.query_optional(query!(LOCK_HOLDER, unique_key)).await?;
@@ -333,17 +348,25 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
             return Ok(ResourceOutcome::Taken);
         }
     }
+    let is_set = matches!(op, Set(_) | SetUnique { .. } | SetConnection { .. });
+    if is_set && row.is_none() {
+        let others: u64 = tx.connection.query_one(query!(COUNT_OTHERS, kind, tenant, name)).await?;
+        if count_max.is_some_and(|max| others >= max as u64) {
+            return Ok(ResourceOutcome::TooMany);
+        }
+    }
+    if let SetConnection { account, .. } = &op
+        && !accounts::save(tx, &key, current, account).await?
+    {
+        return Ok(ResourceOutcome::Stale(current));
+    }
     let version = head + 1;
     let write = match (op, row) {
-        (ResourceOp::Set(document) | ResourceOp::SetUnique { document, .. }, None) => {
-            let others: u64 = tx.connection.query_one(query!(COUNT_OTHERS, kind, tenant, name)).await?;
-            if count_max.is_some_and(|max| others >= max as u64) {
-                return Ok(ResourceOutcome::TooMany);
-            }
+        (Set(document) | SetUnique { document, .. } | SetConnection { document, .. }, None) => {
             query!(INSERT, kind, tenant, name, document, unique_key, version, now)
         }
         (_, None) => return Ok(ResourceOutcome::NotFound),
-        (ResourceOp::Set(document) | ResourceOp::SetUnique { document, .. }, Some(_)) => {
+        (Set(document) | SetUnique { document, .. } | SetConnection { document, .. }, Some(_)) => {
             query!(UPDATE, kind, tenant, name, document, unique_key, version, now)
         }
         (ResourceOp::Remove, Some(_)) => query!(REMOVE, kind, tenant, name, version, now),

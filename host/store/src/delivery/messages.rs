@@ -13,6 +13,7 @@ pub(crate) mod transitions;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
@@ -112,13 +113,20 @@ pub struct Payload {
     pub step: Option<StepCall>,
     /// The WorkItem that emitted the message, if any.
     pub work_item_id: Option<WorkItemId>,
+    /// The accounts under which it, or the work that has caused it, began.
+    pub accounts: AccountStamp,
     /// Parent span of the request.
     pub trace: Option<TraceContext>,
 }
 
 impl Payload {
     /// Returns what [`Messages::payloads`](crate::handles::Messages::payloads) will return once the WorkItem has stored `message`.
-    pub fn of_new(tenant: &TenantName, work_item_id: WorkItemId, message: &NewMessage) -> Self {
+    pub fn of_new(
+        tenant: &TenantName,
+        work_item_id: WorkItemId,
+        accounts: &AccountStamp,
+        message: &NewMessage,
+    ) -> Self {
         Self {
             id: message.id,
             idempotency_key: outbox::idempotency_key(tenant, message),
@@ -131,6 +139,7 @@ impl Payload {
             failing_since: None,
             step: message.step.clone(),
             work_item_id: Some(work_item_id),
+            accounts: accounts.clone(),
             trace: message.trace,
         }
     }
@@ -390,7 +399,8 @@ from_row!(|row| PlacedEntry { shard, entry: row.read()? });
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
-        response_max, blob_max, request_options, work_item_id, uncertain_attempts, unfinished_writes, failing_since
+        response_max, blob_max, request_options, work_item_id, uncertain_attempts, unfinished_writes, failing_since,
+        accounts
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
 /// Decodes a sequence number. A negative one is the placeholder of a message that is not in the feed.
@@ -433,6 +443,7 @@ from_row!(|row| Payload {
     failing_since,
     trace: row.get("traceparent")?,
     step: decode_call(row)?,
+    accounts,
     work_item_id,
 });
 

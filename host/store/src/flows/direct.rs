@@ -45,7 +45,7 @@ pub(crate) const OF_SHARD: &str = "
 const MESSAGE: &str = "
     SELECT work_item_id, number, message_id, idempotency_key, started_at, target, method, path, content_type,
         request_headers, request_body, report_uncertain, call_options AS request_options, expire_at, response_max,
-        blob_max, turn_age_ms, traceparent, event_id, tenant, queue_class, step.shard AS shard, admitted_epoch
+        blob_max, turn_age_ms, traceparent, event_id, tenant, accounts, queue_class, step.shard AS shard, admitted_epoch
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number
     {join} work_item {index:work_item_id} ON work_item.id = work_item_id";
 
@@ -241,6 +241,7 @@ fn decode_message(row: &Row) -> Result<EmittedMessage, SqlError> {
         work_item_id: row.get("work_item_id")?,
         key: None,
         tenant: row.get("tenant")?,
+        accounts: row.get("accounts")?,
         queue_class: row.get("queue_class")?,
         message,
         admitted_in: decode_epoch(row)?,

@@ -9,19 +9,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use forebay_api::{RawJson, RecordSummary};
+use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::keys::digest_parts;
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::names::{CredentialName, PackName, TenantName};
 use forebay_core::model::record::{
     Record, RecordCall, RecordId, RecordKind, RecordRange, decide_writes, read_response, round_response,
 };
+use forebay_core::model::step::StepError;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
 use self::feed::{Feed, TOMBSTONE_LIFETIME};
+use crate::catalog::accounts;
 use crate::commit::transaction::Transaction;
 use crate::flows::runs::signals;
 use crate::handles::Records;
@@ -34,24 +37,32 @@ const SELECT: &str = "
     SELECT tenant, pack, kind, record_key, version, document, updated_at, expire_at
     FROM {batch} {join} pack_record ON tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key";
 
+const SELECT_STATE: &str = "
+    SELECT tenant, pack, kind, record_key, document, expire_at, accounts,
+        (SELECT current_accounts FROM tenant WHERE tenant.name = pack_record.tenant) AS current_accounts
+    FROM {batch} {join} pack_record ON tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key";
+
 const SET: &str = "
     INSERT INTO pack_record
         (tenant, pack, kind, record_key, version, updated_at, expire_at, change_number, first_number, seen_round, digest,
-        document)
+        document, accounts)
     VALUES {batch}
     ON CONFLICT (tenant, pack, kind, record_key) DO UPDATE
     SET version = excluded.version, updated_at = excluded.updated_at, expire_at = excluded.expire_at,
         change_number = excluded.change_number, seen_round = excluded.seen_round, digest = excluded.digest,
-        document = excluded.document";
+        document = excluded.document, accounts = excluded.accounts";
 
 /// The row exists and is locked, so nothing is inserted. A batched `UPDATE` cannot have a key of four columns.
 const MARK_SEEN: &str = "
-    INSERT INTO pack_record (tenant, pack, kind, record_key, version, seen_round, updated_at, document) VALUES {batch}
-    ON CONFLICT (tenant, pack, kind, record_key) DO UPDATE SET version = excluded.version, seen_round = excluded.seen_round";
+    INSERT INTO pack_record (tenant, pack, kind, record_key, version, seen_round, updated_at, document, accounts)
+    VALUES {batch}
+    ON CONFLICT (tenant, pack, kind, record_key) DO UPDATE
+    SET version = excluded.version, seen_round = excluded.seen_round, accounts = excluded.accounts";
 
 /// The caller stops at the first key that lacks the prefix.
 const LIST: &str = "
-    SELECT record_key, version, length(document) AS bytes, expire_at, change_number, seen_round, digest FROM pack_record
+    SELECT record_key, version, length(document) AS bytes, expire_at, change_number, seen_round, digest, accounts
+    FROM pack_record
     WHERE tenant = :tenant AND pack = :pack AND kind = :kind AND record_key >= :start AND record_key <> :after
     ORDER BY record_key LIMIT :limit";
 
@@ -62,7 +73,8 @@ const DELETE: &str =
     "DELETE FROM pack_record WHERE tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key";
 
 const LOCK: &str = "
-    SELECT tenant, pack, kind, record_key, version, length(document) AS bytes, expire_at, change_number, seen_round, digest
+    SELECT tenant, pack, kind, record_key, version, length(document) AS bytes, expire_at, change_number, seen_round, digest,
+        accounts
     FROM {batch} {join} pack_record {index:PRIMARY}
         ON tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key
     FOR UPDATE OF pack_record";
@@ -80,6 +92,26 @@ row_struct! {
         change_number: Option<u64>,
         seen_round: Option<u64>,
         digest: Option<Bytes>,
+        /// The stamp of the run that has last written it.
+        accounts: AccountStamp,
+    }
+}
+
+row_struct! {
+    /// The state of a source, which not every run of that source may see.
+    #[derive(Debug)]
+    pub struct LoadedState {
+        document: Bytes,
+        pub(super) expire_at: Option<Timestamp>,
+        accounts: AccountStamp,
+        current_accounts: Accounts,
+    }
+}
+
+impl LoadedState {
+    /// Returns the state for a run with this stamp, unless it is another account's (APP-26).
+    pub fn value_for(&self, run: &AccountStamp) -> Option<Bytes> {
+        self.current_accounts.shows_state(&self.accounts, run).then(|| self.document.clone())
     }
 }
 
@@ -191,8 +223,12 @@ pub(crate) fn lock<'a>(tx: &mut Transaction<'_>, owners: impl Iterator<Item = (&
     signals::lock(tx, owners.map(|(tenant, pack)| digest_parts([tenant.as_str(), pack.as_str()].map(str::as_bytes))));
 }
 
-pub(super) fn select(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
+fn select(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
     query!(SELECT, tenant, pack, kind = *kind, key = key.as_str())
+}
+
+pub(super) fn select_state(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
+    query!(SELECT_STATE, tenant, pack, kind = *kind, key = key.as_str())
 }
 
 fn list(RecordId { tenant, pack, kind, key: prefix }: &RecordId, after: Option<&str>, limit: u32) -> Query {
@@ -222,12 +258,12 @@ impl LockedRecords {
         Self::receive(&reads.fetch(&mut tx.connection).await?, handle)
     }
 
-    /// Stores or deletes each row, without telling any feed.
-    pub(super) fn write(&self, tx: &mut Transaction<'_>, records: BTreeMap<RecordId, Option<Record>>) {
+    /// Stores or deletes each row, which is given with its writer's stamp, without telling any feed.
+    pub(super) fn write(&self, tx: &mut Transaction<'_>, records: BTreeMap<RecordId, (Option<Record>, AccountStamp)>) {
         let mut upserts = Vec::new();
-        for (id, record) in records {
+        for (id, (record, writer)) in records {
             match record {
-                Some(record) => upserts.push(self.upsert(tx, &id, record, Tracking::default())),
+                Some(record) => upserts.push(self.upsert(tx, &id, record, &writer, Tracking::default())),
                 None => self.remove(tx, &id),
             }
         }
@@ -240,6 +276,7 @@ impl LockedRecords {
         tx: &mut Transaction<'_>,
         feed: &mut Feed,
         records: Vec<(RecordId, Option<Record>)>,
+        writer: &AccountStamp,
         now: Timestamp,
     ) {
         let seen_round = Some(feed.last_round);
@@ -253,8 +290,9 @@ impl LockedRecords {
                     let RecordId { ref tenant, ref pack, kind, key: record_key } = id;
                     let updated_at = now;
                     let document = Bytes::new();
+                    let accounts = writer.unless_default();
                     marks.push(query!(
-                        MARK_SEEN, tenant, pack, kind, record_key, version, seen_round, updated_at, document
+                        MARK_SEEN, tenant, pack, kind, record_key, version, seen_round, updated_at, document, accounts
                     ));
                     continue;
                 }
@@ -274,6 +312,7 @@ impl LockedRecords {
                 tx,
                 &id,
                 record,
+                writer,
                 Tracking { change_number: Some(feed.last_number), seen_round, digest },
             ));
         }
@@ -284,7 +323,14 @@ impl LockedRecords {
     }
 
     /// Counts a row's new content, and returns the query that stores it.
-    fn upsert(&self, tx: &mut Transaction<'_>, id: &RecordId, record: Record, tracking: Tracking) -> Query {
+    fn upsert(
+        &self,
+        tx: &mut Transaction<'_>,
+        id: &RecordId,
+        record: Record,
+        writer: &AccountStamp,
+        tracking: Tracking,
+    ) -> Query {
         if let Some(old) = self.0.get(id) {
             tx.usage.add(&id.tenant, -Usage::row(old.bytes));
         }
@@ -308,7 +354,8 @@ impl LockedRecords {
             first_number = change_number,
             seen_round,
             digest,
-            document
+            document,
+            accounts = writer.unless_default()
         )
     }
 
@@ -362,7 +409,7 @@ async fn delete(
     feed::record_pruning(tx, pruned);
     for ((tenant, pack), records) in shared {
         let (mut feed, _) = Feed::load_with(tx, tenant, pack, Vec::new(), now).await?;
-        locked.change(tx, &mut feed, records, now);
+        locked.change(tx, &mut feed, records, &AccountStamp::default(), now);
     }
     Ok(())
 }
@@ -371,6 +418,8 @@ async fn delete(
 pub(crate) struct StepOnRecords<'a> {
     pub(crate) tenant: &'a TenantName,
     pub(crate) pack: &'a PackName,
+    pub(crate) accounts: &'a AccountStamp,
+    pub(crate) pack_apps: &'a [CredentialName],
     pub(crate) message: MessageId,
     /// A [`RecordCall`], as JSON.
     pub(crate) call: Bytes,
@@ -381,24 +430,35 @@ impl StepOnRecords<'_> {
     /// Carries out the call, and returns the step's outcome.
     pub(crate) async fn carry_out(&self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<StepOutcome, SqlError> {
         let call = serde_json::from_slice(&self.call).map_err(|error| corrupt("call on records", error))?;
-        let found: Vec<Stored> = match &call {
+        // This is read under the owner's lock, so no old run can write after a run of the new account has.
+        let uses_apps = self.accounts.app.is_some() || !self.pack_apps.is_empty();
+        let current = if uses_apps { accounts::load(tx, self.tenant).await? } else { Accounts::default() };
+        if current.is_outdated(self.accounts, self.pack_apps) {
+            return Ok(Err(StepError::account_changed()));
+        }
+        let is_shown = |record: &Stored| current.shows_record(&record.accounts, self.accounts);
+        let mut page_end = None;
+        let mut found: Vec<Stored> = match &call {
             RecordCall::Get(keys) => {
                 let ids = keys.iter().map(|key| self.id(key)).collect();
                 LockedRecords::load(tx, ids).await?.0.into_values().collect()
             }
-            RecordCall::List(range) => self.page(tx, range).await?,
+            RecordCall::List(range) => {
+                let mut page = self.page(tx, range).await?;
+                if page.len() > range.limit as usize {
+                    page.pop();
+                    page_end = page.last().map(|last| last.record_key.clone());
+                }
+                page
+            }
             RecordCall::Write(writes) => {
                 let ids =
                     writes.iter().map(|write| self.id(&write.key)).flat_map(|id| [tombstone_of(&id), id]).collect();
                 let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
-                let version_of = |key: &str| Some(locked.0.get(&self.id(key))?.version);
+                let version_of = |key: &str| Some(locked.0.get(&self.id(key)).filter(|old| is_shown(old))?.version);
                 let (response, changes) = decide_writes(writes.clone(), version_of, self.message, now);
-                locked.change(
-                    tx,
-                    &mut feed,
-                    changes.into_iter().map(|(key, record)| (self.id(&key), record)).collect(),
-                    now,
-                );
+                let changes = changes.into_iter().map(|(key, record)| (self.id(&key), record)).collect();
+                locked.change(tx, &mut feed, changes, self.accounts, now);
                 return Ok(Ok(response));
             }
             RecordCall::BeginRound => {
@@ -408,17 +468,23 @@ impl StepOnRecords<'_> {
                 return Ok(Ok(round_response(feed.last_round)));
             }
             RecordCall::Delete { range, round } => {
-                let page = self.page(tx, range).await?.into_iter();
-                let found = Vec::from_iter(page.map(|record| (record.record_key, record.seen_round.unwrap_or(0))));
+                let mut found = Vec::new();
+                for record in self.page(tx, range).await? {
+                    // Another account's record counts as seen in every round.
+                    let is_own = current.sweeps(&record.accounts, self.accounts, self.pack_apps);
+                    found.push((record.record_key, if is_own { record.seen_round.unwrap_or(0) } else { u64::MAX }));
+                }
                 let unseen = found.iter().filter(|(_, seen)| round.is_none_or(|round| *seen < round));
                 let ids = unseen.map(|(key, _)| self.id(key)).collect();
                 let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
                 return Ok(call.decide_deletion(&found, feed.last_round, self.bytes_max).map(|(response, keys)| {
-                    locked.change(tx, &mut feed, keys.iter().map(|key| (self.id(key), None)).collect(), now);
+                    let changes = keys.iter().map(|key| (self.id(key), None)).collect();
+                    locked.change(tx, &mut feed, changes, self.accounts, now);
                     response
                 }));
             }
         };
+        found.retain(is_shown);
         let found = Vec::from_iter(found.into_iter().map(|record| (record.record_key, record.bytes)));
         let count = match call.count_returned(&found, self.bytes_max) {
             Ok(count) => count,
@@ -428,7 +494,7 @@ impl StepOnRecords<'_> {
         let mut records: Vec<(String, Record)> =
             tx.connection.query(selects).await?.all(columns!(record_key, record))?;
         records.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
-        let next = (count < found.len()).then(|| found[count - 1].0.as_str());
+        let next = if count < found.len() { Some(found[count - 1].0.as_str()) } else { page_end.as_deref() };
         Ok(Ok(read_response(&records, next)))
     }
 

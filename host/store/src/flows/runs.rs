@@ -51,9 +51,9 @@ use crate::{NewEvent, StoreError, Webhook, WebhookKind};
 
 /// A source in a projection lane is not held up by a child in its source lane.
 const SOURCES: &str = "
-    SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, tags, {kinship}, work_item.tenant,
-        work_item.pack, work_type, generation, queue_class, allows_repeats, same_writes_below > 0 AS same_writes,
-        lane.`key` AS source_key
+    SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, accounts, tags, {kinship},
+        work_item.tenant, work_item.pack, work_type, generation, queue_class, allows_repeats,
+        same_writes_below > 0 AS same_writes, lane.`key` AS source_key
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
     LEFT JOIN lane ON lane.id = source_lane_id AND lane.kind = {source_lane}";
 
@@ -165,6 +165,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
 
 async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), SqlError> {
     let effects = take(&mut tx.effects.steps);
+    let pack_apps = take(&mut tx.effects.pack_apps);
     let needs_source = |effect: &Effect| {
         !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_) | Effect::Abandon)
     };
@@ -222,8 +223,10 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
             Effect::Abort(number) => aborted.push((run, number)),
             Effect::Abandon => abandoned.push((run, Ending::DeadLettered)),
             Effect::Records { number, id: message, call, bytes_max, .. } => {
-                let Source { tenant, scope: Scope { pack, .. }, .. } = &sources[&run];
-                record_steps.push(((run, number), StepOnRecords { tenant, pack, message, call, bytes_max }));
+                let Source { run: Relative { accounts, .. }, tenant, scope: Scope { pack, .. }, .. } = &sources[&run];
+                let pack_apps = pack_apps.get(&run).map_or(&[][..], Vec::as_slice);
+                let step = StepOnRecords { tenant, pack, accounts, pack_apps, message, call, bytes_max };
+                record_steps.push(((run, number), step));
             }
         }
     }
@@ -274,7 +277,7 @@ impl RunEvent<'_> {
         let work_item_id = WorkItemId::from_bytes(self.id);
         let is_ordered = self.kind == WebhookKind::Start && self.source_key.is_some();
         EncodedWebhook::from_run(
-            self.source.run.id,
+            &self.source.run,
             Webhook {
                 receipt_id: ReceiptId::from_bytes(self.id),
                 tenant: self.source.tenant.clone(),
@@ -288,6 +291,7 @@ impl RunEvent<'_> {
                 coalescing: Coalescing::None,
                 reused_key: ReusedKey::Variant,
                 kind: self.kind,
+                app: None,
                 trace: self.trace,
                 events: vec![NewEvent {
                     id: EventId::from_bytes(self.id),

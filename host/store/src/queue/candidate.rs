@@ -3,6 +3,7 @@
 //! The statements repeat `state IN ({claimable})`, which lets the planner use the partial index `work_item_claim`. Their
 //! subquery reads the item's lane without locking it.
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::LaneIds;
@@ -37,7 +38,7 @@ pub(crate) const BOUNDS: &str = "
 pub(crate) const READY: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
-        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -51,7 +52,7 @@ pub(crate) const READY: &str = "
 pub(crate) const READY_OF_TENANT: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
-        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -64,7 +65,7 @@ pub(crate) const READY_OF_TENANT: &str = "
 pub(crate) const EXPIRED: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
-        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -77,7 +78,7 @@ pub(crate) const EXPIRED: &str = "
 pub(crate) const BY_ID: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
-        source_lane_id, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item
@@ -155,6 +156,7 @@ row_struct! {
         pub(crate) crashes: u32,
         pub(crate) origin: RunOrigin,
         pub(crate) seed_key: u32,
+        pub(crate) accounts: AccountStamp,
         /// Whether its pack moves unstarted runs to another generation than this one.
         pub(crate) is_outdated: bool,
         pub(crate) journal_bytes: u64,

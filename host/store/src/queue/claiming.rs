@@ -233,6 +233,7 @@ impl Candidate {
             failures: self.failures,
             crashes: self.crashes,
             seed_key: self.seed_key,
+            accounts: self.accounts,
             reclaimed,
             replay: is_replay(self.ordinal),
             class: self.class,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::{Blockers, LaneKind};
 use forebay_core::model::lineage::Ancestry;
@@ -28,7 +29,7 @@ use crate::commit::transaction::{Scope, Transaction};
 const INSERT: &str = "
     INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id,
         route_lane_id, blockers, lane_ordinal, run_after, created_at, replay_of, replay_event, queue_class, coalesces,
-        action, projection_key, projection_active_key, mirror, origin, seed_key)
+        action, projection_key, projection_active_key, mirror, origin, seed_key, accounts)
     VALUES {batch}";
 
 const MARK_CONTINUED: &str = "
@@ -47,6 +48,8 @@ pub(crate) struct NewRun {
     pub(crate) queue_class: QueueClass,
     pub(crate) ordering: EventOrdering,
     pub(crate) origin: Origin,
+    /// That of whatever has caused it, or else the tenant's present accounts (APP-24).
+    pub(crate) accounts: AccountStamp,
     pub(crate) created_at: Timestamp,
 }
 
@@ -254,7 +257,8 @@ impl NewRun {
             projection_active_key = if position.blockers == Blockers::NONE { projection_key } else { None },
             mirror = is_mirror,
             origin,
-            seed_key
+            seed_key,
+            accounts = self.accounts.unless_default()
         )
     }
 }

@@ -1,6 +1,7 @@
 //! API for enqueuing webhooks. The transaction is in `materialize`.
 
 use bytes::Bytes;
+use forebay_core::model::account::{AccountStamp, AppLink};
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
@@ -14,6 +15,7 @@ use forebay_core::model::trace::TraceContext;
 use forebay_sql::headers;
 
 use super::create::Origin;
+use super::kinship::Relative;
 use crate::StoreError;
 use crate::body::{self, EncodedBody};
 
@@ -45,6 +47,8 @@ pub struct Webhook {
     pub reused_key: ReusedKey,
     /// What its events are.
     pub kind: WebhookKind,
+    /// The app that its events belong to, if any.
+    pub app: Option<AppLink>,
     /// Span that admitted the request.
     pub trace: Option<TraceContext>,
     /// Events in payload order. Must not be empty.
@@ -162,6 +166,8 @@ pub(crate) struct EncodedWebhook {
     pub(super) is_accepted: bool,
     /// The run that has created it, if it is a child, a successor or a signal.
     pub(super) sender: Option<WorkItemId>,
+    /// The stamp of the sender.
+    pub(super) accounts: Option<AccountStamp>,
     /// The origin of its run, if another run has caused that.
     pub(crate) cause: Option<Origin>,
     /// For a successor, the route whose ordering applies to its chain.
@@ -176,12 +182,17 @@ impl EncodedWebhook {
         let is_requested = webhook.reused_key == ReusedKey::Refuse;
         let is_accepted = !is_requested && matches!(webhook.kind, WebhookKind::Tick | WebhookKind::Connection);
         let headers = headers::encode_compressed(&webhook.headers).into();
-        Self { headers, bodies, is_accepted, sender: None, cause: None, chain_route: None, webhook }
+        Self { headers, bodies, is_accepted, sender: None, accounts: None, cause: None, chain_route: None, webhook }
     }
 
     /// Like [`Self::new`], for a child or a signal that a run creates.
-    pub(crate) fn from_run(sender: WorkItemId, webhook: Webhook) -> Self {
-        Self { is_accepted: true, sender: Some(sender), ..Self::new(webhook) }
+    pub(crate) fn from_run(sender: &Relative, webhook: Webhook) -> Self {
+        Self {
+            is_accepted: true,
+            sender: Some(sender.id),
+            accounts: Some(sender.accounts.clone()),
+            ..Self::new(webhook)
+        }
     }
 
     /// Returns the origin of the runs of its events. A signal has none, and the result is then not stored.

@@ -20,7 +20,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::failure::Failure;
+use forebay_core::model::account::{ACCOUNT_CHANGED, AccountStamp, Accounts};
+use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::{FlowChanges, GuestUsage};
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::journal::{JournalUpdate, outcome_bytes};
@@ -60,7 +61,8 @@ use crate::flows::{self, RunChanges, journal};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
-        tags, origin, woken AS is_woken, wake_at, has_timers,
+        tags, origin, woken AS is_woken, wake_at, has_timers, accounts,
+        (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts,
         CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
@@ -114,6 +116,8 @@ row_struct! {
         tenant: TenantName,
         scope: Scope,
         origin: RunOrigin,
+        accounts: AccountStamp,
+        current_accounts: Accounts,
         state: WorkState,
         lanes: LaneIds,
         lane_ordinal: i64,
@@ -219,13 +223,12 @@ impl FinishReads {
 pub(crate) async fn finish(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
-    attempts: Vec<Attempt<Finish>>,
+    mut attempts: Vec<Attempt<Finish>>,
 ) -> Result<(Results<Attempted<Finish, FinishOutcome>>, Vec<EmittedMessage>), SqlError> {
     if attempts.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    let finishes = || attempts.iter().map(|attempt| &attempt.request);
-    let (locked, handles) = if finishes().any(Finish::needs_shards) {
+    let (locked, handles) = if attempts.iter().any(|attempt| attempt.request.needs_shards()) {
         shards.load_with(tx, |reads| FinishReads::add(reads, &attempts)).await?
     } else {
         let mut reads = ReadBatch::default();
@@ -237,6 +240,10 @@ pub(crate) async fn finish(
     let logs = StoredLogs::receive(&locked, handles.logs)?;
     let items: Vec<LockedItem> = locked.read(handles.items)?;
     let rows: HashMap<_, _> = items.into_iter().map(|row| (row.id, row)).collect();
+    for attempt in &mut attempts {
+        fence_accounts(&mut attempt.request, &rows);
+    }
+    let finishes = || attempts.iter().map(|attempt| &attempt.request);
 
     // Which parents and lanes to lock is known only from those rows.
     let leaving = finishes().filter(|finish| may_leave_lanes(&finish.disposition));
@@ -286,6 +293,28 @@ pub(crate) async fn finish(
         references::add(tx, timer.message.id.as_bytes(), &timer.tenant, &timer.message.body).await?;
     }
     Ok((results, plan.emitted))
+}
+
+/// Changes the results of those items of `finish` that began under an account that has been replaced (APP-26).
+fn fence_accounts(finish: &mut Finish, rows: &HashMap<WorkItemId, LockedItem>) {
+    let followers = finish.followers.iter_mut().map(|(id, disposition)| (*id, disposition));
+    for (id, disposition) in followers.chain([(finish.work_item_id, &mut finish.disposition)]) {
+        let pack_apps = disposition.changes().map_or(&[][..], |changes| changes.pack_apps.as_slice());
+        if !rows.get(&id).is_some_and(|row| row.current_accounts.is_outdated(&row.accounts, pack_apps)) {
+            continue;
+        }
+        match disposition {
+            Disposition::Done { changes: Some(changes), .. } if changes.changes_source() => {
+                let FlowChanges { input, began_at, log, tags, usage, .. } = std::mem::take(&mut **changes);
+                let changes = FlowChanges { input, began_at, log, tags, usage, ..FlowChanges::default() }.boxed();
+                let failure = Failure::new(FailureClass::AccountChanged, ACCOUNT_CHANGED);
+                *disposition = Disposition::Dead { failure, leaves_lane: true, changes };
+            }
+            // No replay could succeed, so it must not hold up the new account's events.
+            Disposition::Dead { leaves_lane, .. } => *leaves_lane = true,
+            _ => {}
+        }
+    }
 }
 
 /// Returns the parents that wait for the items that `finish` may end.
@@ -495,6 +524,7 @@ impl Plan<'_> {
             work_item_id: Some(update.row.id),
             key: None,
             tenant: update.row.tenant.clone(),
+            accounts: update.row.accounts.clone(),
             queue_class: update.row.queue_class,
             message,
             admitted_in: None,
@@ -574,6 +604,10 @@ impl LockedItem {
         }
     }
 
+    fn run_changes(&self, changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
+        RunChanges { work_item: self.id, accounts: self.accounts.clone(), changes, now }
+    }
+
     fn is_held_by(&self, lease: LeaseToken, epoch: u32) -> bool {
         self.state == WorkState::Processing && self.lease == Some(lease) && self.epoch == epoch
     }
@@ -631,7 +665,7 @@ impl ItemUpdate {
                 update.input_bytes += readings::bytes(&record.reads);
                 update.input_bytes += changes.iter().flat_map(|changes| &changes.result).map(Bytes::len).sum::<usize>();
                 update.reads = record.reads;
-                update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
+                update.changes = changes.map(|changes| update.row.run_changes(changes, now));
                 update.state = WorkState::Done;
                 update.finished_at = Some(now);
                 update.note = note;
@@ -639,7 +673,7 @@ impl ItemUpdate {
             }
             Disposition::Wait { messages, reads, changes } => {
                 update.reads = reads;
-                update.changes = Some(RunChanges { work_item: update.row.id, changes, now });
+                update.changes = Some(update.row.run_changes(changes, now));
                 if can_continue {
                     // The run becomes ready. Its next claim increments the attempt, although it continues this one.
                     update.attempt = update.attempt.saturating_sub(1);
@@ -649,7 +683,7 @@ impl ItemUpdate {
                 return (update, messages);
             }
             Disposition::Retry { failure, run_after, leaves_lane, changes } => {
-                update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
+                update.changes = changes.map(|changes| update.row.run_changes(changes, now));
                 update.state = WorkState::Delayed;
                 update.sort_key = run_after.as_millis();
                 update.run_after = run_after;
@@ -659,7 +693,7 @@ impl ItemUpdate {
                 update.failure = Some(failure);
             }
             Disposition::Dead { failure, leaves_lane, changes } => {
-                update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
+                update.changes = changes.map(|changes| update.row.run_changes(changes, now));
                 update.state = WorkState::Dead;
                 update.finished_at = Some(now);
                 update.leaves_lanes = leaves_lane;

@@ -178,6 +178,17 @@ impl Disposition {
         }
     }
 
+    /// Like [`Self::changes`], for modifying them.
+    pub fn changes_mut(&mut self) -> Option<&mut FlowChanges> {
+        match self {
+            Disposition::Done { changes, .. }
+            | Disposition::Retry { changes, .. }
+            | Disposition::Dead { changes, .. } => changes.as_deref_mut(),
+            Disposition::Wait { changes, .. } => Some(changes),
+            Disposition::Release | Disposition::Postpone { .. } => None,
+        }
+    }
+
     /// Adds when the flow began, its tags, and what it has logged and needed. A released item stores nothing.
     pub fn set_diagnostics(&mut self, began_at: Option<Timestamp>, log: RunLog, tags: Tags, usage: Option<GuestUsage>) {
         let changes = match self {

@@ -6,6 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::{Blockers, LaneIds};
@@ -21,7 +22,7 @@ use crate::handles::Work;
 /// Selects the first blocked items of a route lane.
 pub(crate) const IN_ROUTE_LANE: &str = "
     SELECT waiting_route AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
-        attempt, failures, seed_key, route_lane_id, source_lane_id,
+        attempt, failures, seed_key, accounts, route_lane_id, source_lane_id,
         coalesces IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
         (SELECT body_bytes FROM event WHERE event.id = event_id) AS body_bytes
     FROM work_item {index:work_item_waiting_route} WHERE waiting_route = :lane_id AND work_type IN ({any_work_type})
@@ -30,7 +31,7 @@ pub(crate) const IN_ROUTE_LANE: &str = "
 /// Like [`IN_ROUTE_LANE`]. The head of a projection lane never starts a streak, so these lanes are not read.
 pub(crate) const IN_SOURCE_LANE: &str = "
     SELECT waiting_source AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
-        attempt, failures, seed_key, route_lane_id, source_lane_id,
+        attempt, failures, seed_key, accounts, route_lane_id, source_lane_id,
         coalesces IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
         (SELECT body_bytes FROM event WHERE event.id = event_id) AS body_bytes
     FROM work_item {index:work_item_waiting_source} WHERE waiting_source = :lane_id AND work_type IN ({any_work_type})
@@ -59,6 +60,7 @@ row_struct! {
         attempt: u32,
         failures: u32,
         seed_key: u32,
+        accounts: AccountStamp,
         lanes: LaneIds,
         /// Whether it can be part of a streak. Coalescing items, mirrors and items with steps cannot.
         is_eligible: bool,
@@ -106,7 +108,8 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
         }
         let needs = (row.work_type, row.generation, row.queue_class);
         let is_next = row.blockers.0 == blockers_in_streak && needs == (head.work_type, head.generation, head.class);
-        if !is_next || !row.is_eligible {
+        // A streak passes state on in memory, which must not go from one account to the next.
+        if !is_next || !row.is_eligible || row.accounts != head.accounts {
             break;
         }
         let Some(body_bytes) = row.body_bytes else { break };

@@ -50,7 +50,7 @@ pub(crate) struct PendingClaim {
 pub(crate) const WAITING: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, {ready} AS state,
         lane_ordinal AS sort_key, run_after, created_at, epoch, attempt, failures, journal_bytes, cancellation,
-        mirror AS is_mirror, origin, seed_key, crashes, {is_outdated} AS is_outdated,
+        mirror AS is_mirror, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
         route_lane_id, source_lane_id, NULL AS distance_to_tail, coalesces
     FROM work_item WHERE waiting_source = :lane_id AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64";
 

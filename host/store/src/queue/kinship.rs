@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lineage::{Ancestry, Lineage};
 use forebay_core::model::tags::Tags;
@@ -14,7 +15,7 @@ use forebay_sql::{Connection, Query, SqlError, query, row_struct};
 use super::lane::LaneIds;
 
 const RELATIVES: &str = "
-    SELECT id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, tags, {kinship}
+    SELECT id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, accounts, tags, {kinship}
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
 
 const SET: &str = "
@@ -51,6 +52,7 @@ row_struct! {
         pub(crate) state: WorkState,
         pub(crate) lanes: LaneIds,
         pub(crate) seed_key: u32,
+        pub(crate) accounts: AccountStamp,
         pub(crate) tags: Option<Tags>,
         pub(crate) kinship: Kinship,
     }

@@ -11,6 +11,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::Ordering;
 use forebay_core::model::signal::SignalAddress;
@@ -263,7 +264,11 @@ impl<'a> Plan<'a> {
             if mode.creates_work_items() && !owner.has_work_item {
                 // A later arrival in this group may have the same owner, and must not create a second item.
                 owner.has_work_item = true;
-                let item = NewRun::original(owner, arrival, encoded.origin(mode.offers_to_legacy()));
+                let accounts = match &encoded.accounts {
+                    Some(inherited) => inherited.clone(),
+                    None => tx.authority.accounts(&encoded.webhook.tenant).stamp(encoded.webhook.app.as_ref()),
+                };
+                let item = NewRun::original(owner, arrival, encoded.origin(mode.offers_to_legacy()), accounts);
                 match encoded.webhook.signal_address(arrival.event) {
                     Some(address) => self.signals.push(item.insert_signal(tx, address, encoded.sender)),
                     None => self.work_items.push(item),
@@ -303,7 +308,7 @@ impl<'a> Plan<'a> {
 
 impl NewRun {
     /// Describes the first run of the Event `owner`.
-    fn original(owner: &Owner, arrival: &Arrival<'_>, origin: Origin) -> Self {
+    fn original(owner: &Owner, arrival: &Arrival<'_>, origin: Origin, accounts: AccountStamp) -> Self {
         let Arrival { webhook, event, .. } = arrival;
         Self {
             id: event.work_item_id,
@@ -319,13 +324,14 @@ impl NewRun {
                 coalescing: webhook.coalescing,
             },
             origin,
+            accounts,
             created_at: webhook.received_at,
         }
     }
 
     /// Returns the insert of a signal's item, which is done from the start, and leaves the signal to `runs`.
     fn insert_signal(self, tx: &mut Transaction<'_>, address: SignalAddress, sent_by: Option<WorkItemId>) -> Query {
-        let Self { event_ordinal, id, event_id, tenant, scope, created_at, .. } = self;
+        let Self { event_ordinal, id, event_id, tenant, scope, accounts, created_at, .. } = self;
         tx.count_concluded(&scope, None, WorkState::Done, Conclusion::Signal);
         tx.usage.add(&tenant, Usage::rows(1));
         let digest = address.digest(&tenant, &scope.pack);
@@ -335,6 +341,7 @@ impl NewRun {
             name: address.name,
             address: digest,
             sent_by,
+            accounts,
         });
         tx.effects.touch(created_at);
         query!(

@@ -195,16 +195,32 @@ async fn journal_statements_use_keys() {
 #[tokio::test]
 async fn signals_and_wind_downs_read_index_ranges() {
     assert_plans([
-        ("first signals", signals::FIRST_SIGNALS, expect!["SEARCH signal_event USING COVERING INDEX signal_event_queue (address=? AND is_consumed=? AND expire_at>?)"]),
+        (
+            "first signals",
+            signals::FIRST_SIGNALS,
+            expect!["SEARCH signal_event USING INDEX signal_event_queue (address=? AND is_consumed=? AND expire_at>?)"],
+        ),
         ("first waits", signals::FIRST_WAITS, expect!["SEARCH signal_wait USING INDEX signal_wait_queue (address=?)"]),
-        ("consumed signals", signals::CONSUMED, expect![[r#"
+        (
+            "consumed signals",
+            signals::CONSUMED,
+            expect![[r#"
             SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)
-            SEARCH signal_event USING PRIMARY KEY (event_id=?) LEFT-JOIN"#]]),
-        ("outstanding steps", resume::OUTSTANDING, expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)"]),
+            SEARCH signal_event USING PRIMARY KEY (event_id=?) LEFT-JOIN"#]],
+        ),
+        (
+            "outstanding steps",
+            resume::OUTSTANDING,
+            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)"],
+        ),
         ("due wind-downs", wind_down::LOCK_DUE, expect!["SEARCH wind_down USING INDEX wind_down_due (due_at<?)"]),
-        ("steps to end", wind_down::STEPS, expect![[r#"
+        (
+            "steps to end",
+            wind_down::STEPS,
+            expect![[r#"
             SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number>? AND number<?)
-            SEARCH message USING INDEX sqlite_autoindex_message_1 (id=?)"#]]),
+            SEARCH message USING INDEX sqlite_autoindex_message_1 (id=?)"#]],
+        ),
     ])
     .await;
 }

@@ -202,7 +202,13 @@ impl Credentials {
     /// Applying it fails with [`TenantError::Taken`] if another tenant has that account.
     pub(super) fn seal(&self, key: &ResourceKey, document: &Document) -> Result<ResourceOp, TenantError> {
         let account = if document.is_connection() { document.revealed.account.as_ref() } else { None };
-        self.keyring.seal_unique(key, document, account.map(|account| account_key(&key.name, account)))
+        let unique_key = account.map(|account| account_key(&key.name, account));
+        let Some(mut account) = document.account.clone() else {
+            return self.keyring.seal_unique(key, document, unique_key);
+        };
+        account.route_secrets.clone_from(&document.route_secrets);
+        let document = self.keyring.encrypt(key, document)?;
+        Ok(ResourceOp::SetConnection { document, unique_key, account: Box::new(account) })
     }
 }
 
@@ -226,7 +232,7 @@ fn not_an_app(name: &str) -> TenantError {
 }
 
 /// Returns the unique key of an account. It is a digest, so it has a fixed size and is compared exactly by any engine.
-fn account_key(app: &str, account: &str) -> String {
+pub(super) fn account_key(app: &str, account: &str) -> String {
     HEXLOWER.encode(digest(&SHA256, format!("account/{app}/{account}").as_bytes()).as_ref())
 }
 

@@ -4,6 +4,7 @@
 //! destination, or be the target of a redirect from the public listener.
 
 use forebay_api::{CredentialSpec, FormField, ImportedGrant, OAuth2Spec};
+use forebay_core::model::account::Succession;
 use forebay_core::model::url;
 use forebay_store::ResourceKey;
 use serde_json::{Map, Value};
@@ -79,6 +80,7 @@ impl Credentials {
             return Box::pin(self.connect(id, grant)).await;
         }
         let key = id.key();
+        let last_account = self.last_account(id).await?;
         let decide = |entry: Option<&Entry>| {
             let old = entry.map(|entry| self.keyring.open::<Document>(entry));
             let (old, mut spec, is_tenant_defined) = match change {
@@ -100,9 +102,12 @@ impl Credentials {
                     self.check_addresses(&key, client)?;
                 }
             }
-            let document = match &spec {
+            let own_account = old.as_ref().and_then(|old| old.account.clone());
+            let is_new = own_account.is_none();
+            let account = own_account.or_else(|| last_account.clone());
+            let mut document = match &spec {
                 CredentialSpec::Connection(grant) => {
-                    self.imported(&key, old.unwrap_or_else(Document::connection), grant)?
+                    self.imported(&key, Document { account, ..old.unwrap_or_else(Document::connection) }, grant)?
                 }
                 CredentialSpec::Form(_) if id.tenant.is_some() => {
                     return Err(invalid("a form is an app for all tenants: make it shared"));
@@ -118,9 +123,16 @@ impl Credentials {
                     if let (Change::Replace(_), Some(old)) = (change, &old) {
                         apps::keep_webhook_secrets(&old.spec, &mut spec);
                     }
-                    Document { is_tenant_defined, has_tenant_secrets, ..self.replaced(old, spec) }
+                    let mut document =
+                        Document { is_tenant_defined, has_tenant_secrets, account, ..self.replaced(old, spec) };
+                    // A key that takes the place of a connection may be any account's.
+                    if is_new && document.account.is_some() {
+                        document.begin_grant(&key.name, Succession::Fresh);
+                    }
+                    document
                 }
             };
+            document.keep_grant(&key.name);
             self.seal(&key, &document).map(Some)
         };
         self.resources.update(&key, decide).await
@@ -244,7 +256,7 @@ impl Credentials {
         })
     }
 
-    /// Returns `old` with a new grant. Both links and imports end here.
+    /// Returns `old` with a new grant, which the caller must keep or give to the connect flows. Both links and imports end here.
     pub(super) fn with_grant(
         &self,
         key: &ResourceKey,
@@ -254,6 +266,9 @@ impl Credentials {
     ) -> Result<Document, Refusal> {
         old.check_idle()?;
         let client_id = old.is_connection().then(|| client.client_id.to_owned());
+        // A variable names the customer's site or company, so another value is more than a new key.
+        let has_moved = old.variables.iter().any(|(name, old)| variables.get(name).is_some_and(|new| new != old));
+        let succession = if old.client_id.is_some() && !has_moved { Succession::Renewal } else { Succession::Fresh };
         // Another client may have other IDs for the same accounts.
         let account = if old.client_id == client_id { old.revealed.account } else { None };
         // Some providers issue a refresh token only at the first consent. That of another account must never be kept.
@@ -275,6 +290,9 @@ impl Credentials {
             ..old
         };
         self.reveal(key, client, &mut document, revealed)?;
+        if document.is_connection() {
+            document.begin_grant(&key.name, succession);
+        }
         Ok(document)
     }
 }

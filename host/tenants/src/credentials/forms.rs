@@ -15,13 +15,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_api::FormSpec;
 use forebay_core::http::{Hop, Redirects, Verdict};
-use forebay_core::model::destination::HttpTarget;
+use forebay_core::model::destination::{Destinations, HttpTarget};
+use forebay_core::model::names::CredentialName;
+use forebay_core::model::url;
 use forebay_platform::env;
 use forebay_platform::outbound::{CallFailure, Response};
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderValue, Method};
 use http_body_util::Full;
 use serde_json::Value;
+use tokio::sync::watch;
 use tokio::time::timeout_at;
 
 use super::app_spec::proof_url;
@@ -52,6 +55,30 @@ pub(super) enum FormError {
 }
 
 impl Credentials {
+    /// Supplies the destinations whose settings the checks of keys use. Only the first call counts.
+    pub fn follow_destinations(&self, destinations: watch::Receiver<Arc<Destinations>>) {
+        _ = self.destinations.set(destinations);
+    }
+
+    /// Gives a check what a step would have: the headers, response rules and protocol of the destination of `app`.
+    ///
+    /// Among several, the one whose URL is closest to the check's wins. None need match, because the customer's own host
+    /// may take the place of a destination's.
+    fn apply_destination(&self, app: &CredentialName, check: &mut HttpTarget, path: &str) {
+        let Some(destinations) = self.destinations.get().map(|latest| Arc::clone(&latest.borrow())) else { return };
+        let checked = format!("{}{path}", check.url.to_string().trim_end_matches('/'));
+        let closeness = |target: &HttpTarget| {
+            let base = format!("{}{}", url::origin(&target.url), target.url.path());
+            base.bytes().zip(checked.bytes()).take_while(|(left, right)| left == right).count()
+        };
+        let of_app = destinations.shared().filter(|destination| destination.access.credential.as_ref() == Some(app));
+        if let Some(own) = of_app.filter_map(|destination| destination.http()).max_by_key(|target| closeness(target)) {
+            check.headers.clone_from(&own.headers);
+            check.response_rules.clone_from(&own.response_rules);
+            check.http2 = own.http2;
+        }
+    }
+
     /// Fails if nothing would try a key for `id` before it replaces a working one.
     pub(super) fn require_check(&self, id: &CredentialId, form: &FormSpec) -> Result<(), TenantError> {
         if proof_url(form).is_some() || (self.flow_check.read())(id, PhaseKind::Connecting) {
@@ -88,7 +115,8 @@ impl Credentials {
             response = tokens.response.clone();
             document.session = self.next_session(Session::default(), Ok(tokens), requested_at);
         }
-        if let Some((target, path)) = check_target(form, &variables) {
+        if let Some((mut target, path)) = check_target(form, &variables) {
+            self.apply_destination(&id.name, &mut target, &path);
             let credential = Arc::new(ActiveCredential::new(&key, document.clone())?);
             let access = Access::with_credential(self, &id.name, credential, target.url.clone());
             let access = access.map_err(|hold| failed(hold.reason))?;
@@ -109,7 +137,11 @@ async fn check(caller: Caller<'_>, target: &HttpTarget, path: String, access: &A
         access.sign(&mut hop, &mut headers, SignedBody::Bytes(&[])).map_err(CallFailure::Denied)?;
         caller.client.send(caller.tenant, access.request(target, hop, headers, Full::default()), caller.deadline).await
     };
-    let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
+    let mut headers = HeaderMap::new();
+    // Some APIs have their version in the media type, and the request's own header would prevail.
+    if target.headers.iter().all(|(name, _)| *name != ACCEPT) {
+        headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
+    }
     // A wrong key is often redirected to a page for logging in, which has the status 200.
     let exchange =
         Exchange { method: Method::GET, target: path.into(), headers, hosts: &[], redirects: Redirects::Manual };
@@ -117,6 +149,9 @@ async fn check(caller: Caller<'_>, target: &HttpTarget, path: String, access: &A
         ExchangeError::Invalid(reason) => failed(reason),
         ExchangeError::Send(failure) => failed(failure),
     })?;
+    if reply.needs_prefix() {
+        reply.read_prefix().await.map_err(failed)?;
+    }
     let answer = format!("the check returned HTTP {}", reply.status.as_u16());
     match reply.judge(caller.env.now()).verdict {
         Verdict::Success => {}

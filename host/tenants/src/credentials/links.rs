@@ -357,8 +357,12 @@ impl Credentials {
         grant: NewGrant,
     ) -> Result<Progress, LinkError> {
         let key = id.key();
+        let last_account = self.last_account(id).await?;
         let save = |entry: Option<&Entry>| {
-            let Target { app, document: old, .. } = self.current_target(id, provider, entry)?;
+            let Target { app, document: mut old, .. } = self.current_target(id, provider, entry)?;
+            if entry.is_none() {
+                old.account.clone_from(&last_account);
+            }
             let previous = SavedGrant::of(&old);
             let mut document = self.with_grant(&key, app.keys(), old, grant.clone()).map_err(LinkError::Refused)?;
             self.begin_connecting(id, &mut document, previous);

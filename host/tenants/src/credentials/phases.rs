@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{ConnectionInput, CredentialState};
+use forebay_core::model::account::Account;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{CredentialName, SecretName, TenantName};
 use forebay_core::model::tenant::TenantState;
@@ -85,6 +86,8 @@ pub struct PendingPhase {
     pub is_ending: bool,
     /// The runs of its flows, once they are recorded.
     pub runs: Option<Vec<WorkItemId>>,
+    /// The number of the grant that its flows belong to.
+    pub grant: u32,
     /// The input of its flows, without the routes.
     pub input: ConnectionInput,
     /// Monotonic time at which this host last failed to reach the store.
@@ -241,12 +244,15 @@ impl Credentials {
         let revoked = self.resolve(&key, &mut document).is_err()
             || document.state(self.env.now()) == CredentialState::NeedsAuthorization;
         let reconnected = matches!(&phase.stage, Stage::Connecting { previous, .. } if previous.client_id.is_some());
+        let grant_of = if phase.kind() == PhaseKind::Connecting { Account::last_grant } else { Account::first_grant };
+        let grant = document.account.as_ref().map_or(0, grant_of);
         let Revealed { account, api_url } = document.revealed;
         Ok(Some(PendingPhase {
             kind: phase.kind(),
             is_ending: phase.state() == CredentialState::Disconnecting,
             id: phase.id,
             runs: phase.runs,
+            grant,
             input: ConnectionInput { account, api_url, reconnected, revoked, ..ConnectionInput::new(id.name.clone()) },
             store_failed_at: self.resources.failed_at(),
         }))
@@ -339,6 +345,9 @@ impl Credentials {
             document.failure = accepted.err();
             if document.failure.is_some() {
                 previous.restore(document);
+                document.refuse_grant();
+            } else {
+                document.keep_grant(id.name.as_str());
             }
             ended = Some(("connecting", document.failure.as_ref().map(<&str>::from)));
             if then_disconnect { self.begin_disconnecting(id, document) } else { Step::Save }
@@ -382,6 +391,8 @@ impl Credentials {
             let previous = if previous.client_id == document.client_id { previous } else { SavedGrant::default() };
             let stage = Stage::Connecting { previous: Box::new(previous), then_disconnect: false };
             document.phase = Some(self.new_phase(stage));
+        } else {
+            document.keep_grant(id.name.as_str());
         }
     }
 
@@ -425,6 +436,7 @@ impl Credentials {
             }
             (Some(Stage::Connecting { previous, .. }), Removal::Forced) => {
                 std::mem::take(previous).restore(document);
+                document.refuse_grant();
                 Step::Remove
             }
             (Some(Stage::Disconnecting), Removal::Orderly) | (Some(Stage::Revoking), _) => Step::Keep,

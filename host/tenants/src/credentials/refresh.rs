@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_api::{CredentialSpec, OAuth2Spec};
+use forebay_core::model::account::Account;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
@@ -318,6 +319,11 @@ impl ActiveCredential {
     /// Fails if the credential is reserved for other runs than `run`.
     pub(crate) fn check_user(&self, run: Option<WorkItemId>) -> Result<(), Hold> {
         self.document.check_user(run)
+    }
+
+    /// Returns the account that it belongs to, if that decides which work may use it.
+    pub(crate) fn app_account(&self) -> Option<&Account> {
+        self.document.account.as_ref()
     }
 
     /// For a connection, returns the version of its app.

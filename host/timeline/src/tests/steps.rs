@@ -107,12 +107,15 @@ impl Executor {
 
     async fn permit(&self, run: &ClaimedWorkItem, step: &NewMessage, answer: Option<&Answer>) -> Option<StepPermit> {
         let answers = answer.map_or(&[][..], std::slice::from_ref);
-        self.lanes.acquire(&run.tenant, run.id, run.class, std::slice::from_ref(step), answers).await.pop()
+        self.lanes
+            .acquire(&run.tenant, run.id, &run.accounts, run.class, std::slice::from_ref(step), answers)
+            .await
+            .pop()
     }
 
     /// Returns whether any of `steps` gets a permit, and gives that back.
     async fn admits(&self, steps: &[NewMessage]) -> bool {
-        let permits = self.lanes.acquire(&tenant(), NO_RUN, QueueClass::Default, steps, &[]).await;
+        let permits = self.lanes.acquire(&tenant(), NO_RUN, &Default::default(), QueueClass::Default, steps, &[]).await;
         permits.into_iter().map(|permit| permit.send_if_in(&[])).count() > 0
     }
 
@@ -292,7 +295,9 @@ async fn exhausted_resource_refuses_steps() {
     let host = harness.start().await;
     wait_until(async || host.timeline.inspect().await[0].0.blocked_by == Some(BlockReason::Capacity)).await;
     let (run, steps) = (harness.run_of("acme").await, [harness.step("ok")]);
-    assert!(host.timeline.step_lanes().acquire(&run.tenant, run.id, run.class, &steps, &[]).await.is_empty());
+    assert!(
+        host.timeline.step_lanes().acquire(&run.tenant, run.id, &run.accounts, run.class, &steps, &[]).await.is_empty()
+    );
     host.stop().await;
 }
 
@@ -513,7 +518,10 @@ async fn steps_that_were_never_stored_do_not_hold_up_the_shard() {
     let lanes = host.timeline.step_lanes().with_wait_max(TIMEOUT);
     let run = harness.run_of("acme").await;
     for _ in 0..12 {
-        assert_eq!(lanes.acquire(&run.tenant, run.id, run.class, &[harness.step("ok")], &[]).await.len(), 1);
+        assert_eq!(
+            lanes.acquire(&run.tenant, run.id, &run.accounts, run.class, &[harness.step("ok")], &[]).await.len(),
+            1
+        );
     }
     harness.barrier().await;
     assert_eq!(host.timeline.inspect().await[0].0.pressure, []);

@@ -37,7 +37,13 @@ async fn call(transport: &DestinationTransport, reader: &Reader, path: &str) -> 
     let request = ReadRequest { method: Method::POST, path, headers: HeaderMap::new(), body: "body".into() };
     transport
         .call(
-            ReaderCall { tenant: &"acme".parse().unwrap(), connection_run: None, reader, request },
+            ReaderCall {
+                tenant: &"acme".parse().unwrap(),
+                connection_run: None,
+                accounts: &Default::default(),
+                reader,
+                request,
+            },
             deadline(LONG_DEADLINE),
         )
         .await
@@ -48,6 +54,33 @@ async fn call_error(response: SinkResponse) -> ReadCallError {
     let fixture = Fixture::new().await;
     let reader = Reader { timeout: Some(SHORT_DEADLINE), ..reader(10) };
     call(&transport(&fixture, destination(&sink), LOOPBACK), &reader, "/records").await.unwrap_err()
+}
+
+// APP-24
+#[tokio::test]
+async fn read_of_an_old_run_does_not_reach_the_new_account() {
+    let sink = Sink::start(|_| SinkResponse::status(200)).await;
+    let fixture = Fixture::new().await;
+    let mut api = destination(&sink);
+    api.access.credential = Some("crm".parse().unwrap());
+    let (transport, reader) = (transport(&fixture, api, LOOPBACK), reader(10));
+    let credentials = transport.tenants.credentials();
+    let id = |tenant: Option<&str>| CredentialId {
+        tenant: tenant.map(|name| name.parse().unwrap()),
+        name: "crm".parse().unwrap(),
+    };
+    let set = async |tenant, spec| {
+        let spec: CredentialSpec = serde_json::from_value(spec).unwrap();
+        credentials.submit(&id(tenant), Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
+    };
+    let url = "https://crm.example/oauth";
+    set(None, serde_json::json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c"})).await;
+    for (account, expected) in [("7", None), ("7", None), ("8", Some(FailureClass::AccountChanged))] {
+        set(Some("acme"), serde_json::json!({"type": "connection", "access_token": "t", "account": account})).await;
+        let result = call(&transport, &reader, "/records").await;
+        assert_eq!(result.err().map(|error| error.failure.class), expected);
+        credentials.remove(&id(Some("acme")), forebay_tenants::Removal::Forced).await.unwrap();
+    }
 }
 
 // GST-4, URL-1

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use forebay_core::model::account::Accounts;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
@@ -9,7 +10,8 @@ use forebay_sql::{Connection, Engine, ReadBatch, ReadHandle, ReadResults, SqlErr
 
 use crate::error::StoreError;
 
-const TENANTS: &str = "SELECT name, created_at FROM {batch} {join} tenant ON name = :name AND deleted_at IS NULL";
+const TENANTS: &str =
+    "SELECT name, created_at, current_accounts FROM {batch} {join} tenant ON name = :name AND deleted_at IS NULL";
 
 const GENERATIONS: &str = "
     SELECT pack, number, closed_at IS NULL AS is_open FROM {batch} {join} generation ON pack = :pack AND number = :number";
@@ -24,8 +26,8 @@ type GenerationKey = (PackName, GenerationNumber);
 /// unfinished work, whenever that work commits.
 #[derive(Default)]
 pub(crate) struct Authority {
-    /// With the times of their creation.
-    tenants: HashMap<TenantName, Timestamp>,
+    /// With the times of their creation, and their accounts.
+    tenants: HashMap<TenantName, (Timestamp, Accounts)>,
     /// With whether they are open to new work.
     generations: HashMap<GenerationKey, bool>,
 }
@@ -80,18 +82,25 @@ impl Authority {
     }
 
     pub(crate) fn receive(&mut self, results: &ReadResults, handle: ReadHandle) -> Result<(), SqlError> {
-        self.tenants.extend(results.read_with::<(TenantName, Timestamp)>(handle, columns!(name, created_at))?);
+        for (name, created_at, accounts) in results.read_with(handle, columns!(name, created_at, current_accounts))? {
+            self.tenants.insert(name, (created_at, accounts));
+        }
         Ok(())
     }
 
-    /// Evicts a tenant that this transaction deletes.
+    /// Evicts a tenant that this transaction deletes, or whose accounts it changes.
     pub(crate) fn forget(&mut self, tenant: &TenantName) {
         self.tenants.remove(tenant);
     }
 
     /// Returns when a tenant that has passed [`Self::check_tenant`] was created.
     pub(crate) fn created_at(&self, tenant: &TenantName) -> Timestamp {
-        self.tenants[tenant]
+        self.tenants[tenant].0
+    }
+
+    /// Returns the accounts of a tenant that has passed [`Self::check_tenant`].
+    pub(crate) fn accounts(&self, tenant: &TenantName) -> &Accounts {
+        &self.tenants[tenant].1
     }
 
     pub(crate) fn check_tenant(&self, tenant: &TenantName) -> Result<(), StoreError> {

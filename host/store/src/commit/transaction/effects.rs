@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::Effect;
-use forebay_core::model::names::SignalName;
+use forebay_core::model::names::{CredentialName, SignalName};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Column;
 use forebay_sql::{SqlError, Value, columns, corrupt, query};
@@ -20,6 +21,8 @@ const LAST_STEPS: &str = "
 pub(crate) struct Effects {
     /// The effects of steps, each with its locked run.
     pub(crate) steps: Vec<(WorkItemId, Effect)>,
+    /// The apps of the packs of those runs that have steps on records.
+    pub(crate) pack_apps: HashMap<WorkItemId, Vec<CredentialName>>,
     /// Signals whose Events have been inserted.
     pub(crate) signals: Vec<NewSignal>,
     /// Locked runs that have just ended, and that may have a parent or outstanding steps.
@@ -41,6 +44,7 @@ pub(crate) struct NewSignal {
     pub(crate) name: SignalName,
     pub(crate) address: [u8; 32],
     pub(crate) sent_by: Option<WorkItemId>,
+    pub(crate) accounts: AccountStamp,
 }
 
 /// Why a run no longer needs its outstanding steps. The order of the variants is stored.

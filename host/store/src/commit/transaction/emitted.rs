@@ -1,6 +1,7 @@
 //! New messages that a transaction has accepted but not stored yet.
 
 use forebay_core::lanes::ShardEpoch;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::{MessageState, NewMessage};
 use forebay_core::model::names::TenantName;
@@ -16,6 +17,7 @@ pub(crate) struct EmittedMessage {
     /// The idempotency key of a message that is sent directly, and its position among that key's messages.
     pub(crate) key: Option<(SendKey, u32)>,
     pub(crate) tenant: TenantName,
+    pub(crate) accounts: AccountStamp,
     /// Queue class of the emitting WorkItem, which actions inherit.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::message::DueAction;
@@ -42,6 +43,7 @@ row_struct! {
         event_ordinal: i64,
         queue_class: QueueClass,
         ordering: EventOrdering,
+        accounts: AccountStamp,
         due_at: Timestamp,
         /// `None` if its timer has been replaced or cancelled.
         ancestry: Option<Ancestry>,
@@ -54,8 +56,10 @@ row_struct! {
 const LOAD: &str = "
     SELECT message.ordinal, message.id, message.generation, message.event_id, message.tenant,
         message.action_pack AS pack, message.action_generation AS pack_generation, message.queue_class, message.due_at,
-        event.ordinal AS event_ordinal, timer.ancestry, timer.shielded_depth, timer.run_depth, {event_ordering}
+        event.ordinal AS event_ordinal, timer.ancestry, timer.shielded_depth, timer.run_depth, payload.accounts,
+        {event_ordering}
     FROM {batch} {join} message ON message.ordinal = :ordinal
+    {join} message_payload AS payload ON payload.ordinal = message.ordinal
     {join} event ON event.id = message.event_id
     LEFT JOIN timer {index:timer_message} ON timer.message_id = message.id
     LEFT JOIN receipt ON receipt.ordinal = event.receipt
@@ -148,6 +152,7 @@ impl ActionRow {
                 ancestry: self.ancestry.and_then(|ancestry| ancestry.truncated(depth)),
                 shielded_depth: self.shielded_depth.unwrap_or(0).min(depth),
             },
+            accounts: self.accounts,
             created_at: at,
         }
     }

@@ -29,7 +29,7 @@ const INSERT: &str = "
 
 const INSERT_PAYLOAD: &str = "
     INSERT INTO message_payload (ordinal, idempotency_key, content_type, headers, body_bytes, codec, body, method, path,
-        response_max, blob_max, request_options, traceparent)
+        response_max, blob_max, request_options, traceparent, accounts)
     VALUES {batch}";
 
 /// Inserts messages, skipping ids that already exist.
@@ -197,7 +197,7 @@ pub(super) fn idempotency_key(tenant: &TenantName, message: &NewMessage) -> Stri
 
 /// Buffers the later parts of a large body, and returns the query for the rest of the payload.
 fn insert_payload(connection: &mut Connection<'_>, emitted: EmittedMessage, ordinal: i64) -> Query {
-    let EmittedMessage { tenant, message, .. } = emitted;
+    let EmittedMessage { tenant, accounts, message, .. } = emitted;
     let idempotency_key = idempotency_key(&tenant, &message);
     let first = BodyTable::Messages.insert_rest(connection, ordinal, EncodedBody::new(&message.body));
     let (codec, body) = first.map(|part| (part.codec, part.bytes)).unzip();
@@ -217,6 +217,7 @@ fn insert_payload(connection: &mut Connection<'_>, emitted: EmittedMessage, ordi
         blob_max = step.map(|step| step.blob_bytes_max),
         request_options = step.and_then(|step| step.options.unless_default()),
         traceparent = message.trace,
+        accounts = accounts.unless_default(),
     )
 }
 

@@ -8,6 +8,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use forebay_api::{SendResult, SentMessage};
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -116,7 +117,8 @@ pub(crate) async fn apply(
     let decide = |request: SendRequest| {
         tx.authority.check_tenant(&request.tenant)?;
         let quota = (sender == Sender::Tenant).then(|| tx.tenants.quota(&request.tenant));
-        Ok(state.decide(request, quota, &mut tx.sent_messages))
+        let accounts = tx.authority.accounts(&request.tenant).stamp(None);
+        Ok(state.decide(request, quota, &accounts, &mut tx.sent_messages))
     };
     Ok(requests.into_iter().map(decide).collect())
 }
@@ -159,6 +161,7 @@ impl SendState {
         &mut self,
         request: SendRequest,
         quota: Option<StorageQuota>,
+        accounts: &AccountStamp,
         emitted: &mut Vec<EmittedMessage>,
     ) -> SendOutcome {
         let SendRequest { tenant, items, now } = request;
@@ -191,6 +194,7 @@ impl SendState {
                 work_item_id: None,
                 key: key.map(|key| (key, number)),
                 tenant: tenant.clone(),
+                accounts: accounts.clone(),
                 queue_class: QueueClass::Default,
                 message,
                 now,

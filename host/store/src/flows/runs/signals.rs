@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::event::Event;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
@@ -35,19 +36,26 @@ const LOCK_STRIPE: &str = "
     ON CONFLICT (stripe) DO UPDATE SET uses = signal_lock.uses + 1";
 
 const INSERT_SIGNAL: &str = "
-    INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed, sent_by) VALUES {batch}";
+    INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed, sent_by, accounts)
+    VALUES {batch}";
 
 const INSERT_WAIT: &str =
     "INSERT INTO signal_wait (work_item_id, number, address, started_at, due_at, bytes_max) VALUES {batch}";
 
 pub(crate) const FIRST_SIGNALS: &str = "
-    SELECT address, expire_at, ordinal, event_id FROM signal_event {index:signal_event_queue}
+    SELECT address, expire_at, ordinal, event_id, accounts FROM signal_event {index:signal_event_queue}
     WHERE address = :address AND is_consumed = 0 AND expire_at > :now
     ORDER BY expire_at, ordinal LIMIT :limit {union_all}";
 
 pub(crate) const FIRST_WAITS: &str = "
     SELECT address, started_at, work_item_id, number, due_at, bytes_max FROM signal_wait {index:signal_wait_queue}
     WHERE address = :address ORDER BY started_at, work_item_id, number LIMIT :limit {union_all}";
+
+const RECEIVERS: &str = "
+    SELECT id, accounts, (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
+
+const EXPIRE: &str = "UPDATE signal_event {index:PRIMARY} SET expire_at = :now FROM {batch} WHERE event_id = :event_id";
 
 const CONSUME: &str = "
     UPDATE signal_event {index:PRIMARY} SET is_consumed = 1, consumed_by = :run
@@ -81,11 +89,20 @@ pub(super) struct NewWait {
 }
 
 row_struct! {
-    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
     struct QueuedSignal {
         expire_at: Timestamp,
         ordinal: i64,
         event_id: EventId,
+        accounts: AccountStamp,
+    }
+}
+
+row_struct! {
+    /// A run that waits where an app's signal is queued.
+    struct Receiver {
+        accounts: AccountStamp,
+        current_accounts: Accounts,
     }
 }
 
@@ -142,7 +159,7 @@ impl Rendezvous {
         let signals = std::mem::take(&mut tx.effects.signals);
         let expire_at = now + SIGNAL_LIFETIME;
         let mut inserts = Vec::with_capacity(signals.len());
-        for NewSignal { event_id, ordinal, name, address, sent_by } in signals {
+        for NewSignal { event_id, ordinal, name, address, sent_by, accounts } in signals {
             self.add(address);
             inserts.push(query!(
                 INSERT_SIGNAL,
@@ -152,7 +169,8 @@ impl Rendezvous {
                 address,
                 expire_at,
                 is_consumed = false,
-                sent_by
+                sent_by,
+                accounts = accounts.unless_default()
             ));
         }
         tx.connection.buffer(inserts);
@@ -191,25 +209,31 @@ impl Rendezvous {
         lock(tx, self.0.keys().copied());
         // No wait times out during a hold, so that a signal that was lost can still be resent (REW-8).
         let is_on_hold = tx.tenants.is_on_hold();
-        // A further round is needed only after one that has deleted dead waits.
+        // A further round is needed only after one that has removed dead or outdated entries.
         while !self.0.is_empty() {
             let queues = self.read_queues(tx, now).await?;
             let keys = queues.values().flat_map(|queues| &queues.waits).map(QueuedWait::step);
             let open = LockedRuns::lock(tx, keys.collect()).await?;
+            let receivers = read_receivers(tx, &queues).await?;
             let mut pairs = Vec::new();
+            let mut outdated = Vec::new();
             let mut dead = Vec::new();
             let mut unfinished = BTreeMap::new();
-            for (address, Queues { signals, waits }) in queues {
+            for (address, Queues { mut signals, waits }) in queues {
                 let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_on_hold);
-                let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(is_live);
-                if !ended.is_empty() && live.len() < signals.len() {
+                let (mut live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(is_live);
+                let queued = signals.len() + live.len();
+                outdated.extend(remove_outdated(tx, &mut signals, &mut live, &receivers, now));
+                if signals.len() + live.len() < queued || (!ended.is_empty() && live.len() < signals.len()) {
                     unfinished.insert(address, self.0[&address].max(DEAD_WAITS_PAGE));
                 }
                 dead.extend(ended.iter().map(QueuedWait::step));
                 pairs.extend(signals.into_iter().zip(live));
             }
             resume::delete_waits(tx, dead);
-            consume(tx, open, pairs, now).await?;
+            let mut outcomes = consume(tx, pairs).await?;
+            outcomes.extend(outdated.into_iter().map(|step| (step, Err(StepError::account_changed()))));
+            open.finish(tx, outcomes, now).await?;
             self.0 = unfinished;
         }
         Ok(())
@@ -255,13 +279,47 @@ pub(crate) fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Add
     }
 }
 
+/// Reads the runs that wait at the addresses which have a signal of an app. Without any, this executes no statement.
+async fn read_receivers(
+    tx: &mut Transaction<'_>,
+    queues: &BTreeMap<Address, Queues>,
+) -> Result<HashMap<WorkItemId, Receiver>, SqlError> {
+    let mut runs = BTreeSet::new();
+    for Queues { signals, waits } in queues.values() {
+        if signals.iter().any(|signal| signal.accounts.app.is_some()) {
+            runs.extend(waits.iter().map(|wait| wait.work_item_id));
+        }
+    }
+    let rows = tx.connection.query(runs.into_iter().map(|id| query!(RECEIVERS, id))).await?;
+    Ok(HashMap::from_iter(rows.all(columns!(id, receiver))?))
+}
+
+/// Keeps the signals and waits of one address from meeting across a change of account, since two accounts can use the
+/// same keys (APP-27). Expires the old account's signals, and returns its waits that would take the new one's.
+fn remove_outdated(
+    tx: &mut Transaction<'_>,
+    signals: &mut Vec<QueuedSignal>,
+    waits: &mut Vec<QueuedWait>,
+    receivers: &HashMap<WorkItemId, Receiver>,
+    now: Timestamp,
+) -> Vec<StepKey> {
+    // All of them have the same tenant.
+    let Some(any) = waits.iter().find_map(|wait| receivers.get(&wait.work_item_id)) else { return Vec::new() };
+    let current = &any.current_accounts;
+    let expired = Vec::from_iter(signals.extract_if(.., |signal| current.is_outdated(&signal.accounts, &[])));
+    tx.connection.buffer(expired.into_iter().map(|signal| query!(EXPIRE, event_id = signal.event_id, now)));
+    let apps = BTreeSet::from_iter(signals.iter().filter_map(|signal| signal.accounts.app.as_ref()));
+    let is_outdated = |run: &Receiver| apps.iter().any(|app| current.has_replaced(&run.accounts, app));
+    let outdated = waits.extract_if(.., |wait| receivers.get(&wait.work_item_id).is_some_and(is_outdated));
+    outdated.map(|wait| wait.step()).collect()
+}
+
+/// Marks the signals as consumed, and returns the outcomes of their waits.
 async fn consume(
     tx: &mut Transaction<'_>,
-    open: LockedRuns,
     pairs: Vec<(QueuedSignal, QueuedWait)>,
-    now: Timestamp,
-) -> Result<(), SqlError> {
-    let Some(bytes_max) = pairs.iter().map(|(_, wait)| wait.bytes_max).max() else { return Ok(()) };
+) -> Result<Vec<(StepKey, StepOutcome)>, SqlError> {
+    let Some(bytes_max) = pairs.iter().map(|(_, wait)| wait.bytes_max).max() else { return Ok(Vec::new()) };
     let ids = Vec::from_iter(pairs.iter().map(|(signal, _)| signal.event_id));
     let events = events::load(&mut tx.connection, &ids, u32::try_from(bytes_max).unwrap_or(u32::MAX)).await?;
     let mut events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
@@ -276,7 +334,7 @@ async fn consume(
     }
     tx.connection.buffer_exact(consumed);
     tx.connection.buffer(links);
-    open.finish(tx, outcomes, now).await
+    Ok(outcomes)
 }
 
 /// `event` is `None` if its body was too large to be read.

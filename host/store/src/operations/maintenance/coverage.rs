@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_core::health::Finding;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber};
@@ -212,7 +213,8 @@ async fn repair_batch(
     let now = database_now(&mut tx.connection, crate::LeaseClock::Database).await?.unwrap_or(env.now());
     let to_work_item = |event: UncoveredEvent| {
         let rules = rules.get(&event);
-        event.into_work_item(now, env, rules)
+        let accounts = authority.accounts(&event.tenant).stamp(None);
+        event.into_work_item(now, env, rules, accounts)
     };
     let items = current.into_iter().map(to_work_item).collect();
     create_runs(tx, Lanes::default(), items).await?;
@@ -253,7 +255,7 @@ impl RulesCache<'_> {
 }
 
 impl UncoveredEvent {
-    fn into_work_item(self, now: Timestamp, env: &Env, rules: Option<RouteRules>) -> NewRun {
+    fn into_work_item(self, now: Timestamp, env: &Env, rules: Option<RouteRules>, accounts: AccountStamp) -> NewRun {
         let coalescing = rules.map_or(Coalescing::None, |rules| rules.coalescing);
         let Self { route, source_key, in_route_lane, is_mirror, .. } = self;
         NewRun {
@@ -265,6 +267,7 @@ impl UncoveredEvent {
             queue_class: rules.map_or(QueueClass::Default, |rules| rules.queue_class),
             ordering: EventOrdering { route, source_key, in_route_lane, coalescing },
             origin: Origin::Route { is_mirror },
+            accounts,
             created_at: now,
         }
     }

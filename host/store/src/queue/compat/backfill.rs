@@ -1,6 +1,7 @@
 //! Creates the mirrors of Events that were received in `legacy` mode.
 
 use forebay_core::compat::LegacyStatus;
+use forebay_core::model::account::Accounts;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::pack::Coalescing;
@@ -37,7 +38,8 @@ const GENERATION: &str = "
 
 const LOCK: &str = "
     SELECT ordinal, received_at, status, id, tenant, route, source_key, queue_class, in_route_lane, coalesces,
-        projection_lane IS NOT NULL AS is_projected, mirror = 'none' AS lacks_mirror
+        projection_lane IS NOT NULL AS is_projected, mirror = 'none' AS lacks_mirror,
+        (SELECT current_accounts FROM tenant WHERE tenant.name = legacy_event.tenant) AS current_accounts
     FROM {batch} {join} legacy_event {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF legacy_event";
 
 struct Mirror {
@@ -139,6 +141,7 @@ fn decode(row: &Row, scope: &Scope, env: &Env) -> Result<Option<Mirror>, SqlErro
             coalescing,
         },
         origin: Origin::Route { is_mirror: true },
+        accounts: row.get::<Accounts>("current_accounts")?.stamp(None),
         created_at: env.now(),
     };
     Ok(Some(Mirror { position: (row.get("received_at")?, ordinal), status: row.get("status")?, item }))

@@ -423,7 +423,7 @@ async fn retry_sends_what_the_direct_attempt_has_sent() {
     let message = &mut messages(&mut finish)[0];
     message.trace = TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
     message.step.as_mut().unwrap().options.timeout = Some(LEASE);
-    let (sent, expire_at) = (Payload::of_new(&tenant(), run.item.id, message), message.expire_at);
+    let (sent, expire_at) = (Payload::of_new(&tenant(), run.item.id, &run.item.accounts, message), message.expire_at);
     assert!(sent.trace.is_some());
     run.commit(&fixture, finish).await;
     run.record(&fixture, 0, None).await;

@@ -1,0 +1,309 @@
+//! Work belongs to the accounts that its tenant had when it began (APP-24).
+//!
+//! The grants of a tenant at an app are numbered, and its [`Account`] there is a range of those numbers. Work carries an
+//! [`AccountStamp`] with one number for each app, and may use an account if that is within the range. Another account
+//! begins a new range, so a change is one write, however much work there is.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::names::{CredentialName, SecretName};
+
+/// The error of whatever is refused because its account has been replaced. Guests know it by its first word.
+pub const ACCOUNT_CHANGED: &str = "account_changed: this work began under an account that the tenant has replaced, or \
+    with a grant that was not kept. Start it again if it is meant for the present account";
+
+/// Number of refused grants that an account remembers.
+const REFUSED_GRANTS_MAX: usize = 64;
+
+/// A tenant's account at one app. It outlasts the connection, so that the next one can be compared with it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Account {
+    /// Its first grant. That of a tenant's first account is 0, so that work which waits for the connection can use it.
+    first: u32,
+    /// The latest grant.
+    last: u32,
+    /// The grants since `first` that were not kept. They may have been another account's.
+    refused: Vec<u32>,
+    /// Set until the latest grant is kept or refused.
+    trial: Option<Trial>,
+    /// Whether any grant has been kept.
+    has_connected: bool,
+    /// A digest of what the provider calls the account, if it names one.
+    identity: Option<String>,
+    /// The secrets of the routes that have been registered through the connection.
+    pub route_secrets: Vec<SecretName>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Trial {
+    succession: Succession,
+    /// Whether the grant seems to be for the same account. A connect flow may yet name it.
+    seems_same: bool,
+}
+
+/// How a grant follows the one before it. This decides if the provider names no account.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Succession {
+    /// Only the key or the tokens are new.
+    Renewal,
+    /// The tenant has disconnected in between, or the grant is for another site.
+    Fresh,
+}
+
+/// Why work may not use an [`Account`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum AccountError {
+    /// It never may.
+    #[error("{ACCOUNT_CHANGED}")]
+    Changed,
+    /// The work belongs to a later grant than this copy of the account knows of.
+    #[error("this host had not loaded the tenant's new connection yet")]
+    Behind,
+}
+
+impl Account {
+    /// Returns the number of its first grant, with which new work is stamped.
+    pub fn first_grant(&self) -> u32 {
+        self.first
+    }
+
+    /// Returns the number of the latest grant, which may not have been kept.
+    pub fn last_grant(&self) -> u32 {
+        self.last
+    }
+
+    /// Numbers a new grant. Nothing changes for other work until it is [kept](Self::keep_grant).
+    pub fn begin_grant(&mut self, identity: Option<&str>, succession: Succession) {
+        // A forced removal leaves the previous trial undecided.
+        self.refuse_grant();
+        self.last += 1;
+        self.trial = Some(Trial { succession, seems_same: self.is_same(identity, succession) });
+    }
+
+    /// Keeps the new grant, if there is one. If it is another account's, all earlier work is shut out.
+    pub fn keep_grant(&mut self, identity: Option<String>) {
+        let Some(trial) = self.trial.take() else { return };
+        if !self.is_same(identity.as_deref(), trial.succession) {
+            self.first = self.last;
+            self.refused.clear();
+            self.identity = None;
+        }
+        self.identity = identity.or(self.identity.take());
+        self.has_connected = true;
+    }
+
+    /// Shuts out the work that the new grant's connect flows have caused, if there is such a grant.
+    pub fn refuse_grant(&mut self) {
+        if self.trial.take().is_none() {
+            return;
+        }
+        if self.refused.len() == REFUSED_GRANTS_MAX {
+            self.refused.remove(0);
+        }
+        self.refused.push(self.last);
+    }
+
+    /// Checks that work which is stamped with `grant` may use the account.
+    ///
+    /// # Errors
+    ///
+    /// See [`AccountError`].
+    pub fn check(&self, grant: u32) -> Result<(), AccountError> {
+        if grant > self.last {
+            return Err(AccountError::Behind);
+        }
+        if grant < self.first || self.refused.contains(&grant) {
+            return Err(AccountError::Changed);
+        }
+        Ok(())
+    }
+
+    fn is_same(&self, identity: Option<&str>, succession: Succession) -> bool {
+        match (self.identity.as_deref(), identity) {
+            (Some(old), Some(new)) => old == new,
+            _ => !self.has_connected || succession == Succession::Renewal,
+        }
+    }
+
+    /// Returns `true` if `grant` is known to be one of this account's.
+    fn includes(&self, grant: u32) -> bool {
+        let is_in_doubt = grant == self.last && self.trial.is_some_and(|trial| !trial.seems_same);
+        self.check(grant).is_ok() && !is_in_doubt
+    }
+}
+
+/// What ties new work to one app.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AppLink {
+    /// It belongs to the account that the tenant has there when the work is stored.
+    Current(CredentialName),
+    /// It belongs to this grant, whatever has happened since.
+    Grant(CredentialName, u32),
+    /// It has arrived on the route with this secret, and belongs to the connection that has registered that, if any.
+    Registered(SecretName),
+}
+
+/// The accounts under which a run or message began. Whatever it causes has the same stamp.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AccountStamp {
+    /// The app whose schedule, route or connection has caused the work, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<CredentialName>,
+    /// The grant at each app, unless that is 0.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    grants: BTreeMap<CredentialName, u32>,
+}
+
+impl AccountStamp {
+    /// Returns the number of its grant at `app`.
+    pub fn grant(&self, app: &CredentialName) -> u32 {
+        self.grants.get(app).copied().unwrap_or(0)
+    }
+
+    /// Returns the stamp if it has to be stored.
+    pub fn unless_default(&self) -> Option<&Self> {
+        (*self != Self::default()).then_some(self)
+    }
+
+    /// Returns the apps whose data the run may be handling: its own, or else any of its pack's.
+    fn apps<'a>(&'a self, of_pack: &'a [CredentialName]) -> &'a [CredentialName] {
+        if self.app.is_some() { self.app.as_slice() } else { of_pack }
+    }
+}
+
+/// A tenant's accounts, by app.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Accounts(pub BTreeMap<CredentialName, Account>);
+
+impl Accounts {
+    /// Returns the stamp of work that begins now.
+    pub fn stamp(&self, link: Option<&AppLink>) -> AccountStamp {
+        let mut grants = BTreeMap::from_iter(self.0.iter().map(|(app, account)| (app.clone(), account.first)));
+        let app = match link {
+            None => None,
+            Some(AppLink::Current(app)) => Some(app),
+            Some(AppLink::Grant(app, grant)) => {
+                grants.insert(app.clone(), *grant);
+                Some(app)
+            }
+            Some(AppLink::Registered(secret)) => {
+                self.0.iter().find(|(_, account)| account.route_secrets.contains(secret)).map(|(app, _)| app)
+            }
+        };
+        grants.retain(|_, grant| *grant > 0);
+        AccountStamp { app: app.cloned(), grants }
+    }
+
+    /// Returns `true` if the work began under an account at `app` that has been replaced.
+    pub fn has_replaced(&self, stamp: &AccountStamp, app: &CredentialName) -> bool {
+        self.0.get(app).is_some_and(|account| account.check(stamp.grant(app)) == Err(AccountError::Changed))
+    }
+
+    /// Returns `true` if a run may no longer use records, or change state and timers (APP-26).
+    pub fn is_outdated(&self, run: &AccountStamp, pack_apps: &[CredentialName]) -> bool {
+        run.apps(pack_apps).iter().any(|app| self.has_replaced(run, app))
+    }
+
+    /// Returns `true` if a record that `writer` has written exists for `reader`.
+    ///
+    /// What belongs to no app survives a change of account, because it may have nothing to do with it.
+    pub fn shows_record(&self, writer: &AccountStamp, reader: &AccountStamp) -> bool {
+        self.agree(writer, reader, writer.app.as_slice())
+    }
+
+    /// Like [`Self::shows_record`], for a state. That of an app's run starts empty, whoever has written it.
+    pub fn shows_state(&self, writer: &AccountStamp, reader: &AccountStamp) -> bool {
+        self.shows_record(writer, reader) && self.agree(writer, reader, reader.app.as_slice())
+    }
+
+    /// Returns `true` if the sweep of `sweeper` covers a record that `writer` has written.
+    pub fn sweeps(&self, writer: &AccountStamp, sweeper: &AccountStamp, pack_apps: &[CredentialName]) -> bool {
+        self.shows_record(writer, sweeper) && self.agree(writer, sweeper, sweeper.apps(pack_apps))
+    }
+
+    /// Returns `true` if both stamps stand for the same account at each of `apps`.
+    fn agree(&self, left: &AccountStamp, right: &AccountStamp, apps: &[CredentialName]) -> bool {
+        apps.iter().all(|app| {
+            let left = left.grant(app);
+            let right = right.grant(app);
+            left == right || self.0.get(app).is_some_and(|account| account.includes(left) && account.includes(right))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Succession::{Fresh, Renewal};
+    use super::*;
+
+    fn name(text: &str) -> CredentialName {
+        text.parse().unwrap()
+    }
+
+    fn connect(account: &mut Account, identity: Option<&str>, succession: Succession) {
+        account.begin_grant(identity, succession);
+        account.keep_grant(identity.map(str::to_owned));
+    }
+
+    // APP-25
+    #[test]
+    fn only_another_account_shuts_out_earlier_work() {
+        for (old, new, succession, is_same) in [
+            (Some("a"), Some("a"), Fresh, true),
+            (Some("a"), Some("b"), Fresh, false),
+            (Some("a"), Some("b"), Renewal, false),
+            (None, None, Renewal, true),
+            (None, None, Fresh, false),
+            (None, Some("a"), Renewal, true),
+            (None, Some("a"), Fresh, false),
+            (Some("a"), None, Fresh, false),
+        ] {
+            let mut account = Account::default();
+            connect(&mut account, old, Fresh);
+            account.begin_grant(new, succession);
+            assert_eq!(account.check(0), Ok(()), "nothing changes before the grant is kept");
+            account.keep_grant(new.map(str::to_owned));
+            assert_eq!([0, 1, 2].map(|grant| account.check(grant).is_ok()), [is_same, is_same, true], "{account:?}");
+            assert_eq!(account.check(3), Err(AccountError::Behind));
+        }
+    }
+
+    // APP-24, APP-25
+    #[test]
+    fn neither_a_replaced_account_nor_a_refused_grant_comes_back() {
+        let mut account = Account::default();
+        for identity in ["a", "b", "a"] {
+            connect(&mut account, Some(identity), Fresh);
+        }
+        account.begin_grant(None, Renewal);
+        account.refuse_grant();
+        account.begin_grant(None, Renewal);
+        connect(&mut account, Some("a"), Fresh);
+        assert_eq!(Vec::from_iter((0..9).filter(|grant| account.check(*grant).is_ok())), [3, 6]);
+    }
+
+    // APP-26
+    #[test]
+    fn change_concerns_only_the_data_of_its_app() {
+        let mut accounts = Accounts::default();
+        for app in ["crm", "chat"] {
+            connect(accounts.0.entry(name(app)).or_default(), Some("a"), Fresh);
+        }
+        let links = [Some(AppLink::Current(name("crm"))), Some(AppLink::Current(name("chat"))), None];
+        let old = links.each_ref().map(|link| accounts.stamp(link.as_ref()));
+        accounts.0.get_mut(&name("crm")).unwrap().begin_grant(None, Fresh);
+        let connecting = accounts.stamp(Some(&AppLink::Grant(name("crm"), 2)));
+        assert!(!accounts.shows_state(&old[0], &connecting) && !accounts.is_outdated(&old[0], &[]));
+        accounts.0.get_mut(&name("crm")).unwrap().keep_grant(Some("b".to_owned()));
+        let new = links.each_ref().map(|link| accounts.stamp(link.as_ref()));
+        let both = [name("crm"), name("chat")];
+        assert_eq!(old.each_ref().map(|run| accounts.is_outdated(run, &both)), [true, false, true]);
+        assert_eq!(old.each_ref().map(|run| accounts.is_outdated(run, &both[1..])), [true, false, false]);
+        assert_eq!([0, 1, 2].map(|index| accounts.shows_state(&old[index], &new[index])), [false, true, true]);
+        assert_eq!([0, 1, 2].map(|index| accounts.sweeps(&old[index], &new[index], &both)), [false, true, false]);
+        assert!(accounts.shows_record(&connecting, &new[0]));
+    }
+}

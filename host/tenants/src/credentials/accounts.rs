@@ -1,0 +1,62 @@
+//! Keeps a connection's [`Account`] in step with its grants (APP-25).
+//!
+//! The document has a copy of the account, so that a request is checked against the very grant that it would use,
+//! however far this host is behind. The store keeps the other copy, which outlasts the connection.
+
+use forebay_core::model::account::{Account, Succession};
+use forebay_core::model::names::{CredentialName, TenantName};
+
+use super::apps::account_key;
+use super::{CredentialId, Credentials, Document};
+use crate::TenantError;
+
+impl Document {
+    /// Numbers the grant that the document has just been given. It must then be kept or refused.
+    pub(super) fn begin_grant(&mut self, app: &str, succession: Succession) {
+        let identity = self.identity(app);
+        self.account.get_or_insert_default().begin_grant(identity.as_deref(), succession);
+    }
+
+    pub(super) fn keep_grant(&mut self, app: &str) {
+        let identity = self.identity(app);
+        if let Some(account) = &mut self.account {
+            account.keep_grant(identity);
+        }
+    }
+
+    pub(super) fn refuse_grant(&mut self) {
+        if let Some(account) = &mut self.account {
+            account.refuse_grant();
+        }
+    }
+
+    /// Only a connection's account comes from a party that the operator trusts (APP-6).
+    fn identity(&self, app: &str) -> Option<String> {
+        if !self.is_connection() {
+            return None;
+        }
+        Some(account_key(app, self.revealed.account.as_ref()?))
+    }
+}
+
+impl Credentials {
+    /// Reads the account that a new credential `id` would continue, if its tenant has ever connected under that name.
+    pub(super) async fn last_account(&self, id: &CredentialId) -> Result<Option<Account>, TenantError> {
+        let Some(tenant) = &id.tenant else { return Ok(None) };
+        Ok(self.resources.store.resources().account(tenant, &id.name).await?)
+    }
+
+    /// Returns the grant that the events of `account` belong to, unless the tenant no longer has that account.
+    pub fn grant_of(&self, tenant: &TenantName, app: &CredentialName, account: &str) -> Option<u32> {
+        let entry = self.entry(&CredentialId { tenant: Some(tenant.clone()), name: app.clone() }).ok()?;
+        let grant_in = |document: &Document| {
+            let grant = document.account.as_ref().map_or(0, Account::first_grant);
+            (document.revealed.account.as_deref() == Some(account)).then_some(grant)
+        };
+        match self.active(&entry) {
+            Ok(active) => grant_in(&active.document),
+            // A connection that no longer fits its app still gets its events.
+            Err(_) => grant_in(&self.keyring.open::<Document>(&entry).ok()?),
+        }
+    }
+}
