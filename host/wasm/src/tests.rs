@@ -8,6 +8,7 @@ pub(crate) mod hostile;
 mod operations;
 mod oracle;
 mod packages;
+mod projects;
 mod segments;
 mod steps;
 mod typescript;

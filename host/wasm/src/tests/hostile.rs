@@ -187,12 +187,42 @@ async fn failing_start_function_is_rejected_at_load() {
     WatGuest { extra, ..NOOP_GUEST }.assert_rejected(expect!["failed to instantiate component: trapped during initialization: wasm trap: wasm `unreachable` instruction executed"]).await;
 }
 
+// GST-6
+#[tokio::test]
+async fn start_function_may_require_a_running_clock() {
+    // Go's runtime makes this check.
+    let imports = r#"(import "forebay:connector/clock@0.1.0" "now" (func $now (result i64)))"#;
+    let extra = "(func $check (if (i64.eqz (call $now)) (then unreachable))) (start $check)";
+    assert_eq!(WatGuest { imports, extra, ..NOOP_GUEST }.outcome().await.unwrap(), Some(FlowOutput::EMPTY));
+}
+
+// GST-6
+#[tokio::test]
+async fn trap_during_initialization_shows_the_output() {
+    let imports = r#"
+        (import "forebay:connector/log@0.1.0" "print" (func $print (param i32 i32 i32)))
+        (import "forebay:connector/diagnostics@0.1.0" "panicked" (func $panicked (param i32 i32)))"#;
+    let extra = r#"
+        (data (i32.const 8192) "exit 2fatal error\n\1b[2Jno line feed")
+        (func (export "_initialize")
+            (call $print (i32.const 3) (i32.const 8198) (i32.const 28))
+            (call $panicked (i32.const 8192) (i32.const 6))
+            unreachable)"#;
+    let expected = expect![[r#"
+        failed to instantiate component: trapped during initialization: wasm trap: wasm `unreachable` instruction executed
+        The guest's output:
+          exit 2
+          fatal error
+           [2Jno line feed"#]];
+    WatGuest { imports, extra, ..NOOP_GUEST }.assert_rejected(expected).await;
+}
+
 // GST-2
 #[tokio::test]
 async fn start_function_evading_load_check_fails_only_its_call() {
-    // The clock returns 0 during the trial instantiation.
+    // The clock of the trial instantiation is earlier than that of any event.
     let imports = r#"(import "forebay:connector/clock@0.1.0" "now" (func $now (result i64)))"#;
-    let extra = "(func $wait (loop $again (br_if $again (i64.ne (call $now) (i64.const 0))))) (start $wait)";
+    let extra = "(func $wait (loop $again (br_if $again (i64.gt_s (call $now) (i64.const 1600000000000))))) (start $wait)";
     WatGuest { imports, extra, fuel: HOST_LOOP_FUEL, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
