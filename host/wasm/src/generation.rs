@@ -8,6 +8,7 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{GenerationNumber, ImportName, Manifest, Reader};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::run_log::LogSegment;
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
@@ -42,6 +43,8 @@ use super::{BlobSource, GenerationError, GuestOptions, Invocation, LoadError, ch
 
 /// Fuel limit for a trial instantiation, roughly one second of CPU time.
 const TRIAL_FUEL_MAX: u64 = 1_000_000_000;
+/// How much of a guest's output the error of a trial instantiation includes.
+const TRIAL_OUTPUT_BYTES_MAX: usize = 2 * 1_024;
 
 /// A cheaply cloneable handle to the engine and its bounded instance pool.
 #[derive(Clone)]
@@ -199,7 +202,7 @@ pub(super) fn link_and_validate(
         .instantiate_async(&mut store)
         .now_or_never()
         .expect("a trial is not preempted, and has neither steps nor a memory budget")
-        .map_err(|error| instantiation_error(error, store.data()))?;
+        .map_err(|error| instantiation_error(error, store.data_mut()))?;
     Connector::new(&mut store, &instance).map_err(mismatch_error)?;
     Ok(linked)
 }
@@ -228,7 +231,7 @@ fn mismatch_error(error: wasmtime::Error) -> LoadError {
     ))
 }
 
-fn instantiation_error(error: wasmtime::Error, state: &CallState) -> LoadError {
+fn instantiation_error(error: wasmtime::Error, state: &mut CallState) -> LoadError {
     let reason = match (state.memory.last_denial(), error.downcast_ref::<Trap>()) {
         (Some(denial), _) => describe_denial(denial, &state.manifest.limits),
         (None, Some(Trap::OutOfFuel)) => {
@@ -237,7 +240,31 @@ fn instantiation_error(error: wasmtime::Error, state: &CallState) -> LoadError {
         (None, Some(trap)) => format!("trapped during initialization: {trap}"),
         (None, None) => return mismatch_error(error),
     };
-    LoadError(format!("failed to instantiate component: {reason}"))
+    let mut message = format!("failed to instantiate component: {reason}");
+    let output = trial_output(state);
+    if !output.is_empty() {
+        message.push_str("\nThe guest's output:");
+        message.push_str(&output);
+    }
+    LoadError(message)
+}
+
+/// Returns the start of what a guest has reported and logged. Each line is indented, and follows a line feed.
+fn trial_output(state: &mut CallState) -> String {
+    // This ends the last line.
+    state.renew_log_budget();
+    let crash = state.crash.take().map(|crash| crash.message);
+    let logged = state.log_buffer.lines().into_segments().flat_map(LogSegment::into_lines).map(|(_, line)| line);
+    let mut output = String::new();
+    for text in crash.into_iter().chain(logged) {
+        for line in text.lines() {
+            output.push_str("\n  ");
+            // The text is shown on an operator's terminal.
+            output.push_str(&line.replace(char::is_control, " "));
+        }
+    }
+    output.truncate(output.floor_char_boundary(TRIAL_OUTPUT_BYTES_MAX));
+    output
 }
 
 /// A generation that is ready to be called.

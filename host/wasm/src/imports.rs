@@ -26,6 +26,10 @@ use super::random::{RandomSeed, Sequences};
 use super::step_state::StepState;
 use super::{Invocation, LogBuffer};
 
+/// The clock of a trial instantiation, 2020-01-01. It is fixed, so that all hosts come to the same verdict on a pack.
+/// It is not 0, which Go's runtime takes for a broken clock.
+const TRIAL_TIME: Timestamp = Timestamp::from_millis(1_577_836_800_000);
+
 /// The export being called. Each export has its own random sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
@@ -139,7 +143,7 @@ impl CallState {
     pub(super) fn for_trial(manifest: &Arc<Manifest>) -> Self {
         let origin = LogOrigin { generation: manifest.name.to_string(), event: String::new(), call: "load" };
         let random = Sequences::new(origin.call, RandomSeed::new([0; 32]));
-        Self::new(manifest, origin, Timestamp::default(), random)
+        Self { log_buffer: LogBuffer::new(manifest), ..Self::new(manifest, origin, TRIAL_TIME, random) }
     }
 
     fn new(manifest: &Arc<Manifest>, origin: LogOrigin, now: Timestamp, random: Sequences) -> Self {
