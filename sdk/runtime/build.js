@@ -4,11 +4,13 @@
 // Reads `sdk/` and `manifest.json` next to this file, and writes the core module `pack.wasm` there. If the manifest
 // lists `tests`, the module runs those files instead of the pack's flows. See testing/exports.js.
 //
+// This directory is TOOLS/WORK/node_modules/forebay, because esbuild applies no tsconfig.json within `node_modules`.
+//
 // Each line of standard input starts a build, which reuses what it can of the previous one. Its output ends with the
 // line `forebay:built` or `forebay:failed`, and names each of the author's files in a line `forebay:input PATH`. The
 // process ends with its input, so it does not outlive its parent.
 
-import { existsSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { readFileSync, rmSync, writeFileSync } from "node:fs";
 import { SourceMap } from "node:module";
 import { dirname, relative, resolve } from "node:path";
 import { createInterface } from "node:readline";
@@ -23,9 +25,14 @@ import { packages } from "./packages.js";
 import { featureSelector } from "./select.js";
 import { PAGE_LINES, mapStack } from "./stack.js";
 import { unitTests } from "./testing/plugin.js";
+import { TEXT_EXTENSIONS, rawImports } from "./text-files.js";
+import { ConfigError, hasClassicJsx, readProject } from "./tsconfig.js";
+import { missingMetadata, missingValues } from "./warnings.js";
 
 const [entry, ...imports] = process.argv.slice(2);
 const here = fileURLToPath(new URL(".", import.meta.url));
+const workDir = resolve(here, "../..");
+const toolsDir = dirname(workDir);
 const { locales = [], tests = [] } = JSON.parse(readFileSync(`${here}manifest.json`, "utf8"));
 const isTest = tests.length > 0;
 
@@ -41,7 +48,6 @@ class BuildError extends Error {}
 const modules = {
   name: "forebay",
   setup({ onResolve, onLoad }) {
-    onResolve({ filter: /^pack:entry$/ }, () => ({ path: entry }));
     onResolve({ filter: /^forebay-sdk$/ }, () => ({ path: `${here}sdk/index.ts` }));
     onResolve({ filter: /^forebay-sdk\/testing$/ }, () => ({ path: `${here}sdk/testing.ts` }));
     onResolve({ filter: /^tr46$/ }, ({ importer }) => (isRuntime(importer) ? { path: `${here}idna.cjs` } : undefined));
@@ -61,7 +67,9 @@ const modules = {
 };
 
 /** Whether a file is generated, or belongs to the runtime or to the packages that it uses. */
-const isRuntime = (file) => /^\w+:/.test(file) || resolve(file).startsWith(resolve(here, ".."));
+const isRuntime = (file) => /^\w+:/.test(file) || resolve(file).startsWith(toolsDir);
+
+const isAuthors = (file) => !isRuntime(file) && !file.includes("node_modules/");
 
 /** Reduces a source map to the table that stack.js describes, which is small enough to ship in the pack. */
 function tabulate(code, map) {
@@ -91,17 +99,33 @@ function tabulate(code, map) {
 
 /** Removes this directory and its packages from the names of modules, so that a pack does not contain their paths. */
 function anonymize(code) {
-  const [scripts, packages] = [here, `${here}../node_modules`].map((directory) => relative(".", directory));
+  const [scripts, packages] = [here, `${toolsDir}/node_modules`].map((directory) => relative(".", directory));
   for (const before of ["// ", '"']) {
     code = code.replaceAll(`${before}${scripts}/`, `${before}forebay/`).replaceAll(`${before}${packages}/`, before);
   }
   return code;
 }
 
+/**
+ * Makes a default import of CommonJS what its types say in TypeScript: `exports.default`, if there is one.
+ *
+ * Under `"type": "module"`, esbuild follows Node.js, where it is all of `exports`, and passes 1 to its helper for that.
+ */
+function importAsTyped(code, map) {
+  const lines = code.split("\n").map((text, line) =>
+    text.replace(/__toESM\((require_[\w$]+\(\)), 1\)/g, (call, exports, column) => {
+      const { originalSource = "" } = map.findEntry(line, column);
+      const isTyped = /\.m?tsx?$/.test(originalSource) && isAuthors(originalSource);
+      return isTyped ? `__toESM(${exports}, !("default" in Object(${exports})))` : call;
+    }),
+  );
+  return lines.join("\n");
+}
+
 /** Tells the parent which files to watch, since some may be outside the pack's directory. */
 function reportInputs(files) {
   for (const file of files) {
-    if (file && !isRuntime(file) && !file.includes("node_modules/")) console.error(`forebay:input ${resolve(file)}`);
+    if (file && isAuthors(file)) console.error(`forebay:input ${resolve(file)}`);
   }
 }
 
@@ -110,36 +134,51 @@ function missingFiles({ text, location }) {
   const path = /^Could not resolve "([./].*)"$/.exec(text)?.[1];
   if (!path || !location) return [];
   const stem = resolve(dirname(location.file), path.replace(/\.js$/, ""));
-  return ["", ".ts", ".js", "/index.ts", "/index.js"].map((suffix) => stem + suffix);
+  return ["", ".ts", ".tsx", ".js", "/index.ts", "/index.js"].map((suffix) => stem + suffix);
 }
 
-/** Adds a tsconfig file to `files`, and those that it extends by path. */
-function addConfigs(file, files) {
-  if (files.has(file)) return files;
-  files.add(file);
-  // The format allows comments, so it cannot be parsed as JSON.
-  const bases = existsSync(file) ? /"extends"\s*:\s*(\[[^\]]*|"[^"]*")/.exec(readFileSync(file, "utf8"))?.[1] : "";
-  for (const [, base] of (bases ?? "").matchAll(/"([./][^"]*?)(?:\.json)?"/g)) {
-    addConfigs(resolve(dirname(file), `${base}.json`), files);
+/** The pack's tsconfig.json, as of the current build. */
+let project;
+
+function readConfig() {
+  const sources = new Set([resolve("tsconfig.json")]);
+  try {
+    project = readProject(entry, sources);
+  } catch (error) {
+    throw error instanceof ConfigError ? new BuildError(error.message) : error;
+  } finally {
+    reportInputs(sources);
   }
-  return files;
 }
 
-const disposers = [];
+/** Returns the options for what esbuild does not take from the tsconfig.json that is nearest to each file. */
+function projectOptions() {
+  const { file, isReferenced, options } = project;
+  return {
+    tsconfig: isReferenced ? file : undefined,
+    // This applies where `jsx` is missing, or is `preserve` because a framework compiles the elements.
+    jsx: hasClassicJsx(options) ? "transform" : "automatic",
+    // Builds for workers and edge runtimes use `fetch` and need no DOM. esbuild adds `browser` for other packages.
+    conditions: ["worker", "edge-light", "module", ...(options.customConditions ?? [])],
+  };
+}
+
+const contexts = new Set();
 const format = async (messages, kind) => (await formatMessages(messages, { kind })).join("").trimEnd();
 
 /**
  * Returns a function that bundles with the options that feature selection and the final build have in common. Further
  * calls parse only the files that have changed.
  */
-async function bundler({ plugins, ...options }) {
-  const { rebuild, dispose } = await context({
-    plugins: [...plugins, ...(isTest ? [unitTests(tests)] : []), modules, nodeModules, packages],
+function bundler({ plugins, ...options }) {
+  const fixedOptions = {
+    plugins: [...plugins, ...(isTest ? [unitTests(tests)] : []), modules, rawImports, nodeModules, packages],
     bundle: true,
     format: "esm",
     target: "es2023",
-    // Builds for workers and edge runtimes use `fetch` and need no DOM. esbuild adds `browser` for other packages.
-    conditions: ["worker", "edge-light", "module"],
+    // A file that a plugin resolves would be compiled without its tsconfig.json and package.json.
+    alias: { "pack:entry": entry },
+    loader: { ".js": "jsx", ...Object.fromEntries(TEXT_EXTENSIONS.map((extension) => [`.${extension}`, "text"])) },
     define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
     // Bundling renames a class or function whose name is taken, and errors often report theirs as their type.
     keepNames: true,
@@ -150,15 +189,27 @@ async function bundler({ plugins, ...options }) {
     outfile: "bundle.js",
     write: false,
     ...options,
-  });
-  disposers.push(dispose);
+  };
+  let current;
+  async function rebuild() {
+    const key = JSON.stringify(projectOptions());
+    if (current?.key !== key) {
+      if (contexts.delete(current)) await current.dispose();
+      current = { key, ...(await context({ ...fixedOptions, ...projectOptions() })) };
+      contexts.add(current);
+    }
+    return current.rebuild();
+  }
   return () =>
     rebuild().catch(async (error) => {
       if (!error.errors) throw error;
       reportInputs(error.errors.flatMap((message) => [message.location?.file, ...missingFiles(message)]));
       let text = await format(error.errors.slice(0, MESSAGES_MAX), "error");
       if (/Could not resolve "[^./]/.test(text)) {
-        text += "\nInstall npm packages with `npm install` in the pack's directory.";
+        text += "\nInstall npm packages with `npm install` in the pack's directory, and build those of a workspace.";
+      }
+      if (text.includes("No loader is configured")) {
+        text += '\nTo import the text of a file, add `?raw` to its path: `import text from "./data.yaml?raw"`.';
       }
       if (text.includes("Top-level await")) {
         text += "\nA pack cannot wait while it loads: move the `await` into a flow.";
@@ -174,13 +225,14 @@ let isDeferred = false;
 const loader = {
   name: "loader",
   setup({ onResolve, onLoad }) {
-    onResolve({ filter: /^pack:loader$/ }, ({ path }) => ({ path, namespace: "loader" }));
-    onLoad({ filter: /./, namespace: "loader" }, () => {
-      const load =
-        isDeferred || isTest
-          ? `export const loadPack = () => require("pack:${isTest ? "tests" : "entry"}");`
-          : 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
-      return { contents: `${load} export const isDeferred = ${isDeferred};` };
+    onResolve({ filter: /^pack:(loader|module)$/ }, ({ path }) => ({ path, namespace: "loader" }));
+    onLoad({ filter: /./, namespace: "loader" }, ({ path }) => {
+      // Only an `import` makes `module.exports` the default export.
+      const module = 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
+      if (path === "pack:module") return { contents: module, resolveDir: here };
+      const required = isTest ? 'require("pack:tests")' : 'require("pack:module").loadPack()';
+      const load = isDeferred || isTest ? `export const loadPack = () => ${required};` : module;
+      return { contents: `${load} export const isDeferred = ${isDeferred};`, resolveDir: here };
     });
   },
 };
@@ -205,14 +257,19 @@ async function snapshot() {
   const { outputFiles, metafile, warnings } = await bundle();
   if (warnings.length > 0 && !isDeferred) console.error(await format(warnings.slice(0, MESSAGES_MAX), "warning"));
   const output = (extension) => outputFiles.find(({ path }) => path.endsWith(extension)).text;
-  const sourceMap = tabulate(output(".js"), new SourceMap(JSON.parse(output(".map"))));
+  const map = new SourceMap(JSON.parse(output(".js.map")));
+  if (!isDeferred && !isTest) {
+    const lines = [...missingValues(output(".js"), map, isAuthors), ...missingMetadata(output(".js"), project.options)];
+    for (const line of lines) console.error(line);
+  }
+  const sourceMap = tabulate(output(".js"), map);
   const table = `globalThis.forebaySourceMap = ${JSON.stringify(sourceMap)};`;
-  const { module, error = "" } = evaluate(table + anonymize(output(".js")));
+  const { module, error = "" } = evaluate(table + anonymize(importAsTyped(output(".js"), map)));
   return { module, metafile, message: error.split(/\n +at /)[0].trimEnd(), frames: mapStack(error, sourceMap) };
 }
 
 async function build() {
-  reportInputs(addConfigs(resolve("tsconfig.json"), new Set()));
+  readConfig();
   const { names, pack } = await features.select();
   reportInputs(pack.files.filter((file) => file !== "<stdin>"));
   if (names.length > 0) console.error(`including the runtime's support for ${names.join(", ")}`);
@@ -244,14 +301,14 @@ async function build() {
 }
 
 // The parent cannot remove this directory if it has been killed.
-process.on("exit", () => rmSync(here, { recursive: true, force: true }));
+process.on("exit", () => rmSync(workDir, { recursive: true, force: true }));
 process.stderr.on("error", () => process.exit(1));
 // esbuild is written in Go, and otherwise spends much of its time collecting garbage.
 process.env.GOGC ??= "400";
 
-const intl = intlData(locales, resolve(here, "../intl-cache"));
-const features = await featureSelector(bundler, isTest ? ["pack:tests"] : []);
-const bundle = await bundler({
+const intl = intlData(locales, `${toolsDir}/intl-cache`);
+const features = featureSelector(bundler, isTest ? ["pack:tests"] : []);
+const bundle = bundler({
   entryPoints: [`${here}${isTest ? "testing/" : ""}exports.js`],
   plugins: [features.plugin, intl.plugin, loader],
   sourcemap: "external",
@@ -269,5 +326,5 @@ for await (const _ of createInterface({ input: process.stdin })) {
     console.error(`${error.message}\nforebay:failed`);
   }
 }
-await Promise.all(disposers.map((dispose) => dispose()));
+await Promise.all([...contexts].map(({ dispose }) => dispose()));
 process.exit(0);

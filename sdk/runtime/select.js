@@ -48,10 +48,10 @@ async function findWords(code) {
  * build. That returns their names, and the pack's own bundled code with the files that it was made from. The
  * `otherModules` select features too.
  */
-export async function featureSelector(bundler, otherModules) {
+export function featureSelector(bundler, otherModules) {
   const open = (contents) => bundler({ stdin: { contents, resolveDir: here }, plugins: [withoutCore], metafile: true });
-  const bundlePack = await open('export * as pack from "pack:entry";');
-  const bundleOthers = await open(otherModules.map((name) => `import "${name}";`).join(""));
+  const bundlePack = open('export * as pack from "pack:entry";');
+  const bundleOthers = open(otherModules.map((name) => `import "${name}";`).join(""));
   const bundledWords = async (bundle) => findWords((await bundle()).outputFiles[0].text);
 
   /** The words that a list of features uses, which never change. */
@@ -59,7 +59,7 @@ export async function featureSelector(bundler, otherModules) {
   function wordsOf(features) {
     // Unused exports count, so that a feature can name what the SDK's modules need.
     const contents = features.map((name) => `export * as "${name}" from "./features/${name}.js";`).join("\n");
-    if (!featureWords.has(contents)) featureWords.set(contents, open(contents).then(bundledWords));
+    if (!featureWords.has(contents)) featureWords.set(contents, bundledWords(open(contents)));
     return featureWords.get(contents);
   }
 

@@ -30,6 +30,9 @@ const TOOLS: Tools = Tools {
 /// The build script, the engine and the runtime that it bundles.
 const SCRIPTS: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/scripts.rs"));
 
+/// Where the scripts are in the work directory. `build.js` says why.
+const SCRIPTS_DIRECTORY: &str = "node_modules/forebay";
+
 /// Names and contents of the TypeScript SDK's source files.
 pub const TYPESCRIPT_SDK: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/sdk.rs"));
 
@@ -90,8 +93,8 @@ impl Bundler {
             let subject = if *has_tests { "the unit tests".to_owned() } else { entry.display().to_string() };
             return Err(LoadError(format!("failed to build {subject}; see the output above")));
         }
-        let work_dir = script.work_dir.path();
-        let module = std::fs::read(work_dir.join("pack.wasm")).map_err(access_error(work_dir))?;
+        let dir = script.work_dir.path().join(SCRIPTS_DIRECTORY);
+        let module = std::fs::read(dir.join("pack.wasm")).map_err(access_error(&dir))?;
         componentize(&module, &script.job.imports)
             .map_err(|error| LoadError(format!("failed to componentize the engine: {error:#}")))
     }
@@ -109,7 +112,7 @@ struct Script {
 impl Script {
     fn start(job: Job, tools_directory: &Path, progress: &mut dyn FnMut(&str)) -> Result<Self, LoadError> {
         let work_dir = TOOLS.work_dir(tools_directory, progress)?;
-        let dir = work_dir.path();
+        let dir = &work_dir.path().join(SCRIPTS_DIRECTORY);
         let io_error = access_error(work_dir.path());
         write_files(dir, SCRIPTS).and_then(|()| write_files(&dir.join("sdk"), TYPESCRIPT_SDK)).map_err(io_error)?;
         std::fs::write(dir.join("manifest.json"), job.settings.to_string()).map_err(io_error)?;
@@ -132,7 +135,7 @@ impl Script {
 
     /// Returns `false` if the script has ended, or the user has cleared the cache that holds its files.
     fn is_usable(&mut self) -> bool {
-        matches!(self.node.try_wait(), Ok(None)) && self.work_dir.path().join("build.js").exists()
+        matches!(self.node.try_wait(), Ok(None)) && self.work_dir.path().join(SCRIPTS_DIRECTORY).join("build.js").exists()
     }
 
     /// Builds once, and returns whether that has succeeded.

@@ -1,14 +1,12 @@
 //! Checks the types of a TypeScript pack with the native compiler, while the pack is being bundled.
 //!
-//! The check covers the pack's module, what it imports, and the pack's declaration files. Its options are the defaults
-//! below, then those of the nearest `tsconfig.json`, then those that must match how the pack is really built.
+//! `typescript/check.js` chooses the files and the options, and starts the compiler.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::Pid;
-use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::TYPESCRIPT_SDK;
@@ -22,8 +20,13 @@ const TOOLS: Tools = Tools {
     lock: include_str!("typescript/package-lock.json"),
 };
 
-/// Resolves `forebay-sdk` to the SDK that is bundled. Unlike `paths`, this leaves the pack's own mappings in place.
-const SDK_DECLARATION: &str = r#"declare module "forebay-sdk" { export * from "forebay-bundled-sdk"; }"#;
+/// The launcher of the compiler, and the modules that it shares with the bundler.
+const SCRIPTS: [(&str, &str); 4] = [
+    ("package.json", r#"{ "type": "module" }"#),
+    ("check.js", include_str!("typescript/check.js")),
+    ("text-files.js", include_str!("../../../sdk/runtime/text-files.js")),
+    ("tsconfig.js", include_str!("../../../sdk/runtime/tsconfig.js")),
+];
 const OUTPUT_FILE: &str = "diagnostics.txt";
 const NICENESS: i32 = 15;
 
@@ -47,17 +50,11 @@ impl TypeCheck {
         // The SDK need not satisfy the pack's options.
         let sdk = Vec::from_iter(TYPESCRIPT_SDK.iter().map(|(name, text)| (*name, format!("// @ts-nocheck\n{text}"))));
         write_files(&dir.join("node_modules/forebay-bundled-sdk"), &sdk).map_err(io_error)?;
-        let files = [
-            ("sdk.d.ts", SDK_DECLARATION.to_owned()),
-            ("defaults.json", defaults().to_string()),
-            ("tsconfig.json", project(pack_dir, entry).to_string()),
-        ];
-        write_files(dir, &files).map_err(io_error)?;
+        write_files(dir, &SCRIPTS).map_err(io_error)?;
         let output = File::create(dir.join(OUTPUT_FILE)).map_err(io_error)?;
         let compiler = Command::new("node")
-            .arg(dir.join("../node_modules/typescript/bin/tsc"))
-            .args(["--pretty", "false", "--project"])
-            .arg(dir)
+            .arg(dir.join("check.js"))
+            .arg(entry)
             // Paths in diagnostics are relative to the working directory.
             .current_dir(pack_dir)
             .stdin(Stdio::null())
@@ -108,51 +105,6 @@ impl Drop for TypeCheck {
         // Killing the launcher would leave the compiler running.
         let _ = self.compiler.wait();
     }
-}
-
-/// Returns the options that a pack may override. A web worker is the standard environment that is closest to the
-/// sandbox: it has `fetch`, `URL` and `crypto`, but no `document`, `window` or `localStorage`.
-fn defaults() -> Value {
-    json!({
-        "compilerOptions": {
-            "strict": true,
-            "lib": ["es2026", "esnext.disposable", "webworker"],
-            "allowJs": true,
-            "allowImportingTsExtensions": true,
-        },
-    })
-}
-
-fn project(pack_dir: &Path, entry: &Path) -> Value {
-    // esbuild finds the file in the same way.
-    let own = entry.ancestors().skip(1).map(|dir| dir.join("tsconfig.json")).find(|file| file.is_file());
-    let extends = [PathBuf::from("./defaults.json")].into_iter().chain(own);
-    json!({
-        "extends": Vec::from_iter(extends.map(|file| file.display().to_string())),
-        "compilerOptions": {
-            "target": "es2025",
-            "module": "preserve",
-            "moduleResolution": "bundler",
-            "skipLibCheck": true,
-            // Node's types describe `Buffer` and the modules that the build provides. It rejects the other modules.
-            "types": ["node"],
-            "typeRoots": ["../node_modules/@types"],
-            // Nothing is written, so the options for output must not get in the way.
-            "noEmit": true,
-            "composite": false,
-            "declaration": false,
-            "declarationDir": null,
-            "declarationMap": false,
-            "emitDeclarationOnly": false,
-            "incremental": false,
-            "isolatedDeclarations": false,
-            "tsBuildInfoFile": null,
-            "rootDir": "/",
-        },
-        "files": ["sdk.d.ts", entry.display().to_string()],
-        "include": [format!("{}/**/*.d.ts", pack_dir.display())],
-        "exclude": [],
-    })
 }
 
 #[cfg(test)]

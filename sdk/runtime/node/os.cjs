@@ -3,6 +3,7 @@ module.exports = require("./unsupported.cjs")("os", {
   ...require("constants:os"),
   EOL: "\n",
   arch: () => "wasm32",
+  homedir: () => "/",
   hostname: () => "forebay",
   platform: () => "forebay",
   release: () => "",

@@ -29,6 +29,9 @@ static UPLOAD: Mutex<()> = Mutex::const_new(());
 /// The pack that a build has activated, or a message for the user.
 pub(super) type BuildOutcome = Result<ActivePack, String>;
 
+/// How the lines start in which the build says that the pack may be slow or wrong.
+const NOTICE_PREFIXES: [&str; 2] = ["note: top-level code", "warning: the pack "];
+
 /// Builds one pack and installs it on the host.
 pub(super) struct Builder {
     dir: PathBuf,
@@ -173,7 +176,7 @@ impl Builder {
 
 /// Prints a line of a tool's output if it always matters, and otherwise keeps it in case the tool fails.
 fn collect(lines: &mut Vec<String>, line: &str) {
-    if line.ends_with(FIRST_BUILD_SUFFIX) || line.starts_with("note: top-level code") {
+    if line.ends_with(FIRST_BUILD_SUFFIX) || NOTICE_PREFIXES.iter().any(|prefix| line.starts_with(prefix)) {
         print_line(line)
     } else {
         lines.push(line.to_owned())
