@@ -135,7 +135,8 @@ impl Script {
 
     /// Returns `false` if the script has ended, or the user has cleared the cache that holds its files.
     fn is_usable(&mut self) -> bool {
-        matches!(self.node.try_wait(), Ok(None)) && self.work_dir.path().join(SCRIPTS_DIRECTORY).join("build.js").exists()
+        matches!(self.node.try_wait(), Ok(None))
+            && self.work_dir.path().join(SCRIPTS_DIRECTORY).join("build.js").exists()
     }
 
     /// Builds once, and returns whether that has succeeded.

@@ -59,7 +59,10 @@ impl Origin {
             Self::TinyGo => {
                 "Build with `tinygo build -target=wasm-unknown`, and add the WIT with `wasm-tools component embed`"
             }
-            Self::Go => "Go's runtime needs WASI, so build with `tinygo build -target=wasm-unknown` instead",
+            Self::Go => {
+                "Build with `GOOS=wasip1 GOARCH=wasm go build -buildmode=c-shared`, add the WIT with `wasm-tools \
+                 component embed`, and give `pack build` the core module"
+            }
             Self::Rust => "Build for wasm32-wasip1 instead of wasm32-wasip2, and give `pack build` the core module",
             Self::Clang => {
                 "Build with `--target=wasm32-wasip1 -mexec-model=reactor`, and give `pack build` the core module"

@@ -222,7 +222,8 @@ async fn trap_during_initialization_shows_the_output() {
 async fn start_function_evading_load_check_fails_only_its_call() {
     // The clock of the trial instantiation is earlier than that of any event.
     let imports = r#"(import "forebay:connector/clock@0.1.0" "now" (func $now (result i64)))"#;
-    let extra = "(func $wait (loop $again (br_if $again (i64.gt_s (call $now) (i64.const 1600000000000))))) (start $wait)";
+    let extra =
+        "(func $wait (loop $again (br_if $again (i64.gt_s (call $now) (i64.const 1600000000000))))) (start $wait)";
     WatGuest { imports, extra, fuel: HOST_LOOP_FUEL, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,

@@ -107,7 +107,8 @@ mod slow {
     #[test]
     #[ignore = "needs node"]
     fn faults_of_a_project_are_reported_with_a_remedy() {
-        let pack = "\n-- pack.toml --\nbuild = { kind = 'typescript' }\n-- a.yaml --\n-- src/pack.ts --\nimport '../a.yaml';";
+        let pack =
+            "\n-- pack.toml --\nbuild = { kind = 'typescript' }\n-- a.yaml --\n-- src/pack.ts --\nimport '../a.yaml';";
         for (tsconfig, expected) in [
             (r#"{ "extends": "@repo/config" }"#, "which it extends: install the project's packages"),
             (r#"{ "extends": "./tsconfig.json" }"#, "tsconfig.json: it extends itself"),
