@@ -1,6 +1,7 @@
 //! SQL destinations on real servers.
 
 mod isolation;
+mod receipts;
 mod statements;
 mod values;
 
@@ -196,7 +197,7 @@ async fn refusals_go_to_the_flow_and_mistakes_wait_for_the_operator() -> anyhow:
     let host = Host::start().await?;
     let env = &host.env;
     let notes = host.define(json!({
-        "pay": {"sql": format!("{ADD} AND :id <> ''"), "key": ["id"], "types": {"n": "integer", "id": "text"}},
+        "pay": {"sql": format!("{ADD} AND :id <> ''"), "key": ["id"], "key_scope": "payment", "types": {"n": "integer", "id": "text"}},
         "large": {"sql": "SELECT repeat('x', 40000) AS x FROM counter"},
         "early": {"sql": "DELETE FROM later"},
     }));
@@ -214,17 +215,18 @@ async fn refusals_go_to_the_flow_and_mistakes_wait_for_the_operator() -> anyhow:
         assert!(result.starts_with(expected), "{results:#?}");
     }
     assert_eq!(host.counter()?, 0);
-    assert_eq!(env.run("k", json!([pay(&["a", "b"]), pay(&["b", "c"])])).await?, [r#"200 {"rows":[],"count":2}"#; 2]);
+    let results = env.run("k", json!([pay(&["a", "b"]), pay(&["b", "c"])])).await?;
+    assert_eq!(results, [r#"200 {"rows":[],"count":2}"#, r#"200 {"rows":[],"count":2,"duplicates":[0]}"#]);
     env.results(&env.send_to("other", json!({"key": "k", "ops": [pay(&["a"])]})).await?).await?;
     assert_eq!(database::query(&host.url, "SELECT n FROM counter ORDER BY n")?, ["10", "30"]);
     database::execute(&host.url, "CREATE TABLE later (n int)")?;
     assert_eq!(env.results(&early).await?, [r#"200 {"rows":[],"count":0}"#]);
 
-    // A destination purges its receipts when it is set.
-    database::execute(&host.url, "UPDATE forebay_receipt SET expire_at = 1 WHERE result NOT LIKE '%:2}'")?;
+    // A destination purges its receipts when it is set. Those of the four calls have not expired.
+    let expire = format!("UPDATE {} SET expire_at = 1 WHERE key_count IS NOT NULL", host.receipts_table());
+    database::execute(&host.url, &expire)?;
     env.forebay("destination set db weight=2").await?;
-    let receipts = async || database::query(&host.url, "SELECT count(*) FROM forebay_receipt");
-    wait::until("expired receipts are deleted", receipts, |count| count == &["2"]).await.map(drop)
+    wait::until("expired results are deleted", async || host.results_kept(), |count| *count == 4).await.map(drop)
 }
 
 // DST-1
@@ -354,7 +356,7 @@ async fn spellings_of_one_value_are_one_business_key() -> anyhow::Result<()> {
     ] {
         let id = if host.is_postgres() { format!(":id::{cast}") } else { ":id".to_owned() };
         let sql = format!("{ADD} AND {id} IS NOT NULL");
-        host.define(json!({cast: {"sql": sql, "key": ["id"], "types": {"n": "integer", "id": kind}}})).await?;
+        host.define(json!({cast: {"sql": sql, "key": ["id"], "key_scope": cast, "types": {"n": "integer", "id": kind}}})).await?;
         let before = host.counter()?;
         let calls = keys.as_array().unwrap().iter().map(|id| execute(cast, json!({"id": id, "n": 1})));
         let results = host.env.run("k", calls.collect()).await?;
@@ -362,7 +364,7 @@ async fn spellings_of_one_value_are_one_business_key() -> anyhow::Result<()> {
         assert!(results.iter().all(|result| result.starts_with("200")), "{results:#?}");
     }
     let sql = if host.is_postgres() { "SELECT :id::inet IS NULL" } else { "SELECT :id" };
-    let notes = host.define(json!({"odd": {"sql": sql, "key": ["id"], "types": {"id": "json"}}})).await?;
+    let notes = host.define(json!({"odd": {"sql": sql, "key": ["id"], "key_scope": "odd", "types": {"id": "json"}}})).await?;
     assert!(notes.to_string().contains("cannot be in a business key"), "{notes}");
     Ok(())
 }
@@ -391,7 +393,8 @@ async fn late_refusals_leave_no_receipt() -> anyhow::Result<()> {
     let results = host.env.run("k", json!([take(1), take(-1), take(2)])).await?;
     assert_eq!(Vec::from_iter(results.iter().map(|result| &result[..3])), ["409", "422", "200"], "{results:#?}");
     assert_eq!(database::query(&host.url, "SELECT n FROM seat ORDER BY n")?, ["1", "2"]);
-    assert_eq!(database::query(&host.url, "SELECT count(*) FROM forebay_receipt")?, ["1"]);
+    // The other row is the destination's mark.
+    assert_eq!(database::query(&host.url, &format!("SELECT count(*) FROM {}", host.receipts_table()))?, ["2"]);
     Ok(())
 }
 
@@ -479,10 +482,12 @@ async fn count_under_faults(rounds: usize, per_round: usize) -> anyhow::Result<(
 
 /// In CI, a single write loses the answer to its commit, and `keys` has the restore.
 mod extended {
+    use forebay_testkit::local_servers_and_pgbouncer;
+
     use super::*;
 
     // DST-2
-    #[apply(local_servers)]
+    #[apply(local_servers_and_pgbouncer)]
     #[tokio::test(flavor = "multi_thread")]
     async fn counter_is_exact_under_faults() -> anyhow::Result<()> {
         count_under_faults(3, 40).await

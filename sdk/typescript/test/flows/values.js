@@ -85,3 +85,11 @@ test("a refusal's reason is in the failure, and the server's message is not", as
   const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", { id: 1 }) });
   await assert.rejects(resultOf(host.respond("api", 409, { json })), /status 409: statement `put`, row 0: why$/m);
 });
+
+test("a statement's result lists the rows that came from receipts", async () => {
+  for (const duplicates of [undefined, [1]]) {
+    const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("pay", [{ id: 1 }, { id: 2 }]) });
+    const result = await resultOf(host.respond("api", 200, { json: { rows: [], count: 2, duplicates } }));
+    assert.deepEqual(result, { rows: [], count: 2, duplicates: duplicates ?? [] });
+  }
+});

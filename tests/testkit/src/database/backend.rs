@@ -187,6 +187,24 @@ macro_rules! local_servers {
     };
 }
 
+/// Like [`local_servers`], and through PgBouncer.
+#[macro_export]
+macro_rules! local_servers_and_pgbouncer {
+    ($($test:tt)*) => {
+        $crate::on_backends! {
+            [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres, on_pgbouncer PgBouncer] $($test)*
+        }
+    };
+}
+
+/// Runs a test on MariaDB and MySQL.
+#[macro_export]
+macro_rules! mysql_family {
+    ($($test:tt)*) => {
+        $crate::on_backends! { [on_mariadb MariaDb, on_mysql MySql] $($test)* }
+    };
+}
+
 /// Runs a test on MariaDB.
 #[macro_export]
 macro_rules! only_mariadb {

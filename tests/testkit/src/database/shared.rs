@@ -149,8 +149,13 @@ impl SharedServer {
     }
 
     pub(super) fn drop_database(&self, name: &str) -> anyhow::Result<()> {
-        let force = if is_postgres(&self.url) { "WITH (FORCE)" } else { "" };
-        execute(&self.url, &format!("DROP DATABASE {name} {force}"))
+        // On the MySQL family, the receipts of a SQL destination have a database of their own.
+        let rest = if is_postgres(&self.url) {
+            "WITH (FORCE)".to_owned()
+        } else {
+            format!("; DROP DATABASE IF EXISTS {name}_forebay")
+        };
+        execute(&self.url, &format!("DROP DATABASE {name} {rest}"))
     }
 
     /// Offers the database of a finished test for reuse, or drops it.

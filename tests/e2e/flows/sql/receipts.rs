@@ -1,0 +1,304 @@
+//! Receipts and business keys, among the application's own roles, tools and migrations.
+
+use forebay_testkit::{mysql_family, only_postgres, postgres_and_pgbouncer};
+
+use super::*;
+
+const APPLIED: &str = r#"200 {"rows":[],"count":1}"#;
+const DUPLICATE: &str = r#"200 {"rows":[],"count":1,"duplicates":[0]}"#;
+
+/// Returns a statement that adds 1 to the counter for each value of `parameter`.
+fn keyed(scope: &str, parameter: &str) -> Value {
+    let sql = format!("UPDATE counter SET n = n + 1 WHERE tenant = :tenant AND :{parameter} <> ''");
+    json!({"sql": sql, "key": [parameter], "key_scope": scope, "types": {parameter: "text"}})
+}
+
+fn pay(id: &str) -> Value {
+    execute("pay", json!({"id": id}))
+}
+
+impl Host {
+    pub(super) fn receipts_table(&self) -> String {
+        if self.is_postgres() {
+            return "forebay_receipts.receipt".to_owned();
+        }
+        format!("{}_forebay.receipt", database::name(&self.url))
+    }
+
+    /// Returns the number of receipts that have a result.
+    pub(super) fn results_kept(&self) -> anyhow::Result<usize> {
+        Ok(database::query(&self.url, &format!("SELECT count(result) FROM {}", self.receipts_table()))?[0].parse()?)
+    }
+
+    /// Lets all receipts expire, and waits until the host has purged them, as it does when a destination changes.
+    async fn expire_receipts(&self) -> anyhow::Result<()> {
+        let expire = format!("UPDATE {} SET expire_at = 1 WHERE expire_at IS NOT NULL", self.receipts_table());
+        database::execute(&self.url, &expire)?;
+        self.env.forebay("destination set db weight=2").await?;
+        wait::until("the receipts are purged", async || self.results_kept(), |count| *count == 0).await.map(drop)
+    }
+
+    async fn await_finding(&self, text: &str) -> anyhow::Result<()> {
+        let findings = async || Ok(self.env.harness.admin().get("/readyz").await?.to_string());
+        wait::until("the host reports it", findings, |findings| findings.contains(text)).await.map(drop)
+    }
+}
+
+// DST-9
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn business_key_belongs_to_its_scope_destination_and_tenant() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    host.define(json!({"pay": keyed("payment", "id")})).await?;
+    assert_eq!(env.run("k", json!([pay("a"), pay("a")])).await?, [APPLIED, DUPLICATE]);
+
+    let mut statements = host.statements(json!({"credit": keyed("payment", "other"), "pay": keyed("refund", "id")}));
+    statements["second"] = statements["db"].clone();
+    env.api("PUT", "destinations/second", json!({"url": host.destination_url()?, "credential": "db"})).await?;
+    env.deploy_statements(statements).await?;
+    let renamed = execute("credit", json!([{"other": "b"}, {"other": "a"}]));
+    let mut elsewhere = pay("a");
+    elsewhere["call"]["to"] = "second".into();
+    let results = env.run("k", json!([renamed, pay("a"), elsewhere])).await?;
+    assert_eq!(results, [r#"200 {"rows":[],"count":2,"duplicates":[1]}"#, APPLIED, APPLIED]);
+    assert_eq!(host.counter()?, 4);
+
+    database::execute(&host.url, "INSERT INTO counter VALUES ('acme', 0)")?;
+    for _ in 0..2 {
+        env.forebay("tenant create acme").await?;
+        let event = env.send_to("acme", json!({"key": "k", "ops": [pay("a"), pay("a")]})).await?;
+        assert_eq!(env.results(&event).await?, [APPLIED, DUPLICATE]);
+        env.forebay("tenant delete acme --yes").await?;
+    }
+    assert_eq!(database::query(&host.url, "SELECT n FROM counter WHERE tenant = 'acme'")?, ["2"]);
+    Ok(())
+}
+
+// DST-9
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn row_that_must_change_spends_no_key_until_it_does() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let sql = "UPDATE counter SET n = n + 500 WHERE tenant = :id";
+    let statement = json!({"sql": sql, "key": ["id"], "key_scope": "gift", "must_change": true, "types": {"id": "text"}});
+    host.define(json!({"pay": statement})).await?;
+    let both = execute("pay", json!([{"id": TENANT}, {"id": "late"}]));
+    let event = env.send("k", json!([both])).await?;
+    let refusal = env.results(&event).await?.remove(0);
+    assert!(["409", "02000", r#""row":1"#, "must_change"].iter().all(|text| refusal.contains(text)), "{refusal}");
+    assert_eq!(host.counter()?, 0);
+
+    database::execute(&host.url, "INSERT INTO counter VALUES ('late', 0)")?;
+    env.forebay(&format!("event replay {event}")).await?;
+    env.finished(&event, 1).await?;
+    assert_eq!(env.run("k", json!([pay("late")])).await?, [DUPLICATE]);
+    assert_eq!(database::query(&host.url, "SELECT n FROM counter ORDER BY n")?, ["0", "500", "500"]);
+    Ok(())
+}
+
+// DST-2, DST-9
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn business_key_outlives_its_result() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let sql = "SELECT tenant FROM counter WHERE tenant = :id";
+    host.define(json!({"pay": {"sql": sql, "key": ["id"], "key_scope": "s", "types": {"id": "text"}}})).await?;
+    let results = host.env.run("k", json!([pay("other"), pay("other")])).await?;
+    assert_eq!(results[1], r#"200 {"rows":[{"tenant":"other"}],"count":1,"duplicates":[0]}"#);
+    let readable = format!("SELECT count(*) FROM {} WHERE result LIKE '%other%'", host.receipts_table());
+    assert_eq!(database::query(&host.url, &readable)?, ["0"]);
+
+    host.expire_receipts().await?;
+    // The key and the destination's mark are left.
+    assert_eq!(database::query(&host.url, &format!("SELECT count(*) FROM {}", host.receipts_table()))?, ["2"]);
+    assert_eq!(host.env.run("k", json!([pay("other")])).await?, [DUPLICATE]);
+    Ok(())
+}
+
+// DST-2
+#[apply(only_postgres)]
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_of_an_unconfirmed_write_needs_its_receipt() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    host.define(json!({})).await?;
+    let mut once = add(1);
+    once["call"]["report_uncertain"] = true.into();
+    let mut events = Vec::new();
+    for count in 1..=2 {
+        host.hold_next_commit();
+        let event = host.env.send(&format!("k{count}"), json!([once])).await?;
+        host.await_counter(count).await?;
+        host.proxy.drop_connections();
+        host.env.finished(&event, 0).await?;
+        events.push(event);
+    }
+    host.env.forebay(&format!("event replay {}", events[0])).await?;
+    assert_eq!(host.env.finished(&events[0], 1).await?["status"], "succeeded");
+
+    host.expire_receipts().await?;
+    host.env.harness.stop().await?;
+    let store = format!("sqlite://{}", host.env.harness.deployment.host.data.join("forebay.sqlite").display());
+    database::execute(&store, "UPDATE work_item SET created_at = created_at - 31 * 86400000")?;
+    host.env.harness.restart().await?;
+    host.env.forebay(&format!("event replay {}", events[1])).await?;
+    let replay = host.env.finished(&events[1], 1).await?;
+    assert_ne!(replay["status"], "succeeded", "{replay}");
+    assert_eq!(host.counter()?, 2);
+    Ok(())
+}
+
+// DST-10
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_wait_while_their_receipts_are_gone() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    host.define(json!({"pay": keyed("payment", "id")})).await?;
+    env.run("k", json!([pay("a")])).await?;
+    let table = host.receipts_table();
+    database::execute(&host.url, &format!("CREATE TABLE backup AS SELECT * FROM {table}"))?;
+    database::execute(&host.url, &format!("TRUNCATE {table}"))?;
+    let event = env.send("k", json!([pay("a")])).await?;
+    env.waits_because(&event, "receipts are gone").await?;
+    database::execute(&host.url, &format!("INSERT INTO {table} SELECT * FROM backup"))?;
+    assert_eq!(env.results(&event).await?, [DUPLICATE]);
+
+    database::execute(&host.url, &format!("DROP TABLE {table}"))?;
+    env.forebay("destination set db weight=2").await?;
+    host.await_finding("receipts are gone").await?;
+    let notes = host.connect().await?;
+    let (_, acceptance) = notes[0].as_str().and_then(|note| note.split_once("with: ")).context(notes.to_string())?;
+    database::execute(&host.url, acceptance)?;
+    assert_eq!(env.run("k", json!([pay("b")])).await?, [APPLIED]);
+    assert_eq!(host.counter()?, 2);
+    Ok(())
+}
+
+// DST-10
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn other_roles_get_no_receipts_unless_the_host_says_so() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    // Roles belong to the whole server.
+    let role = format!("anon_{}", std::process::id());
+    let name = database::name(&host.url);
+    let set_up = if host.is_postgres() {
+        format!(
+            "CREATE ROLE {role}; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {role}, PUBLIC;
+             ALTER DEFAULT PRIVILEGES GRANT ALL ON SCHEMAS TO {role}"
+        )
+    } else {
+        format!("CREATE USER {role}; GRANT ALL ON {name}.* TO {role}")
+    };
+    database::execute(&host.url, &set_up)?;
+    assert_eq!(host.define(json!({"pay": keyed("payment", "id")})).await?, json!([]));
+    host.env.run("k", json!([pay("a")])).await?;
+    let table = host.receipts_table();
+    let schema = if host.is_postgres() { "public" } else { &name };
+    let tables = format!("SELECT table_name FROM information_schema.tables WHERE table_schema = '{schema}'");
+    assert_eq!(database::query(&host.url, &tables)?, ["counter"], "a schema tool would find the receipts");
+    if host.is_postgres() {
+        assert!(database::execute(&host.url, &format!("SET ROLE {role}; DELETE FROM {table}")).is_err());
+        database::execute(&host.url, "CREATE PUBLICATION everything FOR ALL TABLES")?;
+        assert!(host.connect().await?.to_string().contains("published (everything)"));
+    }
+
+    database::execute(&host.url, &format!("GRANT DELETE ON {table} TO {role}"))?;
+    assert!(host.connect().await?.to_string().contains(&role));
+    host.env.forebay("destination set db weight=2").await?;
+    host.await_finding(&role).await?;
+    let owned = if host.is_postgres() { format!("DROP OWNED BY {role};") } else { String::new() };
+    database::execute(&host.url, &format!("{owned} DROP USER {role}"))
+}
+
+// DST-10
+#[apply(only_postgres)]
+#[tokio::test(flavor = "multi_thread")]
+async fn search_path_does_not_lead_to_other_receipts() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    host.define(json!({"pay": keyed("payment", "id")})).await?;
+    host.env.run("k", json!([pay("a")])).await?;
+    let migration = format!(
+        "CREATE SCHEMA app; ALTER TABLE counter SET SCHEMA app; DROP SCHEMA public CASCADE;
+         CREATE TABLE app.receipt (n int);
+         CREATE FUNCTION app.unnest(bytea[]) RETURNS bytea LANGUAGE sql AS 'SELECT random()::text::bytea';
+         ALTER DATABASE {} SET search_path = app",
+        database::name(&host.url)
+    );
+    database::execute(&host.url, &migration)?;
+    host.proxy.drop_connections();
+    assert_eq!(host.env.run("k", json!([pay("a"), pay("b")])).await?, [DUPLICATE, APPLIED]);
+    Ok(())
+}
+
+// DST-2
+#[apply(mysql_family)]
+#[tokio::test(flavor = "multi_thread")]
+async fn write_to_a_table_without_transactions_waits() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    database::execute(
+        &host.url,
+        "CREATE TABLE old (n int) ENGINE = MyISAM; CREATE VIEW seen AS SELECT n FROM old; CREATE TABLE logged (n int);
+         CREATE TRIGGER log AFTER INSERT ON logged FOR EACH ROW INSERT INTO old VALUES (1)",
+    )?;
+    let statements = json!({
+        "direct": {"sql": "INSERT INTO old VALUES (1)"},
+        "view": {"sql": "UPDATE seen SET n = n + 1"},
+        "trigger": {"sql": "INSERT INTO logged VALUES (1)"},
+        "reader": {"sql": "UPDATE counter SET n = n + (SELECT count(*) FROM old)"},
+    });
+    let notes = host.define(statements).await?.to_string();
+    assert!(notes.matches("without transactions").count() == 3 && !notes.contains("reader"), "{notes}");
+    let event = host.env.send("k", json!([execute("trigger", "{}")])).await?;
+    host.env.waits_because(&event, "without transactions").await?;
+    assert_eq!(database::query(&host.url, "SELECT count(*) FROM old")?, ["0"]);
+    database::execute(&host.url, "ALTER TABLE old ENGINE = InnoDB")?;
+    assert_eq!(host.env.results(&event).await?, [APPLIED]);
+
+    database::execute(&host.url, &format!("ALTER TABLE {} ENGINE = MyISAM", host.receipts_table()))?;
+    host.env.waits_because(&host.env.send("k", json!([add(1)])).await?, "has no transactions").await.map(drop)
+}
+
+// DST-11
+#[apply(postgres_and_pgbouncer)]
+#[tokio::test(flavor = "multi_thread")]
+async fn custom_types_leave_nothing_prepared() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let url = &host.url;
+    database::execute(
+        url,
+        "CREATE TYPE mood AS ENUM ('calm'); CREATE TYPE size AS ENUM ('calm'); CREATE TYPE later AS ENUM ('calm');
+         CREATE DOMAIN code AS text; CREATE TYPE pair AS (a mood, b int);
+         CREATE TABLE thing (mood mood, code code, sizes size[], pair pair)",
+    )?;
+    // A pooler then has several connections to the server, which it uses in turn.
+    let mut sessions = Vec::new();
+    for _ in 0..3 {
+        let session = database::Session::open(url).await?;
+        session.execute("BEGIN").await?;
+        sessions.push(session);
+    }
+    for session in sessions {
+        session.execute("COMMIT").await?;
+    }
+    let values = json!({"mood": "calm", "code": "x", "sizes": ["calm"], "pair": "(calm,1)"});
+    let mut statements = json!({"broken": {"sql": "DELETE FROM missing"}});
+    let mut calls = Vec::new();
+    for (column, value) in values.as_object().unwrap() {
+        statements[column] = json!({"sql": format!("INSERT INTO thing ({column}) VALUES (:v)")});
+        calls.push(execute(column, json!({"v": value})));
+    }
+    let notes = host.define(statements).await?;
+    assert_eq!(notes.as_array().unwrap().len(), 1, "{notes}");
+    calls.extend(calls.clone());
+    assert_eq!(host.env.run("k", json!(calls)).await?, [APPLIED; 8]);
+    database::execute(url, "ALTER TABLE thing ALTER mood TYPE later USING mood::text::later")?;
+    assert_eq!(host.env.run("k", json!(calls)).await?, [APPLIED; 8]);
+    host.env.await_sum("forebay_publish_attempts_total", r#"destination="db""#, 16).await?;
+    for _ in 0..8 {
+        assert_eq!(database::query(url, "SELECT statement FROM pg_prepared_statements")?, [""; 0]);
+    }
+    Ok(())
+}
