@@ -70,6 +70,7 @@ impl Checks {
                 findings.extend(services.blobs.check());
                 findings.extend(services.repeated_checks.borrow().values().flatten().cloned());
                 findings.extend(destinations.check_polling());
+                findings.extend(services.publisher.check_receipts());
                 findings.extend(services.resources().check_quotas());
                 findings.extend(intake.apps.findings());
                 // These read the store and the secrets but are never critical, so a load balancer's probe skips them.

@@ -207,6 +207,7 @@ impl Publisher {
             response_memory,
             waits,
             pools: Default::default(),
+            store: store.clone(),
             statements: StatementCache::new(store.clone()),
             env: env.clone(),
         });
@@ -271,7 +272,7 @@ impl Publisher {
         self.tenant_http.dialer.check(url).map_err(|error| error.explain())
     }
 
-    /// Tries a SQL destination on its server with the statements of the active packs, and returns what would make its steps wait.
+    /// Tries a SQL destination on its server with the statements of the active packs, and returns notes on its problems.
     pub async fn check_database(&self, destination: &Destination, tenants: &Tenants) -> Vec<String> {
         let Some(target) = destination.sql() else { return Vec::new() };
         let packs = match self.engine.store.packs().active_statements().await {
@@ -281,6 +282,11 @@ impl Publisher {
         SqlDestination::detached(Arc::clone(&self.sql), tenants.clone(), Arc::new(destination.clone()), target)
             .check(&packs)
             .await
+    }
+
+    /// Returns what endangers the receipts of the SQL destinations, as of their last inspection.
+    pub fn check_receipts(&self) -> Vec<forebay_core::health::Finding> {
+        self.sql.pools.findings()
     }
 
     /// Returns a shard's handle for acquiring permits. A shard must have only one handle at a time.

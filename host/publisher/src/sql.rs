@@ -29,8 +29,8 @@ use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{Channels, Guard};
 use forebay_platform::semaphore::FairSemaphore;
-use forebay_sql::destination::{Call, CallError, ConnectError, Executed, Mode, Session};
-use forebay_store::Payload;
+use forebay_sql::destination::{Call, CallError, ConnectError, Executed, Mode, ReceiptTerms, Session, Statement};
+use forebay_store::{Payload, Store, StoreError};
 use forebay_tenants::{Access, Hold, Tenants, Traffic};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -64,6 +64,7 @@ pub(super) struct SqlContext {
     pub(super) response_memory: Arc<FairSemaphore>,
     pub(super) waits: Arc<Waits>,
     pub(super) pools: Pools,
+    pub(super) store: Store,
     pub(super) statements: StatementCache,
     pub(super) env: Env,
 }
@@ -100,8 +101,9 @@ impl SqlDestination {
         Self { pool, target: target.clone(), receipts: target.receipts }
     }
 
-    /// Tries the login, the receipts and the statements of `packs`, and returns the problems for the operator.
+    /// Tries the login, the receipts and the statements of `packs`, and returns notes for the operator.
     pub(super) async fn check(&self, packs: &[(PackName, GenerationStatements)]) -> Vec<String> {
+        let mut notes = Vec::new();
         let problems = async {
             let mut pooled = match self.pool.connect().await {
                 Ok(pooled) => pooled,
@@ -110,7 +112,10 @@ impl SqlDestination {
             let session = &mut pooled.session;
             let mut problems = Vec::new();
             if self.receipts.is_some() {
-                problems.extend(session.ensure_receipts().await.err().map(|error| error.to_string()));
+                match self.pool.inspect_receipts(session).await {
+                    Ok(found) => notes.extend(found.iter().map(ToString::to_string)),
+                    Err(error) => problems.push(error.to_string()),
+                }
             }
             for (pack, statements) in packs {
                 problems.extend(self.check_pack(session, pack, statements).await);
@@ -118,7 +123,9 @@ impl SqlDestination {
             problems
         };
         let problems = timeout_at(env::deadline(CHECK_TIMEOUT), problems).await;
-        problems.unwrap_or_else(|_| vec!["the database does not answer".to_owned()])
+        let problems = problems.unwrap_or_else(|_| vec!["the database does not answer".to_owned()]);
+        notes.extend(problems.iter().map(|problem| format!("steps will wait until this is corrected: {problem}")));
+        notes
     }
 
     async fn send(
@@ -140,26 +147,56 @@ impl SqlDestination {
             // An approval or a drain can put this right, and an earlier attempt may already have applied the call.
             Err(error) => return AttemptReport::waiting(error.to_string(), payload.failed_attempts),
         };
-        let now = self.pool.context.env.now();
-        let mode = match self.receipts.max(step.options.receipts) {
-            _ if step.method == Method::GET => Mode::Read,
-            Some(period) => {
-                Mode::ExactlyOnce { key: &payload.idempotency_key, expire_at: now + period + RECEIPT_MARGIN }
-            }
-            None => Mode::AtLeastOnce,
+        let mode = self.mode(tenant, &statement, payload, step).await;
+        let (Ok(mode), Ok(may_lack_receipt)) = (mode, self.may_lack_receipt(payload, step).await) else {
+            return AttemptResult::Aborted("failed to load what the call's receipts depend on".to_owned()).into();
         };
         let timeout = self.timeout(Some(payload));
         let bytes_max = step.response_bytes_max as usize;
-        let is_too_old = step.options.receipts.is_some_and(|period| now > payload.id.time() + period);
         let attempt = SqlAttempt {
             pool: &self.pool,
             call: Call { statement: &statement, tenant, body: &payload.body, mode, bytes_max, timeout },
             name,
             failed_attempts: payload.failed_attempts,
-            may_lack_receipt: is_too_old && payload.uncertain_attempts > 0,
+            may_lack_receipt,
             send_deadline,
         };
         attempt.run(connection).await
+    }
+
+    async fn mode<'a>(
+        &'a self,
+        tenant: &TenantName,
+        statement: &Statement,
+        payload: &'a Payload,
+        step: &StepCall,
+    ) -> Result<Mode<'a>, StoreError> {
+        if step.method == Method::GET {
+            return Ok(Mode::Read);
+        }
+        let Some(period) = self.receipts.max(step.options.receipts) else { return Ok(Mode::AtLeastOnce) };
+        let Pool { context, tenants, destination, .. } = &*self.pool;
+        let tenant_created_at =
+            if statement.has_key() { context.store.tenants().created_at(tenant).await? } else { None };
+        Ok(Mode::ExactlyOnce(ReceiptTerms {
+            key: &payload.idempotency_key,
+            expire_at: context.env.now() + period + RECEIPT_MARGIN,
+            destination: &destination.name,
+            tenant_created_at,
+            is_first_use: !tenants.resources().has_had_receipts(&destination.name),
+        }))
+    }
+
+    /// Returns `true` if the call may have been applied so long ago that its receipt has expired.
+    async fn may_lack_receipt(&self, payload: &Payload, step: &StepCall) -> Result<bool, StoreError> {
+        let Some(period) = step.options.receipts else { return Ok(false) };
+        let context = &self.pool.context;
+        let since = match payload.work_item_id {
+            Some(run) if step.options.is_unanswered => context.store.journals().original_created_at(run).await?,
+            _ if payload.uncertain_attempts > 0 => Some(payload.id.time()),
+            _ => return Ok(false),
+        };
+        Ok(since.is_none_or(|since| context.env.now() > since + period))
     }
 }
 
@@ -203,7 +240,12 @@ impl SqlAttempt<'_> {
             }
         };
         let session = reservation.session().expect("it has executed the call");
+        let has_marked = executed.is_ok() && matches!(self.call.mode, Mode::ExactlyOnce(terms) if terms.is_first_use);
         let mut report = self.conclude(session, executed, deadline).await;
+        // If this fails, the next write tries again.
+        if has_marked && let Err(error) = self.pool.tenants.resources().record_receipts(destination).await {
+            tracing::warn!(%destination, %error, "failed to record that a destination has receipts");
+        }
         // The connection's permit bounds the results that wait for this (SHR-9).
         if let Some(Ok(StepResponse { body, .. })) = &report.step_outcome
             && body.len() as u64 > SMALL_RESPONSE_BYTES

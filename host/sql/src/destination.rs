@@ -10,13 +10,14 @@
 //! ```
 //!
 //! A receipt is locked by inserting it. An attempt that overlaps an earlier one therefore waits for that one's commit or
-//! rollback, and then knows its outcome. A receipt without a result is never committed.
+//! rollback, and then knows its outcome. `receipts` has their format.
 
 mod address;
 mod coercion;
 mod mysql;
 mod postgres;
 mod postgres_types;
+mod receipts;
 mod refusal;
 mod statement;
 mod values;
@@ -25,30 +26,26 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use forebay_core::model::failure::truncate_message;
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
-use serde_json::value::RawValue;
 use tokio::time::timeout_at;
 
 pub use self::address::{Account, ConnectError, ServerAddress};
+use self::receipts::{PURGED_RECEIPTS_MAX, Receipt, ReceiptId, StoredReceipt};
+pub use self::receipts::{ReceiptProblem, ReceiptTerms};
+use self::refusal::NO_DATA;
 pub use self::refusal::Refusal;
 pub use self::statement::{Family, InvalidStatement, Statement};
 use self::values::Row;
 use crate::SqlError;
 use crate::meter::Meter;
 
-/// Number of expired receipts that one statement deletes.
-const PURGED_RECEIPTS_MAX: u64 = 1_000;
-
 /// Time before an abandoned statement is interrupted. Usually the server's own timeout has ended it by then.
 const INTERRUPT_DELAY: Duration = Duration::from_millis(250);
 /// Time allowed for interrupting a statement whose connection has failed. Often its server is gone too.
 const LAST_INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A digest of a tenant and an idempotency key, or of a tenant, a statement and a business key.
-type ReceiptId = [u8; 32];
 
 /// A flow's call of a statement.
 pub struct Call<'a> {
@@ -73,13 +70,8 @@ pub enum Mode<'a> {
     Read,
     /// It writes without a receipt.
     AtLeastOnce,
-    /// It writes unless `key` has a receipt.
-    ExactlyOnce {
-        /// The step's idempotency key.
-        key: &'a str,
-        /// When the receipts may be deleted.
-        expire_at: Timestamp,
-    },
+    /// It writes unless it has a receipt.
+    ExactlyOnce(ReceiptTerms<'a>),
 }
 
 /// The state in which [`Session::execute`] leaves a call.
@@ -93,7 +85,7 @@ pub enum Executed {
 /// A write that is yet to be [committed](Session::commit).
 pub struct Uncommitted {
     result: String,
-    receipts: Vec<(ReceiptId, String)>,
+    receipts: Vec<StoredReceipt>,
 }
 
 /// Why a call has not been applied. Only [`Self::Disconnected`] or [`Self::Other`] from a commit leaves that open.
@@ -150,6 +142,16 @@ impl CallError {
         Self::refused("22000", problem)
     }
 
+    /// Reclassifies an error of the table of receipts. A policy or a trigger on that is no fault of the flow's values.
+    fn of_receipts(self) -> Self {
+        match self {
+            Self::Refused(Refusal { code, .. }) => {
+                Self::Misconfigured(format!("the table of receipts has refused a row (error {code})"))
+            }
+            error => error,
+        }
+    }
+
     /// Explains a refused write. In a transaction that may write, it means that the server is no longer the primary.
     fn in_mode(self, mode: Mode<'_>) -> Self {
         match (&self, mode) {
@@ -203,17 +205,14 @@ impl Output {
         Ok(())
     }
 
-    fn to_json(&self) -> String {
-        format!(r#"{{"rows":[{}],"count":{}}}"#, self.rows, self.count)
-    }
-
-    fn from_json(json: &str) -> Option<Self> {
-        let members: HashMap<&str, &RawValue> = serde_json::from_str(json).ok()?;
-        let rows: Vec<&RawValue> = serde_json::from_str(members.get("rows")?.get()).ok()?;
-        Some(Self {
-            rows: Vec::from_iter(rows.iter().map(|row| row.get())).join(","),
-            count: members.get("count")?.get().parse().ok()?,
-        })
+    /// Returns a call's result. `duplicates` are the indexes of the rows whose business keys had been spent.
+    fn to_json(&self, duplicates: &[usize]) -> String {
+        let mut json = format!(r#"{{"rows":[{}],"count":{}"#, self.rows, self.count);
+        if !duplicates.is_empty() {
+            json.extend([r#","duplicates":"#, &serde_json::Value::from(duplicates).to_string()]);
+        }
+        json.push('}');
+        json
     }
 }
 
@@ -222,16 +221,30 @@ trait Driver {
     /// What the server has said about a statement.
     type Prepared;
 
-    /// Creates the table of receipts. It is called only if `SELECT` does not find that, so it needs no privilege otherwise.
-    const CREATE_RECEIPTS: &str;
-
     /// Executes statements that have no parameters.
     async fn script(&mut self, sql: &str) -> Result<(), CallError>;
 
     async fn begin(&mut self, call: &Call<'_>) -> Result<(), CallError>;
 
-    /// Locks the receipts with these sorted IDs, inserting those that are missing. Returns the results of the others.
-    async fn lock_receipts(&mut self, ids: &[ReceiptId], expire_at: Timestamp) -> Result<Receipts, CallError>;
+    /// Returns the qualified name of the table of receipts.
+    fn receipts_table(&self) -> String;
+
+    /// Creates that table and its schema, for no other role than the login.
+    async fn create_receipts(&mut self) -> Result<(), CallError>;
+
+    /// Returns a statement that inserts a row with only this ID, unless it exists.
+    fn insert_mark(&self, hex: &str) -> String;
+
+    /// Locks the receipts with these sorted IDs, inserting those that are missing. Returns their rows, and that of `mark`.
+    async fn lock_receipts(
+        &mut self,
+        ids: &[ReceiptId],
+        expire_at: Timestamp,
+        mark: &ReceiptId,
+    ) -> Result<Vec<StoredReceipt>, CallError>;
+
+    /// Returns who else has the receipts, as far as the server tells the login.
+    async fn exposure(&mut self) -> Result<Vec<ReceiptProblem>, CallError>;
 
     /// Has the server parse the statement.
     async fn prepare(&mut self, statement: &Statement) -> Result<Self::Prepared, CallError>;
@@ -255,9 +268,10 @@ trait Driver {
     fn interrupter(&self) -> Interrupter;
 
     /// Gives the new receipts their results, and commits.
-    async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError>;
+    async fn commit(&mut self, receipts: &[StoredReceipt]) -> Result<(), CallError>;
 
-    /// Deletes up to [`PURGED_RECEIPTS_MAX`] receipts that have expired both at `now` and by the server's clock.
+    /// Purges up to [`PURGED_RECEIPTS_MAX`] receipts of each kind that have expired both at `now` and by the server's
+    /// clock. Returns the larger of the two numbers.
     async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError>;
 }
 
@@ -278,9 +292,6 @@ impl Interrupter {
         }
     }
 }
-
-/// The results of committed receipts, by ID.
-type Receipts = HashMap<Vec<u8>, String>;
 
 /// A connection to a destination's database. It must be [abandoned](Self::abandon) if a call is cancelled.
 pub struct Session {
@@ -351,14 +362,22 @@ impl Session {
     /// After any error, this attempt has changed nothing.
     pub async fn execute(&mut self, call: &Call<'_>) -> Result<Executed, CallError> {
         self.is_idle = false;
-        if matches!(call.mode, Mode::ExactlyOnce { .. }) {
-            self.ensure_receipts().await?;
-        }
         self.meter.allow(0);
+        if let Mode::ExactlyOnce(terms) = call.mode {
+            self.ensure_receipts().await?;
+            if terms.is_first_use {
+                let insert = with_driver!(self, driver => receipts::mark_statement(&**driver, terms.destination));
+                with_driver!(self, driver => driver.script(&insert).await).map_err(CallError::of_receipts)?;
+            }
+        }
         with_driver!(self, driver => driver.begin(call).await)?;
         self.may_be_running = true;
         let result = with_driver!(self, driver => transact(&mut **driver, &self.meter, call).await);
         let result = result.map_err(|error| error.in_mode(call.mode));
+        if matches!(result, Err(CallError::Misconfigured(_))) {
+            // The table may have been dropped.
+            self.has_receipts = false;
+        }
         // The rest of a large result would have to be read first, so that session is abandoned instead.
         if !matches!(result, Ok(Executed::Uncommitted(_)) | Err(CallError::Disconnected(_) | CallError::TooLarge)) {
             self.is_idle = with_driver!(self, driver => driver.script("ROLLBACK").await).is_ok();
@@ -403,10 +422,26 @@ impl Session {
     pub async fn ensure_receipts(&mut self) -> Result<(), CallError> {
         if !self.has_receipts {
             self.meter.allow(0);
-            with_driver!(self, driver => create_receipts(&mut **driver).await)?;
+            with_driver!(self, driver => receipts::ensure_table(&mut **driver).await)?;
             self.has_receipts = true;
         }
         Ok(())
+    }
+
+    /// Returns what endangers the receipts. `used` is the destination, if it has had receipts before.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does.
+    pub async fn inspect_receipts(&mut self, used: Option<&DestinationName>) -> Result<Vec<ReceiptProblem>, CallError> {
+        self.is_idle = false;
+        // The table may have been dropped since this session has last seen it.
+        self.has_receipts = false;
+        self.ensure_receipts().await?;
+        self.meter.allow(0);
+        let problems = with_driver!(self, driver => receipts::inspect(&mut **driver, used).await)?;
+        self.is_idle = true;
+        Ok(problems)
     }
 
     /// Deletes a page of expired receipts. Returns `true` if more may remain.
@@ -421,24 +456,6 @@ impl Session {
         let deleted = with_driver!(self, driver => driver.purge(now).await)?;
         self.is_idle = true;
         Ok(deleted == PURGED_RECEIPTS_MAX)
-    }
-}
-
-async fn create_receipts<D: Driver>(driver: &mut D) -> Result<(), CallError> {
-    const PROBE: &str = "SELECT id, expire_at, result FROM forebay_receipt WHERE 1 = 0";
-    match driver.script(PROBE).await {
-        Err(CallError::Misconfigured(_)) => {}
-        result => return result,
-    }
-    // Another connection may be creating it too, so only the second look decides.
-    let created = driver.script(D::CREATE_RECEIPTS).await;
-    match driver.script(PROBE).await {
-        Err(missing @ CallError::Misconfigured(_)) => Err(CallError::Misconfigured(format!(
-            "cannot use the table `forebay_receipt` ({}): create it and grant access as docs/reference/sql.md shows, or \
-             set `receipt_days=0` to make new writes at-least-once",
-            created.err().unwrap_or(missing)
-        ))),
-        result => result,
     }
 }
 
@@ -468,71 +485,87 @@ async fn prepare<D: Driver>(driver: &mut D, statement: &Statement) -> Result<(D:
 async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> Result<Executed, CallError> {
     meter.allow(call.bytes_max);
     // The receipt comes before any check of the values, because the statement may have changed since it was applied.
-    let mut call_id = None;
-    if let Mode::ExactlyOnce { key, expire_at } = call.mode {
-        let id = *call_id.insert(values::call_key(call.tenant, key));
-        if let Some(result) = driver.lock_receipts(&[id], expire_at).await?.into_values().next() {
-            return Ok(Executed::Done(result));
+    let mut own = None;
+    if let Mode::ExactlyOnce(terms) = &call.mode {
+        let receipt = own.insert(Receipt::of_call(call.tenant, terms.key));
+        for stored in receipts::lock(driver, terms, &[receipt.id]).await? {
+            if let Some(result) = receipt.result(&stored)? {
+                return Ok(Executed::Done(result));
+            }
         }
     }
     // Only from here on is it known that no earlier attempt has applied the call, as `TooLarge` tells the flow.
-    apply(driver, call, call_id).await.map_err(|error| if meter.is_exceeded() { CallError::TooLarge } else { error })
+    apply(driver, call, own).await.map_err(|error| if meter.is_exceeded() { CallError::TooLarge } else { error })
 }
 
-/// Executes the rows of a call that has no receipt yet.
-async fn apply(driver: &mut impl Driver, call: &Call<'_>, call_id: Option<ReceiptId>) -> Result<Executed, CallError> {
+/// Executes the rows of a call whose `own` receipt is new.
+async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) -> Result<Executed, CallError> {
     let rows = values::parse_rows(call)?;
     let (prepared, key_types) = prepare(driver, call.statement).await?;
-    let (row_ids, mut outputs) = lock_business_keys(driver, call, &key_types, &rows).await?;
+    let (keys, mut outputs) = lock_business_keys(driver, call, &key_types, &rows).await?;
+    let duplicates = Vec::from_iter(outputs.keys().copied());
     let new_rows = Vec::from_iter(rows.iter().filter(|row| !outputs.contains_key(&row.index)));
     let budget = call.bytes_max.saturating_sub(Output::FRAME_BYTES);
     let new_outputs = driver.run(call.statement, &prepared, &new_rows, budget).await?;
     let mut receipts = Vec::new();
     for (row, output) in new_rows.iter().zip(new_outputs) {
-        if let Some(id) = row_ids.get(row.index) {
-            receipts.push((*id, output.to_json()));
+        if call.statement.must_change && output.count == 0 {
+            let reason = "it has changed no row, which `must_change` forbids: replay the run once that row exists";
+            return Err(CallError::refused(NO_DATA, reason).in_row(row.index));
         }
+        receipts.extend(keys.get(row.index).map(|key| key.with_output(&output)));
         outputs.insert(row.index, output);
     }
     let count = outputs.values().map(|output| output.count).fold(0, u64::saturating_add);
     let rows = Vec::from_iter(outputs.into_values().map(|output| output.rows).filter(|rows| !rows.is_empty()));
-    let result = Output { rows: rows.join(","), count }.to_json();
+    let result = Output { rows: rows.join(","), count }.to_json(&duplicates);
     if result.len() > call.bytes_max {
         return Err(CallError::TooLarge);
     }
-    receipts.extend(call_id.map(|id| (id, result.clone())));
+    receipts.extend(own.map(|receipt| receipt.with_result(&result)));
     Ok(match call.mode {
         Mode::Read => Executed::Done(result),
-        Mode::AtLeastOnce | Mode::ExactlyOnce { .. } => Executed::Uncommitted(Uncommitted { result, receipts }),
+        Mode::AtLeastOnce | Mode::ExactlyOnce(_) => Executed::Uncommitted(Uncommitted { result, receipts }),
     })
 }
 
-/// Returns the ID of each row's receipt, if the statement has a business key, and the outputs of the rows that have been
+/// Returns the receipt of each row, if the statement has a business key, and the outputs of the rows that have been
 /// applied before, by index.
 async fn lock_business_keys(
     driver: &mut impl Driver,
     call: &Call<'_>,
     key_types: &[ValueType],
     rows: &[Row],
-) -> Result<(Vec<ReceiptId>, BTreeMap<usize, Output>), CallError> {
-    let Mode::ExactlyOnce { expire_at, .. } = call.mode else { return Ok(Default::default()) };
-    if call.statement.key.is_empty() || rows.is_empty() {
-        return Ok(Default::default());
+) -> Result<(Vec<Receipt>, BTreeMap<usize, Output>), CallError> {
+    let (scope, terms, created_at) = match (&call.statement.key_scope, &call.mode) {
+        (None, _) | (_, Mode::Read) => return Ok(Default::default()),
+        (Some(scope), Mode::ExactlyOnce(terms @ ReceiptTerms { tenant_created_at: Some(created_at), .. })) => {
+            (scope, terms, *created_at)
+        }
+        (Some(_), Mode::AtLeastOnce | Mode::ExactlyOnce(_)) => {
+            return Err(CallError::Misconfigured("its `key` needs receipts: raise `receipt_days`".to_owned()));
+        }
+    };
+    let mut keys = Vec::new();
+    let mut indexes = HashMap::new();
+    for row in rows {
+        let values = row.business_key(&call.statement.key, key_types)?;
+        let key = Receipt::of_key(terms.destination, call.tenant, created_at, scope, &values);
+        if indexes.insert(key.id, row.index).is_some() {
+            return Err(CallError::invalid("an earlier row has the same business key: remove one").in_row(row.index));
+        }
+        keys.push(key);
     }
-    let ids: Vec<ReceiptId> = rows.iter().map(|row| row.business_key(call, key_types)).collect::<Result<_, _>>()?;
     // Calls that lock in the same order cannot deadlock.
-    let mut sorted = ids.clone();
-    sorted.sort_unstable();
-    if sorted.windows(2).any(|pair| pair[0] == pair[1]) {
-        return Err(CallError::invalid("two rows have the same business key: remove one"));
-    }
-    let receipts = driver.lock_receipts(&sorted, expire_at).await?;
+    let mut ids = Vec::from_iter(keys.iter().map(|key| key.id));
+    ids.sort_unstable();
     let mut outputs = BTreeMap::new();
-    for (index, id) in ids.iter().enumerate() {
-        if let Some(result) = receipts.get(id.as_slice()) {
-            let damaged = || CallError::Misconfigured("a row of `forebay_receipt` has been edited".to_owned());
-            outputs.insert(index, Output::from_json(result).ok_or_else(damaged)?);
+    for stored in receipts::lock(driver, terms, &ids).await? {
+        if let Some(&index) = indexes.get(stored.id.as_slice())
+            && let Some(output) = keys[index].output(&stored)?
+        {
+            outputs.insert(index, output);
         }
     }
-    Ok((ids, outputs))
+    Ok((keys, outputs))
 }

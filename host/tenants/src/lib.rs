@@ -19,6 +19,7 @@ mod lifecycle;
 mod presets;
 mod quotas;
 mod rate_limiter;
+mod receipts;
 mod resources;
 mod schedules;
 mod secrets;

@@ -12,6 +12,10 @@ pub struct Rows<T> {
     pub rows: Vec<T>,
     /// The number of rows that it has changed, or else returned.
     pub count: u64,
+    /// The indexes of the rows of values whose business key another call had spent. They were not applied, and their
+    /// part of the result comes from that key's receipt.
+    #[serde(default)]
+    pub duplicates: Vec<usize>,
 }
 
 /// Why a database has refused a call. See [`Failure::refusal`].

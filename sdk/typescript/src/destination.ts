@@ -25,6 +25,11 @@ export interface Rows<T = Record<string, unknown>> {
   rows: T[];
   /** The number of rows that it has changed, or else returned. */
   count: number;
+  /**
+   * The indexes of the rows of values whose business key another call had spent. They were not applied, and their part
+   * of the result comes from that key's receipt.
+   */
+  duplicates: number[];
 }
 
 /** The body of the response with which a database has refused a call. Read it with `error.response.json()`. */
@@ -124,7 +129,9 @@ export class Destination {
   async #call<T>(method: string, name: string, values: object, options: StatementOptions = {}): Promise<Rows<T>> {
     const json = Array.isArray(values) ? values.map(toRow) : toRow(values);
     const { timeout, attempts, retryTime, signal } = options;
-    return (await this.#send(method, `/${name}`, { json, timeout, attempts, retryTime, signal }, readResult)).json();
+    const response = await this.#send(method, `/${name}`, { json, timeout, attempts, retryTime, signal }, readResult);
+    const { rows, count, duplicates = [] } = response.json<Rows<T>>();
+    return { rows, count, duplicates };
   }
 }
 

@@ -356,7 +356,10 @@ async fn spellings_of_one_value_are_one_business_key() -> anyhow::Result<()> {
     ] {
         let id = if host.is_postgres() { format!(":id::{cast}") } else { ":id".to_owned() };
         let sql = format!("{ADD} AND {id} IS NOT NULL");
-        host.define(json!({cast: {"sql": sql, "key": ["id"], "key_scope": cast, "types": {"n": "integer", "id": kind}}})).await?;
+        host.define(
+            json!({cast: {"sql": sql, "key": ["id"], "key_scope": cast, "types": {"n": "integer", "id": kind}}}),
+        )
+        .await?;
         let before = host.counter()?;
         let calls = keys.as_array().unwrap().iter().map(|id| execute(cast, json!({"id": id, "n": 1})));
         let results = host.env.run("k", calls.collect()).await?;
@@ -364,7 +367,8 @@ async fn spellings_of_one_value_are_one_business_key() -> anyhow::Result<()> {
         assert!(results.iter().all(|result| result.starts_with("200")), "{results:#?}");
     }
     let sql = if host.is_postgres() { "SELECT :id::inet IS NULL" } else { "SELECT :id" };
-    let notes = host.define(json!({"odd": {"sql": sql, "key": ["id"], "key_scope": "odd", "types": {"id": "json"}}})).await?;
+    let notes =
+        host.define(json!({"odd": {"sql": sql, "key": ["id"], "key_scope": "odd", "types": {"id": "json"}}})).await?;
     assert!(notes.to_string().contains("cannot be in a business key"), "{notes}");
     Ok(())
 }

@@ -218,8 +218,7 @@ async fn set(
     }
     change(deps, &name, ResourceOp::Set(document), expected).await?;
     // These are no errors, because the application's migration may come later.
-    let problems = publisher.check_database(&destination, registry.tenants()).await;
-    notes.extend(problems.iter().map(|problem| format!("steps will wait until this is corrected: {problem}")));
+    notes.extend(publisher.check_database(&destination, registry.tenants()).await);
     if destination.sql().is_some_and(|target| target.receipts.is_none()) {
         notes.push("without receipts, a write is applied again if its commit is unconfirmed".to_owned());
     }

@@ -29,9 +29,16 @@ pub struct StatementSpec {
     /// One statement, with parameters such as `:id`. The host binds `:tenant` to the name of the run's tenant.
     #[schemars(length(min = 1, max = 16_384), example = &"DELETE FROM issue WHERE tenant = :tenant AND id = :id")]
     pub sql: String,
-    /// The parameters that form a business key. A row whose key has a receipt is not applied again, by any run.
+    /// The parameters whose values, in this order, form a business key. A row with a spent key is never applied again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key: Vec<String>,
+    /// What the business key identifies. Statements with the same scope share their keys, so it must never change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = &"stripe-payment")]
+    pub key_scope: Option<String>,
+    /// Whether a call is rolled back and fails if one of its rows changes nothing. Its keys are then not spent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_change: bool,
     /// For the MySQL family: the type of each parameter, and of the result columns that are `json` or `boolean`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub types: BTreeMap<String, ValueType>,

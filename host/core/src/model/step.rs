@@ -301,6 +301,10 @@ pub struct RequestOptions {
     /// sent without one (DST-3).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipts: Option<Duration>,
+    /// Set with [`Self::receipts`] if a replay sends the write again because it has had no response. It may have been
+    /// applied, at any time since the original run was created.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unanswered: bool,
 }
 
 /// The text in a registering request that the host replaces with the route's secret. No encoding changes it.

@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use forebay_core::health::Finding;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::sql::SqlTarget;
 use forebay_platform::env;
 use forebay_platform::outbound::Counted;
 use forebay_platform::rate_limited_log::RateLimitedLog;
-use forebay_sql::destination::{Account, ConnectError, ServerAddress, Session};
+use forebay_sql::destination::{Account, CallError, ConnectError, ReceiptProblem, ServerAddress, Session};
 use forebay_sql::{Class, SqlError};
 use forebay_tenants::Tenants;
 use parking_lot::{Mutex, MutexGuard};
@@ -24,13 +25,16 @@ use crate::permits::ConnectionPermit;
 
 /// Time after which a connection is no longer reused. It bounds how long a change in DNS goes unnoticed.
 const LIFETIME: Duration = Duration::from_secs(60);
-/// Interval at which expired receipts are deleted. It is also the longest that this may take.
+/// Interval at which receipts are inspected, and expired ones deleted. It is also the longest that this may take.
 const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Time allowed for each page of them.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for an abandoned statement to end. After that the server is taken to have vanished, and holding the
 /// permit any longer would keep calls from its successor.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Name of this module's findings.
+const RECEIPTS_CHECK: &str = "receipts";
 
 pub(super) struct Pool {
     pub(super) context: Arc<SqlContext>,
@@ -39,14 +43,42 @@ pub(super) struct Pool {
     url: String,
     idle: Arc<IdleConnections>,
     failure_log: RateLimitedLog,
+    /// The result of the last inspection.
+    receipt_problems: Mutex<Vec<ReceiptProblem>>,
 }
 
 /// The part of a [`Pool`] that outlives a change of its destination.
 type IdleConnections = Mutex<Vec<Pooled>>;
 
-/// The idle connections of all pools that still exist, by destination, URL and limit.
+/// The pools that still exist.
 #[derive(Default)]
-pub(crate) struct Pools(Mutex<BTreeMap<(DestinationName, String, u16), Weak<IdleConnections>>>);
+pub(crate) struct Pools {
+    /// Their idle connections, by destination, URL and limit.
+    idle: Mutex<BTreeMap<PoolKey, Weak<IdleConnections>>>,
+    /// The pool of each destination's latest definition.
+    latest: Mutex<BTreeMap<DestinationName, Weak<Pool>>>,
+}
+
+type PoolKey = (DestinationName, String, u16);
+
+impl Pools {
+    /// Returns what endangers the receipts. A publication may be intended, so it is only logged.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let pools = Vec::from_iter(self.latest.lock().values().filter_map(Weak::upgrade));
+        let mut findings = Vec::new();
+        for pool in pools {
+            for problem in pool.receipt_problems.lock().iter() {
+                let detail = format!("destination `{}`: {problem}", pool.destination.name);
+                match problem {
+                    ReceiptProblem::Lost(_) => findings.push(Finding::failure(RECEIPTS_CHECK, detail)),
+                    ReceiptProblem::Reachable(_) => findings.push(Finding::warning(RECEIPTS_CHECK, detail)),
+                    ReceiptProblem::Published(_) => {}
+                }
+            }
+        }
+        findings
+    }
+}
 
 /// An open connection.
 pub(super) struct Pooled {
@@ -67,6 +99,7 @@ impl Pool {
             url: target.url.clone(),
             idle: Arc::default(),
             failure_log: RateLimitedLog::default(),
+            receipt_problems: Mutex::default(),
             context,
             tenants,
             destination,
@@ -76,7 +109,7 @@ impl Pool {
     /// Shares the connections of the destination's earlier definitions, whose calls may still be running. From now on it
     /// also closes idle connections and deletes expired receipts, until it is dropped.
     pub(super) fn start(mut self, target: &SqlTarget) -> Arc<Self> {
-        let mut pools = self.context.pools.0.lock();
+        let mut pools = self.context.pools.idle.lock();
         pools.retain(|_, idle| idle.strong_count() > 0);
         let known = pools.entry((self.destination.name.clone(), target.url.clone(), target.connections)).or_default();
         match known.upgrade() {
@@ -85,6 +118,10 @@ impl Pool {
         }
         drop(pools);
         let pool = Arc::new(self);
+        let mut latest = pool.context.pools.latest.lock();
+        latest.retain(|_, known| known.strong_count() > 0);
+        latest.insert(pool.destination.name.clone(), Arc::downgrade(&pool));
+        drop(latest);
         env::spawn("SQL destination", maintain(Arc::downgrade(&pool)));
         pool
     }
@@ -123,14 +160,41 @@ impl Pool {
         idle
     }
 
-    /// Deletes the expired receipts, and gives its connection back after each page.
-    async fn purge_receipts(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// Returns what endangers the receipts.
+    pub(super) async fn inspect_receipts(&self, session: &mut Session) -> Result<Vec<ReceiptProblem>, CallError> {
+        let name = &self.destination.name;
+        session.inspect_receipts(self.tenants.resources().has_had_receipts(name).then_some(name)).await
+    }
+
+    /// Inspects the receipts, and logs the problems that are new.
+    async fn update_receipt_problems(&self, session: &mut Session) -> Result<(), CallError> {
+        let found = self.inspect_receipts(session).await?;
+        let mut known = self.receipt_problems.lock();
+        for problem in found.iter().filter(|problem| !known.contains(problem)) {
+            tracing::warn!(destination = %self.destination.name, %problem, "the receipts of a destination are not safe");
+        }
+        *known = found;
+        Ok(())
+    }
+
+    /// Returns `true` if `/readyz` reports a problem of the receipts.
+    fn has_finding(&self) -> bool {
+        self.receipt_problems.lock().iter().any(|problem| !matches!(problem, ReceiptProblem::Published(_)))
+    }
+
+    /// Inspects the receipts and deletes the expired ones. It gives its connection back after each page.
+    async fn maintain_receipts(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let mut is_inspected = false;
         loop {
             let mut reservation = self.reserve(self.context.permits.reserve_connection(&self.destination.name).await);
             let session = match reservation.reuse() {
                 Some(session) => session,
                 None => reservation.connect().await?,
             };
+            if !is_inspected {
+                timeout_at(env::deadline(PURGE_TIMEOUT), self.update_receipt_problems(session)).await??;
+                is_inspected = true;
+            }
             let page = session.purge_receipts(self.context.env.now());
             let has_more = timeout_at(env::deadline(PURGE_TIMEOUT), page).await??;
             if !has_more {
@@ -190,10 +254,12 @@ async fn maintain(pool: Weak<Pool>) {
         drop(pool.close_outdated());
         // After a restore, receipts are what keeps the held work from being applied again.
         let is_held = pool.tenants.resources().tenants().is_on_hold();
-        if pool.destination.step_terms().receipts.is_some() && !is_held && env::has_passed(purge_at) {
+        // A problem that has been put right should not be reported for another hour.
+        let is_due = env::has_passed(purge_at) || pool.has_finding();
+        if pool.destination.step_terms().receipts.is_some() && !is_held && is_due {
             purge_at = env::deadline(PURGE_INTERVAL);
-            if let Ok(Err(error)) = timeout_at(purge_at, pool.purge_receipts()).await {
-                tracing::warn!(destination = %pool.destination.name, %error, "failed to delete expired receipts");
+            if let Ok(Err(error)) = timeout_at(purge_at, pool.maintain_receipts()).await {
+                tracing::warn!(destination = %pool.destination.name, %error, "failed to inspect the receipts, or to delete expired ones");
             }
         }
         drop(pool);

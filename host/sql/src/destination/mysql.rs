@@ -19,9 +19,13 @@ pub(super) use self::login::Login;
 use self::packets::Error;
 use self::types::check_range;
 use super::coercion::{coerce, has_long_number};
+use super::receipts::NAMES_LISTED_MAX;
 use super::statement::TENANT;
 use super::values::{Bound, Row, convert};
-use super::{Call, CallError, Driver, Family, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
+use super::{
+    Call, CallError, Driver, Family, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, ReceiptProblem, Statement,
+    StoredReceipt,
+};
 use crate::SqlError;
 use crate::meter::Meter;
 
@@ -35,14 +39,17 @@ const SET_UP: &str = "
 /// An account needs no privilege to see or kill its own sessions.
 const SESSION: &str = "SELECT id, host FROM information_schema.processlist WHERE id =";
 
-const PURGE: &str =
-    "DELETE FROM forebay_receipt WHERE expire_at < LEAST(?, UNIX_TIMESTAMP() * 1000) ORDER BY expire_at LIMIT ?";
+/// The receipts are in a database of their own, because privileges and schema tools usually cover a whole one. Its name
+/// is that of the application's, cut to this many characters, with a suffix that fills the servers' limit of 64.
+const DATABASE_NAME_CHARS_MAX: usize = 56;
 
 const WITHOUT_LONG_NUMBERS: &str = "JSON without a number that MySQL would round: pass that number as a string";
 
 pub(super) struct MySql {
     connection: Connection,
     interrupter: Interrupter,
+    /// The name of the database that has the receipts.
+    receipts_database: String,
     /// By the text of a statement and its string placeholders. They last as long as the connection.
     conversions: HashMap<(String, Vec<usize>), Conversions>,
 }
@@ -76,7 +83,14 @@ impl MySql {
             Err(Error::Server { .. }) => None,
             Err(error) => return Err(error.into()),
         };
-        Ok(Self { connection, interrupter: Interrupter { login, session }, conversions: HashMap::new() })
+        connection.track_transactions().await?;
+        let receipts_database = format!("{:.DATABASE_NAME_CHARS_MAX$}_forebay", login.database);
+        let interrupter = Interrupter { login, session };
+        Ok(Self { connection, interrupter, receipts_database, conversions: HashMap::new() })
+    }
+
+    fn quoted_receipts_database(&self) -> String {
+        format!("`{}`", self.receipts_database.replace('`', "``"))
     }
 
     pub(super) async fn is_read_only(&mut self) -> Result<bool, SqlError> {
@@ -122,11 +136,6 @@ impl MySql {
 impl Driver for MySql {
     type Prepared = Conversions;
 
-    const CREATE_RECEIPTS: &str = "
-        CREATE TABLE forebay_receipt (
-            id BINARY(32) PRIMARY KEY, expire_at BIGINT NOT NULL, result LONGBLOB, KEY forebay_receipt_expiry (expire_at)
-        ) ENGINE = InnoDB";
-
     async fn script(&mut self, sql: &str) -> Result<(), CallError> {
         self.connection.query(sql).await?;
         Ok(())
@@ -146,29 +155,80 @@ impl Driver for MySql {
         .await
     }
 
-    async fn lock_receipts(&mut self, ids: &[ReceiptId], expire_at: Timestamp) -> Result<Receipts, CallError> {
-        let insert = format!(
-            "INSERT INTO forebay_receipt (id, expire_at) VALUES {} \
-             ON DUPLICATE KEY UPDATE expire_at = GREATEST(expire_at, VALUES(expire_at))",
-            vec!["(?, ?)"; ids.len()].join(", ")
-        );
-        let mut values = Vec::new();
-        for id in ids {
-            values.extend([Bound::Bytes(id.to_vec()), Bound::Integer(expire_at.as_millis().into())]);
-        }
-        self.execute(&insert, &values).await?;
+    fn receipts_table(&self) -> String {
+        format!("{}.receipt", self.quoted_receipts_database())
+    }
 
-        let select = format!(
-            "SELECT id, result FROM forebay_receipt WHERE result IS NOT NULL AND id IN ({})",
-            vec!["?"; ids.len()].join(", ")
+    async fn create_receipts(&mut self) -> Result<(), CallError> {
+        let script = format!(
+            "CREATE DATABASE IF NOT EXISTS {}; CREATE TABLE {} (
+                 id BINARY(32) PRIMARY KEY, expire_at BIGINT, key_count BIGINT, result LONGBLOB, KEY receipt_expiry (expire_at)
+             ) ENGINE = InnoDB",
+            self.quoted_receipts_database(),
+            self.receipts_table()
         );
-        let values = Vec::from_iter(ids.iter().map(|id| Bound::Bytes(id.to_vec())));
-        let mut receipts = Receipts::new();
-        for row in self.execute(&select, &values).await? {
-            let [Some(id), Some(result)] = &row[..] else { return Err(Error::malformed().into()) };
-            receipts.insert(id.to_vec(), String::from_utf8(result.to_vec()).map_err(|_| Error::malformed())?);
+        self.script(&script).await
+    }
+
+    fn insert_mark(&self, hex: &str) -> String {
+        format!("INSERT INTO {} (id) VALUES (x'{hex}') ON DUPLICATE KEY UPDATE id = id", self.receipts_table())
+    }
+
+    async fn lock_receipts(
+        &mut self,
+        ids: &[ReceiptId],
+        expire_at: Timestamp,
+        mark: &ReceiptId,
+    ) -> Result<Vec<StoredReceipt>, CallError> {
+        let table = self.receipts_table();
+        if !ids.is_empty() {
+            let insert = format!(
+                "INSERT INTO {table} (id, expire_at) VALUES {} ON DUPLICATE KEY UPDATE id = id",
+                vec!["(?, ?)"; ids.len()].join(", ")
+            );
+            let mut values = Vec::new();
+            for id in ids {
+                values.extend([Bound::Bytes(id.to_vec()), Bound::Integer(expire_at.as_millis().into())]);
+            }
+            self.execute(&insert, &values).await?;
+            if self.connection.has_unsafe_write {
+                return Err(CallError::Misconfigured(format!(
+                    "the table {table} has no transactions: convert it to InnoDB"
+                )));
+            }
         }
-        Ok(receipts)
+
+        let select =
+            format!("SELECT id, key_count, result FROM {table} WHERE id IN ({})", vec!["?"; ids.len() + 1].join(", "));
+        let values = Vec::from_iter(ids.iter().chain([mark]).map(|id| Bound::Bytes(id.to_vec())));
+        let mut stored = Vec::new();
+        for row in self.execute(&select, &values).await? {
+            let [Some(id), key_count, result] = &row[..] else { return Err(Error::malformed().into()) };
+            let key_count =
+                key_count.as_deref().map(<[u8; 8]>::try_from).transpose().map_err(|_| Error::malformed())?;
+            stored.push(StoredReceipt {
+                id: id.to_vec(),
+                key_count: key_count.map(i64::from_le_bytes),
+                result: result.as_deref().map(<[u8]>::to_vec),
+            });
+        }
+        Ok(stored)
+    }
+
+    async fn exposure(&mut self) -> Result<Vec<ReceiptProblem>, CallError> {
+        // These tables have the grants of other accounts only if the login may read the database `mysql`. An account
+        // with global privileges is an administrator.
+        let select = format!(
+            "SELECT DISTINCT CAST(grantee AS CHAR) AS account FROM (
+                 SELECT grantee FROM information_schema.schema_privileges WHERE CAST(? AS BINARY) LIKE CAST(table_schema AS BINARY)
+                 UNION ALL SELECT grantee FROM information_schema.table_privileges WHERE CAST(table_schema AS BINARY) = ?
+             ) AS granted
+             WHERE REPLACE(CAST(grantee AS BINARY), CHAR(39), '') <> CAST(CURRENT_USER() AS BINARY)
+             ORDER BY account LIMIT {NAMES_LISTED_MAX}"
+        );
+        let values = [(); 2].map(|()| Bound::Bytes(self.receipts_database.as_bytes().to_vec()));
+        let accounts = Vec::from_iter(self.execute(&select, &values).await?.iter().map(|row| text(row, 0).to_owned()));
+        Ok(if accounts.is_empty() { Vec::new() } else { vec![ReceiptProblem::Reachable(accounts)] })
     }
 
     async fn prepare(&mut self, statement: &Statement) -> Result<Conversions, CallError> {
@@ -177,6 +237,7 @@ impl Driver for MySql {
             return Ok(conversions.clone());
         }
         let conversions = inference::infer(&mut self.connection, statement).await?;
+        inference::check_transactional(&mut self.connection, statement).await?;
         self.conversions.insert(key, conversions.clone());
         Ok(conversions)
     }
@@ -216,16 +277,19 @@ impl Driver for MySql {
         super::Interrupter::MySql(Box::new(self.interrupter.clone()))
     }
 
-    async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError> {
+    async fn commit(&mut self, receipts: &[StoredReceipt]) -> Result<(), CallError> {
         if !receipts.is_empty() {
             let update = format!(
-                "INSERT INTO forebay_receipt (id, expire_at, result) VALUES {} \
-                 ON DUPLICATE KEY UPDATE result = VALUES(result)",
-                vec!["(?, 0, ?)"; receipts.len()].join(", ")
+                "INSERT INTO {} (id, key_count, result) VALUES {} \
+                 ON DUPLICATE KEY UPDATE key_count = VALUES(key_count), result = VALUES(result)",
+                self.receipts_table(),
+                vec!["(?, ?, ?)"; receipts.len()].join(", ")
             );
             let mut values = Vec::new();
-            for (id, result) in receipts {
-                values.extend([Bound::Bytes(id.to_vec()), Bound::Bytes(result.as_bytes().to_vec())]);
+            for StoredReceipt { id, key_count, result } in receipts {
+                values.push(Bound::Bytes(id.clone()));
+                values.push(key_count.map_or(Bound::Null, |count| Bound::Integer(count.into())));
+                values.push(result.clone().map_or(Bound::Null, Bound::Bytes));
             }
             self.execute(&update, &values).await?;
         }
@@ -233,10 +297,19 @@ impl Driver for MySql {
     }
 
     async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError> {
+        let table = self.receipts_table();
         let values = [Bound::Integer(now.as_millis().into()), Bound::Integer(PURGED_RECEIPTS_MAX.into())];
-        let mut reply = self.connection.execute(PURGE, &values).await?;
-        reply.collect().await?;
-        Ok(reply.affected_rows)
+        let mut purged = 0;
+        for change in [
+            format!("DELETE FROM {table} WHERE key_count IS NULL"),
+            format!("UPDATE {table} SET expire_at = NULL, result = NULL WHERE key_count IS NOT NULL"),
+        ] {
+            let sql = format!("{change} AND expire_at < LEAST(?, UNIX_TIMESTAMP() * 1000) ORDER BY expire_at LIMIT ?");
+            let mut reply = self.connection.execute(&sql, &values).await?;
+            reply.collect().await?;
+            purged = reply.affected_rows.max(purged);
+        }
+        Ok(purged)
     }
 }
 

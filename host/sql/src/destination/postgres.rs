@@ -3,6 +3,9 @@
 //! Nothing outlives a transaction, neither a setting nor a prepared statement. So a pooler can be in between, and a
 //! parameter always has the type that its column has now.
 
+mod preparation;
+mod receipts;
+
 use std::pin::pin;
 
 use forebay_core::model::sql::ValueType;
@@ -11,46 +14,28 @@ use futures_util::future::{maybe_done, try_join};
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use tokio_postgres::error::DbError;
 use tokio_postgres::types::{FromSql as _, Type};
-use tokio_postgres::{CancelToken, Client, RowStream};
+use tokio_postgres::{CancelToken, Client, RowStream, SimpleQueryMessage};
 
+use self::preparation::TypeCache;
 use super::postgres_types::{Parameter, Raw, is_array, value_type};
 use super::refusal::{RAISED, by_server, problem};
 use super::statement::TENANT;
 use super::values::Row;
-use super::{Call, CallError, Driver, Mode, Output, PURGED_RECEIPTS_MAX, ReceiptId, Receipts, Statement};
+use super::{Call, CallError, Driver, Mode, Output, ReceiptId, ReceiptProblem, Statement, StoredReceipt};
 use crate::SqlError;
 use crate::meter::Meter;
 use crate::postgres::Login;
 use crate::postgres::connection::PolledConnection;
 
-const LOCK_RECEIPTS: &str = "
-    INSERT INTO forebay_receipt AS receipt (id, expire_at) SELECT unnest($1), $2
-    ON CONFLICT (id) DO UPDATE SET expire_at = greatest(receipt.expire_at, excluded.expire_at) RETURNING id, result";
-
-const SET_RESULTS: &str = "
-    INSERT INTO forebay_receipt (id, expire_at, result) SELECT unnest($1), 0, unnest($2)
-    ON CONFLICT (id) DO UPDATE SET result = excluded.result";
-
-const PURGE: &str = "
-    DELETE FROM forebay_receipt WHERE id = ANY (ARRAY(
-        SELECT id FROM forebay_receipt WHERE expire_at < least($1, (extract(epoch FROM now()) * 1000)::bigint)
-        ORDER BY expire_at LIMIT $2 FOR UPDATE SKIP LOCKED))
-    RETURNING 1";
-
 /// An array has at most this many bytes for each byte of its JSON. The items of a `bigint[]` can come closest.
 const ARRAY_BYTES_PER_JSON_BYTE: usize = 6;
-
-/// Number of round trips in which a statement must be prepared. tokio-postgres takes one or two for each unknown type,
-/// and recurses into the types that it refers to, so a server could otherwise overflow the stack.
-const PREPARE_ROUND_TRIPS_MAX: usize = 128;
 
 pub(super) struct Postgres {
     client: Client,
     connection: PolledConnection,
     login: Login,
     meter: Meter,
-    /// Number of round trips that have added to the client's cache of types.
-    type_lookups: usize,
+    types: TypeCache,
 }
 
 pub(super) struct Interrupter {
@@ -69,7 +54,7 @@ impl Postgres {
         login.meter = Some(meter.clone());
         let session = login.connect().await?;
         let connection = PolledConnection::new(session.connection, session.process_id);
-        Ok(Self { client: session.client, connection, login, meter, type_lookups: 0 })
+        Ok(Self { client: session.client, connection, login, meter, types: TypeCache::default() })
     }
 
     pub(super) async fn is_read_only(&mut self) -> Result<bool, SqlError> {
@@ -80,10 +65,6 @@ impl Postgres {
 
 impl Driver for Postgres {
     type Prepared = tokio_postgres::Statement;
-
-    const CREATE_RECEIPTS: &str = "
-        CREATE TABLE forebay_receipt (id bytea PRIMARY KEY, expire_at bigint NOT NULL, result text);
-        CREATE INDEX forebay_receipt_expiry ON forebay_receipt (expire_at)";
 
     async fn script(&mut self, sql: &str) -> Result<(), CallError> {
         Ok(self.connection.run_until(self.client.batch_execute(sql)).await?)
@@ -100,30 +81,56 @@ impl Driver for Postgres {
         .await
     }
 
-    async fn lock_receipts(&mut self, ids: &[ReceiptId], expire_at: Timestamp) -> Result<Receipts, CallError> {
+    fn receipts_table(&self) -> String {
+        receipts::TABLE.to_owned()
+    }
+
+    async fn create_receipts(&mut self) -> Result<(), CallError> {
+        self.script(receipts::CREATE).await
+    }
+
+    fn insert_mark(&self, hex: &str) -> String {
+        receipts::insert_mark(hex)
+    }
+
+    async fn lock_receipts(
+        &mut self,
+        ids: &[ReceiptId],
+        expire_at: Timestamp,
+        mark: &ReceiptId,
+    ) -> Result<Vec<StoredReceipt>, CallError> {
         let ids = Vec::from_iter(ids.iter().map(<[u8; 32]>::as_slice));
         let expire_at = expire_at.as_millis();
-        let values = [(&ids as _, Type::BYTEA_ARRAY), (&expire_at as _, Type::INT8)];
-        let mut receipts = Receipts::new();
-        for row in self.connection.run_until(self.client.query_typed(LOCK_RECEIPTS, &values)).await? {
-            if let Some(result) = row.try_get("result")? {
-                receipts.insert(row.try_get("id")?, result);
+        let mark = mark.as_slice();
+        let values = [(&ids as _, Type::BYTEA_ARRAY), (&expire_at as _, Type::INT8), (&mark as _, Type::BYTEA)];
+        let mut stored = Vec::new();
+        for row in self.connection.run_until(self.client.query_typed(receipts::LOCK, &values)).await? {
+            stored.push(StoredReceipt { id: row.try_get(0)?, key_count: row.try_get(1)?, result: row.try_get(2)? });
+        }
+        Ok(stored)
+    }
+
+    async fn exposure(&mut self) -> Result<Vec<ReceiptProblem>, CallError> {
+        let mut roles = Vec::new();
+        let mut publications = Vec::new();
+        for message in self.connection.run_until(self.client.simple_query(&receipts::exposure())).await? {
+            if let SimpleQueryMessage::Row(row) = message {
+                let names = if row.try_get(0)? == Some("role") { &mut roles } else { &mut publications };
+                names.extend(row.try_get(1)?.map(str::to_owned));
             }
         }
-        Ok(receipts)
+        let mut problems = Vec::new();
+        if !roles.is_empty() {
+            problems.push(ReceiptProblem::Reachable(roles));
+        }
+        if !publications.is_empty() {
+            problems.push(ReceiptProblem::Published(publications));
+        }
+        Ok(problems)
     }
 
     async fn prepare(&mut self, statement: &Statement) -> Result<Self::Prepared, CallError> {
-        self.meter.replace_replies(PREPARE_ROUND_TRIPS_MAX);
-        let prepared = self.connection.run_until(self.client.prepare(&statement.sql)).await;
-        let round_trips = PREPARE_ROUND_TRIPS_MAX - self.meter.replace_replies(usize::MAX);
-        // A new type can refer to a cached one, so their nesting would grow from call to call.
-        self.type_lookups += round_trips.saturating_sub(1);
-        if self.type_lookups > PREPARE_ROUND_TRIPS_MAX {
-            self.client.clear_type_cache();
-            self.type_lookups = 0;
-        }
-        let prepared = prepared?;
+        let prepared = self.prepare_alone(&statement.sql).await?;
         match prepared.columns().iter().find(|column| !Raw::accepts(column.type_())) {
             Some(column) => Err(CallError::unreadable(column.name(), column.type_().name())),
             None => Ok(prepared),
@@ -148,8 +155,10 @@ impl Driver for Postgres {
     }
 
     async fn end(&mut self) -> bool {
+        // A pooler discards the server's connection if the client leaves in a transaction, and the residue with it.
+        let request = if self.types.has_residue { "" } else { "ROLLBACK" };
         // The server answers in order, so any answer to this means that the earlier statements have ended.
-        match self.connection.run_until(self.client.batch_execute("ROLLBACK")).await {
+        match self.connection.run_until(self.client.batch_execute(request)).await {
             Ok(()) => true,
             Err(error) => error.as_db_error().is_some(),
         }
@@ -160,23 +169,30 @@ impl Driver for Postgres {
         super::Interrupter::Postgres(Box::new(interrupter))
     }
 
-    async fn commit(&mut self, receipts: &[(ReceiptId, String)]) -> Result<(), CallError> {
-        if receipts.is_empty() {
+    async fn commit(&mut self, stored: &[StoredReceipt]) -> Result<(), CallError> {
+        if stored.is_empty() {
             return self.script("COMMIT").await;
         }
-        let (ids, results): (Vec<&[u8]>, Vec<&str>) = receipts.iter().map(|(id, text)| (&id[..], &text[..])).unzip();
-        let values = [(&ids as _, Type::BYTEA_ARRAY), (&results as _, Type::TEXT_ARRAY)];
+        let ids = Vec::from_iter(stored.iter().map(|receipt| receipt.id.as_slice()));
+        let counts = Vec::from_iter(stored.iter().map(|receipt| receipt.key_count));
+        let results = Vec::from_iter(stored.iter().map(|receipt| receipt.result.as_deref()));
+        let values =
+            [(&ids as _, Type::BYTEA_ARRAY), (&counts as _, Type::INT8_ARRAY), (&results as _, Type::BYTEA_ARRAY)];
         // The two share a round trip. If the first fails, the server turns the second into a rollback.
-        let both = try_join(self.client.query_typed(SET_RESULTS, &values), self.client.batch_execute("COMMIT"));
+        let both =
+            try_join(self.client.query_typed(receipts::SET_RESULTS, &values), self.client.batch_execute("COMMIT"));
         self.connection.run_until(both).await?;
         Ok(())
     }
 
     async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError> {
-        let now = now.as_millis();
-        let limit = PURGED_RECEIPTS_MAX.cast_signed();
-        let values = [(&now as _, Type::INT8), (&limit as _, Type::INT8)];
-        Ok(self.connection.run_until(self.client.query_typed(PURGE, &values)).await?.len() as u64)
+        let mut purged = 0;
+        for message in self.connection.run_until(self.client.simple_query(&receipts::purge(now.as_millis()))).await? {
+            if let SimpleQueryMessage::CommandComplete(count) = message {
+                purged = count.max(purged);
+            }
+        }
+        Ok(purged)
     }
 }
 

@@ -9,6 +9,8 @@ use super::CallError;
 
 /// The SQLSTATE for a call whose parameters are not those of its statement.
 pub(super) const WRONG_PARAMETERS: &str = "07001";
+/// The SQLSTATE for a row that had to change something, and has not.
+pub(super) const NO_DATA: &str = "02000";
 
 /// What a flow is told about values that were refused.
 #[derive(Debug)]
@@ -24,9 +26,9 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// Returns `true` if the values are valid, but violate a constraint.
+    /// Returns `true` if the values are valid, but violate a constraint or the statement's `must_change`.
     pub fn is_violation(&self) -> bool {
-        self.code.starts_with("23")
+        self.code.starts_with("23") || self.code == NO_DATA
     }
 
     /// Returns the text for the failure of a run that has called `statement`. It has no value.

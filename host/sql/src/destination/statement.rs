@@ -22,13 +22,15 @@ pub enum Family {
 /// A statement in the form in which its server takes it.
 #[derive(Debug)]
 pub struct Statement {
-    pub(super) name: String,
     pub(super) sql: String,
     /// The name of each placeholder. For MySQL, a name occurs as often as in the text.
     pub(super) parameters: Vec<String>,
     /// For MySQL, the position of each placeholder in `sql`.
     pub(super) offsets: Vec<usize>,
     pub(super) key: Vec<String>,
+    /// Set exactly if there is a key.
+    pub(super) key_scope: Option<String>,
+    pub(super) must_change: bool,
     pub(super) types: BTreeMap<String, ValueType>,
 }
 
@@ -49,6 +51,11 @@ pub enum InvalidStatement {
     #[error("has `{0}` in its `key`, but no parameter `:{0}`")]
     UnknownKey(String),
     #[error(
+        "needs both `key` and `key_scope`, or neither: the scope says what the key identifies in 1 to 63 letters, \
+         digits, `_` and `-`, as in `key_scope = \"stripe-payment\"`"
+    )]
+    KeyScope,
+    #[error(
         "needs the type of `:{0}`, because MySQL would silently convert a wrong value: add e.g. \
          `types = {{ {0} = \"text\" }}`, or `integer` for a numeric column"
     )]
@@ -66,22 +73,24 @@ impl Statement {
     ///
     /// Returns the first problem.
     pub fn parse(name: &str, spec: &StatementSpec, family: Family) -> Result<Self, InvalidStatement> {
-        if !(1..=63).contains(&name.len()) || !name.chars().all(|character| is_word(character) || character == '-') {
+        if !is_name(name) {
             return Err(InvalidStatement::Name);
+        }
+        if !spec.key_scope.as_deref().map_or(spec.key.is_empty(), |scope| is_name(scope) && !spec.key.is_empty()) {
+            return Err(InvalidStatement::KeyScope);
         }
         if family == Family::Postgres && !spec.types.is_empty() {
             return Err(InvalidStatement::NeedlessTypes);
         }
         let mut statement = Self {
-            name: name.to_owned(),
             sql: String::new(),
             parameters: Vec::new(),
             offsets: Vec::new(),
             key: spec.key.clone(),
+            key_scope: spec.key_scope.clone(),
+            must_change: spec.must_change,
             types: spec.types.clone(),
         };
-        // The order in the configuration must not change the receipts.
-        statement.key.sort_unstable();
         let mut verb = None;
         let mut rest = spec.sql.trim_end().trim_end_matches(';');
         while !rest.is_empty() {
@@ -109,6 +118,11 @@ impl Statement {
         }
     }
 
+    /// Returns `true` if the statement has a business key.
+    pub fn has_key(&self) -> bool {
+        self.key_scope.is_some()
+    }
+
     fn push_parameter(&mut self, name: &str, family: Family) -> Result<(), InvalidStatement> {
         if family == Family::Postgres {
             let index = self.parameters.iter().take_while(|known| *known != name).count();
@@ -129,6 +143,10 @@ impl Statement {
         self.parameters.push(name.to_owned());
         Ok(())
     }
+}
+
+fn is_name(text: &str) -> bool {
+    (1..=63).contains(&text.len()) && text.chars().all(|character| is_word(character) || character == '-')
 }
 
 fn is_word(character: char) -> bool {
@@ -174,7 +192,17 @@ mod tests {
 
     fn parse(sql: &str, family: Family) -> Result<String, InvalidStatement> {
         let types = BTreeMap::from_iter((family == Family::MySql).then(|| ("a".to_owned(), ValueType::Integer)));
-        Ok(Statement::parse("s", &StatementSpec { sql: sql.to_owned(), key: Vec::new(), types }, family)?.sql)
+        let spec = StatementSpec { sql: sql.to_owned(), key: Vec::new(), key_scope: None, must_change: false, types };
+        Ok(Statement::parse("s", &spec, family)?.sql)
+    }
+
+    // DST-9
+    #[test]
+    fn key_and_scope_need_each_other() {
+        for fields in [r#""key": ["a"]"#, r#""key_scope": "s""#, r#""key": ["a"], "key_scope": """#] {
+            let spec = serde_json::from_str(&format!(r#"{{"sql": "SELECT :a", {fields}}}"#)).unwrap();
+            assert_eq!(Statement::parse("s", &spec, Family::Postgres).err(), Some(InvalidStatement::KeyScope));
+        }
     }
 
     #[test]

@@ -5,14 +5,12 @@
 use std::collections::BTreeMap;
 
 use data_encoding::BASE64;
-use forebay_core::model::keys::digest_parts;
-use forebay_core::model::names::TenantName;
 use forebay_core::model::sql::ValueType;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::refusal::WRONG_PARAMETERS;
 use super::statement::TENANT;
-use super::{Call, CallError, ReceiptId};
+use super::{Call, CallError};
 
 /// Maximum number of rows of parameters in one call.
 const ROWS_MAX: usize = 1_000;
@@ -106,13 +104,9 @@ impl Row {
         })
     }
 
-    /// Returns the ID of the row's receipt, given the types of the key's parameters.
-    pub(super) fn business_key(&self, call: &Call<'_>, types: &[ValueType]) -> Result<ReceiptId, CallError> {
-        let mut parts = vec!["row".to_owned(), call.tenant.to_string(), call.statement.name.clone()];
-        for (name, kind) in call.statement.key.iter().zip(types) {
-            parts.push(self.bind(name, |json| canonical_text(json, *kind))?);
-        }
-        Ok(digest(parts.iter().map(String::as_str)))
+    /// Returns the canonical text of the parameters in `key`, given their types.
+    pub(super) fn business_key(&self, key: &[String], types: &[ValueType]) -> Result<Vec<String>, CallError> {
+        key.iter().zip(types).map(|(name, kind)| self.bind(name, |json| canonical_text(json, *kind))).collect()
     }
 }
 
@@ -138,15 +132,6 @@ fn shortest_decimal(text: &str) -> String {
         (whole, "") => format!("{sign}{whole}"),
         (whole, fraction) => format!("{sign}{whole:0>1}.{fraction}"),
     }
-}
-
-/// Returns the ID of the receipt of a whole call, given its step's idempotency key.
-pub(super) fn call_key(tenant: &TenantName, key: &str) -> ReceiptId {
-    digest(["call", tenant.as_str(), key])
-}
-
-fn digest<'a>(parts: impl IntoIterator<Item = &'a str>) -> ReceiptId {
-    digest_parts(parts.into_iter().map(str::as_bytes))
 }
 
 /// Returns `text` as a JSON string.
@@ -230,52 +215,23 @@ pub(super) fn decimal_digits(text: &str) -> Option<(usize, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use forebay_core::testing::assert_parts_matter;
-    use serde_json::{Value, json};
-
     use super::*;
-    use crate::destination::{Mode, Statement};
 
-    /// Returns the key of a row of a statement that has the parameters `a`, `b` and `other`, and the first two as its key.
-    fn business_key(tenant: &str, name: &str, row: &Value, kind: ValueType) -> ReceiptId {
-        let statement = Statement {
-            name: name.to_owned(),
-            sql: String::new(),
-            parameters: ["a", "b", "other"].map(str::to_owned).into(),
-            offsets: Vec::new(),
-            key: ["a", "b"].map(str::to_owned).into(),
-            types: BTreeMap::new(),
-        };
-        let body = row.to_string();
-        let call = Call {
-            statement: &statement,
-            tenant: &tenant.parse().unwrap(),
-            body: body.as_bytes(),
-            mode: Mode::AtLeastOnce,
-            bytes_max: 0,
-            timeout: Duration::ZERO,
-        };
-        parse_rows(&call).unwrap()[0].business_key(&call, &[kind; 2]).unwrap()
-    }
-
+    // DST-9
     #[test]
-    fn receipts_are_scoped_to_their_tenant_and_key() {
-        assert_parts_matter(|[tenant, key]| call_key(&tenant.parse().unwrap(), key));
-        assert_parts_matter(|[tenant, statement, a, b]| {
-            business_key(tenant, statement, &json!({ "a": a, "b": b, "other": 0 }), ValueType::Text)
-        });
-    }
-
-    #[test]
-    fn equal_values_have_one_business_key_that_never_changes() {
-        for (row, kind) in [
-            (json!({ "a": "10", "b": "0", "other": 1 }), ValueType::Text),
-            (json!({ "a": 10, "b": 0, "other": 2 }), ValueType::Integer),
-            (json!({ "a": "10.00", "b": "-0.0", "other": 3 }), ValueType::Decimal),
+    fn equal_values_have_one_text_in_a_business_key_that_never_changes() {
+        for (kind, json, expected) in [
+            (ValueType::Text, r#""10""#, "10"),
+            (ValueType::Integer, "10", "10"),
+            (ValueType::Decimal, r#""010.00""#, "10"),
+            (ValueType::Decimal, r#""-0.0""#, "0"),
+            (ValueType::Boolean, "true", "true"),
+            (ValueType::Bytes, r#""AP8n""#, "AP8n"),
+            (ValueType::Date, r#""2027-01-31""#, "2027-01-31"),
+            (ValueType::Timestamp, r#""2027-01-31T13:00:00+01:00""#, "2027-01-31 12:00:00.000000"),
+            (ValueType::Uuid, r#""0B7C1D526E0F4A398C115D2F9E7AB304""#, "0b7c1d52-6e0f-4a39-8c11-5d2f9e7ab304"),
         ] {
-            assert_eq!(business_key("acme", "insert", &row, kind)[..4], [0x32, 0x9b, 0xdf, 0xf3], "{row}");
+            assert_eq!(canonical_text(json, kind).as_deref(), Ok(expected), "{json}");
         }
     }
 }

@@ -1,12 +1,25 @@
-//! The store's view of the tenants' quotas, and their usage. `commit::transaction::usage` keeps the counters.
+//! The store's view of the tenants, their quotas and their usage. `commit::transaction::usage` keeps the counters.
 
 use forebay_core::model::names::TenantName;
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::model::time::Timestamp;
+use forebay_sql::query;
 
 use crate::handles::Tenants;
 use crate::{StoreError, UsageByTenant};
 
+const CREATED_AT: &str = "SELECT created_at FROM tenant WHERE name = :tenant";
+
 impl Tenants<'_> {
+    /// Returns when a tenant was created, which tells it from earlier ones of its name.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn created_at(self, tenant: &TenantName) -> Result<Option<Timestamp>, StoreError> {
+        self.store.query_optional(query!(CREATED_AT, tenant)).await
+    }
+
     /// Makes all later writes follow the states and quotas in `tenants`. Until then, no tenant is held or has a quota.
     pub fn set_directory(self, tenants: TenantDirectory) {
         self.store.writer.tenants.send_replace(tenants);

@@ -21,6 +21,8 @@ const PREDECESSOR: &str = "
         END AS handled
     FROM work_item WHERE id = :id AND replay_of IS NOT NULL";
 
+const ORIGIN: &str = "SELECT replay_of, created_at FROM work_item WHERE id = :id";
+
 /// A write with a 5xx may have taken effect, so it keeps its values.
 const REFUSED: &str = "
     SELECT number, status FROM step
@@ -39,6 +41,23 @@ row_struct! {
 }
 
 impl Journals<'_> {
+    /// Returns when the original run was created, of which the run `id` is the last replay, unless they have been deleted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn original_created_at(self, mut id: WorkItemId) -> Result<Option<Timestamp>, StoreError> {
+        loop {
+            let run: Option<(Option<WorkItemId>, Timestamp)> =
+                self.store.query(query!(ORIGIN, id)).await?.optional(columns!(replay_of, created_at))?;
+            match run {
+                Some((Some(predecessor), _)) => id = predecessor,
+                Some((None, created_at)) => return Ok(Some(created_at)),
+                None => return Ok(None),
+            }
+        }
+    }
+
     /// Returns one entry for each replay that leads from the original run to the run `id`, in order.
     ///
     /// # Errors

@@ -82,7 +82,8 @@ async fn row_that_must_change_spends_no_key_until_it_does() -> anyhow::Result<()
     let host = Host::start().await?;
     let env = &host.env;
     let sql = "UPDATE counter SET n = n + 500 WHERE tenant = :id";
-    let statement = json!({"sql": sql, "key": ["id"], "key_scope": "gift", "must_change": true, "types": {"id": "text"}});
+    let statement =
+        json!({"sql": sql, "key": ["id"], "key_scope": "gift", "must_change": true, "types": {"id": "text"}});
     host.define(json!({"pay": statement})).await?;
     let both = execute("pay", json!([{"id": TENANT}, {"id": "late"}]));
     let event = env.send("k", json!([both])).await?;

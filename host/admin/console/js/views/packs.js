@@ -65,7 +65,7 @@ function statementTable(generation) {
     ["Statement", ({ name }) => name, "fit primary"],
     ["Destination", ({ destination }) => link(destination, `/destinations/${destination}`), "fit"],
     ["SQL", ({ definition }) => h("code", null, definition.sql), "wide"],
-    ["Business key", ({ definition }) => definition.key?.join(", "), "fit"],
+    ["Business key", ({ definition: { key, key_scope } }) => key && `${key_scope}: ${key.join(", ")}`, "fit"],
   ];
   const key = ({ destination, name }) => `${destination}.${name}`;
   return table(`Statements of ${generationName(generation)}`, columns, statements, key, "");

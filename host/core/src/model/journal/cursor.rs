@@ -381,12 +381,16 @@ impl Cursor {
         let number = self.started;
         let digest = operation.digest();
         let mut replaced = None;
+        let mut is_unanswered = false;
         if let Some(entry) = self.ahead.pop_front() {
             let is_same = entry.digest == digest || stored.is_some_and(|stored| self.is_equivalent(stored, operation));
             match self.match_stored(&entry, is_same)? {
                 // Sizes and later keys must not depend on the generation that executes the run.
                 Match::Reuse => return self.reuse(entry, stored.unwrap_or(operation), limits),
-                Match::Replace(choice) => replaced = Some((choice, entry.idempotency_key)),
+                Match::Replace(choice) => {
+                    is_unanswered = choice == KeyChoice::Kept && entry.finished.is_none_or(|end| end.status.is_none());
+                    replaced = Some((choice, entry.idempotency_key));
+                }
             }
         }
         let occurrence = self.count_step(operation, digest, limits)?;
@@ -408,6 +412,7 @@ impl Cursor {
                 _ => 0,
             },
             replaces_row: replaced.is_some(),
+            is_unanswered,
             first_started_at: self.amendments.start_times.as_ref().and_then(|times| times.get(occurrence)),
         });
         Ok(())

@@ -39,6 +39,8 @@ pub(super) struct Unsent {
     pub(super) read_bytes_max: u64,
     /// Whether an inherited step has a row under this number.
     pub(super) replaces_row: bool,
+    /// Whether it keeps the key of an inherited step that has had no response.
+    pub(super) is_unanswered: bool,
     /// For a sleep or wait, when the run first started it, if that was before a drain.
     pub(super) first_started_at: Option<Timestamp>,
 }
@@ -113,6 +115,9 @@ impl Unsent {
         let mut message = None;
         if takes_effect {
             message = context.message(&step, self.pacing);
+            if let Some(NewMessage { step: Some(StepCall { options, .. }), .. }) = &mut message {
+                options.is_unanswered = self.is_unanswered && options.receipts.is_some();
+            }
             update.effects.extend(context.effect(&step, self.read_bytes_max));
         }
         update.steps.push(step);

@@ -21,6 +21,10 @@ const COM_STMT_CLOSE: u8 = 0x19;
 
 /// The flag in a status that announces another result.
 const MORE_RESULTS: u16 = 8;
+/// The flag in a status that announces changes of the session's state.
+const STATE_CHANGED: u16 = 0x4000;
+/// The kind of such a change that describes the transaction, with a letter for each thing that it has done.
+const TRANSACTION_STATE: u8 = 5;
 /// Stands for `NULL` in a row of the text protocol.
 const NULL: u8 = 0xfb;
 /// The servers' own limit on a table.
@@ -34,6 +38,10 @@ pub(super) struct Connection {
     /// Whether a packet marks the end of each list of columns, as on older servers.
     marks_end_of_columns: bool,
     is_in_reply: bool,
+    /// Whether the server reports [`Self::has_unsafe_write`].
+    pub(super) tracks_transactions: bool,
+    /// Whether the open transaction has opened a table without transactions for writing.
+    pub(super) has_unsafe_write: bool,
     /// The ID of each prepared statement, by its text.
     prepared: HashMap<String, u32>,
 }
@@ -62,7 +70,25 @@ pub(super) struct Reply<'a> {
 
 impl Connection {
     pub(super) fn new(packets: Packets, is_mariadb: bool, marks_end_of_columns: bool) -> Self {
-        Self { packets, is_mariadb, marks_end_of_columns, is_in_reply: false, prepared: HashMap::new() }
+        Self {
+            packets,
+            is_mariadb,
+            marks_end_of_columns,
+            is_in_reply: false,
+            tracks_transactions: false,
+            has_unsafe_write: false,
+            prepared: HashMap::new(),
+        }
+    }
+
+    /// Asks the server to report the state of each transaction, if it can.
+    pub(super) async fn track_transactions(&mut self) -> Result<(), Error> {
+        self.tracks_transactions = match self.query("SET session_track_transaction_info = STATE").await {
+            Ok(_) => true,
+            Err(Error::Server { .. }) => false,
+            Err(error) => return Err(error),
+        };
+        Ok(())
     }
 
     /// See [`Meter::allow`](crate::meter::Meter::allow).
@@ -210,6 +236,12 @@ impl<'a> Reply<'a> {
             let _last_insert_id = take_integer(&mut payload)?;
             let status = payload.try_get_u16_le()?;
             self.warnings = payload.try_get_u16_le()?;
+            // A proxy may pass on the flag without the changes.
+            if status & STATE_CHANGED != 0
+                && let Ok(Some(state)) = transaction_state(payload)
+            {
+                self.connection.has_unsafe_write = state.contains(&b'w');
+            }
             status
         };
         self.is_in_rows = false;
@@ -245,4 +277,18 @@ impl<'a> Reply<'a> {
         }
         Ok(values)
     }
+}
+
+/// Finds the state of the transaction in what follows the warnings of an `OK` packet.
+fn transaction_state(mut payload: Bytes) -> Result<Option<Bytes>, Error> {
+    let _message = take_string(&mut payload)?;
+    let mut changes = take_string(&mut payload)?;
+    while !changes.is_empty() {
+        let kind = changes.get_u8();
+        let mut change = take_string(&mut changes)?;
+        if kind == TRANSACTION_STATE {
+            return take_string(&mut change).map(Some);
+        }
+    }
+    Ok(None)
 }

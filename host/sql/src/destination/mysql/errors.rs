@@ -55,7 +55,7 @@ impl From<Error> for CallError {
             (1172, _) => refused("21000"),
             (_, "02" | "20" | "21" | "22" | "23" | "44") => refused(&state),
             // The message names the host's address (ACC-11).
-            (1142 | 1143, _) => Self::Misconfigured(format!("the account lacks a privilege (error {number})")),
+            (1044 | 1142 | 1143, _) => Self::Misconfigured(format!("the account lacks a privilege (error {number})")),
             // A column without a default has the number 1364.
             (1364, _) | (_, "0A" | "42") => Self::Misconfigured(format!("{message} (error {number})")),
             // The numbers are those of a server that has become read-only.

@@ -62,7 +62,26 @@ pub(super) async fn infer(connection: &mut Connection, statement: &Statement) ->
     Ok(conversions)
 }
 
-/// Returns the number and the message of MariaDB's objection to geometries in place of some placeholders, if it has one.
+/// Refuses a statement that writes to a table without transactions, which a rollback would leave changed (DST-2).
+///
+/// To plan a statement, the server opens every table that it may write to, also through views, triggers and functions.
+pub(super) async fn check_transactional(connection: &mut Connection, statement: &Statement) -> Result<(), CallError> {
+    if !connection.tracks_transactions {
+        return Ok(());
+    }
+    connection.query("SAVEPOINT forebay_probe").await?;
+    probe(connection, statement, &[]).await?;
+    connection.query("ROLLBACK TO SAVEPOINT forebay_probe").await?;
+    if connection.has_unsafe_write {
+        let problem = "it or a trigger writes to a table without transactions, such as a MyISAM table, so a retry would \
+                       repeat the write: convert that table to InnoDB";
+        return Err(CallError::Misconfigured(problem.to_owned()));
+    }
+    Ok(())
+}
+
+/// Returns the number and the message of the server's objection to planning the statement, if it has one. Geometries
+/// take the place of the `replaced` placeholders.
 async fn probe(
     connection: &mut Connection,
     statement: &Statement,

@@ -21,10 +21,12 @@ use crate::postgres::tls::{Tls, TlsMode};
 const SSL: u32 = 1 << 11;
 /// The capability `CLIENT_DEPRECATE_EOF`.
 const DEPRECATE_EOF: u32 = 1 << 24;
+/// The capability `CLIENT_SESSION_TRACK`.
+const SESSION_TRACK: u32 = 1 << 23;
 /// `FOUND_ROWS`, `CONNECT_WITH_DB`, `IGNORE_SPACE`, `PROTOCOL_41`, `TRANSACTIONS`, `SECURE_CONNECTION`,
 /// `MULTI_STATEMENTS`, `MULTI_RESULTS`, `PS_MULTI_RESULTS`, `PLUGIN_AUTH` and `PLUGIN_AUTH_LENENC_CLIENT_DATA`.
 /// Without `LOCAL_FILES` and `COMPRESS`, a server can neither ask for a file nor send something that expands.
-const CAPABILITIES: u32 = 0x002f_a30a | DEPRECATE_EOF;
+const CAPABILITIES: u32 = 0x002f_a30a | DEPRECATE_EOF | SESSION_TRACK;
 /// The largest packet that the protocol allows.
 const PACKET_BYTES_MAX: u32 = 1 << 30;
 /// The collation `utf8mb4_bin`.

@@ -54,6 +54,7 @@ impl Cursor {
             reception: None,
             read_bytes_max: 0,
             replaces_row: false,
+            is_unanswered: false,
             first_started_at: None,
         });
     }

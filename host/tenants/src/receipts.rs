@@ -1,0 +1,32 @@
+//! Remembers which SQL destinations have had receipts, so that a table that has lost them is not taken for a new one
+//! (DST-10). The record outlives its destination, as the business keys do.
+
+use forebay_core::model::names::DestinationName;
+use forebay_store::{ResourceKey, ResourceOp};
+
+use crate::TenantError;
+use crate::entry::Entry;
+use crate::resources::ResourceCache;
+
+const RECEIPTS_KIND: &str = "receipts";
+
+fn key(destination: &DestinationName) -> ResourceKey {
+    ResourceKey::new(RECEIPTS_KIND, None, &destination.to_string())
+}
+
+impl ResourceCache {
+    /// Returns `true` if [`Self::record_receipts`] has been called for the destination, on any host.
+    pub fn has_had_receipts(&self, destination: &DestinationName) -> bool {
+        self.get(&key(destination)).is_some()
+    }
+
+    /// Records that the destination's database has receipts for it.
+    ///
+    /// # Errors
+    ///
+    /// After [`TenantError::Store`], the record may have been stored anyway.
+    pub async fn record_receipts(&self, destination: &DestinationName) -> Result<(), TenantError> {
+        let create = |entry: Option<&Entry>| Ok(entry.is_none().then(|| ResourceOp::Set("{}".to_owned())));
+        self.update(&key(destination), create).await
+    }
+}
