@@ -31,10 +31,11 @@ use crate::support::harness::{Harness, seed};
 use crate::support::{paths, wait};
 
 const USER: &str = "tester";
+const OTHER_USER: &str = "other";
 const REPO: &str = "repos/tester/demo";
 const PASSWORD: &str = "only-for-this-test";
 
-/// A temporary Gitea server with one user.
+/// A temporary Gitea server with two users.
 struct Gitea {
     address: SocketAddr,
     _process: Child,
@@ -66,9 +67,12 @@ impl Gitea {
             command.env("HOME", dir.path()).kill_on_drop(true);
             command
         };
-        let create_user = format!("admin user create --username {USER} --password {PASSWORD} --email a@example.com");
-        for arguments in ["migrate", &create_user] {
-            let output = command(arguments).output().await?;
+        let create_user = |user: &str| {
+            let options = "--must-change-password=false";
+            format!("admin user create --username {user} --password {PASSWORD} --email {user}@example.com {options}")
+        };
+        for arguments in ["migrate".to_owned(), create_user(USER), create_user(OTHER_USER)] {
+            let output = command(&arguments).output().await?;
             ensure!(output.status.success(), "gitea {arguments}: {output:?}");
         }
         let output = File::create(&log)?;
@@ -98,11 +102,15 @@ impl Gitea {
 
 /// Calls Gitea's API as [`USER`].
 async fn call(address: SocketAddr, method: &str, path: &str, body: Value) -> anyhow::Result<Value> {
+    call_as(USER, address, method, path, body).await
+}
+
+async fn call_as(user: &str, address: SocketAddr, method: &str, path: &str, body: Value) -> anyhow::Result<Value> {
     let request = Request::builder()
         .method(method)
         .uri(format!("/api/v1/{path}"))
         .header("host", address.to_string())
-        .header("authorization", format!("Basic {}", BASE64_STANDARD.encode(format!("{USER}:{PASSWORD}"))))
+        .header("authorization", format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{PASSWORD}"))))
         .header("content-type", "application/json")
         .body(body.to_string().into())?;
     let response = Connection::open(address).await?.send(request).await?;

@@ -1,5 +1,7 @@
 //! `guest-examples/issue-sync` from end to end, with the commands of its guide: Chromium, Gitea and PostgreSQL.
 
+mod changes;
+
 use forebay_testkit::database::{self, Backend};
 
 use super::*;
