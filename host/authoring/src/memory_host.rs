@@ -1,4 +1,5 @@
-//! Runs one tenant's flows without a store, a network or a real clock, for the fixtures and unit tests of packs.
+//! Runs one tenant's flows without a store or a real clock, for the fixtures and unit tests of packs. It uses the network
+//! only for a database that the author has named.
 //!
 //! A [`Rerun`] decides what each execution commits. This module stands in only for the store and the
 //! timeline, by applying those commits in memory. It keeps the order of lanes, but a failed flow is not retried.
@@ -35,9 +36,10 @@ use forebay_tenants::Settings;
 use forebay_wasm::{Deadline, LoadedGeneration, LogBuffer};
 
 use self::effects::Signals;
-use self::requests::OpenRequest;
+use self::requests::{DatabaseCall, OpenRequest};
 pub(crate) use self::run::HostedRun;
 use self::stubs::Stubs;
+use crate::database::{Incarnation, TestDatabase};
 use forebay_executor::read_all;
 use forebay_executor::{Flow, FlowTrace, Rerun, RunInput};
 
@@ -127,6 +129,11 @@ pub(crate) struct MemoryHost {
     /// The overrides for the runs that are created from now on.
     pub(crate) settings: Arc<Settings>,
     pub(crate) stubs: Arc<Stubs>,
+    /// The databases that the author has named.
+    pub(crate) databases: Vec<Arc<TestDatabase>>,
+    incarnation: Incarnation,
+    /// The attempts that have begun, and have yet to reach their database.
+    database_calls: VecDeque<DatabaseCall>,
     /// The times until which destinations have asked for no requests.
     backoffs: BTreeMap<DestinationName, Timestamp>,
     /// State by source key.
@@ -181,6 +188,9 @@ impl MemoryHost {
             flow,
             settings: Arc::new(settings),
             stubs: Arc::new(stubs),
+            databases: Vec::new(),
+            incarnation: Incarnation::new(),
+            database_calls: VecDeque::new(),
             backoffs: BTreeMap::new(),
             states: states.collect(),
             records: BTreeMap::new(),
@@ -243,7 +253,9 @@ impl MemoryHost {
     /// A run goes as far as it can before the next one begins, so that stubs are used in a predictable order.
     pub(crate) async fn settle(&mut self) {
         loop {
-            if let Some(run) = self.woken.pop_first() {
+            if let Some(call) = self.database_calls.pop_front() {
+                self.call_database(call).await;
+            } else if let Some(run) = self.woken.pop_first() {
                 self.execute(run).await;
             } else if !self.end_next_step(self.now) {
                 let Some(run) = self.startable.pop_first() else { return };

@@ -174,9 +174,10 @@ impl TestHost<'_> {
                 match host.unstubbed_request().and_then(|operation| Some((operation.target(), operation.request()?))) {
                     Some((to, request)) => {
                         bail!(
-                            "`{} {}` to `{to}` has no response left; each retry needs one too",
+                            "`{} {}` to `{to}` has no response left; each retry needs one too{}",
                             request.method,
-                            request.path
+                            request.path,
+                            host.database_hint()
                         )
                     }
                     None => bail!("the run cannot end: {}", host.runs[index].describe_wait()),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const ENV_PREFIX: &str = "FOREBAY_";
 
 /// Names and descriptions of the environment variables that do not map to a key.
-pub(super) const OTHER_ENV_VARS: [(&str, &str); 6] = [
+pub(super) const OTHER_ENV_VARS: [(&str, &str); 7] = [
     (
         "FOREBAY_FORWARD_SECRET",
         "For `forebay forward`: the secret or public key that verifies the provider's requests.",
@@ -22,6 +22,7 @@ pub(super) const OTHER_ENV_VARS: [(&str, &str); 6] = [
     ("FOREBAY_ADMIN_URL", "Admin API URL used by CLI commands, if `--admin` is not given."),
     ("FOREBAY_CA_FILE", "CA certificates that CLI commands trust, if `--ca-file` is not given."),
     ("FOREBAY_GUEST_TARGET_DIR", "Target directory for `forebay pack build`, if `--target-directory` is not given."),
+    ("FOREBAY_TEST_DESTINATION", "Database for `forebay pack test` and Rust unit tests, as `NAME=URL`."),
 ];
 
 /// Sources of the configuration. Flags override the environment, which overrides the file.

@@ -35,7 +35,6 @@ use forebay_tenants::{Access, Hold, Tenants, Traffic};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::Method;
-use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
 pub use self::databases::{Databases, Preparation};
@@ -307,10 +306,8 @@ impl SqlAttempt<'_> {
     fn report(&self, error: CallError) -> AttemptReport {
         match error {
             CallError::Refused(refusal) => {
-                let reason = refusal.reason(self.name);
-                let body =
-                    json!({"code": refusal.code, "row": refusal.row, "reason": reason, "message": refusal.message});
-                respond(if refusal.is_violation() { 409 } else { 422 }, body.to_string())
+                let (status, body) = refusal.to_response(self.name);
+                respond(status, body)
             }
             CallError::TooLarge => {
                 let limit = self.call.bytes_max;

@@ -33,7 +33,7 @@ pub struct Refusal {
 }
 
 impl<'a> Destination<'a> {
-    /// Executes a statement that the operator has defined for this database, exactly once unless it keeps no receipts.
+    /// Executes a statement that pack.toml defines for this database, exactly once unless it keeps no receipts.
     ///
     /// `values` has a field for each parameter, or is a sequence of up to 1,000 such rows, which share a transaction.
     /// A violated constraint fails with the status 409, and an invalid value with 422. Nothing has then changed.

@@ -111,7 +111,7 @@ export class Destination {
   }
 
   /**
-   * Executes a statement that the operator has defined for this database, exactly once unless it keeps no receipts.
+   * Executes a statement that pack.toml defines for this database, exactly once unless it keeps no receipts.
    *
    * `values` has a property for each parameter, or is an array of up to 1,000 such rows, which share a transaction. A
    * violated constraint throws a `StepError` with the status 409, and an invalid value one with 422. Nothing has then

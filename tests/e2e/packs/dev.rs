@@ -175,6 +175,45 @@ async fn statements_run_on_the_database_that_the_author_names() -> anyhow::Resul
     Ok(())
 }
 
+// DST-1
+#[test]
+#[ignore = "needs postgres"]
+fn fixtures_run_statements_on_the_database_that_the_author_names() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let save = "[statements.sink.save]\nsql = 'INSERT INTO saved VALUES (:n)'\nkey = ['n']\nkey_scope = 'n'\n";
+    let sources = scripted_pack(dir.path(), save)?;
+    let save = |n: i32| json!({"call": {"to": "sink", "method": "POST", "path": "/save", "body": json!({"n": n}).to_string()}});
+    // The stubs are for a failure, for a call that the database accepts, and for one that it refuses.
+    let stubs =
+        json!([{"status": 409, "body_text": "stubbed"}, {"status": 200, "body_text": "stubbed"}, {"status": 200}]);
+    let fixture = json!({"body": {"key": "k", "ops": ([1, 2, -3, 4, 4].map(save))}, "responses": {"sink": stubs}});
+    std::fs::write(sources.join("fixtures/save.request.json"), fixture.to_string())?;
+    let test = |arguments: &[&str]| -> anyhow::Result<(bool, String)> {
+        let output = programs::forebay(dir.path(), &["pack", "test", "orders"]).args(arguments).output()?;
+        Ok((output.status.success(), String::from_utf8([output.stdout, output.stderr].concat())?))
+    };
+    let (has_passed, output) = test(&[])?;
+    assert!(!has_passed && output.contains("name a database with --destination sink=postgres://"), "{output}");
+
+    let url = Backend::Postgres.create_database();
+    let destination = format!("--destination=sink={url}");
+    let (has_passed, output) = test(&[&destination])?;
+    assert!(!has_passed && output.contains("statement `save`: ") && output.contains("saved"), "{output}");
+
+    database::execute(&url, "CREATE TABLE saved (n int CHECK (n > 0))")?;
+    let (has_passed, output) = test(&[&destination, "--bless"])?;
+    assert!(has_passed, "{output}");
+    let expected = std::fs::read_to_string(sources.join("fixtures/save.expected.json"))?;
+    for text in ["409 stubbed", "200 stubbed", "23514", "duplicates"] {
+        assert!(expected.contains(text), "{text}: {expected}");
+    }
+    // The business keys that the first test has spent do not affect the second.
+    let (has_passed, output) = test(&[&destination])?;
+    assert!(has_passed, "{output}");
+    assert_eq!(database::query(&url, "SELECT n FROM saved ORDER BY n")?, ["2", "2", "4", "4"]);
+    Ok(())
+}
+
 /// Returns whether a process exists and is no zombie.
 fn is_running(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))

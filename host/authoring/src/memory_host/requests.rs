@@ -1,19 +1,33 @@
 //! Makes the attempts of requests against the stubs. The publisher's own code decides what follows each.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::step::StepError;
 use forebay_core::model::time::Timestamp;
 use forebay_publisher::simulated::{Decision, SimulatedReply, SimulatedRequest};
+use http::{HeaderMap, StatusCode};
 
 use super::stubs::StubbedAttempt;
 use super::{MemoryHost, Scheduled, StepKey, UNPLACED};
+use crate::database::TestDatabase;
 
 /// A request that is on the agenda.
 pub(super) struct OpenRequest {
     destination: DestinationName,
     attempts: SimulatedRequest,
+}
+
+/// An attempt that runs on a real database.
+pub(super) struct DatabaseCall {
+    database: Arc<TestDatabase>,
+    step: StepKey,
+    request: Box<OpenRequest>,
+    /// What the flow gets if the database accepts the call, so that a test does not depend on the rows that are there.
+    stub: Option<StubbedAttempt>,
 }
 
 impl MemoryHost {
@@ -39,16 +53,60 @@ impl MemoryHost {
         if let Err(error) = request.attempts.admit(self.now) {
             return self.end_step(step, Err(error));
         }
-        let entry = &mut run.journal[number as usize];
-        let Some(attempt) =
-            self.stubs.attempt(step, &entry.operation, request.attempts.timeout(), self.flow.manifest())
-        else {
-            run.held.insert(number);
-            run.unstubbed.insert(number);
-            return;
+        let operation = &run.journal[number as usize].operation;
+        let stub = self.stubs.attempt(step, operation, request.attempts.timeout(), self.flow.manifest());
+        let is_stubbed_failure = match &stub {
+            None => false,
+            Some(StubbedAttempt::Reply(_, SimulatedReply::Response(status, ..))) => !status.is_success(),
+            Some(_) => true,
         };
+        let database = self.databases.iter().find(|database| database.name == request.destination).cloned();
+        match (database, stub) {
+            (Some(database), stub) if !is_stubbed_failure => {
+                self.database_calls.push_back(DatabaseCall { database, step, request, stub });
+            }
+            (_, Some(attempt)) => self.await_reply(step, request, attempt),
+            (_, None) => {
+                run.held.insert(number);
+                run.unstubbed.insert(number);
+            }
+        }
+    }
+
+    /// Runs a statement, which takes no simulated time.
+    pub(super) async fn call_database(&mut self, DatabaseCall { database, step, request, stub }: DatabaseCall) {
+        let run = &self.runs[step.0];
+        let call = run.journal[step.1 as usize].operation.request().expect("the step is a request");
+        let outcome = database.call(&run.rerun.input.event.tenant, &self.incarnation, call).await;
+        let attempt = match (outcome, stub) {
+            (Ok(response), Some(stub)) if response.status == 200 => stub,
+            (Ok(response), _) => {
+                let status = StatusCode::from_u16(response.status).expect("a database's status is valid");
+                let reply = SimulatedReply::Response(status, HeaderMap::new(), Box::new(Ok(response)));
+                StubbedAttempt::Reply(Duration::ZERO, reply)
+            }
+            (Err(error), _) => StubbedAttempt::Error(Duration::ZERO, error),
+        };
+        self.await_reply(step, request, attempt);
+    }
+
+    /// Says how to name a database, if a call of a statement lacks a stub. The text continues a sentence.
+    pub(crate) fn database_hint(&self) -> String {
+        let target = self.unstubbed_request().map(|operation| operation.target());
+        let mut databases = self.flow.manifest().destinations.iter().filter(|declared| !declared.statements.is_empty());
+        match databases.find(|declared| Some(declared.name.as_str()) == target) {
+            Some(declared) => {
+                format!(", or name a database with --destination {}=postgres://USER:PASSWORD@HOST/NAME", declared.name)
+            }
+            None => String::new(),
+        }
+    }
+
+    /// Puts the end of an attempt that has begun on the agenda.
+    fn await_reply(&mut self, step @ (index, number): StepKey, request: Box<OpenRequest>, attempt: StubbedAttempt) {
+        let run = &mut self.runs[index];
         let sent_at = Some(self.now);
-        entry.sent_at = sent_at;
+        run.journal[number as usize].sent_at = sent_at;
         // The run's timer has stood still, and must be set again.
         if run.held.remove(&number) {
             self.woken.insert(index);

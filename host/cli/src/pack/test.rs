@@ -39,9 +39,13 @@ has ended or would wait forever.
 
 The *.test.ts and *.test.js files of a TypeScript or JavaScript pack run first, in the same sandbox as the pack.
 
+With --destination, the pack's SQL statements are prepared and run on that database, and their writes stay there. If it \
+accepts a call that has a canned response, the flow gets that response. A canned failure replaces the call.
+
 Examples:
   forebay pack test orders
   forebay pack test orders --bless
+  forebay pack test orders --destination app=postgres://me:secret@localhost/scratch
 
 Exit code 6: a unit test fails, a result differs from the expected one, or the expected file is missing.";
 
@@ -52,6 +56,10 @@ pub(crate) struct Arguments {
     /// Update the expected results
     #[arg(long)]
     bless: bool,
+    /// Run a destination's SQL statements on the database at URL; repeatable
+    #[arg(long, value_name = "NAME=URL", value_parser = crate::usage::parse_pair)]
+    #[arg(env = "FOREBAY_TEST_DESTINATION", hide_env_values = true)]
+    destination: Vec<(String, String)>,
     /// Act as the host of the Rust SDK's `TestHost`; DIR may also be a pack file
     #[arg(long, hide = true, conflicts_with = "bless")]
     serve: bool,
@@ -110,16 +118,24 @@ async fn build_and_load(build: PackBuildOptions<'_>) -> anyhow::Result<(PathBuf,
     Ok((built.file, scenario::load(pack, &build.cache_dir()).await?))
 }
 
+async fn use_databases(pack: &mut scenario::LoadedPack, args: &Arguments) -> anyhow::Result<()> {
+    for (name, url) in &args.destination {
+        pack.use_database(name, url).await.with_context(|| format!("--destination {name}"))?;
+    }
+    Ok(())
+}
+
 /// Answers each line of standard input, until the tests that have started this process close it.
 async fn serve(args: &Arguments) -> anyhow::Result<()> {
     let build = args.build.options(BuildChecks::None);
-    let pack = if build.dir.is_file() {
+    let mut pack = if build.dir.is_file() {
         scenario::load(PackFile::parse(&fs::read(build.dir)?)?, &build.cache_dir()).await?
     } else {
         let scratch = tempfile::tempdir()?;
         let file = scratch.path().join("tested.fpk");
         build_and_load(PackBuildOptions { output: Some(&file), ..build }).await?.1
     };
+    use_databases(&mut pack, args).await?;
     let mut hosts = TestHosts::new(&pack);
     let mut line = String::new();
     // Nothing has to run between requests, so this may block.
@@ -136,7 +152,8 @@ async fn run_all(args: &Arguments) -> anyhow::Result<Report> {
     let fixture_dir = args.build.dir.join(fixture::DIR);
     let has_fixtures = fs::read_dir(&fixture_dir).is_ok_and(|mut entries| entries.next().is_some());
     let names = if tests.is_some() && !has_fixtures { Vec::new() } else { fixture::names(&fixture_dir)? };
-    let (file, loaded) = build_and_load(build).await?;
+    let (file, mut loaded) = build_and_load(build).await?;
+    use_databases(&mut loaded, args).await?;
     let tests = match tests {
         Some(tests) => unit_tests::run(tests, &loaded, &build.cache_dir()).await?,
         None => Vec::new(),

@@ -4,6 +4,7 @@
 //! and the names of the schema's objects.
 
 use forebay_core::model::failure::truncate_message;
+use serde_json::json;
 
 use super::CallError;
 
@@ -26,6 +27,13 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Returns the status and the body of the response that a flow gets for its call of `statement`.
+    pub fn to_response(&self, statement: &str) -> (u16, String) {
+        let reason = self.reason(statement);
+        let body = json!({"code": self.code, "row": self.row, "reason": reason, "message": self.message});
+        (if self.is_violation() { 409 } else { 422 }, body.to_string())
+    }
+
     /// Returns `true` if the values are valid, but violate a constraint or the statement's `must_change`.
     pub fn is_violation(&self) -> bool {
         self.code.starts_with("23") || self.code == NO_DATA

@@ -106,7 +106,8 @@ impl Setup {
     async fn create_issues(&self, user: &str, titles: &[&str]) -> anyhow::Result<()> {
         call_as(user, self.gitea.address, "POST", "user/repos", json!({"name": "demo"})).await?;
         for title in titles {
-            call_as(user, self.gitea.address, "POST", &format!("repos/{user}/demo/issues"), json!({"title": title})).await?;
+            call_as(user, self.gitea.address, "POST", &format!("repos/{user}/demo/issues"), json!({"title": title}))
+                .await?;
         }
         Ok(())
     }
