@@ -9,6 +9,8 @@ const AS_FOR_NODE = ["@aws-sdk/xml-builder", "@azure/core-xml", "iconv-lite", "s
 const REPLACEMENTS = {
   // Next.js provides this marker, whose package throws unless it is told that it is on a server.
   "server-only": "",
+  // This throws without a version of Node.js. Pug loads it to look for files, of which a pack has none.
+  "is-core-module": "module.exports = () => false;",
   // `"jsx": "react-jsxdev"` selects this module, which is empty in React's build for production.
   "react/jsx-dev-runtime": 'export { Fragment, jsx as jsxDEV } from "react/jsx-runtime";',
 };

@@ -12,7 +12,7 @@ const PLACES_MAX = 10;
 const MISSING_VALUES = [
   {
     pattern:
-      /\b(?:process|import_(?:node_)?process\d*(?:\.default)?|import_meta\d*)\??\.env\b(?!\??\.NODE_ENV\b)(?:\??\.\w+|\["\w+"\])?|\benv\b[^={}]*\} = process\b(?!\.)/g,
+      /\b(?:process\d*|import_(?:node_)?process\d*(?:\.default)?|import_meta\d*)\??\.env\b(?!\??\.NODE_ENV\b)(?:\??\.\w+|\["\w+"\])?|\benv\b[^={}]*\} = process\b(?!\.)/g,
     explanation:
       "A pack has no environment variables, so these are undefined. Declare each under `[settings]` in pack.toml, " +
       'and read it in a flow with `config.get("NAME")`. Keep the key of an API in a credential',
@@ -33,7 +33,7 @@ const MISSING_VALUES = [
 /** Undoes esbuild's renaming. */
 function asWritten(text) {
   if (text.startsWith("env")) return "process.env";
-  return text.replace(/^import_meta\d*/, "import.meta").replace(/^import_\w+(\.default)?/, "process");
+  return text.replace(/^import_meta\d*/, "import.meta").replace(/^(process\d+|import_\w+(\.default)?)/, "process");
 }
 
 /** Returns a warning for each kind of value that a pack lacks, if the bundle uses it in a file that `isOwn`. */
@@ -63,6 +63,6 @@ export function missingMetadata(code, { emitDecoratorMetadata }) {
   if (!emitDecoratorMetadata || !/"design:(type|paramtypes|returntype)"/.test(code)) return [];
   return [
     "warning: the pack is built without `emitDecoratorMetadata`, so decorators cannot see the declared types. Name " +
-      "each type in its decorator, as in `@Type(() => Number)` or `@Inject(Service)`, and remove the option.",
+      "each type in its decorator, as in `@Type(() => Number)` or `@Inject(Service)`.",
   ];
 }
