@@ -86,6 +86,8 @@ pub enum Executed {
 pub struct Uncommitted {
     result: String,
     receipts: Vec<StoredReceipt>,
+    /// The index of the row that was executed, if it was only one. A deferred constraint is then known to concern that.
+    only_row: Option<usize>,
 }
 
 /// Why a call has not been applied. Only [`Self::Disconnected`] or [`Self::Other`] from a commit leaves that open.
@@ -396,7 +398,12 @@ impl Session {
     /// After [`CallError::Disconnected`] and [`CallError::Other`], the write may have been applied.
     pub async fn commit(&mut self, write: Uncommitted) -> Result<String, CallError> {
         self.meter.allow(0);
-        with_driver!(self, driver => driver.commit(&write.receipts).await)?;
+        if let Err(error) = with_driver!(self, driver => driver.commit(&write.receipts).await) {
+            return Err(match write.only_row {
+                Some(index) => error.in_row(index),
+                None => error,
+            });
+        }
         self.may_be_running = false;
         self.is_idle = true;
         Ok(write.result)
@@ -507,6 +514,7 @@ async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) 
     let new_rows = Vec::from_iter(rows.iter().filter(|row| !outputs.contains_key(&row.index)));
     let budget = call.bytes_max.saturating_sub(Output::FRAME_BYTES);
     let new_outputs = driver.run(call.statement, &prepared, &new_rows, budget).await?;
+    let only_row = if let [row] = new_rows[..] { Some(row.index) } else { None };
     let mut receipts = Vec::new();
     for (row, output) in new_rows.iter().zip(new_outputs) {
         if call.statement.must_change && output.count == 0 {
@@ -525,7 +533,7 @@ async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) 
     receipts.extend(own.map(|receipt| receipt.with_result(&result)));
     Ok(match call.mode {
         Mode::Read => Executed::Done(result),
-        Mode::AtLeastOnce | Mode::ExactlyOnce(_) => Executed::Uncommitted(Uncommitted { result, receipts }),
+        Mode::AtLeastOnce | Mode::ExactlyOnce(_) => Executed::Uncommitted(Uncommitted { result, receipts, only_row }),
     })
 }
 

@@ -106,7 +106,15 @@ impl Row {
 
     /// Returns the canonical text of the parameters in `key`, given their types.
     pub(super) fn business_key(&self, key: &[String], types: &[ValueType]) -> Result<Vec<String>, CallError> {
-        key.iter().zip(types).map(|(name, kind)| self.bind(name, |json| canonical_text(json, *kind))).collect()
+        let mut texts = Vec::new();
+        for (name, kind) in key.iter().zip(types) {
+            texts.push(canonical_text(self.values[name].get(), *kind).map_err(|expected| {
+                let problem =
+                    format!("`:{name}` is in the business key, which is never coerced, so it must be {expected}");
+                CallError::invalid(problem).in_row(self.index)
+            })?);
+        }
+        Ok(texts)
     }
 }
 
@@ -114,7 +122,7 @@ impl Row {
 /// column is widened from an integer or a UUID to text.
 fn canonical_text(json: &str, kind: ValueType) -> Result<String, &'static str> {
     Ok(match convert(json, kind)? {
-        Bound::Null | Bound::Float(_) => return Err("a value other than null, because it is in the business key"),
+        Bound::Null | Bound::Float(_) => return Err("a value other than null"),
         Bound::Text(text) if kind == ValueType::Decimal => shortest_decimal(&text),
         Bound::Text(text) | Bound::Timestamp(text) => text,
         Bound::Integer(number) => number.to_string(),

@@ -165,7 +165,7 @@ async fn value_that_a_function_or_a_result_cannot_take_fails_its_step() -> anyho
         host.define(json!({"s": {"sql": sql, "types": {"v": "text"}}})).await?;
         let result = host.env.run("k", json!([execute("s", json!({"v": value}))])).await?.remove(0);
         let reason = parse(&result)?.1["reason"].to_string();
-        assert!(reason.contains(expected) && !reason.contains("secret"), "{result}");
+        assert!(reason.contains("row 0") && reason.contains(expected) && !reason.contains("secret"), "{result}");
     }
     Ok(())
 }
@@ -191,13 +191,14 @@ async fn parameters_of_a_business_key_are_never_coerced() -> anyhow::Result<()> 
         statements[format!("plain_{cast}")] = plain.clone();
         statements[cast] = plain;
         statements[cast]["key"] = json!(["id"]);
+        statements[cast]["key_scope"] = cast.into();
     }
     assert_eq!(host.define(statements).await?, json!([]));
     for (_, cast, id) in cases {
         let values = format!(r#"{{"id":{id},"n":1}}"#);
         let results =
             host.env.run("k", json!([execute(cast, &values), execute(&format!("plain_{cast}"), &values)])).await?;
-        assert!(results[0].starts_with("422") && results[1].starts_with("200"), "{id}: {results:#?}");
+        assert!(results[0].contains("never coerced") && results[1].starts_with("200"), "{id}: {results:#?}");
     }
     assert_eq!(host.counter()?, cases.len());
     Ok(())
