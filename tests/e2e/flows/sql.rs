@@ -1,6 +1,7 @@
 //! SQL destinations on real servers.
 
 mod isolation;
+mod mysql;
 mod receipts;
 mod statements;
 mod values;

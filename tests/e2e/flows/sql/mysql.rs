@@ -1,0 +1,80 @@
+//! What the MySQL family does silently, or only with some settings.
+
+use forebay_testkit::database::ServerOptions;
+use forebay_testkit::{mysql_family, only_mariadb};
+
+use super::*;
+
+// DST-4, DST-7
+#[apply(mysql_family)]
+#[tokio::test(flavor = "multi_thread")]
+async fn value_that_the_server_changes_with_a_warning_is_refused() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    database::execute(
+        &host.url,
+        "CREATE TABLE small (
+             id int PRIMARY KEY, s varchar(3), n tinyint NOT NULL, d decimal(3, 1), day date, l char(1) CHARACTER SET latin1
+         )",
+    )?;
+    let types = json!({"id": "integer", "s": "text", "n": "integer", "d": "decimal", "day": "text", "l": "text"});
+    let statements = json!({
+        "put": {"sql": "INSERT IGNORE INTO small VALUES (:id, :s, :n, :d, :day, :l)", "types": types},
+        "own": {"sql": "INSERT IGNORE INTO small (id, s, n) VALUES (3, :tenant, 0)"},
+        "joined": {"sql": "SELECT length(GROUP_CONCAT(repeat(tenant, 300000))) AS n FROM counter"},
+        "repeated": {"sql": "SELECT repeat(tenant, 100000000) AS s FROM counter"},
+    });
+    assert_eq!(host.define(statements).await?, json!([]));
+    // Skipping a duplicate is what `IGNORE` is for, and a column rounds to its scale.
+    let row = json!({"id": 1, "s": "abc", "n": 1, "d": "1.25", "day": "2027-01-31", "l": "é"});
+    let results = host.env.run("k", json!([execute("put", &row), execute("put", &row)])).await?;
+    assert_eq!(results, [r#"200 {"rows":[],"count":1}"#, r#"200 {"rows":[],"count":0}"#]);
+
+    let mut refused = vec![execute("own", "{}"), query("joined", "{}"), query("repeated", "{}")];
+    for (name, value) in
+        [("s", json!("abcd")), ("n", json!(128)), ("n", Value::Null), ("day", json!("soon")), ("l", json!("😀"))]
+    {
+        let mut row = row.clone();
+        row["id"] = 2.into();
+        row[name] = value;
+        refused.push(execute("put", row));
+    }
+    for op in refused {
+        let result = host.env.run("k", json!([op])).await?.remove(0);
+        assert!(result.starts_with("422") || result.starts_with("409"), "{op}: {result}");
+    }
+    assert_eq!(database::query(&host.url, "SELECT id FROM small")?, ["1"]);
+    Ok(())
+}
+
+// DST-1, DST-7
+#[apply(only_mariadb)]
+#[tokio::test(flavor = "multi_thread")]
+async fn unusual_version_small_packets_and_locked_account_are_recognized() -> anyhow::Result<()> {
+    // A proxy also greets its clients with a version of its own.
+    let arguments = ["--version=8.0.11", "--max-allowed-packet=32768"].map(str::to_owned).into();
+    let server = DatabaseServer::start_with(Product::MariaDb, ServerOptions { arguments, ..ServerOptions::default() })?;
+    let mut host = Host::start().await?;
+    host.url = server.create_database()?;
+    host.proxy = Proxy::for_url(&host.url)?.0;
+    let env = &host.env;
+    database::execute(&host.url, "CREATE TABLE counter (tenant varchar(63), n bigint)")?;
+    let types = json!({"v": "text"});
+    let statements = json!({
+        "find": {"sql": "SELECT n FROM counter WHERE n = :v", "types": types},
+        "measure": {"sql": "SELECT length(:v) AS n", "types": types},
+    });
+    host.define(statements).await?;
+    let measure = |bytes: usize| query("measure", json!({"v": "x".repeat(bytes)}));
+    let results = env.run("k", json!([query("find", json!({"v": "07"})), measure(33_000), measure(32_000)])).await?;
+    assert_eq!(Vec::from_iter(results.iter().map(|result| &result[..3])), ["422", "422", "200"], "{results:#?}");
+    assert!(results[1].contains("max_allowed_packet"), "{}", results[1]);
+
+    server.execute("CREATE USER locked IDENTIFIED BY 'long-enough-password' ACCOUNT LOCK")?;
+    let account = json!({"type": "basic", "username": "locked", "password": "long-enough-password"});
+    env.api("PUT", "credentials/db?shared=true", account).await?;
+    let mut once = measure(1);
+    once["call"]["attempts"] = 1.into();
+    // The step waits. If the server were taken for unreachable, its one attempt would fail.
+    env.waits_because(&env.send("k", json!([once])).await?, "has refused the login").await?;
+    Ok(())
+}
