@@ -132,12 +132,7 @@ impl ServerAddress {
                             may_be_running: false,
                         });
                     }
-                    // A wrong password, user or database, on PostgreSQL and then on MySQL.
-                    Ok(Err(error))
-                        if matches!(error.code(), Some("28P01" | "28000" | "3D000" | "1044" | "1045" | "1049")) =>
-                    {
-                        return Err(ConnectError::Refused(error));
-                    }
+                    Ok(Err(error)) if is_refused_login(&error) => return Err(ConnectError::Refused(error)),
                     Ok(Err(error)) => last_error = error,
                     Err(_elapsed) => last_error = SqlError::new(Class::Disconnected, "the server does not answer"),
                 }
@@ -172,6 +167,20 @@ impl ServerAddress {
             }
         }
         Ok(server)
+    }
+}
+
+/// Returns `true` if a login cannot succeed until an operator changes the account or the destination.
+fn is_refused_login(error: &SqlError) -> bool {
+    match error.code() {
+        // A wrong password, user or database, on PostgreSQL and then on MySQL.
+        Some("28P01" | "28000" | "3D000" | "1044" | "1045" | "1049" | "1698") => true,
+        // An account that is locked, or whose password has expired.
+        Some("1820" | "1862" | "3118" | "3955" | "4151") => true,
+        // The server does not accept this address, this method of authentication, or a connection without TLS.
+        Some("1130" | "1251" | "3159") => true,
+        Some(_) => false,
+        None => error.class() == Class::Unusable,
     }
 }
 

@@ -13,7 +13,7 @@ use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
 
 use self::connection::{Connection, Values};
-use self::errors::{TRUNCATED, names_number, not_a_number};
+use self::errors::check_warning;
 use self::inference::{Conversion, Conversions};
 pub(super) use self::login::Login;
 use self::packets::Error;
@@ -78,6 +78,7 @@ impl MySql {
     pub(super) async fn connect(login: Login, meter: Meter) -> Result<Self, SqlError> {
         let mut connection = login.connect(meter).await?;
         connection.query(SET_UP).await?;
+        connection.identify_server().await?;
         let session = match connection.query(&format!("{SESSION} CONNECTION_ID()")).await {
             Ok(mut rows) => rows.pop(),
             Err(Error::Server { .. }) => None,
@@ -119,9 +120,8 @@ impl MySql {
         output.count = output.count.max(reply.affected_rows);
         // The strict mode does not apply to reads, or to a statement with `IGNORE`.
         if reply.warnings > 0 {
-            let warnings = self.connection.query("SHOW WARNINGS").await?;
-            if warnings.iter().any(|row| text(row, 1).parse() == Ok(TRUNCATED) && names_number(text(row, 2))) {
-                return Err(not_a_number());
+            for warning in self.connection.query("SHOW WARNINGS").await? {
+                check_warning(text(&warning, 0), text(&warning, 1).parse().unwrap_or(0), text(&warning, 2))?;
             }
         }
         Ok(output)

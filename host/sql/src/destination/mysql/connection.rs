@@ -9,6 +9,7 @@ use std::collections::HashMap;
 
 use bytes::{Buf as _, Bytes};
 
+use super::errors::PACKET_TOO_LARGE;
 use super::packets::{EOF, Error, OK, Packets, take_bytes, take_integer, take_string};
 use super::types::{Column, encode_parameters};
 use crate::destination::values::Bound;
@@ -35,6 +36,8 @@ const PREPARED_MAX: usize = 100;
 pub(super) struct Connection {
     packets: Packets,
     pub(super) is_mariadb: bool,
+    /// The server's `max_allowed_packet`.
+    request_bytes_max: usize,
     /// Whether a packet marks the end of each list of columns, as on older servers.
     marks_end_of_columns: bool,
     is_in_reply: bool,
@@ -69,16 +72,26 @@ pub(super) struct Reply<'a> {
 }
 
 impl Connection {
-    pub(super) fn new(packets: Packets, is_mariadb: bool, marks_end_of_columns: bool) -> Self {
+    pub(super) fn new(packets: Packets, marks_end_of_columns: bool) -> Self {
         Self {
             packets,
-            is_mariadb,
+            is_mariadb: false,
+            request_bytes_max: usize::MAX,
             marks_end_of_columns,
             is_in_reply: false,
             tracks_transactions: false,
             has_unsafe_write: false,
             prepared: HashMap::new(),
         }
+    }
+
+    /// Asks the server for its product and its limit on requests.
+    pub(super) async fn identify_server(&mut self) -> Result<(), Error> {
+        // Only MariaDB reads this comment. The greeting does not tell, because a proxy has a version of its own.
+        let row = self.query("SELECT @@max_allowed_packet /*M! , 1 */").await?.pop().unwrap_or_default();
+        self.request_bytes_max = super::text(&row, 0).parse().map_err(|_| Error::malformed())?;
+        self.is_mariadb = row.len() > 1;
+        Ok(())
     }
 
     /// Asks the server to report the state of each transaction, if it can.
@@ -155,6 +168,11 @@ impl Connection {
     }
 
     async fn request(&mut self, command: u8, arguments: &[u8]) -> Result<(), Error> {
+        // The server would reset the connection, which looks like an outage, and would do so for every retry.
+        if 1 + arguments.len() >= self.request_bytes_max {
+            let message = format!("`max_allowed_packet` is {} bytes", self.request_bytes_max);
+            return Err(Error::Server { number: PACKET_TOO_LARGE, state: "08S01".to_owned(), message });
+        }
         if std::mem::replace(&mut self.is_in_reply, true) {
             return Err(Error::connection("an earlier reply is unfinished"));
         }

@@ -7,7 +7,10 @@ use crate::destination::CallError;
 use crate::destination::refusal::{RAISED, by_server, problem};
 
 /// The number of the warning, or in a write the error, for a value that the server has cut in order to convert it.
-pub(super) const TRUNCATED: u16 = 1292;
+const TRUNCATED: u16 = 1292;
+
+/// The error for a request that exceeds `max_allowed_packet`.
+pub(super) const PACKET_TOO_LARGE: u16 = 1153;
 
 /// No server has an error from this number on, so it is that of a trigger's `SIGNAL`.
 const FIRST_USER_ERROR: u16 = 30_000;
@@ -16,13 +19,31 @@ const FIRST_USER_ERROR: u16 = 30_000;
 const NAME_BYTES_MAX: usize = 129;
 
 /// Returns `true` if a message for [`TRUNCATED`] is about a number. The names of types are the same in every language.
-pub(super) fn names_number(message: &str) -> bool {
+fn names_number(message: &str) -> bool {
     ["DOUBLE", "DECIMAL", "INTEGER"].iter().any(|kind| message.contains(kind))
 }
 
 /// The server's own message is left out, because it can quote another tenant's row.
-pub(super) fn not_a_number() -> CallError {
+fn not_a_number() -> CallError {
     CallError::refused("22007", "the server has taken a text for a number: check the statement's `types`")
+}
+
+/// Fails if a warning says that the server has changed a value, where the strict mode would have returned an error.
+///
+/// The server's own message is left out, because it can quote another tenant's row.
+pub(super) fn check_warning(level: &str, number: u16, message: &str) -> Result<(), CallError> {
+    let code = match number {
+        TRUNCATED if names_number(message) => return Err(not_a_number()),
+        // A column has rounded to its scale, or dropped trailing spaces.
+        _ if level == "Note" => return Ok(()),
+        1048 | 1263 => "23502",
+        1264 => "22003",
+        1265 | 1366 | 1406 => "22000",
+        1260 | 1301 => "54000",
+        _ => return Ok(()),
+    };
+    let problem = problem_of(number, code);
+    Err(by_server(code, problem, subject(number, message).as_slice(), problem))
 }
 
 /// Classifies an error by its SQLSTATE, and by its number where that is the general `HY000` or `42000`.
@@ -45,7 +66,7 @@ impl From<Error> for CallError {
                 refused("22000")
             }
             // A row, a result or an indexed value that is too large.
-            (1118 | 1301 | 3751 | 3905 | 3906, _) => refused("54000"),
+            (1118 | PACKET_TOO_LARGE | 1260 | 1301 | 3751 | 3905 | 3906, _) => refused("54000"),
             // A value that is not a valid full-text search, regular expression or JSON path. A syntax error in the
             // statement itself is found when it is prepared.
             (1064 | 1139 | 3143 | 3685..=3700 | 4007, _) => refused("42601"),
@@ -58,8 +79,11 @@ impl From<Error> for CallError {
             (1044 | 1142 | 1143, _) => Self::Misconfigured(format!("the account lacks a privilege (error {number})")),
             // A column without a default has the number 1364.
             (1364, _) | (_, "0A" | "42") => Self::Misconfigured(format!("{message} (error {number})")),
-            // The numbers are those of a server that has become read-only.
-            (1290 | 1836, _) | (_, "08" | "25" | "28" | "70") => {
+            // MariaDB lets such an account log in.
+            (1820, _) => Self::Misconfigured("the account's password has expired: change it".to_owned()),
+            // The first two numbers are those of a server that has become read-only. With the others, MySQL closes a
+            // connection that was killed or idle.
+            (1290 | 1836 | 3169 | 4031, _) | (_, "08" | "25" | "28" | "70") => {
                 Self::Disconnected(SqlError::from_mysql(number, &message).redact("the statement"))
             }
             _ => Self::Other(number),
@@ -74,7 +98,10 @@ fn problem_of(number: u16, code: &str) -> &'static str {
         1451 | 1452 => problem("23503"),
         1062 | 1586 => problem("23505"),
         3819 | 4025 => problem("23514"),
-        1265 | TRUNCATED => problem("22P02"),
+        PACKET_TOO_LARGE => "the values or their result exceed the server's `max_allowed_packet`",
+        1260 => "a result exceeds the server's `group_concat_max_len`",
+        1265 => "a value is too long for its column, or does not have the form of its type or enum",
+        TRUNCATED => problem("22P02"),
         1366 => "a value is not of its column's type, or has a character that the column's character set lacks",
         _ => problem(code),
     }
@@ -103,6 +130,14 @@ fn subject(number: u16, message: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The next call finds this error on a pooled connection, and must reconnect instead of losing an attempt.
+    // DST-1
+    #[test]
+    fn end_of_an_idle_connection_is_a_disconnection() {
+        let error = Error::Server { number: 4031, state: "HY000".to_owned(), message: String::new() };
+        assert!(matches!(error.into(), CallError::Disconnected(_)));
+    }
 
     // DST-30
     #[test]

@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::connection::Connection;
 use super::packets::{EOF, Error, OK, Packets, put_string, take_bytes, take_terminated};
+use crate::SqlError;
 use crate::meter::Meter;
 use crate::postgres::tls::{Tls, TlsMode};
 
@@ -56,7 +57,6 @@ pub(in crate::destination) struct Login {
 
 /// The server's first packet.
 struct Greeting {
-    is_mariadb: bool,
     capabilities: u32,
     challenge: Challenge,
 }
@@ -70,7 +70,7 @@ struct Challenge {
 impl Greeting {
     fn parse(mut payload: Bytes) -> Result<Self, Error> {
         let _protocol = payload.try_get_u8()?;
-        let is_mariadb = String::from_utf8_lossy(&take_terminated(&mut payload)).contains("MariaDB");
+        let _version = take_terminated(&mut payload);
         let _session_id = payload.try_get_u32_le()?;
         let mut nonce = take_bytes(&mut payload, 9)?[..8].to_vec();
         let low = payload.try_get_u16_le()?;
@@ -82,14 +82,14 @@ impl Greeting {
         // If the account has another method, the server asks for that next.
         let method = take_terminated(&mut payload);
         let method = if method == CACHING_SHA2 { method } else { Bytes::from_static(NATIVE) };
-        Ok(Self { is_mariadb, capabilities, challenge: Challenge { method, nonce } })
+        Ok(Self { capabilities, challenge: Challenge { method, nonce } })
     }
 }
 
 impl Login {
     pub(super) async fn connect(&self, meter: Meter) -> Result<Connection, Error> {
         let mut plain = Packets::new(net::connect(self.address).await?, meter);
-        let Greeting { is_mariadb, capabilities, challenge } = Greeting::parse(plain.receive().await?)?;
+        let Greeting { capabilities, challenge } = Greeting::parse(plain.receive().await?)?;
         let is_encrypted = self.tls.mode != TlsMode::Disable && capabilities & SSL != 0;
         if !is_encrypted && self.tls.mode >= TlsMode::Require {
             return Err(Error::connection("the server does not support TLS, which sslmode requires"));
@@ -110,7 +110,7 @@ impl Login {
         response.extend_from_slice(&terminated(&challenge.method));
         packets.send(&response).await?;
         self.authenticate(&mut packets, challenge, is_encrypted).await?;
-        Ok(Connection::new(packets, is_mariadb, capabilities & DEPRECATE_EOF == 0))
+        Ok(Connection::new(packets, capabilities & DEPRECATE_EOF == 0))
     }
 
     /// Answers the server until it accepts the login.
@@ -159,9 +159,9 @@ impl Login {
             SHA256 if is_encrypted || password.is_empty() => Ok(terminated(password)),
             // This asks for the server's public key.
             SHA256 => Ok(vec![1]),
-            _ => Err(Error::connection(
+            _ => Err(Error::Connection(SqlError::unusable(
                 "unsupported authentication method: use caching_sha2_password or mysql_native_password",
-            )),
+            ))),
         }
     }
 
