@@ -402,7 +402,7 @@ mod extended {
         let dir = temporary.path();
         forebay(dir, &["pack", "new", "orders"]);
         let (source, shared) = (dir.join("orders/src/pack.ts"), dir.join("shared.ts"));
-        std::fs::write(&shared, "export const word = 'hello';")?;
+        std::fs::write(&shared, "export const word = process.env.WORD ?? 'hello';")?;
         replace_in_file(
             &source,
             "interface Greeting",
@@ -410,6 +410,7 @@ mod extended {
         );
         replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
         let mut session = Session::start(dir, &[])?;
+        session.wait_for_output("warning: the pack uses process.env.WORD", 1).await?;
         session.wait_for_output("succeeded: hello, world", 1).await?;
         let bundles = |pid: &u32| {
             std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command.contains("build.js"))
