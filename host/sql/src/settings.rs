@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use forebay_core::health::Finding;
-use forebay_core::health::Severity::{self, Critical, Failure, Warning};
+use forebay_core::health::Severity::{self, Critical, Warning};
 
 use crate::DatabaseUrl;
 use crate::error::SqlError;
@@ -158,16 +158,8 @@ const RULES: &[Rule] = &[
     },
     Rule {
         names: &["sync_binlog"],
-        is_violated: |value, settings| value != "1" && settings.is_on("log_bin") && !settings.is_mariadb(),
+        is_violated: |value, settings| value != "1" && settings.is_on("log_bin"),
         severity: Critical,
-        consequence: "a power failure can roll back acknowledged events, or hide them from replicas",
-        remedy: "set it to 1",
-    },
-    // MariaDB's default is 0, and a default installation must start.
-    Rule {
-        names: &["sync_binlog"],
-        is_violated: |value, settings| value != "1" && settings.is_on("log_bin") && settings.is_mariadb(),
-        severity: Failure,
         consequence: "a power failure can roll back acknowledged events, or hide them from replicas",
         remedy: "set it to 1",
     },
@@ -271,10 +263,6 @@ impl Settings {
     fn is_on(&self, name: &str) -> bool {
         self.values.get(name).is_some_and(|value| !is_off(value))
     }
-
-    fn is_mariadb(&self) -> bool {
-        self.values.get("version").is_some_and(|version| version.contains("mariadb"))
-    }
 }
 
 #[cfg(test)]
@@ -317,7 +305,7 @@ mod tests {
             assert_eq!(settings.check()[0].severity, waived_severity, "{name}");
         }
         let mariadb = settings(&[("version", "10.11.19-mariadb"), ("log_bin", "on"), ("sync_binlog", "0")]);
-        assert_eq!(mariadb.check()[0].severity, Failure);
+        assert_eq!(mariadb.check()[0].severity, Critical);
     }
 
     #[test]
