@@ -420,6 +420,19 @@ async fn find_failures_by_flow(hundreds: usize) -> anyhow::Result<()> {
     assert_eq!(browser.run(sections).await?, json!(["Input", "Error", "Details"]));
     assert_eq!(browser.run("return document.querySelector('[aria-label=Error]').innerText").await?, "no stock");
     browser.screenshot("failures-run").await?;
+
+    let by_key = format!("{}#/runs?status=succeeded&route=in-order&key=10", console_url(&harness));
+    browser.open(&by_key).await?;
+    browser.click_button("Replay all…").await?;
+    browser.wait_for_text("Select the kind of key").await?;
+    browser.screenshot("replay-without-kind").await?;
+    browser.click_dialog_button("Back").await?;
+    browser.open(&format!("{by_key}&key_kind=dedup")).await?;
+    browser
+        .wait_until("the kind is set", "return document.querySelector('[name=key_kind]')?.value === 'dedup'")
+        .await?;
+    browser.click_button("Replay all…").await?;
+    browser.wait_for_text("will be replayed").await?;
     assert_page_clean(&browser, &harness).await?;
     browser.close().await
 }
