@@ -2,6 +2,7 @@
 
 mod heavy;
 mod kills;
+mod paged_sync;
 mod sync;
 
 use std::sync::Arc;
