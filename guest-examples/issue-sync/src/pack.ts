@@ -1,24 +1,36 @@
 // Keeps the issues in each customer's Gitea repositories in a table of the application's database.
-import { type Context, ROUTE_SECRET, connector } from "forebay-sdk";
+import { type Context, ROUTE_SECRET, connector, sync } from "forebay-sdk";
 
-type Issue = { id: number; title: string; state: string; updated_at: string };
+type Issue = { id: number; title: string; state: string; updated_at: string; pull_request?: object };
 type Hook = { id: number; config: { url: string } };
 type Connection = { revoked: boolean; routes: { issues: string } };
-/** Where a round goes on. `seen` counts the issues of the earlier pages, and `total` is what the first has announced. */
-type Page = { owner: string; round: number; page: number; seen: number; total?: number };
 
-const PREFIX = "issue/";
+const issues = sync({
+  name: "issue",
+  async page(ctx, cursor?: { owner: string; page: number }) {
+    const gitea = ctx.destination("gitea");
+    const { owner, page } = cursor ?? { owner: (await gitea.get("/user")).json<{ login: string }>().login, page: 1 };
+    const query = { owner, type: "issues", state: "all", limit: 50, page };
+    const response = await gitea.get("/repos/issues/search", { query });
+    const [records, total] = [response.json<Issue[]>(), Number(response.header("x-total-count"))];
+    return { records, total, next: (records.length > 0 || page * 50 < total) && { owner, page: page + 1 } };
+  },
+  key: (issue: Issue) => issue.id,
+  version: (issue) => issue.updated_at,
+  row: ({ id, title, state, updated_at }) => ({ id, title, state, updated_at }),
+  save: (ctx, rows) => ctx.destination("app").execute("save_issue", rows),
+  delete: (ctx, keys) => ctx.destination("app").execute("delete_issue", keys.map((id) => ({ id }))),
+});
 
 export default connector({
-  async run(ctx) {
-    if (ctx.event.trigger === "schedule") return syncPage(ctx, await firstPage(ctx));
-    const { action, issue } = ctx.event.json<{ action: string; issue?: Issue & { pull_request?: object } }>();
+  run(ctx) {
+    if (ctx.event.trigger === "schedule") return ctx.continueAs("round");
+    const { action, issue } = ctx.event.json<{ action: string; issue?: Issue }>();
     if (!issue || issue.pull_request) return ctx.ignore("not an issue");
-    if (action !== "deleted") return save(ctx, [issue]);
-    await deleteRows(ctx, [PREFIX + issue.id]);
-    await ctx.records.delete(PREFIX + issue.id);
+    return action === "deleted" ? issues.delete(ctx, issue.id, issue.updated_at) : issues.save(ctx, issue);
   },
   flows: {
+    round: issues.round,
     // This also runs when a customer enters another token, so it must be safe to repeat.
     async subscribe(ctx) {
       const earlier = await findHooks(ctx);
@@ -27,12 +39,11 @@ export default connector({
       await ctx.destination("gitea").post("/user/hooks", { json: hook, registers: "issues" });
       await deleteHooks(ctx, earlier);
       // With the schedule's source, the first round cannot overlap a later one.
-      await ctx.start("page", await firstPage(ctx), { sourceKey: "sync" });
+      await ctx.start("round", {}, { sourceKey: "sync" });
     },
     async unsubscribe(ctx) {
       if (!ctx.event.json<Connection>().revoked) await deleteHooks(ctx, await findHooks(ctx));
     },
-    page: (ctx) => syncPage(ctx, ctx.event.json<Page>()),
   },
 });
 
@@ -43,36 +54,4 @@ async function findHooks(ctx: Context): Promise<Hook[]> {
 
 async function deleteHooks(ctx: Context, hooks: Hook[]): Promise<void> {
   for (const { id } of hooks) await ctx.destination("gitea").delete(`/user/hooks/${id}`, { allow: [404] });
-}
-
-async function firstPage(ctx: Context): Promise<Page> {
-  const { login } = (await ctx.destination("gitea").get("/user")).json<{ login: string }>();
-  return { owner: login, round: await ctx.records.beginRound(), page: 1, seen: 0 };
-}
-
-async function syncPage(ctx: Context, { owner, round, page, seen, total }: Page): Promise<void> {
-  const query = { owner, type: "issues", state: "all", limit: 50, page };
-  const response = await ctx.destination("gitea").get("/repos/issues/search", { query });
-  const issues = response.json<Issue[]>();
-  total ??= Number(response.header("x-total-count"));
-  if (issues.length > 0) {
-    await save(ctx, issues);
-    return ctx.continueAs("page", { owner, round, page: page + 1, seen: seen + issues.length, total });
-  }
-  // A deletion during the round shifts the pages, so that an issue is missed. The next round sweeps instead.
-  if (seen !== total) return;
-  await ctx.records.sweep(PREFIX, round, (keys) => deleteRows(ctx, keys));
-}
-
-/** The record comes first, so that a sweep knows every row. */
-async function save(ctx: Context, issues: Issue[]): Promise<void> {
-  const rows = issues.map(({ id, title, state, updated_at }) => ({ id, title, state, updated_at }));
-  await ctx.records.write(rows.map((value) => ({ key: PREFIX + value.id, value })));
-  await ctx.destination("app").execute("save_issue", rows);
-}
-
-/** No later sweep would name these keys again, so this goes on even if the run is cancelled. */
-async function deleteRows(ctx: Context, keys: string[]): Promise<void> {
-  const rows = keys.map((key) => ({ id: key.slice(PREFIX.length) }));
-  await ctx.compensate(() => ctx.destination("app").execute("delete_issue", rows));
 }

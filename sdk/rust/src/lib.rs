@@ -67,7 +67,8 @@
 //! | Answer the request | [`ctx.respond(response)`](Context::respond) | `()` |
 //!
 //! [`Context::flow`] and [`Context::handle`] dispatch the runs that the API or a parent has started.
-//! [`Context::continue_as`] goes on in a new run, with an empty journal.
+//! [`Context::continue_as`] goes on in a new run, with an empty journal. [`Context::sync`] builds a paged sync from
+//! these steps.
 //!
 //! # Numbers
 //!
@@ -102,6 +103,7 @@ mod runtime;
 mod scope;
 mod sql;
 mod step;
+mod sync;
 mod task;
 #[cfg(any(not(target_arch = "wasm32"), feature = "testing"))]
 pub mod testing;
@@ -134,6 +136,7 @@ pub use self::response::{RedirectedTo, Response};
 pub use self::scope::Elapsed;
 pub use self::sql::{Refusal, Rows};
 pub use self::step::StepErrorKind;
+pub use self::sync::{PagedSync, SkippedRecord, SyncPage, SyncReport, Syncer};
 pub use self::task::{JoinHandle, TaskOutput, spawn};
 pub use self::time::Timestamp;
 pub use self::wait::{Callback, SendSignal, Signal, Sleep, Timeout, Wait};

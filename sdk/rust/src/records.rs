@@ -146,7 +146,7 @@ impl<'a> Records<'a> {
     /// Deletes all records whose keys start with `prefix`.
     pub fn delete_prefix(self, prefix: impl Into<String>) -> DeleteRecords<'a> {
         let range = RecordRange { prefix: prefix.into(), after: None, limit: PAGE_RECORDS_MAX };
-        DeleteRecords { queue: self.0, range: Some(range), round: None }
+        DeleteRecords { queue: self.0, range, round: None }
     }
 }
 
@@ -155,43 +155,34 @@ impl<'a> Records<'a> {
 pub struct Round(u64);
 
 /// A deletion that takes one step for every 1,000 records under its prefix.
-#[must_use = "records are not deleted without `finish` or `next_page`"]
+#[must_use = "records are not deleted without `finish`"]
 pub struct DeleteRecords<'a> {
     queue: &'a StepQueue,
-    /// `None` after the last page.
-    range: Option<RecordRange>,
+    range: RecordRange,
     round: Option<u64>,
 }
 
 impl DeleteRecords<'_> {
-    /// Deletes some records and returns their keys, or returns `None` if none is left.
-    pub async fn next_page(&mut self) -> Result<Option<Vec<String>>, Failure> {
+    /// Deletes the records, and returns their number.
+    pub async fn finish(mut self) -> Result<usize, Failure> {
         #[derive(Deserialize)]
         struct Page {
             deleted: Vec<String>,
             next: Option<String>,
         }
 
-        while let Some(range) = self.range.clone() {
-            let mut step = StepFuture::new(self.queue, (range.clone(), self.round));
+        let mut count = 0;
+        loop {
+            let mut step = StepFuture::new(self.queue, (self.range.clone(), self.round));
             let build = |page| (Step::DeleteRecords(page), "delete records".to_owned());
             let (_, response) = poll_fn(|cx| step.poll(cx, build)).await?;
             let Page { deleted, next } = read_json("the deleted keys", &response.body)?;
-            self.range = next.map(|next| RecordRange { after: Some(next), ..range });
-            if !deleted.is_empty() {
-                return Ok(Some(deleted));
+            count += deleted.len();
+            if next.is_none() {
+                return Ok(count);
             }
+            self.range.after = next;
         }
-        Ok(None)
-    }
-
-    /// Deletes all that are left, and returns their number.
-    pub async fn finish(mut self) -> Result<usize, Failure> {
-        let mut count = 0;
-        while let Some(keys) = self.next_page().await? {
-            count += keys.len();
-        }
-        Ok(count)
     }
 }
 

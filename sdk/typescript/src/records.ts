@@ -7,8 +7,10 @@ import { type Key, codec, decodeJson, encodeJson, toKey } from "./text.js";
 
 /** The host's limits. */
 const CALL_RECORDS_MAX = 1_000;
-const KEY_BYTES_MAX = 512;
-const VALUE_BYTES_MAX = 256 * 1024;
+/** @internal */
+export const KEY_BYTES_MAX = 512;
+/** @internal */
+export const VALUE_BYTES_MAX = 256 * 1024;
 
 /** A record and its key. */
 export interface StoredRecord<T = unknown> {
@@ -43,9 +45,6 @@ export interface RecordPage<T = unknown> {
   /** Set if there are further records. */
   next: string | undefined;
 }
-
-/** Receives the keys that one step has deleted, which are 1 to 1,000. The next step waits for it. */
-export type OnDeleted = (keys: string[]) => unknown;
 
 /**
  * JSON values by key, which all runs of the tenant and pack share. Each call is a step, so a write takes effect at once
@@ -126,17 +125,17 @@ export class Records {
    *
    * Let any error of the round end the flow before this. The records of a missed page would be deleted.
    */
-  async sweep(prefix: string, round: number, onDeleted?: OnDeleted): Promise<number> {
+  async sweep(prefix: string, round: number): Promise<number> {
     if (!Number.isSafeInteger(round) || round < 1) throw Failure.reject("`round` must be the result of `beginRound`");
-    return this.#deletePages(prefix, BigInt(round), onDeleted);
+    return this.#deletePages(prefix, BigInt(round));
   }
 
   /** Deletes all records whose keys start with `prefix`, and returns their number. */
-  deletePrefix(prefix: string, onDeleted?: OnDeleted): Promise<number> {
-    return this.#deletePages(prefix, null, onDeleted);
+  deletePrefix(prefix: string): Promise<number> {
+    return this.#deletePages(prefix, null);
   }
 
-  async #deletePages(prefix: string, round: bigint | null, onDeleted?: OnDeleted): Promise<number> {
+  async #deletePages(prefix: string, round: bigint | null): Promise<number> {
     if (typeof prefix !== "string") throw Failure.reject("`prefix` must be a string");
     let count = 0;
     let after: string | null = null;
@@ -146,7 +145,6 @@ export class Records {
       const { body } = await this.#steps.start(step, responseOf, "deletion of records");
       const page: { deleted: string[]; next?: string } = decodeJson(body, "response");
       count += page.deleted.length;
-      if (page.deleted.length > 0) await onDeleted?.(page.deleted);
       after = page.next ?? null;
     } while (after !== null);
     return count;

@@ -6,6 +6,7 @@ import "./flows/http.js";
 import "./flows/records.js";
 import "./flows/retries.js";
 import "./flows/sdk.js";
+import "./flows/sync.js";
 import "./flows/timers.js";
 import "./flows/values.js";
 import "./flows/waiting.js";

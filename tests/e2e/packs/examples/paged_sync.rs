@@ -56,13 +56,17 @@ impl Setup {
         let example = paths::root().join("guest-examples/issue-sync");
         let url: url::Url = Backend::Postgres.create_database().parse()?;
         // With text, the table takes odd keys.
-        database::execute(url.as_str(), &std::fs::read_to_string(example.join("schema.sql"))?.replace("bigint", "text"))?;
+        database::execute(
+            url.as_str(),
+            &std::fs::read_to_string(example.join("schema.sql"))?.replace("bigint", "text"),
+        )?;
         database::execute(url.as_str(), "ALTER TABLE issue ADD UNIQUE (id), ADD CHECK (title <> 'forbidden')")?;
 
         let mut harness = Harness::start_with(&[], &destination("gitea", server.address, DESTINATION_SETTINGS)).await?;
         let mut admin = http::Connection::open(harness.admin().address).await?;
         let login = json!({"type": "basic", "username": url.username(), "password": url.password().unwrap_or("")});
-        let address = format!("postgres://{}?sslmode=disable", &url[url::Position::BeforeHost..url::Position::AfterPath]);
+        let address =
+            format!("postgres://{}?sslmode=disable", &url[url::Position::BeforeHost..url::Position::AfterPath]);
         let app = json!({"url": address, "credential": "db", "retry_initial_ms": 20, "retry_max_ms": 200});
         for (path, body) in [("/api/v1/credentials/db?shared=true", login), ("/api/v1/destinations/app", app)] {
             let response = admin.call("PUT", path, &body).await?;
@@ -105,7 +109,8 @@ impl Setup {
     }
 
     async fn send(&self, webhook: &Value) -> anyhow::Result<()> {
-        let response = http::post(self.harness.deployment.host.intake, &format!("/in/{TENANT}/issues"), webhook).await?;
+        let response =
+            http::post(self.harness.deployment.host.intake, &format!("/in/{TENANT}/issues"), webhook).await?;
         ensure!(response.status.is_success(), "{response:?}");
         Ok(())
     }
@@ -120,7 +125,8 @@ impl Setup {
     }
 
     fn table(&self) -> anyhow::Result<Titles> {
-        let json = database::query(&self.database, "SELECT coalesce(json_object_agg(id, title), '{}')::text FROM issue")?;
+        let json =
+            database::query(&self.database, "SELECT coalesce(json_object_agg(id, title), '{}')::text FROM issue")?;
         Ok(serde_json::from_str(&json[0])?)
     }
 
@@ -217,8 +223,10 @@ async fn webhooks_overtake_a_statement(setup: &Setup) -> anyhow::Result<()> {
     setup.sql(GATE)?;
     setup.sql("INSERT INTO gate VALUES (1)")?;
     let round = setup.begin_round().await?;
-    let sleeping = "SELECT pid::text FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()";
-    wait::until("the page is being saved", async || database::query(&setup.database, sleeping), |it| !it.is_empty()).await?;
+    let sleeping =
+        "SELECT pid::text FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()";
+    wait::until("the page is being saved", async || database::query(&setup.database, sleeping), |it| !it.is_empty())
+        .await?;
     setup.provider.lock().edit("5", "edited");
     setup.provider.lock().delete("6");
     setup.send_all().await?;

@@ -53,7 +53,11 @@ impl Provider {
 
     /// Returns the keys that a round must report, in order.
     pub(super) fn unstorable(&self) -> Vec<String> {
-        self.titles().into_iter().filter(|(_, title)| UNSTORABLE_TITLES.contains(&title.as_str())).map(|it| it.0).collect()
+        self.titles()
+            .into_iter()
+            .filter(|(_, title)| UNSTORABLE_TITLES.contains(&title.as_str()))
+            .map(|it| it.0)
+            .collect()
     }
 
     pub(super) fn create(&mut self, id: &str, title: &str) {

@@ -1,0 +1,286 @@
+//! The rounds of a sync. Each run deals with one page, and passes its position to the next.
+
+use std::collections::BTreeSet;
+
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::table::{BATCH_KEYS_MAX, Change, Entry, Kind, Table, Target, fingerprint};
+use super::{PagedSync, SyncPage, SyncReport};
+use crate::encode::write_json;
+use crate::{Context, Failure, Record, RecordPage, Round, clock, log};
+
+/// How often a round lists everything in search of the records that it has missed.
+const PASSES_MAX: u32 = 4;
+/// How many pages in a row may repeat the cursor or the keys of the one before.
+const REPEATED_PAGES_MAX: u32 = 10;
+/// A provider that filters after paging can have many empty pages in a row.
+const EMPTY_PAGES_MAX: u32 = 1_000;
+/// How long a deletion keeps out the late webhooks of its key.
+const DELETION_LIFETIME_MS: i64 = 7 * 86_400_000;
+const REPORTED_RECORDS_MAX: usize = 100;
+/// If this many records are skipped and none is saved, the fault is hardly in the data.
+const SUSPECT_SKIPS_MIN: u64 = 10;
+
+#[derive(Serialize, Deserialize)]
+struct Input<C> {
+    sync: Option<Position<C>>,
+    /// The author's own input.
+    #[serde(flatten)]
+    rest: Map<String, Value>,
+}
+
+/// Where a round goes on.
+#[derive(Serialize, Deserialize)]
+struct Position<C> {
+    round: Round,
+    at: i64,
+    phase: Phase,
+    cursor: Option<C>,
+    /// The last key that a phase after [`Phase::List`] has dealt with.
+    after: Option<String>,
+    pass: Pass,
+    passes: u32,
+    /// How many rows were missing after the previous pass, if that was whole.
+    missing: Option<u64>,
+    report: SyncReport,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Phase {
+    /// Saves the provider's pages.
+    List,
+    /// Counts the missing rows.
+    Count,
+    /// Records that the missing rows are gone.
+    Mark,
+    /// Deletes all rows that are gone.
+    Delete,
+    End,
+}
+
+/// One listing of all pages.
+#[derive(Default, Serialize, Deserialize)]
+struct Pass {
+    pages: u64,
+    /// The number of records, with duplicates.
+    listed: u64,
+    has_keys: bool,
+    total: Option<u64>,
+    /// The fingerprint of the previous page's keys, and how many pages in a row have made no progress.
+    keys: Option<String>,
+    stalled: u32,
+    /// The fingerprint of an earlier cursor, to which a cycle returns.
+    landmark: Option<String>,
+    /// How many of the stored rows the round has and has not seen.
+    found: u64,
+    missing: u64,
+}
+
+pub(super) async fn run<S: PagedSync>(mut table: Table<'_, S>) -> Result<(), Failure> {
+    let ctx = table.ctx;
+    let Some(flow) = ctx.flow() else {
+        return Err(Failure::reject("a round needs one of the pack's `flows`: use `ctx.continue_as`"));
+    };
+    let input: Option<Input<S::Cursor>> = if ctx.event().body.is_empty() { None } else { ctx.event().json()? };
+    let Input { sync, rest } = input.unwrap_or_else(|| Input { sync: None, rest: Map::new() });
+    let mut position = match sync {
+        Some(position) => position,
+        None => Position::begin(ctx).await?,
+    };
+    match position.phase {
+        Phase::List => position.list(&mut table).await?,
+        Phase::Count => position.count(&table).await?,
+        Phase::Mark => position.mark(&table).await?,
+        Phase::Delete | Phase::End => position.delete(&mut table).await?,
+    }
+    position.report.skipped += table.skipped.len() as u64;
+    position.report.reasons.append(&mut table.skipped);
+    position.report.reasons.truncate(REPORTED_RECORDS_MAX);
+    if position.phase == Phase::End {
+        return end(ctx, &position.report);
+    }
+    ctx.continue_as(flow, &Input { sync: Some(position), rest })
+}
+
+fn end(ctx: &Context, report: &SyncReport) -> Result<(), Failure> {
+    let SyncReport { saved, deleted, skipped, complete, .. } = *report;
+    if saved + deleted == 0 && skipped >= SUSPECT_SKIPS_MIN {
+        let reason = report.reasons.first().map_or("", |first| first.reason.as_str());
+        return Err(Failure::Reject(format!(
+            "the round has skipped all of its {skipped} records, the first because: {reason}"
+        )));
+    }
+    let suffix = if complete { "" } else { ", incomplete" };
+    ctx.note(format!("saved {saved}, deleted {deleted}, skipped {skipped}{suffix}"));
+    ctx.set_result(report)
+}
+
+impl<C: Serialize> Position<C> {
+    async fn begin(ctx: &Context) -> Result<Self, Failure> {
+        Ok(Self {
+            round: ctx.records().begin_round().await?,
+            // A webhook of the same millisecond counts as later.
+            at: clock::now().as_millis() - 1,
+            phase: Phase::List,
+            cursor: None,
+            after: None,
+            pass: Pass::default(),
+            passes: 1,
+            missing: None,
+            report: SyncReport::default(),
+        })
+    }
+
+    async fn list<S: PagedSync<Cursor = C>>(&mut self, table: &mut Table<'_, S>) -> Result<(), Failure> {
+        let SyncPage { records, next, total } = table.definition.page(table.ctx, self.cursor.as_ref()).await?;
+        // Some providers give a total of 0 beyond the last page.
+        if self.pass.pages == 0 || !records.is_empty() {
+            self.pass.total = self.pass.total.into_iter().chain(total).min();
+        }
+        self.pass.pages += 1;
+        self.pass.listed += records.len() as u64;
+        let changes =
+            Vec::from_iter(records.into_iter().filter_map(|record| table.read(record, Kind::Listed, self.at)));
+        let keys = BTreeSet::from_iter(changes.iter().map(|change| change.key.clone()));
+        self.pass.has_keys |= !keys.is_empty();
+        self.report.saved += table.apply(changes).await? as u64;
+
+        let next_json = write_json(&next)?;
+        if !matches!(next_json.as_str(), "null" | "\"\"") {
+            self.pass.turn_page(&write_json(&self.cursor)?, &next_json, &keys)?;
+            self.cursor = next;
+            return Ok(());
+        }
+        if self.passes == 1 {
+            // This removes only entries. The rows without one are the missing ones, even if this round goes no further.
+            table.ctx.records().sweep(table.seen.as_str(), self.round).finish().await?;
+        }
+        self.cursor = None;
+        self.phase = Phase::Count;
+        Ok(())
+    }
+
+    async fn count<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(), Failure> {
+        let (found, missing) = self.find_missing(table).await?;
+        self.pass.found += found;
+        self.pass.missing += missing.len() as u64;
+        if self.after.is_some() {
+            return Ok(());
+        }
+
+        // Pages shift, so one pass can miss a record that exists. Another pass must find none of the missing ones.
+        let Pass { listed, has_keys, total, found, missing, .. } = self.pass;
+        let is_whole = listed >= total.unwrap_or(0) && (has_keys || listed == 0);
+        let is_last = self.passes >= PASSES_MAX;
+        // Duplicates may stand in for missed records, or the total may count them.
+        let is_confirmed = is_whole && self.missing == Some(missing) && (found >= total.unwrap_or(0) || is_last);
+        if is_confirmed {
+            self.report.complete = true;
+            self.phase = Phase::Mark;
+        } else if missing == 0 || is_last {
+            self.report.complete = is_whole && missing == 0;
+            if !self.report.complete {
+                log::warn("the listings are short or disagree: missing rows are kept");
+            }
+            self.phase = Phase::Delete;
+        } else {
+            self.missing = is_whole.then_some(missing);
+            self.pass = Pass::default();
+            self.passes += 1;
+            self.report = SyncReport::default();
+            self.phase = Phase::List;
+        }
+        Ok(())
+    }
+
+    async fn mark<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(), Failure> {
+        let (_, missing) = self.find_missing(table).await?;
+        let changes =
+            missing.into_iter().map(|key| Change { key, kind: Kind::Missing, version: None, at: self.at, row: None });
+        table.record(changes.collect()).await?;
+        if self.after.is_none() {
+            self.phase = Phase::Delete;
+        }
+        Ok(())
+    }
+
+    async fn delete<S: PagedSync>(&mut self, table: &mut Table<'_, S>) -> Result<(), Failure> {
+        let ctx = table.ctx;
+        let prefix_bytes = table.gone.len();
+        let expired_before = self.at - DELETION_LIFETIME_MS;
+        let mut due: Vec<Record<Entry>> = self.next_records(ctx, &table.gone).await?;
+        // An expired one is deleted once more, in case a run has saved its row and was cancelled before it could notice.
+        due.retain(|record| !record.value.done || record.value.at < expired_before);
+        let targets = due.iter().map(|record| Target { key: record.key[prefix_bytes..].to_owned(), row: None });
+        let accepted = table.write(targets.collect()).await?;
+        let mut writes = Vec::new();
+        for Record { key, version, value: mut entry } in due {
+            if !accepted.contains(&key[prefix_bytes..]) {
+                continue;
+            }
+            self.report.deleted += u64::from(!entry.done);
+            entry.done = true;
+            let write =
+                if entry.at < expired_before { ctx.records().delete(key) } else { ctx.records().put(key, &entry) };
+            writes.push(write.if_version(version));
+        }
+        // After a conflict, the next round repeats these deletions.
+        table.try_write(writes).await?;
+        if self.after.is_none() {
+            self.phase = Phase::End;
+        }
+        Ok(())
+    }
+
+    /// Looks through the next page of rows. Returns how many have an entry, and the keys of the others.
+    async fn find_missing<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(u64, Vec<String>), Failure> {
+        let rows: Vec<Record<IgnoredAny>> = self.next_records(table.ctx, &table.rows).await?;
+        if rows.is_empty() {
+            return Ok((0, Vec::new()));
+        }
+        let mut keys = BTreeSet::from_iter(rows.iter().map(|row| &row.key[table.rows.len()..]));
+        let entry_keys = Vec::from_iter(keys.iter().map(|key| format!("{}{key}", table.seen)));
+        let entries: Vec<Record<IgnoredAny>> = table.ctx.records().get_many(entry_keys).await?;
+        for entry in &entries {
+            keys.remove(&entry.key[table.seen.len()..]);
+        }
+        Ok((entries.len() as u64, keys.into_iter().map(str::to_owned).collect()))
+    }
+
+    async fn next_records<T: DeserializeOwned>(
+        &mut self,
+        ctx: &Context,
+        prefix: &str,
+    ) -> Result<Vec<Record<T>>, Failure> {
+        let list = ctx.records().list::<T>(prefix).after(self.after.take()).limit(BATCH_KEYS_MAX as u32);
+        let RecordPage { records, next } = list.await?;
+        self.after = next;
+        Ok(records)
+    }
+}
+
+impl Pass {
+    /// Notes the step from one cursor to the next, as JSON, and fails if the listing would never end.
+    fn turn_page(&mut self, cursor: &str, next: &str, page_keys: &BTreeSet<String>) -> Result<(), Failure> {
+        let landmark = Some(fingerprint(&next));
+        let keys = Some(fingerprint(page_keys));
+        let is_same_cursor = next == cursor;
+        self.stalled = if is_same_cursor || keys == self.keys { self.stalled + 1 } else { 0 };
+        let stalled_max = if page_keys.is_empty() && !is_same_cursor { EMPTY_PAGES_MAX } else { REPEATED_PAGES_MAX };
+        if self.stalled >= stalled_max || (!is_same_cursor && landmark == self.landmark) {
+            return Err(Failure::Reject(format!(
+                "the listing repeats itself after {} pages: check the `next` of its pages",
+                self.pages
+            )));
+        }
+        // Moving the landmark at each power of two finds a cycle of any length.
+        if self.pages.is_power_of_two() {
+            self.landmark = landmark;
+        }
+        self.keys = keys;
+        Ok(())
+    }
+}

@@ -1,0 +1,402 @@
+//! Applies the changes of a sync to its records, and then to the application's table.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::{PagedSync, SkippedRecord};
+use crate::decode::read_json;
+use crate::encode::write_json;
+use crate::{Context, Failure, Record, StepErrorKind, WriteRecords, log};
+
+/// A change writes three records, and a step up to 1,000.
+pub(super) const BATCH_KEYS_MAX: usize = 250;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The host's limits for a record.
+const KEY_BYTES_MAX: usize = 512;
+const VALUE_BYTES_MAX: usize = 256 << 10;
+const NAME_BYTES_MAX: usize = 64;
+/// How often one key is tried while other runs keep changing it. Each time, one of those has succeeded.
+const ATTEMPTS_MAX: usize = 100;
+/// How long a listing may lag behind. After that, a lower version means that the provider has gone back.
+const LISTING_LAG_MS_MAX: i64 = 15 * 60_000;
+/// The SQLSTATE of a call whose parameters are not those of its statement. No record is to blame for that.
+const WRONG_PARAMETERS: &str = "07001";
+const REPORTED_CHARACTERS_MAX: usize = 300;
+
+/// What is known about a key. It has such a record under `seen` while it exists, and under `gone` after its deletion.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Entry {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<i64>,
+    /// When the webhook arrived, or the round began.
+    pub(super) at: i64,
+    /// Identifies the row of a key that exists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    digest: Option<String>,
+    /// Whether a round has deleted the row of a key that is gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) done: bool,
+}
+
+/// A round finds a key `Listed` or `Missing`. The other two come from webhooks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Listed,
+    Missing,
+    Edited,
+    Deleted,
+}
+
+pub(super) struct Change<T> {
+    pub(super) key: String,
+    pub(super) kind: Kind,
+    pub(super) version: Option<i64>,
+    pub(super) at: i64,
+    /// A listed key has none if its row is unusable.
+    pub(super) row: Option<Row<T>>,
+}
+
+pub(super) struct Row<T> {
+    value: T,
+    digest: String,
+    bytes: usize,
+}
+
+/// What the table should have for a key. Without a row, that is nothing.
+pub(super) struct Target<T> {
+    pub(super) key: String,
+    pub(super) row: Option<Row<T>>,
+}
+
+pub(super) struct Table<'a, S> {
+    pub(super) ctx: &'a Context,
+    pub(super) definition: &'a S,
+    /// The prefixes of the rows, and of the two kinds of entries.
+    pub(super) rows: String,
+    pub(super) seen: String,
+    pub(super) gone: String,
+    pub(super) skipped: Vec<SkippedRecord>,
+}
+
+impl<'a, S: PagedSync> Table<'a, S> {
+    pub(super) fn new(ctx: &'a Context, definition: &'a S) -> Result<Self, Failure> {
+        let name = definition.name();
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'));
+        if !is_plain || !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+            return Err(Failure::reject("the name of a sync must have 1 to 64 letters, digits, `_` and `-`"));
+        }
+        let seen = format!("sync:{name}/seen/");
+        let gone = format!("sync:{name}/gone/");
+        Ok(Self { ctx, definition, rows: format!("{name}/"), seen, gone, skipped: Vec::new() })
+    }
+
+    /// Returns the key, or reports why it is unusable.
+    pub(super) fn check_key(&mut self, key: Option<String>) -> Option<String> {
+        let reason = match key.as_deref() {
+            None => "it has no key",
+            Some(text) if text.is_empty() || text.contains('\0') => "its key is empty or has U+0000",
+            Some(text) if self.seen.len() + text.len() > KEY_BYTES_MAX => "its key is too long",
+            Some(_) => return key,
+        };
+        self.skip(key.as_deref(), reason);
+        None
+    }
+
+    /// Turns a record of the provider into a change, and reports what is unusable about it.
+    pub(super) fn read(&mut self, record: S::Record, kind: Kind, at: i64) -> Option<Change<S::Row>> {
+        let key = self.check_key(self.definition.key(&record))?;
+        let version = self.definition.version(&record);
+        match self.definition.row(record).and_then(measure) {
+            Ok(row) => Some(Change { key, kind, version, at, row: Some(row) }),
+            Err(failure) => {
+                self.skip(Some(&key), &failure.to_string());
+                (kind == Kind::Listed).then_some(Change { key, kind, version, at, row: None })
+            }
+        }
+    }
+
+    /// Applies those of the changes that are not out of date, and returns how many the table has accepted.
+    pub(super) async fn apply(&mut self, changes: Vec<Change<S::Row>>) -> Result<usize, Failure> {
+        let mut count = 0;
+        for batch in into_batches(changes) {
+            let winners = self.record(batch).await?;
+            count += self.write(winners).await?.len();
+        }
+        Ok(count)
+    }
+
+    /// Stores those of the changes that are not out of date in the records, and returns them.
+    pub(super) async fn record(&self, changes: Vec<Change<S::Row>>) -> Result<Vec<Target<S::Row>>, Failure> {
+        let mut targets = Vec::new();
+        let mut pending = vec![(changes, 1)];
+        while let Some((mut changes, attempt)) = pending.pop() {
+            if let Some(winners) = self.try_record(&changes).await? {
+                let won = changes.into_iter().filter(|change| winners.contains(&change.key));
+                targets.extend(won.map(|change| Target { key: change.key, row: change.row }));
+            } else if changes.len() > 1 {
+                // A key that changes all the time must not hold up the others.
+                let second = changes.split_off(changes.len() / 2);
+                pending.extend([(second, 1), (changes, 1)]);
+            } else if attempt < ATTEMPTS_MAX {
+                pending.push((changes, attempt + 1));
+            } else {
+                return Err(Failure::Reject(format!(
+                    "other runs have changed a record of the sync {ATTEMPTS_MAX} times while this one tried to"
+                )));
+            }
+        }
+        Ok(targets)
+    }
+
+    /// Returns the keys whose changes are stored, or `None` if another run has changed one of the entries meanwhile.
+    async fn try_record(&self, changes: &[Change<S::Row>]) -> Result<Option<BTreeSet<String>>, Failure> {
+        let entries = self.read_entries(changes.iter().map(|change| change.key.as_str())).await?;
+        let records = self.ctx.records();
+        let mut winners = BTreeSet::new();
+        let mut writes = Vec::new();
+        for change in changes {
+            let [row_key, seen_key, gone_key] = self.record_keys(&change.key);
+            let seen_version = entries.get(&seen_key).map_or(0, |it| it.version);
+            let gone_version = entries.get(&gone_key).map_or(0, |it| it.version);
+            let seen = entries.get(&seen_key).map(|it| &it.value);
+            let gone = entries.get(&gone_key).map(|it| &it.value);
+            if !change.wins(seen, gone) {
+                if change.kind == Kind::Listed && gone.is_none() {
+                    // The provider still has it, so the sweep must spare it.
+                    writes.push(records.put(seen_key, &seen.cloned().unwrap_or_default()).if_version(seen_version));
+                    writes.push(records.delete(gone_key).if_version(0));
+                }
+                continue;
+            }
+            winners.insert(change.key.clone());
+            let entry = change.entry(seen, gone);
+            let (row, seen, gone) = match &change.row {
+                Some(row) => {
+                    (records.put(row_key, &row.value), records.put(seen_key, &entry), records.delete(gone_key))
+                }
+                None => (records.delete(row_key), records.delete(seen_key), records.put(gone_key, &entry)),
+            };
+            writes.extend([row, seen.if_version(seen_version), gone.if_version(gone_version)]);
+        }
+        Ok(self.try_write(writes).await?.then_some(winners))
+    }
+
+    /// Writes records, and returns `false` if one of them has another version than required.
+    pub(super) async fn try_write(&self, writes: Vec<WriteRecords<'a>>) -> Result<bool, Failure> {
+        if writes.is_empty() {
+            return Ok(true);
+        }
+        match self.ctx.records().write(writes).await {
+            Ok(_) => Ok(true),
+            Err(failure) if failure.is_conflict() => Ok(false),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Saves and deletes rows until they agree with the records, and returns the keys that the table has accepted.
+    pub(super) async fn write(&mut self, mut targets: Vec<Target<S::Row>>) -> Result<BTreeSet<String>, Failure> {
+        let mut accepted = BTreeSet::from_iter(targets.iter().map(|target| target.key.clone()));
+        let mut refusals = BTreeMap::new();
+        for _ in 0..ATTEMPTS_MAX {
+            if targets.is_empty() {
+                break;
+            }
+            for target in &targets {
+                refusals.remove(&target.key);
+            }
+            let (saves, deletions): (Vec<_>, Vec<_>) = targets.iter().partition(|target| target.row.is_some());
+            self.send(&deletions, &mut refusals).await?;
+            self.send(&saves, &mut refusals).await?;
+            // Another run may have recorded a change and written its row meanwhile, which this one has just overwritten.
+            targets = self.find_overtaken(&targets).await?;
+        }
+        for target in targets {
+            refusals.insert(target.key, "it changes faster than it can be saved".to_owned());
+        }
+        for (key, reason) in refusals {
+            accepted.remove(&key);
+            self.skip(Some(&key), &reason);
+        }
+        Ok(accepted)
+    }
+
+    /// Sends either saves or deletions. A refused call has changed nothing, so its halves are tried on their own.
+    async fn send(&self, targets: &[&Target<S::Row>], refusals: &mut BTreeMap<String, String>) -> Result<(), Failure> {
+        let mut pending = vec![targets];
+        while let Some(part) = pending.pop() {
+            let Some(first) = part.first() else { continue };
+            let result = if first.row.is_some() {
+                let rows = Vec::from_iter(part.iter().filter_map(|target| target.row.as_ref()).map(|row| &row.value));
+                self.definition.save(self.ctx, &rows).await
+            } else {
+                let keys = Vec::from_iter(part.iter().map(|target| target.key.as_str()));
+                self.definition.delete(self.ctx, &keys).await
+            };
+            let Err(failure) = result else { continue };
+            if !is_refusal(&failure) {
+                return Err(failure);
+            }
+            if part.len() == 1 {
+                refusals.insert(first.key.clone(), failure.to_string());
+            } else {
+                let (left, right) = part.split_at(part.len() / 2);
+                pending.extend([right, left]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the current targets of the keys whose records no longer agree with `written`.
+    async fn find_overtaken(&self, written: &[Target<S::Row>]) -> Result<Vec<Target<S::Row>>, Failure> {
+        let entries = self.read_entries(written.iter().map(|target| target.key.as_str())).await?;
+        let mut targets = Vec::new();
+        for Target { key, row } in written {
+            let [_, seen_key, gone_key] = self.record_keys(key);
+            let current = entries.get(&seen_key).and_then(|seen| seen.value.digest.as_ref());
+            if entries.contains_key(&gone_key) {
+                if row.is_some() {
+                    targets.push(Target { key: key.clone(), row: None });
+                }
+            } else if current.is_some() && current != row.as_ref().map(|row| &row.digest) {
+                // One at a time, because several rows can exceed the size of a response.
+                targets.extend(self.read_target(key).await?);
+            }
+        }
+        Ok(targets)
+    }
+
+    async fn read_target(&self, key: &str) -> Result<Option<Target<S::Row>>, Failure> {
+        let [row_key, seen_key, gone_key] = self.record_keys(key);
+        let found: Vec<Record<Box<RawValue>>> = self.ctx.records().get_many(self.record_keys(key)).await?;
+        let found = BTreeMap::from_iter(found.into_iter().map(|record| (record.key, record.value)));
+        let (Some(json), Some(entry)) = (found.get(&row_key), found.get(&seen_key)) else {
+            return Ok(found.contains_key(&gone_key).then(|| Target { key: key.to_owned(), row: None }));
+        };
+        let entry: Entry = read_json("the entry", entry.get().as_bytes())?;
+        let value = read_json("the row", json.get().as_bytes())?;
+        let row = Row { value, digest: entry.digest.unwrap_or_default(), bytes: json.get().len() };
+        Ok(Some(Target { key: key.to_owned(), row: Some(row) }))
+    }
+
+    async fn read_entries(&self, keys: impl Iterator<Item = &str>) -> Result<BTreeMap<String, Record<Entry>>, Failure> {
+        let keys = Vec::from_iter(keys.flat_map(|key| [format!("{}{key}", self.seen), format!("{}{key}", self.gone)]));
+        if keys.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let found: Vec<Record<Entry>> = self.ctx.records().get_many(keys).await?;
+        Ok(found.into_iter().map(|record| (record.key.clone(), record)).collect())
+    }
+
+    fn record_keys(&self, key: &str) -> [String; 3] {
+        [&self.rows, &self.seen, &self.gone].map(|prefix| format!("{prefix}{key}"))
+    }
+
+    fn skip(&mut self, key: Option<&str>, reason: &str) {
+        let key = key.map(shorten);
+        let reason = shorten(reason);
+        let subject = key.as_ref().map_or_else(|| "a record".to_owned(), |key| format!("{key:?}"));
+        log::warn(format!("the sync `{}` has skipped {subject}: {reason}", self.definition.name()));
+        self.skipped.push(SkippedRecord { key, reason });
+    }
+}
+
+impl<T> Change<T> {
+    /// Decides whether this is newer than what is known about its key.
+    fn wins(&self, seen: Option<&Entry>, gone: Option<&Entry>) -> bool {
+        if self.kind == Kind::Listed && self.row.is_none() {
+            return false;
+        }
+        let Some(known) = seen.or(gone) else { return true };
+        let order = compare(self.version, known.version);
+        match self.kind {
+            Kind::Missing => false,
+            Kind::Deleted => order.is_ge(),
+            Kind::Edited => order.is_gt() || (order.is_eq() && gone.is_none() && self.at >= known.at),
+            Kind::Listed if order.is_gt() => true,
+            Kind::Listed if order.is_eq() || gone.is_some() => self.at >= known.at,
+            Kind::Listed => self.at - LISTING_LAG_MS_MAX >= known.at,
+        }
+    }
+
+    /// Returns the entry that replaces these.
+    fn entry(&self, seen: Option<&Entry>, gone: Option<&Entry>) -> Entry {
+        let digest = self.row.as_ref().map(|row| row.digest.clone());
+        let mut entry = Entry { version: self.version, at: self.at, digest, done: false };
+        if let Some(gone) = gone.filter(|_| self.row.is_none()) {
+            // A repeated deletion must not let in what the first one keeps out.
+            entry.version = gone.version.and(self.version);
+            entry.at = entry.at.max(gone.at);
+        }
+        let unchanged = seen.filter(|seen| seen.digest == entry.digest && seen.version == entry.version);
+        if let Some(seen) = unchanged.filter(|_| self.kind == Kind::Listed) {
+            // A round that finds nothing new writes the same bytes, and so adds nothing to the feed.
+            entry.at = seen.at;
+        }
+        entry
+    }
+}
+
+/// An unknown version is neither older nor newer than any other.
+fn compare(left: Option<i64>, right: Option<i64>) -> Ordering {
+    left.zip(right).map_or(Ordering::Equal, |(left, right)| left.cmp(&right))
+}
+
+fn measure<T: Serialize>(value: T) -> Result<Row<T>, Failure> {
+    let json = write_json(&value)?;
+    if json.len() > VALUE_BYTES_MAX {
+        return Err(Failure::Reject(format!("its row exceeds {VALUE_BYTES_MAX} bytes")));
+    }
+    Ok(Row { value, digest: fingerprint(&json), bytes: json.len() })
+}
+
+/// The hash may change with the compiler. That costs one change of each entry, and nothing else.
+pub(super) fn fingerprint(value: &impl Hash) -> String {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    format!("{:016x}", hasher.finish())
+}
+
+/// Keeps the newest change of each key, and groups those for the steps. They stay in the provider's order.
+fn into_batches<T>(changes: Vec<Change<T>>) -> Vec<Vec<Change<T>>> {
+    let mut newest: Vec<Change<T>> = Vec::new();
+    let mut indexes: BTreeMap<String, usize> = BTreeMap::new();
+    for change in changes {
+        let index = *indexes.entry(change.key.clone()).or_insert(newest.len());
+        let Some(other) = newest.get_mut(index) else {
+            newest.push(change);
+            continue;
+        };
+        if other.row.is_none() || (change.row.is_some() && compare(change.version, other.version).is_ge()) {
+            *other = change;
+        }
+    }
+    let mut batches: Vec<Vec<Change<T>>> = Vec::new();
+    let mut total = 0;
+    for change in newest {
+        let bytes = change.row.as_ref().map_or(0, |row| row.bytes);
+        total += bytes;
+        match batches.last_mut() {
+            Some(last) if last.len() < BATCH_KEYS_MAX && total <= BATCH_BYTES_MAX => last.push(change),
+            _ => {
+                batches.push(vec![change]);
+                total = bytes;
+            }
+        }
+    }
+    batches
+}
+
+fn is_refusal(failure: &Failure) -> bool {
+    // The destination may be an API, whose errors need not be JSON.
+    let body = failure.response().and_then(|response| response.json::<Value>().ok()).unwrap_or_default();
+    matches!(failure, Failure::Step { kind: StepErrorKind::Status(409 | 422), .. }) && body["code"] != WRONG_PARAMETERS
+}
+
+fn shorten(text: &str) -> String {
+    text.chars().take(REPORTED_CHARACTERS_MAX).collect()
+}

@@ -1,0 +1,318 @@
+// The helper for paged syncs, and its rounds. sdk/rust/src/sync.rs does the same. See docs/design/sync.md.
+
+import { ambient } from "./ambient.js";
+import type { Context } from "./context.js";
+import { Failure } from "./failure.js";
+import { type RecordWrite, Records } from "./records.js";
+import { BATCH_KEYS_MAX, type Entry, Table, toVersion } from "./sync-table.js";
+import { type Key, codec, encodeJson } from "./text.js";
+
+/** How often a round lists everything in search of the records that it has missed. */
+const PASSES_MAX = 4;
+/** How many pages in a row may repeat the cursor or the keys of the one before. */
+const REPEATED_PAGES_MAX = 10;
+/** A provider that filters after paging can have many empty pages in a row. */
+const EMPTY_PAGES_MAX = 1_000;
+/** How long a deletion keeps out the late webhooks of its key. */
+const DELETION_LIFETIME_MS = 7 * 86_400_000;
+const REPORTED_RECORDS_MAX = 100;
+/** If this many records are skipped and none is saved, the fault is hardly in the data. */
+const SUSPECT_SKIPS_MIN = 10;
+
+/** A number that grows with each edit, or a time. Text must be a number or ISO 8601, or else it is unknown. */
+export type SyncVersion = number | bigint | string | Date | null | undefined;
+
+/** A page of the provider's records. */
+export interface SyncPage<T, Cursor> {
+  records: T[];
+  /** The cursor of the next page, which must be JSON. After the last page, it is absent, `null`, `false` or empty. */
+  next?: Cursor | null | false;
+  /** The number of records on all pages, if the provider says. A listing that has fewer deletes nothing. */
+  total?: number;
+}
+
+/** Describes how the records of a provider become the rows of a table. */
+export interface SyncDefinition<T, Row extends object, Cursor> {
+  /** Up to 64 letters, digits, `_` and `-`. The rows are also kept as the records `NAME/KEY`. */
+  name: string;
+  /** Fetches a page. The first has no cursor. */
+  page(ctx: Context, cursor: Cursor | undefined): Promise<SyncPage<T, Cursor>>;
+  /** Returns what identifies a record. */
+  key(record: T): Key | null | undefined;
+  /** Returns what tells the newer of two copies of a record. */
+  version(record: T): SyncVersion;
+  /** Returns what to save, as plain JSON of at most 256 KiB. If this throws, the record is skipped. */
+  row(record: T): Row;
+  /** Inserts or updates up to 250 rows, and must be safe to repeat. A status of 409 or 422 refuses one of them. */
+  save(ctx: Context, rows: Row[]): unknown;
+  /** Deletes the rows of up to 250 keys, which may not exist. A status of 409 or 422 refuses one of them. */
+  delete(ctx: Context, keys: string[]): unknown;
+}
+
+/** A record that was not saved or deleted. The next round tries again. */
+export interface SkippedRecord {
+  /** The beginning of its key, if it has one. */
+  key: string | null;
+  reason: string;
+}
+
+/** The result of a round. */
+export interface SyncReport {
+  /** The number of rows that were saved, changed or not. */
+  saved: number;
+  /** The number of rows that were deleted, including those that webhooks had deleted before. */
+  deleted: number;
+  /** The number of records that were skipped. */
+  skipped: number;
+  /** The first 100 of those. The logs of the round's runs have the others. */
+  reasons: SkippedRecord[];
+  /** If `false`, the listings were short or disagreed, so the rows that they lacked are left to the next round. */
+  complete: boolean;
+}
+
+/** Keeps a table equal to a provider's records. Create one with {@link sync}. */
+export interface Sync<T> {
+  /**
+   * Saves all of the provider's records, and deletes the rows of all others.
+   *
+   * Return this from one of the pack's `flows`, which then continues as itself for each page. Its input must be absent
+   * or an object, which gains the property `sync`. Give all rounds the same source, such as that of their schedule, so
+   * that they do not overlap.
+   */
+  round(ctx: Context): Promise<SyncReport | undefined>;
+  /** Saves a webhook's record, unless a newer one or its deletion is known. Returns why it was skipped, if it was. */
+  save(ctx: Context, record: T): Promise<SkippedRecord | undefined>;
+  /**
+   * Deletes a row for a webhook, unless a newer version is known. Returns why it was skipped, if it was.
+   *
+   * A webhook with a higher `version` brings the row back. Without one, only a later round does.
+   */
+  delete(ctx: Context, key: Key, version?: SyncVersion): Promise<SkippedRecord | undefined>;
+}
+
+/** One listing of all pages. */
+interface Pass {
+  cursor?: unknown;
+  pages: number;
+  /** The number of records, with duplicates. */
+  listed: number;
+  hasKeys: boolean;
+  total?: number;
+  /** The fingerprint of the previous page's keys, and how many pages in a row have made no progress. */
+  keys?: string;
+  stalled: number;
+  /** The fingerprint of an earlier cursor, to which a cycle returns. */
+  landmark?: string;
+  /** How many of the stored rows the round has and has not seen. */
+  found: number;
+  missing: number;
+}
+
+/** Where a round goes on. */
+interface Position {
+  round: number;
+  at: number;
+  /** Lists pages, counts the missing rows, records that those are gone, and deletes all rows that are gone. */
+  phase: "list" | "count" | "mark" | "delete" | "end";
+  /** The last key that a phase after `list` has dealt with. */
+  after?: string;
+  pass: Pass;
+  passes: number;
+  /** How many rows were missing after the previous pass, if that was whole. */
+  missing?: number;
+  report: SyncReport;
+}
+
+/** Defines a paged sync. It handles rounds, untidy pages, webhooks that overtake a round, and deletions. */
+export function sync<T, Row extends object = object, Cursor = unknown>(
+  definition: SyncDefinition<T, Row, Cursor>,
+): Sync<T> {
+  if (!/^[\w-]{1,64}$/.test(definition.name ?? "")) {
+    throw Failure.reject("the name of a sync must have 1 to 64 letters, digits, `_` and `-`");
+  }
+  // The pack's own code may never mention `records`.
+  ambient.Records = Records;
+  return {
+    async round(ctx) {
+      const input = readInput(ctx);
+      const position = input.sync ?? (await beginRound(ctx));
+      await new Round(ctx, definition, position).advance();
+      if (position.phase === "end") return endRound(ctx, position.report);
+      return ctx.continueAs(ctx.event.route, { ...input, sync: position });
+    },
+    async save(ctx, record) {
+      const table = new Table(ctx, definition);
+      const change = table.read(record, "edited", ctx.event.receivedAt);
+      if (change) await table.apply([change]);
+      return noteSkipped(ctx, table.skipped);
+    },
+    async delete(ctx, id, version) {
+      const table = new Table(ctx, definition);
+      const key = table.readKey(() => id);
+      if (key) await table.apply([{ key, kind: "deleted", version: toVersion(version), at: ctx.event.receivedAt }]);
+      return noteSkipped(ctx, table.skipped);
+    },
+  };
+}
+
+function readInput({ event }: Context): { sync?: Position } {
+  const input = event.trigger === "start" ? (event.body.length > 0 ? (event.json() ?? {}) : {}) : undefined;
+  if (typeof input === "object" && !Array.isArray(input)) return input;
+  throw Failure.reject("a round needs one of the pack's `flows`, with an object or no input: use `ctx.continueAs`");
+}
+
+async function beginRound(ctx: Context): Promise<Position> {
+  const round = await ctx.records.beginRound();
+  // A webhook of the same millisecond counts as later.
+  return { round, at: Date.now() - 1, phase: "list", pass: newPass(), passes: 1, report: newReport() };
+}
+
+const newPass = (): Pass => ({ pages: 0, listed: 0, hasKeys: false, stalled: 0, found: 0, missing: 0 });
+const newReport = (): SyncReport => ({ saved: 0, deleted: 0, skipped: 0, reasons: [], complete: true });
+const fingerprint = (value: unknown) => codec.fingerprint(encodeJson(value, "cursor"));
+
+function endRound(ctx: Context, report: SyncReport): SyncReport {
+  const { saved, deleted, skipped, reasons, complete } = report;
+  if (saved + deleted === 0 && skipped >= SUSPECT_SKIPS_MIN) {
+    const [{ reason }] = reasons;
+    throw Failure.reject(`the round has skipped all of its ${skipped} records, the first because: ${reason}`);
+  }
+  ctx.note(`saved ${saved}, deleted ${deleted}, skipped ${skipped}${complete ? "" : ", incomplete"}`);
+  return report;
+}
+
+function noteSkipped(ctx: Context, [skipped]: SkippedRecord[]): SkippedRecord | undefined {
+  if (skipped) ctx.note("skipped a record");
+  return skipped;
+}
+
+/** The part of a round that one run does. */
+class Round<T, Row extends object> {
+  readonly #ctx: Context;
+  readonly #definition: SyncDefinition<T, Row, any>;
+  readonly #position: Position;
+  readonly #table: Table<T, Row>;
+
+  constructor(ctx: Context, definition: SyncDefinition<T, Row, any>, position: Position) {
+    this.#ctx = ctx;
+    this.#definition = definition;
+    this.#position = position;
+    this.#table = new Table(ctx, definition);
+  }
+
+  /** Deals with one page of the current phase. */
+  async advance(): Promise<void> {
+    const { phase, report } = this.#position;
+    if (phase === "list") await this.#list();
+    else if (phase === "count") await this.#count();
+    else if (phase === "mark") await this.#mark();
+    else await this.#delete();
+    report.skipped += this.#table.skipped.length;
+    report.reasons = [...report.reasons, ...this.#table.skipped].slice(0, REPORTED_RECORDS_MAX);
+  }
+
+  async #list(): Promise<void> {
+    const { round, at, pass, passes, report } = this.#position;
+    const { records, next, total } = await this.#definition.page(this.#ctx, pass.cursor);
+    if (!Array.isArray(records)) throw Failure.reject("the `records` of a page must be an array");
+    const changes = records.flatMap((record) => this.#table.read(record, "listed", at) ?? []);
+    report.saved += await this.#table.apply(changes);
+
+    // Some providers give a total of 0 beyond the last page.
+    if (Number.isFinite(total) && (pass.pages === 0 || records.length > 0)) {
+      pass.total = Math.min(total!, pass.total ?? Infinity);
+    }
+    pass.pages += 1;
+    pass.listed += records.length;
+    pass.hasKeys ||= changes.length > 0;
+    if (next != null && next !== false && next !== "") return turnPage(pass, next, changes.map(({ key }) => key));
+    // This removes only entries. The rows without one are the missing ones, even if this round goes no further.
+    if (passes === 1) await this.#ctx.records.sweep(this.#table.seen, round);
+    this.#position.phase = "count";
+  }
+
+  async #count(): Promise<void> {
+    const position = this.#position;
+    const { pass } = position;
+    const { found, missing } = await this.#findMissing();
+    pass.found += found;
+    pass.missing += missing.length;
+    if (position.after !== undefined) return;
+
+    // Pages shift, so one pass can miss a record that exists. Another pass must find none of the missing ones.
+    const isWhole = pass.listed >= (pass.total ?? 0) && (pass.hasKeys || pass.listed === 0);
+    const isLast = position.passes >= PASSES_MAX;
+    // Duplicates may stand in for missed records, or the total may count them.
+    const isConfirmed = isWhole && pass.missing === position.missing && (pass.found >= (pass.total ?? 0) || isLast);
+    if (isConfirmed) {
+      position.phase = "mark";
+    } else if (pass.missing === 0 || isLast) {
+      position.report.complete = isWhole && pass.missing === 0;
+      if (!position.report.complete) console.warn("the listings are short or disagree: missing rows are kept");
+      position.phase = "delete";
+    } else {
+      position.missing = isWhole ? pass.missing : undefined;
+      position.pass = newPass();
+      position.passes += 1;
+      position.report = newReport();
+      position.phase = "list";
+    }
+  }
+
+  async #mark(): Promise<void> {
+    const { at } = this.#position;
+    const { missing } = await this.#findMissing();
+    await this.#table.record(missing.map((key) => ({ key, kind: "missing", at })));
+    if (this.#position.after === undefined) this.#position.phase = "delete";
+  }
+
+  async #delete(): Promise<void> {
+    const position = this.#position;
+    const { gone } = this.#table;
+    const isExpired = ({ at }: Entry) => at + DELETION_LIFETIME_MS < position.at;
+    // An expired one is deleted once more, in case a run has saved its row and was cancelled before it could notice.
+    const due = (await this.#nextRecords<Entry>(gone)).filter(({ value }) => !value.done || isExpired(value));
+    const accepted = await this.#table.write(due.map(({ key }) => ({ key: key.slice(gone.length) })));
+    const writes: RecordWrite[] = [];
+    for (const { key, value, version } of due) {
+      if (!accepted.has(key.slice(gone.length))) continue;
+      if (!value.done) position.report.deleted += 1;
+      if (isExpired(value)) writes.push({ key, version, delete: true });
+      else writes.push({ key, version, value: { ...value, done: true } });
+    }
+    // After a conflict, the next round repeats these deletions.
+    await this.#table.tryWrite(writes);
+    if (position.after === undefined) position.phase = "end";
+  }
+
+  /** Looks through the next page of rows for those that have no entry. */
+  async #findMissing(): Promise<{ found: number; missing: string[] }> {
+    const { rows, seen } = this.#table;
+    const keys = (await this.#nextRecords(rows)).map(({ key }) => key.slice(rows.length));
+    const entries = await this.#ctx.records.getMany(keys.map((key) => seen + key));
+    return { found: entries.size, missing: keys.filter((key) => !entries.has(seen + key)) };
+  }
+
+  async #nextRecords<Value>(prefix: string) {
+    const { after } = this.#position;
+    const { records, next } = await this.#ctx.records.list<Value>({ prefix, after, limit: BATCH_KEYS_MAX });
+    this.#position.after = next;
+    return records;
+  }
+}
+
+/** Moves on to the page `next`, or throws if the listing would never end. */
+function turnPage(pass: Pass, next: unknown, pageKeys: string[]): void {
+  const cursor = fingerprint(next);
+  const keys = fingerprint(pageKeys.sort());
+  const isSameCursor = cursor === fingerprint(pass.cursor);
+  pass.stalled = isSameCursor || keys === pass.keys ? pass.stalled + 1 : 0;
+  const stalledMax = pageKeys.length === 0 && !isSameCursor ? EMPTY_PAGES_MAX : REPEATED_PAGES_MAX;
+  if (pass.stalled >= stalledMax || (!isSameCursor && cursor === pass.landmark)) {
+    throw Failure.reject(`the listing repeats itself after ${pass.pages} pages: check the \`next\` of its pages`);
+  }
+  // Moving the landmark at each power of two finds a cycle of any length.
+  if ((pass.pages & (pass.pages - 1)) === 0) pass.landmark = cursor;
+  pass.cursor = next;
+  pass.keys = keys;
+}

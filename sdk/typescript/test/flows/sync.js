@@ -1,0 +1,97 @@
+// What depends on time or on JavaScript's values. tests/e2e/packs/examples/paged_sync.rs has the rest, for both SDKs.
+import assert from "node:assert/strict";
+
+import { days, hours, sync } from "forebay-sdk";
+
+import { TestHost, event, test } from "../harness.js";
+
+/** The input of each run says what to do. The table is left out, so only the records change. */
+function createHost(overrides) {
+  const items = sync({
+    name: "item",
+    page: async (ctx) => ({ records: ctx.event.json().list }),
+    key: (item) => item.id,
+    version: (item) => item.version,
+    row: (item) => ({ name: item.name }),
+    save() {},
+    delete() {},
+    ...overrides,
+  });
+  const host = new TestHost({
+    run(ctx) {
+      const { save, remove } = ctx.event.json();
+      if (save) return items.save(ctx, save);
+      return remove ? items.delete(ctx, remove.id, remove.version) : items.round(ctx);
+    },
+  });
+  const run = async (json) => (await host.flow(event({ json }))).result;
+  return { host, run, name: () => host.records.get("item/1")?.name };
+}
+
+// SYN-3
+test("versions are compared as numbers and times", async () => {
+  const { host, run } = createHost();
+  const pairs = [
+    ["9", "10"],
+    ["9.5", "10.25"],
+    [2n ** 60n, 2n ** 60n + 1n],
+    ["2027-01-01T02:30:00+02:00", "2027-01-01T02:10:00+01:00"],
+    ["2027-01-01T00:00:00Z", "2027-01-01T00:00:00.5Z"],
+  ];
+  const list = pairs.flatMap(([older, newer], id) => [{ id, version: newer, name: "new" }, { id, version: older }]);
+  await run({ list });
+  assert.deepEqual(pairs.map((_, id) => host.records.get(`item/${id}`).name), pairs.map(() => "new"));
+});
+
+// SYN-3
+test("a lower version is a lagging listing at first, and later the truth", async () => {
+  const { host, run, name } = createHost();
+  const list = [{ id: 1, version: 1, name: "old" }];
+  await run({ save: { id: 1, version: 2, name: "new" } });
+  await host.advance(1_000);
+  await run({ list });
+  assert.equal(name(), "new");
+  await host.advance(hours(1));
+  await run({ list });
+  assert.equal(name(), "old");
+});
+
+// SYN-3
+test("a deletion keeps out late webhooks, and is forgotten after a week", async () => {
+  const { host, run, name } = createHost();
+  await run({ remove: { id: 1 } });
+  await host.advance(days(6));
+  await run({ list: [] });
+  await run({ save: { id: 1, version: 5, name: "late" } });
+  assert.equal(name(), undefined);
+  await host.advance(days(2));
+  await run({ list: [] });
+  assert.equal(host.records.size, 0);
+});
+
+// SYN-2
+test("values that are no keys stop only their records", async () => {
+  const { host, run } = createHost({ key: (item) => (item.id === "rounded" ? 2 ** 60 : item.id) });
+  const ids = [0, 2n ** 60n, "rounded", {}, "\ud83d", undefined];
+  const { saved, skipped } = await run({ list: [null, ...ids.map((id) => ({ id }))] });
+  assert.deepEqual([saved, skipped], [2, 5]);
+  assert.deepEqual(host.records.get(`item/${2n ** 60n}`), { name: null });
+});
+
+// SYN-2
+test("a fault of the author fails the round", async () => {
+  const list = Array.from({ length: 10 }, (_, id) => ({ id }));
+  await assert.rejects(createHost({ row: (item) => item.absent.name }).run({ list }), /skipped all of its 10 records/);
+  const { host, run } = createHost({ save: (ctx, rows) => ctx.destination("crm").execute("save", rows) });
+  host.respond("crm", 422, { json: { code: "07001" } });
+  await assert.rejects(run({ list }), /422/);
+});
+
+// SYN-1
+test("a cursor that repeats fails the round", async () => {
+  // Each page has other keys, so only the cursor shows the cycle.
+  for (const next of [() => 1, (cursor = 0) => (cursor < 5 ? cursor + 1 : 3)]) {
+    const page = async (_, cursor) => ({ records: [{ id: Math.random() }], next: next(cursor) });
+    await assert.rejects(createHost({ page }).run({}), /the listing repeats itself/);
+  }
+});
