@@ -39,8 +39,8 @@ use self::refusal::NO_DATA;
 pub use self::refusal::Refusal;
 pub use self::statement::{Family, InvalidStatement, Statement};
 use self::values::Row;
-use crate::SqlError;
 use crate::meter::Meter;
+use crate::{Class, SqlError};
 
 /// Time before an abandoned statement is interrupted. Usually the server's own timeout has ended it by then.
 const INTERRUPT_DELAY: Duration = Duration::from_millis(250);
@@ -416,7 +416,10 @@ impl Session {
     /// [`CallError::Misconfigured`] has the server's objection.
     pub async fn check(&mut self, statement: &Statement) -> Result<(), CallError> {
         self.meter.allow(0);
-        with_driver!(self, driver => driver.script("BEGIN").await)?;
+        // A pooler passes on here why it cannot reach its server, with any code. That says nothing about the statement.
+        if let Err(error) = with_driver!(self, driver => driver.script("BEGIN").await) {
+            return Err(CallError::Disconnected(SqlError::new(Class::Disconnected, error.to_string())));
+        }
         let checked = with_driver!(self, driver => prepare(&mut **driver, statement).await.map(drop));
         checked.and(with_driver!(self, driver => driver.script("ROLLBACK").await))
     }

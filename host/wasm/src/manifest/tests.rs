@@ -194,7 +194,7 @@ fn unknown_key_suggests_closest_match() {
     assert_rejected(
         &format!("colour = 1\n{MINIMAL}"),
         expect![
-            "pack.toml line 1: `colour` is not a known key; expected one of api, build, connections, destinations, flows, forward, imports, limits, name, readers, routes, schedules, settings, state, version"
+            "pack.toml line 1: `colour` is not a known key; expected one of api, build, connections, destinations, flows, forward, imports, limits, name, readers, routes, schedules, settings, state, statements, version"
         ],
     );
     assert_rejected(

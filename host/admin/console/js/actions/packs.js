@@ -31,8 +31,14 @@ const UNSTARTED_RUNS = {
 
 const keepOption = (unstarted) => (unstarted === "keep" ? " --keep-runs" : "");
 
-/** Sets a pack's active generation, and describes the result. @param {Schema<"Activate">["generation"]} generation */
-async function activate(pack, generation, unstarted = "move", approve = undefined) {
+/**
+ * Sets a pack's active generation, and describes the result.
+ * @param {string} pack
+ * @param {Schema<"Activate">["generation"]} generation
+ * @param {string} [unstarted]
+ * @param {string} [approve] The digest of the statements to approve.
+ */
+async function activate(pack, generation, unstarted = "move", approve) {
   const request = { generation, keep_runs: unstarted === "keep", approve };
   const { active, previous, runs, notes } = await post("/api/v1/packs/{pack}/activate", { pack }, request);
   if (active === null) return `Pack ${pack} has no active generation, so its routes are closed.`;

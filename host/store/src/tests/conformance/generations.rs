@@ -3,6 +3,7 @@
 use forebay_core::model::generation::GenerationStage;
 use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::names::PackName;
+use forebay_core::model::statements::GenerationStatements;
 use forebay_sql::query;
 
 use super::rollout::patterned_bytes;
@@ -10,6 +11,26 @@ use super::*;
 
 const FIRST: GenerationNumber = GenerationNumber(1);
 const SECOND: GenerationNumber = GenerationNumber(2);
+
+// DST-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn statements_and_approvals_belong_to_one_generation() {
+    let fixture = start().await;
+    let packs = || fixture.store.packs();
+    let (_, run) = fixture.deliver("d-1", None).await;
+    fixture.install(2).await;
+    let statement = serde_json::json!({"destination": "db", "name": "get", "definition": {"sql": "SELECT '😀'"}});
+    let approved: GenerationStatements =
+        serde_json::from_value(serde_json::json!({"approved": [statement], "unapproved": []})).unwrap();
+    packs().set_approvals(&pack(), [2; 32], &approved).await.unwrap();
+
+    let generation = packs().generation_of_run(run).await.unwrap().unwrap();
+    assert_eq!((generation.number, generation.digest), (FIRST, [1; 32]));
+    assert!(packs().statements(&pack(), [1; 32]).await.unwrap().is_empty());
+    assert_eq!(packs().statements(&pack(), [2; 32]).await.unwrap(), approved);
+    assert_eq!(packs().active_statements().await.unwrap(), [(pack(), approved)]);
+}
 
 // GST-6
 #[apply(all_engines)]
