@@ -294,7 +294,8 @@ mod extended {
     // QUO-4, STP-6
     #[tokio::test(flavor = "multi_thread")]
     async fn thousands_of_large_responses_are_not_stored_past_a_quota() -> anyhow::Result<()> {
-        let env = TestEnv::with_hosts("", &[]).await?;
+        // Hosts read the usage once a second. The rate keeps what arrives meanwhile independent of the machine.
+        let env = TestEnv::with_hosts("rate_limit = '25/s'", &[]).await?;
         let body = vec![b'x'; 1_000_000].into();
         env.answer("/api/", Reply::Custom { status: StatusCode::OK, headers: Default::default(), body });
         env.forebay("tenant set demo --quota-mib 10").await?;
@@ -318,7 +319,7 @@ mod extended {
         };
         let patience = std::time::Duration::from_secs(200);
         let (_, storage) = wait::within(patience, "the runs stop", has_stopped, |(stopped, _)| *stopped).await?;
-        // That is twenty times the quota, and the responses that were in flight then.
+        // The runs are held from 256 MiB on. The rest allows for the responses of a few more seconds.
         let (sent, _) = env.sent("/api/");
         assert!(sent <= 400 && storage["bytes"].as_u64().is_some_and(|bytes| bytes <= 400 << 20), "{sent}: {storage}");
         Ok(())
