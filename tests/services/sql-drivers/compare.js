@@ -1,14 +1,14 @@
 // node compare.js DATABASE_URL prepare
 // node compare.js DATABASE_URL compare ADMIN_ADDRESS named|all
 //
-// Compares what a flow stores with what node-postgres or mysql2 stores (DST-4). `prepare` creates a table for each type,
-// and prints the statements that the flow `store` of the pack `ts-programs` needs. `compare` puts each value into the
-// types that it names, or into all of them.
+// Compares what a flow stores with what node-postgres or mysql2 stores (DST-4). `prepare` creates a table for each
+// type, and prints the statements that the flow `store` of the pack `ts-programs` needs. `compare` puts each value into
+// the types that it names, or into all of them.
 
 import mysql from "mysql2/promise";
 import pg from "pg";
 
-import { COLUMNS, VALUES } from "./values.js";
+import { COLUMNS, CONVERTS_ANYTHING, VALUES } from "./values.js";
 
 process.env.TZ = "UTC";
 const [url, command, admin, extent] = process.argv.slice(2);
@@ -31,7 +31,12 @@ async function connect() {
   }
   const connection = await mysql.createConnection({ uri: url.split("?")[0], timezone: "Z", charset: "utf8mb4" });
   await connection.query("SET time_zone = '+00:00', sql_mode = CONCAT_WS(',', @@sql_mode, 'STRICT_ALL_TABLES')");
-  return { run: async (sql, values) => (await connection.execute(sql, values))[0], end: () => connection.end() };
+  async function run(sql, values) {
+    // MySQL would convert a parameter to the type that it has had in an earlier execution.
+    const [rows] = await connection.execute(sql, values).finally(() => connection.unprepare(sql));
+    return rows;
+  }
+  return { run, end: () => connection.end() };
 }
 
 async function prepare() {
@@ -62,7 +67,7 @@ async function compare() {
     const texts = await readTexts(name);
     for (const [index, own] of cases.entries()) {
       const [ours, theirs] = [texts.get(index + 1), texts.get(-index - 1)];
-      const problem = judge(own, refusals[index], ours, theirs);
+      const problem = judge(name, own, refusals[index], ours, theirs);
       const [flow, other] = [refusals[index]?.failure ?? ours, theirs].map((text) => JSON.stringify(text));
       if (problem) problems.push(`${own.source} into ${name}: ${problem} (flow ${flow}, driver ${other ?? "refused"})`);
     }
@@ -72,16 +77,19 @@ async function compare() {
 }
 
 /** Returns what is wrong with a case. A text is `undefined` if there is no row. */
-function judge({ isStored, isRefused, text }, refusal, ours, theirs) {
+function judge(name, { isStored, isRefused, text }, refusal, ours, theirs) {
   if (refusal) {
     if (![409, 422].includes(refusal.status) || refusal.row !== 0) return "the failure is no refusal of its row";
     if (!refusal.failure.includes("row 0: ") || refusal.failure.includes("secret")) return "the reason is wrong";
     if (ours !== undefined) return "it was refused, and yet stored";
-    return isStored || text !== undefined || (theirs !== undefined && !isRefused) ? "it was refused" : undefined;
+    if (isRefused) return undefined;
+    const isStoredByDriver = theirs !== undefined && !CONVERTS_ANYTHING[family].includes(name);
+    return isStored || text !== undefined || isStoredByDriver ? "it was refused" : undefined;
   }
   if (isRefused) return "it was not refused";
   if (text !== undefined) return [text].flat().includes(ours) ? undefined : `it is not ${JSON.stringify(text)}`;
-  if (theirs === undefined) return isStored ? undefined : "only the driver refuses it";
+  // A driver takes a string for JSON text, and node-postgres an array for one of PostgreSQL's.
+  if (theirs === undefined) return isStored || name === "json" ? undefined : "only the driver refuses it";
   return ours === theirs ? undefined : "it differs";
 }
 

@@ -105,7 +105,7 @@ async fn refusal_of_a_record_names_its_row_and_no_value() -> anyhow::Result<()> 
         (json!({"id": "secret and far too long"}), "422", "id`"),
         (json!({"doc": r#"{"secret":1}"#}), "422", "leave out `JSON.stringify`"),
         (json!({"doc": {"forebay:invalid": "secret"}}), "422", "`:doc` must be a value that JSON can hold"),
-        (json!({"lang": "secret😀"}), "422", "lang`"),
+        (json!({"lang": "secret😀"}), "422", if host.is_postgres() { "`:lang`" } else { "character set" }),
         (json!({"n": 101, "doc": ["P0001"]}), "422", "trigger"),
         // These codes would otherwise mean that the server or the statement is at fault.
         (json!({"n": 102, "doc": ["XX000"]}), "422", "trigger"),
