@@ -260,6 +260,10 @@ fn to_temporal(text: &str, kind: ValueType, family: Family) -> Result<Bound, &'s
         return Ok(Bound::Text(text));
     }
     let pieces = Pieces::parse(text).map_err(|_| EXPECTED)?;
+    // Neither family reads such a year in this form.
+    if pieces.date().year() < 0 {
+        return Err(EXPECTED);
+    }
     if kind == ValueType::Date {
         return Ok(Bound::Text(pieces.date().to_string()));
     }

@@ -103,6 +103,7 @@ fn problem_of(number: u16, code: &str) -> &'static str {
         1265 => "a value is too long for its column, or does not have the form of its type or enum",
         TRUNCATED => problem("22P02"),
         1366 => "a value is not of its column's type, or has a character that the column's character set lacks",
+        1267 | 3854 | 3988 => "a text has a character that its column's character set lacks, or its collation differs",
         _ => problem(code),
     }
 }
