@@ -17,10 +17,11 @@ const RETIRED: [Retired; 4] = [
 ];
 
 /// Files and directories that list the retired words, or use the namespaces of XML, PostgreSQL, JavaScript or WIT.
-const EXEMPT: [&str; 6] = [
+const EXEMPT: [&str; 7] = [
     "docs/reference/specifications.md",
     "tests/tidy/vocabulary.rs",
     "host/admin/console/js/dom.js",
+    "host/sql/src/destination/postgres/receipts.rs",
     "host/store/src/tests/measure.rs",
     "sdk/runtime/",
     "host/wasm/src/check.rs",

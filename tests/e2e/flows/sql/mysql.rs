@@ -1,12 +1,12 @@
 //! What the MySQL family does silently, or only with some settings.
 
 use forebay_testkit::database::ServerOptions;
-use forebay_testkit::{mysql_family, only_mariadb};
+use forebay_testkit::{mariadb_and_mysql, only_mariadb};
 
 use super::*;
 
 // DST-4, DST-7
-#[apply(mysql_family)]
+#[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
 async fn value_that_the_server_changes_with_a_warning_is_refused() -> anyhow::Result<()> {
     let host = Host::start().await?;

@@ -1,6 +1,6 @@
 //! Receipts and business keys, among the application's own roles, tools and migrations.
 
-use forebay_testkit::{mysql_family, only_postgres, postgres_and_pgbouncer};
+use forebay_testkit::{mariadb_and_mysql, only_postgres, postgres_and_pgbouncer};
 
 use super::*;
 
@@ -86,9 +86,11 @@ async fn row_that_must_change_spends_no_key_until_it_does() -> anyhow::Result<()
         json!({"sql": sql, "key": ["id"], "key_scope": "gift", "must_change": true, "types": {"id": "text"}});
     host.define(json!({"pay": statement})).await?;
     let both = execute("pay", json!([{"id": TENANT}, {"id": "late"}]));
-    let event = env.send("k", json!([both])).await?;
-    let refusal = env.results(&event).await?.remove(0);
+    let refusal = env.run("k", json!([both])).await?.remove(0);
     assert!(["409", "02000", r#""row":1"#, "must_change"].iter().all(|text| refusal.contains(text)), "{refusal}");
+    // The replay of a run that has failed sends the same call with the same idempotency key.
+    let event = env.send("failing", json!([both, {"reject_unless": "fixed"}])).await?;
+    env.finished(&event, 0).await?;
     assert_eq!(host.counter()?, 0);
 
     database::execute(&host.url, "INSERT INTO counter VALUES ('late', 0)")?;
@@ -129,7 +131,7 @@ async fn replay_of_an_unconfirmed_write_needs_its_receipt() -> anyhow::Result<()
     let mut events = Vec::new();
     for count in 1..=2 {
         host.hold_next_commit();
-        let event = host.env.send(&format!("k{count}"), json!([once])).await?;
+        let event = host.env.send(&format!("k{count}"), json!([{"try": {"ops": [once]}}])).await?;
         host.await_counter(count).await?;
         host.proxy.drop_connections();
         host.env.finished(&event, 0).await?;
@@ -145,7 +147,7 @@ async fn replay_of_an_unconfirmed_write_needs_its_receipt() -> anyhow::Result<()
     host.env.harness.restart().await?;
     host.env.forebay(&format!("event replay {}", events[1])).await?;
     let replay = host.env.finished(&events[1], 1).await?;
-    assert_ne!(replay["status"], "succeeded", "{replay}");
+    assert_eq!(replay["status"], "failed", "{replay}");
     assert_eq!(host.counter()?, 2);
     Ok(())
 }
@@ -235,7 +237,7 @@ async fn search_path_does_not_lead_to_other_receipts() -> anyhow::Result<()> {
 }
 
 // DST-2
-#[apply(mysql_family)]
+#[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
 async fn write_to_a_table_without_transactions_waits() -> anyhow::Result<()> {
     let host = Host::start().await?;

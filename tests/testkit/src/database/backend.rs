@@ -199,7 +199,7 @@ macro_rules! local_servers_and_pgbouncer {
 
 /// Runs a test on MariaDB and MySQL.
 #[macro_export]
-macro_rules! mysql_family {
+macro_rules! mariadb_and_mysql {
     ($($test:tt)*) => {
         $crate::on_backends! { [on_mariadb MariaDb, on_mysql MySql] $($test)* }
     };
