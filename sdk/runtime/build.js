@@ -225,13 +225,16 @@ let isDeferred = false;
 const loader = {
   name: "loader",
   setup({ onResolve, onLoad }) {
-    onResolve({ filter: /^pack:(loader|module)$/ }, ({ path }) => ({ path, namespace: "loader" }));
-    onLoad({ filter: /./, namespace: "loader" }, ({ path }) => {
-      // Only an `import` makes `module.exports` the default export.
-      const module = 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
-      if (path === "pack:module") return { contents: module, resolveDir: here };
-      const required = isTest ? 'require("pack:tests")' : 'require("pack:module").loadPack()';
-      const load = isDeferred || isTest ? `export const loadPack = () => ${required};` : module;
+    onResolve({ filter: /^pack:loader$/ }, ({ path }) => ({ path, namespace: "loader" }));
+    onLoad({ filter: /./, namespace: "loader" }, () => {
+      // As with `import`, the default export of CommonJS is all of `module.exports`.
+      const load =
+        isDeferred || isTest
+          ? `export function loadPack() {
+               const pack = require("pack:${isTest ? "tests" : "entry"}");
+               return pack.__esModule ? pack : { default: pack };
+             }`
+          : 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
       return { contents: `${load} export const isDeferred = ${isDeferred};`, resolveDir: here };
     });
   },
