@@ -64,11 +64,12 @@ export class Destination {
   }
 
   /** Sends a request. */
-  request(method: string, path: string | URL, options: StepOptions = {}): Promise<Response> {
+  request(method: string, path: string | URL, options?: StepOptions): Promise<Response> {
     return this.#send(method, path, options, readResponse);
   }
 
-  #send(method: string, path: string | URL, options: StepOptions, read: typeof readResponse): Promise<Response> {
+  // Every method calls this directly, because a further call would add about 1% to the fuel of a step.
+  #send(method: string, path: string | URL, options: StepOptions = {}, read: typeof readResponse): Promise<Response> {
     const destination = this.#name;
     try {
       const { allow, redirect, body, signal } = options;
@@ -87,27 +88,27 @@ export class Destination {
 
   /** Sends a `GET` request. */
   get(path: string | URL, options?: StepOptions): Promise<Response> {
-    return this.request("GET", path, options);
+    return this.#send("GET", path, options, readResponse);
   }
 
   /** Sends a `POST` request. */
   post(path: string | URL, options?: StepOptions): Promise<Response> {
-    return this.request("POST", path, options);
+    return this.#send("POST", path, options, readResponse);
   }
 
   /** Sends a `PUT` request. */
   put(path: string | URL, options?: StepOptions): Promise<Response> {
-    return this.request("PUT", path, options);
+    return this.#send("PUT", path, options, readResponse);
   }
 
   /** Sends a `PATCH` request. */
   patch(path: string | URL, options?: StepOptions): Promise<Response> {
-    return this.request("PATCH", path, options);
+    return this.#send("PATCH", path, options, readResponse);
   }
 
   /** Sends a `DELETE` request. */
   delete(path: string | URL, options?: StepOptions): Promise<Response> {
-    return this.request("DELETE", path, options);
+    return this.#send("DELETE", path, options, readResponse);
   }
 
   /**
