@@ -8,6 +8,7 @@ const SECRET: &str = "the-webhook-secret-of-the-app";
 const MANIFEST: &str = "
 [settings]
 on_tick = '{}'
+subscribe = '{}'
 [[schedules]]
 name = 'poll'
 cron = '17 3 29 2 *'
@@ -31,6 +32,7 @@ account = { pointer = '/account' }
 signal = 'go'
 source_key = { pointer = '/key' }
 ";
+const CONNECT_FLOW: &str = "[[connections]]\napp = 'crm'\non_connect = 'subscribe'\n";
 const DESTINATION: &str = "credential = 'crm'
 headers = { x-version = '2', accept = 'application/vnd.crm+json' }
 response_rules = [{ statuses = [200], pointer = '/error', equals = ['invalid_auth'], means = 'unauthorized' }]";
@@ -50,10 +52,19 @@ fn put_record(key: &str) -> Value {
     json!({"write_records": [{"key": key, "value": 1}]})
 }
 
+fn register_hook() -> Value {
+    json!({"call": {"method": "POST", "path": "/hooks", "body": "FOREBAY_ROUTE_SECRET", "registers": "hook"}})
+}
+
 impl Host {
     /// `account` is the template of the apps' accounts, or null.
     async fn start(account: Value) -> anyhow::Result<Self> {
-        let mut env = TestEnv::prepare(MANIFEST, "").await?;
+        Self::start_with(account, "").await
+    }
+
+    /// Like [`Self::start`], with further tables in the manifest.
+    async fn start_with(account: Value, tables: &str) -> anyhow::Result<Self> {
+        let mut env = TestEnv::prepare(&format!("{MANIFEST}{tables}"), "").await?;
         let path = &env.harness.deployment.host.config;
         let config = std::fs::read_to_string(path)?.replace(API_SETTINGS, &format!("{API_SETTINGS}\n{DESTINATION}"));
         std::fs::write(path, config)?;
@@ -79,6 +90,34 @@ impl Host {
         let response = self.enter(app, &format!("key-of-{account}"), json!({"id": account})).await?;
         ensure!(response.status == 200, "{response:?}");
         Ok(())
+    }
+
+    async fn set_connect_flow(&self, ops: Value) -> anyhow::Result<()> {
+        let script = json!({"ops": ops});
+        self.0.forebay(&format!("pack settings scripted --tenant {TENANT} subscribe={script}")).await.map(drop)
+    }
+
+    /// Waits until the connection to `crm` has no flows running, and returns its state, which is null if it is gone.
+    async fn settled(&self) -> anyhow::Result<Value> {
+        let path = format!("credentials/crm?tenant={TENANT}");
+        let state = async || Ok(self.0.try_api("GET", &path, Value::Null).await?.json()?["state"].clone());
+        wait::until("the flows end", state, |state| *state != "connecting" && *state != "disconnecting").await
+    }
+
+    /// Returns the secret that was last registered.
+    fn registered_secret(&self) -> anyhow::Result<String> {
+        let requests = self.0.requests.lock();
+        let request = requests.iter().rfind(|request| request.path == "/api/hooks").context("no registration")?;
+        Ok(String::from_utf8(request.body.to_vec())?)
+    }
+
+    /// Sends a script to the registered route, and returns its event.
+    async fn deliver(&self, secret: &str, ops: Value) -> anyhow::Result<String> {
+        self.webhook(&format!("/in/{TENANT}/hook"), secret, json!({"key": "1", "ops": ops})).await?;
+        // The response of this provider's preset names no events.
+        let events = self.0.harness.admin().events().await?;
+        let newest = events.iter().find(|event| event["route"] == "hook").context("no event")?;
+        Ok(newest["id"].as_str().context("no ID")?.to_owned())
     }
 
     async fn disconnect(&self) -> anyhow::Result<()> {
@@ -238,29 +277,78 @@ async fn without_a_name_only_a_disconnect_changes_the_account() -> anyhow::Resul
     Ok(())
 }
 
+// APP-24
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_key_under_the_name_of_an_app_is_an_account() -> anyhow::Result<()> {
+    let host = Host::start("{/id}".into()).await?;
+    let env = &host.0;
+    let old = env.send("old", json!([post("/first"), wait_for("old"), post("/old")])).await?;
+    let key = json!({"type": "bearer", "token": "key-of-a"});
+    env.api("PUT", &format!("credentials/crm?tenant={TENANT}"), key).await?;
+    env.await_requests("/api/first", 1).await?;
+    host.switch_to("b").await?;
+    host.signal("old").await?;
+    assert_eq!(env.results(&old).await?[2], "error refused");
+    Ok(())
+}
+
+// APP-25
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_reconnect_of_the_same_account_hides_no_records() -> anyhow::Result<()> {
+    let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
+    host.set_connect_flow(json!([put_record("cursor")])).await?;
+    host.connect("crm", "a").await?;
+    host.settled().await?;
+    host.set_connect_flow(json!([put_record("cursor"), {"reject_unless": "never"}])).await?;
+    host.enter("crm", "another-key", json!({"id": "a"})).await?;
+    host.settled().await?;
+    assert_eq!(host.tick("poll", json!([{"get_records": ["cursor"]}])).await?, ["records cursor=1"]);
+    Ok(())
+}
+
+// APP-25
+#[tokio::test(flavor = "multi_thread")]
+async fn route_that_a_connect_flow_registers_belongs_to_its_grant() -> anyhow::Result<()> {
+    let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
+    let env = &host.0;
+    host.set_connect_flow(json!([])).await?;
+    host.connect("crm", "a").await?;
+    host.settled().await?;
+    host.disconnect().await?;
+    host.settled().await?;
+    host.set_connect_flow(json!([register_hook(), {"reject_unless": "never"}])).await?;
+    host.enter("crm", "key-of-b", json!({"id": "b"})).await?;
+    host.settled().await?;
+    let refused = host.registered_secret()?;
+
+    host.set_connect_flow(json!([register_hook(), wait_for("delivered")])).await?;
+    let deliver = async {
+        env.await_requests("/api/hooks", 2).await?;
+        let event = host.deliver(&host.registered_secret()?, json!([post("/early")])).await?;
+        host.signal("delivered").await.map(|()| event)
+    };
+    let ((), early) = tokio::try_join!(host.connect("crm", "c"), deliver)?;
+    assert_eq!(env.results(&early).await?, ["200 early"]);
+    assert!(host.deliver(&refused, json!([post("/refused")])).await.is_err());
+    assert_eq!(host.paths_of("c"), ["/api/hooks", "/api/early"]);
+    Ok(())
+}
+
 // APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn registered_route_starts_afresh_and_is_not_blocked_by_old_runs() -> anyhow::Result<()> {
     let host = Host::start("{/id}".into()).await?;
     let env = &host.0;
     let register = async || {
-        let call = json!({"method": "POST", "path": "/hooks", "body": "FOREBAY_ROUTE_SECRET", "registers": "hook"});
-        env.run("register", json!([{"call": call}])).await?;
-        anyhow::Ok(String::from_utf8(env.requests.lock().last().context("no request")?.body.to_vec())?)
-    };
-    let deliver = async |secret: &str, ops: Value| {
-        host.webhook(&format!("/in/{TENANT}/hook"), secret, json!({"key": "1", "ops": ops})).await?;
-        // The response of this provider's preset names no events.
-        let events = env.harness.admin().events().await?;
-        let newest = events.iter().find(|event| event["route"] == "hook").context("no event")?;
-        anyhow::Ok(newest["id"].as_str().context("no ID")?.to_owned())
+        env.run("register", json!([register_hook()])).await?;
+        host.registered_secret()
     };
     host.connect("crm", "a").await?;
     let secret = register().await?;
-    assert_eq!(env.results(&deliver(&secret, json!(["increment"])).await?).await?, ["1"]);
-    let failing = deliver(&secret, json!([wait_for("old"), {"try": {"ops": [post("/old")]}}])).await?;
+    assert_eq!(env.results(&host.deliver(&secret, json!(["increment"])).await?).await?, ["1"]);
+    let failing = host.deliver(&secret, json!([wait_for("old"), {"try": {"ops": [post("/old")]}}])).await?;
     host.switch_to("b").await?;
-    let next = deliver(&register().await?, json!(["increment"])).await?;
+    let next = host.deliver(&register().await?, json!(["increment"])).await?;
     host.signal("old").await?;
     let failure = env.finished(&failing, 0).await?["failure"].to_string();
     assert!(failure.contains("account_changed"), "{failure}");
