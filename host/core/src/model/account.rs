@@ -24,8 +24,8 @@ pub struct Account {
     first: u32,
     /// The latest grant.
     last: u32,
-    /// The grants since `first` that were not kept. They may have been another account's.
-    refused: Vec<u32>,
+    /// The grants since `first` that were not kept.
+    refused: Vec<RefusedGrant>,
     /// Set until the latest grant is kept or refused.
     trial: Option<Trial>,
     /// Whether any grant has been kept.
@@ -36,11 +36,22 @@ pub struct Account {
     pub route_secrets: Vec<SecretName>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Trial {
     succession: Succession,
     /// Whether the grant seems to be for the same account. A connect flow may yet name it.
     seems_same: bool,
+    /// Whether it is for the same account, whatever its connect flows say.
+    is_known_same: bool,
+    /// The route secrets that its connect flows have added.
+    route_secrets: Vec<SecretName>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct RefusedGrant {
+    number: u32,
+    /// If so, what its connect flows have stored stays visible, because that has replaced the account's own data.
+    is_known_same: bool,
 }
 
 /// How a grant follows the one before it. This decides if the provider names no account.
@@ -75,12 +86,27 @@ impl Account {
         self.last
     }
 
-    /// Numbers a new grant. Nothing changes for other work until it is [kept](Self::keep_grant).
+    /// Numbers a new grant, which itself names `identity`. Nothing changes for other work until it is
+    /// [kept](Self::keep_grant).
     pub fn begin_grant(&mut self, identity: Option<&str>, succession: Succession) {
         // A forced removal leaves the previous trial undecided.
         self.refuse_grant();
         self.last += 1;
-        self.trial = Some(Trial { succession, seems_same: self.is_same(identity, succession) });
+        let seems_same = self.is_same(identity, succession);
+        let is_known_same = seems_same && self.has_connected && (identity.is_some() || self.identity.is_none());
+        self.trial = Some(Trial { succession, seems_same, is_known_same, route_secrets: Vec::new() });
+    }
+
+    /// Makes the route with this new secret belong to the new grant, if there is one.
+    pub fn add_trial_secret(&mut self, name: &SecretName) {
+        if let Some(trial) = &mut self.trial {
+            trial.route_secrets.push(name.clone());
+        }
+    }
+
+    /// Returns the route secrets that must end with the new grant if that is not kept.
+    pub fn trial_secrets(&self) -> &[SecretName] {
+        self.trial.as_ref().map_or(&[][..], |trial| trial.route_secrets.as_slice())
     }
 
     /// Keeps the new grant, if there is one. If it is another account's, all earlier work is shut out.
@@ -97,13 +123,11 @@ impl Account {
 
     /// Shuts out the work that the new grant's connect flows have caused, if there is such a grant.
     pub fn refuse_grant(&mut self) {
-        if self.trial.take().is_none() {
-            return;
-        }
+        let Some(trial) = self.trial.take() else { return };
         if self.refused.len() == REFUSED_GRANTS_MAX {
             self.refused.remove(0);
         }
-        self.refused.push(self.last);
+        self.refused.push(RefusedGrant { number: self.last, is_known_same: trial.is_known_same });
     }
 
     /// Checks that work which is stamped with `grant` may use the account.
@@ -115,7 +139,7 @@ impl Account {
         if grant > self.last {
             return Err(AccountError::Behind);
         }
-        if grant < self.first || self.refused.contains(&grant) {
+        if grant < self.first || self.refused.iter().any(|refused| refused.number == grant) {
             return Err(AccountError::Changed);
         }
         Ok(())
@@ -130,7 +154,10 @@ impl Account {
 
     /// Returns `true` if `grant` is known to be one of this account's.
     fn includes(&self, grant: u32) -> bool {
-        let is_in_doubt = grant == self.last && self.trial.is_some_and(|trial| !trial.seems_same);
+        if let Some(refused) = self.refused.iter().find(|refused| refused.number == grant) {
+            return refused.is_known_same;
+        }
+        let is_in_doubt = grant == self.last && self.trial.as_ref().is_some_and(|trial| !trial.seems_same);
         self.check(grant).is_ok() && !is_in_doubt
     }
 }
@@ -190,7 +217,14 @@ impl Accounts {
                 Some(app)
             }
             Some(AppLink::Registered(secret)) => {
-                self.0.iter().find(|(_, account)| account.route_secrets.contains(secret)).map(|(app, _)| app)
+                let owner = self.0.iter().find(|(_, account)| account.route_secrets.contains(secret));
+                // A provider may send webhooks as soon as a connect flow has subscribed, before the grant is kept.
+                if let Some((app, account)) = owner
+                    && account.trial_secrets().contains(secret)
+                {
+                    grants.insert(app.clone(), account.last);
+                }
+                owner.map(|(app, _)| app)
             }
         };
         grants.retain(|_, grant| *grant > 0);
@@ -283,6 +317,24 @@ mod tests {
         account.begin_grant(None, Renewal);
         connect(&mut account, Some("a"), Fresh);
         assert_eq!(Vec::from_iter((0..9).filter(|grant| account.check(*grant).is_ok())), [3, 6]);
+    }
+
+    // APP-25
+    #[test]
+    fn data_of_a_refused_grant_stays_only_if_that_was_certainly_for_the_same_account() {
+        for (old, new, succession, stays) in [
+            (Some("a"), Some("a"), Fresh, true),
+            (Some("a"), Some("b"), Fresh, false),
+            (Some("a"), None, Renewal, false),
+            (None, None, Renewal, true),
+            (None, None, Fresh, false),
+        ] {
+            let mut account = Account::default();
+            connect(&mut account, old, Fresh);
+            account.begin_grant(new, succession);
+            account.refuse_grant();
+            assert_eq!((account.includes(2), account.check(2)), (stays, Err(AccountError::Changed)), "{account:?}");
+        }
     }
 
     // APP-26

@@ -11,9 +11,10 @@ use super::{CredentialId, Credentials, Document};
 use crate::TenantError;
 
 impl Document {
-    /// Numbers the grant that the document has just been given. It must then be kept or refused.
-    pub(super) fn begin_grant(&mut self, app: &str, succession: Succession) {
-        let identity = self.identity(app);
+    /// Numbers the grant that the document has just been given, and that itself names the account `named`. It must then
+    /// be kept or refused.
+    pub(super) fn begin_grant(&mut self, app: &str, named: Option<&str>, succession: Succession) {
+        let identity = named.map(|account| account_key(app, account));
         self.account.get_or_insert_default().begin_grant(identity.as_deref(), succession);
     }
 
@@ -41,9 +42,12 @@ impl Document {
 
 impl Credentials {
     /// Reads the account that a new credential `id` would continue, if its tenant has ever connected under that name.
+    ///
+    /// Under the name of an app, even a tenant's first plain credential has an account, which a connection can replace.
     pub(super) async fn last_account(&self, id: &CredentialId) -> Result<Option<Account>, TenantError> {
         let Some(tenant) = &id.tenant else { return Ok(None) };
-        Ok(self.resources.store.resources().account(tenant, &id.name).await?)
+        let stored = self.resources.store.resources().account(tenant, &id.name).await?;
+        Ok(stored.or_else(|| self.is_app(&id.name).then(Account::default)))
     }
 
     /// Returns the grant that the events of `account` belong to, unless the tenant no longer has that account.

@@ -127,7 +127,7 @@ impl Credentials {
                         Document { is_tenant_defined, has_tenant_secrets, account, ..self.replaced(old, spec) };
                     // A key that takes the place of a connection may be any account's.
                     if is_new && document.account.is_some() {
-                        document.begin_grant(&key.name, Succession::Fresh);
+                        document.begin_grant(&key.name, None, Succession::Fresh);
                     }
                     document
                 }
@@ -289,9 +289,10 @@ impl Credentials {
             failure: None,
             ..old
         };
+        let named = revealed.account.clone();
         self.reveal(key, client, &mut document, revealed)?;
         if document.is_connection() {
-            document.begin_grant(&key.name, succession);
+            document.begin_grant(&key.name, named.as_deref(), succession);
         }
         Ok(document)
     }

@@ -330,9 +330,28 @@ impl Credentials {
         phase: &str,
         outcome: Result<&[Value], &Refusal>,
     ) -> Result<(), TenantError> {
+        // The secrets that a refused grant has added go first, so that no crash leaves them valid for the next account.
+        let mut removed = Vec::new();
+        while let Some(secrets) = self.try_conclude(id, phase, outcome, &removed).await? {
+            self.remove_route_secrets(&id.key(), secrets.clone()).await?;
+            removed = secrets;
+        }
+        Ok(())
+    }
+
+    /// Ends a phase, unless that refuses a grant whose route secrets have not been `removed`. Then it returns those.
+    async fn try_conclude(
+        &self,
+        id: &CredentialId,
+        phase: &str,
+        outcome: Result<&[Value], &Refusal>,
+        removed: &[SecretName],
+    ) -> Result<Option<Vec<SecretName>>, TenantError> {
         let mut ended = None;
+        let mut to_remove = None;
         let end = |document: &mut Document| {
             ended = None;
+            to_remove = None;
             let Some(Phase { stage, .. }) = document.phase.take_if(|current| current.id == phase) else {
                 return Step::Keep;
             };
@@ -344,6 +363,12 @@ impl Credentials {
                 outcome.map_err(Clone::clone).and_then(|results| self.accept(id, document, &previous, results));
             document.failure = accepted.err();
             if document.failure.is_some() {
+                let secrets = document.account.as_ref().map_or(&[][..], Account::trial_secrets);
+                if secrets != removed {
+                    to_remove = Some(secrets.to_vec());
+                    return Step::Keep;
+                }
+                document.route_secrets.retain(|name| !removed.contains(name));
                 previous.restore(document);
                 document.refuse_grant();
             } else {
@@ -360,7 +385,7 @@ impl Credentials {
             let outcome = code.unwrap_or("ok");
             counter!(ENDED_PHASES, "phase" => phase, "outcome" => outcome).increment(1);
         }
-        Ok(())
+        Ok(to_remove)
     }
 
     /// Adds what the flows have revealed to the document.
@@ -564,6 +589,9 @@ impl Credentials {
                 return Step::Keep;
             }
             document.route_secrets.push(name.clone());
+            if let Some(account) = &mut document.account {
+                account.add_trial_secret(name);
+            }
             Step::Save
         };
         self.step(id, attach).await.map(drop)
