@@ -11,10 +11,15 @@ use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
 
 use super::destination::Destinations;
-use super::escape::escape_controls;
 use super::names::{DestinationName, PackName};
 use super::pack::Manifest;
 use super::sql::StatementSpec;
+
+/// Number of characters of a line that fit a narrow terminal, beside the margin.
+const LINE_WIDTH: usize = 76;
+/// The margin of the rest of a longer line, and the number of characters that fit beside it.
+const CONTINUATION: &str = "  (same line) ";
+const CONTINUATION_WIDTH: usize = 66;
 
 /// A statement that a pack defines. An approval covers all of it, and holds for that pack alone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -100,15 +105,40 @@ impl fmt::Display for PendingApproval {
             writeln!(f, "  [statements.{destination}.{name}]")?;
             for (key, value) in json!(definition).as_object().into_iter().flatten() {
                 if key != "sql" {
-                    writeln!(f, "  {key} = {}", escape_controls(&value.to_string(), ""))?;
+                    writeln!(f, "  {key} = {}", escape(&value.to_string()))?;
                 }
             }
             for line in definition.sql.lines() {
-                writeln!(f, "  | {line}")?;
+                write_line(f, &escape(line))?;
             }
         }
         Ok(())
     }
+}
+
+/// Returns `text` in printable ASCII. Any other character could be invisible, or look like the end of a comment.
+fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        match character {
+            ' '..='~' => escaped.push(character),
+            '\t' => escaped.push_str("    "),
+            _ => escaped.extend(character.escape_unicode()),
+        }
+    }
+    escaped
+}
+
+/// Writes a line of ASCII. If the terminal were to wrap a comment, the rest of that could pass for a line that runs.
+fn write_line(f: &mut fmt::Formatter<'_>, line: &str) -> fmt::Result {
+    let may_have_comment = line.contains("--") || line.contains('#');
+    let width = if may_have_comment { line.len().min(LINE_WIDTH) } else { line.len() };
+    let (first, rest) = line.split_at(width);
+    writeln!(f, "  | {first}")?;
+    for part in rest.as_bytes().chunks(CONTINUATION_WIDTH) {
+        writeln!(f, "{CONTINUATION}{}", String::from_utf8_lossy(part))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -119,6 +149,19 @@ mod tests {
 
     fn statement(destination: &str, name: &str, definition: Value) -> PackStatement {
         serde_json::from_value(json!({"destination": destination, "name": name, "definition": definition})).unwrap()
+    }
+
+    // DST-1
+    #[test]
+    fn comment_cannot_pass_for_a_condition() {
+        let show = |sql: &str| {
+            let statements = vec![statement("db", "get", json!({"sql": sql}))];
+            PendingApproval { digest: String::new(), statements }.to_string()
+        };
+        let shown = show("SELECT s FROM t /* a *\u{200b}/ WHERE tenant = :tenant -- */");
+        assert!(shown.contains(r"/* a *\u{200b}/ WHERE"), "{shown}");
+        let shown = show(&format!("{:76}  | WHERE tenant = :tenant", "SELECT s FROM t -- own rows"));
+        assert!(shown.ends_with("\n  (same line)   | WHERE tenant = :tenant\n"), "{shown}");
     }
 
     // DST-1

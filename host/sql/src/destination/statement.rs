@@ -48,6 +48,8 @@ pub enum InvalidStatement {
     ActiveComment,
     #[error("must name its parameters, as in `:id`")]
     Positional,
+    #[error("has `:{0}`, which the flow would supply: write `:tenant` for the tenant, or choose another name")]
+    FalseTenant(String),
     #[error("has `{0}` in its `key`, but no parameter `:{0}`")]
     UnknownKey(String),
     #[error(
@@ -98,7 +100,9 @@ impl Statement {
             (token, rest) = rest.split_at(token_bytes(rest, family).ok_or(InvalidStatement::Unterminated)?);
             match token.as_bytes() {
                 b";" => return Err(InvalidStatement::Verb),
-                [b'/', b'*', b'!', ..] | [b'/', b'*', b'M', b'!', ..] => return Err(InvalidStatement::ActiveComment),
+                [b'/', b'*', b'!', ..] | [b'/', b'*', b'M' | b'T', b'!', ..] => {
+                    return Err(InvalidStatement::ActiveComment);
+                }
                 [b'/', b'*', ..] if token[2..].contains("/*") => return Err(InvalidStatement::ActiveComment),
                 b"?" if family == Family::MySql => return Err(InvalidStatement::Positional),
                 [b'$', b'0'..=b'9', ..] => return Err(InvalidStatement::Positional),
@@ -124,6 +128,9 @@ impl Statement {
     }
 
     fn push_parameter(&mut self, name: &str, family: Family) -> Result<(), InvalidStatement> {
+        if name != TENANT && name.trim_matches('_').eq_ignore_ascii_case(TENANT) {
+            return Err(InvalidStatement::FalseTenant(name.to_owned()));
+        }
         if family == Family::Postgres {
             let index = self.parameters.iter().take_while(|known| *known != name).count();
             if index == self.parameters.len() {
@@ -223,6 +230,8 @@ mod tests {
             ("/*! CREATE TABLE t */ SELECT 1", InvalidStatement::ActiveComment),
             ("/*M! CREATE TABLE t */ SELECT 1", InvalidStatement::ActiveComment),
             ("/* /* */ SELECT */ COMMIT", InvalidStatement::ActiveComment),
+            ("/*T! CREATE TABLE t */ SELECT 1", InvalidStatement::ActiveComment),
+            ("SELECT :Tenant", InvalidStatement::FalseTenant("Tenant".to_owned())),
             ("CALL p()", InvalidStatement::Verb),
             ("SELECT 1; COMMIT", InvalidStatement::Verb),
             ("SELECT 'a", InvalidStatement::Unterminated),

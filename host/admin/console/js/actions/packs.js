@@ -54,7 +54,10 @@ async function activate(pack, generation, unstarted = "move", approve) {
 /** Shows a statement with all of its keys. @param {Schema<"PackStatement">} statement */
 function showStatement({ destination, name, definition: { sql, ...keys } }) {
   const lines = Object.entries(keys).map(([key, value]) => `${key} = ${JSON.stringify(value)}`);
-  return h("code", { class: "statement" }, [`[statements.${destination}.${name}]`, ...lines, sql].join("\n"));
+  // Other characters could be invisible, and without rules between the lines, a wrapped comment could pass for a condition.
+  const inAscii = (line) => line.replace(/[^\t -~]/gu, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
+  const all = [`[statements.${destination}.${name}]`, ...lines, ...sql.split("\n").map((line) => `| ${line}`)];
+  return h("code", { class: "statement" }, ...all.map((line) => h("span", {}, inAscii(line))));
 }
 
 /** Goes through a generation's runs once. @param {Schema<"Drain">} request */
