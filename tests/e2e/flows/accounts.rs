@@ -356,6 +356,29 @@ async fn registered_route_starts_afresh_and_is_not_blocked_by_old_runs() -> anyh
     Ok(())
 }
 
+// APP-24
+#[tokio::test(flavor = "multi_thread")]
+async fn other_site_needs_a_disconnect_while_a_route_is_registered() -> anyhow::Result<()> {
+    let host = Host::start(Value::Null).await?;
+    let env = &host.0;
+    let form = json!({
+        "type": "form", "fields": [{"name": "key"}, {"name": "site", "kind": "subdomain"}],
+        "credential": {"type": "bearer", "token": "{key}"}, "check": format!("http://{}/me/{{site}}", env.api.address),
+    });
+    env.api("PUT", "credentials/crm?shared=true", form).await?;
+    env.answer("/me", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: "{}".into() });
+    let enter = async |site: &str| {
+        let connection = json!({"type": "connection", "fields": {"key": "a-working-key", "site": site}});
+        anyhow::Ok(env.try_api("PUT", &format!("credentials/crm?tenant={TENANT}"), connection).await?.status.as_u16())
+    };
+    assert_eq!([enter("a").await?, enter("b").await?], [200, 200]);
+    env.run("register", json!([register_hook()])).await?;
+    assert_eq!([enter("b").await?, enter("c").await?], [200, 409]);
+    host.disconnect().await?;
+    assert_eq!(enter("c").await?, 200);
+    Ok(())
+}
+
 // APP-27
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]

@@ -271,6 +271,10 @@ impl Credentials {
         let succession = if old.client_id.is_some() && !has_moved { Succession::Renewal } else { Succession::Fresh };
         // Another client may have other IDs for the same accounts.
         let account = if old.client_id == client_id { old.revealed.account } else { None };
+        // Only a disconnect ends the secrets with which the old site could send webhooks in the name of the new one.
+        if has_moved && account.is_none() && !old.route_secrets.is_empty() {
+            return Err(Refusal::AccountMismatch);
+        }
         // Some providers issue a refresh token only at the first consent. That of another account must never be kept.
         let expires = session.access_token.as_ref().is_some_and(|token| token.expires_at().is_some());
         if expires && account.is_some() && account == revealed.account && !old.session.is_revoked {
