@@ -338,9 +338,9 @@ CREATE TABLE work_item (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE run_tag (
+    work_item_id BINARY(16) NOT NULL,
     tag          VARBINARY(128) NOT NULL,
     event_id     BINARY(16) NOT NULL,
-    work_item_id BINARY(16) NOT NULL,
     PRIMARY KEY (work_item_id, tag),
     KEY run_tag_event (tag, event_id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
@@ -534,8 +534,8 @@ CREATE TABLE signal_lock (
 CREATE TABLE wind_down (
     work_item_id BINARY(16) NOT NULL,
     cause        BIGINT NOT NULL,
-    next_step    BIGINT NOT NULL,
     end_step     BIGINT NOT NULL,
+    next_step    BIGINT NOT NULL,
     has_skipped  BIGINT NOT NULL,
     due_at       BIGINT NOT NULL,
     PRIMARY KEY (work_item_id, cause, end_step),
@@ -744,11 +744,11 @@ CREATE TABLE shard_layout (
 CREATE TABLE service_window (
     shard               BIGINT NOT NULL,
     started_at          BIGINT NOT NULL,
+    tenant              VARCHAR(63) NOT NULL,
     ended_at            BIGINT NOT NULL,
     claims              BIGINT NOT NULL,
     gap_max_ms          BIGINT NOT NULL,
     discovery_max_ms    BIGINT NOT NULL,
-    tenant              VARCHAR(63) NOT NULL,
     destination         VARCHAR(127) NOT NULL,
     lanes               BIGINT NOT NULL,
     tenants             BIGINT NOT NULL,

@@ -347,9 +347,9 @@ CREATE INDEX work_item_superseded ON work_item (superseded_by) WHERE superseded_
 CREATE INDEX work_item_ancestry ON work_item (ancestry) WHERE ancestry IS NOT NULL;
 
 CREATE TABLE run_tag (
+    work_item_id BYTEA NOT NULL,
     tag          TEXT COLLATE "C" NOT NULL,
     event_id     BYTEA NOT NULL,
-    work_item_id BYTEA NOT NULL,
     PRIMARY KEY (work_item_id, tag)
 );
 
@@ -550,8 +550,8 @@ CREATE TABLE signal_lock (
 CREATE TABLE wind_down (
     work_item_id BYTEA NOT NULL,
     cause        BIGINT NOT NULL,
-    next_step    BIGINT NOT NULL,
     end_step     BIGINT NOT NULL,
+    next_step    BIGINT NOT NULL,
     has_skipped  BIGINT NOT NULL,
     due_at       BIGINT NOT NULL,
     PRIMARY KEY (work_item_id, cause, end_step)
@@ -764,11 +764,11 @@ CREATE TABLE shard_layout (
 CREATE TABLE service_window (
     shard               BIGINT NOT NULL,
     started_at          BIGINT NOT NULL,
+    tenant              TEXT COLLATE "C" NOT NULL,
     ended_at            BIGINT NOT NULL,
     claims              BIGINT NOT NULL,
     gap_max_ms          BIGINT NOT NULL,
     discovery_max_ms    BIGINT NOT NULL,
-    tenant              TEXT COLLATE "C" NOT NULL,
     destination         TEXT COLLATE "C" NOT NULL,
     lanes               BIGINT NOT NULL,
     tenants             BIGINT NOT NULL,

@@ -1,7 +1,8 @@
 -- The schema for SQLite. This file documents the tables for all engines.
 --
 -- Ids are 16 bytes, digests are 32 bytes and timestamps are Unix milliseconds. `ordinal` is the insertion order. There
--- are no foreign keys: the store keeps related rows consistent itself.
+-- are no foreign keys: the store keeps related rows consistent itself. In a table without a rowid, the columns of the
+-- key come first, or else the `integrity_check` of SQLite 3.40 reports nulls that are not there.
 --
 -- Databases record the checksum of this file, so nothing in it may change, not even a comment.
 
@@ -469,9 +470,9 @@ CREATE INDEX work_item_ancestry ON work_item (ancestry) WHERE ancestry IS NOT NU
 
 -- Finds Events by the tags of their runs.
 CREATE TABLE run_tag (
+    work_item_id BLOB NOT NULL,
     tag          TEXT NOT NULL,
     event_id     BLOB NOT NULL,
-    work_item_id BLOB NOT NULL,
     PRIMARY KEY (work_item_id, tag)
 ) STRICT, WITHOUT ROWID;
 
@@ -733,8 +734,8 @@ CREATE TABLE wind_down (
     -- 0 the step before `end_step` was aborted, 1 ended, 2 dead-lettered, 3 cancelled, 4 cancelled by force.
     -- With 5 and 6, the descendants of the chain that the run began are being cancelled in those two ways.
     cause        INTEGER NOT NULL,
-    next_step    INTEGER NOT NULL,
     end_step     INTEGER NOT NULL,
+    next_step    INTEGER NOT NULL,
     -- 1 if a step before `next_step` could not be ended yet.
     has_skipped  INTEGER NOT NULL,
     due_at       INTEGER NOT NULL,
@@ -1012,11 +1013,11 @@ CREATE TABLE shard_layout (
 CREATE TABLE service_window (
     shard               INTEGER NOT NULL,
     started_at          INTEGER NOT NULL,
+    tenant              TEXT NOT NULL,
     ended_at            INTEGER NOT NULL,
     claims              INTEGER NOT NULL,
     gap_max_ms          INTEGER NOT NULL,
     discovery_max_ms    INTEGER NOT NULL,
-    tenant              TEXT NOT NULL,
     destination         TEXT NOT NULL,
     -- The load of the shard's host.
     lanes               INTEGER NOT NULL,
