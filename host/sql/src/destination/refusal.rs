@@ -1,4 +1,4 @@
-//! Says why a call was refused, without its values (DST-30).
+//! Says why a call was refused, without its values (DST-12).
 //!
 //! A server's message can quote a value, and a run's failure must not. So the reason is put together from the SQLSTATE
 //! and the names of the schema's objects.

@@ -79,7 +79,7 @@ test("a statement gets what JSON cannot hold with a tag", async () => {
   assert.deepEqual(Object.keys(second.at), ["forebay:invalid"]);
 });
 
-// DST-30
+// DST-12
 test("a refusal's reason is in the failure, and the server's message is not", async () => {
   const json = { code: "23505", row: 0, reason: "statement `put`, row 0: why", message: "secret" };
   const host = new TestHost({ run: (ctx) => ctx.destination("api").execute("put", { id: 1 }) });

@@ -37,7 +37,7 @@ fn parse(result: &str) -> anyhow::Result<(&str, Value)> {
     Ok((status, serde_json::from_str(body).with_context(|| result.to_owned())?))
 }
 
-// DST-4, DST-30
+// DST-4, DST-12
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node drivers"]
@@ -45,7 +45,7 @@ async fn values_mean_what_they_mean_to_the_usual_driver() -> anyhow::Result<()> 
     compare_with_driver("named").await
 }
 
-// DST-30
+// DST-12
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node"]
@@ -84,7 +84,7 @@ const MYSQL_SCHEMA: &[&str] = &[
         IF NEW.n = 103 THEN SIGNAL SQLSTATE '42000' SET MESSAGE_TEXT = NEW.title; END IF; END",
 ];
 
-// DST-30
+// DST-12
 #[apply(servers_but_oceanbase)]
 #[tokio::test(flavor = "multi_thread")]
 async fn refusal_of_a_record_names_its_row_and_no_value() -> anyhow::Result<()> {
@@ -140,7 +140,7 @@ async fn refusal_of_a_record_names_its_row_and_no_value() -> anyhow::Result<()> 
     Ok(())
 }
 
-// DST-30
+// DST-12
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn value_that_a_function_or_a_result_cannot_take_fails_its_step() -> anyhow::Result<()> {
@@ -250,7 +250,7 @@ async fn every_time_that_can_be_written_can_be_read() -> anyhow::Result<()> {
 mod extended {
     use super::*;
 
-    // DST-4, DST-30
+    // DST-4, DST-12
     #[apply(local_servers)]
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs node drivers"]

@@ -174,7 +174,7 @@ fn builder_keeps_one_content_type_and_a_valid_query() {
     assert_eq!(request.headers, [Header::new("content-type", "c/d+json")]);
 }
 
-// DST-30
+// DST-12
 #[cfg_attr(test, test)]
 fn only_a_statement_puts_the_reason_of_a_refusal_into_its_failure() {
     let body = serde_json::json!({"code": "23505", "row": 1, "reason": "why", "message": "secret"});

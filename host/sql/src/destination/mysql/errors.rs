@@ -140,7 +140,7 @@ mod tests {
         assert!(matches!(error.into(), CallError::Disconnected(_)));
     }
 
-    // DST-30
+    // DST-12
     #[test]
     fn value_is_never_taken_for_a_name() {
         for (number, message, expected) in [
