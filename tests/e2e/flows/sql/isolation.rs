@@ -168,7 +168,16 @@ async fn no_spelling_of_a_tenant_reaches_the_rows_of_another() -> anyhow::Result
         refused
             .extend([query("integer", "{}"), query("decimal", "{}"), execute("insert", "{}")].map(|op| (tenant, op)));
     }
-    refused.extend(["7x", "07", "7 ", "7.0", "7e0"].map(|id| (TENANT, query("id", json!({"id": id})))));
+    refused.extend(["7x", "07", "7e0"].map(|id| (TENANT, query("id", json!({"id": id})))));
+    for id in ["7 ", "7.0"] {
+        let op = query("id", json!({"id": id}));
+        // PostgreSQL infers that the parameter is an integer, and DST-4 lets any but `:tenant` be spelled so.
+        if host.is_postgres() {
+            assert_eq!(host.call_as(TENANT, op).await?, own, "{id:?}");
+        } else {
+            refused.push((TENANT, op));
+        }
+    }
     // PostgreSQL has no such comparison.
     refused.extend((!host.is_postgres()).then(|| ("7-up", query("hidden", "{}"))));
     for (tenant, op) in refused {
