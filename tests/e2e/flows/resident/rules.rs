@@ -294,8 +294,25 @@ mod extended {
     // QUO-4, STP-6
     #[tokio::test(flavor = "multi_thread")]
     async fn thousands_of_large_responses_are_not_stored_past_a_quota() -> anyhow::Result<()> {
-        // Hosts read the usage once a second. The rate keeps what arrives meanwhile independent of the machine.
-        let env = TestEnv::with_hosts("rate_limit = '25/s'", &[]).await?;
+        // Hosts read the usage once a second, so it depends on the machine how many responses arrive meanwhile.
+        let (sent, storage) = fetch_until_stopped("").await?;
+        assert!(sent < 1_000, "{sent}: {storage}");
+        Ok(())
+    }
+
+    // QUO-4, STP-6
+    #[tokio::test(flavor = "multi_thread")]
+    async fn responses_at_a_steady_rate_pass_a_quota_by_a_few_seconds_at_most() -> anyhow::Result<()> {
+        let (sent, storage) = fetch_until_stopped("rate_limit = '25/s'").await?;
+        // The runs are held from 256 MiB on. The rest allows for the responses of a few more seconds.
+        assert!(sent <= 400 && storage["bytes"].as_u64().is_some_and(|bytes| bytes <= 400 << 20), "{sent}: {storage}");
+        Ok(())
+    }
+
+    /// Has two runs request 1,000 responses of 1 MB each under a quota of 10 MiB. Returns how many were sent before the
+    /// runs stopped, and the tenant's storage then.
+    async fn fetch_until_stopped(destination_keys: &str) -> anyhow::Result<(usize, serde_json::Value)> {
+        let env = TestEnv::with_hosts(destination_keys, &[]).await?;
         let body = vec![b'x'; 1_000_000].into();
         env.answer("/api/", Reply::Custom { status: StatusCode::OK, headers: Default::default(), body });
         env.forebay("tenant set demo --quota-mib 10").await?;
@@ -319,9 +336,7 @@ mod extended {
         };
         let patience = std::time::Duration::from_secs(200);
         let (_, storage) = wait::within(patience, "the runs stop", has_stopped, |(stopped, _)| *stopped).await?;
-        // The runs are held from 256 MiB on. The rest allows for the responses of a few more seconds.
         let (sent, _) = env.sent("/api/");
-        assert!(sent <= 400 && storage["bytes"].as_u64().is_some_and(|bytes| bytes <= 400 << 20), "{sent}: {storage}");
-        Ok(())
+        Ok((sent, storage))
     }
 }
