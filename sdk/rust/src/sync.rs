@@ -80,7 +80,7 @@ pub trait PagedSync {
     /// Returns what identifies a record.
     fn key(&self, record: &Self::Record) -> Option<String>;
 
-    /// Returns a number that grows with each edit of a record, such as the time of the last one.
+    /// Returns a number that grows with each edit of a record, such as the time of the last one in microseconds.
     fn version(&self, record: &Self::Record) -> Option<i64>;
 
     /// Returns what to save. If this fails, the record is skipped.

@@ -264,8 +264,15 @@ export function toVersion(version: SyncVersion): Entry["version"] {
   else if (typeof version !== "string") return undefined;
   else if (/^\d{1,40}$/.test(version)) return toVersion(BigInt(version));
   else if (/^\d+\.\d+$/.test(version)) number = Number(version);
-  else if (/^\d{4}-\d\d-\d\d/.test(version)) number = Date.parse(version);
+  else if (/^\d{4}-\d\d-\d\d/.test(version)) number = parseTime(version);
   return Number.isFinite(number) ? number : undefined;
+}
+
+/** Returns milliseconds with their fraction. `Date.parse` drops that, which would make two quick edits equal. */
+function parseTime(text: string): number {
+  const [, time, fraction, offset] = /^(.*:\d\d\.\d{3})(\d+)(.*)$/.exec(text) ?? [];
+  if (time === undefined) return Date.parse(text);
+  return Date.parse(time + offset) + Number(`0.${fraction}`);
 }
 
 /** Keeps the newest change of each key, and groups those for the steps. */

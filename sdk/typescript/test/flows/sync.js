@@ -37,6 +37,8 @@ test("versions are compared as numbers and times", async () => {
     [2n ** 60n, 2n ** 60n + 1n],
     ["2027-01-01T02:30:00+02:00", "2027-01-01T02:10:00+01:00"],
     ["2027-01-01T00:00:00Z", "2027-01-01T00:00:00.5Z"],
+    ["2027-01-01T00:00:00.1235000Z", "2027-01-01T00:00:00.1239999Z"],
+    ["2027-01-01T00:00:00.123Z", "2027-01-01T01:00:00.123001+01:00"],
   ];
   const list = pairs.flatMap(([older, newer], id) => [{ id, version: newer, name: "new" }, { id, version: older }]);
   await run({ list });
