@@ -47,6 +47,11 @@ fn check(name: &str, statement: &StatementSpec) -> Result<(), String> {
     if statement.sql.len() > SQL_BYTES_MAX {
         return Err(format!("is too long: {} bytes (maximum {SQL_BYTES_MAX})", statement.sql.len()));
     }
+    if statement.key.is_empty() != statement.key_scope.is_none() {
+        return Err("needs both `key` and `key_scope`, or neither: the scope says what the key identifies, as in \
+                    `key_scope = \"stripe-payment\"`"
+            .to_owned());
+    }
     // With these, the text that an admin reads could differ from the text that runs.
     let is_hidden = |character: &char| is_control(*character) && !matches!(character, '\n' | '\t');
     match statement.sql.chars().find(is_hidden) {

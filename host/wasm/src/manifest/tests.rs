@@ -742,6 +742,8 @@ fn statements_belong_to_a_declared_destination_and_hide_nothing() {
         ("[statements.db.get]\nsql = \"SELECT 1 -- \\r, secret\"", "control character U+000D"),
         ("[statements.db.get]\nsql = \"SELECT \\u202e1\"", "control character U+202E"),
         ("[statements.db.get]\nsql = \"SELECT \\u001b[2K1\"", "control character U+001B"),
+        ("[statements.db.get]\nsql = 'SELECT :a'\nkey = ['a']", "needs both `key` and `key_scope`"),
+        ("[statements.db.get]\nsql = 'SELECT :a'\nkey_scope = 's'", "needs both `key` and `key_scope`"),
         (long.as_str(), "is too long"),
     ] {
         let error = parse(tables).unwrap_err().to_string();
