@@ -99,6 +99,12 @@ pub(super) fn build(args: &BuildArguments) -> Result<(), CliError> {
 
 pub(super) async fn check(args: &CheckArguments) -> Result<(), CliError> {
     let Some(file) = &args.file else { return Ok(print(&format!("{:#}\n", *forebay_wasm::MANIFEST_SCHEMA))?) };
+    if file.is_dir() {
+        let directory = file.display();
+        return Err(CliError::Usage(format!(
+            "{directory} is a directory: name a pack file, or build and check one with `forebay pack build {directory}`"
+        )));
+    }
     let report =
         check_pack_file(file).await.map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
     print_report(Report::new(&report, file.display().to_string()), args.json)
