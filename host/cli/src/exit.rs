@@ -1,7 +1,7 @@
 //! Command errors and their exit codes.
 
+use std::ffi::c_int;
 use std::io::{self, Write};
-use std::process::ExitCode;
 
 use forebay_store::{SqlError, StoreError};
 
@@ -47,7 +47,7 @@ impl CliError {
     }
 
     /// Prints the message on standard error, and returns the exit code.
-    pub(super) fn report(self) -> ExitCode {
+    pub(super) fn report(self) -> u8 {
         let (code, message) = match self {
             CliError::Failed(message) => (1, message),
             CliError::Usage(message) => (USAGE, message),
@@ -56,7 +56,7 @@ impl CliError {
             CliError::Unreachable(message) => (5, message),
             CliError::Differs(message) => (6, message),
             CliError::TimedOut(message) => (7, message),
-            CliError::OutputClosed => return ExitCode::SUCCESS,
+            CliError::OutputClosed => return 0,
         };
         let mut text = format!("forebay: {}", sanitize_multiline(&message));
         // The reason why a service has not started must show in `journalctl -p err`.
@@ -65,8 +65,22 @@ impl CliError {
         }
         // If stderr is not writable, the exit code still reports the failure.
         let _ = writeln!(io::stderr(), "{text}");
-        ExitCode::from(code)
+        code
     }
+}
+
+/// Ends the process with this exit code, without running the destructors of C++ statics.
+///
+/// After a forced shutdown or an interrupted start, shard threads may still be in RocksDB. A normal exit would destroy
+/// its global mutexes under them, and the process would abort instead of reporting its code.
+pub(super) fn exit_now(code: u8) -> ! {
+    #[expect(unsafe_code, reason = "the standard library has no `_exit`")]
+    unsafe extern "C" {
+        safe fn _exit(code: c_int) -> !;
+    }
+    // A reader that has gone away is no reason for another code.
+    let _ = io::stdout().flush();
+    _exit(code.into())
 }
 
 impl From<io::Error> for CliError {

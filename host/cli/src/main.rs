@@ -157,16 +157,15 @@ fn main() -> ExitCode {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.thread_name("host").thread_keep_alive(IDLE_THREAD_LIFETIME).enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return CliError::Failed(format!("failed to start async runtime: {error}")).report(),
+        Err(error) => return CliError::Failed(format!("failed to start async runtime: {error}")).report().into(),
     };
-    let result = runtime.block_on(run(cli.command));
-    // Do not wait for tasks that ignored cancellation. After a forced shutdown, shard threads still use the runtime's
-    // timers, and would panic if it were shut down.
-    std::mem::forget(runtime);
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
+    let code = match runtime.block_on(run(cli.command)) {
+        Ok(()) => 0,
         Err(error) => error.report(),
-    }
+    };
+    // The runtime is not dropped, which would wait for tasks that ignored cancellation. After a forced shutdown, shard
+    // threads also still use its timers.
+    exit::exit_now(code)
 }
 
 async fn run(command: Command) -> Result<(), CliError> {
