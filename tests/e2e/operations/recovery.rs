@@ -102,6 +102,7 @@ async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
     deliver(&harness, 4, json!({"do": "reject", "reason": "bug"})).await?;
     browser.open(&format!("http://{}/console/#/events?status=failed", harness.deployment.host.admin)).await?;
     browser.fill("key", "a&b#1").await?;
+    browser.click("//select[@name='key_kind']/option[@value='source']").await?;
     browser.click_button("Filter").await?;
     browser.wait_until("filtered", "return document.querySelectorAll('tbody tr').length === 2").await?;
     browser.click_button("Replay all…").await?;
