@@ -254,7 +254,12 @@ impl Task {
             }
         }
         #[cfg(any(test, feature = "test-util"))]
-        CommitFault::trigger(fault, CommitFault::BeforeCommit)?;
+        if let Err(error) = CommitFault::trigger(fault, CommitFault::BeforeCommit) {
+            // A server releases the locks of a closed connection in its own time. Until then, the test's next claim would
+            // skip the rows of this transaction.
+            connection.rollback().await?;
+            return Err(error.into());
+        }
         committing.store(true, Ordering::Relaxed);
         let committed = connection.commit().await;
         if let Err(CommitError::BeforeCommit(error) | CommitError::DuringCommit(error)) = &committed {
