@@ -15,6 +15,10 @@ pub enum Role {
     Send,
     /// Creates links, submits keys, reads and deletes connections, and changes their schedules.
     Connect,
+    /// Sends and connects. For all tenants, it also creates and deletes tenants.
+    Application,
+    /// Installs, previews, activates and rolls back packs, but approves no SQL statement.
+    Deploy,
     /// Reads, sends, and repairs work by replaying, redriving or pausing it.
     Operate,
     /// Operates, and changes the configuration.
@@ -25,7 +29,8 @@ impl Role {
     /// Returns `true` if this role allows everything that `other` does.
     pub fn includes(self, other: Self) -> bool {
         match self {
-            Self::Monitor | Self::Send | Self::Connect => other == self,
+            Self::Monitor | Self::Send | Self::Connect | Self::Deploy => other == self,
+            Self::Application => matches!(other, Self::Send | Self::Connect | Self::Application),
             Self::Read => matches!(other, Self::Monitor | Self::Read),
             Self::Operate => matches!(other, Self::Monitor | Self::Read | Self::Send | Self::Operate),
             Self::Admin => true,
@@ -39,11 +44,13 @@ mod tests {
 
     #[test]
     fn role_includes_exactly_its_lesser_roles() {
-        let cases: [(Role, &[Role]); 6] = [
+        let cases: [(Role, &[Role]); 8] = [
             (Role::Monitor, &[Role::Monitor]),
             (Role::Read, &[Role::Monitor, Role::Read]),
             (Role::Send, &[Role::Send]),
             (Role::Connect, &[Role::Connect]),
+            (Role::Application, &[Role::Send, Role::Connect, Role::Application]),
+            (Role::Deploy, &[Role::Deploy]),
             (Role::Operate, &[Role::Monitor, Role::Read, Role::Send, Role::Operate]),
             (Role::Admin, &Role::ALL),
         ];
