@@ -84,10 +84,13 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
 }
 
 fn describe_access(operation: &Operation) -> String {
+    let alternative = operation.limited_role.map(|role| format!(" or `{role}`")).unwrap_or_default();
     match operation.role {
         None if operation.class == Class::Public => "Requires no token.".to_owned(),
         None => "Requires any valid token.".to_owned(),
-        Some(role) if !operation.admits_tenants() => format!("Requires the role `{role}` for all tenants."),
+        Some(role) if !operation.admits_tenants() => {
+            format!("Requires the role `{role}`{alternative} for all tenants.")
+        }
         Some(role) if operation.limited_role == Some(Role::Connect) => {
             format!(
                 "Requires the role `{role}`, or `connect` for a connection. A tenant's token is confined to that tenant."
@@ -97,7 +100,7 @@ fn describe_access(operation: &Operation) -> String {
             "Requires the role `{role}`, or `send` for a run that was started through the API. A tenant's token is \
              confined to that tenant."
         ),
-        Some(role) => format!("Requires the role `{role}`. A tenant's token is confined to that tenant."),
+        Some(role) => format!("Requires the role `{role}`{alternative}. A tenant's token is confined to that tenant."),
     }
 }
 

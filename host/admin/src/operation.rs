@@ -48,7 +48,7 @@ pub(crate) struct Operation {
     /// Role that a token needs, or `None` if any token will do.
     pub(crate) role: Option<Role>,
     pub(crate) scope: Scope,
-    /// A role that also suffices, but only for some rows: `send` for runs, and `connect` for credentials.
+    /// A second role that also suffices. `send` and `connect` do so only for the rows that belong to applications.
     pub(crate) limited_role: Option<Role>,
     /// The options that need more rights than the operation itself.
     pub(crate) options: Vec<RestrictedOption>,
@@ -251,6 +251,11 @@ impl Operation {
     pub(crate) fn option(mut self, name: &'static str, role: Role, scope: Scope) -> Self {
         self.options.push(RestrictedOption { name, role, scope });
         self
+    }
+
+    /// Also allows `role`, which neither includes the required one nor is included in it.
+    pub(crate) fn admits(self, role: Role) -> Self {
+        Self { limited_role: Some(role), ..self }
     }
 
     /// Also allows the role `send`, if the run `{id}` is one that it could have started. An application can then follow and

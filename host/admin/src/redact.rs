@@ -267,6 +267,21 @@ fn is_child_failure(kind: StepKind, error: &StepError) -> bool {
     kind == StepKind::Call && error.kind == StepErrorKind::Failed
 }
 
+/// Leaves only the IDs and routes of the events that differ, for a token that may not read (ACC-21).
+pub(crate) fn preview(caller: &Caller, mut preview: api::Preview) -> api::Preview {
+    if caller.has_role(Role::Read) {
+        return preview;
+    }
+    preview.withheld = true;
+    for difference in &mut preview.differences {
+        // A flow can name a timer after its payload.
+        difference.timer = None;
+        difference.before = api::Outcome::default();
+        difference.after = api::Outcome::default();
+    }
+    preview
+}
+
 /// Masks the callback URLs in a response, unless the caller may send any signal anyway.
 ///
 /// A flow hands such a URL on, so it can be in any request, message, Event, state, result or log line.

@@ -49,6 +49,8 @@ pub struct Preview {
     pub after: Cost,
     /// The most recent differences.
     pub differences: Vec<Difference>,
+    /// Whether the differences only name their events and routes, because the token lacks the role `read`.
+    pub withheld: bool,
 }
 
 /// Total cost of running one generation over all events.

@@ -60,7 +60,7 @@ pub struct Erasure {
 }
 
 /// Changes to a tenant. An omitted key is unchanged, and null resets a key other than `state` to its default.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantSettings {
     /// Scheduling weight. Defaults to 1.

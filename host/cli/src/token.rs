@@ -24,14 +24,17 @@ const CREATE_HELP: &str = "\
 Prints only the token. It cannot be shown again, because the host stores just its hash.
 
 Roles:
-  monitor  inspect runs, messages and metrics, without payloads
-  read     monitor, and read payloads
-  send     send, cancel and reschedule messages
-  connect  create links, and read and delete connections
-  operate  read, send, replay, redrive and pause
-  admin    operate, and change the configuration
+  monitor      inspect runs, messages and metrics, without payloads
+  read         monitor, and read payloads
+  send         send messages, and start and follow the flows that packs offer
+  connect      create links, and list and delete connections
+  application  send and connect; for all tenants, also create and delete tenants
+  deploy       preview, install, activate and roll back packs
+  operate      read, send, replay, redrive and pause
+  admin        everything, including the configuration and tokens
 
 Examples:
+  forebay token create shop --role application
   forebay token create prometheus --role monitor
   forebay token create billing --role read,send --tenant acme --expires-in 90d";
 

@@ -91,6 +91,7 @@ impl DryRunner {
             before: Cost::default(),
             after: Cost::default(),
             timed_out: false,
+            withheld: false,
         };
         let mut events = RecentEvents::new(self, Some(pack.clone()), last);
         let mut baselines = GenerationCache::new(self);

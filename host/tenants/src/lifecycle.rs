@@ -11,9 +11,9 @@ use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_store::{Resource, ResourceKey, ResourceOp, TENANT_KIND};
 use serde::{Deserialize, Serialize};
 
-use crate::TenantError;
 use crate::entry::Entry;
 use crate::resources::ResourceCache;
+use crate::{Author, TenantError};
 
 /// A change to a tenant. `None` keeps a setting, and `Some(None)` restores its default.
 #[derive(Debug, Clone, Default)]
@@ -120,8 +120,9 @@ impl ResourceCache {
     /// # Errors
     ///
     /// [`TenantError::Conflict`] if the tenant is in the configuration, and [`TenantError::NotFound`] if it does not
-    /// exist. After [`TenantError::Store`], the change may have been stored anyway.
-    pub async fn delete_tenant(&self, tenant: &TenantName) -> Result<(), TenantError> {
+    /// exist. [`TenantError::Forbidden`] if it is suspended or disabled, and `author` is no operator. After
+    /// [`TenantError::Store`], the change may have been stored anyway.
+    pub async fn delete_tenant(&self, tenant: &TenantName, author: Author) -> Result<(), TenantError> {
         if self.tenants().is_configured(tenant) {
             return Err(TenantError::Conflict(format!(
                 "tenant `{tenant}` is in the configuration: run `forebay tenant set {tenant} --state suspended`, remove it \
@@ -130,7 +131,17 @@ impl ResourceCache {
         }
         let remove = |entry: Option<&Entry>| {
             let entry = entry.ok_or_else(|| not_found(tenant))?;
-            if entry.resource.removed { Ok(None) } else { Ok(Some(ResourceOp::Remove)) }
+            if entry.resource.removed {
+                return Ok(None);
+            }
+            // Deleting the tenant and creating it again would lift the operator's hold (ACC-20).
+            let state = Document::decode(&entry.resource).state.unwrap_or(TenantState::Active);
+            if author == Author::Tenant && state != TenantState::Active {
+                return Err(TenantError::Forbidden(format!(
+                    "an operator has {state} tenant `{tenant}`, so deleting it needs the role `admin`"
+                )));
+            }
+            Ok(Some(ResourceOp::Remove))
         };
         self.update(&key(tenant), remove).await
     }

@@ -15,17 +15,20 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Count, Deps, JsonBody, PackUpload, Path, Query, Reply};
 use crate::operation::{Operation, post};
-use crate::scope::{Role, Scope};
+use crate::redact;
+use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         post("/api/v1/packs/{pack}/preview", "preview_pack", preview_generation)
             .requires(Role::Operate, Scope::Host)
+            .admits(Role::Deploy)
             .audit_values(&["generation", "last", "against"])
             .timeout(PACK_TIMEOUT)
             .summary("Previews an installed generation on past events without side effects")
             .errors(ROLLOUT_ERRORS),
         post("/api/v1/packs/preview", "preview_pack_file", preview_file)
+            .requires(Role::Deploy, Scope::Host)
             .audit_values(&["last", "against"])
             .timeout(PACK_TIMEOUT)
             .summary("Previews a pack file on past events without side effects")
@@ -41,6 +44,7 @@ pub(super) fn operations() -> Vec<Operation> {
 
 async fn preview_generation(
     State(deps): Deps,
+    caller: Caller,
     Path(pack): Path<PackName>,
     JsonBody(request): JsonBody<api::PreviewRequest>,
 ) -> Reply<api::Preview> {
@@ -48,9 +52,9 @@ async fn preview_generation(
     let against = parse_baseline(&request.against)?;
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().acquire_upload().await?;
-    Ok(Json(
-        supervisor.dry_runner().preview_generation(&pack, number, against, check_last(request.last)?, &permit).await?,
-    ))
+    let last = check_last(request.last)?;
+    let preview = supervisor.dry_runner().preview_generation(&pack, number, against, last, &permit).await?;
+    Ok(Json(redact::preview(&caller, preview)))
 }
 
 type EventCount = Count<PREVIEW_EVENTS_MAX, PREVIEW_EVENTS_MAX>;
@@ -68,6 +72,7 @@ struct PreviewOptions {
 
 async fn preview_file(
     State(deps): Deps,
+    caller: Caller,
     Query(options): Query<PreviewOptions>,
     upload: PackUpload,
 ) -> Reply<api::Preview> {
@@ -75,7 +80,8 @@ async fn preview_file(
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().acquire_upload().await?;
     let file = upload.read(&deps, &permit).await?;
-    Ok(Json(supervisor.dry_runner().preview_file(file, against, options.last.0, &permit).await?))
+    let preview = supervisor.dry_runner().preview_file(file, against, options.last.0, &permit).await?;
+    Ok(Json(redact::preview(&caller, preview)))
 }
 
 async fn verify(State(deps): Deps, JsonBody(request): JsonBody<api::VerifyRequest>) -> Reply<api::Verification> {

@@ -22,7 +22,7 @@ use crate::error::ApiError;
 use crate::error_codes::{self as codes, Code};
 use crate::extract::{Count, Deps, JsonBody, PackUpload, Path, Query, Reply};
 use crate::operation::{Operation, delete, get, post};
-use crate::scope::{Role, Scope};
+use crate::scope::{Caller, Role, Scope};
 
 /// Timeout for requests that upload, compile, run or drain packs.
 pub(super) const PACK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -32,19 +32,24 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/packs", "list_packs", list)
             .requires(Role::Monitor, Scope::Host)
+            .admits(Role::Deploy)
             .summary("Lists pack generations, newest first"),
         post("/api/v1/packs", "install_pack", install)
+            .requires(Role::Deploy, Scope::Host)
+            .option("approve", Role::Admin, Scope::Host)
             .audit_values(&["activate", "approve", "keep_runs"])
             .timeout(PACK_TIMEOUT)
             .summary("Installs a pack file as a generation")
             .errors(ROLLOUT_ERRORS)
             .errors(&[codes::UNAPPROVED]),
         post("/api/v1/packs/{pack}/activate", "activate_pack", activate)
+            .requires(Role::Deploy, Scope::Host)
+            .option("approve", Role::Admin, Scope::Host)
             .audit_values(&["approve", "generation", "keep_runs"])
             .timeout(PACK_TIMEOUT)
             .summary("Activates a generation, rolls back to the previous one or deactivates the pack")
             .description("New events use this generation. So do runs and timers that have not started, if it has their flow, or their \
-                 route with the same keys, ordering and use of state.")
+                 route with the same keys, ordering and use of state. Deactivating needs the role `admin`.")
             .errors(ROLLOUT_ERRORS)
             .errors(&[codes::UNAPPROVED]),
         post("/api/v1/packs/{pack}/drain", "drain_pack", drain)
@@ -131,6 +136,7 @@ async fn install(
 
 async fn activate(
     State(deps): Deps,
+    caller: Caller,
     Path(pack): Path<PackName>,
     JsonBody(request): JsonBody<api::Activate>,
 ) -> Reply<api::Activation> {
@@ -146,7 +152,11 @@ async fn activate(
             rollouts.activate(&pack, number, None, runs).await?
         }
         ActivationTarget::Keyword(ActivationKeyword::Previous) => rollouts.rollback(&pack, runs, approve).await?,
-        ActivationTarget::Keyword(ActivationKeyword::None) => rollouts.deactivate(&pack).await?,
+        ActivationTarget::Keyword(ActivationKeyword::None) => {
+            // Its routes then answer `404`, which most providers do not retry, so no rollback brings those events back.
+            caller.check(Some(Role::Admin), Scope::Host)?;
+            rollouts.deactivate(&pack).await?
+        }
     }))
 }
 

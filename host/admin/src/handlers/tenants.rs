@@ -9,7 +9,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::tenant::{Tenant, TenantState};
-use forebay_tenants::TenantUpdate;
+use forebay_tenants::{Author, TenantUpdate};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -18,7 +18,7 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Query, Reply};
 use crate::operation::{Operation, delete, get, patch};
-use crate::scope::{Role, Scope};
+use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -27,15 +27,24 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Lists tenants by name"),
         get("/api/v1/tenants/{tenant}", "show_tenant", show)
             .requires(Role::Monitor, Scope::Tenant)
+            .admits(Role::Application)
             .summary("Returns a tenant"),
         patch("/api/v1/tenants/{tenant}", "set_tenant", set)
+            .requires(Role::Application, Scope::Host)
             .audit_values(&["weight", "packs", "quota_mib", "quota_rows", "state"])
             .summary("Creates, changes, suspends, disables or resumes a tenant")
-            .description("A tenant that does not exist is created, unless `state` is set.")
+            .description(
+                "A tenant that does not exist is created, unless `state` is set. Without the role `admin`, the body must \
+                 be `{}`, and the tenant must not be in the configuration.",
+            )
             .errors(&[codes::CONFLICT]),
         delete("/api/v1/tenants/{tenant}", "delete_tenant", remove)
+            .requires(Role::Application, Scope::Host)
             .summary("Irrevocably deletes a tenant and all of its data")
-            .description("Erasure continues in the background. It is complete when the tenant is no longer found.")
+            .description(
+                "Erasure continues in the background. It is complete when the tenant is no longer found. Deleting a \
+                 suspended or disabled tenant needs the role `admin`.",
+            )
             .errors(&[codes::CONFLICT]),
     ]
 }
@@ -112,9 +121,16 @@ async fn show(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Ten
 
 async fn set(
     State(deps): Deps,
+    caller: Caller,
     Path(name): Path<TenantName>,
-    JsonBody(api::TenantSettings { weight, packs, quota_mib, quota_rows, state }): JsonBody<api::TenantSettings>,
+    JsonBody(settings): JsonBody<api::TenantSettings>,
 ) -> Reply<api::Tenant> {
+    check_customer(&deps, &caller, &name)?;
+    // `Operation::option` would let a null through, which here removes a limit.
+    if settings != api::TenantSettings::default() {
+        caller.check(Some(Role::Admin), Scope::Host)?;
+    }
+    let api::TenantSettings { weight, packs, quota_mib, quota_rows, state } = settings;
     // A mistyped pack would make intake refuse the tenant's webhooks.
     for pack in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
         if deps.store.packs().generation(pack, GenerationNumber(1)).await?.is_none() {
@@ -135,11 +151,23 @@ async fn set(
     describe_one(&deps, &services, name).await
 }
 
-async fn remove(State(deps): Deps, Path(name): Path<TenantName>) -> Reply<api::Tenant> {
+/// Keeps an application from the operator's own tenants, such as when a user signs up as `default` (ACC-20).
+fn check_customer(deps: &AdminDeps, caller: &Caller, name: &TenantName) -> Result<(), ApiError> {
+    if caller.has_role(Role::Admin) || !deps.services()?.resources().tenants().is_configured(name) {
+        return Ok(());
+    }
+    Err(ApiError::Forbidden(format!(
+        "tenant `{name}` is in the host's configuration, so an application can neither create nor delete it"
+    )))
+}
+
+async fn remove(State(deps): Deps, caller: Caller, Path(name): Path<TenantName>) -> Reply<api::Tenant> {
+    check_customer(&deps, &caller, &name)?;
+    let author = if caller.has_role(Role::Admin) { Author::Operator { force: false } } else { Author::Tenant };
     let services = deps.synced_services().await?;
     // An empty tenant may be gone by the time that the deletion returns.
     let Json(tenant) = describe_one(&deps, &services, name.clone()).await?;
-    services.resources().delete_tenant(&name).await?;
+    services.resources().delete_tenant(&name, author).await?;
     let erased = api::Tenant { state: TenantState::Deleting, ..tenant };
     Ok(Json(describe(&deps, &services, vec![name]).await?.pop().unwrap_or(erased)))
 }

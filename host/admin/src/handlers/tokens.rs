@@ -62,7 +62,8 @@ async fn create(
 ) -> Reply<api::CreatedToken> {
     let api::NewToken { name, mut roles, expires_at } = request;
     if roles.is_empty() {
-        return Err(ApiError::invalid("`roles` must list one or more of monitor, read, send, connect, operate, admin"));
+        let known = Role::ALL.map(Role::as_str).join(", ");
+        return Err(ApiError::Invalid(format!("`roles` must list one or more of {known}")));
     }
     roles.sort_unstable();
     roles.dedup();

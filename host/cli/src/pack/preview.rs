@@ -73,8 +73,13 @@ fn format_preview(preview: &api::Preview) -> String {
     for difference in &preview.differences {
         let timer = difference.timer.as_ref().map(|name| format!(", timer {name}")).unwrap_or_default();
         let _ = writeln!(text, "{} ({}{timer})", difference.event_id, difference.route);
-        text.push_str(&diff(&pretty(&difference.before), &pretty(&difference.after)));
-        text.push('\n');
+        if !preview.withheld {
+            text.push_str(&diff(&pretty(&difference.before), &pretty(&difference.after)));
+            text.push('\n');
+        }
+    }
+    if preview.withheld && preview.changed > 0 {
+        text.push_str("to see how they differ, use a token that also has the role `read`\n\n");
     }
     let hidden = preview.changed - (preview.differences.len() as u64).min(preview.changed);
     if hidden > 0 {

@@ -151,6 +151,11 @@ async fn outage_or_suspension_does_not_end_connecting() {
     assert_eq!(age_after_a_minute(&PendingPhase { store_failed_at, ..connecting.clone() }), 10);
     cluster.update(TenantUpdate { state: Some(TenantState::Suspended), ..Default::default() }).await;
     assert_eq!([&connecting, &abandoned, &disconnecting].map(age_after_a_minute), [0, 60, 60]);
-    cluster.hosts[0].0.resources().delete_tenant(cluster.id.tenant.as_ref().unwrap()).await.unwrap();
+    cluster.hosts[0]
+        .0
+        .resources()
+        .delete_tenant(cluster.id.tenant.as_ref().unwrap(), forebay_tenants::Author::Tenant)
+        .await
+        .unwrap();
     assert!(cluster.phase().await.is_none());
 }

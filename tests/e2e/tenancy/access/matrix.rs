@@ -16,13 +16,15 @@ use crate::support::harness::{Harness, signed};
 use crate::support::wait;
 
 /// Each role, and the requirements that it meets.
-const ROLES: [(&str, &str); 6] = [
+const ROLES: [(&str, &str); 8] = [
     ("monitor", "any monitor"),
     ("read", "any monitor read"),
     ("send", "any send"),
     ("connect", "any connect"),
+    ("application", "any send connect application"),
+    ("deploy", "any deploy"),
     ("operate", "any monitor read send operate"),
-    ("admin", "any monitor read send connect operate admin"),
+    ("admin", "any monitor read send connect application deploy operate admin"),
 ];
 
 /// The required role, whether a tenant's token is admitted, and the operations.
@@ -42,6 +44,8 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("send", true, "send_messages cancel_message cancel_messages start_run send_signal"),
     ("send", false, "reschedule_message"),
     ("connect", true, "create_link"),
+    ("application", false, "set_tenant delete_tenant"),
+    ("deploy", false, "install_pack activate_pack preview_pack_file"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
     ("operate", false, "claim_legacy_event update_legacy_event update_rewinds accept_clock"),
     ("operate", false, "skip_run delete_record delete_records"),
@@ -52,6 +56,9 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("admin", true, "put_destination patch_destination remove_destination set_secret remove_secret"),
 ];
 
+/// The operations that a second role may call too, and that role.
+const ALSO_ADMITTED: [(&str, &str); 3] =
+    [("show_tenant", "application"), ("list_packs", "deploy"), ("preview_pack", "deploy")];
 /// The operations that the role `send` may also call, but only for runs that were started through the API.
 const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
 /// The operations that the role `send` may call only for messages that no run has emitted.
@@ -208,7 +215,8 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
             let context = format!("{} as {}", attack.id, client.token);
             let has_role =
                 meets.contains(role) || meets.contains("connect") && FOR_SCHEDULES.contains(&attack.id.as_str());
-            let may_call = has_role && (admits_tenants || tenant.is_none());
+            let has_second_role = ALSO_ADMITTED.iter().any(|(id, role)| *id == attack.id && meets.contains(role));
+            let may_call = (has_role || has_second_role) && (admits_tenants || tenant.is_none());
             let is_starter = meets.contains("send") && FOR_STARTERS.contains(&attack.id.as_str());
             // The victim's credential is not a connection, so it is refused below.
             let is_connector = meets.contains("connect") && FOR_CONNECTORS.contains(&attack.id.as_str());
@@ -227,6 +235,9 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
                 // Leaving the tenant out must not select all of them.
                 let (_, response) = client.call(&attack.line, attack.body.clone()).await;
                 assert!(!response.to_string().contains(VICTIM), "{context}: {response}");
+            } else if role == "application" && !meets.contains("admin") {
+                // The victim is a tenant of the configuration.
+                assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
             } else if FOR_OWN_MESSAGES.contains(&attack.id.as_str()) && !meets.contains("operate") {
                 // The victim's message is part of a run.
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");

@@ -15,6 +15,8 @@ const ROLES = [
   ["send", "Send: send, cancel and reschedule messages"],
   ["read,send", "Read and send"],
   ["connect", "Connect: create links, and read and delete connections"],
+  ["application", "Application: send, connect, and create and delete tenants"],
+  ["deploy", "Deploy: install, activate and roll back packs"],
   ["operate", "Operate: also replay, redrive and pause"],
   ["admin", "Admin: also change the configuration"],
 ];

@@ -474,7 +474,7 @@ async fn link_does_not_outlive_its_tenant() {
     let id = super::identify("crm", &tab.state).unwrap();
     let visit = super::Visit { segment: "crm", state: &tab.state, cookies: vec![&tab.cookie] };
     let (link, pending) = world.hosts[0].credentials.take_link(&id, &visit).await.unwrap();
-    resources.delete_tenant(&ada).await.unwrap();
+    resources.delete_tenant(&ada, crate::Author::Tenant).await.unwrap();
     assert_eq!(outcome(&world.send(0, Request::get(&unopened)).await), "tenant_unavailable");
     while world
         .fixture
