@@ -84,7 +84,7 @@ pub(crate) fn lane_key(caller: &Caller, lane: &mut api::LaneView) {
 }
 
 /// Removes what a flow has computed from its payloads, beyond what [`run`] hides from a token that may not read (ACC-17).
-pub(crate) fn run_payloads(run: &mut api::Run) {
+pub(crate) fn run_payloads(run: &mut api::Execution) {
     run.result = None;
     run.note = None;
     run.output_sha256 = None;
@@ -146,7 +146,7 @@ pub(crate) fn message(caller: &Caller, mut detail: api::MessageDetail) -> api::M
     detail
 }
 
-pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
+pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Execution) {
     if !caller.has_role(Role::Read) {
         for step in run.steps.iter_mut().filter(|step| step.kind == StepKind::Request) {
             step.path.iter_mut().chain(&mut step.redirected_to).for_each(keep_origin);
@@ -201,21 +201,21 @@ pub(crate) async fn failures(
     Ok(())
 }
 
-pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::RunDetail) {
+pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::ExecutionDetail) {
     if !caller.has_role(Role::Read) {
         detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };
     }
     if caller.tenant.is_none() {
-        return run(deps, caller, &mut detail.run);
+        return run(deps, caller, &mut detail.execution);
     }
     // The log is read after the run. Newer lines may quote a step that is not among those that are checked here.
-    let finished_steps = detail.run.step_count - detail.run.pending_step_count;
+    let finished_steps = detail.execution.step_count - detail.execution.pending_step_count;
     detail.logs.lines.retain(|line| line.completed_steps <= finished_steps);
-    let lacks_reads = detail.run.status != api::RunStatus::Succeeded || detail.run.failure.is_some();
-    if !detail.logs.lines.is_empty() && may_quote_shared(deps, caller, &detail.run, lacks_reads) {
+    let lacks_reads = detail.execution.status != api::RunStatus::Succeeded || detail.execution.failure.is_some();
+    if !detail.logs.lines.is_empty() && may_quote_shared(deps, caller, &detail.execution, lacks_reads) {
         detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };
     }
-    run(deps, caller, &mut detail.run);
+    run(deps, caller, &mut detail.execution);
     for step in detail.journal.iter_mut().flat_map(|journal| &mut journal.steps) {
         let is_shared = is_shared_request(caller, step.kind, &step.target);
         let hides = |error: &&mut StepError| is_shared || is_child_failure(step.kind, error);
@@ -242,7 +242,7 @@ fn keep_origin(path_or_url: &mut String) {
 
 /// Returns `true` if the diagnostics of a run's flow may contain what the caller must not see. `lacks_reads` says that the
 /// run may have read records without recording them, as it does when it fails.
-fn may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Run, lacks_reads: bool) -> bool {
+fn may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Execution, lacks_reads: bool) -> bool {
     // Nothing tells any longer whom it has called.
     if run.journal_pruned {
         return true;

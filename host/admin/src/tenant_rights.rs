@@ -52,7 +52,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     ("show_event", ""),
     ("export_fixture", "run"),
-    ("show_run", "journal from_step from_child wait_ms"),
+    ("show_run", "wait_ms"),
+    ("show_execution", "journal from_step from_child"),
     ("start_run", "tenant pack flow input source_key idempotency_key wait_ms"),
     ("send_signal", "tenant pack name key body idempotency_key"),
     ("cancel_run", ""),
@@ -221,7 +222,7 @@ pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItem
 }
 
 /// Returns `true` for the run of a webhook, of an offered flow, or of a schedule that the tenant may run now.
-fn is_offered(deps: &AdminDeps, run: &api::Run) -> Result<bool, ApiError> {
+fn is_offered(deps: &AdminDeps, run: &api::Execution) -> Result<bool, ApiError> {
     if run.parent_id.is_some() || run.work_type != WorkType::ConnectorEvent {
         return Ok(false);
     }

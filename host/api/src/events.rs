@@ -9,7 +9,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 
-use crate::{Body, HeaderValue, MessageSummary, Progress, QueueReason, Run, RunStatus};
+use crate::{Body, Execution, HeaderValue, MessageSummary, Progress, QueueReason, RunStatus};
 
 /// Summary of an event in a list response.
 #[apply(response!)]
@@ -107,7 +107,7 @@ pub struct EventDetail {
     /// Set if the event is a signal. Its only run is then a placeholder, which has ended from the start.
     pub signal: Option<Signal>,
     /// The original run and the newest 1,000 others, oldest first.
-    pub runs: Vec<Run>,
+    pub runs: Vec<Execution>,
     /// Number of messages emitted for the event, including the requests of steps but not their timers.
     pub message_count: u64,
     /// Up to 1,000 of them, oldest first. If there are more, those that carry steps are left out.

@@ -4,7 +4,7 @@
 //! become the descriptions in `docs/reference/openapi.json`.
 //!
 //! Timestamps are RFC 3339 in UTC with millisecond precision. Binary data is UTF-8 text or base64. List responses put
-//! their results in `items`. A *run* is what the host calls a WorkItem.
+//! their results in `items`. The host calls a *run* a chain, and an *execution* a WorkItem.
 
 /// Declares a response object. It always has all of its fields, so the schema also requires those that may be null.
 macro_rules! response {
@@ -32,6 +32,7 @@ mod credentials;
 mod destinations;
 mod erasure;
 mod events;
+mod executions;
 pub mod fixture;
 mod flows;
 mod history;
@@ -73,6 +74,7 @@ pub use self::credentials::*;
 pub use self::destinations::*;
 pub use self::erasure::*;
 pub use self::events::*;
+pub use self::executions::*;
 pub use self::flows::*;
 pub use self::history::*;
 pub use self::lanes::*;

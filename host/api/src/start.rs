@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::RunDetail;
+use crate::Run;
 
 /// Maximum value of the parameter `wait_ms`.
 pub const WAIT_MS_MAX: u32 = 60_000;
@@ -37,9 +37,9 @@ pub struct StartRun {
 /// Response to `POST /api/v1/runs`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct StartedRun {
-    /// The run, or the last one that it has continued as.
+    /// The run.
     #[serde(flatten)]
-    pub detail: RunDetail,
+    pub run: Run,
     /// Whether the idempotency key was already known. If so, no run was started.
     pub duplicate: bool,
 }

@@ -172,7 +172,7 @@ async fn replay(
     let [api::Replay { run_id, already_replayed, .. }] = replays[..] else {
         return Err(CliError::Failed("the host did not report the replay".to_owned()));
     };
-    let run: api::Run = client.get(&format!("/api/v1/runs/{run_id}")).await?.json()?;
+    let run: api::Execution = client.get(&format!("/api/v1/executions/{run_id}")).await?.json()?;
     let result = serde_json::json!({"already_replayed": already_replayed, "run": run});
     let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
     Ok(print_as(host.json, &result, &format!("{outcome}\n{}", format_run(&run)))?)

@@ -83,8 +83,9 @@ pub(super) enum Command {
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Show { id: Some(id), from_step, from_child, host, .. } => {
-            let query =
-                Query::new(format!("/api/v1/runs/{id}")).param("from_step", from_step).param("from_child", from_child);
+            let query = Query::new(format!("/api/v1/executions/{id}"))
+                .param("from_step", from_step)
+                .param("from_child", from_child);
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |run| format_detail(&run))
         }
         Command::Show { pack: Some(pack), limit, host, .. } => {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use forebay_api::Run;
+use forebay_api::Execution;
 use forebay_core::lanes::{Layout, Shape};
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
@@ -291,7 +291,7 @@ impl Harness {
         count
     }
 
-    pub async fn detail(&self, id: WorkItemId) -> Run {
+    pub async fn detail(&self, id: WorkItemId) -> Execution {
         self.store.queries().work_item(id).await.unwrap().unwrap()
     }
 }

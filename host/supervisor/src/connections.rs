@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
-use forebay_api::{ConnectionInput, Run, RunStatus};
+use forebay_api::{ConnectionInput, Execution, RunStatus};
 use forebay_core::model::account::AppLink;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{RouteName, TenantName};
@@ -186,7 +186,7 @@ impl ConnectionRunner {
             let results = runs.iter().zip(&found).map(|(id, run)| result(*id, run.as_ref()));
             return self.credentials.end_phase(id, &phase.id, results.collect()).await;
         }
-        let is_busy = |run: &Run| matches!(run.status, RunStatus::Queued | RunStatus::Running);
+        let is_busy = |run: &Execution| matches!(run.status, RunStatus::Queued | RunStatus::Running);
         if age >= FLOW_TIMEOUT || !found.iter().flatten().any(is_busy) {
             tracing::warn!(app = %id.name, tenant = ?id.tenant, "cancelling the unfinished flows of a connection");
             counter!(TIMEOUTS).increment(1);
@@ -228,8 +228,10 @@ impl ConnectionRunner {
 }
 
 /// Returns the result of a run that has ended, or says why it has none. The run's own error may quote the provider.
-fn result(id: WorkItemId, run: Option<&Run>) -> Result<Value, String> {
-    let Some(Run { status, result, route, pack, .. }) = run else { return Err(format!("run {id} has been deleted")) };
+fn result(id: WorkItemId, run: Option<&Execution>) -> Result<Value, String> {
+    let Some(Execution { status, result, route, pack, .. }) = run else {
+        return Err(format!("run {id} has been deleted"));
+    };
     let problem = match status {
         RunStatus::Succeeded | RunStatus::Ignored => return Ok(serde_json::to_value(result).unwrap_or_default()),
         RunStatus::Cancelled => "was cancelled, or did not end in time",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_api::fixture::{Content, Entry, Response, Scenario, StoredEvent, header_map, stub_name};
-use forebay_api::{Run, RunStatus, hex};
+use forebay_api::{Execution, RunStatus, hex};
 use forebay_core::model::event::Event;
 use forebay_core::model::journal::{Amendments, JournalHead, RecordedInput, Step, outcome_bytes};
 use forebay_core::model::names::DestinationName;
@@ -58,7 +58,7 @@ impl Recording {
         store: &Store,
         resources: &ResourceCache,
         event: &Event,
-        item: &Run,
+        item: &Execution,
         now: Timestamp,
     ) -> Result<Option<Self>, StoreError> {
         if item.journal_pruned {
@@ -127,7 +127,7 @@ impl Recording {
     ///
     /// `runs` are those of its Event. Replays share the seed, so the last of them decides. A run that has failed, or
     /// was cancelled or superseded, would go on drawing in a replay.
-    pub fn is_seed_spent(item: &Run, runs: &[Run]) -> bool {
+    pub fn is_seed_spent(item: &Execution, runs: &[Execution]) -> bool {
         let mut last = item;
         while let Some(replay) = runs.iter().find(|run| run.replay_of == Some(last.id)) {
             last = replay;

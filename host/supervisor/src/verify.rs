@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use forebay_api::{Run, RunComparison, RunStatus, Verification, VerifiedRun, hex};
+use forebay_api::{Execution, RunComparison, RunStatus, Verification, VerifiedRun, hex};
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
@@ -121,7 +121,7 @@ impl DryRunner {
 }
 
 /// Returns the recorded output digest, or the reason why the run cannot be verified.
-fn recorded_digest(item: &Run, recording: &Recording) -> Result<String, String> {
+fn recorded_digest(item: &Execution, recording: &Recording) -> Result<String, String> {
     if item.state != WorkState::Done {
         return Err(format!("the run's status is `{}`: only successful runs have an output", item.status));
     }

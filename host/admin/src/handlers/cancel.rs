@@ -61,7 +61,7 @@ async fn cancel(
     caller: Caller,
     Path(id): Path<WorkItemId>,
     Query(options): Query<CancelOptions>,
-) -> Reply<api::RunDetail> {
+) -> Reply<api::Run> {
     check_cancel(&deps, &caller, id).await?;
     check(&deps, id, submit(&deps, vec![id], options.mode()).await?[0])?;
     Ok(Json(runs::resource(deps, caller, id).await?))

@@ -157,7 +157,7 @@ async fn export_fixture(
     }
     let no_run = || ApiError::NotFound(format!("run of event {id}"));
     let is_wanted =
-        |item: &&api::Run| options.run.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id);
+        |item: &&api::Execution| options.run.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id);
     let item = detail.work_items.iter().rfind(is_wanted).ok_or_else(no_run)?;
     if item.journal_pruned {
         return Err(ApiError::Unprocessable(format!(
@@ -170,7 +170,7 @@ async fn export_fixture(
     let mut fixture = recording.to_fixture(services.supervisor.dry_runner()).await?.ok_or_else(|| {
         ApiError::Unprocessable(format!(
             "the responses of run {0} exceed {1} MiB, the limit for a fixture: read them in pages from \
-             /api/v1/runs/{0}?journal=true, or check the run with `forebay event verify` or `forebay pack preview`",
+             /api/v1/executions/{0}?journal=true, or check the run with `forebay event verify` or `forebay pack preview`",
             item.id,
             Recording::FIXTURE_BYTES_MAX >> 20,
         ))
@@ -190,7 +190,7 @@ async fn export_fixture(
     Ok(Json(fixture).into_response())
 }
 
-async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Run> {
+async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Execution> {
     let Some(target) = find(&deps, id).await?.work_items.pop() else {
         return Err(ApiError::NotFound(format!("run of event {id} (see `forebay doctor`)")));
     };
@@ -216,13 +216,13 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ru
     Err(ApiError::new(codes::CLAIM_UNAVAILABLE, format!("failed to claim the run: {reason}; retry later")))
 }
 
-fn not_claimable(api::Run { status, .. }: &api::Run, reason: &str) -> ApiError {
+fn not_claimable(api::Execution { status, .. }: &api::Execution, reason: &str) -> ApiError {
     let message = format!("the run is {status} and cannot be claimed now: {reason}");
     ApiError::in_state(codes::NOT_CLAIMABLE, status.as_str(), message)
 }
 
 /// Says what in its own state keeps a run from being claimed.
-fn obstacle(item: &api::Run) -> String {
+fn obstacle(item: &api::Execution) -> String {
     match item.state {
         WorkState::Blocked => "an earlier run blocks its lane".to_owned(),
         WorkState::Delayed => format!("its last attempt failed and will be retried at {}", item.run_after),

@@ -27,15 +27,19 @@ const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        get("/api/v1/runs/{id}", "show_run", show)
+        get("/api/v1/runs/{id}", "show_run", show_run)
             .requires(Role::Monitor, Scope::Run)
-            .audit_values(&["journal", "from_step"])
-            .option("journal", Role::Read, Scope::Run)
+            .audit_values(&[])
             .admits_starters()
             .waits()
             .large()
-            .summary("Returns a run, and optionally waits for its end")
-            .description("With a wait, a run that has continued as a new one stands for the last of those."),
+            .summary("Returns a run, and optionally waits for its end"),
+        get("/api/v1/executions/{id}", "show_execution", show)
+            .requires(Role::Monitor, Scope::Run)
+            .audit_values(&["journal", "from_step"])
+            .option("journal", Role::Read, Scope::Run)
+            .large()
+            .summary("Returns one execution of a run, with its steps, children and log"),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::Run)
             .summary("Skips a failed run to unblock its lane")
@@ -82,43 +86,68 @@ struct ShowOptions {
     from_child: Option<u32>,
 }
 
+async fn show_run(
+    State(deps): Deps,
+    caller: Caller,
+    Path(id): Path<WorkItemId>,
+    Query(wait): Query<WaitTime>,
+) -> Reply<api::Run> {
+    let has_waited = wait.duration()?.is_some();
+    let run = resource(deps.clone(), caller, id).await?;
+    // The run may have ended just after the wait.
+    if has_waited && run.status.is_terminal() {
+        deps.store.runs().wait_durable().await?;
+    }
+    Ok(Json(run))
+}
+
 async fn show(
     State(deps): Deps,
     caller: Caller,
     Path(id): Path<WorkItemId>,
     Query(options): Query<ShowOptions>,
-    Query(wait): Query<WaitTime>,
-) -> Reply<api::RunDetail> {
-    let has_waited = wait.duration()?.is_some();
-    let run = if has_waited { find_last(&deps, id).await? } else { find(&deps, id).await? };
-    let mut detail = detail(&deps, &caller, run, &options).await?;
-    // A token that also has the role `send` still gets the results of its own runs.
-    if caller.only_monitors() && !(caller.has_role(Role::Send) && is_application_run(&deps, id).await?) {
-        redact::run_payloads(&mut detail.run);
+) -> Reply<api::ExecutionDetail> {
+    let mut detail = detail(&deps, &caller, find(&deps, id).await?, &options).await?;
+    if caller.only_monitors() {
+        redact::run_payloads(&mut detail.execution);
         detail.response = None;
         for child in &mut detail.children {
             child.source_key = None;
         }
     }
-    // The run may have ended just after the wait.
-    if has_waited && detail.run.status.is_terminal() {
-        deps.store.runs().wait_durable().await?;
-    }
     Ok(Json(detail))
 }
 
-/// Returns the resource of the last run that `id` has continued as, or else its own.
-pub(super) async fn resource(deps: AdminDeps, caller: Caller, id: WorkItemId) -> Result<api::RunDetail, ApiError> {
-    detail(&deps, &caller, find_last(&deps, id).await?, &ShowOptions::default()).await
+/// Returns the run of the execution `id`.
+pub(super) async fn resource(deps: AdminDeps, caller: Caller, id: WorkItemId) -> Result<api::Run, ApiError> {
+    let mut last = find_last(&deps, id).await?;
+    redact::run(&deps, &caller, &mut last);
+    if caller.only_monitors() && !(caller.has_role(Role::Send) && is_application_run(&deps, id).await?) {
+        redact::run_payloads(&mut last);
+    }
+    Ok(api::Run {
+        id: last.chain_id.unwrap_or(last.id),
+        tenant: last.tenant,
+        pack: last.pack,
+        flow: last.route,
+        status: last.status,
+        result: last.result,
+        error: last.failure,
+        waiting: None,
+        progress: None,
+        created_at: last.created_at,
+        finished_at: last.finished_at,
+        execution_id: last.id,
+    })
 }
 
 /// Returns the run resource as `caller` may see it (RUN-3).
 async fn detail(
     deps: &AdminDeps,
     caller: &Caller,
-    mut run: api::Run,
+    mut run: api::Execution,
     options: &ShowOptions,
-) -> Result<api::RunDetail, ApiError> {
+) -> Result<api::ExecutionDetail, ApiError> {
     let store = &deps.store;
     let id = run.id;
     let mut last_successor = None;
@@ -151,22 +180,29 @@ async fn detail(
         let steps = if run.journal_pruned { Vec::new() } else { store.journals().step_page(id, start).await? };
         journal = Some(api::Journal::new(store.journals().head(id).await?.input, steps, run.step_count));
     }
-    let mut detail = api::RunDetail { run, last_successor, response, children, next_child, logs, journal };
+    let mut detail = api::ExecutionDetail {
+        execution: run,
+        latest_execution: last_successor,
+        response,
+        children,
+        next_child,
+        logs,
+        journal,
+    };
     redact::run_detail(deps, caller, &mut detail);
     Ok(detail)
 }
 
 async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
     let skipped = deps.store.work().skip_dead(id).await?;
-    let mut item = find(&deps, id).await?;
+    let item = find(&deps, id).await?;
     if !skipped {
         let status = item.status.as_str();
         let message =
             format!("only a failed run that blocks its lane can be skipped, and this one's status is `{status}`");
         return Err(ApiError::in_state(codes::NOT_SKIPPABLE, status, message));
     }
-    redact::run(&deps, &caller, &mut item);
-    Ok(Json(item))
+    Ok(Json(resource(deps, caller, id).await?))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -308,12 +344,12 @@ async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<R
     Ok(outcomes)
 }
 
-pub(super) async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
+pub(super) async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Execution, ApiError> {
     deps.store.queries().work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
 }
 
 /// Finds the last run that `id` has continued as, or else `id` itself (CHD-4).
-async fn find_last(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
+async fn find_last(deps: &AdminDeps, id: WorkItemId) -> Result<api::Execution, ApiError> {
     let mut run = find(deps, id).await?;
     // A successor may continue between the two reads.
     while run.continued {

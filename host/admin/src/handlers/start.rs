@@ -114,14 +114,14 @@ async fn start(
     {
         wait_for_end(&deps, id, duration).await?;
     }
-    let detail = waits.read(&caller, runs::resource(deps.clone(), caller.clone(), id)).await?;
+    let run = waits.read(&caller, runs::resource(deps.clone(), caller.clone(), id)).await?;
     let mut status = StatusCode::ACCEPTED;
-    if wait.is_some() && detail.run.status.is_terminal() {
+    if wait.is_some() && run.status.is_terminal() {
         reauthenticate(&deps, &caller, &headers)?;
         deps.store.runs().wait_durable().await?;
         status = StatusCode::OK;
     }
-    Ok((status, Extension(audit), Json(api::StartedRun { detail, duplicate: new_run.is_none() })).into_response())
+    Ok((status, Extension(audit), Json(api::StartedRun { run, duplicate: new_run.is_none() })).into_response())
 }
 
 async fn original_run(deps: AdminDeps, event: EventId) -> Result<WorkItemId, ApiError> {

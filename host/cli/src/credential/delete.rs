@@ -70,13 +70,13 @@ async fn describe_failures(
 
     let mut failures = Vec::new();
     for id in runs {
-        let Run { status, route, pack, .. } = client.get(&format!("/api/v1/runs/{id}")).await?.json()?;
+        let Run { status, flow, pack, .. } = client.get(&format!("/api/v1/runs/{id}")).await?.json()?;
         let problem = match status {
             RunStatus::Failed => "failed",
             RunStatus::Cancelled => "was cancelled",
             _ => continue,
         };
-        failures.push(format!("flow `{route}` of pack `{pack}` {problem}: see `forebay run show {id}`"));
+        failures.push(format!("flow `{flow}` of pack `{pack}` {problem}: see `forebay run show {id}`"));
     }
     Ok(failures)
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use forebay_api::{EventDetail, Run, RunStatus, StepState};
+use forebay_api::{EventDetail, Execution, RunStatus, StepState};
 use forebay_core::model::ids::EventId;
 use forebay_core::model::step::StepKind;
 use forebay_platform::env;
@@ -151,7 +151,7 @@ impl Tour {
     }
 
     /// Waits until the event's only run meets `condition`.
-    async fn wait_for_run(&self, event: EventId, condition: fn(&Run) -> bool) -> anyhow::Result<Run> {
+    async fn wait_for_run(&self, event: EventId, condition: fn(&Execution) -> bool) -> anyhow::Result<Execution> {
         loop {
             let EventDetail { mut runs, .. } = self.host.get(&format!("/api/v1/events/{event}")).await?;
             ensure!(runs.len() == 1, "an event does not have exactly one run");
@@ -184,7 +184,7 @@ fn send_orders<'s, Orders: IntoIterator<Item = u64> + 's>(
     Ok(stream::iter(orders).map(send).buffer_unordered(CONNECTIONS))
 }
 
-fn awaits_signal(run: &Run) -> bool {
+fn awaits_signal(run: &Execution) -> bool {
     run.waiting_for.iter().any(|wait| wait.kind == StepKind::Wait)
 }
 
@@ -203,7 +203,7 @@ fn count_repeats(calls: &[Call], orders: Range<u64>) -> anyhow::Result<usize> {
 }
 
 /// Formats the steps of a finished run, and says which of them were recorded `before` the host was killed.
-fn format_journal(before: &Run, after: &Run) -> String {
+fn format_journal(before: &Execution, after: &Execution) -> String {
     let mut table = Table::new(["STEP", "ACTION", "OUTCOME", "RECORDED"]);
     for step in &after.steps {
         let verb = step.method.as_deref().unwrap_or("wait for");

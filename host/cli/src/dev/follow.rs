@@ -56,7 +56,7 @@ struct FollowedRun {
 }
 
 impl FollowedRun {
-    fn new(run: &api::Run, source_key: Option<String>) -> Self {
+    fn new(run: &api::Execution, source_key: Option<String>) -> Self {
         let waits = run.steps.iter().filter(|step| {
             step.kind == StepKind::Wait && step.state == StepState::Pending && step.target != CALLBACK_SIGNAL
         });
@@ -195,10 +195,10 @@ impl Follower {
     }
 
     /// Returns the command that sends the signal for which a step waits, or a request to the URL that it has created.
-    async fn command_for(&self, run: &api::Run, step: &api::Step) -> Result<Option<String>, CliError> {
+    async fn command_for(&self, run: &api::Execution, step: &api::Step) -> Result<Option<String>, CliError> {
         Ok(match (step.kind, step.state) {
             (StepKind::Wait, StepState::Pending) if step.target != CALLBACK_SIGNAL => {
-                let api::Run { pack, tenant, .. } = run;
+                let api::Execution { pack, tenant, .. } = run;
                 let key = shell_word(step.path.as_deref().unwrap_or_default());
                 let tenant = if tenant.as_str() == "default" { String::new() } else { format!(" --tenant {tenant}") };
                 Some(format!(
@@ -207,8 +207,8 @@ impl Follower {
                 ))
             }
             (StepKind::Callback, StepState::Completed) => {
-                let path = format!("/api/v1/runs/{}?journal=true&from_step={}", run.id, step.number);
-                let detail: api::RunDetail = self.client.get(&path).await?.json()?;
+                let path = format!("/api/v1/executions/{}?journal=true&from_step={}", run.id, step.number);
+                let detail: api::ExecutionDetail = self.client.get(&path).await?.json()?;
                 let url = detail.journal.and_then(|journal| journal.steps.into_iter().next()?.response);
                 url.map(|url| format!("curl --json '{{}}' {}", url.body.data))
             }
@@ -241,7 +241,7 @@ fn format_step(step: &api::Step) -> Option<String> {
 }
 
 /// Describes how a run has ended, or why it does not go on.
-fn format_status(run: &api::Run) -> Option<String> {
+fn format_status(run: &api::Execution) -> Option<String> {
     let note = run.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
     let failure = run.failure.as_ref().map(ToString::to_string).unwrap_or_default();
     Some(match run.status {

@@ -30,7 +30,8 @@ pub(super) async fn export(Arguments { id, host }: Arguments) -> Result<(), CliE
     let (event, run) = match id {
         EventOrRun::Event(event) => (event, None),
         EventOrRun::Run(run) => {
-            let forebay_api::Run { event_id, .. } = client.get(&format!("/api/v1/runs/{run}")).await?.json()?;
+            let forebay_api::Execution { event_id, .. } =
+                client.get(&format!("/api/v1/executions/{run}")).await?.json()?;
             (event_id, Some(run))
         }
     };

@@ -127,7 +127,7 @@ pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
     let request = api::StartRun { pack, flow, input: json_argument(input, file)?, source_key, idempotency_key };
     let client = Client::new(&host)?;
     let response = client.post_json(Query::new("/api/v1/runs").param("tenant", tenant).as_str(), &request).await?;
-    let api::StartedRun { detail: api::RunDetail { run, .. }, duplicate } = response.json()?;
+    let api::StartedRun { run, duplicate } = response.json()?;
     let started = format!("{} {}", if duplicate { "already started as" } else { "started" }, run.id);
     if !wait {
         return response.print(&host, |_: api::StartedRun| format!("{started}\n"));
@@ -140,7 +140,7 @@ pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
     check_outcome(&run)
 }
 
-/// Returns the run or its last successor once that has ended, or `timeout` has passed.
+/// Returns the run once it has ended, or `timeout` has passed.
 async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Result<(ApiResponse, api::Run), CliError> {
     let clock = Env::system().clock;
     let deadline = clock.monotonic().saturating_add(timeout);
@@ -154,8 +154,8 @@ async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Res
     }
 }
 
-fn check_outcome(api::Run { id, status, failure, .. }: &api::Run) -> Result<(), CliError> {
-    match (status, failure) {
+fn check_outcome(api::Run { id, status, error, .. }: &api::Run) -> Result<(), CliError> {
+    match (status, error) {
         (RunStatus::Succeeded | RunStatus::Ignored, _) => Ok(()),
         (RunStatus::Failed, Some(failure)) => {
             let message = sanitize_indented(&failure.message, 2);

@@ -14,12 +14,12 @@ use crate::output::{
     sanitize, sanitize_indented,
 };
 
-/// Formats everything that `GET /api/v1/runs/{id}` returns.
-pub(crate) fn format_detail(detail: &api::RunDetail) -> String {
-    let api::RunDetail { run, last_successor, response, children, next_child, logs, .. } = detail;
+/// Formats everything that `GET /api/v1/executions/{id}` returns.
+pub(crate) fn format_detail(detail: &api::ExecutionDetail) -> String {
+    let api::ExecutionDetail { execution: run, latest_execution, response, children, next_child, logs, .. } = detail;
     let mut text = format_run(run);
-    if let Some(last) = last_successor.filter(|last| Some(*last) != run.continued_as) {
-        let _ = writeln!(text, "\nthe last run that it has continued as is {last}");
+    if let Some(last) = latest_execution.filter(|last| Some(*last) != run.continued_as) {
+        let _ = writeln!(text, "\nits latest execution is {last}");
     }
     if let Some(response) = response {
         let _ = write!(text, "\nresponse: HTTP {}", response.status);
@@ -39,7 +39,7 @@ pub(crate) fn format_detail(detail: &api::RunDetail) -> String {
 }
 
 /// Formats a run as name-value pairs, followed by its steps.
-pub(crate) fn format_run(run: &api::Run) -> String {
+pub(crate) fn format_run(run: &api::Execution) -> String {
     let failure = run.failure.as_ref().map(|failure| format!("{}: {}", failure.class, failure.message));
     let fields = format_fields(&[
         ("run", Some(&run.id)),
@@ -85,7 +85,7 @@ pub(crate) fn format_run(run: &api::Run) -> String {
 }
 
 /// Formats a warning about the steps that a cancellation has refused, if there are any.
-pub(crate) fn format_refusals(run: &api::Run) -> Option<String> {
+pub(crate) fn format_refusals(run: &api::Execution) -> Option<String> {
     let steps = plural(run.refused_step_count, "step");
     (run.refused_step_count > 0).then(|| format!("the cancellation refused {steps}: a clean-up needs `compensate`"))
 }
@@ -109,7 +109,7 @@ fn format_memory(usage: GuestUsage) -> String {
 }
 
 /// Formats a line about the steps that a run's summary leaves out, if there are any.
-fn format_omitted_steps(api::Run { id, step_count, steps, .. }: &api::Run) -> String {
+fn format_omitted_steps(api::Execution { id, step_count, steps, .. }: &api::Execution) -> String {
     match (*step_count as usize).saturating_sub(steps.len()) {
         0 => String::new(),
         omitted => {
@@ -134,7 +134,7 @@ pub(crate) fn format_signal(api::Signal { name, state, consumed_by, expire_at }:
     }
 }
 
-fn format_waits(run: &api::Run) -> Option<String> {
+fn format_waits(run: &api::Execution) -> Option<String> {
     let mut lines = Vec::from_iter(run.waiting_for.iter().map(|wait| match (wait.kind, wait.until) {
         (StepKind::Request, Some(at)) => format!("{}, next attempt at {at}", format_wait(wait)),
         (_, Some(until)) => format!("{} until {until}", format_wait(wait)),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_api::{Run, hex};
+use forebay_api::{Execution, hex};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::journal::Completion;
 use forebay_core::model::pack::{FailedHeadPolicy, GuestLimits, Manifest, Reader};
@@ -247,7 +247,7 @@ async fn run_batch<const N: usize>(
     flow: Arc<dyn Flow>,
     provider: &Arc<MockProvider>,
     bodies: [&str; N],
-) -> (Harness, Vec<Run>) {
+) -> (Harness, Vec<Execution>) {
     let harness = Harness::new().await;
     harness.generations.insert(pack(), harness.generation, flow);
     let ids = harness.enqueue(bodies).await;
@@ -263,11 +263,11 @@ async fn run_batch<const N: usize>(
     (harness, items)
 }
 
-fn note(item: &Run) -> &str {
+fn note(item: &Execution) -> &str {
     item.note.as_deref().unwrap_or_else(|| panic!("{:?}", item.failure))
 }
 
-fn failure(item: &Run) -> (&'static str, &str) {
+fn failure(item: &Execution) -> (&'static str, &str) {
     let failure = item.failure.as_ref().unwrap_or_else(|| panic!("{:?}", item.note));
     (failure.class.as_str(), &failure.message)
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use forebay_api::{Attempt, Child, Progress, Run, RunStatus, Step, StepProgress, StepState, Wait};
+use forebay_api::{Attempt, Child, Execution, Progress, RunStatus, Step, StepProgress, StepState, Wait};
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal;
 use forebay_core::model::message::MessageState;
@@ -21,7 +21,7 @@ use crate::{SCAN_ROWS_MAX, StoreError};
 const PAGE_STEPS_MAX: u32 = 100;
 /// A page of complete steps ends with the step that makes it reach this size.
 const PAGE_BYTES: u64 = 4 << 20;
-/// Maximum length of [`Run::waiting_for`].
+/// Maximum length of [`Execution::waiting_for`].
 const WAITS_MAX: usize = 10;
 /// Maximum length of [`Step::failed_attempts`].
 const STEP_ATTEMPTS_MAX: u32 = 5;
@@ -208,12 +208,12 @@ impl StepRow {
 
 /// Fills in what `runs` say about their steps. The listed ones show where a long run is: its last steps, and the first
 /// that it still waits for.
-pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Run]) -> Result<(), SqlError> {
+pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Execution]) -> Result<(), SqlError> {
     let refusal = StepError::after_cancellation().message;
     // What is left of a pruned journal is its response, and steps that are about to be deleted.
     let with_journals = runs.iter().filter(|run| !run.journal_pruned);
     let totals = Vec::from_iter(with_journals.map(|run| query!(TOTALS, id = run.id, refusal = refusal.as_str())));
-    let mut runs: HashMap<WorkItemId, &mut Run> = runs.iter_mut().map(|run| (run.id, run)).collect();
+    let mut runs: HashMap<WorkItemId, &mut Execution> = runs.iter_mut().map(|run| (run.id, run)).collect();
     for totals in connection.query_all::<Totals, _>(totals).await? {
         let Some(run) = runs.get_mut(&totals.work_item_id) else { continue };
         run.step_count += totals.steps;

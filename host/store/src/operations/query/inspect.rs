@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use forebay_api::{
-    self as api, Action, Body, EventVariant, MessageDetail, MessageSummary, ProjectionStatus, QueueReason, Reads, Run,
-    Signal, SignalState,
+    self as api, Action, Body, EventVariant, Execution, MessageDetail, MessageSummary, ProjectionStatus, QueueReason,
+    Reads, Signal, SignalState,
 };
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Event;
@@ -73,7 +73,7 @@ pub struct EventDetail {
     /// Set if the Event is a signal.
     pub signal: Option<Signal>,
     /// WorkItems, oldest first. Includes the newest 1,000 replays and actions.
-    pub work_items: Vec<Run>,
+    pub work_items: Vec<Execution>,
     /// Number of emitted messages, including the requests of steps but not their timers.
     pub message_count: u64,
     /// Up to 1,000 of them, oldest first. If there are more, those that carry steps are left out.
@@ -106,10 +106,10 @@ impl Queries<'_> {
             return Ok(None);
         };
         // Read messages last. They commit with their WorkItem's finish, so a finished item never appears without them.
-        let mut work_items: Vec<Run> =
+        let mut work_items: Vec<Execution> =
             connection.query_all(runs(EVENT_RESULT_BYTES_MAX, query!(WORK_ITEMS_BY_EVENT, id))).await?;
         let replays = runs(EVENT_RESULT_BYTES_MAX, query!(REPLAYS_BY_EVENT, id, limit = EVENT_REPLAYS_MAX));
-        work_items.extend(connection.query_all::<Run, _>(replays).await?);
+        work_items.extend(connection.query_all::<Execution, _>(replays).await?);
         summary::attach(&mut connection, &mut work_items).await?;
         let limit = EVENT_MESSAGES_MAX;
         let mut messages: Vec<MessageSummary> =
@@ -138,7 +138,7 @@ impl Queries<'_> {
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
-    pub async fn work_item(self, id: WorkItemId) -> Result<Option<Run>, StoreError> {
+    pub async fn work_item(self, id: WorkItemId) -> Result<Option<Execution>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut item = connection.query_optional(runs(u32::MAX, query!(WORK_ITEM, id))).await?;
@@ -151,7 +151,7 @@ impl Queries<'_> {
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
-    pub async fn work_items(self, ids: Vec<WorkItemId>) -> Result<Vec<Run>, StoreError> {
+    pub async fn work_items(self, ids: Vec<WorkItemId>) -> Result<Vec<Execution>, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut items = connection.query_all(ids.into_iter().map(|id| runs(0, query!(WORK_ITEM, id)))).await?;
@@ -201,7 +201,7 @@ pub(super) async fn signals(
 const SIGNAL: &str = "
     SELECT event_id, name, expire_at, is_consumed, consumed_by FROM {batch} {join} signal_event ON event_id = :id";
 
-/// Selects [`Run`]s from `source`, which joins `work_item`, `event` and `work_item_read`.
+/// Selects [`Execution`]s from `source`, which joins `work_item`, `event` and `work_item_read`.
 fn runs(result_bytes_max: u32, source: Query) -> Query {
     query!(RUN_COLUMNS, result_bytes_max).then(source)
 }
@@ -254,7 +254,7 @@ const MESSAGE: &str = "
     FROM message {join} message_payload ON message_payload.ordinal = message.ordinal
     WHERE message.id = :id";
 
-from_row!(|row| Run {
+from_row!(|row| Execution {
     id,
     event_id,
     status,
