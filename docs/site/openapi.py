@@ -33,8 +33,10 @@ def type_of(schema):
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return f"[{name}]({TYPES_PAGE}#{name.lower()})"
-    if "oneOf" in schema:
-        return " or ".join(map(type_of, schema["oneOf"]))
+    if variants := schema.get("oneOf") or schema.get("anyOf"):
+        return " or ".join(map(type_of, variants))
+    if "const" in schema:
+        return f"`{json.dumps(schema['const'])}`"
     if "enum" in schema:
         return ", ".join(f"`{json.dumps(value)}`" for value in schema["enum"])
     kinds = schema.get("type", "any JSON")
@@ -43,8 +45,6 @@ def type_of(schema):
         words[0] = words[0].replace("array", f"array of {type_of(schema['items'])}")
     if isinstance(schema.get("additionalProperties"), dict):
         words[0] = words[0].replace("object", f"map of {type_of(schema['additionalProperties'])}")
-    if "properties" in schema:
-        words[0] += " with " + ", ".join(f"`{name}` ({type_of(field)})" for name, field in schema["properties"].items())
     if schema.get("minimum", 0) > 0:
         words.append(f"at least {schema['minimum']}")
     if schema.get("maximum", LARGE) < LARGE:
@@ -56,8 +56,7 @@ def type_of(schema):
 
 
 def description_of(schema):
-    """Returns the description of a schema, which a nullable one has on its first alternative."""
-    return schema.get("description") or schema.get("oneOf", [{}])[0].get("description", "")
+    return schema.get("description", "")
 
 
 def field_row(name, schema, description, *, required):
@@ -76,11 +75,7 @@ def definition(schema):
             for name, field in schema["properties"].items()
         ]
         text += table(["Field", "Type", "Description"], rows)
-    variants = schema.get("oneOf", [])
-    if any("properties" in variant or "allOf" in variant for variant in variants):
-        for number, variant in enumerate(variants, 1):
-            text += f"**Alternative {number}.** {description_of(variant)}\n\n{definition(variant)}"
-    elif variants:
+    if variants := schema.get("oneOf"):
         text += table(["Value", "Description"], [[type_of(variant), description_of(variant)] for variant in variants])
     return text or f"Type: {type_of(schema)}.\n\n"
 
@@ -114,19 +109,18 @@ def operation_section(method, path, operation):
 
 
 def operations_page(document):
-    resources = {}
+    sections = {tag["name"]: "" for tag in document["tags"]}
     errors = set()
     for path, methods in document["paths"].items():
-        resource = path.split("/")[3] if path.startswith("/api/v1/") and "." not in path else "host"
         for method, operation in methods.items():
-            resources.setdefault(resource, []).append(operation_section(method, path, operation))
+            sections[operation["tags"][0]] += operation_section(method, path, operation)
             for status, response in operation["responses"].items():
                 errors.update((status, f"`{code}`", text) for code, text in ERROR_CODE.findall(response["description"]))
 
     text = f"# Admin API\n\n{document['info']['description']}\n\n"
     text += "This page is generated from the [OpenAPI document](openapi.json), which a host also serves.\n\n"
-    for resource, sections in sorted(resources.items()):
-        text += f"## {resource.capitalize()}\n\n{''.join(sections)}"
+    for tag in document["tags"]:
+        text += f"## {tag['name'].capitalize()}\n\n{tag['description']}\n\n{sections[tag['name']]}"
     return text + "## Errors\n\n" + table(["Status", "Code", "Meaning"], sorted(errors))
 
 

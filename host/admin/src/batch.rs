@@ -9,7 +9,7 @@ use forebay_api::{self as api, BATCH_IDS_MAX};
 use forebay_store::RowId;
 use serde::Deserialize;
 use serde_json::json;
-use utoipa::PartialSchema;
+use utoipa::ToSchema;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -23,12 +23,17 @@ pub(crate) struct Ids<Id> {
     ids: Vec<Id>,
 }
 
-impl<Id: PartialSchema> JsonContent for Ids<Id> {
+impl<Id: ToSchema> JsonContent for Ids<Id> {
     fn content() -> Content {
         let ids = json!({"type": "array", "items": Id::schema(), "minItems": 1, "maxItems": BATCH_IDS_MAX});
-        let schema =
-            json!({"type": "object", "properties": {"ids": ids}, "required": ["ids"], "additionalProperties": false});
-        Content::inline(schema)
+        Content::inline(json!({
+            "title": format!("{}s", Id::name()),
+            "description": "The subjects of a batch operation.",
+            "type": "object",
+            "properties": {"ids": ids},
+            "required": ["ids"],
+            "additionalProperties": false,
+        }))
     }
 }
 

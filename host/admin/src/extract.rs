@@ -329,7 +329,7 @@ impl<S: Send + Sync> FromRequest<S> for PackUpload {
 
 impl Describe for PackUpload {
     fn describe(operation: &mut Operation) {
-        operation.body = Some(Content::Other("application/octet-stream"));
+        operation.body = Some(Content::Binary);
         operation.errors.push(codes::TOO_LARGE);
     }
 }
@@ -345,10 +345,11 @@ impl<T: Serialize> IntoResponse for Paged<T> {
 
 impl<T: ToSchema> Describe for Paged<T> {
     fn describe(operation: &mut Operation) {
-        // All lists have the same schema name, so they cannot be components.
         let mut components = vec![(T::name().into_owned(), T::schema())];
         T::schemas(&mut components);
-        let schema = json!(api::List::<T>::schema());
+        // The derived name is the same for all lists.
+        let mut schema = json!(api::List::<T>::schema());
+        schema["title"] = format!("{}Page", T::name()).into();
         operation.responses.push((StatusCode::OK, Content::Json { schema, components }));
     }
 }

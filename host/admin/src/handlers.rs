@@ -38,37 +38,42 @@ use std::sync::Arc;
 
 use crate::operation::Operation;
 
+/// Returns all operations, each with the OpenAPI tag of its module.
 pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
     let resources = [
-        audit::operations(),
-        bindings::operations(),
-        cancel::operations(),
-        erasure::operations(),
-        catalog::operations(),
-        clock::operations(),
-        credentials::operations(),
-        cutover::operations(),
-        destinations::operations(),
-        dry_runs::operations(),
-        events::operations(),
-        health::operations(),
-        lanes::operations(),
-        messages::operations(),
-        packs::operations(),
-        parked::operations(),
-        rewinds::operations(),
-        routes::operations(),
-        runs::operations(),
-        secrets::operations(),
-        send::operations(),
-        settings::operations(),
-        schedules::operations(),
-        shards::operations(),
-        start::operations(),
-        records::operations(),
-        stats::operations(),
-        tenants::operations(),
-        tokens::operations(),
+        ("access", audit::operations()),
+        ("destinations", bindings::operations()),
+        ("runs", cancel::operations()),
+        ("runs", erasure::operations()),
+        ("access", catalog::operations()),
+        ("host", clock::operations()),
+        ("credentials", credentials::operations()),
+        ("packs", cutover::operations()),
+        ("destinations", destinations::operations()),
+        ("packs", dry_runs::operations()),
+        ("events", events::operations()),
+        ("host", health::operations()),
+        ("destinations", lanes::operations()),
+        ("messages", messages::operations()),
+        ("packs", packs::operations()),
+        ("events", parked::operations()),
+        ("host", rewinds::operations()),
+        ("events", routes::operations()),
+        ("runs", runs::operations()),
+        ("tenants", secrets::operations()),
+        ("messages", send::operations()),
+        ("packs", settings::operations()),
+        ("packs", schedules::operations()),
+        ("host", shards::operations()),
+        ("runs", start::operations()),
+        ("records", records::operations()),
+        ("host", stats::operations()),
+        ("tenants", tenants::operations()),
+        ("access", tokens::operations()),
     ];
-    resources.into_iter().flatten().map(Arc::new).collect()
+    let mut tagged = Vec::new();
+    for (tag, operations) in resources {
+        tagged.extend(operations.into_iter().map(|operation| Arc::new(Operation { tag, ..operation })));
+    }
+    tagged.into()
 }

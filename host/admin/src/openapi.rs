@@ -1,17 +1,21 @@
 //! Generates the OpenAPI 3.1 document from the declared operations.
 
+mod schemas;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forebay_api::ErrorBody;
 use serde_json::{Map, Value, json};
 
+use self::schemas::{Schemas, pascal_case};
 use crate::error_codes::{COMMON_ERRORS, Code};
-use crate::operation::{Class, Content, JsonContent, Operation};
+use crate::operation::{Class, JsonContent, Operation};
 use crate::scope::Role;
 
 const API_DESCRIPTION: &str = "\
-Admin API of a Forebay host: health checks, metrics, and the operations used by the web console and the CLI.
+Admin API of a Forebay host: health checks, metrics, and the operations used by the web console and the CLI. An \
+application needs only a few operations, under the tags `runs`, `connections`, `tenants` and `messages`.
 
 Errors are returned as an `ErrorBody`; each response status lists its possible `code` values. After a `503`, wait for \
 `Retry-After` before retrying. Timestamps are RFC 3339 in UTC. List responses put their results in `items`. Events and \
@@ -20,17 +24,34 @@ is not necessarily the last.
 
 A request that matches its schema never gets a `400`. Rules beyond the schema are reported with a `422`.";
 
+/// The name and description of each tag, starting with those that an application needs.
+const TAGS: [(&str, &str); 11] = [
+    ("runs", "Starting, following, signalling and cancelling runs, and the details of their executions."),
+    ("connections", "The connections of tenants to apps."),
+    ("tenants", "Tenants and their secrets."),
+    ("messages", "Sending and scheduling messages, and following their delivery."),
+    ("events", "Stored, parked and rejected webhooks, and the routes on which they arrive."),
+    ("records", "The records that packs keep."),
+    ("packs", "Installing, previewing and activating packs, with their settings and schedules."),
+    ("destinations", "Destinations, with their bindings and lanes."),
+    ("credentials", "Apps, and the operator's own passwords and keys."),
+    ("access", "Tokens, the audit log and this document."),
+    ("host", "The health, statistics, shards and clock of the host."),
+];
+
 /// Builds the OpenAPI document.
 pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
-    let mut schemas = Schemas::default();
-    let error = schemas.register(&ErrorBody::content());
+    let error = ErrorBody::content();
+    let mut schemas = Schemas::new(operations.iter().flat_map(|operation| operation.contents()).chain([&error]));
+    let error = schemas.content("ErrorBody", &error);
     let mut paths = Map::new();
     for operation in operations {
         let spec = describe(operation, &mut schemas, &error);
         let path = paths.entry(operation.path).or_insert_with(|| json!({}));
         path[operation.method.as_str().to_lowercase()] = spec;
     }
-    json!({
+    let tags = TAGS.map(|(name, description)| json!({"name": name, "description": description}));
+    let mut document = json!({
         "openapi": "3.1.1",
         "info": {
             "title": "Forebay",
@@ -40,6 +61,7 @@ pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
         },
         "servers": [{"url": "/"}],
         "security": [{"token": []}],
+        "tags": tags,
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {
@@ -47,13 +69,16 @@ pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
                 "scheme": "bearer",
                 "description": "An API token or `admin.token`. Not required on loopback if the latter is unset.",
             }},
-            "schemas": schemas.finish(),
         },
-    })
+    });
+    let mut schemas = schemas.finish(&document);
+    normalize(&mut schemas);
+    document["components"]["schemas"] = schemas;
+    document
 }
 
 fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Value {
-    let mut spec = json!({"operationId": operation.id, "summary": operation.summary});
+    let mut spec = json!({"operationId": operation.id, "summary": operation.summary, "tags": [operation.tag]});
     let mut description = Vec::from_iter(operation.description.map(str::to_owned));
     description.push(describe_access(operation));
     for option in &operation.options {
@@ -77,7 +102,8 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
         normalize(&mut spec["parameters"]);
     }
     if let Some(body) = &operation.body {
-        spec["requestBody"] = json!({"required": true, "content": schemas.register(body)});
+        let content = schemas.content(&format!("{}Request", pascal_case(operation.id)), body);
+        spec["requestBody"] = json!({"required": true, "content": content});
     }
     spec["responses"] = responses(operation, schemas, error);
     spec
@@ -107,7 +133,8 @@ fn describe_access(operation: &Operation) -> String {
 fn responses(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Value {
     let mut responses = Map::new();
     for (status, content) in &operation.responses {
-        let response = json!({"description": status.canonical_reason(), "content": schemas.register(content)});
+        let content = schemas.content(&format!("{}Response", pascal_case(operation.id)), content);
+        let response = json!({"description": status.canonical_reason(), "content": content});
         responses.insert(status.as_str().to_owned(), response);
     }
     if operation.class == Class::Public {
@@ -128,29 +155,6 @@ fn responses(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Val
 
 fn list_codes(codes: &[Code]) -> String {
     codes.iter().map(|code| format!("- `{}`: {}", code.name, code.description)).collect::<Vec<_>>().join("\n")
-}
-
-/// Component schemas, keyed by name.
-#[derive(Default)]
-struct Schemas(BTreeMap<String, Value>);
-
-impl Schemas {
-    /// Returns the `content` object of a body, and registers every component schema that it refers to.
-    fn register(&mut self, content: &Content) -> Value {
-        match content {
-            Content::Json { schema, components } => {
-                self.0.extend(components.iter().map(|(name, schema)| (name.clone(), json!(schema))));
-                json!({"application/json": {"schema": schema}})
-            }
-            Content::Other(content_type) => json!({*content_type: {}}),
-        }
-    }
-
-    fn finish(self) -> Value {
-        let mut schemas: Value = self.0.into_iter().collect();
-        normalize(&mut schemas);
-        schemas
-    }
 }
 
 /// Strips rustdoc link syntax and line breaks from all descriptions, and corrects the range of unsigned integers,

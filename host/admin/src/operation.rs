@@ -33,6 +33,8 @@ pub(crate) struct Operation {
     pub(crate) handler: MethodRouter<AdminDeps>,
     /// The OpenAPI `operationId`, which also names the operation in the audit log.
     pub(crate) id: &'static str,
+    /// The OpenAPI tag, which is the same for all operations of a module of handlers.
+    pub(crate) tag: &'static str,
     /// One line, without a trailing period.
     pub(crate) summary: &'static str,
     pub(crate) description: Option<&'static str>,
@@ -98,14 +100,21 @@ pub(crate) enum Class {
 pub(crate) enum Content {
     /// JSON that conforms to `schema`, which may refer to `components`.
     Json { schema: Value, components: Vec<(String, RefOr<Schema>)> },
-    /// The given content type, without a schema.
-    Other(&'static str),
+    /// Text of the given content type.
+    Text(&'static str),
+    /// A file.
+    Binary,
 }
 
 impl Content {
-    /// Returns JSON content whose schema refers to no components.
+    /// Returns JSON content whose schema refers to no components. The schema's `title` is its name in the document.
     pub(crate) fn inline(schema: Value) -> Self {
         Self::Json { schema, components: Vec::new() }
+    }
+
+    /// Returns a JSON object whose fields the document does not list.
+    pub(crate) fn any_object(name: &str, description: &str) -> Self {
+        Self::inline(json!({"title": name, "description": description, "type": "object", "additionalProperties": true}))
     }
 }
 
@@ -190,6 +199,7 @@ impl Operation {
             path,
             handler,
             id,
+            tag: "",
             summary: "",
             description: None,
             parameters: Vec::new(),
@@ -338,6 +348,11 @@ impl Operation {
             }
         }
         tenant_rights::check_options(caller, self.id, query, json)
+    }
+
+    /// Returns the request body and the responses other than errors.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = &Content> {
+        self.body.iter().chain(self.responses.iter().map(|(_, content)| content))
     }
 
     pub(crate) fn has_query_parameter(&self, name: &str) -> bool {

@@ -132,7 +132,7 @@ pub struct ErrorDetail {
     pub state: Option<String>,
 }
 
-/// One page of results, newest first.
+/// One page of results.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct List<T> {
     /// Results on this page.

@@ -18,7 +18,7 @@ pub(super) fn operations() -> Vec<Operation> {
         get("/api/v1/openapi.json", "openapi", document)
             .any_token()
             .summary("Returns this OpenAPI document")
-            .response(StatusCode::OK, Content::Other("application/json")),
+            .response(StatusCode::OK, Content::any_object("ApiDescription", "An OpenAPI 3.1 document.")),
         get("/api/v1/whoami", "whoami", whoami)
             .any_token()
             .summary("Describes the caller and lists the operations that it may use"),

@@ -114,12 +114,14 @@ impl JsonContent for Spec {
             variant["additionalProperties"] = false.into();
         }
         schema["oneOf"].as_array_mut().expect("there are several types").push(json!({
+            "title": "CredentialSpecPreset",
             "type": "object",
             "description": "An API preset, with the keys of its type that it lacks or that should differ.",
             "properties": {"preset": {"type": "string", "enum": ApiPreset::names()}},
             "required": ["preset"],
             "additionalProperties": true,
         }));
+        schema["title"] = "CredentialSpec".into();
         Content::inline(schema)
     }
 }
@@ -130,7 +132,7 @@ struct Patch(Map<String, Value>);
 
 impl JsonContent for Patch {
     fn content() -> Content {
-        Content::inline(json!({"type": "object", "additionalProperties": true}))
+        Content::any_object("CredentialPatch", "A JSON merge patch of a `CredentialSpec`.")
     }
 }
 

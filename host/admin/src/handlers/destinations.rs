@@ -81,7 +81,13 @@ struct Settings(Document);
 
 impl JsonContent for Settings {
     fn content() -> Content {
-        Content::inline(json!({"type": "object", "properties": SCHEMA["properties"], "additionalProperties": false}))
+        Content::inline(json!({
+            "title": "DestinationSpec",
+            "description": "The keys of `[destinations.NAME]` in the configuration file.",
+            "type": "object",
+            "properties": SCHEMA["properties"],
+            "additionalProperties": false,
+        }))
     }
 }
 
@@ -93,7 +99,13 @@ impl JsonContent for Changes {
     fn content() -> Content {
         let nullable = |(key, schema): (&str, &Value)| (key.to_owned(), json!({"anyOf": [schema, {"type": "null"}]}));
         let properties: Document = forebay_toml_schema::schema::properties(&SCHEMA).map(nullable).collect();
-        Content::inline(json!({"type": "object", "properties": properties, "additionalProperties": false}))
+        Content::inline(json!({
+            "title": "DestinationPatch",
+            "description": "Changes to a `DestinationSpec`. An omitted key is unchanged, and null restores its default.",
+            "type": "object",
+            "properties": properties,
+            "additionalProperties": false,
+        }))
     }
 }
 

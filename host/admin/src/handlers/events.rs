@@ -45,7 +45,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .large()
             .summary("Exports a run as a fixture for `forebay pack test`")
             .description("It is a `NAME.request.json` with the complete event, state, settings, records and responses.")
-            .response(StatusCode::OK, Content::Other("application/json")),
+            .response(StatusCode::OK, Content::any_object("Fixture", "The input of `forebay pack test`.")),
         post("/api/v1/events/{id}/prioritize", "prioritize_event", prioritize)
             .requires(Role::Operate, Scope::Host)
             .summary("Starts an event's run on this host, ahead of all others")

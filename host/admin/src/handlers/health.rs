@@ -69,7 +69,7 @@ pub(super) fn operations() -> Vec<Operation> {
         get("/metrics", "metrics", metrics)
             .requires(Role::Monitor, Scope::Host)
             .summary("Returns the host's metrics in the Prometheus text format")
-            .response(StatusCode::OK, Content::Other("text/plain; version=0.0.4")),
+            .response(StatusCode::OK, Content::Text("text/plain; version=0.0.4")),
     ]
 }
 

@@ -1,12 +1,13 @@
 //! Tests that the OpenAPI document matches the implementation.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use expect_test::expect_file;
 use serde_json::{Value, json};
 
 use super::super::{error_codes, openapi};
 use super::{TestServer, format_response};
+use crate::operation::Content;
 
 /// Run with `UPDATE_EXPECT=1` to regenerate `docs/reference/openapi.json`.
 #[test]
@@ -184,8 +185,70 @@ fn schema_references_resolve() {
     for name in schemas.keys() {
         assert!(references.contains(name.as_str()), "no reference to {name}");
     }
-    // Two types with the same schema name would overwrite each other.
-    let fields = |name: &str| schemas[name]["properties"].as_object().unwrap().keys().cloned().collect::<Vec<_>>();
-    assert!(fields("Action").contains(&"run".to_owned()), "expected the message schema");
-    assert!(fields("EmittedMessage").contains(&"idempotency_key".to_owned()), "expected the preview schema");
+}
+
+#[test]
+fn every_operation_has_one_of_the_described_tags() {
+    let document = openapi();
+    let described = document["tags"].as_array().unwrap().iter().map(|tag| json!([tag["name"]]).to_string());
+    let used = documented_operations().into_iter().map(|(_, _, operation)| operation["tags"].to_string());
+    assert_eq!(BTreeSet::from_iter(used), BTreeSet::from_iter(described));
+}
+
+/// One would replace the other in the document.
+#[test]
+fn no_two_types_have_the_same_schema_name() {
+    let operations = crate::handlers::operations();
+    let mut schemas = BTreeMap::new();
+    for content in operations.iter().flat_map(|operation| operation.contents()) {
+        let Content::Json { components, .. } = content else { continue };
+        for (name, schema) in components {
+            let schema = json!(schema);
+            assert_eq!(*schemas.entry(name).or_insert_with(|| schema.clone()), schema, "rename one `{name}`");
+        }
+    }
+}
+
+/// A generator skips an operation whose body has no schema, and invents a name for a schema that has none.
+#[test]
+fn every_body_has_a_schema_and_every_json_body_a_name() {
+    for (method, path, operation) in documented_operations() {
+        for body in operation["responses"].as_object().unwrap().values().chain(operation.get("requestBody")) {
+            for (content_type, content) in body["content"].as_object().unwrap() {
+                let keyword = if content_type == "application/json" { "$ref" } else { "type" };
+                assert!(content["schema"][keyword].is_string(), "{method} {path}: {content}");
+            }
+        }
+    }
+}
+
+#[test]
+fn schemas_are_usable_by_generators() {
+    let document = openapi();
+    let schemas = &document["components"]["schemas"];
+    for (name, schema) in schemas.as_object().unwrap() {
+        for part in schema["allOf"].as_array().into_iter().flatten() {
+            let target = part["$ref"].as_str().and_then(|reference| document.pointer(&reference[1..]));
+            assert!(target.unwrap_or(part)["oneOf"].is_null(), "{name}: generators skip a union in `allOf`");
+            assert_parts_are_usable(name, part);
+        }
+        assert_parts_are_usable(name, schema);
+    }
+    let variant = &schemas["ShardFault"]["discriminator"]["mapping"]["waiting"];
+    assert_eq!(*variant, "#/components/schemas/ShardFaultWaiting");
+    assert_eq!(schemas["ShardFaultWaiting"]["required"], json!(["at", "state", "shard", "panics", "reason"]));
+    let weight = &schemas["DestinationPatch"]["properties"]["weight"];
+    assert!(weight["description"].as_str().unwrap().ends_with("The default is `1`."), "{weight}");
+}
+
+/// Checks the fields, elements and variants of `schema`, at any depth.
+fn assert_parts_are_usable(name: &str, schema: &Value) {
+    let fields = schema["properties"].as_object().into_iter().flat_map(|fields| fields.values());
+    let elements = ["items", "additionalProperties"].into_iter().filter_map(|keyword| schema.get(keyword));
+    let variants = ["oneOf", "anyOf"].into_iter().filter_map(|keyword| schema[keyword].as_array()).flatten();
+    for part in fields.chain(elements).chain(variants) {
+        assert!(part["properties"].is_null() && part["allOf"].is_null(), "{name}: give this a `title`: {part}");
+        assert!(part.get("default").is_none(), "{name}: a generated client would send this default: {part}");
+        assert_parts_are_usable(name, part);
+    }
 }
