@@ -154,7 +154,7 @@ async fn outage_or_suspension_does_not_end_connecting() {
     cluster.hosts[0]
         .0
         .resources()
-        .delete_tenant(cluster.id.tenant.as_ref().unwrap(), forebay_tenants::Author::Tenant)
+        .delete_tenant(cluster.id.tenant.as_ref().unwrap(), forebay_tenants::Author::Operator { force: false })
         .await
         .unwrap();
     assert!(cluster.phase().await.is_none());
