@@ -34,6 +34,7 @@ pub mod operational_events;
 pub mod origin;
 pub mod pack;
 pub mod parking;
+pub mod progress;
 pub mod query;
 pub mod queue;
 pub mod rate_limit;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::journal::Completion;
 use forebay_core::model::pack::GuestLimits;
+use forebay_core::model::progress::Progress;
 use forebay_core::model::reading::Reading;
 use forebay_platform::env;
 use futures_util::FutureExt;
@@ -201,6 +202,12 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
         let CallState { steps, log_buffer, .. } = store.data();
         steps.as_ref().ok_or_else(outside_run)?;
         Ok(log_buffer.add_tag(tag).map_err(|error| Stop(bad_output(error.to_string())))?)
+    })?;
+    interface.func_wrap("progress", |store, (value,): (Vec<u8>,)| {
+        let CallState { steps, log_buffer, .. } = store.data();
+        steps.as_ref().ok_or_else(outside_run)?;
+        log_buffer.set_progress(Progress::new(value).map_err(|error| Stop(bad_output(error.to_string())))?);
+        Ok(())
     })?;
     interface.func_wrap_async("read-blob", |store, arguments| Box::new(read_blob(store, arguments)))?;
     interface.func_wrap_async("next", |store, (timer,): (Option<u64>,)| Box::new(next(store, timer)))

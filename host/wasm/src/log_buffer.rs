@@ -1,20 +1,22 @@
-//! Collects a guest's log lines and tags until they are stored with its run (RUN-4, TAG-1).
+//! Collects a guest's log lines, tags and progress until they are stored with its run (RUN-4, TAG-1, PRG-1).
 
 use std::sync::Arc;
 
 use forebay_core::model::pack::{ImportName, Manifest};
+use forebay_core::model::progress::Progress;
 use forebay_core::model::run_log::{LogLevel, RunLog};
 use forebay_core::model::tags::{TagError, Tags};
 use forebay_core::model::time::Timestamp;
 use parking_lot::Mutex;
 
-/// The lines of one execution that are not known to be stored, and its tags. Clones share them.
+/// The lines of one execution that are not known to be stored, its tags and its progress. Clones share them.
 ///
 /// The executor has a handle of its own, so the lines outlive a guest that traps or is dropped at its deadline.
 #[derive(Debug, Clone, Default)]
 pub struct LogBuffer {
     lines: Option<Arc<Mutex<RunLog>>>,
     tags: Arc<Mutex<Tags>>,
+    progress: Arc<Mutex<Option<Progress>>>,
     pub(super) is_muted: bool,
 }
 
@@ -48,6 +50,15 @@ impl LogBuffer {
     /// Returns all tags of the execution. Stored ones stay here, so that a replayed flow reaches the limit at the same point.
     pub fn tags(&self) -> Tags {
         self.tags.lock().clone()
+    }
+
+    pub(super) fn set_progress(&self, progress: Progress) {
+        *self.progress.lock() = Some(progress);
+    }
+
+    /// Returns the progress that the execution has set last, whether or not that is stored.
+    pub fn progress(&self) -> Option<Progress> {
+        self.progress.lock().clone()
     }
 
     /// Drops the lines, once they have been stored.

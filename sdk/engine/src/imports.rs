@@ -32,6 +32,7 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
         "withdraw": steps::withdraw,
         "shield": steps::shield,
         "tag": |Wit::<String>(tag)| steps::tag(&tag),
+        "progress": |Wit::<Vec<u8>>(value)| steps::progress(&value),
         "stateLimit": || Wit(steps::state_limit()),
         "next": |Wit(timer)| {
             progress::begin_segment();

@@ -110,6 +110,19 @@ impl Context {
         host::tag(tag.as_ref());
     }
 
+    /// Replaces the run's progress, which the application can read.
+    ///
+    /// It is stored when the flow next waits, returns or fails, and a successor begins with it. A value whose JSON exceeds
+    /// 1,024 bytes fails the run.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Failure::Reject`] if the value cannot be written as JSON.
+    pub fn progress(&self, value: &impl Serialize) -> Result<(), Failure> {
+        host::progress(write_json(value)?.as_bytes());
+        Ok(())
+    }
+
     /// Replaces the state of the event's source.
     ///
     /// # Errors

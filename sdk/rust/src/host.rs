@@ -1,7 +1,7 @@
 //! Host functions. Flows run only in a pack, but a native test may call a function that logs or reads a setting.
 
 use crate::bindings::forebay::connector as wire;
-pub(crate) use wire::steps::{state_limit, tag};
+pub(crate) use wire::steps::{progress, state_limit, tag};
 #[cfg(target_arch = "wasm32")]
 pub(crate) use wire::{codecs::decode_text, steps::read_blob};
 

@@ -136,7 +136,7 @@ pub use self::response::{RedirectedTo, Response};
 pub use self::scope::Elapsed;
 pub use self::sql::{Refusal, Rows};
 pub use self::step::StepErrorKind;
-pub use self::sync::{PagedSync, SkippedRecord, SyncPage, SyncReport, Syncer};
+pub use self::sync::{PagedSync, SkippedRecord, SyncPage, SyncProgress, SyncReport, Syncer};
 pub use self::task::{JoinHandle, TaskOutput, spawn};
 pub use self::time::Timestamp;
 pub use self::wait::{Callback, SendSignal, Signal, Sleep, Timeout, Wait};

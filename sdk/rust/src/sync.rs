@@ -128,6 +128,21 @@ pub struct SyncReport {
     pub complete: bool,
 }
 
+/// The [progress](Context::progress) that a round sets after each page. The numbers are those of the current pass.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncProgress {
+    /// Counts from 1. A round lists everything again, up to four times in all, if stored rows were missing.
+    pub pass: u32,
+    /// The number of pages that were listed.
+    pub pages: u64,
+    /// The number of records on those pages.
+    pub records: u64,
+    /// The number of records that were skipped.
+    pub skipped: u64,
+    /// The number of records on all pages, if the provider says.
+    pub total: Option<u64>,
+}
+
 impl Context {
     /// Keeps a table equal to a provider's records, despite untidy pages and webhooks that overtake a round.
     pub fn sync<'a, S: PagedSync>(&'a self, definition: &'a S) -> Syncer<'a, S> {
@@ -147,7 +162,7 @@ impl<S: PagedSync> Syncer<'_, S> {
     ///
     /// Return this from one of the pack's `flows`, which then continues as itself for each page. Its input must be absent
     /// or an object, which gains the field `sync`. Give all rounds the same source, such as that of their schedule, so that
-    /// they do not overlap.
+    /// they do not overlap. The run's progress is a [`SyncProgress`].
     pub async fn round(self) -> Result<(), Failure> {
         round::run(Table::new(self.ctx, self.definition)?).await
     }

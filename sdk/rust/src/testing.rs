@@ -364,6 +364,18 @@ impl TestHost {
         self.runs().iter().flat_map(|run| list(&run["tags"])).map(text).collect()
     }
 
+    /// Returns the [progress](crate::Context::progress) of the latest flow and its successors. Panics if it does not match `T`.
+    pub fn progress<T: DeserializeOwned>(&self) -> Option<T> {
+        let mut run = self.runs().get(self.latest)?;
+        while let Some(successor) = index(&run["successor"]) {
+            run = &self.runs()[successor];
+        }
+        if run["progress"].is_null() {
+            return None;
+        }
+        Some(serde_json::from_slice(&bytes(&run["progress"])).expect("the progress should match the type"))
+    }
+
     /// Returns the lines that flows have logged so far, run by run.
     pub fn logged(&self) -> Vec<(Level, String)> {
         let lines = self.runs().iter().flat_map(|run| list(&run["log"]));

@@ -251,6 +251,16 @@ export class Context<State = unknown> {
     this.#steps.host.tag(toKey(tag));
   }
 
+  /**
+   * Replaces the run's progress, which the application can read, such as `{ done: 3, total: 60 }`.
+   *
+   * It is stored when the flow next waits, returns or fails, and a successor begins with it. A value whose JSON exceeds
+   * 1,024 bytes fails the run.
+   */
+  progress(value: unknown): void {
+    this.#steps.host.progress(encodeJson(value, "progress"));
+  }
+
   /** Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name. */
   setTimer(name: string, due: Due, payload?: unknown): void {
     checkDue(due);

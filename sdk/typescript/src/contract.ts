@@ -96,6 +96,7 @@ export interface StepHost {
   withdraw(handle: number): void;
   shield(isShielded: boolean): void;
   tag(tag: string): void;
+  progress(value: Uint8Array): void;
   stateLimit(): number | null;
   now(): number;
 }

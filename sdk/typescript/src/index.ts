@@ -27,6 +27,6 @@ export type { HttpResponse, Payload, Response } from "./payload.js";
 export type { ListOptions, RecordPage, RecordWrite, Records } from "./records.js";
 export type { StoredRecord, WriteOptions } from "./records.js";
 export { sync } from "./sync.js";
-export type { SkippedRecord, Sync, SyncDefinition, SyncPage, SyncReport, SyncVersion } from "./sync.js";
+export type { SkippedRecord, Sync, SyncDefinition, SyncPage, SyncProgress, SyncReport, SyncVersion } from "./sync.js";
 export { parseJson, stringifyJson } from "./text.js";
 export type { Key } from "./text.js";

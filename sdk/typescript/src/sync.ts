@@ -70,6 +70,20 @@ export interface SyncReport {
   complete: boolean;
 }
 
+/** The progress that a round sets after each page. The numbers are those of the current pass. */
+export interface SyncProgress {
+  /** Counts from 1. A round lists everything again, up to four times in all, if stored rows were missing. */
+  pass: number;
+  /** The number of pages that were listed. */
+  pages: number;
+  /** The number of records on those pages. */
+  records: number;
+  /** The number of records that were skipped. */
+  skipped: number;
+  /** The number of records on all pages, if the provider says. */
+  total: number | null;
+}
+
 /** Keeps a table equal to a provider's records. Create one with {@link sync}. */
 export interface Sync<T> {
   /**
@@ -77,7 +91,7 @@ export interface Sync<T> {
    *
    * Return this from one of the pack's `flows`, which then continues as itself for each page. Its input must be absent
    * or an object, which gains the property `sync`. Give all rounds the same source, such as that of their schedule, so
-   * that they do not overlap.
+   * that they do not overlap. The run's progress is a {@link SyncProgress}.
    */
   round(ctx: Context): Promise<SyncReport | undefined>;
   /** Saves a webhook's record, unless a newer one or its deletion is known. Returns why it was skipped, if it was. */
@@ -137,6 +151,7 @@ export function sync<T, Row extends object = object, Cursor = unknown>(
       const input = readInput(ctx);
       const position = input.sync ?? (await beginRound(ctx));
       await new Round(ctx, definition, position).advance();
+      ctx.progress(progressOf(position));
       if (position.phase === "end") return endRound(ctx, position.report);
       return ctx.continueAs(ctx.event.route, { ...input, sync: position });
     },
@@ -170,6 +185,10 @@ async function beginRound(ctx: Context): Promise<Position> {
 const newPass = (): Pass => ({ pages: 0, listed: 0, hasKeys: false, stalled: 0, found: 0, missing: 0 });
 const newReport = (): SyncReport => ({ saved: 0, deleted: 0, skipped: 0, reasons: [], complete: true });
 const fingerprint = (value: unknown) => codec.fingerprint(encodeJson(value, "cursor"));
+
+function progressOf({ pass, passes, report }: Position): SyncProgress {
+  return { pass: passes, pages: pass.pages, records: pass.listed, skipped: report.skipped, total: pass.total ?? null };
+}
 
 function endRound(ctx: Context, report: SyncReport): SyncReport {
   const { saved, deleted, skipped, reasons, complete } = report;

@@ -54,6 +54,7 @@ export interface Report {
     children: number[];
     successor: number | null;
     tags: string[];
+    progress: Base64 | null;
     log: [string, string][];
   }[];
   requests: (WireContent & { to: string; method: string; path: string; url: string | null; is_aborted: boolean })[];

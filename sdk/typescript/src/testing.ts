@@ -243,6 +243,7 @@ export class TestRun {
     return this.#host.report().runs[this.#index];
   }
 
+  /** The ID that an application would hold. A successor has that of its predecessor. */
   get id(): string {
     return this.#run.id;
   }
@@ -301,6 +302,19 @@ export class TestRun {
     return new Set(this.#run.tags);
   }
 
+  /** What its flow or a successor has last set with `ctx.progress`, or else what it has inherited. */
+  get progress(): unknown {
+    const { progress } = this.#last.#run;
+    return progress === null ? undefined : readJson(progress);
+  }
+
+  /** Its latest successor, or itself. */
+  get #last(): TestRun {
+    let last: TestRun = this;
+    while (last.successor) last = last.successor;
+    return last;
+  }
+
   /** The lines that its flow has logged. */
   get log(): { level: string; message: string }[] {
     return this.#run.log.map(([level, message]) => ({ level, message }));
@@ -309,8 +323,7 @@ export class TestRun {
   /** Advances the clock until the run and its successors have ended. Rejects unless they succeed. */
   async finish(): Promise<Output> {
     if (!this.hasEnded || this.successor) this.#host.report({ finish: [this.#index] });
-    let last: TestRun = this;
-    while (last.successor) last = last.successor;
+    const last = this.#last;
     if (last.error) throw last.error;
     return last.output!;
   }

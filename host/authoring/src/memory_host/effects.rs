@@ -351,6 +351,8 @@ impl MemoryHost {
         self.runs[index].family.lineage = lineage;
         self.runs[index].family.first = self.runs[run].family.first;
         self.runs[index].family.is_descendant = self.runs[run].family.is_descendant;
+        self.runs[index].family.chain = self.runs[run].family.chain;
+        self.runs[index].progress = self.runs[run].progress.clone();
     }
 
     fn child_event(&self, parent: RunIndex, id: WorkItemId, child: ChildRun) -> Event {

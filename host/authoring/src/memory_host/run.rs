@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Finished, JournalUpdate, Reception, Step, StepEntry};
 use forebay_core::model::lineage::Lineage;
 use forebay_core::model::message::NewMessage;
+use forebay_core::model::progress::Progress;
 use forebay_core::model::run_log::LogSegment;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::step::Operation;
@@ -42,6 +44,8 @@ pub(crate) struct HostedRun {
     /// What it has logged, by segment. A segment that is repeated replaces its lines, as in the store.
     pub(crate) log: BTreeMap<u32, LogSegment>,
     pub(crate) tags: Tags,
+    /// What its flow has set last, or else its predecessor.
+    pub(crate) progress: Option<Progress>,
     /// See [`Finished::signal`], for each wait that has received one.
     pub(super) arrivals: Arrivals,
     /// Its outstanding requests that are not in flight.
@@ -85,6 +89,8 @@ impl JournalSource for Journal<'_> {
 
 /// How a run is related to others.
 pub(crate) struct Family {
+    /// The ID of the first run of its chain.
+    pub(crate) chain: WorkItemId,
     pub(super) lineage: Lineage,
     /// The ancestor that has no parent.
     pub(super) root: RunIndex,
@@ -106,10 +112,11 @@ pub(crate) struct Family {
 
 impl HostedRun {
     pub(super) fn new(index: RunIndex, rerun: Rerun, calls_readers: bool, lanes: Vec<Lane>, now: Timestamp) -> Self {
-        let lineage = Lineage::root(rerun.input.id);
+        let chain = rerun.input.id;
         Self {
             log: BTreeMap::new(),
             tags: Tags::default(),
+            progress: None,
             arrivals: Arrivals::new(),
             rerun,
             calls_readers,
@@ -118,7 +125,8 @@ impl HostedRun {
             has_begun: false,
             journal: Vec::new(),
             family: Family {
-                lineage,
+                chain,
+                lineage: Lineage::root(chain),
                 root: index,
                 size: 0,
                 first: index,
@@ -249,7 +257,8 @@ impl MemoryHost {
 
     /// Executes a run until it ends or suspends, and applies what it commits.
     pub(super) async fn execute(&mut self, index: RunIndex) {
-        let HostedRun { rerun, journal, arrivals, log, tags, fired_at, outcome: None, .. } = &mut self.runs[index]
+        let HostedRun { rerun, journal, arrivals, log, tags, progress, fired_at, outcome: None, .. } =
+            &mut self.runs[index]
         else {
             return;
         };
@@ -262,6 +271,9 @@ impl MemoryHost {
         }
         log.extend(rerun.log.lines().into_segments().map(|segment| (segment.number, segment)));
         *tags = rerun.log.tags();
+        if let Some(latest) = rerun.log.progress() {
+            *progress = Some(latest);
+        }
         let is_playback = rerun.input.began_at.is_some();
         let mut stubs = BTreeMap::new();
         let answers = |step: &Step, messages: &[NewMessage]| {

@@ -67,7 +67,7 @@ fn run(run: &HostedRun) -> Value {
     };
     let input = &run.rerun.input;
     json!({
-        "id": input.id,
+        "id": run.family.chain,
         "route": input.event.route,
         "source_key": input.event.source_key,
         "is_timer": input.timer.is_some(),
@@ -78,6 +78,7 @@ fn run(run: &HostedRun) -> Value {
         "children": Vec::from_iter(run.family.children.values()),
         "successor": run.family.successor,
         "tags": run.tags.as_slice(),
+        "progress": run.progress.as_ref().map(|progress| BASE64.encode(progress.json())),
         "log": Vec::from_iter(run.log.values().cloned().flat_map(LogSegment::into_lines)),
     })
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::table::{BATCH_KEYS_MAX, Change, Entry, Kind, Table, Target, fingerprint};
-use super::{PagedSync, SyncPage, SyncReport};
+use super::{PagedSync, SyncPage, SyncProgress, SyncReport};
 use crate::encode::write_json;
 use crate::{Context, Failure, Record, RecordPage, Round, clock, log};
 
@@ -99,6 +99,13 @@ pub(super) async fn run<S: PagedSync>(mut table: Table<'_, S>) -> Result<(), Fai
     position.report.skipped += table.skipped.len() as u64;
     position.report.reasons.append(&mut table.skipped);
     position.report.reasons.truncate(REPORTED_RECORDS_MAX);
+    ctx.progress(&SyncProgress {
+        pass: position.passes,
+        pages: position.pass.pages,
+        records: position.pass.listed,
+        skipped: position.report.skipped,
+        total: position.pass.total,
+    })?;
     if position.phase == Phase::End {
         return end(ctx, &position.report);
     }

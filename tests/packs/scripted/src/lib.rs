@@ -196,6 +196,7 @@ enum Op {
     /// Logs this line at level `Info`.
     Log(String),
     Tag(String),
+    Progress(Value),
     /// Fails permanently unless the `value` setting is this.
     RejectUnless(String),
     /// Fails until this attempt.
@@ -539,6 +540,7 @@ impl Scope<'_, '_> {
             Op::CancelTimer(name) => ctx.cancel_timer(name),
             Op::Emit(destination) => ctx.send(Message::json(destination, results)?),
             Op::Tag(tag) => ctx.tag(tag),
+            Op::Progress(value) => ctx.progress(value)?,
             Op::Log(line) => log::info(line),
             Op::RejectUnless(value) if config::get("value").as_ref() != Some(value) => {
                 return Err(Failure::reject("scripted rejection"));
