@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use forebay_core::model::generation::{GenerationStage, StayReason};
-use forebay_core::model::names::{DestinationName, PackName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName};
 use forebay_core::model::pack::{self, GenerationNumber};
 use forebay_core::model::sql::StatementSpec;
 use forebay_core::model::statements::PendingApproval;
@@ -43,10 +43,23 @@ pub struct Generation {
     pub unfinished_runs: u64,
     /// Number of its timers that have not become runs yet.
     pub pending_timers: u64,
+    /// The flows and schedules that `POST /api/v1/runs` can start while the generation is active.
+    pub flows: Vec<DeclaredFlow>,
     /// The destinations that the manifest declares.
     pub destinations: Vec<DeclaredDestination>,
     /// Its SQL statements that may not run until an admin approves them, if there are any.
     pub unapproved: Option<PendingApproval>,
+}
+
+/// A flow or a schedule that a pack declares.
+#[apply(response!)]
+pub struct DeclaredFlow {
+    /// The name with which it is started.
+    pub name: RouteName,
+    /// Whether it is a schedule, which takes no input.
+    pub scheduled: bool,
+    /// Whether applications and tenants may start it. Otherwise, only an operator of all tenants can.
+    pub offered: bool,
 }
 
 /// A destination that a pack declares.

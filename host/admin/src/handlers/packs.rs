@@ -208,6 +208,7 @@ fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
         pack: generation.pack,
         generation: generation.number,
         stage,
+        flows: manifest.as_ref().map(describe_flows).unwrap_or_default(),
         destinations: manifest.as_ref().map(|manifest| describe_destinations(deps, manifest)).unwrap_or_default(),
         version: manifest.map(|manifest| manifest.version),
         sha256: api::hex(generation.digest),
@@ -218,6 +219,21 @@ fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
         pending_timers: actions,
         unapproved,
     }
+}
+
+fn describe_flows(manifest: &Manifest) -> Vec<api::DeclaredFlow> {
+    let mut flows = Vec::new();
+    for name in &manifest.flows {
+        flows.push(api::DeclaredFlow {
+            name: name.clone(),
+            scheduled: false,
+            offered: manifest.api.flows.contains(name),
+        });
+    }
+    for schedule in &manifest.schedules {
+        flows.push(api::DeclaredFlow { name: schedule.name.clone(), scheduled: true, offered: schedule.app.is_some() });
+    }
+    flows
 }
 
 fn describe_destinations(deps: &AdminDeps, manifest: &Manifest) -> Vec<api::DeclaredDestination> {
