@@ -121,6 +121,7 @@ def operations_page(document):
     text += "This page is generated from the [OpenAPI document](openapi.json), which a host also serves.\n\n"
     for tag in document["tags"]:
         text += f"## {tag['name'].capitalize()}\n\n{tag['description']}\n\n{sections[tag['name']]}"
+    text += "## Notifications\n\n" + operation_section("post", "URL", document["webhooks"]["notification"]["post"])
     return text + "## Errors\n\n" + table(["Status", "Code", "Meaning"], sorted(errors))
 
 

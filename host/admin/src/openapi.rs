@@ -5,7 +5,7 @@ mod schemas;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_api::ErrorBody;
+use forebay_api::{ErrorBody, Notification};
 use serde_json::{Map, Value, json};
 
 use self::schemas::{Schemas, pascal_case};
@@ -42,7 +42,10 @@ const TAGS: [(&str, &str); 11] = [
 /// Builds the OpenAPI document.
 pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
     let error = ErrorBody::content();
-    let mut schemas = Schemas::new(operations.iter().flat_map(|operation| operation.contents()).chain([&error]));
+    let notification = Notification::content();
+    let contents = operations.iter().flat_map(|operation| operation.contents());
+    let mut schemas = Schemas::new(contents.chain([&error, &notification]));
+    let notification = schemas.content("Notification", &notification);
     let error = schemas.content("ErrorBody", &error);
     let mut paths = Map::new();
     for operation in operations {
@@ -63,6 +66,7 @@ pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
         "security": [{"token": []}],
         "tags": tags,
         "paths": paths,
+        "webhooks": {"notification": {"post": describe_notification(&notification)}},
         "components": {
             "securitySchemes": {"token": {
                 "type": "http",
@@ -107,6 +111,27 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
     }
     spec["responses"] = responses(operation, schemas, error);
     spec
+}
+
+fn describe_notification(content: &Value) -> Value {
+    let headers = [
+        ("webhook-id", "The ID of the change, which is the same in every attempt."),
+        ("webhook-timestamp", "The time of the attempt, in seconds since the Unix epoch."),
+        ("webhook-signature", "One signature for each of the destination's secrets. Absent if it has none."),
+    ];
+    let parameters = headers.map(|(name, description)| {
+        let required = name != "webhook-signature";
+        json!({"name": name, "in": "header", "description": description, "required": required, "schema": {"type": "string"}})
+    });
+    json!({
+        "operationId": "receive_notification",
+        "summary": "Tells the application that a run or a connection has changed",
+        "description": "The host sends this to `notifications.destination`, signed according to Standard Webhooks.",
+        "security": [],
+        "parameters": parameters,
+        "requestBody": {"required": true, "content": content},
+        "responses": {"2XX": {"description": "The notification is delivered. After an error, it is sent again."}},
+    })
 }
 
 fn describe_access(operation: &Operation) -> String {

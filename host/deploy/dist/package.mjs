@@ -170,7 +170,7 @@ function packPlatform(build) {
 /** Compiles a copy of the SDK, so that no stale output of the working tree is packed. */
 function packSdk(build) {
   const directory = join(build.staging, "sdk");
-  for (const file of ["package.json", "package-lock.json", "tsconfig.json", "README.md", "src"]) {
+  for (const file of ["package.json", "package-lock.json", "tsconfig.json", "README.md", "src", "client"]) {
     copy(`sdk/typescript/${file}`, join(directory, file));
   }
   const { scripts, devDependencies, ...manifest } = JSON.parse(fs.readFileSync(join(directory, "package.json")));
@@ -179,7 +179,7 @@ function packSdk(build) {
   }
   const install = ["ci", "--include=dev", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund"];
   run("npm", [...install, "--loglevel=error"], { cwd: directory });
-  run(join(directory, "node_modules/.bin/tsc"), [], { cwd: directory, stdio: "inherit" });
+  run("npm", ["run", "--silent", "build"], { cwd: directory, stdio: "inherit" });
   fs.rmSync(join(directory, "node_modules"), { recursive: true });
   return packNpm(directory, manifest, build);
 }

@@ -241,6 +241,16 @@ fn schemas_are_usable_by_generators() {
     assert!(weight["description"].as_str().unwrap().ends_with("The default is `1`."), "{weight}");
 }
 
+#[test]
+fn each_type_of_notification_has_a_named_schema() {
+    let document = openapi();
+    let body = &document["webhooks"]["notification"]["post"]["requestBody"]["content"]["application/json"];
+    assert_eq!(body["schema"]["$ref"], "#/components/schemas/Notification");
+    let discriminator = &document["components"]["schemas"]["Notification"]["discriminator"];
+    assert_eq!(discriminator["propertyName"], "type");
+    assert_eq!(discriminator["mapping"]["forebay.run.failed"], "#/components/schemas/NotificationRunFailed");
+}
+
 /// Checks the fields, elements and variants of `schema`, at any depth.
 fn assert_parts_are_usable(name: &str, schema: &Value) {
     let fields = schema["properties"].as_object().into_iter().flat_map(|fields| fields.values());
