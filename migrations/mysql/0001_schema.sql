@@ -295,6 +295,7 @@ CREATE TABLE work_item (
     chain_id              BINARY(16),
     is_continued          BIGINT NOT NULL DEFAULT 0,
     tags                  VARBINARY(2064),
+    progress              VARBINARY(1024),
     result                LONGBLOB,
     ready_tenant          VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,

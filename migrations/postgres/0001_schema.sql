@@ -295,6 +295,7 @@ CREATE TABLE work_item (
     chain_id              BYTEA,
     is_continued          BIGINT NOT NULL DEFAULT 0,
     tags                  BYTEA,
+    progress              BYTEA,
     result                BYTEA,
     ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
         CASE WHEN state = 1 THEN tenant ELSE '' END

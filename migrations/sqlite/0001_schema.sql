@@ -359,7 +359,7 @@ CREATE TABLE work_item (
     journal_bytes         INTEGER NOT NULL DEFAULT 0,
     -- 1 if retention has deleted its steps, apart from `response_step`.
     journal_pruned        INTEGER NOT NULL DEFAULT 0,
-    -- Size of its `flow_input`, result and log, and of the reads that `journal_bytes` does not include.
+    -- Size of its `flow_input`, result, progress and log, and of the reads that `journal_bytes` does not include.
     input_bytes           INTEGER NOT NULL DEFAULT 0,
     -- 1 if a step finished while the item was processing, so that it must not start to wait.
     woken                 INTEGER NOT NULL DEFAULT 0,
@@ -404,6 +404,8 @@ CREATE TABLE work_item (
     is_continued          INTEGER NOT NULL DEFAULT 0,
     -- Its tags, one per line. `run_tag` is their index.
     tags                  BLOB,
+    -- What its flow has last reported, or else what it has inherited, as JSON.
+    progress              BLOB,
     -- The flow's result, as JSON.
     result                BLOB,
     -- Groups ready rows by tenant in the claim index. Delayed and processing rows stay in time order.

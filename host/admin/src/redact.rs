@@ -4,7 +4,8 @@
 //! tenants. A tenant gets their statuses, but neither their content nor the diagnostics of a flow that has seen it.
 //! Masking would not do: it finds only verbatim copies, and confirms guesses at what it masks.
 //!
-//! A result and a response are what a flow has chosen to give to the tenant, so they are not hidden.
+//! A result and a response are what a flow has chosen to give to the tenant, so they are not hidden. Progress is
+//! meant for the application, and tends to describe the latest response, so it is hidden like a note.
 //!
 //! A callback URL is a credential for sending a signal. It is masked for everyone but operators (ACC-14).
 //!
@@ -86,6 +87,7 @@ pub(crate) fn lane_key(caller: &Caller, lane: &mut api::LaneView) {
 /// Removes what a flow has computed from its payloads, beyond what [`run`] hides from a token that may not read (ACC-17).
 pub(crate) fn run_payloads(run: &mut api::Execution) {
     run.result = None;
+    run.progress = None;
     run.note = None;
     run.output_sha256 = None;
     run.source_key = None;
@@ -158,6 +160,9 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Execution) {
     if may_quote_shared(deps, caller, run, run.failure.is_some()) {
         let failure = run.failure.as_mut().map(|failure| &mut failure.message);
         run.note.iter_mut().chain(failure).for_each(|text| WITHHELD.clone_into(text));
+    }
+    if run.progress.is_some() && progress_may_quote_shared(deps, caller, run) {
+        run.progress = None;
     }
     if let Some(reads) = &mut run.reads {
         reads.recorded = false;
@@ -253,6 +258,13 @@ fn may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Execution, lac
     };
     let has_shared_steps = run.step_destinations.iter().any(|destination| !sees_responses(caller, destination));
     has_shared_steps || run.failed_child_count > 0 || run.reads.is_some() || (lacks_reads && may_have_read())
+}
+
+/// Like [`may_quote_shared`], for the progress of an execution.
+fn progress_may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Execution) -> bool {
+    // It may have been set by an earlier execution, whose steps are not known here.
+    let may_be_inherited = run.chain_id.is_some();
+    may_be_inherited || may_quote_shared(deps, caller, run, run.failure.is_some())
 }
 
 fn is_shared_request(caller: &Caller, kind: StepKind, target: &str) -> bool {

@@ -35,6 +35,9 @@ pub struct Execution {
     pub result: Option<RawJson>,
     /// Size of the result, or 0 if there is none.
     pub result_bytes: u64,
+    /// What its flow has last reported, or else what it has inherited from the execution before it.
+    #[schema(value_type = Option<serde_json::Value>)]
+    pub progress: Option<RawJson>,
     /// Number of the step that answers the event's request.
     pub response_step: Option<u32>,
     /// ID of the execution that started its run.

@@ -18,6 +18,7 @@ use forebay_core::model::journal::{
 use forebay_core::model::keys::RunKeys;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{GuestLimits, Manifest};
+use forebay_core::model::progress::Progress;
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead, RunRecord};
 use forebay_core::model::record::{Record, RecordId};
 use forebay_core::model::step::{Operation, StepKind};
@@ -297,6 +298,15 @@ impl Execution {
         let journal = Some(cursor.abandonment());
         let changes = FlowChanges { journal, cancellation: Some(Cancellation::Completed), ..FlowChanges::default() };
         Ok(without_output(failure.message, false, changes))
+    }
+
+    /// Returns the progress that the flow has set last, unless the stored one may be newer (PRG-2).
+    ///
+    /// A replay sets all earlier values again. It has passed the stored one once it waits or ends by itself, because it
+    /// is deterministic.
+    pub(super) fn latest_progress(&self) -> Option<Progress> {
+        let was_interrupted = matches!(self.run.outcome(), Some(Err(failure)) if failure.class.is_interruption());
+        if was_interrupted || self.run.cursor.replaying().is_some() { None } else { self.log.progress() }
     }
 
     /// Returns the source of the idempotency keys of the run's output.

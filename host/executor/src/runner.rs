@@ -145,6 +145,9 @@ impl FlowRunner {
             log.tags(),
             usage,
         );
+        if let (Some(changes), Some(execution)) = (disposition.changes_mut(), &execution) {
+            changes.progress = execution.latest_progress();
+        }
         let is_dead = matches!(disposition, Disposition::Dead { .. });
         if let Some(changes) = disposition.changes_mut()
             && (is_dead || changes.changes_source() || changes.uses_records())

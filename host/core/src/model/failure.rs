@@ -104,6 +104,14 @@ impl FailureClass {
         matches!(self, FailureClass::Trap | FailureClass::OutOfFuel | FailureClass::Memory | FailureClass::BadOutput)
     }
 
+    /// Returns `true` if the failure can end a guest at any point, even one that an earlier execution has passed.
+    pub const fn is_interruption(self) -> bool {
+        matches!(
+            self,
+            FailureClass::Deadline | FailureClass::ReadFailed { .. } | FailureClass::Host | FailureClass::NotRun
+        )
+    }
+
     /// Returns `true` if a retry cannot succeed (CLM-7).
     ///
     /// A retry runs the same deterministic code on the same journal, so it would repeat a violation or a crash.

@@ -10,6 +10,7 @@ use super::event::Event;
 use super::ids::MessageId;
 use super::journal::{Effect, JournalUpdate, RecordedInput};
 use super::names::{CredentialName, RouteName};
+use super::progress::Progress;
 use super::record::{Record, RecordId};
 use super::run_log::RunLog;
 use super::step::Relation;
@@ -37,6 +38,8 @@ pub struct FlowChanges {
     pub log: RunLog,
     /// The tags that the flow has added since it began.
     pub tags: Tags,
+    /// Replaces the stored progress.
+    pub progress: Option<Progress>,
     /// What its guest has needed so far, if one has run.
     pub usage: Option<GuestUsage>,
     /// The apps that its pack uses, if the commit depends on whether their accounts have changed (APP-26).
@@ -99,6 +102,7 @@ impl FlowChanges {
         let new_state = self.state.iter().flat_map(|(_, state)| state).map(|state| state.value.len());
         steps.chain(old_state).chain(new_state).chain(self.result.as_ref().map(Bytes::len)).sum::<usize>()
             + self.log.bytes()
+            + self.progress.as_ref().map_or(0, |progress| progress.json().len())
             + self.read_bytes_max() as usize
     }
 

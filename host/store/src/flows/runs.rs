@@ -51,8 +51,8 @@ use crate::{NewEvent, StoreError, Webhook, WebhookKind};
 
 /// A source in a projection lane is not held up by a child in its source lane.
 const SOURCES: &str = "
-    SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, accounts, tags, {kinship},
-        work_item.tenant, work_item.pack, work_type, generation, queue_class, allows_repeats,
+    SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, accounts, tags, progress,
+        {kinship}, work_item.tenant, work_item.pack, work_type, generation, queue_class, allows_repeats,
         same_writes_below > 0 AS same_writes, lane.`key` AS source_key
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
     LEFT JOIN lane ON lane.id = source_lane_id AND lane.kind = {source_lane}";

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::{Blockers, LaneKind};
@@ -29,7 +30,7 @@ use crate::commit::transaction::{Scope, Transaction};
 const INSERT: &str = "
     INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id,
         route_lane_id, blockers, lane_ordinal, run_after, created_at, replay_of, replay_event, queue_class, coalesces,
-        action, projection_key, projection_active_key, mirror, origin, seed_key, accounts)
+        action, projection_key, projection_active_key, mirror, origin, seed_key, accounts, progress, input_bytes)
     VALUES {batch}";
 
 const MARK_CONTINUED: &str = "
@@ -117,10 +118,17 @@ struct Inherited {
     lanes: Vec<LaneKey>,
     kinship: Kinship,
     tags: Option<Tags>,
+    progress: Option<Bytes>,
     seed_key: u32,
     action: Option<i64>,
     replay_of: Option<WorkItemId>,
     is_mirror: bool,
+}
+
+impl Inherited {
+    fn progress_bytes(&self) -> u64 {
+        self.progress.as_ref().map_or(0, |progress| progress.len() as u64)
+    }
 }
 
 /// Stores runs, in order. `lanes` contains any lanes that are already loaded.
@@ -146,7 +154,7 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
         }
         let state = WorkState::with_blockers(position.blockers);
         tx.count_work_item(&run.scope, None, state);
-        tx.usage.add(&run.tenant, Usage::rows(1));
+        tx.usage.add(&run.tenant, Usage::row(inherited.progress_bytes()));
         tx.work_changed |= state == WorkState::Ready;
         if inherited.is_original && run.ordering.projection_key().is_some() && state == WorkState::Blocked {
             queued_projections.extend(position.lanes.source.map(|lane_id| (lane_id, run.created_at)));
@@ -177,6 +185,7 @@ impl NewRun {
             lanes: self.ordering.lanes(&self.tenant, &self.scope.pack),
             kinship: Kinship::default(),
             tags: None,
+            progress: None,
             seed_key,
             action: None,
             replay_of: None,
@@ -207,6 +216,7 @@ impl NewRun {
                 lanes: Vec::new(),
                 kinship: predecessor.successor(self.id),
                 tags: predecessor.tags.clone(),
+                progress: predecessor.progress.clone(),
                 ..original(RunOrigin::Successor)
             },
             Origin::Replay { ref replayed, action } => Inherited {
@@ -215,6 +225,8 @@ impl NewRun {
                 replay_of: Some(replayed.id),
                 kinship: replayed.replay(),
                 tags: replayed.tags.clone(),
+                // The replay of a run that is done begins another chain, which has made no progress yet.
+                progress: if replayed.state == WorkState::Dead { replayed.progress.clone() } else { None },
                 // It must draw the values that are in the journal.
                 seed_key: replayed.seed_key,
                 ..original(RunOrigin::Replay)
@@ -258,7 +270,9 @@ impl NewRun {
             mirror = is_mirror,
             origin,
             seed_key,
-            accounts = self.accounts.unless_default()
+            accounts = self.accounts.unless_default(),
+            progress = inherited.progress.clone(),
+            input_bytes = inherited.progress_bytes()
         )
     }
 }

@@ -61,7 +61,7 @@ use crate::flows::{self, RunChanges, journal};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
-        tags, origin, woken AS is_woken, wake_at, has_timers, accounts,
+        tags, coalesce(length(progress), 0) AS progress_bytes, origin, woken AS is_woken, wake_at, has_timers, accounts,
         (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts,
         CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
@@ -80,7 +80,7 @@ pub(crate) const FINALIZE: &str = "
         failure_message = coalesce(:failure_message, failure_message),
         journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
         guest_usage = coalesce(:guest_usage, guest_usage), began_at = coalesce(:began_at, began_at), wake_at = :wake_at,
-        lease_token = NULL, blockers = 0, crashes = 0,
+        progress = coalesce(:progress, progress), lease_token = NULL, blockers = 0, crashes = 0,
         epoch = CASE WHEN :old_state = {blocked} THEN :epoch + 1 ELSE :epoch END,
         projection_active_key = CASE WHEN :state = {done} OR :source_lane IS NULL THEN NULL ELSE projection_active_key END
     FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
@@ -90,7 +90,7 @@ pub(crate) const FINALIZE: &str = "
 pub(crate) const RESIZE_JOURNAL: &str = "
     UPDATE work_item {index:PRIMARY}
     SET journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
-        guest_usage = coalesce(:guest_usage, guest_usage)
+        guest_usage = coalesce(:guest_usage, guest_usage), progress = coalesce(:progress, progress)
     FROM {batch} WHERE ordinal = :ordinal";
 
 /// The columns that most runs never set.
@@ -129,6 +129,7 @@ row_struct! {
         queue_class: QueueClass,
         coalesces: Option<String>,
         tags: Option<Tags>,
+        progress_bytes: u64,
         journal_bytes: u64,
         /// Whether a step has finished that the execution may not have seen.
         is_woken: bool,
@@ -164,6 +165,8 @@ struct ItemUpdate {
     input_bytes: usize,
     /// The change of the size of the log.
     log_bytes: i64,
+    /// Replaces the stored progress.
+    progress: Option<Bytes>,
     reads: RecordedReads,
     changes: Option<RunChanges>,
 }
@@ -305,8 +308,9 @@ fn fence_accounts(finish: &mut Finish, rows: &HashMap<WorkItemId, LockedItem>) {
         }
         match disposition {
             Disposition::Done { changes: Some(changes), .. } if changes.changes_source() => {
-                let FlowChanges { input, began_at, log, tags, usage, .. } = std::mem::take(&mut **changes);
-                let changes = FlowChanges { input, began_at, log, tags, usage, ..FlowChanges::default() }.boxed();
+                let FlowChanges { input, began_at, log, tags, progress, usage, .. } = std::mem::take(&mut **changes);
+                let changes =
+                    FlowChanges { input, began_at, log, tags, progress, usage, ..FlowChanges::default() }.boxed();
                 let failure = Failure::new(FailureClass::AccountChanged, ACCOUNT_CHANGED);
                 *disposition = Disposition::Dead { failure, leaves_lane: true, changes };
             }
@@ -584,7 +588,8 @@ async fn write(
             RESIZE_JOURNAL,
             ordinal = update.row.ordinal,
             journal_bytes = update.journal_bytes,
-            input_bytes = update.log_bytes,
+            input_bytes = update.replaced_bytes(),
+            progress = update.progress.clone(),
             guest_usage = update.guest_usage
         )
     }));
@@ -655,6 +660,7 @@ impl ItemUpdate {
             journal_bytes: row.journal_bytes.saturating_add_signed(journal.map_or(0, |journal| journal.bytes)),
             input_bytes: changes.and_then(|changes| changes.input.as_ref()).map_or(0, journal::input_bytes),
             log_bytes: 0,
+            progress: changes.and_then(|changes| changes.progress.as_ref()).map(|progress| progress.json().clone()),
             reads: RecordedReads::NONE,
             changes: None,
             row,
@@ -764,10 +770,17 @@ impl ItemUpdate {
         Some(TagChange { run: self.row.id, event_id: self.row.event_id, tenant: self.row.tenant.clone(), stored, tags })
     }
 
+    /// Returns the change of the size of the log and the progress, which can also shrink.
+    fn replaced_bytes(&self) -> i64 {
+        let progress_bytes = self.progress.as_ref().map_or(self.row.progress_bytes, |progress| progress.len() as u64);
+        self.log_bytes + progress_bytes.cast_signed() - self.row.progress_bytes.cast_signed()
+    }
+
     fn usage_change(&self) -> Usage {
-        let log = Usage::bytes(self.log_bytes.unsigned_abs());
-        let log = if self.log_bytes < 0 { -log } else { log };
-        Usage::bytes(self.journal_bytes + self.input_bytes as u64) + -Usage::bytes(self.row.journal_bytes) + log
+        let change = self.replaced_bytes();
+        let replaced = Usage::bytes(change.unsigned_abs());
+        let replaced = if change < 0 { -replaced } else { replaced };
+        Usage::bytes(self.journal_bytes + self.input_bytes as u64) + -Usage::bytes(self.row.journal_bytes) + replaced
     }
 
     /// Takes the reads recorded by a successful run, if any.
@@ -784,6 +797,7 @@ impl ItemUpdate {
 
     fn into_query(self) -> Query {
         let lanes = if self.leaves_lanes { LaneIds::default() } else { self.row.lanes };
+        let input_bytes = (self.input_bytes as u64).cast_signed() + self.replaced_bytes();
         let (failure_class, failure_message) = self.failure.map(|failure| (failure.class, failure.message)).unzip();
         query!(
             FINALIZE,
@@ -806,7 +820,8 @@ impl ItemUpdate {
             began_at = self.began_at,
             wake_at = self.wake_at,
             journal_bytes = self.journal_bytes,
-            input_bytes = (self.input_bytes as u64).cast_signed() + self.log_bytes,
+            input_bytes,
+            progress = self.progress,
             failure_class,
             failure_message
         )

@@ -120,7 +120,7 @@ pub enum Disposition {
         run_after: Timestamp,
         /// Whether later items in the lane may overtake this one.
         leaves_lane: bool,
-        /// Only the log and the usage.
+        /// Only the log, the tags, the progress and the usage.
         changes: Option<Box<FlowChanges>>,
     },
     /// The execution failed permanently.
@@ -129,7 +129,8 @@ pub enum Disposition {
         failure: Failure,
         /// Whether the lane continues without this item.
         leaves_lane: bool,
-        /// Only the log, the usage, and the input that the flow saw, for reproducing the failure.
+        /// Only the log, the tags, the progress, the usage, and the input that the flow saw, for reproducing the
+        /// failure.
         changes: Option<Box<FlowChanges>>,
     },
     /// Reverts the claim, except for the epoch increment. If the item was executed, nothing of that is recorded.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use bytes::Bytes;
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lineage::{Ancestry, Lineage};
@@ -15,7 +16,7 @@ use forebay_sql::{Connection, Query, SqlError, query, row_struct};
 use super::lane::LaneIds;
 
 const RELATIVES: &str = "
-    SELECT id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, accounts, tags, {kinship}
+    SELECT id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, accounts, tags, progress, {kinship}
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
 
 const SET: &str = "
@@ -54,6 +55,7 @@ row_struct! {
         pub(crate) seed_key: u32,
         pub(crate) accounts: AccountStamp,
         pub(crate) tags: Option<Tags>,
+        pub(crate) progress: Option<Bytes>,
         pub(crate) kinship: Kinship,
     }
 }

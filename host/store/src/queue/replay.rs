@@ -108,8 +108,8 @@ const LOCK_EVENTS: &str = "
 
 const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id, seed_key,
-        accounts, tags, {kinship}, queue_class, action, journal_bytes, has_timers, began_at, same_writes_below,
-        uncopied_step IS NULL AS has_all_steps, journal_pruned,
+        accounts, tags, progress, {kinship}, queue_class, action, journal_bytes, has_timers, began_at,
+        same_writes_below, uncopied_step IS NULL AS has_all_steps, journal_pruned,
         (SELECT 1 FROM erasure WHERE erasure.chain_id = coalesce(work_item.chain_id, work_item.id)) IS NOT NULL AS is_erased,
         EXISTS (
             SELECT 1 FROM step

@@ -49,7 +49,7 @@ const BLOCKED_BY_ROUTE: &str = "
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, sort_key, run_after, route_lane_id,
         source_lane_id, epoch, mirror AS is_mirror, journal_bytes, cancellation, origin, seed_key, accounts, tags,
-        {kinship}, (SELECT route FROM event WHERE event.id = work_item.event_id) AS route
+        progress, {kinship}, (SELECT route FROM event WHERE event.id = work_item.event_id) AS route
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 const COUNT_RUNS: &str = "

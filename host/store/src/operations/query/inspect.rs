@@ -209,7 +209,7 @@ fn runs(result_bytes_max: u32, source: Query) -> Query {
 const RUN_COLUMNS: &str = "
     SELECT work_item.id, work_item.event_id, work_type, work_item.tenant, pack, generation, state, attempt, failures,
         run_after, sort_key, note, failure_class, failure_message, created_at, finished_at, queue_class, origin, seed_key,
-        chain_id, is_continued, tags, journal_pruned,
+        chain_id, is_continued, tags, progress, journal_pruned,
         replay_of, work_item.replayed_at, output_digest, guest_usage, response_step, parent_id, {run_status} AS status,
         event.route, event.source_key, total, bytes, records, coalesce(length(result), 0) AS result_bytes,
         CASE WHEN length(result) <= :result_bytes_max THEN result END AS result,
@@ -262,6 +262,7 @@ from_row!(|row| Execution {
     waiting_for: Vec::new(),
     result: row.get::<Option<Bytes>>("result")?.as_deref().map(forebay_api::RawJson::new),
     result_bytes,
+    progress: row.get::<Option<Bytes>>("progress")?.as_deref().map(forebay_api::RawJson::new),
     response_step,
     parent_id,
     chain_id,

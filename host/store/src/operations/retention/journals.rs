@@ -1,7 +1,8 @@
 //! Prunes the journals of successful runs, long before the runs themselves are deleted (RET-7).
 //!
-//! The steps, the recorded input and reads, and the log go. The result stays for the run's parent, and the response for
-//! duplicates of its webhook. `work_item.journal_pruned` tells the run from one that never had steps.
+//! The steps, the recorded input and reads, and the log go. The result and the progress stay for whoever asks about the
+//! run, and the response for duplicates of its webhook. `work_item.journal_pruned` tells the run from one that never
+//! had steps.
 
 use forebay_api::DeletedRows;
 use forebay_core::model::ids::WorkItemId;
@@ -16,7 +17,7 @@ use crate::flows::disposal::{self, Disposal};
 /// A request that the flow has aborted can outlast it, and its outcome needs its step.
 const RUNS: &str = "
     SELECT ordinal, id, tenant, response_step, journal_bytes + input_bytes AS bytes,
-        coalesce(length(result), 0) AS result_bytes,
+        coalesce(length(result), 0) + coalesce(length(progress), 0) AS kept_bytes,
         coalesce((SELECT length(request_body) + length(request_headers) FROM step
             WHERE work_item_id = work_item.id AND number = response_step), 0) AS response_bytes
     FROM {batch} {join} work_item {index:PRIMARY} ON ordinal = :ordinal AND coalesce(journal_key, 0) > 0
@@ -25,7 +26,7 @@ const RUNS: &str = "
 
 const MARK: &str = "
     UPDATE work_item {index:PRIMARY}
-    SET journal_pruned = 1, journal_bytes = :response_bytes, input_bytes = :result_bytes
+    SET journal_pruned = 1, journal_bytes = :response_bytes, input_bytes = :kept_bytes
     FROM {batch} WHERE ordinal = :ordinal";
 
 const DELETE_READS: &str = "DELETE FROM work_item_read WHERE ordinal IN {batch}";
@@ -37,7 +38,7 @@ row_struct! {
         tenant: TenantName,
         response_step: Option<u32>,
         bytes: u64,
-        result_bytes: u64,
+        kept_bytes: u64,
         response_bytes: u64,
     }
 }
@@ -57,9 +58,9 @@ pub(super) async fn prune(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Resul
     let journals = runs.iter().map(|run| Disposal { id: run.id, bytes: run.bytes, kept_step: run.response_step });
     disposal::delete(tx, journals.collect()).await?;
     let mut marks = Vec::new();
-    for &Run { ordinal, ref tenant, bytes, result_bytes, response_bytes, .. } in &runs {
-        tx.usage.add(tenant, Usage::bytes(result_bytes + response_bytes) + -Usage::bytes(bytes));
-        marks.push(query!(MARK, ordinal, result_bytes, response_bytes));
+    for &Run { ordinal, ref tenant, bytes, kept_bytes, response_bytes, .. } in &runs {
+        tx.usage.add(tenant, Usage::bytes(kept_bytes + response_bytes) + -Usage::bytes(bytes));
+        marks.push(query!(MARK, ordinal, kept_bytes, response_bytes));
     }
     tx.connection.buffer(runs.iter().map(|run| query!(DELETE_READS, ordinal = run.ordinal)));
     tx.connection.buffer_exact(marks);
