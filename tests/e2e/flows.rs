@@ -374,7 +374,7 @@ async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
     let neighbour = env.send("other", json!([call("/held")])).await?;
     let step = env.waiting_at(&neighbour, 0).await?;
     let message = step["message_id"].as_str().unwrap();
-    let why = async || env.forebay(&format!("message why {message} --json")).await;
+    let why = async || env.forebay(&format!("message show {message} --json")).await;
     wait::until("the lane is throttled", why, |text| text.contains("throttled")).await?;
     let shown = env.forebay(&format!("event show {neighbour}")).await?;
     assert!(shown.contains("GET api /held") && shown.contains("waiting: scheduled"), "{shown}");
@@ -432,10 +432,10 @@ async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {
     assert_eq!(env.results(&pinned).await?, ["200 ", "200 buggy"]);
 
     for (event, (option, reused)) in events.iter().zip([("", 3), ("", 1), (" --from-start", 0)]) {
-        env.forebay(&format!("event replay {event}{option}")).await?;
+        env.forebay(&format!("run replay {event}{option}")).await?;
         assert_eq!(env.finished(event, 1).await?["status"], "succeeded");
         assert_eq!(
-            env.forebay(&format!("event show {event}")).await?.matches("(from the previous run)").count(),
+            env.forebay(&format!("event show {event}")).await?.matches("(reused from the replayed execution)").count(),
             reused
         );
     }

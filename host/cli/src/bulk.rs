@@ -18,7 +18,7 @@ use super::client::{ApiResponse, Client, HostArguments, Query};
 use super::conflict::format_conflict;
 use super::exit::CliError;
 use super::output::{print_as, sanitize};
-use super::search::{self, EventFilter, MessageFilter};
+use super::search::{self, MessageFilter, RunSearch, RunSelection};
 use crate::output::plural;
 
 /// Maximum number of selected items, each of which takes about 80 bytes of memory.
@@ -96,6 +96,38 @@ struct Target {
     id: String,
 }
 
+/// A run or an event that a [`RunSelection`] has matched.
+struct Match {
+    position: u64,
+    /// The latest execution of the run, or the matching ones of the event.
+    executions: Vec<WorkItemId>,
+    has_ended: bool,
+    /// Whether it is behind an earlier run in one of its lanes.
+    is_blocked: bool,
+}
+
+impl From<api::ListedRun> for Match {
+    fn from(api::ListedRun { run, position, .. }: api::ListedRun) -> Self {
+        Self {
+            position,
+            executions: vec![run.execution_id],
+            has_ended: run.status.is_terminal(),
+            is_blocked: run.waiting.is_some_and(|waiting| waiting.reason == api::WaitReason::EarlierRun),
+        }
+    }
+}
+
+impl From<api::EventSummary> for Match {
+    fn from(event: api::EventSummary) -> Self {
+        Self {
+            position: event.position,
+            has_ended: event.finished_at.is_some(),
+            is_blocked: event.queued_for == Some(api::QueueReason::EarlierRun),
+            executions: event.run_ids,
+        }
+    }
+}
+
 /// The result, as printed by `--json`.
 #[derive(Default, Serialize)]
 struct Report {
@@ -135,27 +167,27 @@ impl Bulk {
         Ok(Self { client: Client::for_packs(host)?, json: host.json, dry_run })
     }
 
-    /// Replays the matching events.
+    /// Replays the matching runs.
     ///
-    /// `resume` is the newest run that an earlier invocation selected. IDs sort by creation time, so ignoring later ones
+    /// `resume` is the newest execution that an earlier invocation selected. IDs sort by creation time, so ignoring later ones
     /// excludes the replays that it created, including those whose confirmation it never received.
     pub(super) async fn replay(
         &self,
-        mut filter: EventFilter,
+        mut selection: RunSelection,
         options: ReplayOptions,
         resume: Option<WorkItemId>,
     ) -> Result<(), CliError> {
-        if !filter.status.get_or_insert(api::RunStatus::Failed).is_terminal() {
+        if !selection.runs.status.get_or_insert(api::RunStatus::Failed).is_terminal() {
             return Err(CliError::Usage("--status must be that of a run that has ended".to_owned()));
         }
-        if options.generation.is_some() && filter.pack.is_none() {
+        if options.generation.is_some() && selection.runs.pack.is_none() {
             return Err(CliError::Usage("generations are numbered per pack: add --pack".to_owned()));
         }
-        let runs = |api::EventSummary { position, mut run_ids, .. }| {
-            run_ids.sort_unstable_by(|a, b| b.cmp(a));
-            run_ids.into_iter().map(move |id| Target { position, id: id.to_string() })
+        let runs = |Match { position, mut executions, .. }| {
+            executions.sort_unstable_by(|a, b| b.cmp(a));
+            executions.into_iter().map(move |id| Target { position, id: id.to_string() })
         };
-        let mut targets = self.select_events(filter, runs).await?;
+        let mut targets = self.select_runs(selection, runs).await?;
         if let Some(newest) = resume.map(|id| id.to_string()) {
             targets.retain(|target| target.id <= newest);
         }
@@ -222,27 +254,26 @@ impl Bulk {
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
     }
 
-    /// Cancels the runs of the matching events, with their successors and descendants.
-    pub(super) async fn cancel_runs(&self, filter: EventFilter, operation: &Query) -> Result<(), CliError> {
-        if filter.status.is_some_and(api::RunStatus::is_terminal) {
+    /// Cancels the matching runs, with their descendants.
+    pub(super) async fn cancel_runs(&self, selection: RunSelection, operation: &Query) -> Result<(), CliError> {
+        if selection.runs.status.is_some_and(api::RunStatus::is_terminal) {
             return Err(CliError::Usage("--status must be that of a run that has not ended".to_owned()));
         }
         let mut ended = Vec::new();
-        let unfinished = |api::EventSummary { queued_for, finished_at, position, mut run_ids, .. }| {
+        let unfinished = |Match { position, mut executions, has_ended, is_blocked }| {
             // Even a run that shows no steps may have started another, because retention deletes journals early.
-            if finished_at.is_some() {
-                ended.append(&mut run_ids);
+            if has_ended {
+                ended.append(&mut executions);
             }
             // Blocked runs go first. They would otherwise start as soon as the heads of their lanes are cancelled.
-            let position = if queued_for == Some(api::QueueReason::EarlierRun) { 0 } else { position };
-            let runs = run_ids.into_iter().filter(move |_| finished_at.is_none());
-            runs.map(move |id| Target { position, id: id.to_string() })
+            let position = if is_blocked { 0 } else { position };
+            executions.into_iter().map(move |id| Target { position, id: id.to_string() })
         };
-        let targets = self.select_events(filter, unfinished).await?;
+        let targets = self.select_runs(selection, unfinished).await?;
         let result = self.apply(operation.as_str(), &targets, "runs", "cancelled").await;
         if !self.dry_run && !targets.is_empty() {
             note(
-                "a run that is `cancelling` may still compensate or succeed: see `forebay event show --status cancelling`",
+                "a run that is `cancelling` may still compensate or succeed: see `forebay run list --status cancelling`",
             );
         }
         // A conflict only means that some runs were skipped.
@@ -275,16 +306,21 @@ impl Bulk {
         }
     }
 
-    async fn select_events<I: IntoIterator<Item = Target>>(
+    async fn select_runs<I: IntoIterator<Item = Target>>(
         &self,
-        filter: EventFilter,
-        to_targets: impl FnMut(api::EventSummary) -> I,
+        selection: RunSelection,
+        mut to_targets: impl FnMut(Match) -> I,
     ) -> Result<Vec<Target>, CliError> {
-        self.check_key(filter.missing_for_key())?;
+        self.check_key(selection.missing_for_key())?;
         let place: fn(&api::EventSummary) -> String =
-            |event| format!("--tenant {} --pack {} --route {}", event.tenant, event.pack, event.route);
-        let place = filter.key.is_some().then_some(place);
-        self.select(filter.into_query(), place, to_targets).await
+            |event| format!("--tenant {} --pack {} --flow {}", event.tenant, event.pack, event.route);
+        let place = selection.key.is_some().then_some(place);
+        match selection.into_search() {
+            RunSearch::Runs(query) => self.select(query, None, |run: api::ListedRun| to_targets(run.into())).await,
+            RunSearch::Events(query) => {
+                self.select(query, place, |event: api::EventSummary| to_targets(event.into())).await
+            }
+        }
     }
 
     async fn select_messages<I: IntoIterator<Item = Target>>(

@@ -116,6 +116,15 @@ impl Client {
         }
     }
 
+    /// Like [`Self::get`], but returns `None` if the token may not make the request.
+    pub(super) async fn get_if_permitted(&self, path: &str) -> Result<Option<ApiResponse>, CliError> {
+        match self.request_any_status(Method::GET, path, Bytes::new()).await? {
+            (status, response) if status.is_success() => Ok(Some(response)),
+            (StatusCode::FORBIDDEN, _) => Ok(None),
+            (status, response) => Err(api_error(status, &response.body)),
+        }
+    }
+
     /// Returns the host's readiness, which is also the body of a `503`.
     pub(super) async fn readiness(&self) -> Result<Readiness, CliError> {
         self.request_any_status(Method::GET, "/readyz", Bytes::new()).await?.1.json()
@@ -260,6 +269,13 @@ impl ApiResponse {
         let fields: BTreeMap<String, Box<RawValue>> = self.json()?;
         let field = fields.get(name).ok_or_else(|| CliError::Failed(format!("the response has no `{name}`")))?;
         Ok(Self { body: field.get().to_owned().into() })
+    }
+
+    /// Adds the body of another response as the field `name`. Numbers and strings stay exactly as they were sent.
+    pub(super) fn with_field(&self, name: &str, value: &Self) -> Result<Self, CliError> {
+        let mut fields: BTreeMap<String, Box<RawValue>> = self.json()?;
+        fields.insert(name.to_owned(), value.json()?);
+        Ok(Self { body: serde_json::to_vec(&fields).map_err(anyhow::Error::from)?.into() })
     }
 
     /// Deserializes the body as JSON. Half of a surrogate pair is replaced only if `T` cannot hold it.

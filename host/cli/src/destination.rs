@@ -84,7 +84,7 @@ Exit code 4: version mismatch, the destination is defined in the configuration, 
 
 const DELETE_HELP: &str = "\
 Fails if the destination has pending messages. With --pending wait, it is deleted anyway and the messages wait until \
-it is recreated, as `forebay message why` will report. Messages are never discarded. Bindings do not carry over, so \
+it is recreated, as `forebay message show` will report. Messages are never discarded. Bindings do not carry over, so \
 bind their tenants again before you recreate it.
 
 Examples:

@@ -81,12 +81,12 @@ enum Command {
     /// Create, build, test and roll out packs
     #[command(subcommand, after_help = pack::HELP)]
     Pack(pack::Command),
-    /// Inspect, replay and verify events
+    /// Inspect and verify events
     #[command(subcommand, after_help = event::HELP)]
     Event(event::Command),
     /// Show a tenant's webhook URLs, or recently rejected webhooks
     Routes(routes::Arguments),
-    /// Start, inspect, signal and cancel runs
+    /// List, inspect, start, signal, cancel and replay runs
     #[command(subcommand, after_help = run::HELP)]
     Run(run::Command),
     /// Inspect and delete the records of packs, and the state of their sources

@@ -23,7 +23,7 @@ use forebay_authoring::duration::parse_delay_ms;
 pub(super) const HELP: &str = "\
 Examples:
   forebay message show --state retrying       list messages whose last attempt failed
-  forebay message why msg_019a…               explain why a message has not been sent
+  forebay message show msg_019a…              explain why a message has not been sent
   forebay message redrive --state failed      resend all failed messages";
 
 /// Subcommands of `forebay message`.
@@ -31,8 +31,8 @@ Examples:
 pub(super) enum Command {
     /// Send or schedule a message, or a batch
     Send(Box<send::Arguments>),
-    /// List messages, newest first, or show one with its attempts
-    #[command(after_help = SHOW_HELP)]
+    /// List messages, newest first, or show one with its attempts and why it has not been sent
+    #[command(after_help = show_help())]
     Show {
         /// Message ID; omit it to list messages
         #[arg(value_name = "ID", conflicts_with_all = ["filter", "page"])]
@@ -58,15 +58,6 @@ pub(super) enum Command {
         #[command(flatten)]
         host: HostArguments,
     },
-    /// Explain why a message has not been sent, and suggest a fix
-    #[command(after_help = why_help())]
-    Why {
-        /// Message ID
-        #[arg(value_name = "ID")]
-        id: MessageId,
-        #[command(flatten)]
-        host: HostArguments,
-    },
     /// Resend one failed message, or all that match the filters, with the same idempotency keys
     #[command(after_help = REDRIVE_HELP)]
     Redrive {
@@ -89,12 +80,6 @@ pub(super) enum Command {
         host: HostArguments,
     },
 }
-
-const SHOW_HELP: &str = "\
-Examples:
-  forebay message show --state scheduled
-  forebay message show --event evt_019a…
-  forebay message show msg_019a…";
 
 const CANCEL_HELP: &str = "\
 Examples:
@@ -132,10 +117,15 @@ Examples:
 
 Exit code 4: the message has no uncertain attempt.";
 
-/// Builds the help for `why`, listing the reasons in order of precedence.
-fn why_help() -> String {
+/// Builds the help for `show`, listing the reasons in order of precedence.
+fn show_help() -> String {
     format!(
-        "If several reasons apply, the first of these is shown: {}.\n\nExamples:\n  forebay message why msg_019a…",
+        "If a message waits for several reasons, the first of these is shown: {}.
+
+Examples:
+  forebay message show --state scheduled
+  forebay message show --event evt_019a…
+  forebay message show msg_019a…",
         BlockReason::ALL.map(BlockReason::as_str).join(", ")
     )
 }
@@ -176,7 +166,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             search::list(&host, filter.into_query(), page, message_table).await
         }
         Command::Show { id: Some(id), host, .. } => {
-            let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}")).await?;
+            let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}?why=true")).await?;
             response.print(&host, format_message)
         }
         Command::Cancel(SelectionArguments { id: None, filter, dry_run, host }) => {
@@ -192,10 +182,6 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
                 Client::new(&host)?.post_json(&format!("/api/v1/messages/{id}/reschedule"), &request).await?;
             response.print(&host, format_message)
         }
-        Command::Why { id, host } => {
-            let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}?why=true")).await?;
-            response.field("diagnosis")?.print(&host, |diagnosis| format_diagnosis(&diagnosis))
-        }
         Command::Redrive { selection: SelectionArguments { id: Some(id), host, .. }, include_cancelled } => {
             let client = Client::new(&host)?;
             apply_one(&client, redrive_query(include_cancelled).as_str(), id).await?;
@@ -210,18 +196,6 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             response.print(&host, format_message)
         }
     }
-}
-
-fn format_diagnosis(diagnosis: &api::MessageDiagnosis) -> String {
-    format_fields(&[
-        ("message", Some(&diagnosis.message)),
-        ("lane", Some(&diagnosis.lane)),
-        ("shard", Some(&diagnosis.shard.0)),
-        ("state", Some(&diagnosis.state)),
-        ("reason", optional(&diagnosis.reason)),
-        ("why", Some(&diagnosis.explanation)),
-        ("advice", optional(&diagnosis.advice)),
-    ])
 }
 
 /// Formats messages as a table.
@@ -266,7 +240,9 @@ fn format_attempts(attempts: &[api::Attempt]) -> String {
     format!("\n{}", table.render())
 }
 
-fn format_message(message: api::MessageDetail) -> String {
+/// Formats a message. Only the response to `show` has a diagnosis.
+fn format_message(api::DiagnosedMessage { message, diagnosis }: api::DiagnosedMessage) -> String {
+    let diagnosis = diagnosis.as_ref();
     let summary = &message.summary;
     let action = message.action.as_ref();
     let uncertain = format!("{} with an unknown outcome", plural(message.uncertain_attempts, "attempt"));
@@ -282,6 +258,10 @@ fn format_message(message: api::MessageDetail) -> String {
         ("pack", optional(&action.map(|action| format_generation(&action.pack, action.generation)))),
         ("handed off as", optional(&action.and_then(|action| action.run))),
         ("state", Some(&summary.state)),
+        ("reason", optional(&diagnosis.and_then(|diagnosis| diagnosis.reason))),
+        ("why", optional(&diagnosis.map(|diagnosis| &diagnosis.explanation))),
+        ("advice", optional(&diagnosis.and_then(|diagnosis| diagnosis.advice.as_ref()))),
+        ("shard", optional(&diagnosis.map(|diagnosis| diagnosis.shard.0))),
         ("generation", Some(&summary.generation)),
         ("attempt", Some(&summary.attempt)),
         ("due", Some(&summary.due_at)),

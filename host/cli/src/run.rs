@@ -1,7 +1,8 @@
-//! `forebay run`: starts, signals, cancels and inspects runs.
+//! `forebay run`: lists, inspects, starts, signals, cancels and replays runs.
 
 mod control;
 mod erase;
+mod replay;
 mod show;
 
 use clap::Subcommand;
@@ -9,46 +10,64 @@ use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
 
-pub(crate) use self::show::{
-    format_detail, format_ending, format_progress, format_refusals, format_run, format_signal,
-};
+pub(crate) use self::show::{format_ending, format_execution, format_refusals, format_signal};
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{NONE, Table, display_or, format_generation};
+use super::search::{self, RunFilter};
 
 pub(super) const HELP: &str = "\
-A run is one execution of a flow for an event or a timer. To repeat one, use `forebay event replay`.
+A run is the work that a start, a webhook, a schedule or a timer has caused. It keeps its ID when its flow continues as a \
+new execution, and when it is replayed after a failure.
 
 Examples:
   forebay run start reports export --input '{}' --wait
-  forebay run show --pack github
-  forebay run show run_019a…";
+  forebay run list --status failed
+  forebay run show run_019a…
+  forebay run replay run_019a…";
 
-const SHOW_HELP: &str = "\
-The queue lists lane heads and runs that have no lane, by tenant and claim order. Runs that are blocked behind a head \
-are only counted. Executors that prefer a queue class claim that class first. To list runs by their status, use \
-`forebay event show --status`.
+const LIST_HELP: &str = "\
+The order, --since and --until go by the event of each run's latest execution. The runs of timers are listed only if you \
+ask for those that have failed, are retrying or are stuck.
 
 Examples:
-  forebay run show --pack github --limit 5
+  forebay run list --status failed --since 2h
+  forebay run list --stuck --tenant acme
+  forebay run list --pack reports --flow export --json";
+
+const SHOW_HELP: &str = "\
+A run is followed by its latest execution, with the steps, children and log, unless the token lacks the role `monitor`. \
+With --json, that is the field `execution`. The ID of a later execution selects that one.
+
+The queue lists lane heads and runs that have no lane, by tenant and claim order. Runs that are blocked behind a head \
+are only counted. Executors that prefer a queue class claim that class first.
+
+Examples:
   forebay run show run_019a…
-  forebay run show run_019a… --from-step 200";
+  forebay run show run_019a… --from-step 200
+  forebay run show --pack github --limit 5";
 
 /// Subcommands of `forebay run`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List a pack's next runs and why each is waiting, or show one run with its result, steps, children and log
+    /// List runs, newest first
+    #[command(after_help = LIST_HELP)]
+    List {
+        #[command(flatten)]
+        filter: RunFilter,
+        #[command(flatten)]
+        page: search::Page,
+        #[command(flatten)]
+        host: HostArguments,
+    },
+    /// Show a run's status, why it waits, its progress, result and steps, or the queue of a pack
     #[command(after_help = SHOW_HELP)]
     Show {
         /// Run ID
         #[arg(conflicts_with_all = ["pack", "limit"])]
         id: Option<WorkItemId>,
-        /// Show 100 steps from this one on, instead of the last and the unfinished ones
-        #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
-        from_step: Option<u32>,
-        /// Show 100 children from this step on
-        #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
-        from_child: Option<u32>,
+        #[command(flatten)]
+        options: show::Options,
         /// List the queue of this pack
         #[arg(long, value_name = "NAME")]
         pack: Option<PackName>,
@@ -64,9 +83,12 @@ pub(super) enum Command {
     /// Send a signal to the run that waits for it
     #[command(after_help = control::SIGNAL_HELP)]
     Signal(control::SignalArguments),
-    /// Cancel one run, or the runs of all events that match the filters
+    /// Cancel one run, or all that match the filters
     #[command(after_help = control::CANCEL_HELP)]
     Cancel(control::CancelArguments),
+    /// Replay one finished run, or all that match the filters
+    #[command(after_help = replay::HELP)]
+    Replay(replay::Arguments),
     /// Irrevocably delete the runs that an ID, key or tag selects, with everything that derives from them
     #[command(after_help = erase::HELP)]
     Erase(erase::Arguments),
@@ -82,12 +104,8 @@ pub(super) enum Command {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Show { id: Some(id), from_step, from_child, host, .. } => {
-            let query = Query::new(format!("/api/v1/executions/{id}"))
-                .param("from_step", from_step)
-                .param("from_child", from_child);
-            Client::new(&host)?.get(query.as_str()).await?.print(&host, |run| format_detail(&run))
-        }
+        Command::List { filter, page, host } => search::list(&host, filter.into_query(), page, show::run_table).await,
+        Command::Show { id: Some(id), options, host, .. } => show::run(id, options, &host).await,
         Command::Show { pack: Some(pack), limit, host, .. } => {
             let query = Query::new(format!("/api/v1/packs/{pack}/queue")).param("limit", Some(limit));
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |queue| format_queue(&pack, &queue))
@@ -96,6 +114,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Start(args) => control::start(args).await,
         Command::Signal(args) => control::signal(args).await,
         Command::Cancel(args) => control::cancel(args).await,
+        Command::Replay(args) => replay::run(args).await,
         Command::Erase(args) => erase::run(args).await,
         Command::Skip { id, host } => {
             let response = Client::new(&host)?.post(&format!("/api/v1/runs/{id}/skip")).await?;
@@ -118,7 +137,7 @@ fn format_queue(pack: &PackName, queue: &api::Queue) -> String {
         ]);
     }
     format!(
-        "{}{} more blocked behind lane heads\nfor runs that wait for steps or signals, see `forebay event show --pack \
+        "{}{} more blocked behind lane heads\nfor runs that wait for steps or signals, see `forebay run list --pack \
          {pack} --status waiting`\n",
         table.render(),
         queue.blocked

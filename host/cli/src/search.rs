@@ -21,6 +21,10 @@ use super::time::parse_time_or_age;
 const LIST_PAGES_MAX: usize = 100;
 /// The heading under which the help lists the filters.
 pub(super) const FILTERS: &str = "Filters";
+/// The heading of the filters that select runs by their events.
+const EVENT_FILTERS: &str = "Event filters";
+/// The filters of runs that a search of events lacks.
+const RUNS_ONLY: [&str; 3] = ["stuck", "parent", "active_since"];
 
 /// The filters that every search has.
 #[derive(Debug, Args)]
@@ -42,21 +46,15 @@ impl Scope {
     }
 }
 
-// Clap does not fill the group of a struct that flattens another, so both filters list their arguments.
+// Clap does not fill the group of a struct that flattens another, so the filters list their arguments.
 #[derive(Debug, Args)]
-#[group(
-    id = "filter",
-    args = [
-        "tenant", "since", "until", "pack", "route", "event_type", "key", "status", "failure", "parent", "signal",
-        "active_since", "tag", "key_kind",
-    ]
-)]
+#[group(id = "filter", args = ["tenant", "since", "until", "pack", "route", "event_type", "key", "key_kind", "signal"])]
 pub(super) struct EventFilter {
     #[command(flatten)]
     scope: Scope,
     /// Filter by pack
     #[arg(long, help_heading = FILTERS, value_name = "NAME")]
-    pub(super) pack: Option<PackName>,
+    pack: Option<PackName>,
     /// Filter by route
     #[arg(long, help_heading = FILTERS, value_name = "NAME")]
     route: Option<RouteName>,
@@ -65,51 +63,118 @@ pub(super) struct EventFilter {
     event_type: Option<String>,
     /// Filter by dedup key, source key or the idempotency key of a start
     #[arg(long, help_heading = FILTERS, value_name = "KEY")]
-    pub(super) key: Option<String>,
-    /// What the key is. A command that changes the matches needs this and --route
+    key: Option<String>,
+    /// What the key is
     #[arg(long, help_heading = FILTERS, value_name = "KIND", requires = "key", value_parser = one_of(KeyKind::OF_EVENTS))]
     key_kind: Option<KeyKind>,
-    /// Filter by a tag that a flow has given its run
-    #[arg(long, help_heading = FILTERS, value_name = "TAG")]
-    tag: Option<String>,
-    /// Filter by the status of the latest run
-    #[arg(long, help_heading = FILTERS, value_name = "STATUS", value_parser = one_of(RunStatus::ALL))]
-    pub(super) status: Option<RunStatus>,
-    /// Filter by the class of its most recent failure
-    #[arg(long, help_heading = FILTERS, value_name = "CLASS", value_parser = one_of(FailureClass::stored()))]
-    failure: Option<FailureClass>,
-    /// Select the children of this run
-    #[arg(long, help_heading = FILTERS, value_name = "ID")]
-    parent: Option<WorkItemId>,
     /// Select signals in this state
     #[arg(long, help_heading = FILTERS, value_name = "STATE", value_parser = one_of(SignalState::ALL))]
     signal: Option<SignalState>,
-    /// Select runs that had not ended before this time or age
-    #[arg(long, help_heading = FILTERS, value_name = "TIME", value_parser = parse_time_or_age)]
-    active_since: Option<Timestamp>,
 }
 
 impl EventFilter {
-    /// Returns the options that a key still needs to stand for only one thing (ERA-5).
-    pub(super) fn missing_for_key(&self) -> Option<&'static str> {
-        let is_vague = self.key.is_some() && (self.key_kind.is_none() || self.route.is_none());
-        is_vague.then_some("--key-kind and --route")
-    }
-
     pub(super) fn into_query(self) -> Query {
         self.scope
             .into_query("/api/v1/events")
             .param("pack", self.pack)
             .param("route", self.route)
-            .param("status", self.status)
-            .param("parent", self.parent)
             .param("signal", self.signal)
-            .param("active_since", self.active_since)
             .param("type", self.event_type)
             .param("key", self.key)
             .param("key_kind", self.key_kind)
-            .param("tag", self.tag)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RunFilter {
+    #[command(flatten)]
+    scope: Scope,
+    /// Filter by pack
+    #[arg(long, help_heading = FILTERS, value_name = "NAME")]
+    pub(super) pack: Option<PackName>,
+    /// Filter by the flow, schedule or route with which the run began
+    #[arg(long, help_heading = FILTERS, value_name = "NAME")]
+    flow: Option<RouteName>,
+    /// Filter by status
+    #[arg(long, help_heading = FILTERS, value_name = "STATUS", value_parser = one_of(RunStatus::ALL))]
+    pub(super) status: Option<RunStatus>,
+    /// Select runs with a request that has been failing for a minute
+    #[arg(long, help_heading = FILTERS)]
+    stuck: bool,
+    /// Filter by the class of its most recent failure
+    #[arg(long, help_heading = FILTERS, value_name = "CLASS", value_parser = one_of(FailureClass::stored()))]
+    failure: Option<FailureClass>,
+    /// Filter by a tag that a flow has given its run
+    #[arg(long, help_heading = FILTERS, value_name = "TAG")]
+    tag: Option<String>,
+    /// Select the children of this execution
+    #[arg(long, help_heading = FILTERS, value_name = "ID")]
+    parent: Option<WorkItemId>,
+    /// Select runs that had not ended before this time or age
+    #[arg(long, help_heading = FILTERS, value_name = "TIME", value_parser = parse_time_or_age)]
+    active_since: Option<Timestamp>,
+}
+
+impl RunFilter {
+    pub(super) fn into_query(self) -> Query {
+        self.scope
+            .into_query("/api/v1/runs")
+            .param("pack", self.pack)
+            .param("flow", self.flow)
+            .param("status", self.status)
+            .param("stuck", self.stuck.then_some(true))
             .param("failure", self.failure)
+            .param("tag", self.tag)
+            .param("parent", self.parent)
+            .param("active_since", self.active_since)
+    }
+}
+
+/// The runs that a bulk command changes: those that `run list` shows, or those of the events with a type or key.
+#[derive(Debug, Args)]
+#[group(
+    id = "filter",
+    args = [
+        "tenant", "since", "until", "pack", "flow", "status", "stuck", "failure", "tag", "parent", "active_since",
+        "event_type", "key", "key_kind",
+    ]
+)]
+pub(super) struct RunSelection {
+    #[command(flatten)]
+    pub(super) runs: RunFilter,
+    /// Select the runs of events of this type
+    #[arg(long = "type", help_heading = EVENT_FILTERS, value_name = "TYPE", conflicts_with_all = RUNS_ONLY)]
+    event_type: Option<String>,
+    /// Select the runs of events with this dedup key, source key or idempotency key
+    #[arg(long, help_heading = EVENT_FILTERS, value_name = "KEY", conflicts_with_all = RUNS_ONLY)]
+    pub(super) key: Option<String>,
+    /// What the key is. Except in a dry run, a key needs this and --flow
+    #[arg(long, help_heading = EVENT_FILTERS, value_name = "KIND", requires = "key")]
+    #[arg(value_parser = one_of(KeyKind::OF_EVENTS))]
+    key_kind: Option<KeyKind>,
+}
+
+/// The search that finds a [`RunSelection`].
+pub(super) enum RunSearch {
+    Runs(Query),
+    Events(Query),
+}
+
+impl RunSelection {
+    /// Returns the options that a key still needs to stand for only one thing (ERA-5).
+    pub(super) fn missing_for_key(&self) -> Option<&'static str> {
+        let is_vague = self.key.is_some() && (self.key_kind.is_none() || self.runs.flow.is_none());
+        is_vague.then_some("--key-kind and --flow")
+    }
+
+    pub(super) fn into_search(self) -> RunSearch {
+        let Self { runs, event_type, key, key_kind } = self;
+        if event_type.is_none() && key.is_none() {
+            return RunSearch::Runs(runs.into_query());
+        }
+        let RunFilter { scope, pack, flow, status, failure, tag, .. } = runs;
+        let events = EventFilter { scope, pack, route: flow, event_type, key, key_kind, signal: None };
+        RunSearch::Events(events.into_query().param("status", status).param("failure", failure).param("tag", tag))
     }
 }
 

@@ -154,7 +154,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Runs have failed for good
-              description: Run `forebay event show --status failed`, fix the cause and replay them.
+              description: Run `forebay run list --status failed`, fix the cause and replay them.
 
   - interval: 1m
     input_series:
@@ -440,7 +440,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Runs wait for requests that keep failing
-              description: Run `forebay event show --status retrying` for their last errors.
+              description: Run `forebay run list --status retrying` for their last errors.
       - {alertname: ForebayRetentionBehind, eval_time: 45m}
       - alertname: ForebayRetentionBehind
         eval_time: 70m

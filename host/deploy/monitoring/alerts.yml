@@ -82,7 +82,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Runs have failed for good
-          description: Run `forebay event show --status failed`, fix the cause and replay them.
+          description: Run `forebay run list --status failed`, fix the cause and replay them.
 
       - alert: ForebayFailedMessages
         expr: |
@@ -152,7 +152,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Runs wait for requests that keep failing
-          description: Run `forebay event show --status retrying` for their last errors.
+          description: Run `forebay run list --status retrying` for their last errors.
 
       - alert: ForebayRetentionBehind
         expr: max by (job) (max_over_time(forebay_retention_lag_seconds[5m])) > 3600

@@ -154,10 +154,8 @@ fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], stuck: &[StuckRuns],
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
     let IncidentKey { kind, tenant, subject } = incidents[0].0;
     let (title, field, command) = match kind {
-        IncidentKind::DeadWorkItem => ("Failed runs", "pack", "event show --status failed"),
-        IncidentKind::StuckRun => {
-            ("Destinations on which runs are stuck", "destination", "event show --status retrying")
-        }
+        IncidentKind::DeadWorkItem => ("Failed runs", "pack", "run list --status failed"),
+        IncidentKind::StuckRun => ("Destinations on which runs are stuck", "destination", "run list --status retrying"),
         IncidentKind::DeadMessage => ("Failed messages", "destination", "message show --state failed"),
         IncidentKind::UncertainMessage => {
             ("Uncertain messages and requests", "destination", "message show --state uncertain")

@@ -259,7 +259,7 @@ impl Watchdog {
         let largest = groups.iter().max_by_key(|group| group.runs.len());
         let finding = largest.map(|StuckRuns { tenant, destination, last_error, .. }| {
             let detail = format!("runs whose requests keep failing: {count}, mostly to `{destination}` in tenant `{tenant}` ({last_error})");
-            Finding::warning("stuck runs", detail).with_remedy("see `forebay event show --status retrying`")
+            Finding::warning("stuck runs", detail).with_remedy("see `forebay run list --status retrying`")
         });
         if let Some(finding) = &finding
             && self.failing_requests.is_none()

@@ -97,7 +97,7 @@ impl EndpointReport {
             | BlockReason::Capability
             | BlockReason::CircuitOpen
             | BlockReason::RetryBackoff => return None,
-            BlockReason::OrderingHead => "see `forebay message why` for the first message of the lane",
+            BlockReason::OrderingHead => "see `forebay message show` for the first message of the lane",
             BlockReason::Recovering => "see `forebay status shards`",
             BlockReason::Throttled => "check the destination's rate limits and its credential",
             BlockReason::LaneFull => "see `forebay lane show`, and set `in_flight_messages` if the API can take more",

@@ -57,7 +57,7 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     let mut harness = Harness::prepare_without_destinations(&["github"]).await?;
     harness.restart().await?;
     let first = emit(&harness, "one").await?;
-    let diagnosis = async || Ok(run(&harness, &["message", "why", &first, "--json"]).1);
+    let diagnosis = async || Ok(run(&harness, &["message", "show", &first, "--json"]).1["diagnosis"].take());
     let diagnosis =
         wait::until("the message is blocked", diagnosis, |diagnosis| diagnosis["reason"] == "capability").await?;
     let advice = diagnosis["advice"].as_str().unwrap_or_default();
@@ -108,7 +108,7 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     harness.kill().await?;
     harness.restart().await?;
     let second = emit(&harness, "two").await?;
-    let diagnosis = async || Ok(run(&harness, &["message", "why", &second, "--json"]).1);
+    let diagnosis = async || Ok(run(&harness, &["message", "show", &second, "--json"]).1["diagnosis"].take());
     wait::until("the message is blocked", diagnosis, |diagnosis| diagnosis["reason"] == "capability").await?;
     assert_pause_and_resume(&harness);
     let output = forebay(&harness, &["destination", "set", "notifications", &url, "secret=notifications"]);

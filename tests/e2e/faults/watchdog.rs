@@ -59,7 +59,7 @@ async fn silent_stalls_are_reported() -> anyhow::Result<()> {
     execute(&host, "UPDATE message SET seq = 1000, due_at = 0, eligible_at = 0 WHERE state = 0").await?;
 
     let explain = async || why(&host, &lost).await;
-    wait::until("`message why` names the stall", explain, |why| why.contains("The watchdog reports")).await?;
+    wait::until("`message show` names the stall", explain, |why| why.contains("The watchdog reports")).await?;
     wait_for_finding(&host, "due messages are not sent").await?;
     host.admin().wait_for_metric(r#"forebay_watchdog_repairs_total{stage="messages"}"#, 1.0).await?;
 

@@ -149,7 +149,7 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     let latch = host.0.hold("/api/first");
     let explain = async {
         host.0.await_requests("/api/first", 1).await?;
-        let why = async || host.0.forebay(&format!("message why {head}")).await;
+        let why = async || host.0.forebay(&format!("message show {head}")).await;
         wait::until("the message waits for the flow", why, |text| text.contains("is connecting")).await?;
         latch.open();
         anyhow::Ok(())

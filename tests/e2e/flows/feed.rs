@@ -106,7 +106,7 @@ async fn replay_keeps_its_round_and_a_restore_ends_cursors() -> anyhow::Result<(
     let event = env.send("k", json!([fill("a/", 3, 1), {"round": {"prefix": "a/", "ops": ops}}])).await?;
     assert_eq!(env.finished(&event, 0).await?["status"], "failed");
     env.forebay(&format!("pack settings scripted --tenant {TENANT} value=fixed")).await?;
-    env.forebay(&format!("event replay {event}")).await?;
+    env.forebay(&format!("run replay {event}")).await?;
     assert_eq!(env.finished(&event, 1).await?["note"], r#"["deleted 1"]"#);
 
     let deployment = &env.harness.deployment;

@@ -135,7 +135,7 @@ async fn run_and_replay_repeat_the_keys_of_the_steps_that_a_restore_has_lost() -
     for _ in 0..2 {
         env.forebay(&format!("run signal scripted go k --tenant {TENANT}")).await?;
         env.finished(&event, 0).await?;
-        env.forebay(&format!("event replay {event}")).await?;
+        env.forebay(&format!("run replay {event}")).await?;
         env.finished(&event, 1).await?;
         histories.push(env.take_requests(2).await?);
         env.harness.kill().await?;
@@ -165,7 +165,7 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     for (index, options, expected) in
         [(1, "", &[false][..]), (2, "", &[false]), (3, " --from-start --allow-repeats", &[true, false])]
     {
-        env.forebay(&format!("event replay {event}{options}")).await?;
+        env.forebay(&format!("run replay {event}{options}")).await?;
         let paths = env.paths_of(&event, index, expected.len()).await?;
         assert_eq!(is_same(&seen, &paths), expected, "{seen:?}, {paths:?}");
         seen.extend(paths);
@@ -175,7 +175,7 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     let join = json!({"join": [post_drawn("/1", 200), post_drawn("/2", 400), post_drawn("/3", 502)]});
     let event = env.send("b", json!([join, fail])).await?;
     let seen = env.paths_of(&event, 0, 3).await?;
-    env.forebay(&format!("event replay {event}")).await?;
+    env.forebay(&format!("run replay {event}")).await?;
     let mut paths = env.paths_of(&event, 1, 2).await?;
     paths.dedup();
     assert_eq!(is_same(&seen, &paths), [false, true], "{seen:?}, {paths:?}");
@@ -183,7 +183,7 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     // The tools that repeat a replay give it the values that it had.
     let event = env.send("d", json!([post_drawn("/1", 400)])).await?;
     let original = env.finished(&event, 0).await?;
-    env.forebay(&format!("event replay {event}")).await?;
+    env.forebay(&format!("run replay {event}")).await?;
     let replay = env.finished(&event, 1).await?;
     assert_ne!(replay["note"], original["note"]);
     let verified: Value = serde_json::from_str(&env.forebay(&format!("event verify {event} --json")).await?)?;
@@ -210,9 +210,9 @@ mod extended {
         // A rejection that the flow has handled is taken over, unless the replay starts over.
         let event = env.send("c", json!([post_drawn("/1", 400), post_drawn("/2", 200), fail])).await?;
         let seen = env.paths_of(&event, 0, 2).await?;
-        env.forebay(&format!("event replay {event}")).await?;
+        env.forebay(&format!("run replay {event}")).await?;
         assert_eq!(env.paths_of(&event, 1, 0).await?, [""; 0]);
-        env.forebay(&format!("event replay {event} --from-start --allow-repeats")).await?;
+        env.forebay(&format!("run replay {event} --from-start --allow-repeats")).await?;
         assert_eq!(is_same(&seen, &env.paths_of(&event, 2, 2).await?), [false, true]);
 
         // A 409 can mean that an earlier attempt is still running, so neither the drawn key nor the host's changes.
@@ -220,7 +220,7 @@ mod extended {
         let run = env.finished(&event, 0).await?;
         let first = env.take_requests(1).await?;
         assert_eq!(run["steps"][0]["idempotency_key"], first[0].1);
-        env.forebay(&format!("event replay {event}")).await?;
+        env.forebay(&format!("run replay {event}")).await?;
         env.finished(&event, 1).await?;
         assert_eq!(env.take_requests(1).await?, first);
         Ok(())

@@ -119,7 +119,7 @@ impl TestEnv {
         wait::until(DIRECT_STEPS, async || self.metric(DIRECT_STEPS).await, |steps| *steps >= target).await.map(drop)
     }
 
-    /// Waits until `message why` gives `reason` for the last step of a run, and returns the step's number and message.
+    /// Waits until `message show` gives `reason` for the last step of a run, and returns the step's number and message.
     async fn stalled(&self, event: &str, reason: &str) -> anyhow::Result<(usize, String)> {
         let explain = async || {
             let run = self.harness.admin().event(event).await?["runs"][0].take();
@@ -194,7 +194,7 @@ impl Case {
         if name == "replay" {
             assert_eq!(runs[0]["status"], "failed");
             env.forebay(&format!("pack settings {pack} --tenant {TENANT} value={fixed}")).await?;
-            env.forebay(&format!("event replay {event}")).await?;
+            env.forebay(&format!("run replay {event}")).await?;
             runs.push(env.finished(&event, 1).await?);
         }
         let last = runs.last().context("no run")?;

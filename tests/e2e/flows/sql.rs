@@ -253,7 +253,7 @@ async fn rules_of_destinations_apply() -> anyhow::Result<()> {
     {
         env.forebay(&hold).await?;
         let event = env.send("k", json!([add(1)])).await?;
-        let why = format!("message why {}", env.waits_because(&event, "scheduled").await?);
+        let why = format!("message show {}", env.waits_because(&event, "scheduled").await?);
         wait::until(&hold, async || env.forebay(&why).await, |text| text.contains(reason)).await?;
         assert_eq!(host.counter()?, count, "{hold}");
         env.forebay(&release).await?;
@@ -416,7 +416,7 @@ async fn unconfirmed_write_waits_for_its_receipt_and_is_repeated_without_one() -
     assert!(env.forebay("destination set db receipt_days=0").await?.contains("at least once"));
     host.proxy.drop_connections();
     let message = env.waits_because(&promised, "no longer keeps receipts").await?;
-    let why = async || env.forebay(&format!("message why {message} --json")).await;
+    let why = async || env.forebay(&format!("message show {message} --json")).await;
     wait::until("the message says why", why, |text| text.contains("capability")).await?;
 
     // This also shows that the fault would be noticed.

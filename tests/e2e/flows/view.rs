@@ -161,7 +161,7 @@ async fn check_timers_records_and_successors(env: &TestEnv) -> anyhow::Result<()
         (&continued, &["records write", "conflict, so", "the flow aborted", "fired", "continued as "][..]),
         (&cancelled, &["the cancellation refused 1 step", "refused, because"]),
     ] {
-        let text = env.forebay(&format!("run show {}", run["id"].as_str().context("no ID")?)).await?;
+        let text = env.forebay(&format!("run show {} --first", run["id"].as_str().context("no ID")?)).await?;
         assert!(lines.iter().all(|line| text.contains(line)), "{text}");
     }
 

@@ -48,7 +48,7 @@ async fn query_is_stored_and_forwarded_without_secrets() -> anyhow::Result<()> {
     let event = harness.admin().event(&id).await?;
     let stored = "customer=x&token=<redacted>&account=2&s=<redacted>&odd={%zz|}";
     assert_eq!(event["headers"].as_array().unwrap().last(), Some(&json!({"name": "forebay-query", "value": stored})));
-    assert!(forebay(&harness, &["event", "replay", event["runs"][0]["id"].as_str().unwrap()]).status.success());
+    assert!(forebay(&harness, &["run", "replay", event["runs"][0]["id"].as_str().unwrap()]).status.success());
     harness.settle_all().await?;
 
     let requests = Vec::from_iter(received::messages(&harness.sink).into_values().flatten());
@@ -81,7 +81,7 @@ async fn each_start_applies_the_configuration() -> anyhow::Result<()> {
     restart(&mut harness, "'push'", "'ping'").await?;
     let preview = json!({"generation": 2, "last": 10, "against": "1"});
     assert_eq!(harness.admin().post("/api/v1/packs/forward-github/preview", preview).await?.json()?["changed"], 1);
-    assert!(forebay(&harness, &["event", "replay", ignored["runs"][0]["id"].as_str().unwrap()]).status.success());
+    assert!(forebay(&harness, &["run", "replay", ignored["runs"][0]["id"].as_str().unwrap()]).status.success());
     ping(&harness, "2").await?;
     assert_eq!(received::messages(&harness.sink).len(), 4);
     assert_eq!(harness.admin().post("/api/v1/events/verify", json!({"last": 10})).await?.json()?["same"], 3);

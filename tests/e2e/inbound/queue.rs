@@ -102,7 +102,7 @@ mod smoke {
         let untouched = work_item(&harness, &events[EVENTS - 1]).await?;
         assert_eq!(untouched["attempt"], 0, "the backlog ran first: {untouched}; {before:?} were ready");
         let (code, _, stderr) = run(&harness, &urgent);
-        assert!(code == Some(4) && stderr.contains("forebay event replay"), "{code:?} {stderr}");
+        assert!(code == Some(4) && stderr.contains("forebay run replay"), "{code:?} {stderr}");
         harness.kill().await?;
         Ok(())
     }

@@ -105,7 +105,7 @@ async fn command_output_matches_api() -> anyhow::Result<()> {
         (&["message", "show", &message], "http"),
         (&["run", "show", "--pack", "github"], "blocked behind lane heads"),
         (&["lane", "show", "--tenant", "demo"], "ELIGIBLE FROM"),
-        (&["message", "why", "--help"], "retry_backoff"),
+        (&["message", "show", "--help"], "retry_backoff"),
     ];
     for (args, text) in expectations {
         let output = forebay(&harness, args);
@@ -245,13 +245,15 @@ mod smoke {
         let before = harness.admin().event(&event).await?;
         let parent = before["runs"][0]["id"].as_str().expect("missing work item ID");
 
-        let (code, replay) = json(&harness, &["event", "replay", &event, "--json"]);
+        let (code, replay) = json(&harness, &["run", "replay", &event, "--json"]);
         assert_eq!((code, &replay["already_replayed"]), (Some(0), &Value::from(false)), "{replay}");
-        assert_eq!(replay["run"]["replay_of"], parent);
+        // The run had succeeded, so its replay is another one.
+        let (_, shown) = json(&harness, &["run", "show", replay["run"]["id"].as_str().expect("missing ID"), "--json"]);
+        assert_eq!((&shown["id"], &shown["execution"]["replay_of"]), (&replay["run"]["id"], &parent.into()));
         let audit = harness.admin().get("/api/v1/audit?operation=replay_runs").await?;
         assert_eq!(audit["items"].as_array().map(Vec::len), Some(1), "{audit}");
         harness.settle().await?;
-        let (code, repeated) = json(&harness, &["event", "replay", parent, "--json"]);
+        let (code, repeated) = json(&harness, &["run", "replay", parent, "--json"]);
         assert_eq!((code, &repeated["already_replayed"]), (Some(0), &Value::from(true)), "{repeated}");
         assert_eq!(repeated["run"]["id"], replay["run"]["id"]);
 
@@ -260,7 +262,7 @@ mod smoke {
         let emitted = before["messages"].as_array().map_or(0, Vec::len);
         assert_eq!(after["messages"].as_array().map(Vec::len), Some(2 * emitted), "{after}");
         assert_eq!(harness.sink.received().len(), 2, "expected the original and the replayed message");
-        let output = forebay(&harness, &["event", "replay", &format!("run_{}", "0".repeat(32))]);
+        let output = forebay(&harness, &["run", "replay", &format!("run_{}", "0".repeat(32))]);
         assert_eq!(output.status.code(), Some(3), "{output:?}");
         Ok(())
     }

@@ -47,14 +47,14 @@ async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result
     let harness = Harness::start(&["hostile"]).await?;
     // The bug: the pack emits to a destination that it does not declare.
     let events = deliver(&harness, total, json!({"do": "emit", "count": 1, "destination": "notifications"})).await?;
-    let (report, _) = forebay(&harness, "event replay --failure bad_output --since 1h --dry-run").await?;
+    let (report, _) = forebay(&harness, "run replay --failure bad_output --since 1h --dry-run").await?;
     assert_eq!(report, json!({"dry_run": true, "matched": total, "applied": 0, "skipped": {}}));
     let pack = PackFile::parse(&std::fs::read(paths::pack("hostile"))?)?;
     let manifest = pack.manifest_text.replace(r#"["sink"]"#, r#"["notifications"]"#);
     std::fs::write(harness.deployment.path().join("fixed.fpk"), PackFile::encode(&manifest, &pack.component)?)?;
 
     forebay(&harness, "pack install fixed.fpk --activate").await?;
-    let (report, progress) = forebay(&harness, "event replay --status failed").await?;
+    let (report, progress) = forebay(&harness, "run replay --status failed").await?;
 
     assert_eq!(report["applied"], total);
     assert!(progress.contains(&format!("256 of {total} replayed")), "{progress}");
@@ -77,19 +77,19 @@ async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result
 async fn resumed_replay_skips_events_that_were_replayed() -> anyhow::Result<()> {
     let harness = Harness::start(&["hostile"]).await?;
     deliver(&harness, 4, json!({"do": "note", "text": ""})).await?;
-    let (report, notes) = forebay(&harness, "event replay --status succeeded").await?;
+    let (report, notes) = forebay(&harness, "run replay --status succeeded").await?;
     assert_eq!(report["applied"], 4);
     let token = notes.split_whitespace().find(|word| word.starts_with("run_")).context("no resume token")?;
     harness.settle().await?;
-    assert_eq!(forebay(&harness, &format!("event replay --status succeeded --resume {token}")).await?.0["matched"], 0);
+    assert_eq!(forebay(&harness, &format!("run replay --status succeeded --resume {token}")).await?.0["matched"], 0);
 
     // Simulate a second run that stops halfway.
     let events = harness.admin().events().await?;
     let token = events.iter().filter_map(|event| event["run_ids"][0].as_str()).max().context("no events")?;
-    let by_key = "event replay --status succeeded --key a&b#0 --key-kind source --route batch";
+    let by_key = "run replay --status succeeded --key a&b#0 --key-kind source --flow batch";
     assert_eq!(forebay(&harness, by_key).await?.0["applied"], 2);
     harness.settle().await?;
-    assert_eq!(forebay(&harness, &format!("event replay --status succeeded --resume {token}")).await?.0["applied"], 2);
+    assert_eq!(forebay(&harness, &format!("run replay --status succeeded --resume {token}")).await?.0["applied"], 2);
     Ok(())
 }
 

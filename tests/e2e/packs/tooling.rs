@@ -171,7 +171,7 @@ async fn tools_reproduce_clocks_timers_aborts_records_and_successors() -> anyhow
     let dead = run(&host, ops, 1).await?;
     cli(&host, "pack install new.fpk --activate").await?;
     let sent = host.sink.received().len();
-    cli(&host, &format!("event replay {}", text(&dead["id"]))).await?;
+    cli(&host, &format!("run replay {}", text(&dead["id"]))).await?;
     assert_eq!(ended(&host, &dead["runs"][0]).await?["runs"][1]["status"], "succeeded");
     assert_eq!(host.sink.received().len(), sent);
     Ok(())
@@ -210,7 +210,7 @@ async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
     let omitted = format!("{} of {messages} messages are not", messages - 1);
     assert!(text.contains("1103 of 1203 steps are not") && text.contains(&omitted), "{text}");
     let page = cli_json(&host, &format!("run show {run_id} --from-step 250")).await?;
-    assert_eq!(numbers(&page["steps"]), Vec::from_iter(250..350));
+    assert_eq!(numbers(&page["execution"]["steps"]), Vec::from_iter(250..350));
     for (start, end, next) in [(0, 100, Some(100)), (1_200, 1_203, None), (u32::MAX.into(), 0, None)] {
         let page = host.admin().get(&format!("/api/v1/runs/{run_id}?journal=true&from_step={start}")).await?;
         assert_eq!(numbers(&page["journal"]["steps"]), Vec::from_iter(start..end));
@@ -387,7 +387,7 @@ async fn fixture_of_a_replay_measures_its_age_from_the_replay() -> anyhow::Resul
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
     let dead = run(&host, json!([{"reject_unless": "2"}, call("/a")]), 1).await?;
     cli(&host, "pack install new.fpk --activate").await?;
-    cli(&host, &format!("event replay {}", text(&dead["id"]))).await?;
+    cli(&host, &format!("run replay {}", text(&dead["id"]))).await?;
     let replay = ended(&host, &dead["runs"][0]).await?["runs"][1].take();
     let fixture: Value = serde_json::from_str(&cli(&host, &format!("event fixture {}", text(&dead["id"]))).await?)?;
     assert!(replay["step_count"] == 1 && text(&fixture["start"]) >= text(&replay["created_at"]), "{fixture}");
@@ -417,14 +417,13 @@ async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     let same = run(&host, json!([write("/same"), {"reject_unless": "2"}]), 1).await?;
     cli(&host, "pack install new.fpk --activate").await?;
 
-    let counted = cli_json(&host, "event replay --status failed --dry-run").await?;
+    let counted = cli_json(&host, "run replay --status failed --dry-run").await?;
     assert_eq!((&counted["matched"], &counted["skipped"]), (&json!(2), &json!({"would_repeat": 1})));
     let conflict = &counted["conflicts"][0];
     assert_eq!([&conflict["recorded"]["request"], &conflict["requested"]["request"]], ["POST /pay", "POST /pay2"]);
-    let refusal =
-        cli(&host, &format!("event replay {} --from-start", text(&same["id"]))).await.unwrap_err().to_string();
+    let refusal = cli(&host, &format!("run replay {} --from-start", text(&same["id"]))).await.unwrap_err().to_string();
     assert!(refusal.contains("starts over") && refusal.contains("--allow-repeats"), "{refusal}");
-    let refusal = cli(&host, "event replay --status failed").await.unwrap_err().to_string();
+    let refusal = cli(&host, "run replay --status failed").await.unwrap_err().to_string();
     assert!(refusal.contains("1 of 2 runs replayed") && refusal.contains("POST /pay2"), "{refusal}");
     assert_eq!(ended(&host, &same["runs"][0]).await?["runs"][1]["status"], "succeeded");
 
@@ -432,7 +431,7 @@ async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     post(host.deployment.host.admin, "/api/v1/runs/replay", &json!({"ids": [changed["runs"][0]["id"]]})).await?;
     assert_eq!(ended(&host, &changed["runs"][0]).await?["runs"][1]["failure"]["class"], "repeated_write");
     assert_eq!(host.sink.received().len(), 2);
-    cli(&host, &format!("event replay {} --allow-repeats", text(&changed["id"]))).await?;
+    cli(&host, &format!("run replay {} --allow-repeats", text(&changed["id"]))).await?;
     assert_eq!(ended(&host, &changed["runs"][0]).await?["runs"][2]["status"], "succeeded");
     assert_eq!(host.sink.received().len(), 3);
     Ok(())
@@ -445,7 +444,7 @@ async fn forecast_of_a_replay_from_a_step_guards_the_writes_on_both_sides() -> a
     let changed = run(&host, json!([write("/pay{setting}"), call("/read")]), 1).await?;
     let same = run(&host, json!([call("/read"), write("/same"), call("/read"), write("/late{setting}")]), 1).await?;
     cli(&host, "pack install new.fpk --activate").await?;
-    let replay = async |event: &Value, flags| cli(&host, &format!("event replay {} {flags}", text(&event["id"]))).await;
+    let replay = async |event: &Value, flags| cli(&host, &format!("run replay {} {flags}", text(&event["id"]))).await;
 
     let refusal = replay(&changed, "--from-step 1").await.unwrap_err().to_string();
     assert!(refusal.contains("step 0 may have taken effect") && refusal.contains("POST /pay2"), "{refusal}");

@@ -134,7 +134,7 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
     wait::until("the token request is denied", async || run(&host, "credential show oauth --tenant acme"), is_denied)
         .await?;
     let held = host.admin().get("/api/v1/messages?destination=acme.borrowed").await?;
-    let why = run(&host, &format!("message why {}", held["items"][0]["id"].as_str().context("no message")?))?;
+    let why = run(&host, &format!("message show {}", held["items"][0]["id"].as_str().context("no message")?))?;
     assert!(why.to_string().contains("credential set api --tenant acme"), "{why}");
     assert!(host.sink.received().is_empty());
     Ok(())

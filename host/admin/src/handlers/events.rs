@@ -230,8 +230,8 @@ fn obstacle(item: &api::Execution) -> String {
             Some(until) => format!("it is already running, with a lease until {until}"),
             None => "it is already running".to_owned(),
         },
-        WorkState::Waiting => "it is waiting for a step; see `forebay event show`".to_owned(),
+        WorkState::Waiting => "it is waiting for a step; see `forebay run show`".to_owned(),
         WorkState::Ready => format!("this host has not loaded {}@{}", item.pack, item.generation),
-        WorkState::Done | WorkState::Dead => "it has finished; use `forebay event replay` to run it again".to_owned(),
+        WorkState::Done | WorkState::Dead => "it has finished; use `forebay run replay` to run it again".to_owned(),
     }
 }

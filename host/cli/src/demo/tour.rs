@@ -159,7 +159,7 @@ impl Tour {
             if condition(&run) {
                 return Ok(run);
             }
-            ensure!(!run.status.is_terminal(), "a run ended too early:\n{}", crate::run::format_run(&run));
+            ensure!(!run.status.is_terminal(), "a run ended too early:\n{}", crate::run::format_execution(&run));
             env::sleep(POLL_INTERVAL).await;
         }
     }

@@ -57,7 +57,7 @@ Examples:
 
 pub(super) const DRAIN_HELP: &str = "\
 Use this to bring a fix to runs that have started, or when a generation can no longer be loaded. After `--fail`, \
-replay the runs with `forebay event replay`, and redrive the timers with `forebay message redrive`.
+replay the runs with `forebay run replay`, and redrive the timers with `forebay message redrive`.
 
 Each run is first checked against the target, and a busy one is paused for that. If the target starts the same steps, the \
 run moves as it is. If not, it repeats its steps from the first difference on, unless they include a write: then it stays, \

@@ -10,18 +10,19 @@ use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
 use forebay_platform::env::Env;
 use serde_json::value::RawValue;
 
+use super::show::format_waiting;
 use crate::bulk::{Bulk, note};
 use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::input::read;
-use crate::output::sanitize_indented;
-use crate::search::EventFilter;
+use crate::output::{sanitize, sanitize_indented};
+use crate::search::RunSelection;
 use forebay_authoring::duration::parse_delay_ms;
 
-/// Time for which one request waits. Proxies commonly give up after a minute.
-const POLL: Duration = Duration::from_secs(25);
+/// Time for which one request waits. It returns early only at the run's end, so this is how late progress can be shown.
+const POLL: Duration = Duration::from_secs(1);
 
-pub(super) const START_HELP: &str = r#"The flow must be one of the `flows` in the pack's manifest. With --wait, the command prints the flow's result as JSON, which is that of its last run if it continues as new ones. The run goes on if the command is interrupted or times out.
+pub(super) const START_HELP: &str = r#"The flow must be one of the `flows` in the pack's manifest. With --wait, the command shows the run's progress and what it waits for on standard error, and then prints its result as JSON. The run goes on if the command is interrupted or times out.
 
 Examples:
   forebay run start reports export --input '{"month":"2030-01"}'
@@ -39,13 +40,13 @@ Examples:
 Exit code 4: the idempotency key was already used for a different signal."#;
 
 pub(super) const CANCEL_HELP: &str = "\
-The pending and later steps of a cancelled run fail, except those with which its flow compensates. Any run of a chain \
-stands for the last one, and the unfinished descendants of all its runs are cancelled too. With filters, this applies to the runs of all matching events.
+The pending and later steps of a cancelled run fail, except those with which its flow compensates. Its unfinished \
+descendants are cancelled too, even if the run itself has ended. With filters, this applies to all matching runs.
 
 Examples:
   forebay run cancel run_019a…
   forebay run cancel run_019a… --force
-  forebay run cancel --pack reports --route export --until 2d --dry-run
+  forebay run cancel --pack reports --flow export --until 2d --dry-run
 
 Exit code 4: a run has already ended.";
 
@@ -106,11 +107,11 @@ struct CommonArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct CancelArguments {
-    /// Run ID; omit it to select events with filters
+    /// Run ID; omit it to select runs with filters
     #[arg(value_name = "ID", required_unless_present = "filter", conflicts_with = "filter")]
     id: Option<WorkItemId>,
     #[command(flatten)]
-    filter: EventFilter,
+    selection: RunSelection,
     /// End the run at once, without letting it compensate
     #[arg(long)]
     force: bool,
@@ -140,14 +141,28 @@ pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
     check_outcome(&run)
 }
 
-/// Returns the run once it has ended, or `timeout` has passed.
+/// Returns the run once it has ended, or `timeout` has passed. Reports each change of its progress and of its wait.
 async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Result<(ApiResponse, api::Run), CliError> {
     let clock = Env::system().clock;
     let deadline = clock.monotonic().saturating_add(timeout);
+    let mut shown_progress = None;
+    let mut shown_wait = None;
     loop {
         let wait_ms = deadline.saturating_sub(clock.monotonic()).min(POLL).as_millis().max(1);
         let response = client.get(&format!("/api/v1/runs/{id}?wait_ms={wait_ms}")).await?;
         let run: api::Run = response.json()?;
+        if let Some(progress) = &run.progress
+            && run.progress != shown_progress
+        {
+            note(&sanitize(&format!("progress: {progress}")));
+            shown_progress = Some(progress.clone());
+        }
+        if let Some(waiting) = &run.waiting
+            && run.waiting != shown_wait
+        {
+            note(&sanitize(&format!("waiting: {}", format_waiting(waiting))));
+            shown_wait = Some(waiting.clone());
+        }
         if run.status.is_terminal() || clock.monotonic() >= deadline {
             return Ok((response, run));
         }
@@ -177,18 +192,18 @@ pub(super) async fn signal(args: SignalArguments) -> Result<(), CliError> {
 }
 
 pub(super) async fn cancel(
-    CancelArguments { id, filter, force, dry_run, host }: CancelArguments,
+    CancelArguments { id, selection, force, dry_run, host }: CancelArguments,
 ) -> Result<(), CliError> {
     let query = |path: String| Query::new(path).param("force", force.then_some(true));
     let Some(id) = id else {
-        return Bulk::new(&host, dry_run)?.cancel_runs(filter, &query("/api/v1/runs/cancel".to_owned())).await;
+        return Bulk::new(&host, dry_run)?.cancel_runs(selection, &query("/api/v1/runs/cancel".to_owned())).await;
     };
     let response = Client::new(&host)?.post(query(format!("/api/v1/runs/{id}/cancel")).as_str()).await?;
     response.print(&host, |run: api::Run| match run.status {
         RunStatus::Cancelling => format!("cancelling {id}: its flow can compensate. To end it at once, add --force\n"),
         RunStatus::Cancelled => format!("cancelled {id}\n"),
         status => {
-            format!("{id} has ended as {status}; the unfinished runs of its chain and its descendants are cancelled\n")
+            format!("{id} has ended as {status}; its unfinished descendants are cancelled\n")
         }
     })
 }

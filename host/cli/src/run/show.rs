@@ -1,25 +1,124 @@
-//! The text form of a run (RUN-3).
+//! `forebay run show`, and the text form of runs and executions (RUN-3).
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
+use clap::Args;
 use forebay_api as api;
 use forebay_api::{RunStatus, StepState};
 use forebay_core::model::flow::GuestUsage;
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::step::StepKind;
 
+use crate::client::{Client, HostArguments, Query};
+use crate::exit::CliError;
 use crate::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join_any, optional, plural,
     sanitize, sanitize_indented,
 };
 
-/// Formats everything that `GET /api/v1/executions/{id}` returns.
-pub(crate) fn format_detail(detail: &api::ExecutionDetail) -> String {
-    let api::ExecutionDetail { execution: run, latest_execution, response, children, next_child, logs, .. } = detail;
-    let mut text = format_run(run);
-    if let Some(last) = latest_execution.filter(|last| Some(*last) != run.continued_as) {
-        let _ = writeln!(text, "\nits latest execution is {last}");
+/// Which part of which execution to show.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Options {
+    /// Show the run's first execution, which has the run's ID, instead of the latest
+    #[arg(long, requires = "id", conflicts_with = "pack")]
+    first: bool,
+    /// Show 100 steps from this one on, instead of the last and the unfinished ones
+    #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
+    from_step: Option<u32>,
+    /// Show 100 children from this step on
+    #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
+    from_child: Option<u32>,
+}
+
+pub(super) async fn run(id: WorkItemId, options: Options, host: &HostArguments) -> Result<(), CliError> {
+    let client = Client::new(host)?;
+    let response = client.get(&format!("/api/v1/runs/{id}")).await?;
+    let run: api::Run = response.json()?;
+    let execution_id = if options.first {
+        run.id
+    } else if id == run.id {
+        run.execution_id
+    } else {
+        id
+    };
+    let query = Query::new(format!("/api/v1/executions/{execution_id}"))
+        .param("from_step", options.from_step)
+        .param("from_child", options.from_child);
+    // An application may read its runs, but not their executions.
+    let Some(execution) = client.get_if_permitted(query.as_str()).await? else {
+        return response.print(host, |run| format_run(&run));
+    };
+    let detail: api::ExecutionDetail = execution.json()?;
+    let both = response.with_field("execution", &execution)?;
+    both.print(host, |run| format!("{}\n{}", format_run(&run), format_detail(&run, &detail)))
+}
+
+/// Formats runs as a table.
+pub(super) fn run_table(runs: &[api::ListedRun]) -> String {
+    let mut table =
+        Table::new(["RUN", "STARTED", "TENANT", "PACK", "FLOW", "STATUS", "WAITING", "PROGRESS", "TAGS", "ERROR"]);
+    for api::ListedRun { run, tags, .. } in runs {
+        let error = run.error.as_ref().map(ToString::to_string);
+        table.row([
+            &run.id,
+            &run.created_at,
+            &run.tenant,
+            &run.pack,
+            &run.flow,
+            &run.status,
+            &display_or(&run.waiting.as_ref().map(format_wait_reason), NONE),
+            &display_or(&run.progress, NONE),
+            &display_or(&join_any(tags, " "), NONE),
+            &error.as_deref().and_then(|error| error.lines().next()).unwrap_or(NONE),
+        ]);
+    }
+    table.render()
+}
+
+/// Formats a run as name-value pairs.
+pub(super) fn format_run(run: &api::Run) -> String {
+    format_fields(&[
+        ("run", Some(&run.id)),
+        ("status", Some(&run.status)),
+        ("waiting", optional(&run.waiting.as_ref().map(format_waiting))),
+        ("progress", optional(&run.progress)),
+        ("result", optional(&run.result)),
+        ("error", optional(&run.error)),
+        ("tenant", Some(&run.tenant)),
+        ("pack", Some(&run.pack)),
+        ("flow", Some(&run.flow)),
+        ("started", Some(&run.created_at)),
+        ("finished", optional(&run.finished_at)),
+    ])
+}
+
+/// Formats why a run waits and until when, as in `rate limit (crm) until 2030-01-31T08:00:00.000Z`.
+pub(super) fn format_waiting(waiting: &api::Waiting) -> String {
+    let until = waiting.until.map(|until| format!(" until {until}")).unwrap_or_default();
+    format!("{}{until}", format_wait_reason(waiting))
+}
+
+fn format_wait_reason(waiting: &api::Waiting) -> String {
+    let target = waiting.target.as_ref().map(|target| format!(" ({target})")).unwrap_or_default();
+    format!("{}{target}", waiting.reason.as_str().replace('_', " "))
+}
+
+/// Formats everything about an execution that has not been said about its run.
+fn format_detail(run: &api::Run, detail: &api::ExecutionDetail) -> String {
+    let api::ExecutionDetail { execution, latest_execution, response, children, next_child, logs, .. } = detail;
+    let mut known = vec!["run", "tenant"];
+    // The execution is read after the run, and may have gone on since.
+    if execution.id == run.execution_id && execution.status == run.status {
+        known.extend(["status", "queued for", "next attempt", "progress", "result", "finished"]);
+        if run.error.is_some() {
+            known.extend(["failure", "last failure"]);
+        }
+    }
+    let mut text = format_execution_without(execution, &known);
+    if let Some(latest) = latest_execution.filter(|latest| Some(*latest) != execution.continued_as) {
+        let _ = writeln!(text, "\nthe run's latest execution is {latest}");
     }
     if let Some(response) = response {
         let _ = write!(text, "\nresponse: HTTP {}", response.status);
@@ -33,55 +132,79 @@ pub(crate) fn format_detail(detail: &api::ExecutionDetail) -> String {
         let _ = write!(text, "\n{}", table.render());
     }
     if let Some(next) = next_child {
-        let _ = writeln!(text, "more of its {} children: add --from-child {next}", run.child_count);
+        let _ = writeln!(text, "more of its {} children: add --from-child {next}", execution.child_count);
     }
     text + &format_logs(logs)
 }
 
-/// Formats a run as name-value pairs, followed by its steps.
-pub(crate) fn format_run(run: &api::Execution) -> String {
-    let failure = run.failure.as_ref().map(|failure| format!("{}: {}", failure.class, failure.message));
-    let fields = format_fields(&[
-        ("run", Some(&run.id)),
-        ("status", Some(&run.status)),
-        ("queued for", optional(&run.queued_for)),
-        ("warning", optional(&format_refusals(run))),
-        ("continued as", optional(&run.continued_as)),
-        ("waiting for", optional(&format_waits(run))),
-        ("next attempt", optional(&(run.status == RunStatus::Retrying).then_some(run.run_after))),
-        ("result", optional(&run.result)),
-        (if run.status == RunStatus::Failed { "failure" } else { "last failure" }, optional(&failure)),
-        ("note", optional(&run.note)),
-        ("event", Some(&run.event_id)),
-        ("origin", Some(&run.origin)),
-        ("parent", optional(&run.parent_id)),
-        ("first run", optional(&run.chain_id)),
-        ("route", Some(&run.route)),
-        ("type", Some(&run.work_type)),
-        ("tenant", Some(&run.tenant)),
-        ("pack", Some(&format_generation(&run.pack, run.generation))),
-        ("source", optional(&run.source_key)),
-        ("tags", optional(&join_any(&run.tags, " "))),
-        ("journal", optional(&run.journal_pruned.then_some("deleted after `retention.journals_days`"))),
-        ("class", Some(&run.queue_class)),
-        ("projection", optional(&run.projection)),
-        ("attempt", Some(&run.attempt)),
-        ("failures", Some(&run.failures)),
-        (
-            "fuel",
-            optional(&run.usage.map(|usage| format!("{} of {} between two awaits", usage.fuel, usage.fuel_limit))),
-        ),
-        ("memory", optional(&run.usage.map(format_memory))),
-        ("leased until", optional(&run.lease_until)),
-        ("created", Some(&run.created_at)),
-        ("finished", optional(&run.finished_at)),
-        ("replay of", optional(&run.replay_of)),
-        ("replayed", optional(&run.replayed_at)),
-        ("output", optional(&run.output_sha256)),
-        ("read", optional(&run.reads.as_ref().map(format_reads))),
-    ]);
-    let separator = if run.steps.is_empty() { "" } else { "\n" };
-    fields + separator + &run.steps.iter().map(format_step).collect::<String>() + &format_omitted_steps(run)
+/// Formats an execution as name-value pairs, followed by its steps.
+pub(crate) fn format_execution(execution: &api::Execution) -> String {
+    format_execution_without(execution, &[])
+}
+
+fn format_execution_without(execution: &api::Execution, omitted_fields: &[&str]) -> String {
+    let failure = execution.failure.as_ref().map(|failure| format!("{}: {}", failure.class, failure.message));
+    let fields = format_fields_without(
+        omitted_fields,
+        &[
+            ("execution", Some(&execution.id)),
+            ("run", Some(&execution.chain_id.unwrap_or(execution.id))),
+            ("status", Some(&execution.status)),
+            ("queued for", optional(&execution.queued_for)),
+            ("warning", optional(&format_refusals(execution))),
+            ("continued as", optional(&execution.continued_as)),
+            ("waiting for", optional(&format_waits(execution))),
+            ("next attempt", optional(&(execution.status == RunStatus::Retrying).then_some(execution.run_after))),
+            ("result", optional(&execution.result)),
+            (if execution.status == RunStatus::Failed { "failure" } else { "last failure" }, optional(&failure)),
+            ("note", optional(&execution.note)),
+            ("event", Some(&execution.event_id)),
+            ("origin", Some(&execution.origin)),
+            ("parent", optional(&execution.parent_id)),
+            ("route", Some(&execution.route)),
+            ("type", Some(&execution.work_type)),
+            ("tenant", Some(&execution.tenant)),
+            ("pack", Some(&format_generation(&execution.pack, execution.generation))),
+            ("source", optional(&execution.source_key)),
+            ("tags", optional(&join_any(&execution.tags, " "))),
+            ("journal", optional(&execution.journal_pruned.then_some("deleted after `retention.journals_days`"))),
+            ("class", Some(&execution.queue_class)),
+            ("projection", optional(&execution.projection)),
+            ("attempt", Some(&execution.attempt)),
+            ("failures", Some(&execution.failures)),
+            (
+                "fuel",
+                optional(
+                    &execution.usage.map(|usage| format!("{} of {} between two awaits", usage.fuel, usage.fuel_limit)),
+                ),
+            ),
+            ("memory", optional(&execution.usage.map(format_memory))),
+            ("leased until", optional(&execution.lease_until)),
+            ("created", Some(&execution.created_at)),
+            ("finished", optional(&execution.finished_at)),
+            ("replay of", optional(&execution.replay_of)),
+            ("replayed", optional(&execution.replayed_at)),
+            ("output", optional(&execution.output_sha256)),
+            ("read", optional(&execution.reads.as_ref().map(format_reads))),
+        ],
+    );
+    let separator = if execution.steps.is_empty() { "" } else { "\n" };
+    fields + separator + &format_steps(execution)
+}
+
+fn format_fields_without(omitted: &[&str], fields: &[(&str, Option<&dyn Display>)]) -> String {
+    let mut fields = fields.to_vec();
+    fields.retain(|(name, _)| omitted.iter().all(|other| other != name));
+    format_fields(&fields)
+}
+
+fn format_steps(execution: &api::Execution) -> String {
+    // A replay begins with a copy of all steps, including the failed ones that it is going to send again.
+    let has_only_copies = !execution.steps.is_empty() && execution.steps.iter().all(|step| step.reused);
+    if has_only_copies && matches!(execution.status, RunStatus::Queued | RunStatus::Running) {
+        return "the replay has not yet decided which steps to reuse\n".to_owned();
+    }
+    execution.steps.iter().map(format_step).collect::<String>() + &format_omitted_steps(execution)
 }
 
 /// Formats a warning about the steps that a cancellation has refused, if there are any.
@@ -108,21 +231,16 @@ fn format_memory(usage: GuestUsage) -> String {
     format!("{} KiB of {} MiB", usage.memory_bytes >> 10, usage.memory_limit_bytes >> 20)
 }
 
-/// Formats a line about the steps that a run's summary leaves out, if there are any.
-fn format_omitted_steps(api::Execution { id, step_count, steps, .. }: &api::Execution) -> String {
-    match (*step_count as usize).saturating_sub(steps.len()) {
-        0 => String::new(),
-        omitted => {
-            format!("{omitted} of {step_count} steps are not shown: see `forebay run show {id} --from-step N`\n")
-        }
+/// Formats a line about the steps that an execution's summary leaves out, if there are any.
+fn format_omitted_steps(execution: &api::Execution) -> String {
+    let api::Execution { id, step_count, steps, .. } = execution;
+    let omitted = (*step_count as usize).saturating_sub(steps.len());
+    if omitted == 0 {
+        return String::new();
     }
-}
-
-/// Formats how far a run has come, as in `3/4 steps, signal decision (key 7)`.
-pub(crate) fn format_progress(progress: &api::Progress) -> String {
-    let done = progress.pending_step_count.map(|pending| format!("{}/", progress.step_count.saturating_sub(pending)));
-    let wait = progress.waiting_for.as_ref().map(|wait| format!(", {}", format_wait(wait)));
-    format!("{}{}{}", done.unwrap_or_default(), plural(progress.step_count, "step"), wait.unwrap_or_default())
+    let is_superseded = execution.continued || execution.replayed_at.is_some();
+    let first = if is_superseded && execution.chain_id.is_none() { " --first" } else { "" };
+    format!("{omitted} of {step_count} steps are not shown: see `forebay run show {id}{first} --from-step N`\n")
 }
 
 /// Formats the state of a signal.
@@ -160,7 +278,7 @@ fn format_step(step: &api::Step) -> String {
     let verb = step.method.as_deref().unwrap_or(step.kind.as_str());
     let words = [verb, &step.target, step.path.as_deref().unwrap_or_default()];
     let title = Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ");
-    let reused = if step.reused { " (from the previous run)" } else { "" };
+    let reused = if step.reused { " (reused from the replayed execution)" } else { "" };
     let mut text = format!("step {:<3} {}{reused}\n", step.number, sanitize(title.trim_end()));
     let _ = writeln!(text, "         {}", sanitize_indented(&format_outcome(step), 11));
     if let Some(excerpt) = step.excerpt.as_deref().filter(|excerpt| !excerpt.is_empty()) {
@@ -203,7 +321,7 @@ fn format_pending(
     };
     let due = if *state == MessageState::Publishing { String::new() } else { format!(", due {eligible_at}") };
     let error = last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
-    format!("waiting: {state}{due}{error}; see `forebay message why {message}`")
+    format!("waiting: {state}{due}{error}; see `forebay message show {message}`")
 }
 
 fn format_duration(duration: Duration) -> String {

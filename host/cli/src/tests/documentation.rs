@@ -55,7 +55,7 @@ fn wrong_mentions_are_detected() {
     for (text, wrong) in [
         ("Run `forebay statistics` first.", "statistics"),
         ("See `event\nlist`.", "list"),
-        ("$ forebay event show --status failed \\\n  --latest", "--latest"),
+        ("$ forebay run list --status failed \\\n  --latest", "--latest"),
         ("forebay cutover start orders", "orders"),
         ("`forebay lane set ${name} paused${flag ? \"\" : \" \"}` or \"forebay lane set {lane} resume\"", "resume"),
     ] {

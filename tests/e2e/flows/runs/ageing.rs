@@ -178,7 +178,7 @@ async fn pruned_run_keeps_its_answer_and_is_not_taken_for_one_without_steps() ->
         let result = host.api(&format!("runs/replay{options}"), json!({"ids": [last]})).await?.json()?;
         assert!(result["skipped"][0].to_string().contains("retention.journals_days"), "{options}: {result}");
     }
-    host.env.forebay(&format!("event replay {last} --allow-repeats")).await?;
+    host.env.forebay(&format!("run replay {last} --allow-repeats")).await?;
     host.env.await_requests("/api/next", 2).await?;
 
     ageing.go_to_day(90).await?;
@@ -255,7 +255,7 @@ mod smoke {
             assert_eq!(host.ended(&failed, "failed").await?["tags"], json!(["order:9007", "stage:2"]));
             let found = host.search("tag=order:9007").await?;
             assert_eq!(Vec::from_iter(found.iter().map(|event| &event["run_ids"][0])), [&json!(failed), &json!(first)]);
-            assert!(host.env.forebay("event show --tag stage:2").await?.contains("scripted rejection"));
+            assert!(host.env.forebay("run list --tag stage:2").await?.contains("scripted rejection"));
             assert_eq!(host.search("tag=order:9007&tenant=other").await?.len(), 0);
             let replays = host.api("runs/replay", json!({"ids": [failed]})).await?.json()?;
             assert_eq!(host.show(&id(&replays["replays"][0]["run_id"])?).await?["tags"][0], "order:9007");

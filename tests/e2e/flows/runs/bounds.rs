@@ -48,7 +48,7 @@ async fn first_commit_of_a_replay_is_bounded() -> anyhow::Result<()> {
         .await?;
     let event = id(&host.ended(&run, "failed").await?["event_id"])?;
     host.deploy_unlimited("fixed").await?;
-    host.env.forebay(&format!("event replay {event}")).await?;
+    host.env.forebay(&format!("run replay {event}")).await?;
     assert_eq!(host.env.finished(&event, 1).await?["status"], "succeeded");
     assert_eq!(host.most_record_steps_per_commit().await?, 16);
     Ok(())
@@ -74,7 +74,7 @@ async fn replace_every_other_step(pairs: usize, body_bytes: usize) -> anyhow::Re
     let event = id(&failed["event_id"])?;
     host.env.answer("/api/flaky", answer(StatusCode::OK));
     host.deploy_unlimited("fixed").await?;
-    host.env.forebay(&format!("event replay {event}")).await?;
+    host.env.forebay(&format!("run replay {event}")).await?;
     let replay = host.env.finished(&event, 1).await?;
     assert_eq!(replay["status"], "succeeded", "{}", replay["failure"]);
     assert_eq!([host.env.count("/flaky"), host.env.count("/fine")], [(2 * pairs, pairs), (pairs, pairs)]);
@@ -159,7 +159,7 @@ async fn unsent_requests_are_cancelled_at_the_limit_of_the_journal() -> anyhow::
 
         // The requests that were in flight have their responses, so a replay sends only the others.
         host.deploy("", |manifest| manifest.replace("journal_kib = 256", "")).await?;
-        host.env.forebay(&format!("event replay {event}")).await?;
+        host.env.forebay(&format!("run replay {event}")).await?;
         host.env.await_requests("/api/held", 12).await?;
         assert_eq!([host.env.count("/first"), host.env.count("/held")], [(4, 4), (12, 12)]);
     }

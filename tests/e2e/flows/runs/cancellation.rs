@@ -114,7 +114,7 @@ async fn search_cancels_a_lane_without_starting_its_runs(host: &Host) -> anyhow:
         anyhow::Ok(serde_json::from_str::<Value>(
             &host
                 .env
-                .forebay(&format!("run cancel --key bulk --key-kind source --route ordered --json{options}"))
+                .forebay(&format!("run cancel --key bulk --key-kind source --flow ordered --json{options}"))
                 .await?,
         )?)
     };
@@ -167,8 +167,8 @@ async fn failed_work_of_a_cancelled_order_is_left_out_and_named() -> anyhow::Res
         let output = host.env.try_forebay(&format!("{command} --json")).await?;
         anyhow::Ok(serde_json::from_slice::<Value>(&output.stdout)?)
     };
-    let plan = bulk("event replay --status failed --dry-run").await?;
-    let report = bulk("event replay --status failed").await?;
+    let plan = bulk("run replay --status failed --dry-run").await?;
+    let report = bulk("run replay --status failed").await?;
     assert_eq!((&report["applied"], &report["skipped"]), (&json!(2), &json!({"run_cancelled": 4})), "{report}");
     assert_eq!(report["left_out"], plan["left_out"]);
     assert!(report["left_out"][3]["error"]["message"].to_string().contains(&order), "{report}");
@@ -181,7 +181,7 @@ async fn failed_work_of_a_cancelled_order_is_left_out_and_named() -> anyhow::Res
     }
 
     assert_eq!(bulk("message redrive --state failed --include-cancelled").await?["applied"], 1);
-    assert_eq!(bulk("event replay --status failed --include-cancelled").await?["applied"], 4);
+    assert_eq!(bulk("run replay --status failed --include-cancelled").await?["applied"], 4);
     host.env.await_requests("/api/ship/", 4).await.map(drop)
 }
 

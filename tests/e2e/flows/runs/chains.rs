@@ -90,7 +90,7 @@ async fn search_cancels_the_family_of_a_run_that_has_ended() -> anyhow::Result<(
         host.until(&run, "the run has ended", |run| run["finished_at"].is_string()).await?;
         host.env.forebay(&format!("run cancel --key {key} --force --dry-run")).await?;
         assert_eq!(host.unfinished().await?, 2);
-        host.env.forebay(&format!("run cancel --key {key} --key-kind idempotency --route child --force")).await?;
+        host.env.forebay(&format!("run cancel --key {key} --key-kind idempotency --flow child --force")).await?;
         assert_eq!(host.unfinished().await?, 1);
     }
     host.waiting(&bystander, "sleep").await.map(drop)

@@ -210,7 +210,7 @@ async fn client_headers_pin_no_run_and_an_operator_can_accept_other_changes() ->
     assert!(code == Some(4) && text.contains("2 runs and timers moved") && text.contains("stripe-version"), "{text}");
     assert_eq!(host.drain_first("--same-writes").await?.0, Some(0));
     for (event, option) in failed.iter().zip(["", "", " --same-writes"]) {
-        host.env.forebay(&format!("event replay {event}{option}")).await?;
+        host.env.forebay(&format!("run replay {event}{option}")).await?;
         assert_eq!(host.env.finished(event, 1).await?["status"], "succeeded");
     }
     assert_eq!(host.env.count("/refund"), (6, 6));

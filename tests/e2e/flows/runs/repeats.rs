@@ -48,10 +48,10 @@ async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
     host.fail_after("parent", child(&json!([post("/child")]))).await?;
     host.fix().await?;
 
-    let difference = host.exits_with(4, &format!("event replay {changed}")).await?;
+    let difference = host.exits_with(4, &format!("run replay {changed}")).await?;
     assert!(difference.contains("/changed/buggy") && difference.contains("/changed/fixed"), "{difference}");
-    host.exits_with(4, &format!("event replay {same} --from-start")).await?;
-    let forecast = host.report(0, "event replay --status failed --dry-run").await?;
+    host.exits_with(4, &format!("run replay {same} --from-start")).await?;
+    let forecast = host.report(0, "run replay --status failed --dry-run").await?;
     assert!(forecast["matched"] == 6 && forecast["skipped"]["would_repeat"] == 2, "{forecast}");
 
     // The API accepts a replay without running its flow, which then stops by itself.
@@ -59,14 +59,14 @@ async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
     let stopped = host.ended(&id(&replays["replays"][0]["run_id"])?, "failed").await?;
     assert_eq!(stopped["failure"]["class"], "repeated_write");
 
-    let bulk = host.report(4, "event replay --status failed").await?;
+    let bulk = host.report(4, "run replay --status failed").await?;
     assert!(bulk["applied"] == 4 && bulk["skipped"]["would_repeat"] == 2, "{bulk}");
     host.env.harness.settle().await?;
     let counts =
         || ["/changed", "/unchecked", "/same", "/read", "/refused", "/child"].map(|path| host.env.count(path).0);
     assert_eq!(counts(), [1, 1, 1, 2, 2, 1]);
 
-    assert_eq!(host.report(0, "event replay --status failed --allow-repeats").await?["applied"], 2);
+    assert_eq!(host.report(0, "run replay --status failed --allow-repeats").await?["applied"], 2);
     host.env.harness.settle().await?;
     assert_eq!(counts(), [2, 2, 1, 2, 2, 1]);
     assert_eq!(host.env.harness.admin().get("/api/v1/events?status=failed").await?["items"], json!([]));
@@ -88,9 +88,9 @@ async fn write_whose_response_is_lost_is_repeated_only_with_its_key() -> anyhow:
     host.fix().await?;
 
     for run in [uncertain, large, later, format!("{same} --from-start")] {
-        host.exits_with(4, &format!("event replay {run}")).await?;
+        host.exits_with(4, &format!("run replay {run}")).await?;
     }
-    host.exits_with(0, &format!("event replay {same}")).await?;
+    host.exits_with(0, &format!("run replay {same}")).await?;
     host.env.harness.settle().await?;
     assert_eq!(["/changed", "/create", "/same"].map(|path| host.env.count(path)), [(2, 2), (1, 1), (2, 1)]);
     Ok(())

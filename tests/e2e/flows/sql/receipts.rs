@@ -94,7 +94,7 @@ async fn row_that_must_change_spends_no_key_until_it_does() -> anyhow::Result<()
     assert_eq!(host.counter()?, 0);
 
     database::execute(&host.url, "INSERT INTO counter VALUES ('late', 0)")?;
-    env.forebay(&format!("event replay {event}")).await?;
+    env.forebay(&format!("run replay {event}")).await?;
     env.finished(&event, 1).await?;
     assert_eq!(env.run("k", json!([pay("late")])).await?, [DUPLICATE]);
     assert_eq!(database::query(&host.url, "SELECT n FROM counter ORDER BY n")?, ["0", "500", "500"]);
@@ -137,7 +137,7 @@ async fn replay_of_an_unconfirmed_write_needs_its_receipt() -> anyhow::Result<()
         host.env.finished(&event, 0).await?;
         events.push(event);
     }
-    host.env.forebay(&format!("event replay {}", events[0])).await?;
+    host.env.forebay(&format!("run replay {}", events[0])).await?;
     assert_eq!(host.env.finished(&events[0], 1).await?["status"], "succeeded");
 
     host.expire_receipts().await?;
@@ -145,7 +145,7 @@ async fn replay_of_an_unconfirmed_write_needs_its_receipt() -> anyhow::Result<()
     let store = format!("sqlite://{}", host.env.harness.deployment.host.data.join("forebay.sqlite").display());
     database::execute(&store, "UPDATE work_item SET created_at = created_at - 31 * 86400000")?;
     host.env.harness.restart().await?;
-    host.env.forebay(&format!("event replay {}", events[1])).await?;
+    host.env.forebay(&format!("run replay {}", events[1])).await?;
     let replay = host.env.finished(&events[1], 1).await?;
     assert_eq!(replay["status"], "failed", "{replay}");
     assert_eq!(host.counter()?, 2);

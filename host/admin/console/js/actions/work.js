@@ -173,7 +173,7 @@ export function replayRun(item) {
     ],
     command: ({ generation, from_step, allow_repeats, same_writes }) =>
       [
-        `forebay event replay ${item.id}`,
+        `forebay run replay ${item.id}`,
         generation && `--generation ${generation}`,
         from_step && `--from-step ${from_step}`,
         allow_repeats && "--allow-repeats",

@@ -253,7 +253,7 @@ async fn key_without_its_kind_and_route_changes_nothing() -> anyhow::Result<()> 
     let order = id(&host.api(&format!("runs?tenant={TENANT}"), start).await?.json()?["id"])?;
     host.waiting(&order, "wait").await?;
     let erase = format!("run erase --tenant {TENANT} --yes");
-    for command in [&*erase, "run cancel", "event replay --status succeeded", "message cancel", "message redrive"] {
+    for command in [&*erase, "run cancel", "run replay --status succeeded", "message cancel", "message redrive"] {
         let output = host.env.try_forebay(&format!("{command} --key 42")).await?;
         assert_eq!(host.show(&order).await?["status"], "waiting");
         assert!(String::from_utf8_lossy(&output.stderr).contains("--key-kind"), "{command}: {output:?}");
@@ -263,9 +263,9 @@ async fn key_without_its_kind_and_route_changes_nothing() -> anyhow::Result<()> 
     let selected = [0, 1].map(|index| ["route", "key_kind"].map(|name| &plan["selected"][index][name]));
     assert_eq!(selected, [["child", "idempotency"], ["ordered", "source"]], "{plan}");
     for (kind, route, events) in [("source", "child", 0), ("idempotency", "ordered", 0), ("source", "ordered", 1)] {
-        let selector = format!("--tenant {TENANT} --key 42 --key-kind {kind} --route {route}");
-        host.env.forebay(&format!("run cancel {selector}")).await?;
-        assert_eq!(host.erase(&format!("{selector} --yes")).await?["events"], events);
+        let selector = format!("--tenant {TENANT} --key 42 --key-kind {kind}");
+        host.env.forebay(&format!("run cancel {selector} --flow {route}")).await?;
+        assert_eq!(host.erase(&format!("{selector} --route {route} --yes")).await?["events"], events);
     }
     assert_eq!(host.show(&order).await?["status"], "waiting");
     Ok(())

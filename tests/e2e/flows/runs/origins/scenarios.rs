@@ -116,7 +116,7 @@ async fn is_step_held(stage: &Stage, run: &str, path: &str) -> anyhow::Result<bo
         }
         let step = run["steps"].as_array().into_iter().flatten().find(|step| step.to_string().contains(path));
         let message = step.and_then(|step| step["message_id"].as_str()).context("no message")?;
-        let why = stage.host.env.forebay(&format!("message why {message} --json")).await?;
+        let why = stage.host.env.forebay(&format!("message show {message} --json")).await?;
         ensure!(why.contains("lane_paused"), "{why}");
         Ok(true)
     };
