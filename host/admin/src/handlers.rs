@@ -8,6 +8,7 @@ mod bindings;
 mod cancel;
 mod catalog;
 mod clock;
+mod connections;
 mod credentials;
 mod cutover;
 mod destinations;
@@ -47,6 +48,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         ("runs", erasure::operations()),
         ("access", catalog::operations()),
         ("host", clock::operations()),
+        ("connections", connections::operations()),
         ("credentials", credentials::operations()),
         ("packs", cutover::operations()),
         ("destinations", destinations::operations()),

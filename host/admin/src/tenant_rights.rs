@@ -21,9 +21,9 @@ use crate::error_codes as codes;
 use crate::scope::{Caller, is_application_run};
 
 /// The options of `set_credential` and `patch_credential`.
-const CREDENTIAL_OPTIONS: &str = "tenant type preset fields token username password key header prefix \
+const CREDENTIAL_OPTIONS: &str = "tenant type preset token username password key header prefix \
     headers query path secrets variables certificate access_key_id secret_access_key session_token region service \
-    client_id client_secret client_auth private_key refresh_token access_token account api_headers api_hosts api_url \
+    client_id client_secret client_auth private_key refresh_token account api_headers api_hosts api_url \
     authorize_url authorize_params token_url token_params token_headers token_lifetime_s refresh_url refresh_params \
     revoke_url revoke_params secret_params request_format scopes scope_separator pkce issuer query_param \
     access_token_pointer refresh_token_pointer expiry_pointer expiry_unit jwt_claims jwt_header jwt_lifetime_s \
@@ -87,12 +87,17 @@ const ALLOWED: &[(&str, &str)] = &[
     ("put_destination", DESTINATION_OPTIONS),
     ("patch_destination", DESTINATION_OPTIONS),
     ("remove_destination", "version pending"),
-    ("list_credentials", "tenant name account after limit"),
+    ("list_credentials", "tenant name apps after limit"),
     ("show_credential", "tenant"),
     ("set_credential", CREDENTIAL_OPTIONS),
     ("patch_credential", CREDENTIAL_OPTIONS),
     ("remove_credential", "tenant"),
-    ("create_link", "tenant origin return_url variables"),
+    ("create_credential_link", "tenant origin return_url variables"),
+    ("list_connections", "tenant app status account after limit"),
+    ("show_connection", "tenant"),
+    ("set_connection", "tenant fields"),
+    ("remove_connection", "tenant"),
+    ("create_connection_link", "tenant origin return_url variables"),
     ("list_secrets", "after limit"),
     ("set_secret", "values"),
     ("remove_secret", ""),

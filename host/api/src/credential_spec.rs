@@ -47,27 +47,27 @@ pub enum CredentialSpec {
     Template(TemplateSpec),
     /// An app whose customers fill in a form, such as with an API key, instead of giving consent. It must be shared.
     Form(FormSpec),
-    /// A tenant's grant for the app of the same name. Links create connections, and setting one imports a grant.
-    Connection(ImportedGrant),
+    /// A tenant's grant for the app of the same name. The API has other operations for it than for credentials.
+    Connection(ConnectionGrant),
 }
 
-/// A grant that was obtained elsewhere with the app's client. It needs at least one of the tokens, or for a form
-/// only `fields`.
+/// What connects a tenant without a link: the `fields` of a form. Instead, an admin can import a grant that was obtained
+/// elsewhere with the app's client.
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
-pub struct ImportedGrant {
-    /// The refresh token. Nothing else may use it afterwards.
-    pub refresh_token: Option<String>,
-    /// An access token that does not expire.
-    pub access_token: Option<String>,
-    /// The customer's account ID.
-    pub account: Option<String>,
-    /// The base URL of the customer's API.
-    pub api_url: Option<String>,
-    /// Values for the variables in the app's URLs.
-    pub variables: BTreeMap<String, String>,
+pub struct ConnectionGrant {
     /// What a customer has entered for an app of the type `form`. It is checked, and the connect flows run.
     pub fields: BTreeMap<String, String>,
+    /// To import: the refresh token. Nothing else may use it afterwards.
+    pub refresh_token: Option<String>,
+    /// To import: an access token that does not expire.
+    pub access_token: Option<String>,
+    /// To import: the customer's account ID.
+    pub account: Option<String>,
+    /// To import: the base URL of the customer's API.
+    pub api_url: Option<String>,
+    /// To import: values for the variables in the app's URLs.
+    pub variables: BTreeMap<String, String>,
 }
 
 /// Where secrets go in a request. In `headers`, `query` and `path`, `{name}` stands for a secret or a variable.

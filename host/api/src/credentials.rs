@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::rate_limit::RateLimit;
 use forebay_core::model::time::Timestamp;
@@ -11,15 +10,15 @@ use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The status of a credential. Its secrets are never returned.
+/// The status of a credential or an app. Its secrets are never returned.
 #[apply(response!)]
 pub struct Credential {
     /// Credential name.
     pub name: CredentialName,
     /// Owning tenant, or null for a shared credential.
     pub tenant: Option<TenantName>,
-    /// `bearer`, `basic`, `api_key`, `template`, `aws_sigv4`, `oauth2`, `form` or `connection`. Null if the credential
-    /// is unreadable.
+    /// `bearer`, `basic`, `api_key`, `template`, `aws_sigv4`, `oauth2` or `form`. Null if the credential is
+    /// unreadable.
     #[serde(rename = "type")]
     pub kind: Option<String>,
     /// Whether the credential works.
@@ -30,13 +29,11 @@ pub struct Credential {
     pub account: Option<String>,
     /// The base URL of the customer's API, if the grant has revealed one.
     pub api_url: Option<String>,
-    /// The runs that a connection waits for while it is connecting or disconnecting.
-    pub runs: Vec<WorkItemId>,
-    /// Details of an app, or null for any other credential. A connection has the name of its app.
+    /// Details of an app, or null for any other credential.
     pub app: Option<App>,
     /// The keys of an OAuth2 client or a form that are set and cannot hold a secret. The queries of URLs are left out.
     pub options: BTreeMap<String, serde_json::Value>,
-    /// When a link or an import last gave a grant.
+    /// When a link last gave a grant.
     pub authorized_at: Option<Timestamp>,
     /// When the current access token expires.
     pub expires_at: Option<Timestamp>,
@@ -72,13 +69,13 @@ pub enum WebhookSecretSource {
 #[derive(Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct LinkRequest {
-    /// Where the browser goes afterwards: one of the credential's `return_urls`, optionally with a query. The host adds
-    /// `status`, `error`, `tenant` and `credential`. Without it, the host shows the result on a page of its own.
+    /// Where the browser goes afterwards: one of the app's `return_urls`, optionally with a query. The host adds
+    /// `status`, `error`, `tenant` and `app`. Without it, the host shows the result on a page of its own.
     pub return_url: Option<String>,
     /// If set, the link only works from a page at this origin, such as `https://app.example.com`. A customer then cannot
     /// pass it to a victim.
     pub origin: Option<String>,
-    /// Values for the variables in the credential's URLs, such as `shop`. For a form, these fix some of the fields that
+    /// Values for the variables in the app's URLs, such as `shop`. For a form, these fix some of the fields that
     /// are not secret.
     pub variables: BTreeMap<String, String>,
     /// Create the tenant if it does not exist.
@@ -170,9 +167,7 @@ pub enum CredentialState {
     Ready,
     /// A user has to give consent or a working key, for the first time or again.
     NeedsAuthorization,
-    /// The `on_connect` flows are running with a new grant, which they may yet refuse.
-    Connecting,
-    /// The `on_disconnect` flows are running, or the grant is being revoked. Then the credential is removed.
+    /// The grant is being revoked. Then the credential is removed.
     Disconnecting,
     /// The last token request failed, and will be retried.
     Failing,

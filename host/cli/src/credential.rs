@@ -1,27 +1,28 @@
 //! `forebay credential`: stores, authorizes and re-encrypts credentials. Secrets are never taken as arguments.
+//!
+//! Apps and connections are stored in the same way, so their commands use the modules below.
 
-mod authorize;
-mod delete;
-mod keys;
-mod set;
+pub(crate) mod authorize;
+pub(crate) mod keys;
+pub(crate) mod set;
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
-use forebay_api::{Credential, CredentialState, List, Rekeyed, SeedKeyChange};
+use forebay_api::{Credential, CredentialState, Rekeyed, SeedKeyChange};
 use forebay_core::model::names::{CredentialName, TenantName};
 use serde_json::Value;
 
-use crate::client::{ApiResponse, Client, HostArguments, Query};
+use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, display_or, format_fields, join_any, optional, print_as};
+use crate::output::{NONE, Table, display_or, format_fields, optional, print_as};
 use crate::search;
 
 pub(super) const HELP: &str = "\
-A destination sends the credential that its `credential` key names. Each tenant has its own. An app is a shared OAuth2 \
-credential with an `authorize_url`, or a `form`. A tenant's connection to it is the credential of the same name.
+A destination sends the credential that its `credential` key names. Each tenant has its own, unless it is shared. For \
+a customer's account at a provider, see `forebay app` and `forebay connection`.
 
 Examples:
   forebay credential set crm --tenant acme bearer
@@ -32,24 +33,17 @@ const SHOW_HELP: &str = "\
 Examples:
   forebay credential show --tenant acme
   forebay credential show crm --tenant acme
-  forebay credential show hubspot --shared       an app, with its redirect URI
-  forebay credential show hubspot                the app and its connections
-  forebay credential show hubspot --account 62515";
+  forebay credential show app-db --shared";
 
 const DELETE_HELP: &str = "\
-Deleting a connection disconnects the tenant: the packs' disconnect flows run, and the grant is revoked if the app has \
-a `revoke_url`. The command waits for that.
+An OAuth2 grant is also revoked, if the credential has a `revoke_url`.
 
 Examples:
-  forebay credential delete crm --tenant acme
-  forebay credential delete hubspot --shared --force
-
-Exit code 1: the connection is deleted, but a flow failed or was cancelled. Exit code 4: the app has connections. \
-Exit code 7: disconnecting continues in the background.";
+  forebay credential delete crm --tenant acme";
 
 /// A larger secret would exceed the API's request limit.
 const SECRET_BYTES_MAX: u64 = 64 * 1_024;
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `forebay credential`.
 #[derive(Debug, Subcommand)]
@@ -65,9 +59,6 @@ pub(super) enum Command {
         /// Select the shared credential of this name
         #[arg(long, group = "owner", requires = "name")]
         shared: bool,
-        /// Find the app's connection that has this account
-        #[arg(long, value_name = "ID", group = "owner", requires = "name")]
-        account: Option<String>,
         #[command(flatten)]
         host: HostArguments,
     },
@@ -77,19 +68,10 @@ pub(super) enum Command {
     /// Print a link at which a user gives consent, and wait for the result
     #[command(after_help = authorize::HELP)]
     Authorize(authorize::Arguments),
-    /// Delete a credential, or disconnect a tenant from an app
+    /// Delete a credential
     #[command(after_help = DELETE_HELP)]
-    Delete {
-        #[command(flatten)]
-        target: Target,
-        /// Skip a connection's flows, or delete an app although it has connections
-        #[arg(long)]
-        force: bool,
-        /// Exit as soon as disconnecting has begun
-        #[arg(long)]
-        no_wait: bool,
-    },
-    /// Re-encrypt all credentials and stored secrets with the first key in credentials.key
+    Delete(Target),
+    /// Re-encrypt all credentials, apps, connections and stored secrets with the first key in credentials.key
     #[command(after_help = "Examples:\n  forebay credential rekey\n  forebay credential rekey --seed-key replace")]
     Rekey {
         /// Also change the key behind the random values of runs: `replace` after a leak, or `reset` if credentials.key is lost
@@ -108,7 +90,7 @@ pub(super) struct Target {
     /// Tenant that owns the credential
     #[arg(long, value_name = "NAME", group = "owner")]
     tenant: Option<TenantName>,
-    /// Select an app, or the credential for destinations with allow_shared_credential=true
+    /// Select the credential of a database, or of destinations with allow_shared_credential=true
     #[arg(long, group = "owner")]
     shared: bool,
     #[command(flatten)]
@@ -121,39 +103,47 @@ impl Target {
         query.param("tenant", self.tenant.as_ref()).param("shared", self.shared.then_some(true))
     }
 
-    /// Returns the credential's status, if it exists.
-    async fn find(&self, client: &Client) -> Result<Option<ApiResponse>, CliError> {
-        client.find(self.query("").as_str()).await
+    /// Returns the credential's status, if it exists. It may be an app.
+    async fn find(&self, client: &Client) -> Result<Option<Credential>, CliError> {
+        client.find(self.query("").as_str()).await?.map(|response| response.json()).transpose()
     }
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Show { name: Some(name), tenant, shared, host, .. } if shared || tenant.is_some() => {
+        Command::Show { name: Some(name), tenant, shared, host } if shared || tenant.is_some() => {
             let target = Target { name, tenant, shared, host };
-            Client::new(&target.host)?.get(target.query("").as_str()).await?.print(&target.host, format_credential)
-        }
-        Command::Show { name: Some(name), account: Some(account), host, .. } => {
-            show_owner(&name, &account, &host).await
+            let response = Client::new(&target.host)?.get(target.query("").as_str()).await?;
+            refuse_app(&response.json()?, "show")?;
+            response.print(&target.host, format_credential)
         }
         Command::Show { name, tenant, host, .. } => {
             let query = Query::new("/api/v1/credentials").param("name", name).param("tenant", tenant);
-            search::list_all(&host, query, credential_table).await
+            search::list_all(&host, query.param("apps", Some(false)), credential_table).await
         }
         Command::Set(args) => set::run(args).await,
         Command::Authorize(args) => authorize::run(args).await,
-        Command::Delete { target, force, no_wait } => delete::run(target, force, no_wait).await,
+        Command::Delete(target) => delete(&target).await,
         Command::Rekey { seed_key, host } => rekey(&host, seed_key).await,
     }
 }
 
-async fn show_owner(name: &CredentialName, account: &str, host: &HostArguments) -> Result<(), CliError> {
-    let query = Query::new("/api/v1/credentials").param("name", Some(name)).param("account", Some(account));
-    let response = Client::new(host)?.get(query.as_str()).await?;
-    if response.json::<List<Credential>>()?.items.is_empty() {
-        return Err(CliError::NotFound(format!("no connection to `{name}` has the account `{account}`")));
+/// Fails if `credential` is an app, for which `forebay app` has the subcommand `verb`.
+fn refuse_app(credential: &Credential, verb: &str) -> Result<(), CliError> {
+    if credential.app.is_none() {
+        return Ok(());
     }
-    response.print(host, |found: List<Credential>| credential_table(&found.items))
+    let name = &credential.name;
+    Err(CliError::Conflict(format!("`{name}` is an app, and not a credential: use `forebay app {verb} {name}`")))
+}
+
+async fn delete(target: &Target) -> Result<(), CliError> {
+    let client = Client::new(&target.host)?;
+    if let Some(credential) = target.find(&client).await? {
+        refuse_app(&credential, "delete")?;
+    }
+    let response = client.delete(target.query("").as_str()).await?;
+    response.print(&target.host, |credential: Credential| format!("deleted {}\n", credential.name))
 }
 
 pub(super) fn read_secret(prompt: &str) -> io::Result<String> {
@@ -198,50 +188,30 @@ async fn rekey(host: &HostArguments, mut change: Option<SeedKeyChange>) -> Resul
 }
 
 fn credential_table(credentials: &[Credential]) -> String {
-    let mut table = Table::new(["TENANT", "CREDENTIAL", "TYPE", "STATE", "ACCOUNT", "KEY", "ERROR"]);
-    for Credential { tenant, name, kind, state, account, key_id, error, app, .. } in credentials {
-        let [kind, account, key_id, error] = [kind, account, key_id, error].map(|cell| cell.as_deref().unwrap_or(NONE));
-        let owner = display_or(tenant, if app.is_some() { "(app)" } else { "(shared)" });
-        table.row([&owner, &name, &kind, &state, &account, &key_id, &error]);
+    let mut table = Table::new(["TENANT", "CREDENTIAL", "TYPE", "STATE", "KEY", "ERROR"]);
+    for Credential { tenant, name, kind, state, key_id, error, .. } in credentials {
+        let [kind, key_id, error] = [kind, key_id, error].map(|cell| cell.as_deref().unwrap_or(NONE));
+        table.row([&display_or(tenant, "(shared)"), &name, &kind, &state, &key_id, &error]);
     }
     table.render()
 }
 
 fn format_credential(credential: Credential) -> String {
-    let Credential { name, tenant, state, app, .. } = &credential;
-    let variables = app.iter().flat_map(|app| &app.variables);
-    let variables = String::from_iter(variables.map(|variable| format!(" {variable}=VALUE")));
-    let to_authorize = match state {
-        // The error of a rejected key says how to replace it.
-        CredentialState::NeedsAuthorization if matches!(credential.kind.as_deref(), Some("oauth2" | "connection")) => {
-            Some(tenant.as_ref().map_or_else(|| "--shared".to_owned(), |name| format!("--tenant {name}")))
-        }
-        _ => app.as_ref().map(|_| "--tenant NAME".to_owned()),
-    };
-    let next = to_authorize.map(|owner| format!("forebay credential authorize {name} {owner}{variables}"));
-    let owner = display_or(tenant, if app.is_some() { "(app)" } else { "(shared)" });
-    let form = join_any(app.iter().flat_map(|app| &app.fields).map(|field| &field.name), ", ");
-    let client = app.as_ref().filter(|app| app.fields.is_empty());
-    let redirect_uri = client.map(|app| display_or(&app.redirect_uri, "none: set intake.public_url"));
-    let webhooks = client.map(|app| match &app.webhooks_verified_with {
-        Some(key) => format!("verified with {key}"),
-        None => "refused: set webhook_secrets".to_owned(),
-    });
-    let runs = join_any(&credential.runs, ", ");
-    let options = credential.options.iter();
-    let options = Vec::from_iter(options.map(|(key, value)| (key.as_str(), format_option(value))));
+    let Credential { name, tenant, state, .. } = &credential;
+    let flag = tenant.as_ref().map_or_else(|| "--shared".to_owned(), |tenant| format!("--tenant {tenant}"));
+    // The error of a rejected key says how to replace it.
+    let needs_consent = *state == CredentialState::NeedsAuthorization && credential.kind.as_deref() == Some("oauth2");
+    let next = needs_consent.then(|| format!("forebay credential authorize {name} {flag}"));
+    let owner = display_or(tenant, "(shared)");
+    let options = format_options(&credential);
     let mut fields: Vec<(&str, Option<&dyn Display>)> = vec![
         ("credential", Some(name)),
         ("tenant", Some(&owner)),
         ("type", optional(&credential.kind)),
         ("state", Some(state)),
         ("error", optional(&credential.error)),
-        ("waiting for", optional(&runs)),
         ("account", optional(&credential.account)),
         ("API URL", optional(&credential.api_url)),
-        ("fields", optional(&form)),
-        ("redirect URI", optional(&redirect_uri)),
-        ("webhooks", optional(&webhooks)),
     ];
     fields.extend(options.iter().map(|(key, value)| (*key, Some(value as &dyn Display))));
     fields.extend_from_slice(&[
@@ -252,6 +222,11 @@ fn format_credential(credential: Credential) -> String {
         ("next step", optional(&next)),
     ]);
     format_fields(&fields)
+}
+
+/// Returns the keys of a credential or an app that are no secrets, and their values.
+pub(super) fn format_options(credential: &Credential) -> Vec<(&str, String)> {
+    credential.options.iter().map(|(key, value)| (key.as_str(), format_option(value))).collect()
 }
 
 /// Formats the value of a key as `forebay credential set` takes it.

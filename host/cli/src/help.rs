@@ -8,7 +8,7 @@ use clap::Command;
 pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Getting started", &["demo", "pack", "dev"]),
     ("Everyday work", &["serve", "forward", "status", "event", "run", "message"]),
-    ("Tenants and access", &["tenant", "destination", "secret", "credential", "token", "audit"]),
+    ("Tenants and access", &["tenant", "app", "connection", "destination", "secret", "credential", "token", "audit"]),
     ("Troubleshooting", &["doctor", "routes", "record", "lane", "clock"]),
     ("Maintenance", &["backup", "restore", "rewind", "migrate", "shard", "cutover"]),
     ("Setup", &["config", "certify", "completions"]),

@@ -3,6 +3,7 @@
 //! Commands print data to stdout, as text or JSON, and diagnostics to stderr. Exit codes distinguish kinds of failure
 //! (see [`exit`]). Commands that operate on a running host use its admin API. Only `backup` reads its store.
 
+mod app;
 mod audit;
 mod backup;
 mod bulk;
@@ -13,6 +14,7 @@ mod clock;
 mod completions;
 mod config;
 mod conflict;
+mod connection;
 mod credential;
 mod cutover;
 mod demo;
@@ -104,7 +106,13 @@ enum Command {
     /// Manage destinations at runtime
     #[command(subcommand, after_help = destination::HELP)]
     Destination(destination::Command),
-    /// Manage the credentials that the host sends to destinations
+    /// Define the providers that customers connect to
+    #[command(subcommand, after_help = app::HELP)]
+    App(app::Command),
+    /// Connect tenants to apps, and see whether their connections work
+    #[command(subcommand, after_help = connection::HELP)]
+    Connection(connection::Command),
+    /// Store your own passwords and keys, which the host sends to destinations
     #[command(subcommand, after_help = credential::HELP)]
     Credential(credential::Command),
     /// Inspect, pause and resume delivery to destinations
@@ -183,6 +191,8 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Tenant(command) => tenant::run(command).await,
         Command::Secret(command) => secret::run(command).await,
         Command::Destination(command) => destination::run(command).await,
+        Command::App(command) => app::run(command).await,
+        Command::Connection(command) => connection::run(command).await,
         Command::Credential(command) => credential::run(command).await,
         Command::Lane(command) => lane::run(command).await,
         Command::Shard(command) => shard::run(command).await,

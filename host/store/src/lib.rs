@@ -45,14 +45,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use catalog::blobs::{BlobCatalog, BlobOrigin, BlobReservation, BlobRoom, BlobRow};
+pub use catalog::connections::ConnectionChange;
 pub use catalog::packs::statements::RunGeneration;
 pub use catalog::packs::{
     ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
     ServingGeneration, StoredManifest,
 };
 pub use catalog::resources::{
-    REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND,
-    TOKEN_KIND,
+    CREDENTIAL_KIND, REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome,
+    TENANT_KIND, TOKEN_KIND,
 };
 pub use commit::request_shares::RequestShares;
 pub use commit::rewind::restore::{AfterRestore, record_restore, restore};

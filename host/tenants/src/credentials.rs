@@ -5,6 +5,7 @@ mod app_spec;
 mod apps;
 mod aws;
 mod changes;
+mod connections;
 mod fields;
 mod forms;
 pub mod fuzzing;
@@ -21,7 +22,7 @@ mod variables;
 
 use std::sync::{Arc, OnceLock};
 
-use forebay_api::{Credential, CredentialSpec, CredentialState, ImportedGrant, OAuth2Spec};
+use forebay_api::{ConnectionCause, ConnectionGrant, Credential, CredentialSpec, CredentialState, OAuth2Spec};
 use forebay_core::model::account::Account;
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::names::{CredentialName, SecretName, TenantName};
@@ -82,6 +83,14 @@ impl CredentialId {
             None => format!("{} --shared", self.name),
         }
     }
+
+    /// Returns the error for treating a connection as a credential.
+    fn not_a_credential(&self) -> TenantError {
+        TenantError::Conflict(format!(
+            "`{}` is a connection, and not a credential: use `forebay connection`, or /api/v1/connections",
+            self.name
+        ))
+    }
 }
 
 /// The HTTP clients that call token endpoints.
@@ -126,6 +135,11 @@ struct Document {
     phase: Option<Phase>,
     /// Why the flows of a connection have not kept its last grant.
     failure: Option<Refusal>,
+    /// For a connection, the cause with which it has been reported as rejected, unless it has been ready since.
+    reported_rejection: Option<ConnectionCause>,
+    /// What has become of a new grant in the change that is about to be stored.
+    #[serde(skip)]
+    grant_outcome: Option<ConnectionCause>,
     previous_secret: Option<PreviousSecret>,
     /// What a later release has added, which must survive a refresh by this one.
     #[serde(flatten)]
@@ -151,6 +165,8 @@ impl Document {
             refusal: None,
             phase: None,
             failure: None,
+            reported_rejection: None,
+            grant_outcome: None,
             previous_secret: None,
             unknown: serde_json::Map::new(),
             resolved: None,
@@ -159,7 +175,7 @@ impl Document {
 
     /// Returns a connection without a grant. The stored spec of a connection is always empty.
     fn connection() -> Self {
-        Self::new(CredentialSpec::Connection(ImportedGrant::default()), Session::default())
+        Self::new(CredentialSpec::Connection(ConnectionGrant::default()), Session::default())
     }
 
     fn is_connection(&self) -> bool {
@@ -303,12 +319,12 @@ impl Credentials {
         })
     }
 
-    /// Describes a credential without its secrets.
+    /// Describes a credential or an app without its secrets.
     ///
     /// # Errors
     ///
-    /// [`TenantError::NotFound`] if there is no such credential. One that cannot be decrypted is described as
-    /// unreadable.
+    /// [`TenantError::NotFound`] if there is no such credential, and [`TenantError::Conflict`] for a connection. One
+    /// that cannot be decrypted is described as unreadable.
     pub fn status(&self, id: &CredentialId) -> Result<Credential, TenantError> {
         let entry = self.entry(id)?;
         let mut status = Credential {
@@ -319,7 +335,6 @@ impl Credentials {
             error: None,
             account: None,
             api_url: None,
-            runs: Vec::new(),
             app: None,
             options: Default::default(),
             authorized_at: None,
@@ -331,19 +346,12 @@ impl Credentials {
             Ok(document) => document,
             Err(error) => return Ok(Credential { error: Some(error.to_string()), ..status }),
         };
-        (status.state, status.error) = match self.resolve(&entry.resource.key, &mut document) {
-            Ok(()) if document.session.is_rejected && !document.can_refresh() => {
-                (CredentialState::NeedsAuthorization, Some(rejections::error(&document).to_owned()))
-            }
-            Ok(()) => (document.state(self.env.now()), document.session.error.or(document.refusal)),
-            Err(error) => (CredentialState::NeedsAuthorization, Some(error.to_string())),
-        };
-        if let Some(failure) = &document.failure {
-            let failure = format!("the last grant was not kept: {}", failure.detail());
-            status.error = Some(status.error.map_or_else(|| failure.clone(), |error| format!("{error}; {failure}")));
+        if document.is_connection() {
+            return Err(id.not_a_credential());
         }
-        if let Some(phase) = &document.phase {
-            (status.state, status.runs) = (phase.state(), phase.runs().to_vec());
+        (status.state, status.error) = self.condition(&entry.resource.key, &mut document);
+        if document.phase.is_some() {
+            status.state = CredentialState::Disconnecting;
         }
         status.kind = Some(<&str>::from(&document.spec).to_owned());
         status.app = id.tenant.is_none().then(|| apps::describe(&document.spec)).flatten();
@@ -352,6 +360,17 @@ impl Credentials {
         status.expires_at = document.session.access_token.and_then(|token| token.expires_at());
         (status.account, status.api_url) = (document.revealed.account, document.revealed.api_url);
         Ok(status)
+    }
+
+    /// Resolves a document, and returns whether it works and its latest error. It ignores any phase.
+    fn condition(&self, key: &ResourceKey, document: &mut Document) -> (CredentialState, Option<String>) {
+        if let Err(error) = self.resolve(key, document) {
+            return (CredentialState::NeedsAuthorization, Some(error.to_string()));
+        }
+        if document.session.is_rejected && !document.can_refresh() {
+            return (CredentialState::NeedsAuthorization, Some(rejections::error(document).to_owned()));
+        }
+        (document.state(self.env.now()), document.session.error.clone().or_else(|| document.refusal.clone()))
     }
 
     /// Returns the means to call a credential's provider, with a deadline that starts now.

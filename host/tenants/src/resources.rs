@@ -10,6 +10,7 @@ use forebay_core::model::change_log::ChangeLog;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
+pub(crate) use forebay_store::CREDENTIAL_KIND;
 use forebay_store::{
     DESTINATION_KIND, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError, TENANT_KIND,
 };
@@ -20,7 +21,6 @@ use crate::TenantError;
 use crate::entry::Entry;
 use crate::keyring::Keyring;
 
-pub(crate) const CREDENTIAL_KIND: &str = "credential";
 pub(crate) const LINK_KIND: &str = "link";
 pub(crate) const SCHEDULES_KIND: &str = "schedules";
 pub(crate) const SECRET_KIND: &str = "secret";
@@ -48,6 +48,8 @@ pub struct ResourceCache {
     state: RwLock<State>,
     /// Notified when [`ResourceCache::changed_credentials`] has news.
     pub(crate) credential_changed: Notify,
+    /// Notified when [`ResourceCache::changed_apps`] has news.
+    pub(crate) app_changed: Notify,
 }
 
 #[derive(Default)]
@@ -57,6 +59,7 @@ struct State {
     by_unique_key: HashMap<String, ResourceKey>,
     destination_changes: ChangeLog<DestinationName>,
     credential_changes: ChangeLog<ResourceKey>,
+    app_changes: ChangeLog<String>,
     schedule_changes: ChangeLog<TenantName>,
     /// Number of changes to encrypted resources.
     encrypted_revision: u64,
@@ -93,6 +96,7 @@ impl ResourceCache {
             synced: Mutex::default(),
             state: RwLock::default(),
             credential_changed: Notify::new(),
+            app_changed: Notify::new(),
         }
     }
 
@@ -154,6 +158,10 @@ impl ResourceCache {
         if key.kind == CREDENTIAL_KIND {
             state.credential_changes.record(key.clone());
             self.credential_changed.notify_one();
+            if key.tenant.is_none() {
+                state.app_changes.record(key.name.clone());
+                self.app_changed.notify_one();
+            }
         }
         if key.kind == CREDENTIAL_KIND || key.kind == SCHEDULES_KIND {
             match &key.tenant {
@@ -197,6 +205,11 @@ impl ResourceCache {
     /// Like [`Self::changed_destinations`], for credentials.
     pub(crate) fn changed_credentials(&self, revision: &mut u64) -> Option<Vec<ResourceKey>> {
         self.state.read().credential_changes.catch_up(revision)
+    }
+
+    /// Like [`Self::changed_destinations`], for the names of shared credentials, which may be apps.
+    pub(crate) fn changed_apps(&self, revision: &mut u64) -> Option<Vec<String>> {
+        self.state.read().app_changes.catch_up(revision)
     }
 
     /// Like [`Self::changed_destinations`], for the tenants whose schedules or connections may have changed.

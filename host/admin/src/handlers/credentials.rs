@@ -1,4 +1,4 @@
-//! Credentials, with which the host authenticates to destinations.
+//! Credentials, with which the host authenticates to destinations, and apps, to which tenants connect.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use axum::extract::{FromRequestParts, State};
 use forebay_api as api;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::names::{CredentialName, TenantName};
-use forebay_tenants::{ApiPreset, Author, Change, CredentialId, Removal, TenantError, redirect_uri};
+use forebay_tenants::{ApiPreset, Author, Change, CredentialId, Listing, Removal, TenantError, redirect_uri};
 use http::request::Parts;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -20,27 +20,27 @@ use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply, Tena
 use crate::operation::{Content, Describe, JsonContent, Operation, delete, get, patch, post, put};
 use crate::scope::{Caller, Role, Scope};
 
+/// Number of credentials and connections that one request for a list decrypts. It exceeds the largest page.
+const SCANNED_MAX: usize = 2_000;
+
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/credentials", "list_credentials", list)
             .requires(Role::Monitor, Scope::Tenant)
-            .summary("Lists credentials by tenant and name"),
+            .summary("Lists credentials and apps by tenant and name"),
         get("/api/v1/credentials/{name}", "show_credential", show)
             .requires(Role::Monitor, Scope::Tenant)
-            .admits_connectors()
-            .summary("Returns the status of a credential")
+            .summary("Returns the status of a credential or an app")
             .errors(&[codes::CONFLICT]),
         put("/api/v1/credentials/{name}", "set_credential", set)
             .requires(Role::Admin, Scope::Tenant)
-            .admits_connectors()
             .audit_values(&["type", "preset", "force"])
-            .summary("Creates or replaces a credential")
+            .summary("Creates or replaces a credential or an app")
             .description(
-                "An OAuth2 grant survives if `client_id` and `token_url` are unchanged, and an app's connections and \
-                 omitted `webhook_secrets` if `client_id` is. Nothing survives if an operator replaces what a tenant \
-                 has set, and the reverse is refused. The type `connection` imports a grant, and needs a token for all tenants. \
-                 With `fields`, it connects the tenant to a form instead, which is all that the role `connect` may do \
-                 here. A key that the provider rejects gets a `422`, and changes nothing.",
+                "An app is a shared `form`, or a shared `oauth2` client with an `authorize_url`. An OAuth2 grant \
+                 survives if `client_id` and `token_url` are unchanged, and an app's connections and omitted \
+                 `webhook_secrets` if `client_id` is. Nothing survives if an operator replaces what a tenant has set, \
+                 and the reverse is refused.",
             )
             .errors(&[codes::CONFLICT]),
         patch("/api/v1/credentials/{name}", "patch_credential", update)
@@ -51,22 +51,15 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[codes::CONFLICT]),
         delete("/api/v1/credentials/{name}", "remove_credential", remove)
             .requires(Role::Admin, Scope::Tenant)
-            .admits_connectors()
             .option("force", Role::Admin, Scope::Host)
             .audit_values(&["force"])
-            .summary("Deletes a credential, and revokes its grant if it has a `revoke_url`")
-            .description(
-                "A connection with `on_disconnect` flows is returned in the state `disconnecting`, and disappears once \
-                 they have ended. Otherwise, the response is the credential's last status.",
-            )
+            .summary("Deletes a credential or an app, and revokes its grant if it has a `revoke_url`")
+            .description("The response is its last status.")
             .errors(&[codes::CONFLICT]),
-        post("/api/v1/credentials/{name}/links", "create_link", create_link)
-            .requires(Role::Connect, Scope::Tenant)
-            .audit_values(&["create_tenant"])
-            .summary("Returns a link at which a customer connects to an app, or authorizes an OAuth2 credential")
-            .description(
-                "The link works once, within ten minutes. Unless it is for a connection, it needs the role `admin`.",
-            )
+        post("/api/v1/credentials/{name}/links", "create_credential_link", create_link)
+            .requires(Role::Admin, Scope::Tenant)
+            .summary("Returns a link at which a user authorizes an OAuth2 credential")
+            .description("The link works once, within ten minutes. A customer's is created for a connection instead.")
             .errors(&[codes::CONFLICT]),
         post("/api/v1/rekey", "rekey", rekey)
             .audit_values(&["seed_key"])
@@ -84,6 +77,9 @@ impl TryFrom<serde_json::Map<String, serde_json::Value>> for Spec {
     type Error = String;
 
     fn try_from(mut document: serde_json::Map<String, serde_json::Value>) -> Result<Self, String> {
+        if document.get("type").is_some_and(|kind| kind == "connection") {
+            return Err("a connection is not a credential: use `PUT /api/v1/connections/APP`".to_owned());
+        }
         ApiPreset::expand_credential(&mut document).map_err(|reason| format!("`preset` {reason}"))?;
         serde_json::from_value(document.into()).map(Self).map_err(|error| error.to_string())
     }
@@ -113,7 +109,9 @@ impl JsonContent for Spec {
             }
             variant["additionalProperties"] = false.into();
         }
-        schema["oneOf"].as_array_mut().expect("there are several types").push(json!({
+        let variants = schema["oneOf"].as_array_mut().expect("there are several types");
+        variants.retain(|variant| variant["properties"]["type"]["enum"][0] != "connection");
+        variants.push(json!({
             "title": "CredentialSpecPreset",
             "type": "object",
             "description": "An API preset, with the keys of its type that it lacks or that should differ.",
@@ -139,16 +137,16 @@ impl JsonContent for Patch {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct Filter {
-    /// Filter by name. The connections of an app have its name.
+    /// Filter by name.
     name: Option<CredentialName>,
-    /// Return only the connection that has this account. Requires `name`.
-    account: Option<String>,
+    /// Return only apps if true, and no apps if false.
+    apps: Option<bool>,
 }
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct ForceChange {
-    /// Change an app even though its connections then need a new authorization.
+    /// Change an app even though its connections are then rejected.
     #[serde(default)]
     force: bool,
 }
@@ -172,8 +170,7 @@ struct Owner {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct RemoveOptions {
-    /// Cancel the flows of a connection instead of waiting for them, or remove an app that has connections. Needs the
-    /// role `admin` for all tenants.
+    /// Remove an app even though it has connections.
     #[serde(default)]
     force: bool,
 }
@@ -222,38 +219,45 @@ fn status(services: &Services, id: &CredentialId) -> Reply<api::Credential> {
     Ok(Json(status))
 }
 
-/// Like [`status`], but a caller without `role`, which was admitted for its role `connect`, only gets a connection.
-fn permitted_status(services: &Services, caller: &Caller, role: Role, id: &CredentialId) -> Reply<api::Credential> {
-    let status = status(services, id)?;
-    if status.kind.as_deref() != Some("connection") {
-        caller.check(Some(role), Scope::Tenant)?;
+/// Returns a page of what `describe` makes of the credentials and connections that have this `tenant` and `name`.
+pub(super) fn page_of<T>(
+    services: &Services,
+    tenant: Option<TenantName>,
+    name: Option<&CredentialName>,
+    page: &Page<String>,
+    describe: impl Fn(&CredentialId) -> Option<T>,
+) -> api::List<T> {
+    let cursor = |id: &CredentialId| format!("{}/{}", id.tenant.as_ref().map_or("", TenantName::as_str), id.name);
+    let ids = services.tenants().credentials().ids(name, &Listing { limit: SCANNED_MAX, ..page.listing(tenant) });
+    let mut found = Vec::from_iter(ids.iter().filter_map(|id| Some((id, describe(id)?))).take(page.lookahead()));
+    let mut next = page.cut(&mut found, |(id, _)| cursor(id));
+    if next.is_none() && ids.len() == SCANNED_MAX {
+        next = ids.last().map(cursor);
     }
-    Ok(status)
+    api::List { items: found.into_iter().map(|(_, item)| item).collect(), next }
 }
 
 async fn list(
     State(deps): Deps,
     Query(TenantFilter { tenant }): Query<TenantFilter>,
-    Query(Filter { name, account }): Query<Filter>,
+    Query(Filter { name, apps }): Query<Filter>,
     Query(page): Query<Page<String>>,
 ) -> Result<Paged<api::Credential>, ApiError> {
     let services = deps.synced_services().await?;
-    let credentials = services.tenants().credentials();
-    let mut ids = match (name, account) {
-        (name, None) => credentials.ids(name.as_ref(), &page.listing(tenant)),
-        (Some(name), Some(account)) => {
-            let owner = credentials.account_owner(&name, &account);
-            let is_listed = owner.is_some() && (tenant.is_none() || tenant == owner);
-            if is_listed { credentials.ids(Some(&name), &page.listing(owner)) } else { Vec::new() }
-        }
-        (None, Some(_)) => return Err(ApiError::Unprocessable("`account` needs the app's `name`".to_owned())),
+    let describe = |id: &CredentialId| {
+        let Json(credential) = status(&services, id).ok()?;
+        apps.is_none_or(|apps| apps == credential.app.is_some()).then_some(credential)
     };
-    let next = page.cut(&mut ids, |id| format!("{}/{}", id.tenant.as_ref().map_or("", TenantName::as_str), id.name));
-    Ok(Paged(api::List { items: ids.iter().filter_map(|id| Some(status(&services, id).ok()?.0)).collect(), next }))
+    let mut list = page_of(&services, tenant, name.as_ref(), &page, describe);
+    if apps == Some(true) {
+        // Shared credentials come first, so there is no app after one of a tenant.
+        list.next = list.next.filter(|cursor| cursor.starts_with('/'));
+    }
+    Ok(Paged(list))
 }
 
-async fn show(State(deps): Deps, caller: Caller, Target(id): Target) -> Reply<api::Credential> {
-    permitted_status(&*deps.synced_services().await?, &caller, Role::Monitor, &id)
+async fn show(State(deps): Deps, Target(id): Target) -> Reply<api::Credential> {
+    status(&*deps.synced_services().await?, &id)
 }
 
 async fn set(
@@ -263,9 +267,6 @@ async fn set(
     Query(force): Query<ForceChange>,
     JsonBody(Spec(spec)): JsonBody<Spec>,
 ) -> Reply<api::Credential> {
-    if !matches!(&spec, api::CredentialSpec::Connection(grant) if !grant.fields.is_empty()) {
-        caller.check(Some(Role::Admin), Scope::Tenant)?;
-    }
     let services = deps.synced_services().await?;
     if caller.tenant.is_some() {
         services.tenants().credentials().check_own(&id)?;
@@ -296,7 +297,7 @@ async fn remove(
     Query(RemoveOptions { force }): Query<RemoveOptions>,
 ) -> Reply<api::Credential> {
     let services = deps.synced_services().await?;
-    let removed = permitted_status(&services, &caller, Role::Admin, &id)?;
+    let removed = status(&services, &id)?;
     if caller.tenant.is_some() {
         services.tenants().credentials().check_own(&id)?;
     }
@@ -306,23 +307,30 @@ async fn remove(
 
 async fn create_link(
     State(deps): Deps,
-    caller: Caller,
     Target(id): Target,
     JsonBody(request): JsonBody<api::LinkRequest>,
 ) -> Reply<api::Link> {
-    if id.tenant.is_none() {
-        caller.check(Some(Role::Admin), Scope::Host)?;
-    }
     let services = deps.synced_services().await?;
-    if status(&services, &id).is_ok_and(|status| status.kind.as_deref() != Some("connection")) {
-        caller.check(Some(Role::Admin), Scope::Tenant)?;
+    let credentials = services.tenants().credentials();
+    match credentials.status(&id) {
+        Ok(_) => link(&services, &id, &request).await,
+        Err(TenantError::NotFound(_)) if credentials.is_app(&id.name) => Err(TenantError::Conflict(format!(
+            "`{}` is an app: connect the tenant with `forebay connection link`, or /api/v1/connections",
+            id.name
+        ))
+        .into()),
+        Err(error) => Err(error.into()),
     }
+}
+
+/// Creates a link for a credential or a connection.
+pub(super) async fn link(services: &Services, id: &CredentialId, request: &api::LinkRequest) -> Reply<api::Link> {
     let base = services.intake.link_base().ok_or_else(|| {
         TenantError::Conflict(
             "a link needs the address at which browsers reach this host: set `intake.public_url`".to_owned(),
         )
     })?;
-    Ok(Json(services.tenants().credentials().create_link(&id, &request, &base).await?))
+    Ok(Json(services.tenants().credentials().create_link(id, request, &base).await?))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use clap::Args;
-use forebay_api::{Credential, CredentialState, Link, LinkRequest};
+use forebay_api::{Credential, Link, LinkRequest};
 use forebay_platform::env::{self, Env};
+use tokio::time::Instant;
 
 use super::{POLL_INTERVAL, Target, format_credential};
-use crate::client::Client;
+use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::sanitize;
 
 pub(super) const HELP: &str = "\
-Connects a tenant to an app, or authorizes any OAuth2 credential that has an `authorize_url`. The link works once, in \
-any browser that reaches the host's public URL. Register the redirect URI with the provider first.
+Gives a grant to an OAuth2 credential that has an `authorize_url`. The link works once, in any browser that reaches \
+the host's public URL. Register the redirect URI with the provider first.
 
 Examples:
   forebay credential authorize crm --tenant acme
-  forebay credential authorize shopify --tenant acme shop=acme-store
   forebay credential authorize crm --tenant acme --no-wait --json
 
 Exit code 7: nobody gave consent in time. If the attempt failed, the browser shows why.";
@@ -29,7 +29,13 @@ const CONSENT_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) struct Arguments {
     #[command(flatten)]
     target: Target,
-    /// Values for the variables in the app's URLs
+    #[command(flatten)]
+    link: LinkArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LinkArguments {
+    /// Values for the variables in the provider's URLs
     #[arg(value_name = "VARIABLE=VALUE", value_parser = crate::usage::parse_pair)]
     variables: Vec<(String, String)>,
     /// Print the link and exit
@@ -37,27 +43,44 @@ pub(crate) struct Arguments {
     no_wait: bool,
 }
 
-pub(super) async fn run(Arguments { target, variables, no_wait }: Arguments) -> Result<(), CliError> {
+impl LinkArguments {
+    /// Creates a link at `path`, and prints it. Returns the time until which to wait for it, unless there is no need to.
+    pub(crate) async fn create(
+        self,
+        client: &Client,
+        host: &HostArguments,
+        path: Query,
+    ) -> Result<Option<Instant>, CliError> {
+        let request = LinkRequest { variables: self.variables.into_iter().collect(), ..LinkRequest::default() };
+        let response = client.post_json(path.as_str(), &request).await?;
+        if self.no_wait {
+            response.print(host, |link: Link| format!("{}\n", sanitize(&link.url)))?;
+            return Ok(None);
+        }
+        let Link { url, expires_at, redirect_uri } = response.json()?;
+        eprintln!("Open this link in a browser and grant access:\n\n  {}\n", sanitize(&url));
+        match redirect_uri {
+            Some(uri) => eprintln!("Waiting. The provider must know the redirect URI {}", sanitize(&uri)),
+            None => eprintln!("Waiting for the form."),
+        }
+        Ok(Some(env::deadline(expires_at.since(Env::system().now()) + CONSENT_TIMEOUT)))
+    }
+}
+
+/// Returns the error for a link that nobody has used.
+pub(crate) fn expired() -> CliError {
+    CliError::TimedOut("the link has expired without consent: run the command again".to_owned())
+}
+
+pub(super) async fn run(Arguments { target, link }: Arguments) -> Result<(), CliError> {
     let client = Client::new(&target.host)?;
-    let previous = target.find(&client).await?.map(|response| response.json::<Credential>()).transpose()?;
-    let request = LinkRequest { variables: variables.into_iter().collect(), ..LinkRequest::default() };
-    let response = client.post_json(target.query("/links").as_str(), &request).await?;
-    if no_wait {
-        return response.print(&target.host, |link: Link| format!("{}\n", sanitize(&link.url)));
-    }
-    let Link { url, expires_at, redirect_uri } = response.json()?;
-    eprintln!("Open this link in a browser and grant access:\n\n  {}\n", sanitize(&url));
-    match redirect_uri {
-        Some(uri) => eprintln!("Waiting. The provider must know the redirect URI {}", sanitize(&uri)),
-        None => eprintln!("Waiting for the form."),
-    }
-    let authorized_at = previous.and_then(|credential| credential.authorized_at);
-    let deadline = env::deadline(expires_at.since(Env::system().now()) + CONSENT_TIMEOUT);
+    let authorized_at = target.find(&client).await?.and_then(|credential| credential.authorized_at);
+    let Some(deadline) = link.create(&client, &target.host, target.query("/links")).await? else { return Ok(()) };
     while !env::has_passed(deadline) {
         env::sleep(POLL_INTERVAL).await;
-        let Some(response) = target.find(&client).await? else { continue };
+        let response = client.get(target.query("").as_str()).await?;
         let credential: Credential = response.json()?;
-        if credential.authorized_at == authorized_at || credential.state == CredentialState::Connecting {
+        if credential.authorized_at == authorized_at {
             continue;
         }
         return match credential.error {
@@ -65,5 +88,5 @@ pub(super) async fn run(Arguments { target, variables, no_wait }: Arguments) -> 
             None => response.print(&target.host, format_credential),
         };
     }
-    Err(CliError::TimedOut("the link has expired without consent: run the command again".to_owned()))
+    Err(expired())
 }

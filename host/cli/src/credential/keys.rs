@@ -30,14 +30,14 @@ const SECRETS: [&str; 13] = [
 /// Keys for which the empty string is a value, and does not restore the default.
 const MAY_BE_EMPTY: [&str; 3] = ["expiry_pointer", "password", "prefix"];
 /// Layout of the list of keys in the help.
-const NAME_COLUMNS: usize = 30;
+const NAME_COLUMNS: usize = 27;
 const HELP_COLUMNS: usize = 100;
 
 /// The schema of each key, by type and name.
-pub(super) struct Types(BTreeMap<String, Map<String, Value>>);
+pub(crate) struct Types(BTreeMap<String, Map<String, Value>>);
 
 impl Types {
-    pub(super) fn load() -> Self {
+    pub(crate) fn load() -> Self {
         let mut named = Vec::new();
         CredentialSpec::schemas(&mut named);
         let named: Map<String, Value> = named.into_iter().map(|(name, schema)| (name, json!(schema))).collect();
@@ -48,8 +48,14 @@ impl Types {
         Self(items(&json!(CredentialSpec::schema())["oneOf"]).filter_map(variant).collect())
     }
 
+    /// Forgets all types but `kinds`.
+    pub(crate) fn only(mut self, kinds: &[&str]) -> Self {
+        self.0.retain(|kind, _| kinds.contains(&kind.as_str()));
+        self
+    }
+
     /// Returns the keys of the type `kind`.
-    pub(super) fn keys(&self, kind: &str) -> Result<Keys<'_>, CliError> {
+    pub(crate) fn keys(&self, kind: &str) -> Result<Keys<'_>, CliError> {
         let (kind, schemas) = self.0.get_key_value(&kind.replace('-', "_")).ok_or_else(|| {
             let types = Vec::from_iter(self.0.keys().map(String::as_str)).join(", ");
             CliError::Usage(format!("expected KEY=VALUE or one of the types {types}; secrets go on standard input"))
@@ -57,12 +63,15 @@ impl Types {
         Ok(Keys { kind, schemas })
     }
 
-    /// Lists the keys of each type.
-    pub(super) fn help(&self) -> String {
+    /// Lists the keys of each type. Of the many that `oauth2` has, it lists only `oauth2_keys`.
+    pub(crate) fn help(&self, oauth2_keys: &[&str]) -> String {
         let mut text = String::new();
         for (kind, keys) in &self.0 {
             let _ = write!(text, "\n\nKeys of {kind}:");
             for (name, schema) in keys {
+                if kind == "oauth2" && !oauth2_keys.contains(&name.as_str()) {
+                    continue;
+                }
                 let entry = if has_type(schema, "object") { ".NAME" } else { "" };
                 let file = if is_secret(kind, name) { "=@FILE" } else { "" };
                 let description =
@@ -80,20 +89,25 @@ impl Types {
                 }
                 let _ = write!(text, "\n{line}");
             }
+            if kind == "oauth2" {
+                text.push_str(
+                    "\n  For a provider that departs from the standard, docs/reference/credentials.md has more keys.",
+                );
+            }
         }
         text
     }
 }
 
 /// The keys of one type.
-pub(super) struct Keys<'a> {
-    pub(super) kind: &'a str,
+pub(crate) struct Keys<'a> {
+    pub(crate) kind: &'a str,
     schemas: &'a Map<String, Value>,
 }
 
 impl Keys<'_> {
     /// Converts `KEY=VALUE` arguments to a JSON merge patch. `read` takes a key and the file with its secret.
-    pub(super) fn parse(
+    pub(crate) fn parse(
         &self,
         pairs: &[(&str, &str)],
         mut read: impl FnMut(&str, &str) -> Result<String, CliError>,
@@ -131,9 +145,9 @@ impl Keys<'_> {
     fn unknown(&self, name: &str) -> CliError {
         let hint = match closest(name, &Vec::from_iter(self.schemas.keys().map(String::as_str))) {
             Some(similar) => format!("did you mean `{similar}`?"),
-            None => "see `forebay credential set --help`".to_owned(),
+            None => "see --help".to_owned(),
         };
-        CliError::Usage(format!("a credential of type {} has no key `{}`: {hint}", self.kind, quotable(name)))
+        CliError::Usage(format!("the type {} has no key `{}`: {hint}", self.kind, quotable(name)))
     }
 }
 

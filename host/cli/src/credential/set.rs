@@ -1,25 +1,25 @@
-//! `forebay credential set`: creates, replaces or changes a credential. Secrets are never taken as arguments.
+//! `forebay credential set`, and the reading of keys that `app set` and `connection set` share with it.
+//!
+//! Secrets are never taken as arguments.
 
 use std::fs::File;
 use std::io;
 
 use clap::Args;
-use forebay_api::{App, Credential, WebhookSecretSource};
+use forebay_api::Credential;
 use forebay_tenants::ApiPreset;
 use serde_json::{Map, Value};
 
 use super::keys::{Keys, Types};
-use super::{Target, format_credential, read_secret, read_trimmed};
-use crate::client::Client;
+use super::{Target, format_credential, read_secret, read_trimmed, refuse_app};
+use crate::client::{ApiResponse, Client, Query};
 use crate::exit::CliError;
 
 const HELP: &str = "\
 With a TYPE or preset=NAME, creates or replaces the credential. Without either, changes only the given keys, and an \
-empty value (KEY=) restores the default. With no keys at all, rotates the secret. Replacing an app keeps its \
-webhook_secrets, unless you give new ones or change its client_id.
+empty value (KEY=) restores the default. With no keys at all, rotates the secret.
 
-Standard input holds the main secret. Any secret can also be given as KEY=@FILE, or as KEY=@- for standard input. \
-With `private_key=@FILE` and no `authorize_url`, standard input is otherwise not read.
+Standard input holds the main secret. Any secret can also be given as KEY=@FILE, or as KEY=@- for standard input.
 
 Standard input by type:
   bearer      the token
@@ -27,98 +27,152 @@ Standard input by type:
   api_key     the key
   oauth2      the client secret, a private key in PEM or a service account's JSON key file
   aws_sigv4   the secret access key, or the JSON that `aws configure export-credentials` prints
-  connection  the refresh token of a grant to import, unless `fields` are given
 
 Examples:
   forebay credential set crm --tenant acme bearer < token
-  forebay credential set crm --tenant acme api_key header=x-api-key < key
+  forebay credential set app-db --shared basic username=forebay < password
   forebay credential set crm --tenant acme oauth2 client_id=ID token_url=https://id.example/token
   forebay credential set bot --tenant acme template 'path=/bot{token}' secrets.token=@- < token
-  forebay credential set bank --shared template certificate=@client.pem
-  forebay credential set crm --shared form fields=@fields.json credential=@credential.json
-  forebay credential set crm --tenant acme connection fields.token=@- < token
-  forebay credential set aws --tenant acme aws_sigv4 access_key_id=ID < secret
-  forebay credential set hubspot --shared preset=hubspot client_id=ID scopes=oauth < secret
-  forebay credential set hubspot --shared return_urls=https://app.example/connected
-  forebay credential set hubspot --shared < new-secret";
+  forebay credential set crm --tenant acme < new-secret";
 
+const TYPES: [&str; 6] = ["api_key", "aws_sigv4", "basic", "bearer", "oauth2", "template"];
+/// The keys of `oauth2` that the help describes.
+const OAUTH2_KEYS: [&str; 6] = ["authorize_url", "client_id", "client_secret", "private_key", "scopes", "token_url"];
 /// Keys that name the owner of the main secret, which therefore changes with them.
 const IDENTIFIERS: [&str; 3] = ["access_key_id", "client_id", "username"];
 
 type Document = Map<String, Value>;
 
 pub(super) fn help() -> String {
-    format!("{HELP}{}", Types::load().help())
+    format!("{HELP}{}", Types::load().only(&TYPES).help(&OAUTH2_KEYS))
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     target: Target,
-    /// Type of a new credential; omit it to use a preset or to change an existing credential
+    #[command(flatten)]
+    keys: KeyArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct KeyArguments {
+    /// One of the types below; omit it to use a preset, or to change only some keys
     #[arg(value_name = "TYPE")]
-    kind: Option<String>,
+    pub(crate) kind: Option<String>,
     /// Keys to set, as listed below; separate a list's items with commas
     #[arg(value_name = "KEY=VALUE")]
     keys: Vec<String>,
-    /// Apply even if an app's connections stop working
-    #[arg(long)]
-    force: bool,
 }
 
-pub(super) async fn run(Arguments { target, kind, keys, force }: Arguments) -> Result<(), CliError> {
-    // Clap takes the first pair for the type.
-    let (first, kind) = if kind.as_ref().is_some_and(|word| word.contains('=')) { (kind, None) } else { (None, kind) };
-    let pairs: Option<Vec<_>> = first.iter().chain(&keys).map(|word| word.split_once('=')).collect();
-    let mut pairs = pairs.ok_or_else(|| usage("expected KEY=VALUE after the type; secrets go on standard input"))?;
-    let preset = pairs.extract_if(.., |(key, _)| *key == "preset").last().map(|(_, name)| name);
-    let preset = preset.map(ApiPreset::find).transpose().map_err(|reason| usage(format!("`preset` {reason}")))?;
-    let defaults = preset.map(|preset| &preset.credential);
-    let client = Client::new(&target.host)?;
-    let types = Types::load();
-    let path = target.query("").param("force", force.then_some(true));
+/// What the arguments ask for.
+pub(crate) enum Edit {
+    /// Create or replace it with these keys, and the defaults of the preset.
+    Replace(Document, Option<&'static ApiPreset>),
+    /// Change only these keys.
+    Patch(Document),
+}
 
-    let response = match kind.as_deref().or_else(|| defaults?.get("type")?.as_str()) {
-        Some(kind) => {
-            let keys = types.keys(kind)?;
-            let defaults = defaults.filter(|defaults| defaults.get("type").is_some_and(|own| own == keys.kind));
-            let mut document = read_document(&keys, &pairs, Change::Replace(defaults), read_secret)?;
-            // Null only serves to remove a default of the preset.
-            document.retain(|key, value| !value.is_null() || defaults.is_some_and(|all| all.contains_key(key)));
-            document.insert("type".to_owned(), keys.kind.into());
-            document.extend(preset.map(|preset| ("preset".to_owned(), preset.name.into())));
-            client.put(path.as_str(), &document).await?
-        }
-        None if preset.is_some() => return Err(usage("the preset has no credential: give a TYPE in its place")),
-        None => {
-            let kind = current_type(&client, &target).await?;
-            client
-                .patch(path.as_str(), &read_document(&types.keys(&kind)?, &pairs, Change::Patch, read_secret)?)
-                .await?
-        }
-    };
-    if let Some((preset, app)) = preset.zip(response.json::<Credential>()?.app)
-        && lacks_webhook_secrets(preset, &app)
-    {
-        eprintln!(
-            "warning: this provider does not sign webhooks with the client secret, so they will be refused until you \
-             run: forebay credential set {} --shared webhook_secrets=@FILE",
-            target.name
-        );
+pub(super) async fn run(Arguments { target, keys }: Arguments) -> Result<(), CliError> {
+    let name = &target.name;
+    let use_app = || usage(format!("this defines an app, to which customers connect: use `forebay app set {name}`"));
+    match keys.kind.as_deref() {
+        Some("form") => return Err(use_app()),
+        Some("connection") => return Err(usage(format!("for a connection, use `forebay connection set {name}`"))),
+        _ => {}
     }
-    response.print(&target.host, format_credential)
+    let client = Client::new(&target.host)?;
+    // A mistake in the arguments of a replacement is reported without asking the host.
+    let current = if keys.is_patch() { target.find(&client).await? } else { None };
+    if let Some(current) = &current {
+        refuse_app(current, "set")?;
+    }
+    let edit = keys.read(&Types::load().only(&TYPES), current.as_ref())?;
+    if target.shared && edit.sets("authorize_url") {
+        return Err(use_app());
+    }
+    if target.shared
+        && !keys.is_patch()
+        && let Some(replaced) = target.find(&client).await?
+    {
+        refuse_app(&replaced, "delete")?;
+    }
+    edit.send(&client, target.query("")).await?.print(&target.host, format_credential)
 }
 
-fn lacks_webhook_secrets(preset: &ApiPreset, app: &App) -> bool {
-    preset.needs_webhook_secrets() && app.webhooks_verified_with != Some(WebhookSecretSource::WebhookSecrets)
+impl KeyArguments {
+    /// Returns `true` if the arguments change some keys of what exists.
+    pub(crate) fn is_patch(&self) -> bool {
+        let has_type = self.kind.as_ref().is_some_and(|word| !word.contains('='));
+        !has_type && !self.kind.iter().chain(&self.keys).any(|word| word.starts_with("preset="))
+    }
+
+    /// Reads the keys and their secrets. A patch needs the `current` status.
+    pub(crate) fn read(&self, types: &Types, current: Option<&Credential>) -> Result<Edit, CliError> {
+        // Clap takes the first pair for the type.
+        let kind = self.kind.as_deref().filter(|word| !word.contains('='));
+        let first = self.kind.iter().filter(|word| word.contains('='));
+        let mut pairs = split_pairs(first.chain(&self.keys))?;
+        let preset = pairs.extract_if(.., |(key, _)| *key == "preset").last().map(|(_, name)| name);
+        let preset = preset.map(ApiPreset::find).transpose().map_err(|reason| usage(format!("`preset` {reason}")))?;
+        let defaults = preset.map(|preset| &preset.credential);
+        match kind.or_else(|| defaults?.get("type")?.as_str()) {
+            Some(kind) => {
+                let keys = types.keys(kind)?;
+                let defaults = defaults.filter(|defaults| defaults.get("type").is_some_and(|own| own == keys.kind));
+                let mut document = read_document(&keys, &pairs, Change::Replace(defaults), read_secret)?;
+                // Null only serves to remove a default of the preset.
+                document.retain(|key, value| !value.is_null() || defaults.is_some_and(|all| all.contains_key(key)));
+                document.insert("type".to_owned(), keys.kind.into());
+                document.extend(preset.map(|preset| ("preset".to_owned(), preset.name.into())));
+                Ok(Edit::Replace(document, preset))
+            }
+            None if preset.is_some() => Err(usage("the preset has no credential: give a TYPE in its place")),
+            None => {
+                let keys = types.keys(current_type(current)?)?;
+                Ok(Edit::Patch(read_document(&keys, &pairs, Change::Patch, read_secret)?))
+            }
+        }
+    }
 }
 
-async fn current_type(client: &Client, target: &Target) -> Result<String, CliError> {
-    let missing = || format!("credential `{}` not found: to create it, give a TYPE or preset=NAME", target.name);
-    let credential: Credential = target.find(client).await?.ok_or_else(|| CliError::NotFound(missing()))?.json()?;
-    credential.kind.ok_or_else(|| {
-        CliError::Conflict("the host cannot decrypt the credential: restore its key, or give a TYPE".to_owned())
-    })
+impl Edit {
+    /// Returns `true` if it gives `key` a value, itself or through its preset.
+    pub(crate) fn sets(&self, key: &str) -> bool {
+        let (document, preset) = match self {
+            Self::Replace(document, preset) => (document, *preset),
+            Self::Patch(document) => (document, None),
+        };
+        let preset = preset.filter(|preset| preset.credential.get("type") == document.get("type"));
+        document.get(key).or_else(|| preset?.credential.get(key)).is_some_and(|value| !value.is_null())
+    }
+
+    pub(crate) async fn send(&self, client: &Client, path: Query) -> Result<ApiResponse, CliError> {
+        match self {
+            Self::Replace(document, _) => client.put(path.as_str(), document).await,
+            Self::Patch(document) => client.patch(path.as_str(), document).await,
+        }
+    }
+}
+
+/// Reads the keys of a connection and their secrets.
+pub(crate) fn read_grant(words: &[String]) -> Result<Document, CliError> {
+    let types = Types::load();
+    let keys = types.keys("connection")?;
+    let mut document = read_document(&keys, &split_pairs(words.iter())?, Change::Replace(None), read_secret)?;
+    document.retain(|_, value| !value.is_null());
+    Ok(document)
+}
+
+fn split_pairs<'a>(words: impl Iterator<Item = &'a String>) -> Result<Vec<(&'a str, &'a str)>, CliError> {
+    let pairs: Option<Vec<_>> = words.map(|word| word.split_once('=')).collect();
+    pairs.ok_or_else(|| usage("expected KEY=VALUE; secrets go on standard input"))
+}
+
+fn current_type(current: Option<&Credential>) -> Result<&str, CliError> {
+    let missing = || CliError::NotFound("there is nothing to change: to create it, give a TYPE or preset=NAME".into());
+    let unreadable = || CliError::Conflict("the host cannot decrypt it: restore its key, or give a TYPE".to_owned());
+    current.ok_or_else(missing)?.kind.as_deref().ok_or_else(unreadable)
 }
 
 #[derive(Clone, Copy)]
@@ -259,20 +313,6 @@ mod tests {
             ("aws_sigv4", "access_key_id=i", new_key),
         ] {
             assert_eq!(read(kind, line, Change::Patch, "s\nt"), Ok(expected), "{kind} {line}");
-        }
-    }
-
-    #[test]
-    fn missing_webhook_secrets_are_noticed_if_the_preset_needs_them() {
-        for (preset, source, expected) in [
-            ("slack", Some("client_secret"), true),
-            ("github-app", None, true),
-            ("slack", Some("webhook_secrets"), false),
-            ("hubspot", Some("client_secret"), false),
-        ] {
-            let app = json!({"redirect_uri": null, "variables": [], "fields": [], "webhooks_verified_with": source});
-            let app = serde_json::from_value(app).unwrap();
-            assert_eq!(lacks_webhook_secrets(ApiPreset::find(preset).unwrap(), &app), expected, "{preset}");
         }
     }
 

@@ -56,7 +56,7 @@ impl FixtureSender {
             let report = match (fixture::webhook(entry, manifest)?, EntryKind::of(entry)?) {
                 (Some(webhook), _) => self.send_webhook(webhook).await?,
                 (None, EntryKind::Flow(flow)) if is_connection_flow(manifest, flow) => {
-                    format!("skipped `{flow}`, which runs on `forebay credential authorize` or `delete`")
+                    format!("skipped `{flow}`, which runs on `forebay connection link` or `delete`")
                 }
                 (None, EntryKind::Flow(flow)) => self.start(flow, entry, manifest).await?,
                 (None, EntryKind::Signal(signal)) => self.signal(signal, entry, manifest).await?,

@@ -217,9 +217,15 @@ impl DevDestinations {
             let kind = if has_preset { format!("preset={app}") } else { "oauth2".to_owned() };
             let mut text = format!(
                 "to connect to the app `{app}`:\n  \
-                 forebay credential set {app} --shared {kind} client_id=ID …{admin_flag} < client-secret\n  \
-                 forebay credential authorize {app} --tenant {TENANT}{admin_flag}"
+                 forebay app set {app} {kind} client_id=ID …{admin_flag} < client-secret"
             );
+            if !has_preset {
+                text += &format!(
+                    "\n  or, for a pasted key: forebay app set {app} form fields=@fields.json \
+                     credential=@credential.json check=URL{admin_flag}"
+                );
+            }
+            text += &format!("\n  forebay connection link {app} --tenant {TENANT}{admin_flag}");
             if !self.urls.contains_key(app) {
                 text += &format!("\n  forebay destination set DESTINATION credential={app}{admin_flag}");
             }

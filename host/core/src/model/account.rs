@@ -34,6 +34,8 @@ pub struct Account {
     identity: Option<String>,
     /// The secrets of the routes that have been registered through the connection.
     pub route_secrets: Vec<SecretName>,
+    /// Whether the latest grant is a connection's, and not that of a credential under the app's name.
+    pub is_connection: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

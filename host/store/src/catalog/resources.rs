@@ -18,18 +18,23 @@ use forebay_sql::row::Column;
 use forebay_sql::{Connection, SqlError, columns, from_row, query, row_struct};
 
 use super::accounts;
+use super::connections::{self, ConnectionChange};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Resources;
 
 /// Resource kind of tenants. Each tenant has at most one.
 pub const TENANT_KIND: &str = "tenant";
+/// Resource kind of credentials, apps and connections.
+pub const CREDENTIAL_KIND: &str = "credential";
 /// Resource kind of API tokens.
 pub const TOKEN_KIND: &str = "token";
 /// Kind and name of the resource that records rewinds.
 pub const REWINDS_KIND: &str = "rewinds";
 
 const PAGE_ROWS: u32 = 1_000;
+/// A write may store two notifications for each of its rows, and a tenant has at most 1,024 connections.
+const TENANT_REMOVAL_ROWS: usize = 512;
 /// Number of versions for which purges stay in their log. A host that is further behind reads all resources again.
 const PURGE_LOG_VERSIONS: u64 = 1 << 16;
 
@@ -95,6 +100,8 @@ pub enum ResourceOp {
         unique_key: Option<String>,
         /// It stays when the resource is deleted.
         account: Box<Account>,
+        /// What to tell the application.
+        change: Option<ConnectionChange>,
     },
     /// Leaves a tombstone that retains the document.
     Remove,
@@ -206,7 +213,9 @@ impl Resources<'_> {
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn change(self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
-        self.store.write_rows("change_resource", 1, move |tx| Box::pin(apply(tx, change))).await
+        let removes_tenant = change.key.kind == TENANT_KIND && change.op == ResourceOp::Remove;
+        let rows = if removes_tenant { TENANT_REMOVAL_ROWS } else { 1 };
+        self.store.write_rows("change_resource", rows, move |tx| Box::pin(apply(tx, change))).await
     }
 
     /// Returns the changes after version `after`. With 0, returns all resources. Any change is read witnessed.
@@ -361,6 +370,9 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
         return Ok(ResourceOutcome::Stale(current));
     }
     let version = head + 1;
+    if tx.notifications.is_enabled() && (is_set || row.is_some()) {
+        connections::notify(tx, &key, &op, version, now).await?;
+    }
     let write = match (op, row) {
         (Set(document) | SetUnique { document, .. } | SetConnection { document, .. }, None) => {
             query!(INSERT, kind, tenant, name, document, unique_key, version, now)

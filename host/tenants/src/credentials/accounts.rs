@@ -3,6 +3,7 @@
 //! The document has a copy of the account, so that a request is checked against the very grant that it would use,
 //! however far this host is behind. The store keeps the other copy, which outlasts the connection.
 
+use forebay_api::ConnectionCause;
 use forebay_core::model::account::{Account, Succession};
 use forebay_core::model::names::{CredentialName, TenantName};
 
@@ -20,15 +21,18 @@ impl Document {
 
     pub(super) fn keep_grant(&mut self, app: &str) {
         let identity = self.identity(app);
-        if let Some(account) = &mut self.account {
-            account.keep_grant(identity);
-        }
+        let Some(account) = &mut self.account else { return };
+        let first_grant = account.first_grant();
+        account.keep_grant(identity);
+        let is_same = account.first_grant() == first_grant;
+        self.grant_outcome = Some(if is_same { ConnectionCause::Connected } else { ConnectionCause::AccountChanged });
     }
 
     pub(super) fn refuse_grant(&mut self) {
         if let Some(account) = &mut self.account {
             account.refuse_grant();
         }
+        self.grant_outcome = Some(ConnectionCause::NotKept);
     }
 
     /// Only a connection's account comes from a party that the operator trusts (APP-6).

@@ -197,7 +197,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Returns the operation that stores a credential, and claims the account if it is a connection.
+    /// Returns the operation that stores a credential. For a connection, it claims the account and reports any change.
     ///
     /// Applying it fails with [`TenantError::Taken`] if another tenant has that account.
     pub(super) fn seal(&self, key: &ResourceKey, document: &Document) -> Result<ResourceOp, TenantError> {
@@ -207,8 +207,11 @@ impl Credentials {
             return self.keyring.seal_unique(key, document, unique_key);
         };
         account.route_secrets.clone_from(&document.route_secrets);
-        let document = self.keyring.encrypt(key, document)?;
-        Ok(ResourceOp::SetConnection { document, unique_key, account: Box::new(account) })
+        account.is_connection = document.is_connection();
+        let mut document = document.clone();
+        let change = self.take_change(key, &mut document);
+        let document = self.keyring.encrypt(key, &document)?;
+        Ok(ResourceOp::SetConnection { document, unique_key, account: Box::new(account), change })
     }
 }
 
@@ -225,10 +228,7 @@ pub fn uses_links(secrets: &Secrets, resources: &[Resource]) -> bool {
 }
 
 fn not_an_app(name: &str) -> TenantError {
-    TenantError::Conflict(format!(
-        "there is no app `{name}`: run `forebay credential set {name} --shared oauth2` with an `authorize_url`, \
-         or the same with the type `form`"
-    ))
+    TenantError::Conflict(format!("there is no app `{name}`: define it with `forebay app set {name}`"))
 }
 
 /// Returns the unique key of an account. It is a digest, so it has a fixed size and is compared exactly by any engine.

@@ -3,7 +3,7 @@
 //! An operator's URLs are trusted. A tenant's must not reach the operator's networks, receive the requests of a shared
 //! destination, or be the target of a redirect from the public listener.
 
-use forebay_api::{CredentialSpec, FormField, ImportedGrant, OAuth2Spec};
+use forebay_api::{ConnectionGrant, CredentialSpec, FormField, OAuth2Spec};
 use forebay_core::model::account::Succession;
 use forebay_core::model::url;
 use forebay_store::ResourceKey;
@@ -110,7 +110,7 @@ impl Credentials {
                     self.imported(&key, Document { account, ..old.unwrap_or_else(Document::connection) }, grant)?
                 }
                 CredentialSpec::Form(_) if id.tenant.is_some() => {
-                    return Err(invalid("a form is an app for all tenants: make it shared"));
+                    return Err(invalid("a form is an app for all tenants: use `forebay app set`, or `shared=true`"));
                 }
                 _ => {
                     spec::validate(&spec)?;
@@ -160,7 +160,7 @@ impl Credentials {
     ) -> Result<(), TenantError> {
         let name = &id.name;
         if old.is_connection() {
-            return Err(TenantError::Conflict(format!("`{name}` is a connection: delete it first")));
+            return Err(id.not_a_credential());
         }
         old.check_idle().map_err(|_| TenantError::Conflict(format!("`{name}` is being deleted: retry shortly")))?;
         let app_id = |spec| AppKeys::of(spec).map(|keys| keys.client_id);
@@ -212,12 +212,12 @@ impl Credentials {
     }
 
     /// Returns the connection for a grant that an operator has obtained elsewhere.
-    fn imported(&self, key: &ResourceKey, old: Document, grant: &ImportedGrant) -> Result<Document, TenantError> {
+    fn imported(&self, key: &ResourceKey, old: Document, grant: &ConnectionGrant) -> Result<Document, TenantError> {
         if key.tenant.is_none() {
             return Err(invalid("a connection belongs to a tenant, and cannot be shared"));
         }
         if !old.is_connection() {
-            return Err(TenantError::Conflict(format!("the tenant has its own `{}`: delete it first", key.name)));
+            return Err(TenantError::Conflict(format!("the tenant has a credential `{}`: delete it first", key.name)));
         }
         let (AppSpec::Consent(client), _) = self.app(&key.name)? else {
             return Err(invalid("the app is a form: set `fields`"));
@@ -333,7 +333,7 @@ fn forbidden(action: &str) -> TenantError {
 
 fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result<CredentialSpec, TenantError> {
     if old.is_connection() {
-        return Err(TenantError::Conflict("a connection has no keys of its own: change its app".to_owned()));
+        return Err(TenantError::Conflict("a connection has no keys of its own: use `forebay app set`".to_owned()));
     }
     // The tenant has chosen where the secrets go, and could change that or undo the patch afterwards.
     if old.is_tenant_defined && author != Author::Tenant {

@@ -53,7 +53,7 @@ const CONSENT_TIMEOUT: Duration = Duration::from_secs(3_600);
 const LINKS_MAX: usize = 16;
 const RETURN_URL_BYTES_MAX: usize = 2_048;
 /// The query parameters that are added to a return URL.
-const RESULT_PARAMETERS: [&str; 4] = ["status", "error", "tenant", "credential"];
+const RESULT_PARAMETERS: [&str; 4] = ["status", "error", "tenant", "app"];
 
 pub(crate) const OUTCOMES: &str = "forebay_link_outcomes_total";
 
@@ -86,7 +86,7 @@ enum LinkError {
     #[error("Your account with the application is disabled or has been deleted.")]
     TenantUnavailable,
     #[error("The application's settings have changed since this link was made.")]
-    CredentialChanged,
+    AppChanged,
     #[error("The service is temporarily unavailable.")]
     Unavailable(String),
 }
@@ -183,8 +183,8 @@ struct Consent {
 impl Link {
     /// Returns the OAuth2 client of its `target`, with the variables filled in.
     fn client(&self, target: &Target) -> Result<OAuth2Spec, LinkError> {
-        let AppSpec::Consent(client) = target.app.clone() else { return Err(LinkError::CredentialChanged) };
-        variables::with_variables(*client, &self.variables).map_err(|_| LinkError::CredentialChanged)
+        let AppSpec::Consent(client) = target.app.clone() else { return Err(LinkError::AppChanged) };
+        variables::with_variables(*client, &self.variables).map_err(|_| LinkError::AppChanged)
     }
 }
 
@@ -421,7 +421,9 @@ impl Credentials {
                 (AppSpec::Consent(client.clone().into()), qualify(id.tenant.as_ref(), id.name.as_str()))
             }
             CredentialSpec::Form(_) => {
-                return Err(TenantError::Conflict("a form connects a tenant: name one".to_owned()));
+                return Err(TenantError::Conflict(
+                    "a form has no grant of its own: use `forebay connection link`".to_owned(),
+                ));
             }
             _ => {
                 return Err(TenantError::Conflict(format!(
@@ -452,7 +454,7 @@ impl Credentials {
             return Err(LinkError::TenantUnavailable);
         }
         let target = self.target(id, entry).ok().filter(|target| target.provider == *provider);
-        target.ok_or(LinkError::CredentialChanged)
+        target.ok_or(LinkError::AppChanged)
     }
 
     /// Returns the ID of a tenant, if it can connect.
@@ -512,7 +514,7 @@ fn check_return_url(client: AppKeys<'_>, text: &str) -> Result<(), TenantError> 
     let invalid = |problem: &str| Err(TenantError::Invalid(format!("`return_url` {problem}")));
     let (base, query) = text.split_once('?').unwrap_or((text, ""));
     if !client.return_urls.iter().any(|allowed| allowed == base) {
-        return invalid("must be one of the credential's `return_urls`, optionally followed by a query");
+        return invalid("must be one of the app's `return_urls`, optionally followed by a query");
     }
     if text.len() > RETURN_URL_BYTES_MAX || !query.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
         return invalid(&format!("must be percent-encoded, without a fragment, in {RETURN_URL_BYTES_MAX} bytes"));

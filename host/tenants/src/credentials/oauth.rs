@@ -87,12 +87,14 @@ pub(super) struct Tokens {
 pub(super) struct TokenError {
     reason: String,
     pub(super) cause: Cause,
+    /// Whether the provider has refused the client's ID or secret.
+    pub(super) blames_client: bool,
     /// The time for which the provider has asked to be left alone.
     pub(super) retry_after: Option<Duration>,
 }
 
 fn failed(reason: impl ToString) -> TokenError {
-    TokenError { reason: reason.to_string(), cause: Cause::Unrelated, retry_after: None }
+    TokenError { reason: reason.to_string(), cause: Cause::Unrelated, blames_client: false, retry_after: None }
 }
 
 /// The means to call a provider on behalf of a credential's owner.

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_api::{ConnectionInput, CredentialState};
+use forebay_api::{ConnectionInput, ConnectionStatus, CredentialState};
 use forebay_core::model::account::Account;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{CredentialName, SecretName, TenantName};
@@ -150,11 +150,11 @@ impl Phase {
         }
     }
 
-    /// Returns the state that the API shows.
-    pub(super) fn state(&self) -> CredentialState {
+    /// Returns the status that the API shows.
+    pub(super) fn status(&self) -> ConnectionStatus {
         match self.stage {
-            Stage::Connecting { then_disconnect: false, .. } => CredentialState::Connecting,
-            Stage::Connecting { .. } | Stage::Disconnecting | Stage::Revoking => CredentialState::Disconnecting,
+            Stage::Connecting { then_disconnect: false, .. } => ConnectionStatus::Connecting,
+            Stage::Connecting { .. } | Stage::Disconnecting | Stage::Revoking => ConnectionStatus::Disconnecting,
         }
     }
 
@@ -249,7 +249,7 @@ impl Credentials {
         let Revealed { account, api_url } = document.revealed;
         Ok(Some(PendingPhase {
             kind: phase.kind(),
-            is_ending: phase.state() == CredentialState::Disconnecting,
+            is_ending: phase.status() == ConnectionStatus::Disconnecting,
             id: phase.id,
             runs: phase.runs,
             grant,
@@ -426,9 +426,9 @@ impl Credentials {
         let wait = async {
             loop {
                 let document = self.entry(id).and_then(|entry| self.keyring.open::<Document>(&entry)).ok()?;
-                match document.phase.map(|phase| phase.state()) {
+                match document.phase.map(|phase| phase.status()) {
                     None => return Some(document.failure.map_or(Ok(Progress::Connected), Err)),
-                    Some(CredentialState::Connecting) => env::sleep(CONNECT_POLL_INTERVAL).await,
+                    Some(ConnectionStatus::Connecting) => env::sleep(CONNECT_POLL_INTERVAL).await,
                     Some(_) => return None,
                 }
             }
@@ -566,7 +566,7 @@ impl Credentials {
                 Err(_) => Some("the provider did not respond in time".to_owned()),
             };
             if let Some(error) = &error {
-                tracing::warn!(credential = key.name, tenant = ?key.tenant, error, "failed to revoke a grant");
+                tracing::warn!(name = key.name, tenant = ?key.tenant, error, "failed to revoke a grant");
             }
             let outcome = if error.is_some() { "failed" } else { "ok" };
             counter!(ENDED_PHASES, "phase" => "revoking", "outcome" => outcome).increment(1);

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::aws::AwsKey;
 use super::oauth::{self, Caller, Cause, Grant, TokenError, Tokens};
-use super::rejections::Rejections;
+use super::rejections::{Recoveries, Rejections};
 use super::render::{Rendered, render};
 use super::{CredentialId, Credentials, Document};
 use crate::entry::Entry;
@@ -90,6 +90,8 @@ pub(super) struct Session {
     pub(super) is_revoked: bool,
     /// Whether the API keeps rejecting an access token that cannot be refreshed. It is still sent.
     pub(super) is_rejected: bool,
+    /// How often it has recently worked again after that.
+    pub(super) recoveries: Option<Recoveries>,
     /// Number of consecutive refreshes without a usable token. It starts again when the grant is found revoked.
     pub(super) failures: u32,
     /// Number of consecutive refreshes that were refused without a known reason.
@@ -326,6 +328,12 @@ impl ActiveCredential {
         self.document.account.as_ref()
     }
 
+    /// Returns `true` if a customer has entered the client secret into a form, so that it is the connection's key.
+    fn has_customers_client(&self) -> bool {
+        let secret = self.document.oauth2().and_then(|client| client.client_secret.as_ref());
+        secret.is_some_and(|secret| self.document.fields.values().any(|field| field == secret))
+    }
+
     /// For a connection, returns the version of its app.
     fn app_version(&self) -> Option<u64> {
         self.document.resolved.as_ref()?.app_version
@@ -368,20 +376,24 @@ impl Credentials {
 
     /// Returns the credential if it can be sent now. Starts a refresh if one is due.
     pub(crate) fn try_use(self: &Arc<Self>, id: &CredentialId) -> Result<Arc<ActiveCredential>, Hold> {
-        let hold = |problem: &str| Hold::unusable(format!("credential `{}` {problem} {}", id.name, id.cli_arguments()));
-        let entry = self.resources.get(&id.key()).ok_or_else(|| match self.is_app(&id.name) {
-            true => hold("is not connected: give the customer a link, or run forebay credential authorize"),
-            false => hold("is not set: run forebay credential set"),
+        let name = &id.name;
+        let hold = |problem: &str, command: &str| {
+            Hold::unusable(format!("{problem}: run forebay {command} {}", id.cli_arguments()))
+        };
+        let entry = self.resources.get(&id.key()).ok_or_else(|| match self.is_app(name) {
+            true => hold(&format!("the tenant is not connected to `{name}`"), "connection link"),
+            false => hold(&format!("credential `{name}` is not set"), "credential set"),
         })?;
         let active = self.active(&entry)?;
         let document = &active.document;
         let now = self.env.now();
         if document.spec.form().is_some() {
-            return Err(Hold::unusable(format!("credential `{}` is not connected: give the customer a link", id.name)));
+            return Err(Hold::unusable(format!("the tenant is not connected to `{name}`: give the customer a link")));
         }
         if document.oauth2().is_none() {
             return Ok(active);
         }
+        let kind = if document.is_connection() { "connection" } else { "credential" };
         // Hosts whose clocks disagree replace each other's tokens, so they must not do it at once.
         let is_misdated =
             |token: &AccessToken| token.is_misdated(now) && self.resources.unchanged_for(&entry) >= RENEWABLE_AGE_MIN;
@@ -393,13 +405,19 @@ impl Credentials {
             if let Some(refusal) = &document.refusal
                 && active.api_url.is_none()
             {
-                return Err(Hold::unusable(format!("credential `{}` is unusable: {refusal}", id.name)));
+                return Err(Hold::unusable(format!("{kind} `{name}` is unusable: {refusal}")));
             }
             return Ok(active);
         }
+        if document.is_connection() && !document.can_refresh() {
+            self.report_expiry(&active);
+            return Err(hold(&format!("connection `{name}` is rejected"), "connection link"));
+        }
         Err(match &document.session.error {
-            _ if !document.can_refresh() => hold("needs authorization: run forebay credential authorize"),
-            Some(error) => Hold::unusable(format!("credential `{}` is being retried: {error}", id.name)),
+            _ if !document.can_refresh() => {
+                hold(&format!("credential `{name}` needs authorization"), "credential authorize")
+            }
+            Some(error) => Hold::unusable(format!("{kind} `{name}` is being retried: {error}")),
             None => Hold { retry_in: REFRESH_WAIT, reason: HoldReason::Refresh },
         })
     }
@@ -412,13 +430,17 @@ impl Credentials {
         active.document.can_refresh() && token.is_some_and(is_old)
     }
 
-    /// Refreshes unused grants daily until `stop` is cancelled, then waits until all new tokens are saved.
+    /// Refreshes unused grants daily and watches the connections until `stop` is cancelled, then waits until all new
+    /// tokens are saved.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        while !stop.is_cancelled() {
-            self.refresh_idle().await;
-            self.remove_expired_links().await;
-            stop.run_until_cancelled(env::sleep(IDLE_SCAN_INTERVAL)).await;
-        }
+        let upkeep = async {
+            while !stop.is_cancelled() {
+                self.refresh_idle().await;
+                self.remove_expired_links().await;
+                stop.run_until_cancelled(env::sleep(IDLE_SCAN_INTERVAL)).await;
+            }
+        };
+        tokio::join!(upkeep, stop.run_until_cancelled(self.watch_connections()));
         self.stop_refreshing();
         self.drain().await;
     }
@@ -476,7 +498,7 @@ impl Credentials {
         let active = Arc::clone(active);
         let task = async move {
             if let Err(error) = this.refresh(&entry, &active).await {
-                tracing::warn!(credential = entry.resource.key.name, %error, "failed to refresh a credential");
+                tracing::warn!(name = entry.resource.key.name, %error, "failed to refresh an access token");
                 env::sleep(STORE_RETRY_INTERVAL).await;
             }
             active.is_refreshing.store(false, Ordering::Relaxed);
@@ -511,12 +533,14 @@ impl Credentials {
             never = self.keep_marked(key, &session.id, started_at) => match never {},
         };
         if let Err(error) = &mut result {
-            if !spec.needs_grant() {
+            if error.blames_client && active.has_customers_client() {
+                error.cause = Cause::Revoked;
+            } else if !spec.needs_grant() && active.document.fields.is_empty() {
                 // There is no grant that a user could give again.
                 error.cause = Cause::Unrelated;
             }
             if !session.is_revoked {
-                tracing::error!(credential = key.name, tenant = ?key.tenant, %error, "failed to get an access token");
+                tracing::error!(name = key.name, tenant = ?key.tenant, %error, "failed to get an access token");
             }
         }
         let response = result.as_ref().ok().map(|tokens| tokens.response.clone());
@@ -541,7 +565,7 @@ impl Credentials {
         for _ in 1..SAVE_ATTEMPTS_MAX {
             match self.modify(key, &save).await {
                 Ok(()) | Err(TenantError::NotFound(_)) => return Ok(()),
-                Err(error) => tracing::warn!(credential = key.name, %error, "failed to save new tokens; retrying"),
+                Err(error) => tracing::warn!(name = key.name, %error, "failed to save new tokens; retrying"),
             }
             env::sleep(STORE_RETRY_INTERVAL).await;
         }

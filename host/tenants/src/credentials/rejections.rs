@@ -1,23 +1,62 @@
-//! Shows in a credential's status that the API keeps rejecting a key, or an access token that cannot be refreshed.
+//! Shows in the status of a credential or connection that the API keeps rejecting a key, or an access token that cannot be refreshed.
 //!
 //! No token request would ever reveal that such a grant has ended. A rejection may also concern only one request, so
 //! the mark never holds requests, and a success removes it. Each host counts in memory, and writes only to change the
-//! mark.
+//! mark. A key that only some endpoints reject would change it all the time, so that is [limited](Recoveries).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 use forebay_api::CredentialSpec;
 use forebay_core::http::Verdict;
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::ResourceKey;
+use serde::{Deserialize, Serialize};
 
+use super::refresh::Session;
 use super::{ActiveCredential, CredentialId, Credentials, Document};
 use crate::entry::Entry;
 use crate::resources::STORE_RETRY_INTERVAL;
 
 /// Number of rejections without a success between them, after which a token is marked.
 const REJECTIONS_MAX: u32 = 3;
+/// A key that has lost its mark this often within [`RECOVERY_PERIOD`] gets no other until that has passed.
+const RECOVERIES_MAX: u32 = 3;
+const RECOVERY_PERIOD: Duration = Duration::from_secs(3_600);
+
+/// The successes that have recently removed the mark from one key.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Recoveries {
+    count: u32,
+    /// The time of the first, as Unix time in milliseconds.
+    since: i64,
+}
+
+impl Session {
+    fn recent_recoveries(&self, now: Timestamp) -> Option<Recoveries> {
+        // The difference counts in both directions, so that a clock that was ahead does not prolong the period.
+        let is_recent = |since: i64| u128::from(now.as_millis().abs_diff(since)) < RECOVERY_PERIOD.as_millis();
+        self.recoveries.filter(|recoveries| is_recent(recoveries.since))
+    }
+
+    /// Returns `true` if the mark has to change to become `is_rejected`, and may.
+    fn may_mark(&self, is_rejected: bool, now: Timestamp) -> bool {
+        if is_rejected == self.is_rejected {
+            return false;
+        }
+        !is_rejected || self.recent_recoveries(now).is_none_or(|recoveries| recoveries.count < RECOVERIES_MAX)
+    }
+
+    fn mark(&mut self, is_rejected: bool, now: Timestamp) {
+        self.is_rejected = is_rejected;
+        if !is_rejected {
+            let recent = self.recent_recoveries(now).unwrap_or(Recoveries { count: 0, since: now.as_millis() });
+            self.recoveries = Some(Recoveries { count: recent.count + 1, ..recent });
+        }
+    }
+}
 
 /// Returns the error in the status of a marked credential.
 pub(super) fn error(document: &Document) -> &'static str {
@@ -77,14 +116,34 @@ impl Credentials {
             Verdict::Unauthorized(_) => _ = rejections.count.fetch_add(1, Ordering::Relaxed),
             Verdict::Throttled(_) | Verdict::Transient(_) | Verdict::Refused | Verdict::Answer => return,
         }
-        let is_saved = rejections.is_at_limit() == active.document.session.is_rejected;
-        if is_saved || rejections.is_saving.swap(true, Ordering::Relaxed) {
+        let must_save = active.document.session.may_mark(rejections.is_at_limit(), self.env.now());
+        if !must_save || rejections.is_saving.swap(true, Ordering::Relaxed) {
             return;
         }
         let this = Arc::clone(self);
         let active = Arc::clone(active);
         let task = async move { this.save_mark(&active).await };
         env::spawn_on(&self.runtime, "credential rejections", self.tasks.track_future(task));
+    }
+
+    /// Reports that a connection has no token left, unless that has been done. Never waits.
+    pub(super) fn report_expiry(self: &Arc<Self>, active: &Arc<ActiveCredential>) {
+        let document = &active.document;
+        let is_due = document.reported_rejection.is_none() && document.phase.is_none();
+        if !is_due || active.rejections.is_saving.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let this = Arc::clone(self);
+        let active = Arc::clone(active);
+        let task = async move {
+            let key = &active.rejections.key;
+            if let Err(error) = this.report_change(key).await {
+                tracing::warn!(app = key.name, %error, "failed to report that a connection has expired");
+                env::sleep(STORE_RETRY_INTERVAL).await;
+            }
+            active.rejections.is_saving.store(false, Ordering::Relaxed);
+        };
+        env::spawn_on(&self.runtime, "connection expiry", self.tasks.track_future(task));
     }
 
     /// Stores the mark, unless the grant has been replaced. After a failure, a later response tries again.
@@ -95,14 +154,15 @@ impl Credentials {
             let Some(entry) = entry else { return Ok(None) };
             let mut document: Document = self.keyring.open(entry)?;
             let is_rejected = rejections.is_at_limit();
-            if document.session.id != active.document.session.id || document.session.is_rejected == is_rejected {
+            let now = self.env.now();
+            if document.session.id != active.document.session.id || !document.session.may_mark(is_rejected, now) {
                 return Ok(None);
             }
-            document.session.is_rejected = is_rejected;
+            document.session.mark(is_rejected, now);
             self.seal(key, &document).map(Some)
         };
         if let Err(error) = self.resources.update(key, mark).await {
-            tracing::warn!(credential = key.name, %error, "failed to save whether a token is rejected");
+            tracing::warn!(name = key.name, %error, "failed to save whether a token is rejected");
             env::sleep(STORE_RETRY_INTERVAL).await;
         }
         rejections.is_saving.store(false, Ordering::Relaxed);

@@ -145,7 +145,7 @@ impl Credentials {
         };
         if let Err(refusal) = &result {
             let code: &str = refusal.into();
-            tracing::error!(credential = key.name, tenant = ?key.tenant, code, "ignored a part of a token response");
+            tracing::error!(name = key.name, tenant = ?key.tenant, code, "ignored a part of a token response");
         }
         document.refusal = result.err().map(|refusal| refusal.to_string());
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use forebay_api::{FieldKind, FormField, FormSpec, ImportedGrant};
+use forebay_api::{ConnectionGrant, FieldKind, FormField, FormSpec};
 use http::{Method, Response, StatusCode};
 
 use super::attempts::Channel;
@@ -26,10 +26,16 @@ impl Credentials {
     pub(in crate::credentials) async fn connect(
         &self,
         id: &CredentialId,
-        grant: &ImportedGrant,
+        grant: &ConnectionGrant,
     ) -> Result<(), TenantError> {
-        let ImportedGrant { refresh_token: None, access_token: None, account: None, api_url: None, variables, fields } =
-            grant
+        let ConnectionGrant {
+            refresh_token: None,
+            access_token: None,
+            account: None,
+            api_url: None,
+            variables,
+            fields,
+        } = grant
         else {
             return Err(TenantError::Invalid("`fields` cannot be combined with other keys".to_owned()));
         };
@@ -80,7 +86,7 @@ impl Credentials {
     fn current_form(&self, id: &CredentialId, provider: &Provider) -> Result<Box<FormSpec>, LinkError> {
         match self.current_target(id, provider, self.resources.get(&id.key()).as_deref())?.app {
             AppSpec::Form(form) if self.require_check(id, &form).is_ok() => Ok(form),
-            AppSpec::Form(_) | AppSpec::Consent(_) => Err(LinkError::CredentialChanged),
+            AppSpec::Form(_) | AppSpec::Consent(_) => Err(LinkError::AppChanged),
         }
     }
 

@@ -138,13 +138,13 @@ pub(super) fn conclude(
 }
 
 pub(super) fn report(id: &CredentialId, result: &Result<Progress, LinkError>) {
-    let credential = id.name.as_str();
+    let app = id.name.as_str();
     let tenant = id.tenant.as_ref().map(TenantName::as_str);
     let outcome = result.as_ref().map_or_else(LinkError::code, <&str>::from);
     counter!(OUTCOMES, "outcome" => outcome).increment(1);
     match result {
-        Ok(_) | Err(LinkError::AccessDenied) => tracing::info!(credential, tenant, outcome, "a link has ended"),
-        Err(error) => tracing::warn!(credential, tenant, outcome, detail = error.detail(), "a link has failed"),
+        Ok(_) | Err(LinkError::AccessDenied) => tracing::info!(app, tenant, outcome, "a link has ended"),
+        Err(error) => tracing::warn!(app, tenant, outcome, detail = error.detail(), "a link has failed"),
     }
 }
 
@@ -204,7 +204,7 @@ pub(super) fn with_result(return_url: &str, id: &CredentialId, result: &Result<P
         Err(error) => format!("failed&error={}", error.code()),
     };
     let tenant = id.tenant.as_ref().map(|tenant| format!("&tenant={tenant}")).unwrap_or_default();
-    format!("{return_url}{separator}status={status}{tenant}&credential={}", id.name)
+    format!("{return_url}{separator}status={status}{tenant}&app={}", id.name)
 }
 
 fn error_page(response: Builder, error: &LinkError) -> Response<Bytes> {

@@ -18,6 +18,7 @@ const CODE_BYTES_MAX: usize = 40;
 /// Phrases that blame the client or the provider. `invalid_grant` takes precedence over them.
 const UNRELATED: &str = "invalid client|bad client|client id|client secret|client credentials|client authentication|\
     invalid scope|unsupported grant type|too many|rate limit|ratelimited|slow down|temporarily|server error|internal error";
+const BAD_CLIENT: &str = "invalid client|bad client|unauthorized client";
 const REVOKED: &str = "revoked|invalid token|token expired|expired token|invalid code|account inactive|\
     interaction required|consent required|login required|error validating access token";
 /// Phrases that mean a revoked grant if the refresh token is mentioned too.
@@ -49,6 +50,7 @@ pub(super) fn error(response: &Response, body: &Value, now: Timestamp) -> TokenE
     TokenError {
         reason: format!("HTTP {}, {detail}", response.status.as_u16()),
         cause: cause(response.status, body),
+        blames_client: matches!(response.status.as_u16(), 400 | 401) && Words::of(body).include(BAD_CLIENT),
         retry_after: retry_after(&response.headers, now),
     }
 }

@@ -1,45 +1,46 @@
-//! `forebay credential delete`: deletes a credential, and reports how a connection's flows have ended.
+//! `forebay connection delete`: disconnects a tenant, and reports how the connection's flows have ended.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forebay_api::{Credential, CredentialState, EventSummary, List, Run, RunStatus};
+use forebay_api::{Connection, ConnectionStatus, EventSummary, List, Run, RunStatus};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::ConnectionFlows;
 use forebay_platform::env;
 
-use super::{POLL_INTERVAL, Target};
+use super::Target;
 use crate::bulk::note;
 use crate::client::{Client, Query};
+use crate::credential::POLL_INTERVAL;
 use crate::exit::CliError;
 
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(target: Target, force: bool, no_wait: bool) -> Result<(), CliError> {
     let client = Client::new(&target.host)?;
-    let name = &target.name;
+    let name = &target.app;
     let response = client.delete(target.query("").param("force", force.then_some(true)).as_str()).await?;
     let deadline = env::deadline(DISCONNECT_TIMEOUT);
     let mut runs = BTreeSet::new();
     while let Some(pending) = pending_runs(&client, &target).await? {
         if no_wait {
-            return response.print(&target.host, |_: Credential| format!("disconnecting {name}\n"));
+            return response.print(&target.host, |_: Connection| format!("disconnecting {name}\n"));
         }
         for run in pending.into_iter().filter(|run| runs.insert(*run)) {
             note(&format!("waiting for run {run}"));
         }
         if env::has_passed(deadline) {
-            let hint = "see `forebay credential show` for the reason, or pass --force";
+            let hint = "see `forebay connection show` for the reason, or pass --force";
             return Err(CliError::TimedOut(format!("{name} is still disconnecting: {hint}")));
         }
         env::sleep(POLL_INTERVAL).await;
     }
-    response.print(&target.host, |_: Credential| format!("deleted {name}\n"))?;
-    let status: Credential = response.json()?;
-    if force || status.state != CredentialState::Disconnecting {
+    response.print(&target.host, |_: Connection| format!("deleted {name}\n"))?;
+    let last: Connection = response.json()?;
+    if force || last.status != ConnectionStatus::Disconnecting {
         return Ok(());
     }
-    match describe_failures(&client, &status, runs).await {
+    match describe_failures(&client, &last, runs).await {
         Ok(failures) if failures.is_empty() => {}
         Ok(failures) => return Err(CliError::Failed(format!("{name} is deleted, but {}", failures.join("; ")))),
         // The role `connect` may disconnect, but cannot read runs.
@@ -48,24 +49,22 @@ pub(super) async fn run(target: Target, force: bool, no_wait: bool) -> Result<()
     Ok(())
 }
 
-/// Returns the runs that the credential waits for, or `None` if it is no longer disconnecting.
+/// Returns the runs that the connection waits for, or `None` if it is no longer disconnecting.
 async fn pending_runs(client: &Client, target: &Target) -> Result<Option<Vec<WorkItemId>>, CliError> {
-    let Some(response) = target.find(client).await? else { return Ok(None) };
-    let Credential { state, runs, .. } = response.json()?;
-    Ok((state == CredentialState::Disconnecting).then_some(runs))
+    let Some(Connection { status, runs, .. }) = target.find(client).await? else { return Ok(None) };
+    Ok((status == ConnectionStatus::Disconnecting).then_some(runs))
 }
 
-/// Describes the failed and cancelled runs of a connection that was disconnecting with the status `status`.
+/// Describes the failed and cancelled runs of a connection that was disconnecting when it was `last` seen.
 async fn describe_failures(
     client: &Client,
-    status: &Credential,
+    last: &Connection,
     mut runs: BTreeSet<WorkItemId>,
 ) -> Result<Vec<String>, CliError> {
     // A short flow starts and ends between two polls.
-    let key = ConnectionFlows { app: status.name.clone(), on_connect: None, on_disconnect: None }.source_key();
-    let query = Query::new("/api/v1/events").param("tenant", status.tenant.as_ref()).param("key", Some(key));
-    let events: List<EventSummary> =
-        client.get(query.param("since", Some(status.changed_at)).as_str()).await?.json()?;
+    let key = ConnectionFlows { app: last.app.clone(), on_connect: None, on_disconnect: None }.source_key();
+    let query = Query::new("/api/v1/events").param("tenant", Some(&last.tenant)).param("key", Some(key));
+    let events: List<EventSummary> = client.get(query.param("since", Some(last.changed_at)).as_str()).await?.json()?;
     runs.extend(events.items.into_iter().flat_map(|event| event.run_ids));
 
     let mut failures = Vec::new();

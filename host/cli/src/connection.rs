@@ -1,0 +1,221 @@
+//! `forebay connection`: connects tenants to apps, shows their connections and disconnects them.
+
+mod delete;
+
+use clap::{Args, Subcommand};
+use forebay_api::{Connection, ConnectionStatus, List};
+use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_platform::env;
+
+use crate::choice::one_of;
+use crate::client::{Client, HostArguments, Query};
+use crate::credential::POLL_INTERVAL;
+use crate::credential::authorize::{LinkArguments, expired};
+use crate::credential::keys::Types;
+use crate::credential::set::read_grant;
+use crate::exit::CliError;
+use crate::output::{NONE, Table, display_or, format_fields, join_any, optional, sanitize};
+use crate::search;
+
+pub(super) const HELP: &str = "\
+A connection links a tenant to a customer's account at an app. Define the app first, with `forebay app set`.
+
+Examples:
+  forebay connection link hubspot --tenant acme
+  forebay connection show --status rejected";
+
+const SHOW_HELP: &str = "\
+Examples:
+  forebay connection show --tenant acme
+  forebay connection show hubspot --tenant acme
+  forebay connection show hubspot --status rejected
+  forebay connection show hubspot --account 62515";
+
+const LINK_HELP: &str = "\
+The link works once, in any browser that reaches the host's public URL. It also reconnects a tenant.
+
+Examples:
+  forebay connection link crm --tenant acme
+  forebay connection link shopify --tenant acme shop=acme-store
+  forebay connection link crm --tenant acme --no-wait --json
+
+Exit code 7: nobody connected in time. If the attempt failed, the browser shows why.";
+
+const SET_HELP: &str = "\
+Submits the fields of an app's form. Without `fields`, it imports a grant, whose refresh token is on standard input. \
+Only an admin of all tenants can do that.
+
+Examples:
+  forebay connection set crm --tenant acme fields.token=@- < token
+  forebay connection set hubspot --tenant acme account=62515 < refresh-token";
+
+const DELETE_HELP: &str = "\
+The packs' disconnect flows run, and the grant is revoked if the app has a `revoke_url`. The command waits for that.
+
+Examples:
+  forebay connection delete crm --tenant acme
+
+Exit code 1: the connection is deleted, but a flow failed or was cancelled. Exit code 7: disconnecting continues in the \
+background.";
+
+/// The statuses that an existing connection can have.
+const STATUSES: [ConnectionStatus; 4] = [
+    ConnectionStatus::Connecting,
+    ConnectionStatus::Ready,
+    ConnectionStatus::Rejected,
+    ConnectionStatus::Disconnecting,
+];
+
+/// Subcommands of `forebay connection`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// List connections, or show one
+    #[command(after_help = SHOW_HELP)]
+    Show {
+        /// Filter by app; with --tenant, show that one connection
+        app: Option<CredentialName>,
+        /// Filter by tenant
+        #[arg(long, value_name = "NAME")]
+        tenant: Option<TenantName>,
+        /// Filter by status
+        #[arg(long, value_parser = one_of(STATUSES))]
+        status: Option<ConnectionStatus>,
+        /// Find the app's connection that has this account
+        #[arg(long, value_name = "ID", requires = "app", conflicts_with_all = ["tenant", "status"])]
+        account: Option<String>,
+        #[command(flatten)]
+        host: HostArguments,
+    },
+    /// Print a link at which a customer gives consent or enters a key, and wait for the result
+    #[command(after_help = LINK_HELP)]
+    Link {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        link: LinkArguments,
+    },
+    /// Connect a tenant with a customer's key, or import a grant
+    #[command(after_help = set_help())]
+    Set {
+        #[command(flatten)]
+        target: Target,
+        /// Keys to set, as listed below
+        #[arg(value_name = "KEY=VALUE")]
+        keys: Vec<String>,
+    },
+    /// Disconnect a tenant from an app
+    #[command(after_help = DELETE_HELP)]
+    Delete {
+        #[command(flatten)]
+        target: Target,
+        /// Skip the connection's flows
+        #[arg(long)]
+        force: bool,
+        /// Exit as soon as disconnecting has begun
+        #[arg(long)]
+        no_wait: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Target {
+    /// App name
+    app: CredentialName,
+    /// Tenant of the connection
+    #[arg(long, value_name = "NAME")]
+    tenant: TenantName,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+impl Target {
+    fn query(&self, suffix: &str) -> Query {
+        Query::new(format!("/api/v1/connections/{}{suffix}", self.app)).param("tenant", Some(&self.tenant))
+    }
+
+    /// Returns the connection, if it exists.
+    async fn find(&self, client: &Client) -> Result<Option<Connection>, CliError> {
+        client.find(self.query("").as_str()).await?.map(|response| response.json()).transpose()
+    }
+}
+
+fn set_help() -> String {
+    format!("{SET_HELP}{}", Types::load().only(&["connection"]).help(&[]))
+}
+
+pub(super) async fn run(command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Show { app: Some(app), tenant: Some(tenant), status: None, host, .. } => {
+            let target = Target { app, tenant, host };
+            Client::new(&target.host)?.get(target.query("").as_str()).await?.print(&target.host, format_connection)
+        }
+        Command::Show { app: Some(app), account: Some(account), host, .. } => show_owner(&app, &account, &host).await,
+        Command::Show { app, tenant, status, host, .. } => {
+            let query = Query::new("/api/v1/connections").param("app", app).param("tenant", tenant);
+            search::list_all(&host, query.param("status", status), connection_table).await
+        }
+        Command::Link { target, link } => connect(&target, link).await,
+        Command::Set { target, keys } => {
+            let grant = read_grant(&keys)?;
+            let response = Client::new(&target.host)?.put(target.query("").as_str(), &grant).await?;
+            response.print(&target.host, format_connection)
+        }
+        Command::Delete { target, force, no_wait } => delete::run(target, force, no_wait).await,
+    }
+}
+
+async fn show_owner(app: &CredentialName, account: &str, host: &HostArguments) -> Result<(), CliError> {
+    let query = Query::new("/api/v1/connections").param("app", Some(app)).param("account", Some(account));
+    let response = Client::new(host)?.get(query.as_str()).await?;
+    if response.json::<List<Connection>>()?.items.is_empty() {
+        return Err(CliError::NotFound(format!("no connection to `{app}` has the account `{account}`")));
+    }
+    response.print(host, |found: List<Connection>| connection_table(&found.items))
+}
+
+async fn connect(target: &Target, link: LinkArguments) -> Result<(), CliError> {
+    let client = Client::new(&target.host)?;
+    let connected_at = target.find(&client).await?.and_then(|connection| connection.connected_at);
+    let Some(deadline) = link.create(&client, &target.host, target.query("/links")).await? else { return Ok(()) };
+    while !env::has_passed(deadline) {
+        env::sleep(POLL_INTERVAL).await;
+        let Some(response) = client.find(target.query("").as_str()).await? else { continue };
+        let connection: Connection = response.json()?;
+        if connection.connected_at == connected_at || connection.status == ConnectionStatus::Connecting {
+            continue;
+        }
+        return match connection.error {
+            Some(error) => Err(CliError::Failed(sanitize(&error))),
+            None => response.print(&target.host, format_connection),
+        };
+    }
+    Err(expired())
+}
+
+fn connection_table(connections: &[Connection]) -> String {
+    let mut table = Table::new(["TENANT", "APP", "STATUS", "CAUSE", "ACCOUNT", "ERROR"]);
+    for Connection { tenant, app, status, cause, account, error, .. } in connections {
+        let [account, error] = [account, error].map(|cell| cell.as_deref().unwrap_or(NONE));
+        table.row([&tenant, &app, &status, &display_or(cause, NONE), &account, &error]);
+    }
+    table.render()
+}
+
+fn format_connection(connection: Connection) -> String {
+    let Connection { app, tenant, status, .. } = &connection;
+    let next =
+        (*status == ConnectionStatus::Rejected).then(|| format!("forebay connection link {app} --tenant {tenant}"));
+    let runs = join_any(&connection.runs, ", ");
+    format_fields(&[
+        ("app", Some(app)),
+        ("tenant", Some(tenant)),
+        ("status", Some(status)),
+        ("cause", optional(&connection.cause)),
+        ("error", optional(&connection.error)),
+        ("waiting for", optional(&runs)),
+        ("account", optional(&connection.account)),
+        ("API URL", optional(&connection.api_url)),
+        ("connected", optional(&connection.connected_at)),
+        ("next step", optional(&next)),
+    ])
+}

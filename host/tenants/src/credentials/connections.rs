@@ -1,0 +1,185 @@
+//! The status of a connection, and the notifications about its changes (APP-28, APP-29).
+//!
+//! A connection's document records whether the application has last been told that it is rejected. Every write compares
+//! that with the truth, and takes a notification along if they differ. Writes are compare-and-swaps, so one host reports
+//! each change. The store itself reports removals.
+//!
+//! A token that expires and an app that changes cause no write. Every host looks for those, and then writes the
+//! document as it is. A crash loses nothing, because the difference stays in the store until then.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_api::{Connection, ConnectionCause, ConnectionStatus, CredentialState};
+use forebay_core::model::tenant::TenantState;
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
+use forebay_store::{ConnectionChange, ResourceKey};
+use tokio::time::timeout_at;
+
+use super::{CredentialId, Credentials, Document};
+use crate::TenantError;
+use crate::entry::Entry;
+use crate::resources::{CREDENTIAL_KIND, Listing};
+
+/// Interval at which all connections are checked, which finds the expired tokens that no request has needed.
+const SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Time after which a check is repeated if the store has failed.
+const SCAN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+impl Credentials {
+    /// Describes a connection without its secrets.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::NotFound`] if the tenant has no connection of that name, and [`TenantError::Conflict`] if this
+    /// host cannot decrypt it.
+    pub fn connection(&self, id: &CredentialId) -> Result<Connection, TenantError> {
+        let key = id.key();
+        let Some(tenant) = &id.tenant else { return Err(TenantError::NotFound("a shared connection".to_owned())) };
+        let not_found = || TenantError::NotFound(format!("the connection of tenant `{tenant}` to `{}`", id.name));
+        // Its removal has been reported with the deletion, although the erasure comes later.
+        if self.resources.tenants().get(tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting) {
+            return Err(not_found());
+        }
+        let entry = self.resources.get(&key).ok_or_else(not_found)?;
+        let mut document: Document = self.keyring.open(&entry)?;
+        if !document.is_connection() {
+            return Err(not_found());
+        }
+        let (status, cause) = match (&document.phase, self.rejection(&key, &document)) {
+            (Some(phase), _) => (phase.status(), None),
+            (None, Some(cause)) => (ConnectionStatus::Rejected, Some(cause)),
+            (None, None) => (ConnectionStatus::Ready, None),
+        };
+        let (_, mut error) = self.condition(&key, &mut document);
+        if let Some(failure) = &document.failure {
+            let failure = format!("the last grant was not kept: {}", failure.detail());
+            error = Some(error.map_or_else(|| failure.clone(), |error| format!("{error}; {failure}")));
+        }
+        Ok(Connection {
+            tenant: tenant.clone(),
+            app: id.name.clone(),
+            status,
+            cause,
+            error,
+            account: document.revealed.account,
+            api_url: document.revealed.api_url,
+            runs: document.phase.map(|phase| phase.runs().to_vec()).unwrap_or_default(),
+            connected_at: document.authorized_at.map(Timestamp::from_millis),
+            changed_at: entry.resource.changed_at,
+        })
+    }
+
+    /// Checks that `id` is a connection, or can become one.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the tenant has a credential of that name.
+    pub fn check_connectable(&self, id: &CredentialId) -> Result<(), TenantError> {
+        let Some(entry) = self.resources.get(&id.key()) else { return Ok(()) };
+        if self.keyring.open::<Document>(&entry)?.is_connection() {
+            return Ok(());
+        }
+        Err(TenantError::Conflict(format!(
+            "`{}` is a credential of the tenant, and not a connection: see `forebay credential show {}`",
+            id.name,
+            id.cli_arguments()
+        )))
+    }
+
+    /// Returns why the customer has to connect again, or `None` if the connection works.
+    fn rejection(&self, key: &ResourceKey, document: &Document) -> Option<ConnectionCause> {
+        if document.client_id.is_none() {
+            return Some(ConnectionCause::NotKept);
+        }
+        // A host that lacks the app's encryption key must not contradict those that have it.
+        if self.app_entry(&key.name).is_ok_and(|app| self.active(&app).is_err()) {
+            return document.reported_rejection;
+        }
+        let mut document = document.clone();
+        if self.resolve(key, &mut document).is_err() {
+            return Some(ConnectionCause::AppChanged);
+        }
+        if document.can_refresh() {
+            return None;
+        }
+        if document.state(self.env.now()) == CredentialState::NeedsAuthorization {
+            return Some(if document.session.is_revoked { ConnectionCause::Revoked } else { ConnectionCause::Expired });
+        }
+        // Only a new grant ends this. Otherwise, a host whose clock is behind would report a recovery.
+        if document.reported_rejection == Some(ConnectionCause::Expired) && document.grant_outcome.is_none() {
+            return Some(ConnectionCause::Expired);
+        }
+        document.session.is_rejected.then_some(ConnectionCause::KeyRejected)
+    }
+
+    /// Returns the change that has to be reported when `document` is stored, and records in it that this has been done.
+    pub(super) fn take_change(&self, key: &ResourceKey, document: &mut Document) -> Option<ConnectionChange> {
+        // What counts is how a phase ends.
+        if !document.is_connection() || document.phase.is_some() {
+            return None;
+        }
+        let rejection = self.rejection(key, document);
+        let outcome = document.grant_outcome.take();
+        if outcome.is_none() && rejection.is_some() == document.reported_rejection.is_some() {
+            return None;
+        }
+        document.reported_rejection = rejection;
+        Some(match (rejection, outcome) {
+            (Some(_), Some(ConnectionCause::NotKept)) => ConnectionChange::Rejected(ConnectionCause::NotKept),
+            (Some(cause), _) => ConnectionChange::Rejected(cause),
+            (None, outcome) => ConnectionChange::Ready(outcome.unwrap_or(ConnectionCause::Recovered)),
+        })
+    }
+
+    /// Returns the document of `entry` if it is a connection with a change that has not been reported.
+    fn unreported(&self, entry: &Entry) -> Option<Document> {
+        let document: Document = self.keyring.open(entry).ok()?;
+        self.take_change(&entry.resource.key, &mut document.clone())?;
+        Some(document)
+    }
+
+    /// Reports the change of a connection that no write has caused, unless another host has.
+    pub(super) async fn report_change(&self, key: &ResourceKey) -> Result<(), TenantError> {
+        let rewrite = |entry: Option<&Entry>| {
+            let document = entry.and_then(|entry| self.unreported(entry));
+            document.map(|document| self.seal(key, &document)).transpose()
+        };
+        self.resources.update(key, rewrite).await
+    }
+
+    /// Reports such changes for the connections to `apps`, or for all connections.
+    pub(super) async fn report_changes(&self, apps: Option<&[String]>) -> Result<(), TenantError> {
+        let select = |entry: &Arc<Entry>| {
+            let key = &entry.resource.key;
+            let is_selected = key.tenant.is_some() && apps.is_none_or(|apps| apps.contains(&key.name));
+            is_selected.then(|| Arc::clone(entry))
+        };
+        for entry in self.resources.page(CREDENTIAL_KIND, &Listing::ALL, select) {
+            if self.unreported(&entry).is_some() {
+                self.report_change(&entry.resource.key).await?;
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Checks all connections at the start and then hourly, and those of an app when that changes. Never returns.
+    pub(super) async fn watch_connections(&self) {
+        let mut revision = 0;
+        let mut scan_at = env::deadline(Duration::ZERO);
+        loop {
+            let mut apps = self.resources.changed_apps(&mut revision);
+            if env::has_passed(scan_at) {
+                apps = None;
+                scan_at = env::deadline(SCAN_INTERVAL);
+            }
+            if let Err(error) = self.report_changes(apps.as_deref()).await {
+                tracing::warn!(%error, "failed to report the change of a connection; will retry");
+                scan_at = env::deadline(SCAN_RETRY_INTERVAL);
+            }
+            _ = timeout_at(scan_at, self.resources.app_changed.notified()).await;
+        }
+    }
+}
