@@ -412,6 +412,23 @@ async fn second_host_finishes_the_flows_of_a_killed_one() -> anyhow::Result<()> 
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_replay_does_not_show_the_old_responses_as_its_own() -> anyhow::Result<()> {
+    let env = TestEnv::start("").await?;
+    let event = env.send("k", json!([call("/404"), {"reject_unless": "fixed"}])).await?;
+    let failed = env.finished(&event, 0).await?;
+    let run = failed["id"].as_str().context("no ID")?;
+    // The replay queues behind this run of its source.
+    env.forebay("lane set sink paused").await?;
+    env.waiting_at(&env.send("k", json!([call_sink()])).await?, 0).await?;
+    for command in ["replay", "show"] {
+        let text = env.forebay(&format!("run {command} {run}")).await?;
+        assert!(text.contains(run) && text.contains("earlier run") && !text.contains("HTTP 404"), "{text}");
+    }
+    assert!(env.forebay(&format!("run show {run} --first")).await?.contains("HTTP 404"));
+    Ok(())
+}
+
 // STP-7, STP-8
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {

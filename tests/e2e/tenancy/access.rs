@@ -1,5 +1,6 @@
 //! API tokens and the audit log.
 
+mod automation;
 mod leaks;
 mod matrix;
 mod options;

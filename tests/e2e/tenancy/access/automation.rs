@@ -1,0 +1,183 @@
+//! The roles `application` and `deploy`, which programs hold.
+
+use forebay_testkit::pack_file::with_statements;
+use forebay_wasm::PackFile;
+
+use super::leaks::{id, script, wait_for};
+use super::roles::{activate_with, admitted};
+use super::*;
+
+/// Writes a pack file, and returns its path.
+fn write(harness: &Harness, name: &str, pack: &[u8]) -> anyhow::Result<String> {
+    let file = harness.deployment.path().join(name);
+    std::fs::write(&file, pack)?;
+    Ok(file.display().to_string())
+}
+
+/// Returns the `scripted` pack, with another default for its setting `value`.
+fn with_setting(value: &str) -> anyhow::Result<Vec<u8>> {
+    let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
+    let manifest = pack.manifest_text.replace(r#"value = """#, &format!("value = '{value}'"));
+    Ok(PackFile::encode(&manifest, &pack.component)?)
+}
+
+fn succeed(client: &Client, line: &str) -> String {
+    let (code, output) = client.cli(line);
+    assert_eq!(code, 0, "{line}: {output}");
+    output
+}
+
+// ACC-3, ACC-20
+#[tokio::test(flavor = "multi_thread")]
+async fn application_creates_and_deletes_only_customers() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let app = root.create_token("shop --role application");
+    succeed(&app, "tenant create acme");
+    let limits = json!({"weight": 2, "packs": [], "quota_mib": 5, "quota_rows": 500});
+    root.expect(200, "PATCH tenants/acme", limits.clone()).await;
+    for (key, value) in limits.as_object().unwrap() {
+        app.expect(403, "PATCH tenants/acme", json!({key: value})).await;
+        app.expect(403, "PATCH tenants/acme", json!({key: null})).await;
+        app.expect(403, "PATCH tenants/other", json!({key: value})).await;
+    }
+    app.expect(404, "GET tenants/other", Value::Null).await;
+
+    for state in ["suspended", "disabled"] {
+        app.expect(403, "PATCH tenants/acme", json!({"state": state})).await;
+        root.expect(200, "PATCH tenants/acme", json!({"state": state})).await;
+        app.expect(403, "PATCH tenants/acme", json!({"state": "active"})).await;
+        app.expect(403, "DELETE tenants/acme", Value::Null).await;
+        let tenant = app.expect(200, "PATCH tenants/acme", json!({})).await;
+        assert_eq!((&tenant["state"], &tenant["storage"]["rows_max"]), (&json!(state), &json!(500)));
+    }
+    root.expect(200, "PATCH tenants/acme", json!({"state": "active"})).await;
+
+    let requests = [
+        ("PATCH tenants/demo", json!({})),
+        ("DELETE tenants/demo", Value::Null),
+        ("GET tenants", Value::Null),
+        ("PUT destinations/sink/bindings/acme", json!({})),
+        ("POST tokens", json!({"name": "wider", "roles": ["admin"]})),
+        ("POST tokens?tenant=acme", json!({"name": "same", "roles": ["application"]})),
+    ];
+    assert_eq!(admitted(&app, &requests.map(|(line, body)| (line.to_owned(), body))).await, [""; 0]);
+    let own = root.create_token("own --role application --tenant acme");
+    own.get("tenants/acme").await;
+    own.expect(403, "DELETE tenants/acme", Value::Null).await;
+
+    assert!(succeed(&app, "tenant delete acme --yes").contains("erased acme"));
+    app.expect(404, "GET tenants/acme", Value::Null).await;
+    let entry = root.get("audit?actor=shop&operation=delete_tenant").await["items"][0].take();
+    assert_eq!((&entry["tenant"], &entry["status"]), (&json!("acme"), &json!(200)));
+    Ok(())
+}
+
+// ACC-15, ACC-20
+#[tokio::test(flavor = "multi_thread")]
+async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let app = root.create_token("shop --role application");
+    let signal = |name: &str| json!({"pack": "scripted", "name": name, "key": "k"});
+    let ops = json!([
+        {"call": {"to": "sink", "path": "/private"}},
+        {"progress": {"done": 1}},
+        {"wait": {"name": "go", "key": "k", "timeout_ms": 3_600_000}},
+        {"reject_unless": "fixed"},
+    ]);
+    let request = json!({"pack": "scripted", "flow": "child", "input": {"ops": ops}});
+    app.expect(403, "POST runs?tenant=demo", request.clone()).await;
+    activate_with(&harness, &root, "api = { flows = ['child'], signals = ['go'] }")?;
+    let mut with_source = request.clone();
+    with_source["source_key"] = "k".into();
+    app.expect(403, "POST runs?tenant=demo", with_source).await;
+    app.expect(403, "POST signals?tenant=demo", signal("approved")).await;
+
+    let command = format!("run start scripted child --tenant demo --idempotency-key a --input {}", request["input"]);
+    let started: Value = serde_json::from_str(&succeed(&app, &format!("{command} --json")))?;
+    let run = id(&started);
+    wait_for(&app, &format!("runs/{run}"), |run| run["waiting"]["reason"] == "signal").await?;
+    let (code, followed) = app.cli(&format!("{command} --wait --timeout 1ms"));
+    assert!(code == 7 && followed.contains("progress: {\"done\":1}\nwaiting: signal (go)"), "{followed}");
+    let shown = succeed(&app, &format!("run show {run}"));
+    assert!(shown.contains("signal (go) until ") && shown.contains(r#"{"done":1}"#), "{shown}");
+    assert!(!shown.contains("/private"), "{shown}");
+    assert!(succeed(&root, &format!("run show {run}")).contains("/private"));
+    app.expect(403, &format!("GET executions/{run}?journal=true"), Value::Null).await;
+
+    app.expect(202, "POST signals?tenant=demo", signal("go")).await;
+    let (code, followed) = app.cli(&format!("{command} --wait"));
+    assert!(code == 1 && followed.contains("scripted rejection"), "{followed}");
+    let webhook = script(&harness, &root, json!([{"reject_unless": "fixed"}])).await?;
+    let other = id(&webhook["runs"][0]);
+    let listed = succeed(&app, "run list --status failed");
+    assert!(listed.contains(run) && listed.contains("scripted rejection") && !listed.contains(other), "{listed}");
+    assert_eq!(app.cli(&format!("run show {other}")).0, 1);
+    assert_eq!(app.cli(&format!("run replay {run}")).0, 1);
+    Ok(())
+}
+
+// ACC-21
+#[tokio::test(flavor = "multi_thread")]
+async fn deploy_token_rolls_out_and_back_but_reads_nothing() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let deployer = root.create_token("ci --role deploy");
+    let reader = root.create_token("review --role deploy,read");
+    let old = write(&harness, "old.fpk", &with_setting("old")?)?;
+    let new = write(&harness, "new.fpk", &with_setting("new")?)?;
+    succeed(&deployer, &format!("pack install {old} --activate"));
+    let event = script(&harness, &root, json!([{"call": {"to": "sink", "path": "/private/{setting}"}}])).await?;
+
+    succeed(&deployer, &format!("pack install {new}"));
+    for candidate in [new.as_str(), "scripted@3"] {
+        for format in ["", "--json"] {
+            let command = format!("pack preview {candidate} --fail-on-change {format}");
+            let (code, output) = deployer.cli(&command);
+            assert!(code == 6 && output.contains(id(&event)) && !output.contains("/private"), "{output}");
+            assert!(reader.cli(&command).1.contains("/private/new"), "{command}");
+        }
+    }
+    succeed(&deployer, "pack activate scripted@3");
+    assert!(succeed(&deployer, "pack activate scripted@previous").contains("scripted@2 is active"));
+    assert!(succeed(&deployer, "pack show scripted").contains("scripted@3"));
+
+    let requests = [
+        ("POST packs/scripted/activate", json!({"generation": "none"})),
+        ("POST packs/scripted/drain", json!({"generation": 1, "fail": true})),
+        ("DELETE packs/scripted", Value::Null),
+        ("PATCH packs/scripted/settings/demo", json!({"overrides": {"value": "a"}})),
+        ("POST events/verify", json!({"last": 1})),
+        ("POST tokens", json!({"name": "wider", "roles": ["admin"]})),
+    ];
+    assert_eq!(admitted(&reader, &requests.map(|(line, body)| (line.to_owned(), body))).await, [""; 0]);
+    Ok(())
+}
+
+// ACC-21, DST-1
+#[tokio::test(flavor = "multi_thread")]
+async fn deploy_token_approves_no_statement() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let deployer = root.create_token("ci --role deploy");
+    let statements = json!({"api": {"wipe": {"sql": "DELETE FROM contact WHERE tenant = :tenant"}}});
+    let file = write(&harness, "sql.fpk", &with_statements(&with_setting("old")?, &statements)?)?;
+    let installed: Value = serde_json::from_str(&succeed(&deployer, &format!("pack install {file} --json")))?;
+    let digest = installed["unapproved"]["digest"].as_str().unwrap();
+    for (command, expected) in [
+        (format!("pack install {file} --approve {digest}"), 1),
+        (format!("pack activate scripted@2 --approve {digest}"), 1),
+        // The check of options takes this for an option that is not set.
+        (format!("pack install {file} --activate --approve false"), 4),
+        (format!("pack install {file} --activate"), 4),
+        ("pack activate scripted@2".to_owned(), 4),
+    ] {
+        let (code, output) = deployer.cli(&command);
+        assert_eq!(code, expected, "{command}: {output}");
+    }
+    deployer.expect(400, "POST packs/scripted/activate", json!([2, false, digest])).await;
+    assert!(deployer.get("packs").await["items"][0]["unapproved"].is_object());
+
+    // Once an admin has approved the text, later versions need no admin.
+    succeed(&root, &format!("pack install {file} --approve {digest}"));
+    let later = write(&harness, "later.fpk", &with_statements(&with_setting("new")?, &statements)?)?;
+    succeed(&deployer, &format!("pack install {later} --activate"));
+    Ok(())
+}
