@@ -26,6 +26,7 @@ const TSCONFIG = {
     types: ["node"],
     paths: {
       "forebay-sdk": [join(ROOT, "sdk/typescript/src/index.ts")],
+      "forebay-sdk/client": [join(ROOT, "sdk/typescript/client/index.ts")],
       "forebay-sdk/testing": [join(ROOT, "sdk/typescript/src/testing.ts")],
     },
   },

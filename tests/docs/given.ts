@@ -1,6 +1,7 @@
 // The names that a TypeScript fragment in the documentation may use without declaring them.
 
 import type { Connector, Context, Destination } from "forebay-sdk";
+import type { Forebay } from "forebay-sdk/client";
 import type OpenAI from "openai";
 import type Stripe from "stripe";
 
@@ -12,6 +13,7 @@ export declare const assert: Pick<typeof import("node:assert/strict"), "ok"> & {
   deepEqual(actual: unknown, expected: unknown): void;
 };
 export declare const ctx: Context;
+export declare const forebay: Forebay;
 export declare const pack: Connector;
 
 export declare const api: Destination;

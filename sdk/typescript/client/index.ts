@@ -1,0 +1,267 @@
+// The client with which an application calls a Forebay host. It needs only `fetch` and Web Crypto.
+//
+// It is not part of any pack, and shares no code with the SDK for connectors in `../src`.
+
+import type { components, operations } from "./api.js";
+import { ApiError } from "./errors.js";
+import { Notifications } from "./notifications.js";
+import { type CallOptions, Transport, type TransportOptions, checkName, sleep } from "./transport.js";
+
+export type { ErrorCode } from "./api.js";
+export { ApiError, ForebayError, UnreachableError, VerificationError } from "./errors.js";
+export type { Notification, Notifications, RequestHeaders } from "./notifications.js";
+export type { CallOptions } from "./transport.js";
+export type { Connections, Messages, Runs, Tenants };
+
+type Schemas = components["schemas"];
+export type Connection = Schemas["Connection"];
+export type Link = Schemas["Link"];
+export type LinkRequest = Schemas["LinkRequest"];
+export type ListedRun = Schemas["ListedRun"];
+export type Run = Schemas["Run"];
+export type RunStatus = Schemas["RunStatus"];
+export type SendMessage = Schemas["SendMessage"];
+export type SendResult = Schemas["SendResult"];
+export type SendSignal = Schemas["SendSignal"];
+export type SentSignal = Schemas["SentSignal"];
+export type StartRun = Schemas["StartRun"];
+export type StartedRun = Schemas["StartedRun"];
+
+type RunQuery = NonNullable<operations["list_runs"]["parameters"]["query"]>;
+
+/** The filters of a list of runs. */
+export type RunFilter = Omit<RunQuery, "tenant" | "after" | "limit"> & {
+  /** The number of runs after which the list ends. By default, it has all of them. */
+  limit?: number;
+};
+
+/** The options of {@link Forebay}. */
+export interface ForebayOptions extends TransportOptions {
+  /** The secret of the destination that notifications go to. During a rotation, pass both. */
+  notificationSecret?: string | string[];
+}
+
+/** The options of {@link Runs.watch}. */
+export interface WatchOptions extends CallOptions {
+  /** How often to look for a change. Defaults to a second. The end of the run is seen at once. */
+  intervalMs?: number;
+}
+
+const PAGE_ITEMS = 100;
+const WATCH_INTERVAL_MS = 1_000;
+/** The longest wait of one request. Proxies commonly give up after a minute. */
+const WAIT_MS_MAX = 30_000;
+
+/** A client of one Forebay deployment. Every call is retried while the host is unreachable or busy. */
+export class Forebay {
+  readonly tenants: Tenants;
+  readonly connections: Connections;
+  readonly runs: Runs;
+  readonly messages: Messages;
+  readonly notifications: Notifications;
+
+  constructor(options: ForebayOptions) {
+    const transport = new Transport(options);
+    this.tenants = new Tenants(transport);
+    this.connections = new Connections(transport);
+    this.runs = new Runs(transport);
+    this.messages = new Messages(transport);
+    this.notifications = new Notifications(options.notificationSecret);
+  }
+}
+
+/** Returns whether a run has ended, in any way. */
+export function hasEnded(run: Pick<Run, "status">): boolean {
+  return ["succeeded", "ignored", "failed", "cancelled"].includes(run.status);
+}
+
+/** The application's customers. */
+class Tenants {
+  readonly #transport: Transport;
+
+  /** @internal */
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Creates a tenant, unless it exists. */
+  async create(tenant: string, { signal }: CallOptions = {}): Promise<void> {
+    await this.#transport.call("set_tenant", { path: { tenant }, body: {}, signal });
+  }
+
+  /** Irrevocably deletes a tenant, unless it is gone. Its data is erased in the background. */
+  async delete(tenant: string, { signal }: CallOptions = {}): Promise<void> {
+    await unlessMissing(this.#transport.call("delete_tenant", { path: { tenant }, signal }));
+  }
+}
+
+/** The connections of tenants to apps. */
+class Connections {
+  readonly #transport: Transport;
+
+  /** @internal */
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Yields all connections of a tenant. */
+  list(tenant: string, { signal }: CallOptions = {}): AsyncGenerator<Connection, void> {
+    const query = inTenant(tenant);
+    return items((page) => this.#transport.call("list_connections", { query: { ...query, ...page }, signal }));
+  }
+
+  /** Returns a connection, or `null` if the tenant has none to this app. */
+  async get(tenant: string, app: string, { signal }: CallOptions = {}): Promise<Connection | null> {
+    return unlessMissing(this.#transport.call("show_connection", { path: { app }, query: inTenant(tenant), signal }));
+  }
+
+  /** Returns a link at which the customer connects to an app. It works once. */
+  async link(tenant: string, app: string, body: LinkRequest = {}, { signal }: CallOptions = {}): Promise<Link> {
+    return this.#transport.call("create_connection_link", { path: { app }, query: inTenant(tenant), body, signal });
+  }
+
+  /**
+   * Connects a tenant with what the customer has entered for the fields of the app's form, such as an API key.
+   *
+   * @throws {ApiError} With the code `unprocessable` if the provider rejects the key.
+   */
+  async submit(
+    tenant: string,
+    app: string,
+    fields: Record<string, string>,
+    { signal }: CallOptions = {},
+  ): Promise<Connection> {
+    return this.#transport.call("set_connection", { path: { app }, query: inTenant(tenant), body: { fields }, signal });
+  }
+
+  /** Disconnects a tenant from an app, unless it is not connected. */
+  async delete(tenant: string, app: string, { signal }: CallOptions = {}): Promise<void> {
+    await unlessMissing(this.#transport.call("remove_connection", { path: { app }, query: inTenant(tenant), signal }));
+  }
+}
+
+/** Runs of flows. */
+class Runs {
+  readonly #transport: Transport;
+
+  /** @internal */
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Starts one run, however often the request is retried, and returns without waiting for it. */
+  async start(tenant: string, run: StartRun, { signal }: CallOptions = {}): Promise<StartedRun> {
+    return this.#transport.call("start_run", { query: inTenant(tenant), body: withKey(run), signal });
+  }
+
+  /** Returns a run. If the ID comes from a customer, check the run's `tenant` before you show or cancel it. */
+  async get(id: string, { signal }: CallOptions = {}): Promise<Run> {
+    return this.#transport.call("show_run", { path: { id }, signal });
+  }
+
+  /** Yields a tenant's runs, newest first. */
+  list(tenant: string, filter: RunFilter = {}, { signal }: CallOptions = {}): AsyncGenerator<ListedRun, void> {
+    const query = { ...filter, ...inTenant(tenant) };
+    return items((page) => this.#transport.call("list_runs", { query: { ...query, ...page }, signal }), filter.limit);
+  }
+
+  /** Returns a run once it has ended. That includes a failure, so check its `status`. */
+  async wait(id: string, { signal }: CallOptions = {}): Promise<Run> {
+    for (;;) {
+      const run = await this.#poll(id, WAIT_MS_MAX, signal);
+      if (hasEnded(run)) return run;
+    }
+  }
+
+  /**
+   * Yields a run as it is now, and again when its status, error, reason for waiting or progress has changed. The last
+   * value is that of the ended run. A state that lasts for less than `intervalMs` may be missed.
+   */
+  async *watch(id: string, { intervalMs = WATCH_INTERVAL_MS, signal }: WatchOptions = {}): AsyncGenerator<Run, void> {
+    const waitMs = Math.min(Math.max(Math.ceil(intervalMs), 1), WAIT_MS_MAX);
+    let previous: string | undefined;
+    for (;;) {
+      // The first request waits too, because only then is an end that it reports known to be durable.
+      const run = await this.#poll(id, previous === undefined ? 1 : waitMs, signal);
+      const current = JSON.stringify([run.status, run.error, run.waiting, run.progress]);
+      if (current !== previous) yield run;
+      if (hasEnded(run)) return;
+      previous = current;
+    }
+  }
+
+  /**
+   * Cancels a run. It is `cancelling` until its flow has compensated.
+   *
+   * @throws {ApiError} With the code `already_ended` if it is too late.
+   */
+  async cancel(id: string, { signal }: CallOptions = {}): Promise<Run> {
+    return this.#transport.call("cancel_run", { path: { id }, signal });
+  }
+
+  /** Sends one signal to the run that waits for it, or that will. */
+  async signal(tenant: string, body: SendSignal, { signal }: CallOptions = {}): Promise<SentSignal> {
+    return this.#transport.call("send_signal", { query: inTenant(tenant), body: withKey(body), signal });
+  }
+
+  /** Returns a run when it has ended, or after up to `waitMs`. */
+  async #poll(id: string, waitMs: number, signal?: AbortSignal): Promise<Run> {
+    const earliest = performance.now() + Math.min(waitMs, WATCH_INTERVAL_MS);
+    const run = await this.#transport.call("show_run", { path: { id }, query: { wait_ms: waitMs }, signal });
+    // A host that is stopping answers at once, which must not cause a busy loop.
+    const pauseMs = earliest - performance.now();
+    if (pauseMs > 0 && !hasEnded(run)) await sleep(pauseMs, signal);
+    return run;
+  }
+}
+
+/** Messages to destinations. */
+class Messages {
+  readonly #transport: Transport;
+
+  /** @internal */
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Stores one message for delivery, however often the request is retried. */
+  async send(tenant: string, message: SendMessage, { signal }: CallOptions = {}): Promise<SendResult> {
+    const body = withKey(message);
+    const sent = await this.#transport.call("send_messages", { query: inTenant(tenant), body, signal });
+    return sent.items[0];
+  }
+}
+
+function inTenant(tenant: string): { tenant: string } {
+  return { tenant: checkName("tenant", tenant) };
+}
+
+/** Gives a request the key that all of its attempts share, unless it has one. */
+function withKey<Body extends { idempotency_key?: string | null }>(body: Body): Body {
+  return { ...body, idempotency_key: body.idempotency_key ?? crypto.randomUUID() };
+}
+
+async function unlessMissing<Reply>(reply: Promise<Reply>): Promise<Reply | null> {
+  try {
+    return await reply;
+  } catch (error) {
+    if (error instanceof ApiError && error.code === "not_found") return null;
+    throw error;
+  }
+}
+
+/** Yields up to `limit` items of a list. A short or empty page is not necessarily the last. */
+async function* items<Item>(
+  fetchPage: (page: { after?: string; limit: number }) => Promise<{ items: Item[]; next: string | null }>,
+  limit = Infinity,
+): AsyncGenerator<Item, void> {
+  let remaining = limit;
+  let after: string | undefined;
+  while (remaining > 0) {
+    const page = await fetchPage({ after, limit: Math.min(remaining, PAGE_ITEMS) });
+    remaining -= page.items.length;
+    yield* page.items;
+    if (page.next === null) return;
+    after = page.next;
+  }
+}

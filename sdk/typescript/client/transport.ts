@@ -1,0 +1,194 @@
+// Sends the API's requests, and retries them.
+//
+// Any request may be sent several times, so every operation in `ROUTES` must be idempotent or carry an idempotency key.
+
+import { ROUTES, type operations } from "./api.js";
+import { ApiError, UnreachableError } from "./errors.js";
+
+const RETRY_FOR_MS = 60_000;
+/** The host gives up on a request after 30 seconds, and its answer is more useful than our own timeout. */
+const TIMEOUT_MS = 35_000;
+const BACKOFF_MS_MIN = 100;
+const BACKOFF_MS_MAX = 5_000;
+/** A timer with a longer delay fires at once. */
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+/** These have a status that is retried otherwise, but last until somebody changes the token or the tenant. */
+const LASTING_CODES = ["too_many_failures", "quota_exceeded", "tenant_disabled"];
+
+/** How the client reaches a host. */
+export interface TransportOptions {
+  /** The URL of the admin listener, such as `http://127.0.0.1:8081`. */
+  url: string | URL;
+  /** An API token, normally with the role `application`. */
+  token?: string;
+  /** For how long after its first failure a request is retried. Defaults to a minute. 0 turns retries off. */
+  retryForMs?: number;
+  /** The time limit of one attempt, in addition to the time for which it waits for a run. Defaults to 35 seconds. */
+  timeoutMs?: number;
+  /** Replaces the global `fetch`. */
+  fetch?: typeof fetch;
+}
+
+/** The options of every call. */
+export interface CallOptions {
+  /** Ends the call and its retries. That does not undo a request that has reached the host, or cancel a run. */
+  signal?: AbortSignal;
+}
+
+type Json<Message> = Message extends { content: { "application/json": infer Content } } ? Content : never;
+type Reply<Id extends keyof operations> = Json<operations[Id]["responses"][keyof operations[Id]["responses"]]>;
+
+interface Call<Id extends keyof operations> extends CallOptions {
+  path?: operations[Id]["parameters"]["path"];
+  query?: operations[Id]["parameters"]["query"];
+  body?: Json<operations[Id]["requestBody"]>;
+}
+
+type Attempt = { reply: unknown } | { error: ApiError | UnreachableError; retryAfterMs: number };
+
+/** @internal */
+export class Transport {
+  readonly #base: string;
+  readonly #headers: Headers;
+  readonly #retryForMs: number;
+  readonly #timeoutMs: number;
+  readonly #fetch: typeof fetch | undefined;
+
+  // `fetch` reports a bad URL or header like a network error, which would be retried. So they are checked here.
+  constructor(options: TransportOptions) {
+    const url = new URL(options.url);
+    if (!["http:", "https:"].includes(url.protocol) || url.username || url.password) {
+      throw new TypeError("`url` must start with http:// or https://, and contain no user name or password");
+    }
+    this.#base = url.origin + url.pathname.replace(/\/$/, "");
+    this.#headers = new Headers({ "content-type": "application/json" });
+    const token = options.token?.trim();
+    if (token) {
+      // The error of `Headers` would quote the token.
+      if (!/^[ -~]+$/.test(token)) throw new TypeError("`token` must be one line of ASCII");
+      this.#headers.set("authorization", `Bearer ${token}`);
+    }
+    this.#retryForMs = options.retryForMs ?? RETRY_FOR_MS;
+    this.#timeoutMs = options.timeoutMs ?? TIMEOUT_MS;
+    this.#fetch = options.fetch;
+  }
+
+  /** Calls an operation until it succeeds, fails for good or runs out of time. */
+  async call<Id extends keyof operations>(id: Id, call: Call<Id>): Promise<Reply<Id>> {
+    const [method, template] = ROUTES[id];
+    const url = new URL(this.#base + fillPath(template, call.path ?? {}));
+    for (const [name, value] of Object.entries(call.query ?? {})) {
+      if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
+    }
+    const timeoutMs = this.#timeoutMs + Number(url.searchParams.get("wait_ms"));
+    const body = JSON.stringify(call.body);
+    // Following a redirect could turn a POST into a GET, whose success would mean nothing.
+    const request: RequestInit = { method, headers: this.#headers, body, redirect: "manual" };
+
+    let deadline: number | undefined;
+    for (let backoffMs = BACKOFF_MS_MIN; ; backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX)) {
+      const attempt = await this.#attempt(url, request, timeoutMs, call.signal);
+      if ("reply" in attempt) return attempt.reply as Reply<Id>;
+      deadline ??= performance.now() + this.#retryForMs;
+      // The jitter keeps the clients of a restarting host from returning all at once.
+      const delayMs = attempt.retryAfterMs + backoffMs * (0.5 + Math.random() / 2);
+      if (!isTransient(attempt.error) || performance.now() + delayMs > deadline) throw attempt.error;
+      await sleep(delayMs, call.signal);
+    }
+  }
+
+  async #attempt(url: URL, request: RequestInit, timeoutMs: number, signal?: AbortSignal): Promise<Attempt> {
+    signal?.throwIfAborted();
+    const controller = new AbortController();
+    const abort = () => controller.abort();
+    const timeOut = () => controller.abort(new DOMException(`no response within ${timeoutMs} ms`, "TimeoutError"));
+    const timer = setTimeout(timeOut, Math.min(timeoutMs, TIMER_MS_MAX));
+    signal?.addEventListener("abort", abort);
+    try {
+      const response = await (this.#fetch ?? fetch)(url, { ...request, signal: controller.signal });
+      return interpret(response, await response.text());
+    } catch (cause) {
+      signal?.throwIfAborted();
+      const error = new UnreachableError(`Forebay at ${url.origin} did not answer ${request.method} ${url.pathname}`, {
+        cause,
+      });
+      return { error, retryAfterMs: 0 };
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", abort);
+    }
+  }
+}
+
+/**
+ * Resolves after a time, or rejects when `signal` is aborted.
+ *
+ * @internal
+ */
+export function sleep(milliseconds: number, signal?: AbortSignal): Promise<void> {
+  return new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    const abort = () => {
+      clearTimeout(timer);
+      reject(signal?.reason);
+    };
+    const wake = () => {
+      signal?.removeEventListener("abort", abort);
+      resolve();
+    };
+    const timer = setTimeout(wake, Math.min(milliseconds, TIMER_MS_MAX));
+    signal?.addEventListener("abort", abort, { once: true });
+  });
+}
+
+/**
+ * Returns a tenant's name, an app's name or an ID, unless it would change the meaning of a request.
+ *
+ * Without a tenant, a list has the rows of all tenants, and a start goes to `default`. Dots would select another path.
+ *
+ * @internal
+ */
+export function checkName(what: string, value: unknown): string {
+  if (typeof value !== "string" || /^\.*$/.test(value)) throw new TypeError(`\`${what}\` must be a name or an ID`);
+  return value;
+}
+
+function fillPath(template: string, values: Record<string, unknown>): string {
+  return template.replace(/\{(\w+)\}/g, (_, name) => encodeURIComponent(checkName(name, values[name])));
+}
+
+function interpret(response: Response, text: string): Attempt {
+  const body = parseJson(text);
+  if (response.ok && body !== undefined) return { reply: body };
+  const { status } = response;
+  const error =
+    typeof body?.error?.code === "string"
+      ? new ApiError(status, body.error.code, body.error.message)
+      : new ApiError(status, "unexpected_response", `the response, with status ${status}, is not from Forebay's API`);
+  return { error, retryAfterMs: parseRetryAfter(response.headers.get("retry-after") ?? "") };
+}
+
+/**
+ * Returns `undefined` unless `text` is JSON.
+ *
+ * @internal
+ */
+export function parseJson(text: string): any {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+}
+
+/** Returns the delay in milliseconds. A host sends seconds, but a proxy may send a date. */
+function parseRetryAfter(value: string): number {
+  const delayMs = /^\d+$/.test(value) ? Number(value) * 1_000 : Date.parse(value) - Date.now();
+  return delayMs > 0 ? delayMs : 0;
+}
+
+function isTransient(error: ApiError | UnreachableError): boolean {
+  if (!(error instanceof ApiError)) return true;
+  return (error.status === 408 || error.status === 429 || error.status >= 500) && !LASTING_CODES.includes(error.code);
+}
