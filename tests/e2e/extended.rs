@@ -5,4 +5,5 @@ mod deploy;
 mod dist;
 mod failover;
 mod gitea;
+mod python_client;
 mod schemathesis;
