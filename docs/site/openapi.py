@@ -35,8 +35,6 @@ def type_of(schema):
         return f"[{name}]({TYPES_PAGE}#{name.lower()})"
     if variants := schema.get("oneOf") or schema.get("anyOf"):
         return " or ".join(map(type_of, variants))
-    if "const" in schema:
-        return f"`{json.dumps(schema['const'])}`"
     if "enum" in schema:
         return ", ".join(f"`{json.dumps(value)}`" for value in schema["enum"])
     kinds = schema.get("type", "any JSON")

@@ -82,6 +82,7 @@ def check_completeness():
         assert hasattr(models, name) or not {"properties", "allOf", "enum"} & schema.keys(), name
     # If the client filled in defaults, this patch would reset all other keys.
     assert models.DestinationPatch(weight=2).to_dict() == {"weight": 2}
+    assert models.DestinationPatch.from_dict({"uncertain": "hold"}).to_dict() == {"uncertain": "hold"}
     return document
 
 

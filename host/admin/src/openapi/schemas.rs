@@ -124,6 +124,7 @@ impl Schemas {
 
     /// Rewrites a schema in place. The names of its parts start with `name`.
     fn rewrite(&mut self, name: &str, schema: &mut Value) {
+        join_constants(schema);
         describe_default(schema);
         for (field, property) in schema.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten() {
             self.extract(&format!("{name}{}", pascal_case(field)), property);
@@ -208,6 +209,26 @@ fn merge(first: &Value, second: &Value) -> Value {
 fn copy_description(source: &Value, target: &mut Value) {
     if let Some(description) = source.get("description") {
         target["description"] = description.clone();
+    }
+}
+
+/// Turns a union of strings into an `enum`. A generated client would parse only the first of them.
+fn join_constants(schema: &mut Value) {
+    let mut values = Vec::new();
+    let mut description = schema["description"].as_str().unwrap_or_default().to_owned();
+    for variant in elements(&schema["oneOf"]) {
+        let Some(value) = variant["const"].as_str() else { return };
+        values.push(value.to_owned());
+        if let Some(meaning) = variant["description"].as_str() {
+            description.push_str(&format!(" `{value}`: {meaning}"));
+        }
+    }
+    if let Some(keywords) = schema.as_object_mut()
+        && keywords.remove("oneOf").is_some()
+    {
+        keywords.insert("type".to_owned(), "string".into());
+        keywords.insert("enum".to_owned(), values.into());
+        keywords.insert("description".to_owned(), description.trim_start().into());
     }
 }
 

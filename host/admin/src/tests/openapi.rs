@@ -259,6 +259,7 @@ fn assert_parts_are_usable(name: &str, schema: &Value) {
     for part in fields.chain(elements).chain(variants) {
         assert!(part["properties"].is_null() && part["allOf"].is_null(), "{name}: give this a `title`: {part}");
         assert!(part.get("default").is_none(), "{name}: a generated client would send this default: {part}");
+        assert!(part.get("const").is_none(), "{name}: generators mishandle `const` in a union: {part}");
         assert_parts_are_usable(name, part);
     }
 }
