@@ -120,6 +120,7 @@ CREATE TABLE event (
     KEY event_by_tenant (tenant, id),
     KEY event_by_pack (pack_name, id),
     KEY event_by_route (route, id),
+    KEY event_by_chain_route (chain_route, id),
     KEY event_by_source (source_key, id),
     KEY event_by_type (event_type, id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;

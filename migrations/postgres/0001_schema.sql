@@ -117,6 +117,7 @@ CREATE INDEX event_by_receipt ON event (receipt);
 CREATE INDEX event_by_tenant ON event (tenant, id);
 CREATE INDEX event_by_pack ON event (pack_name, id);
 CREATE INDEX event_by_route ON event (route, id);
+CREATE INDEX event_by_chain_route ON event (chain_route, id) WHERE chain_route IS NOT NULL;
 CREATE INDEX event_by_source ON event (source_key, id) WHERE source_key IS NOT NULL;
 CREATE INDEX event_by_type ON event (event_type, id) WHERE event_type IS NOT NULL;
 

@@ -35,7 +35,7 @@ use crate::extract::{Query, WaitTime, read_json};
 use crate::operation::{Class, Content, Operation};
 use crate::redact;
 use crate::responses::ResponseBudget;
-use crate::scope::{self, Caller, Role};
+use crate::scope::{self, Caller, Role, Scope};
 use crate::waits::{Waits, wait_for_end};
 
 /// Maximum number of concurrent requests of [`Class::Operator`]. Excess requests receive `503`.
@@ -234,10 +234,11 @@ impl Endpoint {
         } else {
             None
         };
-        // The caller may have been admitted only for the runs that applications start.
+        // The caller may have been admitted only for the runs that applications start. A list selects those itself.
         if operation.limited_role == Some(Role::Send)
+            && operation.scope == Scope::Run
             && let Err(error) = caller.check(operation.role, operation.scope)
-            && !scope::is_application_run(deps, scope::run_in_path(deps, parts).await?).await?
+            && !scope::admits_starter(deps, scope::run_in_path(deps, parts).await?, &parts.method).await?
         {
             return Err(denied(error));
         }

@@ -16,6 +16,7 @@ mod diagnosis;
 mod dry_runs;
 mod erasure;
 mod events;
+mod executions;
 pub(crate) mod health;
 mod lanes;
 mod messages;
@@ -34,6 +35,7 @@ mod start;
 mod stats;
 mod tenants;
 mod tokens;
+mod waiting;
 
 use std::sync::Arc;
 
@@ -54,6 +56,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         ("destinations", destinations::operations()),
         ("packs", dry_runs::operations()),
         ("events", events::operations()),
+        ("runs", executions::operations()),
         ("host", health::operations()),
         ("destinations", lanes::operations()),
         ("messages", messages::operations()),

@@ -148,7 +148,7 @@ fn describe_access(operation: &Operation) -> String {
             )
         }
         Some(role) if operation.limited_role == Some(Role::Send) => format!(
-            "Requires the role `{role}`, or `send` for a run that was started through the API. A tenant's token is \
+            "Requires the role `{role}`, or `send` for the runs that it may start. A tenant's token is \
              confined to that tenant."
         ),
         Some(role) => format!("Requires the role `{role}`{alternative}. A tenant's token is confined to that tenant."),

@@ -268,8 +268,8 @@ impl Operation {
         Self { limited_role: Some(role), ..self }
     }
 
-    /// Also allows the role `send`, if the run `{id}` is one that it could have started. An application can then follow and
-    /// cancel its own work without seeing the webhooks.
+    /// Also allows the role `send`, for the runs that it could have started. An application can then follow and cancel its
+    /// own work without seeing the webhooks. The handler of a list must leave out the other runs.
     pub(crate) fn admits_starters(self) -> Self {
         Self { limited_role: Some(Role::Send), ..self }
     }

@@ -22,6 +22,7 @@ use forebay_core::model::names::DestinationName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
 use forebay_core::model::url::split_origin;
+use forebay_store::StoredRun;
 use forebay_supervisor::Recording;
 
 use crate::callback_mask;
@@ -71,9 +72,6 @@ pub(crate) fn event_keys(caller: &Caller, event: &mut api::EventSummary) {
     event.dedup_key.clear();
     event.source_key = None;
     event.tags.clear();
-    if let Some(wait) = event.progress.as_mut().and_then(|progress| progress.waiting_for.as_mut()) {
-        wait.key = None;
-    }
 }
 
 /// Removes the ordering key, or its fingerprint, from the name of a lane for a monitor.
@@ -179,6 +177,57 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Execution) {
         let hides = |error: &&mut StepError| (is_shared && step.retries > 0) || is_child_failure(step.kind, error);
         step.error.iter_mut().filter(hides).for_each(|error| WITHHELD.clone_into(&mut error.message));
     }
+}
+
+/// Returns runs as `caller` may see them. The class of an error is never hidden.
+///
+/// The role `send` is as good as `read` for the runs that it may start, because a run has nothing but their outcome.
+pub(crate) async fn runs(
+    deps: &AdminDeps,
+    caller: &Caller,
+    stored: Vec<StoredRun>,
+) -> Result<Vec<api::ListedRun>, ApiError> {
+    let mut manifests = Vec::new();
+    if caller.only_monitors() && caller.has_role(Role::Send) {
+        manifests = deps.services()?.supervisor.active_manifests();
+    }
+    let mut runs = Vec::new();
+    let mut with_diagnostics = Vec::new();
+    for StoredRun { mut listed, start, .. } in stored {
+        // A token that is no monitor has been admitted only for runs that it may start.
+        if caller.only_monitors() && !manifests.iter().any(|manifest| start.is_offered(manifest)) {
+            listed.source_key = None;
+            listed.tags.clear();
+            listed.run.result = None;
+            listed.run.progress = None;
+            if let Some(error) = &mut listed.run.error {
+                NEEDS_READ.clone_into(&mut error.message);
+            }
+        } else if caller.tenant.is_some() && (listed.run.error.is_some() || listed.run.progress.is_some()) {
+            with_diagnostics.push(runs.len());
+        }
+        runs.push(listed);
+    }
+    if with_diagnostics.is_empty() {
+        return Ok(runs);
+    }
+    // A tenant gets these as their execution would show them, which depends on its steps.
+    let reader = Caller { roles: vec![Role::Read], ..caller.clone() };
+    let ids = Vec::from_iter(with_diagnostics.iter().map(|&index| runs[index].run.execution_id));
+    let mut shown = HashMap::new();
+    for mut execution in deps.store.queries().work_items(ids).await? {
+        run(deps, &reader, &mut execution);
+        shown.insert(execution.id, (execution.failure, execution.progress));
+    }
+    for index in with_diagnostics {
+        let run = &mut runs[index].run;
+        let (failure, progress) = shown.remove(&run.execution_id).unwrap_or_default();
+        run.progress = progress;
+        if let Some(error) = &mut run.error {
+            error.message = failure.map_or_else(|| WITHHELD.to_owned(), |failure| failure.message);
+        }
+    }
+    Ok(runs)
 }
 
 /// Hides the failure messages of a list that the runs themselves would hide.

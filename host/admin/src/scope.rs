@@ -17,8 +17,8 @@ pub(crate) use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
 use forebay_tenants::Author;
-use http::Uri;
 use http::request::Parts;
+use http::{Method, Uri};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -202,14 +202,14 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
     caller.require_host(&format!("use pack `{pack}`, which the tenant does not have"))
 }
 
-/// Returns `true` if the run `id` came from the API, for a flow that its pack offers there (ACC-15),
-/// or continues such a run.
-pub(crate) async fn is_application_run(deps: &AdminDeps, id: WorkItemId) -> Result<bool, ApiError> {
-    let id = deps.store.runs().first_predecessor(id).await?;
-    let run = if deps.store.runs().is_from_api(id).await? { deps.store.queries().work_item(id).await? } else { None };
-    let Some(run) = run else { return Ok(false) };
-    let manifest = deps.services()?.supervisor.active_manifest(&run.pack);
-    Ok(manifest.is_some_and(|manifest| manifest.api.flows.contains(&run.route)))
+/// Returns `true` if the role `send` suffices for a request about the run `id` (ACC-15).
+///
+/// It reads all runs that it could have started, but cancels only those of offered flows. The runs of a schedule are the
+/// pack's, whoever has asked for one.
+pub(crate) async fn admits_starter(deps: &AdminDeps, id: WorkItemId, method: &Method) -> Result<bool, ApiError> {
+    let start = deps.store.queries().run_start(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))?;
+    let Some(manifest) = deps.services()?.supervisor.active_manifest(&start.pack) else { return Ok(false) };
+    Ok(if method.is_safe() { start.is_offered(&manifest) } else { start.is_offered_flow(&manifest) })
 }
 
 /// Returns the run `{id}` of a request.

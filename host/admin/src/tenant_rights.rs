@@ -11,14 +11,14 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::work_item::WorkType;
-use forebay_store::{RowId, ScheduleId};
+use forebay_store::{RowId, ScheduleId, StoredRun};
 use forebay_tenants::Access;
 use serde_json::{Map, Value};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::scope::{Caller, is_application_run};
+use crate::scope::Caller;
 
 /// The options of `set_credential` and `patch_credential`.
 const CREDENTIAL_OPTIONS: &str = "tenant type preset token username password key header prefix \
@@ -46,12 +46,10 @@ const ALLOWED: &[(&str, &str)] = &[
     ("list_routes", "tenant"),
     ("list_rejections", "tenant route limit"),
     // Events and runs.
-    (
-        "list_events",
-        "tenant pack route type key key_kind tag status failure parent signal active_since since until after limit",
-    ),
+    ("list_events", "tenant pack route type key key_kind tag status failure signal since until after limit"),
     ("show_event", ""),
     ("export_fixture", "run"),
+    ("list_runs", "tenant pack flow status stuck failure tag source_key parent active_since since until after limit"),
     ("show_run", "wait_ms"),
     ("show_execution", "journal from_step from_child"),
     ("start_run", "tenant pack flow input source_key idempotency_key wait_ms"),
@@ -173,17 +171,15 @@ pub(crate) async fn check_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItem
     if caller.tenant.is_none() {
         return Ok(());
     }
+    let services = deps.services()?;
     // The runs of a flow's timers share its Event, so that alone does not tell.
-    let first = deps.store.queries().work_item(deps.store.runs().first_predecessor(id).await?).await?;
-    if let Some(first) = first
-        && first.origin == RunOrigin::Api
-        && is_application_run(deps, id).await?
-        && let Some(detail) = deps.store.queries().event(first.event_id).await?
-        && detail.event.dedup_key.contains(TENANT_KEY_PREFIX)
+    if let Some(StoredRun { listed, start, .. }) = deps.store.queries().run(id).await?
+        && start.origin == RunOrigin::Api
+        && start.dedup_key.contains(TENANT_KEY_PREFIX)
+        && services.supervisor.active_manifest(&start.pack).is_some_and(|manifest| start.is_offered_flow(&manifest))
     {
         // The children and timers that a finished chain has left behind are the pack's.
-        let last = deps.store.queries().work_item(deps.store.runs().last_successor(id).await?).await?;
-        if last.is_some_and(|last| last.status.is_terminal() && last.status != RunStatus::Cancelled) {
+        if listed.run.status.is_terminal() && listed.run.status != RunStatus::Cancelled {
             return Err(ApiError::new(codes::ALREADY_ENDED, "too late to cancel: the run has ended"));
         }
         return Ok(());

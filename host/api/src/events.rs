@@ -9,7 +9,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 
-use crate::{Body, Execution, HeaderValue, MessageSummary, Progress, QueueReason, RunStatus};
+use crate::{Body, Execution, HeaderValue, MessageSummary, QueueReason, RunStatus};
 
 /// Summary of an event in a list response.
 #[apply(response!)]
@@ -35,10 +35,8 @@ pub struct EventSummary {
     pub received_at: Timestamp,
     /// Body size in bytes.
     pub body_bytes: u64,
-    /// Status of the event's latest run, or null if the event is a signal.
+    /// Status of the event's latest execution, or null if the event is a signal. A successor has an event of its own.
     pub status: Option<RunStatus>,
-    /// Progress of that run, or null if it has no steps.
-    pub progress: Option<Progress>,
     /// Set if the event is a signal, which starts no flow.
     pub signal: Option<Signal>,
     /// What that run waits for, if it is queued.
@@ -55,8 +53,6 @@ pub struct EventSummary {
     pub failure_class: Option<FailureClass>,
     /// Message of that failure.
     pub failure_message: Option<String>,
-    /// The last error of a request that the run waits for, and that is being retried.
-    pub request_error: Option<String>,
     /// Tags of the run.
     pub tags: Vec<String>,
     /// The latest run or, with a `status` of `failed` or `retrying`, all matching runs, including those of timers. A

@@ -130,17 +130,6 @@ pub enum QueueReason {
     Hold,
 }
 
-/// How far a run has come.
-#[apply(response!)]
-pub struct Progress {
-    /// Number of steps that it has started.
-    pub step_count: u32,
-    /// Number of those that have not finished. Null if the run has ended, or has too many steps to count in a list.
-    pub pending_step_count: Option<u32>,
-    /// One of the steps that it waits for.
-    pub waiting_for: Option<Wait>,
-}
-
 /// A run that another run has started.
 #[apply(response!)]
 pub struct Child {

@@ -234,6 +234,8 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             WHEN work_item.state = {delayed} AND work_item.sort_key < {held_from} THEN 'retrying' \
             ELSE 'queued' END)",
     ),
+    // Whether a `work_item` is the latest of its chain. The replay of one that is done begins another chain.
+    ("is_latest", "(work_item.is_continued = 0 AND (work_item.state <> {dead} OR work_item.replayed_at IS NULL))"),
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `queue::ordinal`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),

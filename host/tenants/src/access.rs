@@ -140,6 +140,15 @@ impl Tenants {
         }
     }
 
+    /// Returns the connection that `tenant` needs in order to call `destination`, if it needs one. That may not exist.
+    pub fn connection_for(&self, tenant: &TenantName, destination: &Destination) -> Option<CredentialId> {
+        destination.http()?;
+        let binding = self.resources.binding(tenant, &destination.name).ok()?;
+        let id = self.credential_id(tenant, destination, binding.as_deref()).ok()??;
+        let is_connection = self.credentials.is_app(&id.name) || self.credentials.is_connection(&id);
+        (id.tenant.is_some() && is_connection).then_some(id)
+    }
+
     fn resolve(
         &self,
         run: Option<WorkItemId>,

@@ -29,7 +29,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .class(Class::Application)
             .option("force", Role::Operate, Scope::Host)
             .audit_values(&["force"])
-            .summary("Cancels a run's chain and all its descendants")
+            .summary("Cancels a run and all its descendants")
             .description("The run is `cancelling` until its flow has compensated. This operation is idempotent.")
             .errors(&[codes::ALREADY_ENDED, codes::CONFLICT]),
         post("/api/v1/runs/cancel", "cancel_runs", cancel_batch)

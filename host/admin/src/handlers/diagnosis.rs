@@ -5,12 +5,13 @@ use std::time::Duration;
 use forebay_api as api;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::destination_lane::Gate;
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, ShardId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, is_resolvable};
 use forebay_core::model::tenant::TenantState;
+use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_publisher::CAPABILITY_LOST;
-use forebay_store::{StoredMessage, UNSEQUENCED};
+use forebay_store::{BlockedLane, StoredMessage, UNSEQUENCED};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -147,15 +148,8 @@ async fn diagnose_remote(deps: &AdminDeps, message: &StoredMessage) -> Result<Di
             advice: Some("See forebay status shards".to_owned()),
         });
     };
-    let mut reasons = Vec::from_iter((entry.eligible_at > deps.env.now()).then_some(BlockReason::RetryBackoff));
-    for lane in deps.store.shards().blocked_lanes(owner).await? {
-        // A host that lacks a destination lacks it for every tenant and shard, and its report may not name them all.
-        let applies = lane.reason == BlockReason::Capability || (lane.shard == shard && lane.tenant == entry.tenant);
-        if applies && lane.destination == entry.destination {
-            reasons.push(lane.reason);
-        }
-    }
-    let diagnosis = match reasons.into_iter().min() {
+    let lanes = deps.store.shards().blocked_lanes(owner).await?;
+    let diagnosis = match reported_reason(&lanes, shard, entry, deps.env.now()) {
         Some(reason) => diagnose_blocked(reason, entry),
         None => Diagnosis {
             reason: None,
@@ -165,6 +159,28 @@ async fn diagnose_remote(deps: &AdminDeps, message: &StoredMessage) -> Result<Di
     };
     let explanation = format!("Shard {} is owned by another host, {owner}. {}", shard.0, diagnosis.explanation);
     Ok(Diagnosis { explanation, ..diagnosis })
+}
+
+/// Returns why a message waits, given the `lanes` that the owner of its shard has reported.
+pub(super) fn reported_reason(
+    lanes: &[BlockedLane],
+    shard: ShardId,
+    entry: &MessageEntry,
+    now: Timestamp,
+) -> Option<BlockReason> {
+    let mut reasons = Vec::from_iter((entry.eligible_at > now).then_some(BlockReason::RetryBackoff));
+    for lane in lanes {
+        // A host that lacks a destination lacks it for every tenant and shard, and its report may not name them all.
+        let applies = lane.reason == BlockReason::Capability || (lane.shard == shard && lane.tenant == entry.tenant);
+        if applies && lane.destination == entry.destination {
+            reasons.push(lane.reason);
+        }
+    }
+    reasons.into_iter().min()
+}
+
+pub(super) fn gate_applies(gate: &api::GateStatus, entry: &MessageEntry) -> bool {
+    gate.destination == entry.destination && gate.tenant.as_ref().is_none_or(|tenant| *tenant == entry.tenant)
 }
 
 /// Diagnoses a hold on all work, on the tenant or on its timers.
@@ -200,9 +216,7 @@ fn diagnose_hold(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
 /// Diagnoses a gate that is not open. One for the whole destination comes first, since opening the lane would not help.
 async fn diagnose_gates(deps: &AdminDeps, entry: &MessageEntry) -> Result<Option<Diagnosis>, ApiError> {
     let mut gates = deps.store.destinations().gates().await?;
-    gates.retain(|gate| {
-        gate.destination == entry.destination && gate.tenant.as_ref().is_none_or(|tenant| *tenant == entry.tenant)
-    });
+    gates.retain(|gate| gate_applies(gate, entry));
     let diagnosis = match gates.iter().map(|gate| gate.gate).max().unwrap_or(Gate::Open) {
         Gate::Closed => diagnose_blocked(BlockReason::LaneClosed, entry),
         Gate::Paused => diagnose_blocked(BlockReason::LanePaused, entry),

@@ -8,7 +8,6 @@ use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
-use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_scheduler::ManualClaimResult;
 use forebay_store::{EventDetail, EventFilter, RowId};
@@ -74,16 +73,12 @@ struct Filter {
     key_kind: Option<KeyKind>,
     /// Select events of which a run has this tag.
     tag: Option<String>,
-    /// Filter by the status of the event's latest run. `failed` excludes events whose failed run was replayed.
+    /// Filter by the status of the event's latest execution. `failed` excludes those that were replayed.
     status: Option<api::RunStatus>,
     /// Filter by the class of the run's most recent failure.
     failure: Option<FailureClass>,
-    /// Select the children of this run.
-    parent: Option<WorkItemId>,
     /// Select signals in this state.
     signal: Option<api::SignalState>,
-    /// Select events whose latest run had not ended before this time. With `until`, these were active in between.
-    active_since: Option<Timestamp>,
 }
 
 async fn list(
@@ -93,27 +88,12 @@ async fn list(
     Query(period): Query<Period>,
     Query(mut page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
-    let Filter { tenant, pack, route, event_type, key, key_kind, tag, status, failure, parent, signal, active_since } =
-        filter;
+    let Filter { tenant, pack, route, event_type, key, key_kind, tag, status, failure, signal } = filter;
     let (since, until) = period.bounds()?;
     let now = deps.env.now();
     let signal = signal.map(|state| (state, now));
-    let filter = EventFilter {
-        tenant,
-        pack,
-        route,
-        since,
-        until,
-        active_since,
-        event_type,
-        key,
-        key_kind,
-        tag,
-        status,
-        failure,
-        parent,
-        signal,
-    };
+    let filter =
+        EventFilter { tenant, pack, route, since, until, event_type, key, key_kind, tag, status, failure, signal };
     let cipher = CursorCipher::load(&deps, &caller).await?;
     page.after = page.after.map(|cursor| EventId::from_bytes(cipher.decrypt(cursor.as_bytes())));
     let mut page = deps.store.queries().list_events(&filter, page.into()).await?;
@@ -202,7 +182,7 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ex
         return Err(not_claimable(&target, reason));
     }
     let result = deps.services()?.supervisor.run_next(&target.pack, target.id, target.queue_class).await;
-    let item = super::runs::find(&deps, target.id).await?;
+    let item = super::executions::find(&deps, target.id).await?;
     let pack = &item.pack;
     let reason = match result {
         Some(ManualClaimResult::Claimed) => return Ok(Json(item)),

@@ -1,25 +1,29 @@
-//! Runs, which the host stores as WorkItems.
+//! Runs, which the host stores as chains of WorkItems (RUN-5).
 
 use axum::extract::State;
 use axum::{Extension, Json};
 use forebay_api as api;
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::step;
-use forebay_store::{Replay, ReplayOutcome, RowId};
+use forebay_core::model::time::Timestamp;
+use forebay_store::{PageRequest, Replay, ReplayOutcome, RowId, RunCursor, RunFilter};
 use forebay_supervisor::{ReplayForecast, repeated_anew};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::packs::PACK_TIMEOUT;
+use super::{executions, waiting};
 use crate::audit::AuditDetails;
 use crate::batch::{Batch, Ids};
+use crate::cursor::CursorCipher;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, JsonBody, Path, Query, Reply, WaitTime};
+use crate::extract::{Deps, JsonBody, Page, Paged, Path, Period, Query, Reply, WaitTime};
 use crate::operation::{Operation, get, post};
-use crate::scope::{Caller, Role, Scope, check_pack, is_application_run};
+use crate::scope::{Caller, Role, Scope};
 use crate::{redact, tenant_rights};
 
 const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days` and has been deleted, so a replay \
@@ -27,19 +31,24 @@ const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        get("/api/v1/runs/{id}", "show_run", show_run)
+        get("/api/v1/runs", "list_runs", list)
+            .requires(Role::Monitor, Scope::Tenant)
+            .audit_values(&["pack", "flow", "status"])
+            .admits_starters()
+            .large()
+            .summary("Lists runs, newest first")
+            .description(
+                "The order, `since` and `until` refer to the event of a run's latest execution. The run of a timer is \
+                 listed only with `stuck`, or with a `status` of `failed` or `retrying`.",
+            ),
+        get("/api/v1/runs/{id}", "show_run", show)
             .requires(Role::Monitor, Scope::Run)
             .audit_values(&[])
             .admits_starters()
             .waits()
             .large()
-            .summary("Returns a run, and optionally waits for its end"),
-        get("/api/v1/executions/{id}", "show_execution", show)
-            .requires(Role::Monitor, Scope::Run)
-            .audit_values(&["journal", "from_step"])
-            .option("journal", Role::Read, Scope::Run)
-            .large()
-            .summary("Returns one execution of a run, with its steps, children and log"),
+            .summary("Returns a run, and optionally waits for its end")
+            .description("The ID can also be that of any of its executions."),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::Run)
             .summary("Skips a failed run to unblock its lane")
@@ -54,9 +63,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .option("include_cancelled", Role::Operate, Scope::Host)
             .audit_values(&["ids", "generation", "from_start", "from_step", "allow_repeats", "same_writes", "include_cancelled", "dry_run"])
             .timeout(PACK_TIMEOUT)
-            .summary("Replays finished runs as new runs, in the given order and each at most once")
+            .summary("Replays finished runs, in the given order")
             .description(
-                "For source order, sort the events of a search by `position` and send their `run_ids`. A replay that \
+                "A run that has failed goes on from its latest execution and keeps its ID. Any other starts over as a new \
+                 run. For source order, sort the runs of a search by `position`. A replay that \
                  takes over steps is accepted without running its flow, and later fails as `repeated_write` rather than \
                  repeat one. A dry run does run the flow, and reports such a replay as `would_repeat`.",
             )
@@ -74,19 +84,88 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-struct ShowOptions {
-    /// Include the state that the run saw, and the complete requests and responses of a page of its steps.
+struct Filter {
+    /// Filter by tenant.
+    tenant: Option<TenantName>,
+    /// Filter by pack.
+    pack: Option<PackName>,
+    /// Filter by the flow, schedule or route with which the run began.
+    flow: Option<RouteName>,
+    /// Filter by status.
+    status: Option<api::RunStatus>,
+    /// Select the runs whose request has been failing for a minute, or keeps timing out.
     #[serde(default)]
-    journal: bool,
-    /// Return the page that begins at this step, in `steps` and in the journal.
-    from_step: Option<u32>,
-    /// Return the page of `children` that begins at this step.
-    from_child: Option<u32>,
+    stuck: bool,
+    /// Filter by the class of the most recent failure of the latest execution.
+    failure: Option<FailureClass>,
+    /// Select runs that have this tag. The role `monitor` is not enough for this.
+    tag: Option<String>,
+    /// Filter by source key. The role `monitor` is not enough for this.
+    source_key: Option<String>,
+    /// Select the children of this execution.
+    parent: Option<WorkItemId>,
+    /// Select runs that had not ended before this time. With `until`, these were active in between.
+    active_since: Option<Timestamp>,
 }
 
-async fn show_run(
+async fn list(
+    State(deps): Deps,
+    caller: Caller,
+    Query(filter): Query<Filter>,
+    Query(period): Query<Period>,
+    Query(page): Query<Page<String>>,
+) -> Result<Paged<api::ListedRun>, ApiError> {
+    let Filter { tenant, pack, flow, status, stuck, failure, tag, source_key, parent, active_since } = filter;
+    let (since, until) = period.bounds()?;
+    // A search would confirm guesses at the keys and tags that a monitor does not see (ACC-17).
+    let role_for_all_runs = if tag.is_some() || source_key.is_some() { Role::Read } else { Role::Monitor };
+    let mut offered_by = None;
+    if !caller.has_role(role_for_all_runs) {
+        if !caller.has_role(Role::Send) {
+            return Err(ApiError::Forbidden("`tag` and `source_key` require the role `read` or `send`".to_owned()));
+        }
+        offered_by = Some(deps.services()?.supervisor.active_manifests());
+    }
+    let filter = RunFilter {
+        tenant,
+        pack,
+        flow,
+        status,
+        stuck_at: stuck.then(|| deps.env.now()),
+        failure,
+        tag,
+        source_key,
+        parent,
+        active_since,
+        offered_by,
+        since,
+        until,
+    };
+    let cipher = CursorCipher::load(&deps, &caller).await?;
+    let PageRequest { after, limit } = PageRequest::<String>::from(page);
+    let after = after.map(|cursor| parse_cursor(&cipher, &cursor)).transpose()?;
+    let mut page = deps.store.queries().list_runs(&filter, PageRequest { after, limit }).await?;
+    waiting::explain(&deps, &mut page.items).await?;
+    let items = redact::runs(&deps, &caller, page.items).await?;
+    Ok(Paged(api::List { items, next: page.next.map(|cursor| format_cursor(&cipher, cursor)) }))
+}
+
+/// The execution is one that the caller has been shown, or none, so only the event needs to be hidden.
+fn format_cursor(cipher: &CursorCipher, RunCursor { event, execution }: RunCursor) -> String {
+    format!("{}.{execution}", EventId::from_bytes(cipher.encrypt(event.as_bytes())))
+}
+
+fn parse_cursor(cipher: &CursorCipher, text: &str) -> Result<RunCursor, ApiError> {
+    let (event, execution) = text.split_once('.').unwrap_or_default();
+    let (Ok(event), Ok(execution)) = (event.parse::<EventId>(), execution.parse()) else {
+        return Err(ApiError::invalid("parameter `after`: must be the `next` of an earlier page"));
+    };
+    Ok(RunCursor { event: EventId::from_bytes(cipher.decrypt(event.as_bytes())), execution })
+}
+
+async fn show(
     State(deps): Deps,
     caller: Caller,
     Path(id): Path<WorkItemId>,
@@ -101,108 +180,25 @@ async fn show_run(
     Ok(Json(run))
 }
 
-async fn show(
-    State(deps): Deps,
-    caller: Caller,
-    Path(id): Path<WorkItemId>,
-    Query(options): Query<ShowOptions>,
-) -> Reply<api::ExecutionDetail> {
-    let mut detail = detail(&deps, &caller, find(&deps, id).await?, &options).await?;
-    if caller.only_monitors() {
-        redact::run_payloads(&mut detail.execution);
-        detail.response = None;
-        for child in &mut detail.children {
-            child.source_key = None;
-        }
-    }
-    Ok(Json(detail))
-}
-
-/// Returns the run of the execution `id`.
+/// Returns the run of the execution `id`, as `caller` may see it.
 pub(super) async fn resource(deps: AdminDeps, caller: Caller, id: WorkItemId) -> Result<api::Run, ApiError> {
-    let mut last = find_last(&deps, id).await?;
-    redact::run(&deps, &caller, &mut last);
-    if caller.only_monitors() && !(caller.has_role(Role::Send) && is_application_run(&deps, id).await?) {
-        redact::run_payloads(&mut last);
-    }
-    Ok(api::Run {
-        id: last.chain_id.unwrap_or(last.id),
-        tenant: last.tenant,
-        pack: last.pack,
-        flow: last.route,
-        status: last.status,
-        result: last.result,
-        error: last.failure,
-        waiting: None,
-        progress: None,
-        created_at: last.created_at,
-        finished_at: last.finished_at,
-        execution_id: last.id,
-    })
-}
-
-/// Returns the run resource as `caller` may see it (RUN-3).
-async fn detail(
-    deps: &AdminDeps,
-    caller: &Caller,
-    mut run: api::Execution,
-    options: &ShowOptions,
-) -> Result<api::ExecutionDetail, ApiError> {
-    let store = &deps.store;
-    let id = run.id;
-    let mut last_successor = None;
-    if run.continued {
-        last_successor = Some(store.runs().last_successor(id).await?).filter(|last| *last != id);
-    }
-    // Read after the run, so that one that has ended is never shown without its last lines.
-    let logs = store.journals().logs(id).await?;
-    if let Some(start) = options.from_step
-        && !run.journal_pruned
-    {
-        run.steps = store.journals().step_summaries(id, start).await?;
-    }
-    let (children, next_child) = match run.child_count {
-        0 => Default::default(),
-        _ => store.journals().children(id, options.from_child.unwrap_or(0)).await?,
-    };
-    let mut response = None;
-    if let Some(number) = run.response_step
-        && let Some(step) = store.journals().steps(id, number..number + 1).await?.pop()
-        && let step::Operation::Respond(given) = &step.operation
-    {
-        response = Some(given.into());
-    }
-    let mut journal = None;
-    if options.journal {
-        // A journal has the settings and the state that the run saw.
-        check_pack(deps, caller, &run.pack)?;
-        let start = options.from_step.unwrap_or(0);
-        let steps = if run.journal_pruned { Vec::new() } else { store.journals().step_page(id, start).await? };
-        journal = Some(api::Journal::new(store.journals().head(id).await?.input, steps, run.step_count));
-    }
-    let mut detail = api::ExecutionDetail {
-        execution: run,
-        latest_execution: last_successor,
-        response,
-        children,
-        next_child,
-        logs,
-        journal,
-    };
-    redact::run_detail(deps, caller, &mut detail);
-    Ok(detail)
+    let mut found = Vec::from_iter(deps.store.queries().run(id).await?);
+    waiting::explain(&deps, &mut found).await?;
+    let listed = redact::runs(&deps, &caller, found).await?.pop();
+    listed.map(|listed| listed.run).ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
 }
 
 async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> Reply<api::Run> {
-    let skipped = deps.store.work().skip_dead(id).await?;
-    let item = find(&deps, id).await?;
+    let latest = deps.store.runs().latest_execution(id).await?;
+    let skipped = deps.store.work().skip_dead(latest).await?;
+    let run = resource(deps, caller, id).await?;
     if !skipped {
-        let status = item.status.as_str();
+        let status = run.status.as_str();
         let message =
             format!("only a failed run that blocks its lane can be skipped, and this one's status is `{status}`");
         return Err(ApiError::in_state(codes::NOT_SKIPPABLE, status, message));
     }
-    Ok(Json(resource(deps, caller, id).await?))
+    Ok(Json(run))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -239,9 +235,11 @@ async fn replay(
     let includes_cancelled = options.include_cancelled;
     let from_step = if options.from_start { Some(0) } else { options.from_step };
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
-    let batch = batch.retain(|id| tenant_rights::check_replay(&deps, &caller, id)).await?;
+    let targets = deps.store.runs().replay_targets(&batch.ids).await?;
+    let batch = batch.retain(|id| tenant_rights::check_replay(&deps, &caller, targets[&id])).await?;
+    let parents = Vec::from_iter(batch.ids.iter().map(|id| targets[id]));
     let now = deps.env.now();
-    let requests = Vec::from_iter(batch.ids.iter().map(|&parent| {
+    let requests = Vec::from_iter(parents.iter().map(|&parent| {
         let child = WorkItemId::new(now, deps.env.id_entropy());
         Replay { parent, child, generation, from_step, allows_repeats, same_writes, includes_cancelled, now }
     }));
@@ -253,7 +251,7 @@ async fn replay(
     if !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == over_quota) {
         return Err(ApiError::QuotaExceeded);
     }
-    let conflicts = conflicts(&deps, &batch.ids, &outcomes, from_step.unwrap_or(0)).await?;
+    let conflicts = conflicts(&deps, &parents, &outcomes, from_step.unwrap_or(0)).await?;
     let unchecked = outcomes.iter().filter(|outcome| **outcome == ReplayForecast::Unknown).count();
     let mut replays = Vec::new();
     let result = batch.summarize(outcomes, |id, outcome| {
@@ -283,14 +281,7 @@ async fn replay(
                     "the event was replayed under the legacy protocol at {at}, so its runs cannot be replayed again"
                 ),
             ),
-            ReplayOutcome::NoGeneration => (
-                codes::NO_GENERATION,
-                match generation {
-                    Some(number) => format!("the pack has no generation {number}: see `forebay pack show`"),
-                    None => "the pack has no active generation: activate one, or name the generation to replay on"
-                        .to_owned(),
-                },
-            ),
+            ReplayOutcome::NoGeneration => (codes::NO_GENERATION, missing_generation(generation)),
             ReplayOutcome::WouldRepeat(step) => (
                 codes::WOULD_REPEAT,
                 format!(
@@ -310,6 +301,13 @@ async fn replay(
     let shown =
         (!conflicts.is_empty()).then(|| Extension(AuditDetails(vec![("conflicts", conflicts.len().to_string())])));
     Ok((shown, Json(api::Replays { result, replays, conflicts, unchecked })))
+}
+
+fn missing_generation(requested: Option<GenerationNumber>) -> String {
+    match requested {
+        Some(number) => format!("the pack has no generation {number}: see `forebay pack show`"),
+        None => "the pack has no active generation: activate one, or name the generation to replay on".to_owned(),
+    }
 }
 
 /// Describes the first writes that could be repeated. They contain only what a flow sends, which its journal shows too.
@@ -338,26 +336,8 @@ async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<R
     // A named generation may have retired. One request suffices, because it triggers a full reconciliation.
     let created = outcomes.iter().find(|outcome| matches!(outcome, ReplayOutcome::Replayed(_)));
     if let (Ok(services), Some(ReplayOutcome::Replayed(child))) = (deps.services(), created) {
-        let item = find(deps, *child).await?;
+        let item = executions::find(deps, *child).await?;
         services.supervisor.request_load(&item.pack, item.generation);
     }
     Ok(outcomes)
-}
-
-pub(super) async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Execution, ApiError> {
-    deps.store.queries().work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
-}
-
-/// Finds the last run that `id` has continued as, or else `id` itself (CHD-4).
-async fn find_last(deps: &AdminDeps, id: WorkItemId) -> Result<api::Execution, ApiError> {
-    let mut run = find(deps, id).await?;
-    // A successor may continue between the two reads.
-    while run.continued {
-        let last = deps.store.runs().last_successor(run.id).await?;
-        if last == run.id {
-            break;
-        }
-        run = find(deps, last).await?;
-    }
-    Ok(run)
 }

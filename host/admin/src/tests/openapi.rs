@@ -32,7 +32,7 @@ fn documented_operations() -> Vec<(String, String, Value)> {
 fn with_ids(path: &str) -> String {
     let id = "0".repeat(32);
     let prefixed_id = |kind: &str| format!("{kind}_{id}");
-    let kind = [("events/", "evt"), ("runs/", "run"), ("messages/", "msg")];
+    let kind = [("events/", "evt"), ("runs/", "run"), ("executions/", "run"), ("messages/", "msg")];
     let kind = kind.into_iter().find(|(part, _)| path.contains(part)).map_or("", |(_, kind)| kind);
     path.replace("{id}", &prefixed_id(kind))
         .replace("{pack}", "missing")

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use forebay_api::{Attempt, Child, Execution, Progress, RunStatus, Step, StepProgress, StepState, Wait};
+use forebay_api::{Attempt, Child, Execution, RunStatus, Step, StepProgress, StepState, Wait};
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal;
 use forebay_core::model::message::MessageState;
@@ -56,8 +56,9 @@ const TOTALS: &str = "
 const LAST_STEP: &str = "
     SELECT work_item_id, number FROM step WHERE work_item_id = :id ORDER BY number DESC LIMIT 1 {union_all}";
 
-const PENDING: &str = "
-    SELECT work_item_id, count(*) AS pending, min(number) AS first_pending
+/// Prefers a request, because a flow often waits for one together with a sleep or a signal that limits its time.
+const AWAITED: &str = "
+    SELECT work_item_id, coalesce(min(CASE WHEN kind = {step_request} THEN number END), min(number)) AS awaited
     FROM step WHERE work_item_id = :id AND number >= :start AND finished_at IS NULL GROUP BY work_item_id {union_all}";
 
 const FAILED_ATTEMPTS: &str = "
@@ -245,43 +246,31 @@ pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Executio
     Ok(())
 }
 
-/// Returns the progress of those runs that have steps. Each run is given with whether it has ended.
+/// Returns a step that each of the suspended `runs` waits for.
 ///
-/// The unfinished runs share a budget of [`SCAN_ROWS_MAX`] steps. Of one that exceeds its share, only the last are read.
-pub(crate) async fn progress(
+/// They share a budget of [`SCAN_ROWS_MAX`] steps. Of one that exceeds its share, only the last are read.
+pub(crate) async fn awaited_steps(
     connection: &mut Connection<'_>,
-    runs: HashMap<WorkItemId, bool>,
-) -> Result<HashMap<WorkItemId, Progress>, SqlError> {
-    let last_steps = connection.query(Vec::from_iter(runs.keys().map(|&id| query!(LAST_STEP, id)))).await?;
+    runs: Vec<WorkItemId>,
+) -> Result<HashMap<WorkItemId, Wait>, SqlError> {
+    let last_steps = connection.query(Vec::from_iter(runs.into_iter().map(|id| query!(LAST_STEP, id)))).await?;
     let mut last_steps: Vec<(WorkItemId, u32)> = last_steps.all(columns!(work_item_id, number))?;
     // What short runs leave of their share goes to the long ones.
     last_steps.sort_unstable_by_key(|&(id, last)| (last, id));
-    let mut unfinished = last_steps.iter().filter(|(id, _)| !runs[id]).count() as u32;
-    let mut progress = HashMap::new();
-    let mut scans = Vec::new();
+    let mut remaining = last_steps.len() as u32;
     let mut budget = SCAN_ROWS_MAX as u32;
+    let mut scans = Vec::new();
     for (id, last) in last_steps {
         let step_count = last + 1;
-        let mut pending_step_count = None;
-        if !runs[&id] {
-            let scanned = step_count.min(budget / unfinished);
-            (budget, unfinished) = (budget - scanned, unfinished - 1);
-            pending_step_count = (scanned == step_count).then_some(0);
-            scans.push(query!(PENDING, id, start = step_count - scanned));
-        }
-        progress.insert(id, Progress { step_count, pending_step_count, waiting_for: None });
+        let scanned = step_count.min(budget / remaining);
+        budget -= scanned;
+        remaining -= 1;
+        scans.push(query!(AWAITED, id, start = step_count - scanned));
     }
-    let pending: Vec<(WorkItemId, u32, u32)> =
-        connection.query(scans).await?.all(columns!(work_item_id, pending, first_pending))?;
-    let mut selects = Vec::new();
-    for (id, pending, first) in pending {
-        progress.entry(id).and_modify(|run| run.pending_step_count = run.pending_step_count.and(Some(pending)));
-        selects.push(select(id, first, first + 1, Only::All));
-    }
-    for row in connection.query_all::<StepRow, _>(selects).await? {
-        progress.entry(row.work_item_id).and_modify(|run| run.waiting_for = Wait::of(&row.step));
-    }
-    Ok(progress)
+    let awaited: Vec<(WorkItemId, u32)> = connection.query(scans).await?.all(columns!(work_item_id, awaited))?;
+    let selects = Vec::from_iter(awaited.into_iter().map(|(id, number)| select(id, number, number + 1, Only::All)));
+    let rows: Vec<StepRow> = connection.query_all(selects).await?;
+    Ok(rows.iter().filter_map(|row| Some((row.work_item_id, Wait::of(&row.step)?))).collect())
 }
 
 from_row!(|row| Step {

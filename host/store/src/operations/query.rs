@@ -7,5 +7,6 @@ pub(crate) mod live;
 pub(crate) mod messages;
 pub(crate) mod owners;
 pub(crate) mod peek;
+pub(crate) mod runs;
 pub(crate) mod scan;
 pub(crate) mod stats;

@@ -64,4 +64,5 @@ mod unstorable;
 mod waiters;
 mod waiting;
 mod watchdog;
+mod whole_runs;
 mod write_classes;

@@ -222,6 +222,14 @@ impl Fixture {
         .await
     }
 
+    /// Like [`Self::first_events`], for runs.
+    pub(super) async fn first_runs(&self, filter: &RunFilter) -> (usize, bool, u64) {
+        self.first_page(async |tx, page| {
+            crate::operations::query::runs::list(&mut tx.connection, filter, page).await.unwrap()
+        })
+        .await
+    }
+
     /// Like [`Self::first_events`], for messages.
     pub(super) async fn first_messages(&self, filter: &MessageFilter) -> (usize, bool, u64) {
         self.first_page(async |tx, page| {

@@ -200,10 +200,10 @@ async fn interval_starts_before_the_last_surviving_commit_and_counts_its_runs() 
     let [rewind] = &fixture.store.rewinds().list().await.unwrap().items[..] else { panic!("expected one rewind") };
     assert_starts(rewind.since, 10 * MARGIN + MARGIN / 2, survived_at);
     assert!(rewind.until > fixture.now() && rewind.runs == 2, "{rewind:?}");
-    let filter = EventFilter { active_since: Some(rewind.since), until: Some(rewind.noticed_at), ..Default::default() };
+    let filter = RunFilter { active_since: Some(rewind.since), until: Some(rewind.noticed_at), ..Default::default() };
     let active =
-        fixture.store.queries().list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap().items;
-    assert_eq!(Vec::from_iter(active.iter().map(|event| event.id)), [ended, unfinished]);
+        fixture.store.queries().list_runs(&filter, PageRequest { after: None, limit: 10 }).await.unwrap().items;
+    assert_eq!(Vec::from_iter(active.iter().map(|run| run.listed.event_id)), [ended, unfinished]);
 }
 
 // REW-6, REW-8

@@ -103,7 +103,8 @@ async fn hosts_start_each_flow_once_and_cancel_it_if_it_never_ends() {
     let started = cluster.phase().await.unwrap();
     let runs = started.runs.clone().unwrap();
     assert_eq!((runs[0], cluster.statuses(&runs).await), (first, vec![RunStatus::Queued; 2]));
-    assert!(!fixture.store.runs().is_from_api(first).await.unwrap(), "the `send` role could cancel the run");
+    let start = fixture.store.queries().run_start(first).await.unwrap().unwrap();
+    assert!(!start.is_from_api(), "the `send` role could cancel the run");
 
     let request = ClaimRequest { generations: vec![GenerationNumber(2)], ..fixture.claim_request(1) };
     let claimed = fixture.store.leases().claim(request).await.unwrap().remove(0);

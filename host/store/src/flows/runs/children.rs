@@ -45,7 +45,7 @@ const ORDERINGS: &str = "
 
 /// Selects the last run of a run's chain, if that is another, even if retention has deleted those in between.
 const LAST_OF_CHAIN: &str = "
-    SELECT own.id AS run, own.is_continued, later.id
+    SELECT own.id AS run, later.id
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     {join} work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
         AND later.is_continued = 0 AND later.id <> own.id AND (later.state <> {dead} OR later.replayed_at IS NULL)";
@@ -231,16 +231,14 @@ async fn start_successors(
 }
 
 impl Runs<'_> {
-    /// Returns the last run of the chain of `run`, or `run` itself if it has not continued as another.
+    /// Returns the latest WorkItem of the chain of `run`, which may be `run` itself.
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
-    pub async fn last_successor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
-        match self.store.query(query!(LAST_OF_CHAIN, id = run)).await?.optional(columns!(is_continued, id))? {
-            Some((true, last)) => Ok(last),
-            _ => Ok(run),
-        }
+    pub async fn latest_execution(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
+        let rows = self.store.query(query!(LAST_OF_CHAIN, id = run)).await?;
+        Ok(rows.optional(|row| row.get("id"))?.unwrap_or(run))
     }
 }
 

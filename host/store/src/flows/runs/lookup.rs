@@ -1,7 +1,8 @@
-//! Finds the run that a request refers to: by its Event, or by a callback URL.
+//! Finds the run that a request refers to: by its Event, by the ID of its chain, or by a callback URL.
+
+use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
-use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX};
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
@@ -16,10 +17,11 @@ const ORIGINAL_RUN: &str = "
     SELECT work_item.id FROM event {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
     WHERE event.id = :event";
 
-const CHAIN: &str = "SELECT chain_id FROM work_item WHERE id = :run AND chain_id IS NOT NULL";
-
-const DEDUP_KEY: &str = "
-    SELECT dedup_key FROM work_item {join} event ON event.id = work_item.event_id WHERE work_item.id = :run";
+/// Selects the WorkItems of the chain that `:id` begins, apart from those that have continued.
+const ENDS_OF_CHAIN: &str = "
+    SELECT own.id AS run, own.state AS first_state, later.id, later.state, later.replayed_at IS NOT NULL AS is_replayed
+    FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
+    {join} work_item AS later {index:work_item_chain} ON later.chain_id = own.id AND later.is_continued = 0";
 
 const CALLBACK: &str = "
     SELECT work_item.tenant, work_item.pack, work_item.generation, work_item.state, step.response_body AS url,
@@ -51,6 +53,39 @@ row_struct! {
     }
 }
 
+row_struct! {
+    /// A later WorkItem of a chain, which is its latest or has failed.
+    struct ChainEnd {
+        run: WorkItemId,
+        first_state: WorkState,
+        id: WorkItemId,
+        state: WorkState,
+        is_replayed: bool,
+    }
+}
+
+/// Why the replay of a chain concerns a WorkItem other than its first. The last variant takes precedence.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Claim {
+    /// The chain has not ended, so the replay is refused.
+    Unfinished,
+    /// A request that is repeated must find the replay that it has created, and not start the chain over.
+    Replayed,
+    Failed,
+}
+
+impl ChainEnd {
+    fn claim(&self) -> Option<Claim> {
+        match self.state {
+            WorkState::Dead if self.is_replayed => Some(Claim::Replayed),
+            WorkState::Dead => Some(Claim::Failed),
+            WorkState::Done => None,
+            // If the first has failed, it has been replayed itself.
+            _ => (self.first_state != WorkState::Dead).then_some(Claim::Unfinished),
+        }
+    }
+}
+
 impl Runs<'_> {
     /// Returns the run that was created together with an Event, as opposed to its replays and timers.
     ///
@@ -61,23 +96,19 @@ impl Runs<'_> {
         self.store.query_optional(query!(ORIGINAL_RUN, event)).await
     }
 
-    /// Returns the first of the runs that have continued as `run`, or `run` itself if it is no successor.
+    /// Returns the WorkItem that a request to replay each of `ids` means (RUN-5). That of a later WorkItem means itself.
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
-    pub async fn first_predecessor(self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
-        Ok(self.store.query_optional(query!(CHAIN, run)).await?.unwrap_or(run))
-    }
-
-    /// Returns `true` if the run exists, and its Event came from the API.
-    ///
-    /// # Errors
-    ///
-    /// A [read error](StoreError#reads).
-    pub async fn is_from_api(self, run: WorkItemId) -> Result<bool, StoreError> {
-        let key: Option<String> = self.store.query_optional(query!(DEDUP_KEY, run)).await?;
-        Ok(key.is_some_and(|key| key.starts_with(API_KEY_PREFIX) && !key.starts_with(CONNECTION_KEY_PREFIX)))
+    pub async fn replay_targets(self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, WorkItemId>, StoreError> {
+        let lookups = Vec::from_iter(BTreeSet::from_iter(ids).into_iter().map(|&id| query!(ENDS_OF_CHAIN, id)));
+        let mut ends: Vec<ChainEnd> = self.store.query_all(lookups).await?;
+        ends.retain(|end| end.claim().is_some());
+        ends.sort_unstable_by_key(|end| (end.claim(), end.id));
+        let mut targets = HashMap::<WorkItemId, WorkItemId>::from_iter(ids.iter().map(|&id| (id, id)));
+        targets.extend(ends.into_iter().map(|end| (end.run, end.id)));
+        Ok(targets)
     }
 
     /// Checks a token against the step that it names. Returns `None` if it is forged, or its run has been deleted.

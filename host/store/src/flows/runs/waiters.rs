@@ -119,7 +119,7 @@ impl Runs<'_> {
     }
 
     /// Like [`Runs::wait_for_response`](crate::handles::Runs::wait_for_response), but waits until the run is done or dead, unless it does not exist. If it has
-    /// continued as another run, this waits for that one.
+    /// continued, or has failed and been replayed, this waits for the latest WorkItem of its chain.
     ///
     /// # Errors
     ///
@@ -128,7 +128,7 @@ impl Runs<'_> {
     pub async fn wait_for_end(self, mut run: WorkItemId) -> Result<(), StoreError> {
         loop {
             self.wait_for(run, Milestone::Ended).await?;
-            let last = self.last_successor(run).await?;
+            let last = self.latest_execution(run).await?;
             if std::mem::replace(&mut run, last) == last {
                 return Ok(());
             }

@@ -1,14 +1,14 @@
-//! Searches for Events, which also stand for their runs. An Event's ID begins with its time, and is its position.
+//! Searches for Events. An Event's ID begins with its time, and is its position.
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_api::{EventSummary, RunStatus, SignalState};
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::{API_KEY_PREFIX, KeyKind, reused_key_stem};
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::names::{DestinationName, PackName};
+use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Engine, Query, Row, SqlError, Value, columns, from_row, query, row_struct};
 
@@ -16,7 +16,6 @@ use super::filter::EventFilter;
 use super::inspect::{PAGE_ROWS_MAX, Page, PageRequest, queue_reason, tags};
 use super::scan::{self, LOOKUP_ROWS_MAX, Listing, Range, Source, admits};
 use crate::StoreError;
-use crate::flows::summary;
 use crate::handles::Queries;
 
 /// Joins an Event to the WorkItem `:run`, or else to its latest: the end of its chain of replays, or the original. An Event
@@ -27,8 +26,7 @@ const ROWS: &str = "
         coalesce(work_item.state, {blocked}) AS state, coalesce(work_item.attempt, 0) AS attempt, {run_status} AS status,
         original.replayed_at, work_item.failure_class, work_item.failure_message, work_item.tags,
         coalesce(work_item.sort_key, 0) AS sort_key, work_item.created_at, work_item.finished_at,
-        work_item.id AS work_item_id, coalesce(original.lane_ordinal, 0) AS lane_ordinal, work_item.parent_id,
-        original.parent_id AS first_parent_id, coalesce(work_item.journal_pruned, 0) AS is_pruned,
+        work_item.id AS work_item_id, coalesce(original.lane_ordinal, 0) AS lane_ordinal,
         signal_event.name, signal_event.expire_at, signal_event.is_consumed, signal_event.consumed_by,
         (SELECT 1 FROM run_tag WHERE run_tag.tag = :tag AND run_tag.event_id = event.id LIMIT 1) IS NOT NULL AS has_tag
     FROM {batch} {join} event {index:event_id} ON event.id = :id
@@ -51,54 +49,18 @@ const RUNS_WITH_FAILING_REQUESTS: &str = "
     FROM {batch} {join} message {indexed_by:message_failing_event} ON failing_event = :id
     {join} work_item {index:work_item_id} ON work_item.id = message.work_item_id";
 
-const FAILING_REQUEST: &str = "
-    SELECT work_item_id, destination, status, error FROM message {indexed_by:message_failing_event}
-    WHERE failing_event = :id AND work_item_id = :run LIMIT 1 {union_all}";
-
 const BY_DEDUP_KEY: &str = "SELECT id FROM event {index:event_webhook} WHERE dedup_key = :key LIMIT :limit {union_all}";
 
 /// Selects the Events that have reused a dedup key, and have had `#` and a digest appended to it.
 const BY_REUSED_KEY: &str = "
     SELECT id FROM event {index:event_webhook} WHERE dedup_key > :start AND dedup_key < :end ORDER BY dedup_key LIMIT :limit";
 
-/// Selects the runs that are live, failed or replayed, and those that have ended since. It is one statement, so that a run
-/// which ends meanwhile is in one of its parts.
-const ACTIVE: &str = "
-    SELECT id FROM (SELECT event_id AS id FROM work_item {indexed_by:work_item_status}
-        WHERE status_key < :succeeded ORDER BY status_key LIMIT :limit) AS unfinished
-    UNION ALL
-    SELECT id FROM (SELECT event_id AS id FROM work_item {indexed_by:work_item_retention}
-        WHERE retention_key >= :since ORDER BY retention_key LIMIT :limit) AS finished";
-
 row_struct! {
     /// An Event with one of its runs.
     pub(crate) struct EventRow {
         summary: EventSummary,
         ordinal: i64,
-        parent_id: Option<WorkItemId>,
-        first_parent_id: Option<WorkItemId>,
-        is_pruned: bool,
         has_tag: bool,
-    }
-}
-
-row_struct! {
-    /// The last attempt of a request that is being retried.
-    struct FailingRequest {
-        destination: DestinationName,
-        status: Option<u16>,
-        error: Option<String>,
-    }
-}
-
-impl FailingRequest {
-    /// The error of an attempt that got a response may quote it, and so is left out.
-    fn describe(self) -> String {
-        let Self { destination, status, error } = self;
-        match status {
-            Some(status) => format!("`{destination}` responded with {status}"),
-            None => format!("`{destination}`: {}", error.as_deref().unwrap_or("no response")),
-        }
     }
 }
 
@@ -129,27 +91,32 @@ pub(crate) async fn list(
     if let Some(key) = &filter.key {
         sources.push(key_source(connection, key).await?);
     }
-    // SQLite names the index of a constraint itself.
-    let table = connection.engine().pick("event INDEXED BY sqlite_autoindex_event_1", "event {index:event_id}");
-    let everything = vec![Range { table, prefix: None, key: "id" }];
+    let everything = vec![all_events(connection.engine())];
     let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
     let Page { mut items, next } = scan::search(connection, filter, sources, everything, bounds, limit).await?;
     // The IDs of one millisecond are in random order, except for those of one webhook.
     items.sort_by_key(|row| Reverse((row.summary.id.time(), row.ordinal)));
-    Ok(Page { items: describe(connection, items).await?, next })
+    Ok(Page { items: items.into_iter().map(|row| row.summary).collect(), next })
 }
 
-fn first_id_at(time: Timestamp) -> EventId {
+/// Returns the range of all Events.
+pub(super) fn all_events(engine: Engine) -> Range {
+    // SQLite names the index of a constraint itself.
+    let table = engine.pick("event INDEXED BY sqlite_autoindex_event_1", "event {index:event_id}");
+    Range { table, prefix: None, key: "id" }
+}
+
+pub(super) fn first_id_at(time: Timestamp) -> EventId {
     EventId::new(time, [0; 10])
 }
 
 /// Returns the range of an index of `event`.
-fn events_with(table: &'static str, column: &'static str, value: impl Into<Value>) -> Range {
+pub(super) fn events_with(table: &'static str, column: &'static str, value: impl Into<Value>) -> Range {
     Range { table, prefix: Some((column, value.into())), key: "id" }
 }
 
 /// Returns the range of an index of a table that refers to Events.
-fn references_with(table: &'static str, column: &'static str, value: impl Into<Value>) -> Range {
+pub(super) fn references_with(table: &'static str, column: &'static str, value: impl Into<Value>) -> Range {
     Range { table, prefix: Some((column, value.into())), key: "event_id" }
 }
 
@@ -164,9 +131,7 @@ fn sources(filter: &EventFilter) -> Vec<Source> {
         tag,
         status,
         failure,
-        parent,
         signal,
-        active_since,
         key: _,
         key_kind: _,
         since: _,
@@ -180,27 +145,26 @@ fn sources(filter: &EventFilter) -> Vec<Source> {
         event_type.as_deref().map(|name| events_with("event {indexed_by:event_by_type}", "event_type", name)),
         tag.as_deref().map(|tag| references_with("run_tag {indexed_by:run_tag_event}", "tag", tag)),
         failure.map(|class| references_with("work_item {indexed_by:work_item_failure}", "failure_class", class)),
-        parent.map(|run| references_with("work_item {indexed_by:work_item_parent}", "parent_id", run)),
         is_consumed.map(|flag| references_with("signal_event {indexed_by:signal_event_state}", "is_consumed", flag)),
     ];
     let mut sources = Vec::from_iter(ranges.into_iter().flatten().map(Source::from));
-    if let Some(status) = *status {
-        let mut source =
-            Source::from(references_with("work_item {indexed_by:work_item_status}", "status_key", status_key(status)));
-        if status == RunStatus::Retrying {
-            source.ranges.push(Range {
-                table: "message {indexed_by:message_failing_event}",
-                prefix: None,
-                key: "failing_event",
-            });
-        }
-        sources.push(source);
-    }
-    if let Some(since) = *active_since {
-        let active = query!(ACTIVE, since, succeeded = status_key(RunStatus::Succeeded), limit = LOOKUP_ROWS_MAX);
-        sources.push(Source { ranges: Vec::new(), lookups: vec![active] });
-    }
+    sources.extend(status.map(status_source));
     sources
+}
+
+/// Returns the source of the Events that have a WorkItem with `status`.
+pub(super) fn status_source(status: RunStatus) -> Source {
+    let mut source =
+        Source::from(references_with("work_item {indexed_by:work_item_status}", "status_key", status_key(status)));
+    if status == RunStatus::Retrying {
+        source.ranges.push(failing_requests());
+    }
+    source
+}
+
+/// Returns the range of the Events that have a request which is being retried.
+pub(super) fn failing_requests() -> Range {
+    Range { table: "message {indexed_by:message_failing_event}", prefix: None, key: "failing_event" }
 }
 
 async fn key_source(connection: &mut Connection<'_>, key: &str) -> Result<Source, SqlError> {
@@ -237,7 +201,7 @@ pub(crate) fn key_kinds(event: &EventSummary, key: &str, wanted: Option<KeyKind>
 }
 
 /// Returns the value of the generated column `work_item.status_key`.
-const fn status_key(status: RunStatus) -> i64 {
+pub(super) const fn status_key(status: RunStatus) -> i64 {
     match status {
         RunStatus::Queued => 0,
         RunStatus::Running => 1,
@@ -312,12 +276,9 @@ impl EventRow {
             && admits(&filter.event_type, event.event_type.as_ref())
             && admits(&filter.status, event.status.as_ref())
             && admits(&filter.failure, event.failure_class.as_ref())
-            // The replay of a parent takes over its children, and the replay of a child need not have a parent.
-            && (admits(&filter.parent, self.parent_id.as_ref()) || filter.parent == self.first_parent_id)
             && (filter.tag.is_none() || self.has_tag)
             && filter.key.as_deref().is_none_or(|key| !key_kinds(event, key, filter.key_kind).is_empty())
             && filter.signal.is_none_or(|(state, now)| self.signal_state(now) == Some(state))
-            && filter.active_since.is_none_or(|since| self.was_active_since(since))
     }
 
     fn signal_state(&self, now: Timestamp) -> Option<SignalState> {
@@ -325,36 +286,6 @@ impl EventRow {
         signal.check_expiry(now);
         Some(signal.state)
     }
-
-    fn was_active_since(&self, since: Timestamp) -> bool {
-        self.summary.signal.is_none() && self.summary.finished_at.is_none_or(|finished_at| finished_at >= since)
-    }
-}
-
-/// Adds the progress of the runs to a page, and the errors of the requests that they are stuck on.
-async fn describe(connection: &mut Connection<'_>, rows: Vec<EventRow>) -> Result<Vec<EventSummary>, SqlError> {
-    let mut with_journals = HashMap::new();
-    let mut lookups = Vec::new();
-    for EventRow { summary: event, is_pruned, .. } in &rows {
-        let Some(&run) = event.run_ids.first() else { continue };
-        if !is_pruned {
-            with_journals.insert(run, event.finished_at.is_some());
-        }
-        if matches!(event.status, Some(RunStatus::Retrying | RunStatus::Cancelling)) {
-            lookups.push(query!(FAILING_REQUEST, id = event.id, run));
-        }
-    }
-    let mut progress = summary::progress(connection, with_journals).await?;
-    let failing = connection.query(lookups).await?.all(columns!(work_item_id, request))?;
-    let mut failing = HashMap::<WorkItemId, FailingRequest>::from_iter(failing);
-    let mut events = Vec::from_iter(rows.into_iter().map(|row| row.summary));
-    for event in &mut events {
-        if let Some(run) = event.run_ids.first() {
-            event.progress = progress.remove(run);
-            event.request_error = failing.remove(run).map(FailingRequest::describe);
-        }
-    }
-    Ok(events)
 }
 
 /// The WorkItem of a signal is a placeholder, and is not shown.
@@ -374,7 +305,6 @@ from_row!(|row| EventSummary {
     received_at,
     body_bytes,
     status: if is_signal(row)? { None } else { row.get("status")? },
-    progress: None,
     signal: if is_signal(row)? { Some(row.read()?) } else { None },
     queued_for: queue_reason(row)?,
     started_at: if is_signal(row)? { None } else { row.get("created_at")? },
@@ -383,7 +313,6 @@ from_row!(|row| EventSummary {
     replayed_at,
     failure_class,
     failure_message,
-    request_error: None,
     tags: tags(row)?,
     run_ids: if is_signal(row)? { Vec::new() } else { Vec::from_iter(row.get::<Option<WorkItemId>>("work_item_id")?) },
     position: row.get("lane_ordinal")?,

@@ -1,6 +1,7 @@
 //! Search filters. A row must match every field that is set.
 
 use std::str::FromStr;
+use std::sync::Arc;
 
 use forebay_api::{RunStatus, SignalState};
 use forebay_core::model::event::KeyKind;
@@ -8,6 +9,7 @@ use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
+use forebay_core::model::pack::Manifest;
 use forebay_core::model::time::Timestamp;
 
 /// Filter for [`Queries::list_events`](crate::handles::Queries::list_events).
@@ -23,8 +25,6 @@ pub struct EventFilter {
     pub since: Option<Timestamp>,
     /// Matches events received before this time.
     pub until: Option<Timestamp>,
-    /// Matches events whose latest WorkItem had not ended before this time, and no signals.
-    pub active_since: Option<Timestamp>,
     /// Matches events of this type.
     pub event_type: Option<String>,
     /// Matches the dedup key or the source key.
@@ -38,10 +38,39 @@ pub struct EventFilter {
     pub status: Option<RunStatus>,
     /// Matches the most recent failure of that WorkItem.
     pub failure: Option<FailureClass>,
-    /// Matches the children of this WorkItem.
-    pub parent: Option<WorkItemId>,
     /// Matches signals that are in this state at this time.
     pub signal: Option<(SignalState, Timestamp)>,
+}
+
+/// Filter for [`Queries::list_runs`](crate::handles::Queries::list_runs).
+#[derive(Debug, Clone, Default)]
+pub struct RunFilter {
+    /// Matches runs in this tenant.
+    pub tenant: Option<TenantName>,
+    /// Matches runs of this pack.
+    pub pack: Option<PackName>,
+    /// Matches runs that began with this flow, schedule or route.
+    pub flow: Option<RouteName>,
+    /// Matches the status of the latest WorkItem. Only `Failed` and `Retrying` also match the runs of timers.
+    pub status: Option<RunStatus>,
+    /// Matches the runs that are stuck on a request at this time (FND-3), including those of timers.
+    pub stuck_at: Option<Timestamp>,
+    /// Matches the most recent failure of the latest WorkItem.
+    pub failure: Option<FailureClass>,
+    /// Matches runs that have this tag.
+    pub tag: Option<String>,
+    /// Matches runs of this source.
+    pub source_key: Option<String>,
+    /// Matches the children of this WorkItem.
+    pub parent: Option<WorkItemId>,
+    /// Matches runs that had not ended before this time.
+    pub active_since: Option<Timestamp>,
+    /// Matches the runs that one of these packs offers to applications.
+    pub offered_by: Option<Vec<Arc<Manifest>>>,
+    /// Matches if the Event of the latest WorkItem was received at or after this time.
+    pub since: Option<Timestamp>,
+    /// Matches if that Event was received before this time.
+    pub until: Option<Timestamp>,
 }
 
 /// Filter for [`Queries::list_messages`](crate::handles::Queries::list_messages).

@@ -38,8 +38,8 @@ const EVENT_MESSAGES_MAX: u32 = PAGE_ROWS_MAX;
 /// Maximum number of replays in an [`EventDetail`].
 const EVENT_REPLAYS_MAX: u32 = PAGE_ROWS_MAX;
 
-/// Maximum size of the results that an [`EventDetail`] includes.
-const EVENT_RESULT_BYTES_MAX: u32 = 4 * 1_024;
+/// Maximum size of the results that an [`EventDetail`] or a list of runs includes.
+pub(super) const LISTED_RESULT_BYTES_MAX: u32 = 4 * 1_024;
 
 /// Pagination parameters of a newest-first listing.
 #[derive(Debug, Clone)]
@@ -107,8 +107,8 @@ impl Queries<'_> {
         };
         // Read messages last. They commit with their WorkItem's finish, so a finished item never appears without them.
         let mut work_items: Vec<Execution> =
-            connection.query_all(runs(EVENT_RESULT_BYTES_MAX, query!(WORK_ITEMS_BY_EVENT, id))).await?;
-        let replays = runs(EVENT_RESULT_BYTES_MAX, query!(REPLAYS_BY_EVENT, id, limit = EVENT_REPLAYS_MAX));
+            connection.query_all(runs(LISTED_RESULT_BYTES_MAX, query!(WORK_ITEMS_BY_EVENT, id))).await?;
+        let replays = runs(LISTED_RESULT_BYTES_MAX, query!(REPLAYS_BY_EVENT, id, limit = EVENT_REPLAYS_MAX));
         work_items.extend(connection.query_all::<Execution, _>(replays).await?);
         summary::attach(&mut connection, &mut work_items).await?;
         let limit = EVENT_MESSAGES_MAX;
@@ -326,7 +326,7 @@ pub(super) fn tags(row: &Row) -> Result<Vec<String>, SqlError> {
 }
 
 /// The guest's requested retry delay is not stored here; it is reflected in `run_after`.
-fn failure(row: &Row) -> Result<Option<Failure>, SqlError> {
+pub(super) fn failure(row: &Row) -> Result<Option<Failure>, SqlError> {
     let class: Option<FailureClass> = row.get("failure_class")?;
     let message: Option<String> = row.get("failure_message")?;
     Ok(class.map(|class| Failure { class, message: message.unwrap_or_default() }))

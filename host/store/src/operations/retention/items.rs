@@ -9,7 +9,7 @@ use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::tags::Tags;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::Conclusion;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{Query, Row, SqlError, from_row, query};
 
 use crate::commit::transaction::{Scope, Transaction};
@@ -48,6 +48,8 @@ pub(super) const BY_PARENT: &str = "
 ///    topmost parent that has succeeded and expired is the exception: it stays only for some other descendant, which must
 ///    not keep all its siblings, and its replay needs `allow_repeats`.
 /// 3. A signal whose receiver is not done. It shows that a callback URL has been used.
+/// 4. The latest run of a chain, which has its status, while an earlier one stays. The runs in between therefore go first,
+///    then the latest, and then the first. The message of a timer stays for its run, and so must not keep that run's chain.
 const NEEDED: &str = "
     SELECT run.id FROM {batch} {join} work_item AS run {index:work_item_id} ON run.id = :id
     WHERE (SELECT later.ordinal FROM work_item AS later {index:work_item_chain}
@@ -58,7 +60,17 @@ const NEEDED: &str = "
                 AND NOT (parent.journal_pruned = 1 AND parent.finished_at < :cutoff AND parent.parent_id IS NULL
                     AND parent.chain_id IS NULL AND parent.is_continued = 0 AND parent.replayed_at IS NULL)) IS NOT NULL)
         OR (SELECT receiver.state FROM signal_event {join} work_item AS receiver ON receiver.id = signal_event.consumed_by
-            WHERE signal_event.event_id = run.event_id) <> {done}";
+            WHERE signal_event.event_id = run.event_id) <> {done}
+        OR (run.is_continued = 0 AND (run.state <> {dead} OR run.replayed_at IS NULL)
+            AND (SELECT first_run.ordinal FROM work_item AS first_run
+                WHERE first_run.id = run.chain_id AND first_run.event_id <> run.event_id
+                    AND ((SELECT earlier.ordinal FROM work_item AS earlier {index:work_item_chain}
+                            WHERE earlier.chain_id = first_run.id AND earlier.is_continued = 1
+                                AND earlier.event_id <> first_run.event_id
+                            ORDER BY earlier.chain_id, earlier.is_continued LIMIT 1) IS NOT NULL
+                        OR (first_run.work_type = {connector_event}
+                            AND (SELECT message.ordinal FROM message {indexed_by:message_by_event}
+                                WHERE message.event_id = first_run.event_id LIMIT 1) IS NOT NULL))) IS NOT NULL)";
 
 /// Selects a run whose chain has a descendant that is unfinished, or within its own period or that of a message. An erasure
 /// finds such a descendant only by the chain's keys and tags. MySQL uses a range of an index only if its bounds are constants.
@@ -98,6 +110,12 @@ impl Item {
     /// Returns `true` if the item's retention period has passed.
     pub(super) fn is_deletable(&self, cutoffs: &RetentionCutoffs) -> bool {
         self.details.as_ref().is_some_and(|(_, status)| cutoffs.can_delete_work_item(*status))
+    }
+
+    /// Returns `true` if no successor or replay follows it in its chain.
+    fn is_latest(&self) -> bool {
+        let is_replaced = |status: &WorkItemRetentionInfo| status.state == WorkState::Dead && status.is_replayed;
+        !self.is_continued && !self.details.as_ref().is_some_and(|(_, status)| is_replaced(status))
     }
 }
 
@@ -145,8 +163,8 @@ pub(super) fn needed(items: Vec<&Item>, cutoffs: &RetentionCutoffs) -> Vec<Query
         let is_replayed = item.details.as_ref().is_some_and(|(_, status)| status.is_replayed);
         let chain = match item.chain_id {
             None if item.bytes > 0 || item.journal_pruned || is_replayed => item.id,
-            // The last run has all the tags of its chain.
-            Some(chain) if !item.is_continued && item.tags.is_some() => chain,
+            // The latest run has the status and all the tags of its chain.
+            Some(chain) if item.is_latest() => chain,
             _ => continue,
         };
         let Range { start, end } = item.ancestry.clone().unwrap_or_default().below(chain).key_range();

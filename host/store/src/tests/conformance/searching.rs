@@ -7,10 +7,11 @@ use super::measure::start_measured;
 use super::*;
 
 /// Makes the oldest rows of a history differ from all others, in everything that can be searched.
-const RARE_ROWS: [&str; 8] = [
+const RARE_ROWS: [&str; 9] = [
     "UPDATE event SET tenant = 'rare', pack_name = 'rare', route = 'rare', source_key = 'rare', event_type = 'rare' WHERE ordinal = 1",
     "UPDATE receipt SET pack = 'rare' WHERE ordinal = 1",
-    "UPDATE work_item SET state = {waiting}, finished_at = NULL, parent_id = id WHERE ordinal = 17",
+    "UPDATE work_item SET state = {waiting}, finished_at = NULL, parent_id = id, tenant = 'rare', pack = 'rare' WHERE ordinal = 17",
+    "UPDATE event SET chain_route = 'continued' WHERE ordinal = 2",
     "UPDATE work_item SET state = {dead}, failure_class = 'panic' WHERE ordinal = 33",
     "UPDATE work_item SET state = {waiting}, finished_at = NULL WHERE ordinal = 49",
     "UPDATE work_item SET conclusion = {conclusion_cancelled} WHERE ordinal = 65",
@@ -56,9 +57,33 @@ fn event_searches() -> Vec<(EventFilter, usize)> {
         (EventFilter { status: Some(RunStatus::Cancelled), ..common() }, 1),
         (EventFilter { status: Some(RunStatus::Queued), ..common() }, 0),
         (EventFilter { failure: Some(FailureClass::Panic), ..common() }, 1),
-        (EventFilter { parent: Some(WorkItemId::from_bytes(oldest_id())), ..any() }, 1),
         (EventFilter { signal: Some((SignalState::Kept, START)), ..common() }, 0),
-        (EventFilter { active_since: at(2_000_000), ..any() }, 2),
+    ]
+}
+
+fn run_searches() -> Vec<(RunFilter, usize)> {
+    let any = RunFilter::default;
+    let common = || RunFilter { tenant: Some(tenant()), pack: Some(pack()), ..any() };
+    vec![
+        (any(), FULL_PAGE),
+        (RunFilter { status: Some(RunStatus::Succeeded), source_key: Some("repo".into()), ..common() }, FULL_PAGE),
+        (RunFilter { since: at(100), until: at(110), ..common() }, 10),
+        (RunFilter { tenant: rare(), ..any() }, 1),
+        (RunFilter { pack: rare(), ..any() }, 1),
+        (RunFilter { flow: rare(), ..any() }, 1),
+        (RunFilter { flow: "continued".parse().ok(), ..common() }, 1),
+        (RunFilter { source_key: rare(), ..any() }, 1),
+        (RunFilter { tag: rare(), ..common() }, 0),
+        (RunFilter { status: Some(RunStatus::Waiting), ..any() }, 1),
+        (RunFilter { status: Some(RunStatus::Retrying), ..common() }, 1),
+        (RunFilter { status: Some(RunStatus::Failed), ..common() }, 1),
+        (RunFilter { status: Some(RunStatus::Queued), ..common() }, 0),
+        (RunFilter { stuck_at: at(0), ..common() }, 1),
+        (RunFilter { stuck_at: Some(Timestamp::from_millis(60_000)), ..common() }, 0),
+        (RunFilter { failure: Some(FailureClass::Panic), ..common() }, 1),
+        (RunFilter { parent: Some(WorkItemId::from_bytes(oldest_id())), ..any() }, 1),
+        (RunFilter { active_since: at(2_000_000), ..any() }, 2),
+        (RunFilter { offered_by: Some(Vec::new()), ..common() }, 0),
     ]
 }
 
@@ -103,6 +128,9 @@ async fn costs(rows: u32) -> Vec<(String, u64)> {
         for (filter, expected) in event_searches() {
             pages.push((format!("{filter:?}"), fixture.first_events(&filter).await, expected));
         }
+        for (filter, expected) in run_searches() {
+            pages.push((format!("{filter:?}"), fixture.first_runs(&filter).await, expected));
+        }
         for (filter, expected) in message_searches() {
             pages.push((format!("{filter:?}"), fixture.first_messages(&filter).await, expected));
         }
@@ -114,7 +142,7 @@ async fn costs(rows: u32) -> Vec<(String, u64)> {
     costs
 }
 
-// FND-1, RPL-5
+// FND-1, RPL-5, RUN-7
 #[apply(all_but_oceanbase)]
 #[tokio::test]
 async fn search_cost_is_independent_of_history_size() {

@@ -116,7 +116,7 @@ async fn parent_and_waiters_get_the_end_of_the_last_run() {
             last = continue_run(&fixture, last, Some("s")).await;
         }
         assert_eq!(
-            try_join_all([first, middle, last].map(|id| fixture.store.runs().last_successor(id))).await.unwrap(),
+            try_join_all([first, middle, last].map(|id| fixture.store.runs().latest_execution(id))).await.unwrap(),
             [last; 3]
         );
         let run = Execution::claim(&fixture, last).await;
@@ -240,7 +240,7 @@ async fn only_unfinished_children_count_against_their_chain() {
         if round < 3 {
             Execution::claim(&fixture, children(&fixture, id).await[0]).await.complete("1").await;
         }
-        id = fixture.store.runs().last_successor(id).await.unwrap();
+        id = fixture.store.runs().latest_execution(id).await.unwrap();
     }
     assert_settled(&fixture).await;
 }
@@ -254,7 +254,7 @@ async fn replay_of_a_failed_successor_stays_in_its_chain() {
     let [child, failed] = children(&fixture, first).await[..] else { panic!("expected two runs") };
     Execution::claim(&fixture, failed).await.fail().await;
     let last = continue_run(&fixture, fixture.replay_first(failed).await, None).await;
-    assert_eq!(fixture.store.runs().last_successor(first).await.unwrap(), last);
+    assert_eq!(fixture.store.runs().latest_execution(first).await.unwrap(), last);
     cancel(&fixture, first, CancelMode::Force).await;
     wind_down(&fixture).await;
     assert_eq!([fixture.state(child).await, fixture.state(last).await], [WorkState::Done; 2]);

@@ -128,7 +128,7 @@ async fn reused_key_can_be_refused() {
         assert_eq!(enqueue(source, body).await, EnqueueOutcome::Conflict);
     }
     let run = fixture.store.runs().original_run(events[0]).await.unwrap().unwrap();
-    assert!(!fixture.store.runs().is_from_api(run).await.unwrap());
+    assert!(!fixture.store.queries().run_start(run).await.unwrap().unwrap().is_from_api());
     assert_eq!(fixture.drain().await, [run]);
     fixture.assert_counters_match().await;
 }

@@ -1,0 +1,95 @@
+//! Executions, which the host stores as WorkItems: the details of a run, for operators and authors (RUN-3).
+
+use axum::Json;
+use axum::extract::State;
+use forebay_api as api;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::step;
+use forebay_store::RowId;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::extract::{Deps, Path, Query, Reply};
+use crate::operation::{Operation, get};
+use crate::redact;
+use crate::scope::{Caller, Role, Scope, check_pack};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        get("/api/v1/executions/{id}", "show_execution", show)
+            .requires(Role::Monitor, Scope::Run)
+            .audit_values(&["journal", "from_step"])
+            .option("journal", Role::Read, Scope::Run)
+            .large()
+            .summary("Returns one execution of a run, with its steps, children and log"),
+    ]
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ShowOptions {
+    /// Include the state that the flow saw, and the complete requests and responses of a page of its steps.
+    #[serde(default)]
+    journal: bool,
+    /// Return the page that begins at this step, in `steps` and in the journal.
+    from_step: Option<u32>,
+    /// Return the page of `children` that begins at this step.
+    from_child: Option<u32>,
+}
+
+async fn show(
+    State(deps): Deps,
+    caller: Caller,
+    Path(id): Path<WorkItemId>,
+    Query(options): Query<ShowOptions>,
+) -> Reply<api::ExecutionDetail> {
+    let store = &deps.store;
+    let mut execution = find(&deps, id).await?;
+    let mut latest_execution = None;
+    if execution.continued || execution.replayed_at.is_some() {
+        latest_execution = Some(store.runs().latest_execution(id).await?).filter(|latest| *latest != id);
+    }
+    // Read after the execution, so that one that has ended is never shown without its last lines.
+    let logs = store.journals().logs(id).await?;
+    if let Some(start) = options.from_step
+        && !execution.journal_pruned
+    {
+        execution.steps = store.journals().step_summaries(id, start).await?;
+    }
+    let (children, next_child) = match execution.child_count {
+        0 => Default::default(),
+        _ => store.journals().children(id, options.from_child.unwrap_or(0)).await?,
+    };
+    let mut response = None;
+    if let Some(number) = execution.response_step
+        && let Some(step) = store.journals().steps(id, number..number + 1).await?.pop()
+        && let step::Operation::Respond(given) = &step.operation
+    {
+        response = Some(given.into());
+    }
+    let mut journal = None;
+    if options.journal {
+        // A journal has the settings and the state that the flow saw.
+        check_pack(&deps, &caller, &execution.pack)?;
+        let start = options.from_step.unwrap_or(0);
+        let steps = if execution.journal_pruned { Vec::new() } else { store.journals().step_page(id, start).await? };
+        journal = Some(api::Journal::new(store.journals().head(id).await?.input, steps, execution.step_count));
+    }
+    let mut detail =
+        api::ExecutionDetail { execution, latest_execution, response, children, next_child, logs, journal };
+    redact::run_detail(&deps, &caller, &mut detail);
+    if caller.only_monitors() {
+        redact::run_payloads(&mut detail.execution);
+        detail.response = None;
+        for child in &mut detail.children {
+            child.source_key = None;
+        }
+    }
+    Ok(Json(detail))
+}
+
+pub(super) async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Execution, ApiError> {
+    deps.store.queries().work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
+}

@@ -1,0 +1,215 @@
+//! Finds out why runs wait, beyond what their rows say (RUN-6).
+//!
+//! This is the diagnosis of a message, reduced to what an application can show. A page of runs shares its reads, so their
+//! number depends only on the number of hosts.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+
+use forebay_api::{ConnectionStatus, GateStatus, WaitReason, Waiting};
+use forebay_core::lanes::BlockReason;
+use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::ids::HostId;
+use forebay_core::model::message::{MessageEntry, MessageState};
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_publisher::CAPABILITY_LOST;
+use forebay_store::{BlockedLane, PendingRequest, ShardRow, StoredRun};
+use forebay_tenants::TenantError;
+use http::StatusCode;
+
+use super::diagnosis::{gate_applies, reported_reason};
+use crate::deps::{AdminDeps, Services};
+use crate::error::ApiError;
+
+/// What is known about the lanes that the runs of one response wait in. Everything is read when it is first needed.
+struct Lanes<'a> {
+    deps: &'a AdminDeps,
+    services: &'a Services,
+    now: Timestamp,
+    gates: Option<Vec<GateStatus>>,
+    shards: Option<Vec<ShardRow>>,
+    /// What other hosts say in their heartbeats.
+    reports: HashMap<HostId, Vec<BlockedLane>>,
+    /// The answers of this host's shards, by lane and by whether the request is due.
+    answers: HashMap<(TenantName, DestinationName, bool), Option<BlockReason>>,
+}
+
+/// Makes the reasons for which `runs` wait more specific.
+pub(super) async fn explain(deps: &AdminDeps, runs: &mut [StoredRun]) -> Result<(), ApiError> {
+    // A host that is stopping still answers the requests that were waiting.
+    let Ok(services) = deps.services() else { return Ok(()) };
+    let mut lanes = Lanes {
+        deps,
+        services: &services,
+        now: deps.env.now(),
+        gates: None,
+        shards: None,
+        reports: HashMap::new(),
+        answers: HashMap::new(),
+    };
+    for stored in runs {
+        let waiting = match &stored.request {
+            Some(request) => Some(lanes.waiting_for_request(stored, request).await?),
+            None => lanes.waiting_without_request(stored),
+        };
+        stored.listed.run.waiting = waiting;
+    }
+    Ok(())
+}
+
+impl Lanes<'_> {
+    fn waiting_without_request(&self, stored: &StoredRun) -> Option<Waiting> {
+        let run = &stored.listed.run;
+        let waiting = run.waiting.clone()?;
+        let tenants = self.deps.store.tenants().directory();
+        let holds_run = tenants.holds_runs(&run.tenant, &run.pack, stored.origin);
+        let is_overdue = waiting.until.is_some_and(|until| until <= self.now);
+        // A hold shows in a run's row only once a claim has come across it.
+        let is_held = match waiting.reason {
+            WaitReason::Queued => holds_run,
+            WaitReason::Sleep | WaitReason::Signal | WaitReason::Child => {
+                is_overdue && (holds_run || tenants.is_held(&run.tenant))
+            }
+            _ => false,
+        };
+        if is_held {
+            return Some(Waiting { reason: WaitReason::Hold, target: None, until: None });
+        }
+        if waiting.reason == WaitReason::Retry
+            && run.error.as_ref().is_some_and(|error| matches!(error.class, FailureClass::ReadFailed { .. }))
+            && let Some(manifest) = self.services.supervisor.active_manifest(&run.pack)
+            && let Some(unconnected) =
+                manifest.readers.iter().find_map(|reader| self.waiting_for_connection(&run.tenant, &reader.destination))
+        {
+            return Some(unconnected);
+        }
+        Some(waiting)
+    }
+
+    async fn waiting_for_request(&mut self, stored: &StoredRun, request: &PendingRequest) -> Result<Waiting, ApiError> {
+        let MessageEntry { tenant, destination, state, eligible_at, .. } = &request.entry;
+        let waiting = |reason, until| Waiting { reason, target: Some(destination.to_string()), until };
+        if *state == MessageState::Uncertain {
+            return Ok(waiting(WaitReason::Uncertain, None));
+        }
+        let tenants = self.deps.store.tenants().directory();
+        if state.is_pending() && (tenants.is_held(tenant) || tenants.quota_holds_runs(tenant, stored.origin)) {
+            return Ok(Waiting { reason: WaitReason::Hold, target: None, until: None });
+        }
+        // A rejected key is tried again and again, and the reason must not change for the duration of each attempt.
+        if (state.is_pending() || request.failing_since.is_some())
+            && let Some(unconnected) = self.waiting_for_connection(tenant, destination)
+        {
+            return Ok(unconnected);
+        }
+        if !state.is_pending() {
+            return Ok(waiting(WaitReason::Request, None));
+        }
+        if self.is_gated(&request.entry).await? {
+            return Ok(waiting(WaitReason::DestinationPaused, None));
+        }
+        let next_attempt = (*eligible_at > self.now).then_some(*eligible_at);
+        let is_misconfigured = request.error.as_deref() == Some(CAPABILITY_LOST)
+            || self.services.publisher.config_error(tenant, destination).is_some();
+        if is_misconfigured {
+            return Ok(waiting(WaitReason::DestinationFailing, next_attempt));
+        }
+        let blocked = self.block_reason(request).await?;
+        Ok(waiting(classify(blocked, request.status, next_attempt), next_attempt))
+    }
+
+    /// Returns the wait of a request that needs a connection, unless the tenant has one that works.
+    fn waiting_for_connection(&self, tenant: &TenantName, destination: &DestinationName) -> Option<Waiting> {
+        let destinations = self.services.destinations.subscribe().borrow().clone();
+        let tenants = self.services.tenants();
+        let id = tenants.connection_for(tenant, destinations.get(destination)?)?;
+        let reason = match tenants.credentials().connection(&id).map(|connection| connection.status) {
+            Ok(ConnectionStatus::Rejected) => WaitReason::ConnectionRejected,
+            // Until the connect flows have ended, only they may use the grant.
+            Ok(ConnectionStatus::Connecting) => WaitReason::Queued,
+            Err(TenantError::NotFound(_)) if !tenants.credentials().is_connected(tenant, &id.name) => {
+                WaitReason::ConnectionMissing
+            }
+            Ok(_) | Err(_) => return None,
+        };
+        Some(Waiting { reason, target: Some(id.name.to_string()), until: None })
+    }
+
+    async fn is_gated(&mut self, entry: &MessageEntry) -> Result<bool, ApiError> {
+        if self.gates.is_none() {
+            self.gates = Some(self.deps.store.destinations().gates().await?);
+        }
+        Ok(self.gates.iter().flatten().any(|gate| gate.gate != Gate::Open && gate_applies(gate, entry)))
+    }
+
+    /// Asks the request's shard, or reads what the host that owns it has reported.
+    async fn block_reason(&mut self, request: &PendingRequest) -> Result<Option<BlockReason>, ApiError> {
+        let &PendingRequest { ref entry, shard, .. } = request;
+        let lane = (entry.tenant.clone(), entry.destination.clone(), entry.eligible_at <= self.now);
+        let answer = match self.answers.entry(lane) {
+            Entry::Occupied(answer) => *answer.get(),
+            Entry::Vacant(slot) => *slot.insert(self.services.timeline.block_reason(shard, entry.clone()).await),
+        };
+        if answer.is_some() {
+            return Ok(answer);
+        }
+        if self.shards.is_none() {
+            self.shards = Some(self.deps.store.shards().list().await?);
+        }
+        let row = self.shards.iter().flatten().find(|row| row.shard == shard);
+        let Some(owner) = row.and_then(|row| row.owner) else { return Ok(Some(BlockReason::Recovering)) };
+        let report = match self.reports.entry(owner) {
+            Entry::Occupied(report) => report.into_mut(),
+            Entry::Vacant(slot) => slot.insert(self.deps.store.shards().blocked_lanes(owner).await?),
+        };
+        Ok(reported_reason(report, shard, entry, self.now))
+    }
+}
+
+/// Translates the reason of a pending request's lane. `status` is that of its last attempt.
+fn classify(blocked: Option<BlockReason>, status: Option<u16>, next_attempt: Option<Timestamp>) -> WaitReason {
+    let is_backing_off = next_attempt.is_some();
+    match blocked {
+        Some(BlockReason::LaneClosed | BlockReason::LanePaused) => WaitReason::DestinationPaused,
+        Some(BlockReason::Capability | BlockReason::CircuitOpen) => WaitReason::DestinationFailing,
+        _ if is_backing_off && status == Some(StatusCode::TOO_MANY_REQUESTS.as_u16()) => WaitReason::RateLimit,
+        _ if is_backing_off => WaitReason::Retry,
+        Some(BlockReason::Throttled) => WaitReason::RateLimit,
+        Some(BlockReason::RetryBackoff) => WaitReason::Retry,
+        Some(
+            BlockReason::OrderingHead
+            | BlockReason::ClockUntrusted
+            | BlockReason::Recovering
+            | BlockReason::LaneFull
+            | BlockReason::Capacity
+            | BlockReason::Fairness,
+        )
+        | None => WaitReason::Queued,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // RUN-6
+    #[test]
+    fn reason_of_a_lane_becomes_one_that_an_application_can_show() {
+        let later = Some(Timestamp::MAX);
+        let cases = [
+            (Some(BlockReason::LanePaused), Some(500), later, WaitReason::DestinationPaused),
+            (Some(BlockReason::CircuitOpen), Some(500), later, WaitReason::DestinationFailing),
+            (Some(BlockReason::RetryBackoff), Some(500), later, WaitReason::Retry),
+            (Some(BlockReason::RetryBackoff), Some(429), later, WaitReason::RateLimit),
+            (Some(BlockReason::Recovering), None, later, WaitReason::Retry),
+            (Some(BlockReason::Throttled), None, None, WaitReason::RateLimit),
+            (Some(BlockReason::LaneFull), Some(429), None, WaitReason::Queued),
+            (None, None, None, WaitReason::Queued),
+        ];
+        for (blocked, status, next_attempt, expected) in cases {
+            assert_eq!(classify(blocked, status, next_attempt), expected, "{blocked:?} {status:?}");
+        }
+    }
+}

@@ -1,0 +1,502 @@
+//! Reads and searches runs (RUN-5). A run has no row of its own, and is shown as the latest WorkItem of its chain.
+//!
+//! A search uses the indexes of Events, so a run's position is the Event of that WorkItem. Several runs can share an Event,
+//! and are then ordered by the IDs of their WorkItems.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use forebay_api::{ListedRun, RawJson, Run, RunStatus, Wait, WaitReason, Waiting};
+use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX};
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::ids::{EventId, ShardId, WorkItemId};
+use forebay_core::model::message::MessageEntry;
+use forebay_core::model::names::{PackName, RouteName};
+use forebay_core::model::origin::RunOrigin;
+use forebay_core::model::pack::Manifest;
+use forebay_core::model::step::StepKind;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Connection, Engine, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
+
+use super::events::{
+    all_events, events_with, failing_requests, first_id_at, references_with, status_key, status_source,
+};
+use super::filter::RunFilter;
+use super::inspect::{LISTED_RESULT_BYTES_MAX, PAGE_ROWS_MAX, Page, PageRequest, failure, tags};
+use super::scan::{self, LOOKUP_ROWS_MAX, Listing, Range, Source, admits};
+use crate::StoreError;
+use crate::flows::summary;
+use crate::handles::Queries;
+use crate::operations::watchdog::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
+use crate::queue::holds::is_held;
+
+/// Selects the run of the WorkItem `:id`. It is one statement, so that a run which continues meanwhile is never seen to have
+/// ended. The chain's first WorkItem is missing only during an erasure.
+pub(crate) const RUN: &str = "
+    SELECT own.id AS requested_id, coalesce(work_item.chain_id, work_item.id) AS id, work_item.id AS execution_id,
+        work_item.event_id, event.ordinal AS event_ordinal, work_item.tenant, work_item.pack,
+        coalesce(event.chain_route, event.route) AS flow, event.source_key, {run_status} AS status, work_item.state,
+        work_item.sort_key, work_item.run_after, work_item.origin, work_item.failure_class, work_item.failure_message,
+        work_item.tags, work_item.finished_at, work_item.parent_id, original.parent_id AS first_parent_id,
+        original.lane_ordinal, coalesce(first_item.created_at, work_item.created_at) AS created_at,
+        coalesce(first_item.origin, work_item.origin) AS first_origin, coalesce(first_event.dedup_key, '') AS first_key
+    FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
+    LEFT JOIN work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
+        AND later.is_continued = 0 AND (later.state <> {dead} OR later.replayed_at IS NULL)
+    {join} work_item {index:PRIMARY} ON work_item.ordinal = coalesce(later.ordinal, own.ordinal) AND {is_latest}
+    {join} event {index:event_id} ON event.id = work_item.event_id
+    {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item}
+    LEFT JOIN work_item AS first_item {index:work_item_id} ON first_item.id = coalesce(work_item.chain_id, work_item.id)
+    LEFT JOIN event AS first_event {index:event_id} ON first_event.id = first_item.event_id";
+
+/// A search checks many more rows than it returns, so these are read afterwards.
+const PAYLOADS: &str = "
+    SELECT id, progress, CASE WHEN length(result) <= :bytes_max THEN result END AS result
+    FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
+
+const ORIGINAL: &str = "
+    SELECT work_item.id FROM {batch} {join} event {index:event_id} ON event.id = :id
+    {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
+        AND work_item.conclusion <> {conclusion_signal} AND {is_latest}";
+
+const REPLAYS: &str = "
+    SELECT work_item.id FROM {batch} {join} event {index:event_id} ON event.id = :id
+    {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item} AND original.replayed_at IS NOT NULL
+    {join} work_item {indexed_by:work_item_replays} ON work_item.replay_event = event.ordinal
+        AND work_item.work_type = {connector_event} AND {is_latest}";
+
+const WITH_STATUS: &str = "
+    SELECT id FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id";
+
+const WITH_FAILING_REQUEST: &str = "
+    SELECT work_item_id FROM {batch} {join} message {indexed_by:message_failing_event} ON failing_event = :id
+        AND (failing_since <= :failing_before OR unfinished_writes >= :timeouts)";
+
+/// Selects the runs that are live, failed or replayed, and those that have ended since. It is one statement, so that a run
+/// which ends meanwhile is in one of its parts.
+const ACTIVE: &str = "
+    SELECT id FROM (SELECT event_id AS id FROM work_item {indexed_by:work_item_status}
+        WHERE status_key < :succeeded ORDER BY status_key LIMIT :limit) AS unfinished
+    UNION ALL
+    SELECT id FROM (SELECT event_id AS id FROM work_item {indexed_by:work_item_retention}
+        WHERE retention_key >= :since ORDER BY retention_key LIMIT :limit) AS finished";
+
+const FAILING_REQUEST: &str = "
+    SELECT {message_entry}, shard, status, error, failing_since FROM message {indexed_by:message_failing_event}
+    WHERE failing_event = :event AND work_item_id = :run LIMIT 1 {union_all}";
+
+const REQUEST_OF_STEP: &str = "
+    SELECT {message_entry}, shard, status, error, failing_since FROM message
+    WHERE message.id = (SELECT own.message_id FROM step AS own WHERE own.work_item_id = :run AND own.number = :number)
+    LIMIT 1 {union_all}";
+
+/// Precedes the IDs of all WorkItems.
+const NO_EXECUTION: WorkItemId = WorkItemId::from_bytes([0; 16]);
+
+/// A position in a list of runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RunCursor {
+    /// The Event of a run's latest WorkItem.
+    pub event: EventId,
+    /// That WorkItem.
+    pub execution: WorkItemId,
+}
+
+impl RunCursor {
+    /// Returns the position that precedes all runs of `event`.
+    const fn start_of(event: EventId) -> Self {
+        Self { event, execution: NO_EXECUTION }
+    }
+}
+
+/// A run, with what a caller needs to authorize and to diagnose it.
+#[derive(Debug, Clone)]
+pub struct StoredRun {
+    /// The run. If it waits for a request, the reason is [`WaitReason::Request`], whatever holds that back.
+    pub listed: ListedRun,
+    /// How it began.
+    pub start: RunStart,
+    /// The origin of its latest WorkItem, on which holds depend.
+    pub origin: RunOrigin,
+    /// The request that it waits for, if that has become a message.
+    pub request: Option<PendingRequest>,
+}
+
+/// How a run began.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunStart {
+    /// Its pack.
+    pub pack: PackName,
+    /// The flow, schedule or route.
+    pub flow: RouteName,
+    /// The origin of its first WorkItem.
+    pub origin: RunOrigin,
+    /// The dedup key of that WorkItem's Event.
+    pub dedup_key: String,
+}
+
+impl RunStart {
+    /// Returns `true` if its Event came from the API.
+    pub fn is_from_api(&self) -> bool {
+        self.dedup_key.starts_with(API_KEY_PREFIX) && !self.dedup_key.starts_with(CONNECTION_KEY_PREFIX)
+    }
+
+    /// Returns `true` if it came from the API, for a flow that `manifest` offers there (ACC-15).
+    pub fn is_offered_flow(&self, manifest: &Manifest) -> bool {
+        manifest.name == self.pack && self.is_from_api() && manifest.api.flows.contains(&self.flow)
+    }
+
+    /// Returns `true` if an application could have started it: as an offered flow, or as the schedule of a connection.
+    pub fn is_offered(&self, manifest: &Manifest) -> bool {
+        let is_tick = manifest.name == self.pack
+            && matches!(self.origin, RunOrigin::Schedule | RunOrigin::Api)
+            && manifest.schedule(&self.flow).is_some_and(|schedule| schedule.app.is_some());
+        is_tick || self.is_offered_flow(manifest)
+    }
+}
+
+row_struct! {
+    /// The message of a step that a run waits for.
+    #[derive(Debug, Clone)]
+    pub struct PendingRequest {
+        /// The message as its shard sees it.
+        pub entry: MessageEntry,
+        /// The shard that it belongs to.
+        pub shard: ShardId,
+        /// The HTTP status that its last attempt has received.
+        pub status: Option<u16>,
+        /// The error of that attempt.
+        pub error: Option<String>,
+        /// When its first failed attempt began.
+        pub failing_since: Option<Timestamp>,
+    }
+}
+
+row_struct! {
+    /// A run that still lacks its payloads and its pending step.
+    struct RunRow {
+        run: StoredRun,
+        requested_id: WorkItemId,
+        event_ordinal: i64,
+        state: WorkState,
+        failure_class: Option<FailureClass>,
+        parent_id: Option<WorkItemId>,
+        first_parent_id: Option<WorkItemId>,
+    }
+}
+
+row_struct! {
+    struct Payloads {
+        result: Option<Bytes>,
+        progress: Option<Bytes>,
+    }
+}
+
+/// One page of a search.
+struct Search<'a> {
+    filter: &'a RunFilter,
+    /// It can be among the runs of one Event.
+    end: RunCursor,
+}
+
+impl Queries<'_> {
+    /// Looks up a run by the ID of any of its WorkItems. Returns `None` also if its latest has been deleted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn run(self, id: WorkItemId) -> Result<Option<StoredRun>, StoreError> {
+        let mut pooled = self.store.read_connection().await?;
+        let mut connection = pooled.connection();
+        let rows: Vec<RunRow> = connection.query_all(query!(RUN, id)).await?;
+        Ok(describe(&mut connection, rows, u32::MAX).await?.pop())
+    }
+
+    /// Like [`Self::run`], but only returns how the run began.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn run_start(self, id: WorkItemId) -> Result<Option<RunStart>, StoreError> {
+        self.store.query_optional(query!(RUN, id)).await
+    }
+
+    /// Lists runs, newest first. A short or empty page is not necessarily the last; check [`Page::next`].
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn list_runs(
+        self,
+        filter: &RunFilter,
+        page: PageRequest<RunCursor>,
+    ) -> Result<Page<StoredRun, RunCursor>, StoreError> {
+        Ok(list(&mut self.store.read_connection().await?.connection(), filter, page).await?)
+    }
+}
+
+pub(crate) async fn list(
+    connection: &mut Connection<'_>,
+    filter: &RunFilter,
+    page: PageRequest<RunCursor>,
+) -> Result<Page<StoredRun, RunCursor>, SqlError> {
+    let start = RunCursor::start_of(filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at));
+    let mut end = RunCursor::start_of(filter.until.map_or(EventId::from_bytes([u8::MAX; 16]), first_id_at));
+    if let Some(after) = page.after {
+        end = end.min(after);
+    }
+    let everything = vec![all_events(connection.engine())];
+    let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
+    let search = Search { filter, end };
+    let Page { mut items, next } =
+        scan::search(connection, &search, sources(filter), everything, start..end, limit).await?;
+    // The IDs of one millisecond are in random order, except for those of one webhook.
+    items.sort_by_key(|row| Reverse((row.run.listed.event_id.time(), row.event_ordinal)));
+    Ok(Page { items: describe(connection, items, LISTED_RESULT_BYTES_MAX).await?, next })
+}
+
+/// Returns the sources of all filters but the period.
+fn sources(filter: &RunFilter) -> Vec<Source> {
+    // Every field is named, so that a new filter does not compile without an index.
+    let RunFilter {
+        tenant,
+        pack,
+        flow,
+        status,
+        stuck_at,
+        failure,
+        tag,
+        source_key,
+        parent,
+        active_since,
+        offered_by,
+        since: _,
+        until: _,
+    } = filter;
+    let ranges = [
+        tenant.as_ref().map(|tenant| events_with("event {indexed_by:event_by_tenant}", "tenant", tenant)),
+        pack.as_ref().map(|pack| events_with("event {indexed_by:event_by_pack}", "pack_name", pack)),
+        source_key.as_deref().map(|key| events_with("event {indexed_by:event_by_source}", "source_key", key)),
+        tag.as_deref().map(|tag| references_with("run_tag {indexed_by:run_tag_event}", "tag", tag)),
+        failure.map(|class| references_with("work_item {indexed_by:work_item_failure}", "failure_class", class)),
+        parent.map(|run| references_with("work_item {indexed_by:work_item_parent}", "parent_id", run)),
+        stuck_at.map(|_| failing_requests()),
+    ];
+    let mut sources = Vec::from_iter(ranges.into_iter().flatten().map(Source::from));
+    sources.extend(status.map(status_source));
+    if let Some(flow) = flow {
+        sources.push(flow_source(BTreeSet::from([flow])));
+    } else if let Some(manifests) = offered_by {
+        sources.push(flow_source(offered_flows(manifests)));
+    }
+    if let Some(since) = *active_since {
+        let active = query!(ACTIVE, since, succeeded = status_key(RunStatus::Succeeded), limit = LOOKUP_ROWS_MAX);
+        sources.push(Source { ranges: Vec::new(), lookups: vec![active] });
+    }
+    sources
+}
+
+/// Returns the source of the runs that began with one of `flows`, and may have continued as others.
+fn flow_source(flows: BTreeSet<&RouteName>) -> Source {
+    let mut ranges = Vec::new();
+    for flow in flows {
+        ranges.push(events_with("event {indexed_by:event_by_route}", "route", flow));
+        ranges.push(events_with("event {indexed_by:event_by_chain_route}", "chain_route", flow));
+    }
+    Source { ranges, lookups: Vec::new() }
+}
+
+fn offered_flows(manifests: &[Arc<Manifest>]) -> BTreeSet<&RouteName> {
+    let mut flows = BTreeSet::new();
+    for manifest in manifests {
+        flows.extend(&manifest.api.flows);
+        flows
+            .extend(manifest.schedules.iter().filter(|schedule| schedule.app.is_some()).map(|schedule| &schedule.name));
+    }
+    flows
+}
+
+impl Listing for Search<'_> {
+    type Position = RunCursor;
+    type Item = RunRow;
+
+    fn read(engine: Engine, range: &Range, before: RunCursor, limit: usize) -> Query {
+        // A page that has ended with a run may have left out others of the same Event.
+        let includes_event = before.execution != NO_EXECUTION;
+        let end = u128::from_be_bytes(*before.event.as_bytes()).saturating_add(includes_event.into());
+        range.ids_below(engine, EventId::from_bytes(end.to_be_bytes()), limit)
+    }
+
+    fn position(row: &Row) -> Result<Option<RunCursor>, SqlError> {
+        Ok(row.get::<Option<EventId>>("id")?.map(RunCursor::start_of))
+    }
+
+    async fn load(
+        &self,
+        connection: &mut Connection<'_>,
+        positions: Vec<RunCursor>,
+    ) -> Result<Vec<(RunCursor, RunRow)>, SqlError> {
+        let events = BTreeSet::from_iter(positions.into_iter().map(|position| position.event));
+        let candidates: Vec<WorkItemId> = connection.query_all(candidates(self.filter, &events)).await?;
+        let lookups = Vec::from_iter(BTreeSet::from_iter(candidates).into_iter().map(|id| query!(RUN, id)));
+        let mut matches = Vec::new();
+        for row in connection.query_all::<RunRow, _>(lookups).await? {
+            let listed = &row.run.listed;
+            let position = RunCursor { event: listed.event_id, execution: listed.run.execution_id };
+            // A run that has just continued has moved to another position.
+            if position.execution == row.requested_id && position < self.end && row.matches(self.filter) {
+                matches.push((position, row));
+            }
+        }
+        Ok(matches)
+    }
+}
+
+/// Selects the WorkItems of `events` that may match. An Event can have any number of timers, so their runs are found only
+/// by the indexes of failures.
+fn candidates(filter: &RunFilter, events: &BTreeSet<EventId>) -> Vec<Query> {
+    let mut lookups = Vec::new();
+    if let Some(now) = filter.stuck_at {
+        let failing_before = now - STUCK_AFTER;
+        let timeouts = STUCK_AFTER_TIMEOUTS;
+        lookups.extend(events.iter().map(|&id| query!(WITH_FAILING_REQUEST, id, failing_before, timeouts)));
+    } else if let Some(status @ (RunStatus::Failed | RunStatus::Retrying)) = filter.status {
+        lookups.extend(events.iter().map(|&id| query!(WITH_STATUS, id, status_key = status_key(status))));
+        if status == RunStatus::Retrying {
+            let failing_before = Timestamp::MAX;
+            lookups.extend(events.iter().map(|&id| query!(WITH_FAILING_REQUEST, id, failing_before, timeouts = 0_u32)));
+        }
+    } else {
+        lookups.extend(events.iter().map(|&id| query!(ORIGINAL, id)));
+        lookups.extend(events.iter().map(|&id| query!(REPLAYS, id)));
+    }
+    lookups
+}
+
+impl RunRow {
+    fn matches(&self, filter: &RunFilter) -> bool {
+        let StoredRun { listed: ListedRun { run, source_key, tags, .. }, start, .. } = &self.run;
+        admits(&filter.tenant, Some(&run.tenant))
+            && admits(&filter.pack, Some(&run.pack))
+            && admits(&filter.flow, Some(&run.flow))
+            && admits(&filter.status, Some(&run.status))
+            && admits(&filter.failure, self.failure_class.as_ref())
+            && admits(&filter.source_key, source_key.as_ref())
+            // The replay of a parent takes over its children, and the replay of a child need not have a parent.
+            && (admits(&filter.parent, self.parent_id.as_ref()) || filter.parent == self.first_parent_id)
+            && filter.tag.as_ref().is_none_or(|tag| tags.contains(tag))
+            && (filter.stuck_at.is_none() || !run.status.is_terminal())
+            && filter.active_since.is_none_or(|since| run.finished_at.is_none_or(|finished_at| finished_at >= since))
+            && filter.offered_by.as_ref().is_none_or(|manifests| manifests.iter().any(|pack| start.is_offered(pack)))
+    }
+}
+
+/// Adds the results and the progress of runs, and the steps that they wait for.
+async fn describe(
+    connection: &mut Connection<'_>,
+    rows: Vec<RunRow>,
+    result_bytes_max: u32,
+) -> Result<Vec<StoredRun>, SqlError> {
+    let mut payloads = Vec::new();
+    let mut failing = Vec::new();
+    let mut suspended = Vec::new();
+    for RunRow { run: StoredRun { listed, .. }, state, .. } in &rows {
+        let id = listed.run.execution_id;
+        payloads.push(query!(PAYLOADS, id, bytes_max = result_bytes_max));
+        if *state == WorkState::Waiting {
+            suspended.push(id);
+            failing.push(query!(FAILING_REQUEST, event = listed.event_id, run = id));
+        }
+    }
+    let mut steps = summary::awaited_steps(connection, suspended).await?;
+    let mut requests = Vec::new();
+    for (&run, wait) in &steps {
+        if wait.kind == StepKind::Request {
+            requests.push(query!(REQUEST_OF_STEP, run, number = wait.step));
+        }
+    }
+    let mut reads = ReadBatch::default();
+    let payloads = reads.add(payloads);
+    // A failing request comes last, and so replaces the other one of its run.
+    let requests = reads.add(requests.into_iter().chain(failing));
+    let results = reads.fetch(connection).await?;
+    let mut payloads = HashMap::<WorkItemId, Payloads>::from_iter(results.read_with(payloads, columns!(id, payloads))?);
+    let mut requests =
+        HashMap::<WorkItemId, PendingRequest>::from_iter(results.read_with(requests, columns!(work_item_id, request))?);
+
+    let mut runs = Vec::from_iter(rows.into_iter().map(|row| row.run));
+    for StoredRun { listed: ListedRun { run, .. }, request, .. } in &mut runs {
+        if let Some(Payloads { result, progress }) = payloads.remove(&run.execution_id) {
+            run.progress = progress.as_deref().map(RawJson::new);
+            // It may have ended since its status was read.
+            if run.status.is_terminal() {
+                run.result = result.as_deref().map(RawJson::new);
+            }
+        }
+        *request = requests.remove(&run.execution_id);
+        if let Some(request) = request {
+            let target = Some(request.entry.destination.to_string());
+            run.waiting = Some(Waiting { reason: WaitReason::Request, target, until: None });
+        } else if let Some(wait) = steps.remove(&run.execution_id) {
+            run.waiting = Some(waiting_for_step(wait));
+        }
+    }
+    Ok(runs)
+}
+
+fn waiting_for_step(Wait { kind, target, until, .. }: Wait) -> Waiting {
+    let reason = match kind {
+        StepKind::Request => WaitReason::Request,
+        StepKind::Sleep => WaitReason::Sleep,
+        StepKind::Wait => WaitReason::Signal,
+        StepKind::Call => WaitReason::Child,
+        // The others end with the commit that stores them.
+        _ => WaitReason::Queued,
+    };
+    Waiting { reason, target: (!target.is_empty()).then_some(target), until }
+}
+
+/// Returns what a WorkItem waits for in the queue, if it is there.
+fn waiting_in_queue(row: &Row) -> Result<Option<Waiting>, SqlError> {
+    let (reason, until) = match row.get("state")? {
+        WorkState::Ready => (WaitReason::Queued, None),
+        WorkState::Blocked => (WaitReason::EarlierRun, None),
+        WorkState::Delayed if is_held(row.get("sort_key")?) => (WaitReason::Hold, None),
+        WorkState::Delayed => (WaitReason::Retry, Some(row.get("run_after")?)),
+        WorkState::Waiting | WorkState::Processing | WorkState::Done | WorkState::Dead => return Ok(None),
+    };
+    Ok(Some(Waiting { reason, target: None, until }))
+}
+
+/// A WorkItem keeps its last failure after it has recovered, which is no error of its run.
+fn error(row: &Row) -> Result<Option<Failure>, SqlError> {
+    match row.get("state")? {
+        WorkState::Dead => failure(row),
+        WorkState::Delayed if !is_held(row.get("sort_key")?) => failure(row),
+        _ => Ok(None),
+    }
+}
+
+from_row!(|row| Run {
+    id,
+    tenant,
+    pack,
+    flow,
+    status,
+    result: None,
+    error: error(row)?,
+    waiting: waiting_in_queue(row)?,
+    progress: None,
+    created_at,
+    finished_at,
+    execution_id,
+});
+
+from_row!(|row| ListedRun { run, event_id, source_key, tags: tags(row)?, position: row.get("lane_ordinal")? });
+
+from_row!(|row| RunStart { pack, flow, origin: row.get("first_origin")?, dedup_key: row.get("first_key")? });
+
+from_row!(|row| StoredRun { listed, start, origin, request: None });

@@ -1,0 +1,219 @@
+//! A run as applications see it: one ID and one row for all of its executions.
+
+use forebay_api::{Run, WaitReason};
+use forebay_core::model::step::Operation;
+
+use super::execution::*;
+use super::flows::{purge_everything, request};
+use super::measure::start_measured;
+use super::*;
+use crate::operations::query::runs::RUN;
+
+async fn run(fixture: &Fixture, id: WorkItemId) -> Run {
+    fixture.store.queries().run(id).await.unwrap().expect("the run should exist").listed.run
+}
+
+/// Returns the IDs of all matches, which it reads one at a time.
+async fn list(fixture: &Fixture, filter: &RunFilter) -> Vec<WorkItemId> {
+    let mut ids = Vec::new();
+    let mut after = None;
+    loop {
+        let page = fixture.store.queries().list_runs(filter, PageRequest { after, limit: 1 }).await.unwrap();
+        ids.extend(page.items.iter().map(|stored| stored.listed.run.id));
+        after = page.next;
+        if after.is_none() {
+            return ids;
+        }
+    }
+}
+
+async fn with_status(fixture: &Fixture, status: RunStatus) -> Vec<WorkItemId> {
+    list(fixture, &RunFilter { status: Some(status), ..RunFilter::default() }).await
+}
+
+/// Lets a ready execution continue, and returns its successor.
+async fn continue_run(fixture: &Fixture, id: WorkItemId) -> WorkItemId {
+    fixture.advance(Duration::from_millis(1));
+    Execution::claim(fixture, id).await.start([successor(None)]).complete("null").await;
+    children(fixture, id).await[0]
+}
+
+async fn replay_target(fixture: &Fixture, id: WorkItemId) -> WorkItemId {
+    fixture.store.runs().replay_targets(&[id]).await.unwrap()[&id]
+}
+
+// RUN-5
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_keeps_its_id_across_successors_and_replays() {
+    let fixture = start().await;
+    let (_, first) = fixture.deliver("first", None).await;
+    let begun = run(&fixture, first).await;
+    let mut executions = vec![first];
+    let mut latest = first;
+    // The first execution fails twice, and so does a successor.
+    for fails in [true, true, false, false, true, true, false] {
+        if fails {
+            Execution::claim(&fixture, latest).await.fail().await;
+            let failed = run(&fixture, first).await;
+            assert_eq!((failed.status, failed.error), (RunStatus::Failed, Some(failure())));
+            assert_eq!(with_status(&fixture, RunStatus::Failed).await, [first]);
+            assert_eq!(replay_target(&fixture, first).await, latest);
+            latest = fixture.replay_first(latest).await;
+        } else {
+            latest = continue_run(&fixture, latest).await;
+        }
+        executions.push(latest);
+        for &id in &executions {
+            assert_eq!(run(&fixture, id).await, Run { execution_id: latest, ..begun.clone() });
+            assert_eq!(fixture.store.runs().latest_execution(id).await.unwrap(), latest);
+        }
+        assert_eq!(
+            list(&fixture, &RunFilter { flow: Some(begun.flow.clone()), ..RunFilter::default() }).await,
+            [first]
+        );
+        assert_eq!(with_status(&fixture, RunStatus::Queued).await, [first]);
+        assert_eq!(with_status(&fixture, RunStatus::Failed).await, []);
+        assert_eq!(with_status(&fixture, RunStatus::Succeeded).await, []);
+    }
+    Execution::claim(&fixture, latest).await.complete("42").await;
+    let ended = run(&fixture, first).await;
+    assert_eq!((ended.status, ended.result.unwrap().to_string()), (RunStatus::Succeeded, "42".to_owned()));
+    assert_eq!(list(&fixture, &RunFilter::default()).await, [first]);
+    assert_eq!(list(&fixture, &RunFilter { flow: "job".parse().ok(), ..RunFilter::default() }).await, []);
+}
+
+// RUN-5, RPL-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn repeated_replay_of_a_run_does_not_start_it_over() {
+    let fixture = start().await;
+    let (_, first) = fixture.deliver("first", None).await;
+    let second = continue_run(&fixture, first).await;
+    let outcome = fixture.replay(replay_target(&fixture, first).await).await;
+    assert_eq!(outcome, ReplayOutcome::NotFinished(WorkState::Ready));
+
+    Execution::claim(&fixture, second).await.fail().await;
+    let replay = fixture.replay_first(replay_target(&fixture, first).await).await;
+    assert_eq!(fixture.replay(replay_target(&fixture, first).await).await, ReplayOutcome::AlreadyReplayed(replay));
+    Execution::claim(&fixture, replay).await.complete("1").await;
+    assert_eq!(fixture.replay(replay_target(&fixture, first).await).await, ReplayOutcome::AlreadyReplayed(replay));
+    assert_eq!(replay_target(&fixture, replay).await, replay);
+}
+
+// RUN-5, RUN-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn replay_of_a_run_that_has_succeeded_is_another_run() {
+    let fixture = start().await;
+    let (_, older) = fixture.deliver("older", None).await;
+    fixture.advance(Duration::from_millis(1));
+    let mut runs = vec![older, Execution::begin(&fixture, None).await.complete("1").await];
+    for _ in 0..2 {
+        fixture.advance(Duration::from_millis(1));
+        let replay = fixture.replay_first(runs[runs.len() - 1]).await;
+        runs.push(Execution::claim(&fixture, replay).await.complete("2").await);
+    }
+    for &id in &runs {
+        assert_eq!(run(&fixture, id).await.execution_id, id);
+    }
+    // Three of them share an Event, and each page ends among those.
+    runs.reverse();
+    assert_eq!(list(&fixture, &RunFilter::default()).await, runs);
+}
+
+// RUN-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_says_what_it_waits_for() {
+    let fixture = start().await;
+    let send = || Operation::from(request());
+    let cases = [
+        (vec![SLEEP], WaitReason::Sleep, None),
+        (vec![wait_for("key"), SLEEP], WaitReason::Signal, Some("decision")),
+        (vec![call(None)], WaitReason::Child, Some("job")),
+        (vec![SLEEP, send()], WaitReason::Request, Some("api")),
+    ];
+    for (operations, reason, target) in cases {
+        let id = run_with(&fixture, operations).await;
+        let StoredRun { listed, request, .. } = fixture.store.queries().run(id).await.unwrap().unwrap();
+        let waiting = listed.run.waiting.unwrap();
+        assert_eq!((waiting.reason, waiting.target.as_deref()), (reason, target));
+        assert_eq!(request.is_some(), reason == WaitReason::Request);
+        assert_eq!(waiting.until.is_some(), reason != WaitReason::Request);
+    }
+    for (key, reason) in [("head", WaitReason::Queued), ("behind", WaitReason::EarlierRun)] {
+        let (_, id) = fixture.deliver(key, Some("s")).await;
+        assert_eq!(run(&fixture, id).await.waiting.unwrap().reason, reason);
+    }
+    send_signal(&fixture, "other", "{}").await;
+    assert_eq!(list(&fixture, &RunFilter::default()).await.len(), 7, "a child is a run, and a signal is none");
+}
+
+// RUN-5, RET-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_has_its_status_while_an_earlier_execution_is_kept() {
+    let fixture = start().await;
+    let (_, first) = fixture.deliver("first", None).await;
+    Execution::claim(&fixture, first).await.start([spawn(None), successor(None)]).complete("null").await;
+    let [child, middle] = children(&fixture, first).await[..] else { panic!("expected two runs") };
+    let latest = continue_run(&fixture, middle).await;
+    cancel(&fixture, latest, CancelMode::Force).await;
+    wind_down(&fixture).await;
+    // The replay of the child is unfinished, and keeps the first execution.
+    let replay = Replay { includes_cancelled: true, ..fixture.replay_request(child) };
+    let child = replay.child;
+    assert_eq!(fixture.store.work().replay(vec![replay]).await.unwrap(), [ReplayOutcome::Replayed(child)]);
+    for _ in 0..3 {
+        purge_everything(&fixture).await;
+        assert_eq!(run(&fixture, first).await.status, RunStatus::Cancelled);
+    }
+    assert!(fixture.store.queries().work_item(middle).await.unwrap().is_none());
+
+    Execution::claim(&fixture, child).await.complete("1").await;
+    for _ in 0..3 {
+        purge_everything(&fixture).await;
+        assert!(fixture.store.queries().run(first).await.unwrap().is_none(), "it must never appear to have succeeded");
+    }
+    assert!(fixture.store.queries().work_item(first).await.unwrap().is_none());
+}
+
+// RUN-5, RET-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn latest_execution_outlasts_those_in_between() {
+    let fixture = start().await;
+    let first = Execution::begin(&fixture, None).await.fail().await;
+    let middle = continue_run(&fixture, fixture.replay_first(first).await).await;
+    Execution::claim(&fixture, middle).await.fail().await;
+    let latest = continue_run(&fixture, fixture.replay_first(middle).await).await;
+    Execution::claim(&fixture, latest).await.complete("1").await;
+    for expected in [[true, false, true], [true, false, false], [false; 3]] {
+        purge_everything(&fixture).await;
+        for (id, is_kept) in [first, middle, latest].into_iter().zip(expected) {
+            assert_eq!(fixture.store.queries().work_item(id).await.unwrap().is_some(), is_kept, "{expected:?}");
+        }
+    }
+}
+
+// RUN-5
+#[apply(all_but_oceanbase)]
+#[tokio::test]
+async fn cost_of_finding_a_run_is_independent_of_its_length() {
+    let fixture = start_measured().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.add_history(1_000).await;
+    let (_, first) = fixture.deliver("first", None).await;
+    let mut latest = first;
+    let mut costs = Vec::new();
+    for successors in [2, 40] {
+        for _ in 0..successors {
+            latest = continue_run(&fixture, latest).await;
+        }
+        // PostgreSQL forgets the earlier versions of rows only when it comes across them.
+        run(&fixture, first).await;
+        costs.push(fixture.read_cost(query!(RUN, id = first)).await);
+    }
+    assert!(costs[1] <= costs[0] + 10, "{costs:?}");
+}
