@@ -29,7 +29,7 @@ pub struct Rewind {
     pub until: Timestamp,
     /// When the rewind was recorded.
     pub noticed_at: Timestamp,
-    /// Number of surviving runs that were active in the interval, counted up to 10,000. `GET /api/v1/events` lists
+    /// Number of surviving runs that were active in the interval, counted up to 10,000. `GET /api/v1/runs` lists
     /// them, given `since` as `active_since` and `noticed_at` as `until`.
     pub runs: u64,
     /// Whether an operator has dealt with it.
