@@ -8,9 +8,9 @@ const button = (path, label) => `<form method="post" action="${path}"><button>${
 
 async function forebay(method, path, tenant, body) {
   const headers = { authorization: `Bearer ${FOREBAY_TOKEN}`, "content-type": "application/json" };
-  const url = `${FOREBAY}/api/v1/credentials/${APP}${path}?tenant=${tenant}`;
+  const url = `${FOREBAY}/api/v1/connections/${APP}${path}?tenant=${tenant}`;
   const response = await fetch(url, { method, headers, body: JSON.stringify(body) });
-  if (response.status === 404 && method !== "POST") return { state: "not connected" };
+  if (response.status === 404 && method !== "POST") return { status: "not connected" };
   if (!response.ok) throw new Error(await response.text());
   return response.json();
 }
@@ -28,9 +28,9 @@ async function handle({ method, url, headers }, response) {
     if (url === "/connect") return redirect((await forebay("POST", "/links", tenant, LINK)).url);
     return forebay("DELETE", "", tenant).then(() => redirect("/"));
   }
-  const { state, account } = await forebay("GET", "", tenant);
-  const status = [state, account, url.match(/\berror=(\w+)/)?.[1]].filter(Boolean).join(", ").replaceAll("<", "&lt;");
-  page(`<h1>${tenant}</h1>Status: ${status} ${button("/connect", "Connect")} ${button("/disconnect", "Disconnect")}`);
+  const { status, account } = await forebay("GET", "", tenant);
+  const text = [status, account, url.match(/\berror=(\w+)/)?.[1]].filter(Boolean).join(", ").replaceAll("<", "&lt;");
+  page(`<h1>${tenant}</h1>Status: ${text} ${button("/connect", "Connect")} ${button("/disconnect", "Disconnect")}`);
 }
 
 createServer((request, response) => {

@@ -36,17 +36,17 @@ const TLS_HINTS: [(&str, &str); 4] = [
 ];
 
 /// The heading under which the help lists how to reach a host.
-pub(super) const CONNECTION_OPTIONS: &str = "Connection options";
+pub(super) const HOST_OPTIONS: &str = "Host options";
 
 /// Options shared by all commands that call the admin API.
 #[derive(Debug, Clone, Args)]
 pub(super) struct HostArguments {
     /// Admin API URL; the token, if required, is read from FOREBAY_ADMIN_TOKEN
     #[arg(long, value_name = "URL", env = "FOREBAY_ADMIN_URL", hide_env_values = true)]
-    #[arg(default_value = "http://127.0.0.1:8081", global = true, help_heading = CONNECTION_OPTIONS)]
+    #[arg(default_value = "http://127.0.0.1:8081", global = true, help_heading = HOST_OPTIONS)]
     admin: Uri,
     /// PEM file of CA certificates to trust for an https URL, instead of the system's
-    #[arg(long, value_name = "FILE", env = "FOREBAY_CA_FILE", global = true, help_heading = CONNECTION_OPTIONS)]
+    #[arg(long, value_name = "FILE", env = "FOREBAY_CA_FILE", global = true, help_heading = HOST_OPTIONS)]
     ca_file: Option<PathBuf>,
     /// Print JSON
     #[arg(long, global = true)]

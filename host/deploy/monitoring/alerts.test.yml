@@ -277,8 +277,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
-              summary: Requests are waiting for a missing, failing or revoked credential
-              description: Run `forebay credential show`.
+              summary: Requests are waiting for a missing, failing or revoked connection or credential
+              description: Run `forebay connection show --status rejected` and `forebay credential show`.
 
   - interval: 1m
     input_series:

@@ -183,8 +183,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Requests are waiting for a missing, failing or revoked credential
-          description: Run `forebay credential show`.
+          summary: Requests are waiting for a missing, failing or revoked connection or credential
+          description: Run `forebay connection show --status rejected` and `forebay credential show`.
 
       - alert: ForebayClockUntrusted
         expr: max by (job, instance) (forebay_timeline_clock_untrusted) > 0

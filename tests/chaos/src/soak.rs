@@ -60,7 +60,7 @@ const API_READS: [&str; 12] = [
     "shards",
     "packs",
     "tenants",
-    "credentials",
+    "connections",
     "destinations",
     "parked",
     "audit?limit=20",

@@ -82,8 +82,8 @@ impl Host {
     async fn enter(&self, app: &str, key: &str, checked: Value) -> anyhow::Result<HttpResponse> {
         let body = checked.to_string().into();
         self.0.answer("/me", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body });
-        let connection = json!({"type": "connection", "fields": {"key": key}});
-        self.0.try_api("PUT", &format!("credentials/{app}?tenant={TENANT}"), connection).await
+        let connection = json!({"fields": {"key": key}});
+        self.0.try_api("PUT", &format!("connections/{app}?tenant={TENANT}"), connection).await
     }
 
     async fn connect(&self, app: &str, account: &str) -> anyhow::Result<()> {
@@ -99,8 +99,8 @@ impl Host {
 
     /// Waits until the connection to `crm` has no flows running, and returns its state, which is null if it is gone.
     async fn settled(&self) -> anyhow::Result<Value> {
-        let path = format!("credentials/crm?tenant={TENANT}");
-        let state = async || Ok(self.0.try_api("GET", &path, Value::Null).await?.json()?["state"].clone());
+        let path = format!("connections/crm?tenant={TENANT}");
+        let state = async || Ok(self.0.try_api("GET", &path, Value::Null).await?.json()?["status"].clone());
         wait::until("the flows end", state, |state| *state != "connecting" && *state != "disconnecting").await
     }
 
@@ -121,7 +121,7 @@ impl Host {
     }
 
     async fn disconnect(&self) -> anyhow::Result<()> {
-        self.0.api("DELETE", &format!("credentials/crm?tenant={TENANT}"), Value::Null).await.map(drop)
+        self.0.api("DELETE", &format!("connections/crm?tenant={TENANT}"), Value::Null).await.map(drop)
     }
 
     async fn switch_to(&self, account: &str) -> anyhow::Result<()> {
@@ -368,8 +368,8 @@ async fn other_site_needs_a_disconnect_while_a_route_is_registered() -> anyhow::
     env.api("PUT", "credentials/crm?shared=true", form).await?;
     env.answer("/me", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: "{}".into() });
     let enter = async |site: &str| {
-        let connection = json!({"type": "connection", "fields": {"key": "a-working-key", "site": site}});
-        anyhow::Ok(env.try_api("PUT", &format!("credentials/crm?tenant={TENANT}"), connection).await?.status.as_u16())
+        let connection = json!({"fields": {"key": "a-working-key", "site": site}});
+        anyhow::Ok(env.try_api("PUT", &format!("connections/crm?tenant={TENANT}"), connection).await?.status.as_u16())
     };
     assert_eq!([enter("a").await?, enter("b").await?], [200, 200]);
     env.run("register", json!([register_hook()])).await?;

@@ -44,7 +44,7 @@ impl Host {
     /// Follows a new link as a browser would, and returns the query of the return URL.
     async fn connect(&self, tenant: &str) -> anyhow::Result<String> {
         let (intake, request) = (self.0.harness.deployment.host.intake, json!({"return_url": RETURN_URL}));
-        let link = self.0.api("POST", &format!("credentials/crm/links?tenant={tenant}"), request).await?;
+        let link = self.0.api("POST", &format!("connections/crm/links?tenant={tenant}"), request).await?;
         let link: http::Uri = link["url"].as_str().context("no URL")?.parse()?;
         let opened = client::get(intake, link.path()).await?;
         let state = opened.headers[LOCATION].to_str()?.split(['?', '&']).find(|pair| pair.starts_with("state="));
@@ -55,15 +55,15 @@ impl Host {
         Ok(returned.headers[LOCATION].to_str()?.replace(RETURN_URL, ""))
     }
 
-    /// Waits for the status of a tenant's connection, which has no `state` if there is none.
+    /// Waits for the status of a tenant's connection, which has no `status` if there is none.
     async fn status(&self, tenant: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
-        let path = format!("/api/v1/credentials/crm?tenant={tenant}");
+        let path = format!("/api/v1/connections/crm?tenant={tenant}");
         let fetch = async || client::get(self.0.harness.admin().address, &path).await?.json();
         wait::until("the connection changes", fetch, condition).await
     }
 
     async fn disconnect(&self, tenant: &str) -> anyhow::Result<Value> {
-        self.0.api("DELETE", &format!("credentials/crm?tenant={tenant}"), Value::Null).await
+        self.0.api("DELETE", &format!("connections/crm?tenant={tenant}"), Value::Null).await
     }
 
     /// Returns the run that a connection waits for, and its input.
@@ -84,11 +84,9 @@ impl Host {
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_command_reports_a_failed_flow() -> anyhow::Result<()> {
     let host = Host::start().await?;
-    host.0
-        .api("PUT", &format!("credentials/crm?tenant={TENANT}"), json!({"type": "connection", "refresh_token": "r"}))
-        .await?;
+    host.0.api("PUT", &format!("connections/crm?tenant={TENANT}"), json!({"refresh_token": "r"})).await?;
     host.0.forebay(&format!("pack settings scripted --tenant {TENANT} unsubscribe=invalid")).await?;
-    let output = host.0.try_forebay(&format!("credential delete crm --tenant {TENANT}")).await?;
+    let output = host.0.try_forebay(&format!("connection delete crm --tenant {TENANT}")).await?;
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("flow `unsubscribe` of pack `scripted` failed: see `forebay run show "), "{output:?}");
     assert_eq!((output.status.code(), host.revocations()), (Some(1), 1));
@@ -105,15 +103,15 @@ async fn cancelled_flow_and_revoked_grant_end_their_phases() -> anyhow::Result<(
         host.0.forebay(&format!("run cancel {run} --force")).await.map(|_| run)
     };
     let (_, run) = tokio::try_join!(host.connect(TENANT), cancel)?;
-    let failed = host.status(TENANT, |status| status["state"] == "needs_authorization").await?;
+    let failed = host.status(TENANT, |status| status["status"] == "rejected").await?;
     assert!(failed["error"].as_str().is_some_and(|error| error.contains(&run)), "{failed}");
     latch.open();
 
-    let grant = json!({"type": "connection", "refresh_token": "ended"});
-    host.0.api("PUT", &format!("credentials/crm?tenant={TENANT}"), grant).await?;
+    let grant = json!({"refresh_token": "ended"});
+    host.0.api("PUT", &format!("connections/crm?tenant={TENANT}"), grant).await?;
     host.issue(StatusCode::BAD_REQUEST, json!({"error": "invalid_grant"}));
     host.disconnect(TENANT).await?;
-    host.status(TENANT, |status| status["state"].is_null()).await?;
+    host.status(TENANT, |status| status["status"].is_null()).await?;
     assert_eq!(host.0.count("/unsubscribe").0, 0);
     host.0.harness.admin().wait_for_metric("forebay_connection_timeouts_total", 1.0).await
 }
@@ -134,16 +132,16 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
         requests.retain(|request| request.headers.get("authorization").is_some_and(|value| *value == token));
         requests
     };
-    let revoked = json!({"type": "connection", "refresh_token": "ended", "account": "7"});
+    let revoked = json!({"refresh_token": "ended", "account": "7"});
     host.issue(StatusCode::BAD_REQUEST, json!({"error": "invalid_grant"}));
-    host.0.api("PUT", &format!("credentials/crm?tenant={TENANT}"), revoked).await?;
+    host.0.api("PUT", &format!("connections/crm?tenant={TENANT}"), revoked).await?;
     let message = |n| json!({"destination": "api", "body": n, "ordering_key": (n < ORDERED).then_some("k")});
     let backlog = json!({"messages": Value::from_iter((0..BACKLOG).map(message))});
     let sent = host.0.api("POST", &format!("messages?tenant={TENANT}"), backlog).await?;
     let head = sent["items"][0]["messages"][0]["id"].as_str().with_context(|| sent.to_string())?;
     let other_run = host.0.send("k", json!([call("/other")])).await?;
     host.0.waiting_at(&other_run, 0).await?;
-    host.status(TENANT, |status| status["state"] == "needs_authorization").await?;
+    host.status(TENANT, |status| status["status"] == "rejected").await?;
 
     sign_in(8).await?;
     let latch = host.0.hold("/api/first");
@@ -155,7 +153,7 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     tokio::try_join!(host.connect(TENANT), explain)?;
-    let refused = host.status(TENANT, |status| status["state"] == "needs_authorization").await?;
+    let refused = host.status(TENANT, |status| status["status"] == "rejected").await?;
     assert_eq!(Vec::from_iter(sent_with(8).into_iter().map(|request| request.path)), ["/api/first", "/api/me"]);
     assert_eq!(refused["account"], "7");
 
@@ -175,8 +173,8 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     let _latch = host.0.hold("/api/unsubscribe");
     host.disconnect(TENANT).await?;
     let (run, _) = host.pending_run(TENANT).await?;
-    host.0.api("DELETE", &format!("credentials/crm?tenant={TENANT}&force=true"), Value::Null).await?;
-    host.status(TENANT, |status| status["state"].is_null()).await?;
+    host.0.api("DELETE", &format!("connections/crm?tenant={TENANT}&force=true"), Value::Null).await?;
+    host.status(TENANT, |status| status["status"].is_null()).await?;
     assert_eq!(host.0.harness.admin().get(&format!("/api/v1/runs/{run}")).await?["status"], "cancelled");
     assert_eq!(host.revocations(), 1);
     Ok(())
@@ -189,7 +187,7 @@ async fn flow_of_a_connection_cannot_continue() -> anyhow::Result<()> {
     let script = json!({"ops": [{"continue": {"ops": []}}]});
     host.0.forebay(&format!("pack settings scripted --tenant {TENANT} subscribe={script}")).await?;
     host.connect(TENANT).await?;
-    host.status(TENANT, |status| status["state"] == "needs_authorization").await?;
+    host.status(TENANT, |status| status["status"] == "rejected").await?;
     let event = host.0.api("GET", "events?route=subscribe", Value::Null).await?["items"][0].take();
     let run = host.0.finished(event["id"].as_str().context("no event")?, 0).await?;
     assert!(run["failure"].to_string().contains("cannot continue as a new run"), "{run}");
@@ -215,30 +213,30 @@ mod smoke {
         host.0.harness.kill().await?;
         latch.open();
         host.0.harness.restart().await?;
-        assert_eq!(host.status(TENANT, |status| status["state"] == "ready").await?["account"], "7");
+        assert_eq!(host.status(TENANT, |status| status["status"] == "ready").await?["account"], "7");
         assert_eq!(host.0.count("/subscribe").1, 1, "the flow should have run once");
 
         let start = json!({"pack": "scripted", "flow": "subscribe"});
         assert_eq!(host.0.try_api("POST", &format!("runs?tenant={TENANT}"), start).await?.status, 404);
         assert!(host.connect("other").await?.starts_with("?status=failed&error=account_taken&"));
         host.disconnect("other").await?;
-        host.status("other", |status| status["state"].is_null()).await?;
+        host.status("other", |status| status["status"].is_null()).await?;
         assert_eq!((host.0.count("/unsubscribe").0, host.revocations()), (0, 0));
 
         let latch = host.0.hold("/api/unsubscribe/id-1/ok");
-        assert_eq!(host.disconnect(TENANT).await?["state"], "disconnecting");
+        assert_eq!(host.disconnect(TENANT).await?["status"], "disconnecting");
         host.0.await_requests("/api/unsubscribe/id-1", 1).await?;
         host.0.harness.kill().await?;
         assert_eq!(host.revocations(), 0);
         latch.open();
         host.0.harness.restart().await?;
-        host.status(TENANT, |status| status["state"].is_null()).await?;
+        host.status(TENANT, |status| status["status"].is_null()).await?;
         assert_eq!((host.0.count("/unsubscribe/id-1").1, host.revocations()), (1, 1));
         let requests = host.0.requests.lock().clone();
         let mut calls = requests.iter().filter(|request| request.path.starts_with("/api/"));
         assert!(calls.all(|request| request.headers["authorization"] == format!("Bearer {TOKEN}").as_str()));
         host.connect("other").await?;
-        assert_eq!(host.status("other", |status| status["state"] == "ready").await?["account"], "7");
+        assert_eq!(host.status("other", |status| status["status"] == "ready").await?["account"], "7");
         Ok(())
     }
 }
@@ -254,14 +252,14 @@ async fn children_of_a_connect_flow_belong_to_its_grant() -> anyhow::Result<()> 
         let script = json!({"ops": [{"start": {"ops": sync}}, {"result": {"account": account}}]});
         env.forebay(&format!("pack settings scripted --tenant {TENANT} subscribe={script}")).await?;
         host.connect(TENANT).await?;
-        host.status(TENANT, |status| status["state"] == "ready").await?;
+        host.status(TENANT, |status| status["status"] == "ready").await?;
         let events = env.harness.admin().events().await?;
         let child = events.iter().find(|event| event["route"] == "child").context("no child")?;
         anyhow::Ok(child["id"].as_str().context("no ID")?.to_owned())
     };
     let disconnect = async || {
         host.disconnect(TENANT).await?;
-        host.status(TENANT, |status| status["state"].is_null()).await
+        host.status(TENANT, |status| status["status"].is_null()).await
     };
     let result = async |child: &str| {
         env.forebay(&format!("run signal scripted go sync --tenant {TENANT}")).await?;

@@ -72,20 +72,20 @@ impl Host {
     }
 
     async fn connect(&self, tenant: &str, key: &str) -> anyhow::Result<StatusCode> {
-        let connection = json!({"type": "connection", "fields": {"user": "ada", "key": key}});
-        Ok(self.env.try_api("PUT", &format!("credentials/crm?tenant={tenant}"), connection).await?.status)
+        let connection = json!({"fields": {"user": "ada", "key": key}});
+        Ok(self.env.try_api("PUT", &format!("connections/crm?tenant={tenant}"), connection).await?.status)
     }
 
     async fn open(&self, request: Value) -> anyhow::Result<(UserAgent, Page)> {
-        let link = self.env.api("POST", &format!("credentials/crm/links?tenant={TENANT}"), request).await?;
+        let link = self.env.api("POST", &format!("connections/crm/links?tenant={TENANT}"), request).await?;
         let mut browser = UserAgent::default();
         let page = browser.get(link["url"].as_str().context("no URL")?).await?;
         Ok((browser, page))
     }
 
     async fn await_state(&self, state: &str) -> anyhow::Result<()> {
-        let show = async || self.env.api("GET", &format!("credentials/crm?tenant={TENANT}"), Value::Null).await;
-        wait::until(state, show, |status| status["state"] == state).await.map(drop)
+        let show = async || self.env.api("GET", &format!("connections/crm?tenant={TENANT}"), Value::Null).await;
+        wait::until(state, show, |status| status["status"] == state).await.map(drop)
     }
 
     /// Makes a request with the tenant's key, and returns it as the API has received it.
@@ -139,7 +139,7 @@ async fn form_takes_only_a_working_key_from_its_own_browser() -> anyhow::Result<
     assert_eq!(host.requests.lock().len() - checks, 8);
 
     host.env.run("k", json!([{"call": {"to": "crm", "path": "/revoked", "attempts": 3}}])).await?;
-    host.await_state("needs_authorization").await?;
+    host.await_state("rejected").await?;
     assert_eq!(host.connect(TENANT, OTHER_KEY).await?, 200);
     host.await_state("ready").await
 }
@@ -386,7 +386,7 @@ async fn secret_of_a_route_ends_with_its_connection() -> anyhow::Result<()> {
     };
     let first = connect(KEY).await?;
     assert_eq!(connect(OTHER_KEY).await?, first);
-    host.env.forebay(&format!("credential delete crm --tenant {TENANT}")).await?;
+    host.env.forebay(&format!("connection delete crm --tenant {TENANT}")).await?;
     assert_ne!(connect(KEY).await?, first);
     Ok(())
 }
@@ -434,7 +434,7 @@ async fn schedule_follows_the_connection_and_the_tenants_own_settings() -> anyho
         429
     );
     env.forebay(&format!("tenant set {TENANT} --quota-rows 100000")).await?;
-    env.forebay(&format!("credential delete crm --tenant {TENANT}")).await?;
+    env.forebay(&format!("connection delete crm --tenant {TENANT}")).await?;
     assert_eq!(later().await?, later().await?);
     Ok(())
 }

@@ -326,7 +326,7 @@ async fn dev_sends_steps_with_the_connection_and_the_preset_of_an_app() -> anyho
     std::fs::write(sources.join("fixtures/leave.request.json"), json!({"flow": "unsubscribe"}).to_string())?;
 
     let mut session = Session::start(dir.path(), &["--destination", &format!("notion=http://{}", sink.address())])?;
-    session.wait_for_output("forebay credential set notion --shared preset=notion", 1).await?;
+    session.wait_for_output("forebay app set notion preset=notion", 1).await?;
     session.wait_for_output("> a: there is no app `notion`", 1).await?;
     let app = json!({"preset": "notion", "client_id": "id", "client_secret": "the-secret-of-the-app"});
     session.call("PUT", "credentials/notion?shared=true", app).await?;
@@ -334,8 +334,8 @@ async fn dev_sends_steps_with_the_connection_and_the_preset_of_an_app() -> anyho
     session.send_line("a").await?;
     session.wait_for_output("parked: see", 1).await?;
 
-    let grant = json!({"type": "connection", "access_token": "granted", "account": "7"});
-    session.call("PUT", "credentials/notion?tenant=default", grant).await?;
+    let grant = json!({"access_token": "granted", "account": "7"});
+    session.call("PUT", "connections/notion?tenant=default", grant).await?;
     let received = async || Ok(sink.received().into_iter().next().map(|request| request.headers));
     let headers = wait::until("the step is sent", received, Option::is_some).await?.unwrap_or_default();
     assert!(headers["authorization"] == "Bearer granted" && headers.contains_key("notion-version"), "{headers:?}");

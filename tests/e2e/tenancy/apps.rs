@@ -92,9 +92,9 @@ impl Host {
 
     /// Waits until a tenant's connection to `app` is in `state`, and returns it. `None` waits until it is gone.
     pub(crate) async fn wait_for(&self, app: &str, tenant: &str, state: Option<&str>) -> anyhow::Result<Value> {
-        let line = format!("GET credentials/{app}?tenant={tenant}");
+        let line = format!("GET connections/{app}?tenant={tenant}");
         let show = async || self.call_as(ADMIN_TOKEN, &line, Value::Null).await;
-        let is_reached = |(status, body): &(u16, Value)| state.map_or(*status == 404, |state| body["state"] == state);
+        let is_reached = |(status, body): &(u16, Value)| state.map_or(*status == 404, |state| body["status"] == state);
         Ok(wait::until(&format!("{tenant} is {state:?}"), show, is_reached).await?.1)
     }
 }

@@ -110,7 +110,7 @@ impl Provider {
 #[tokio::test]
 async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
     let host = Harness::start_with(&[], "[intake]\npublic_url = 'https://hooks.example'\n").await?;
-    let set = "credential set crm --shared";
+    let set = "app set crm";
     let error = cli(&host, &format!("{set} scopes=a"), "").await.unwrap_err().to_string();
     assert!(error.contains("give a TYPE or preset=NAME"), "{error}");
     let shown = cli(&host, &format!("{set} preset=hubspot client_id=1 scopes=oauth"), "first-secret").await?;
@@ -124,25 +124,40 @@ async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
     let options = &rotated["options"];
     assert_eq!((&options["client_id"], &options["return_urls"][1]), (&json!("1"), &json!("https://app.example/b")));
 
-    let link = cli(&host, "credential authorize crm --tenant demo --no-wait", "").await?;
+    let link = cli(&host, "connection link crm --tenant demo --no-wait", "").await?;
     assert!(link.starts_with("https://hooks.example/connect/"), "{link}");
-    cli(&host, "credential set crm --tenant demo connection account=62515", "refresh-token").await?;
-    assert!(cli(&host, "credential show crm --account 62515", "").await?.contains("demo"));
+    cli(&host, "connection set crm --tenant demo account=62515", "refresh-token").await?;
+    assert!(cli(&host, "connection show crm --account 62515", "").await?.contains("demo"));
     let own = "credential set own --tenant demo oauth2 client_id=2 token_url=https://id.example/tokn?key=hidden";
     let shown = cli(&host, own, "hidden").await?;
     assert!(shown.contains("https://id.example/tokn") && !shown.contains("hidden"), "{shown}");
     for (line, expected) in [
-        ("show crm --account 404", "no connection to `crm`"),
-        ("delete crm", "--shared"),
-        ("set zoom --shared preset=zom", "`preset` must be one of"),
-        ("set zoom --shared preset=zoom client_id=1", "`token_params.account_id`"),
+        ("connection show crm --account 404", "no connection to `crm`"),
+        ("credential delete crm", "--shared"),
+        ("credential set zoom --shared preset=zom", "`preset` must be one of"),
+        ("credential set zoom --shared preset=zoom client_id=1", "`token_params.account_id`"),
+        ("credential show crm --shared", "`forebay app show crm`"),
+        ("credential delete crm --shared", "`forebay app delete crm`"),
+        ("credential set crm --shared scopes=a", "`forebay app set crm`"),
+        ("credential set new --shared preset=hubspot client_id=1", "`forebay app set new`"),
+        ("credential set new --shared form", "`forebay app set new`"),
+        ("credential set crm --tenant demo connection", "`forebay connection set crm`"),
+        ("credential authorize crm --tenant demo", "`forebay connection`"),
+        ("credential delete crm --tenant demo", "`forebay connection`"),
+        ("connection delete own --tenant demo", "`forebay credential show own --tenant demo`"),
+        ("connection link new --tenant demo", "`forebay app set new`"),
+        ("app set new bearer", "`forebay credential set new`"),
+        ("app delete crm", "has connections"),
     ] {
-        let error = cli(&host, &format!("credential {line}"), "").await.unwrap_err().to_string();
+        let error = cli(&host, line, "").await.unwrap_err().to_string();
         assert!(error.contains(expected), "{line}: {error}");
     }
-    assert!(cli(&host, "credential delete crm --shared", "").await.is_err(), "the app has a connection");
-    for owner in ["--tenant demo --force", "--shared"] {
-        assert_eq!(cli(&host, &format!("credential delete crm {owner}"), "").await?, "deleted crm\n");
+    for (command, row) in [("app", "crm "), ("connection", "demo    crm  ready"), ("credential", "demo    own ")] {
+        let table = cli(&host, &format!("{command} show"), "").await?;
+        assert!(table.lines().count() == 2 && table.contains(row), "{table}");
+    }
+    for line in ["connection delete crm --tenant demo --force", "app delete crm"] {
+        assert_eq!(cli(&host, line, "").await?, "deleted crm\n");
     }
     Ok(())
 }

@@ -74,7 +74,7 @@ fn check_return_url(return_url: &str) {
     assert!(HeaderValue::from_str(&location).is_ok(), "{location:?}");
     let url = Url::parse(&location).unwrap();
     assert_eq!((url.origin().ascii_serialization().as_str(), url.path()), (ORIGIN, "/done"));
-    for (name, value) in [("status", "failed"), ("error", "access_denied"), ("tenant", "acme"), ("credential", "crm")] {
+    for (name, value) in [("status", "failed"), ("error", "access_denied"), ("tenant", "acme"), ("app", "crm")] {
         let values = Vec::from_iter(url.query_pairs().filter(|(other, _)| other == name).map(|(_, value)| value));
         assert_eq!(values, [value], "{location}");
     }

@@ -8,7 +8,7 @@ use expect_test::expect_file;
 
 use super::documentation::root;
 use crate::Cli;
-use crate::client::CONNECTION_OPTIONS;
+use crate::client::HOST_OPTIONS;
 use crate::help::GROUPS;
 
 const REFERENCE: &str = "docs/reference/cli.md";
@@ -40,8 +40,8 @@ fn reference_is_current() {
     }));
 
     let mut page = Page { text: format!("{introduction}{MARKER}"), common, first_uses: BTreeMap::new() };
-    page.block(&list(&options(find(&"status"), Some(CONNECTION_OPTIONS))));
-    page.block(&exceptions(&commands, "them", |arg| arg.get_help_heading() == Some(CONNECTION_OPTIONS)));
+    page.block(&list(&options(find(&"status"), Some(HOST_OPTIONS))));
+    page.block(&exceptions(&commands, "them", |arg| arg.get_help_heading() == Some(HOST_OPTIONS)));
     page.block("## Common options");
     page.block(&exceptions(&commands, "`--json`", |arg| arg.get_id() == "json"));
     page.block("Where a command only names one of these options, it has this meaning:");
@@ -105,7 +105,7 @@ impl Page {
 
         let mut shared = Vec::from_iter(common.iter().map(|arg| format!("`--{}`", arg.get_long().unwrap())));
         let mut headings = Vec::from_iter(command.get_arguments().filter_map(Arg::get_help_heading));
-        headings.retain(|heading| *heading != CONNECTION_OPTIONS);
+        headings.retain(|heading| *heading != HOST_OPTIONS);
         headings.sort_unstable();
         headings.dedup();
         for heading in headings {

@@ -17,6 +17,7 @@ mod classes;
 mod clock_steps;
 mod coalescing;
 mod compat;
+mod connections;
 mod costs;
 mod coverage_repair;
 mod destination_lanes;

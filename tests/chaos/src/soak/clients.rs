@@ -53,14 +53,14 @@ impl Stream<'_> {
             self.pause().await;
         }
         self.driver.wait_for_stream(name).await?;
-        self.client.call(api(Method::DELETE, &format!("credentials/crm?tenant={name}"), &json!({}))?, &[200]).await?;
+        self.client.call(api(Method::DELETE, &format!("connections/crm?tenant={name}"), &json!({}))?, &[200]).await?;
         self.wait_for_connection(name, Value::Null).await?;
         self.erase_tenant(name).await
     }
 
     /// Follows a link as a browser would, and consents for the account that has the tenant's name.
     async fn connect(&mut self, tenant: &str) -> anyhow::Result<()> {
-        let (path, body) = (format!("credentials/crm/links?tenant={tenant}"), json!({"return_url": RETURN_URL}));
+        let (path, body) = (format!("connections/crm/links?tenant={tenant}"), json!({"return_url": RETURN_URL}));
         let link = self.client.call(api(Method::POST, &path, &body)?, &[200, 201]).await?.response.json()?;
         let link: Uri = link["url"].as_str().with_context(|| format!("no URL in {link}"))?.parse()?;
         let get = |path: &str| Request::get(path).header(HOST, "localhost");
@@ -81,9 +81,9 @@ impl Stream<'_> {
         let mut shown = Value::Null;
         let reached = within(RECOVERY_TIMEOUT, async {
             loop {
-                let request = api(Method::GET, &format!("credentials/crm?tenant={tenant}"), &json!({}))?;
+                let request = api(Method::GET, &format!("connections/crm?tenant={tenant}"), &json!({}))?;
                 shown = self.client.call(request, &[200, 404]).await?.response.json()?;
-                if shown["state"] == state {
+                if shown["status"] == state {
                     return Ok(());
                 }
                 env::sleep(2 * POLL_INTERVAL).await;

@@ -19,7 +19,7 @@ async fn register(gitea: &Gitea, host: &Host, application: &Application) -> anyh
     let hook_secret = host.harness.deployment.path().join("hook-secret");
     std::fs::write(&hook_secret, "the-secret-of-all-hooks")?;
     let app = format!(
-        "credential set gitea --shared oauth2 client_id={id} authorize_url={url}/login/oauth/authorize \
+        "app set gitea oauth2 client_id={id} authorize_url={url}/login/oauth/authorize \
          token_url={url}/login/oauth/access_token scopes=write:user,write:issue return_urls={origin}/ \
          webhook_secrets=@{}",
         hook_secret.display()

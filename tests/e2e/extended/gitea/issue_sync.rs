@@ -75,12 +75,12 @@ async fn pasted_token_leads_to_rows() -> anyhow::Result<()> {
         .create(&format!("users/{USER}/tokens"), json!({"name": "sync", "scopes": ["write:user", "read:issue"]}))
         .await?;
     let token = token["sha1"].as_str().context("no token")?;
-    for words in ["credential set app-db", "credential set gitea", "tenant create"] {
+    for words in ["credential set app-db", "app set gitea", "tenant create"] {
         setup.follow(words, "").await?;
     }
 
     let browser = Browser::start().await?;
-    browser.open(setup.follow("credential authorize", "--no-wait").await?.trim()).await?;
+    browser.open(setup.follow("connection link", "--no-wait").await?.trim()).await?;
     browser.fill("token", "a-wrong-token").await?;
     browser.click_button("Connect").await?;
     browser.wait_for_text("did not accept").await?;
@@ -118,7 +118,7 @@ async fn pasted_token_leads_to_rows() -> anyhow::Result<()> {
     let gitea_database = format!("sqlite://{}", gitea.dir.path().join("data/gitea.db").display());
     let secret = database::query(&gitea_database, "SELECT secret FROM webhook")?.remove(0);
     assert_eq!(secret.len(), 48);
-    setup.follow("credential delete", "").await?;
+    setup.follow("connection delete", "").await?;
     assert_eq!(setup.call("GET", "user/hooks", Value::Null).await?, json!([]));
     let mut written = std::fs::read_to_string(&harness.deployment.host.log)?;
     for event in harness.admin().events().await? {

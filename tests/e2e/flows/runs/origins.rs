@@ -146,7 +146,7 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
         (Rule::Audit, New(Api)) => {
             DoesNotApply("like a send, a start is the application's traffic, and its event records it")
         }
-        (Rule::Audit, New(Connection)) => Holds(Scenario::Audited("remove_credential")),
+        (Rule::Audit, New(Connection)) => Holds(Scenario::Audited("remove_connection")),
         (Rule::Audit, New(Replay)) => Holds(Scenario::Audited("replay_runs")),
         (Rule::Audit, Drained) => Holds(Scenario::Audited("drain_pack")),
 

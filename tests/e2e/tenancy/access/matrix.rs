@@ -37,13 +37,13 @@ const POLICY: &[(&str, bool, &str)] = &[
         "metrics stats list_shards get_clock list_packs peek_queue list_bindings show_cutover list_tenants",
     ),
     ("monitor", true, "list_rejections list_events show_event show_run list_messages show_message list_lanes"),
-    ("monitor", true, "list_credentials show_credential list_routes"),
+    ("monitor", true, "list_credentials show_credential list_connections show_connection list_routes"),
     ("monitor", true, "list_destinations show_destination show_tenant list_secrets list_schedules"),
     ("read", false, "list_legacy_events"),
     ("read", true, "export_fixture list_records list_record_changes show_record show_settings"),
     ("send", true, "send_messages cancel_message cancel_messages start_run send_signal"),
     ("send", false, "reschedule_message"),
-    ("connect", true, "create_link"),
+    ("connect", true, "set_connection remove_connection create_connection_link"),
     ("application", false, "set_tenant delete_tenant"),
     ("deploy", false, "install_pack activate_pack preview_pack_file"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
@@ -51,7 +51,7 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("operate", false, "skip_run delete_record delete_records"),
     ("operate", true, "replay_runs set_gate patch_schedule"),
     ("operate", true, "redrive_messages resolve_message cancel_run cancel_runs"),
-    ("admin", true, "set_credential remove_credential patch_credential patch_settings"),
+    ("admin", true, "set_credential remove_credential patch_credential create_credential_link patch_settings"),
     ("admin", true, "list_tokens create_token revoke_token"),
     ("admin", true, "put_destination patch_destination remove_destination set_secret remove_secret"),
 ];
@@ -66,10 +66,8 @@ const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "resch
 /// The operations that a tenant's token may call only for its own runs, messages and destinations.
 const FOR_OWNERS: &str =
     "replay_runs cancel_run cancel_runs set_gate cancel_message cancel_messages redrive_messages resolve_message";
-/// The operations that the role `connect` may also call, but only for connections.
-const FOR_CONNECTORS: [&str; 3] = ["show_credential", "set_credential", "remove_credential"];
-/// The operations that it may call for the schedules of connections. `options.rs` tries the other schedules.
-const FOR_SCHEDULES: [&str; 2] = ["list_schedules", "patch_schedule"];
+/// The operations that the role `connect` may also call. `options.rs` tries the schedules that are not an app's.
+const FOR_CONNECTORS: [&str; 4] = ["list_connections", "show_connection", "list_schedules", "patch_schedule"];
 
 /// A request for one operation that aims at the victim's data.
 struct Attack {
@@ -115,7 +113,7 @@ impl Attack {
             Some(schema) if schema["properties"]["ids"].is_object() => json!({"ids": [row]}),
             Some(_) if id == "set_gate" => json!({"tenant": VICTIM, "destination": "sink", "gate": "closed"}),
             Some(_) if id == "resolve_message" => json!({"as": "retry"}),
-            // Its role depends on the type. The empty token is refused only after that.
+            // The empty token is refused only after the caller's rights have been checked.
             Some(_) if id == "set_credential" => json!({"type": "bearer", "token": ""}),
             Some(_) => json!({}),
             None => Value::Null,
@@ -214,14 +212,12 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
         for (advertised, client, meets, tenant) in &callers {
             let context = format!("{} as {}", attack.id, client.token);
             let has_role =
-                meets.contains(role) || meets.contains("connect") && FOR_SCHEDULES.contains(&attack.id.as_str());
+                meets.contains(role) || meets.contains("connect") && FOR_CONNECTORS.contains(&attack.id.as_str());
             let has_second_role = ALSO_ADMITTED.iter().any(|(id, role)| *id == attack.id && meets.contains(role));
             let may_call = (has_role || has_second_role) && (admits_tenants || tenant.is_none());
             let is_starter = meets.contains("send") && FOR_STARTERS.contains(&attack.id.as_str());
-            // The victim's credential is not a connection, so it is refused below.
-            let is_connector = meets.contains("connect") && FOR_CONNECTORS.contains(&attack.id.as_str());
             let is_advertised = advertised.as_array().unwrap().contains(&json!(attack.id));
-            assert_eq!(is_advertised, may_call || is_starter || is_connector, "{context}");
+            assert_eq!(is_advertised, may_call || is_starter, "{context}");
             if !may_call && is_starter {
                 // The victim's run is that of a webhook.
                 let expected = if *tenant == Some("intruder") { "not_found" } else { "forbidden" };
@@ -361,27 +357,53 @@ async fn connect_role_reaches_only_links_and_connections() -> anyhow::Result<()>
     root.expect(200, "PUT destinations/crm", shared).await;
     assert_eq!(root.get("credentials/crm?shared=true").await["state"], "needs_authorization");
     let connector = root.create_token("connector --role connect");
-    connector.expect(404, "POST credentials/crm/links?tenant=acme", json!({})).await;
-    let (_, link) = connector.call("POST credentials/crm/links?tenant=acme", json!({"create_tenant": true})).await;
+    connector.expect(404, "POST connections/crm/links?tenant=acme", json!({})).await;
+    let (_, link) = connector.call("POST connections/crm/links?tenant=acme", json!({"create_tenant": true})).await;
     let path = link["url"].as_str().unwrap().replace(&format!("http://{intake}"), "/proxy");
     for status in [303, 404] {
         assert_eq!(forebay_testkit::http::get(intake, &path).await?.status, status);
     }
 
-    let import = json!({"type": "connection", "access_token": "token", "account": "7"});
+    let import = json!({"access_token": "token", "account": "7"});
     let own = root.create_token("own --role admin --tenant acme");
-    own.expect(403, "PUT credentials/crm", import.clone()).await;
-    own.expect(403, "POST credentials/crm/links", json!({"create_tenant": true})).await;
-    root.expect(200, "PUT credentials/crm?tenant=acme", import.clone()).await;
-    root.expect(409, "PUT credentials/crm?tenant=demo", import).await;
-    assert_eq!(root.get("credentials?name=crm&account=7").await["items"][0]["tenant"], "acme");
-    assert_eq!(root.get("credentials?name=crm&account=7&tenant=demo").await["items"], json!([]));
+    own.expect(403, "PUT connections/crm", import.clone()).await;
+    connector.expect(403, "PUT connections/crm?tenant=acme", import.clone()).await;
+    connector.expect(422, "PUT connections/crm?tenant=acme", json!({})).await;
+    own.expect(403, "POST connections/crm/links", json!({"create_tenant": true})).await;
+    root.expect(200, "PUT connections/crm?tenant=acme", import.clone()).await;
+    root.expect(409, "PUT connections/crm?tenant=demo", import).await;
+    assert_eq!(root.get("connections?app=crm&account=7").await["items"][0]["tenant"], "acme");
+    assert_eq!(root.get("connections?app=crm&account=7&tenant=demo").await["items"], json!([]));
 
     connector.expect(403, "POST credentials/crm/links?shared=true", json!({})).await;
     connector.expect(403, "POST credentials/own/links?tenant=demo", json!({})).await;
     connector.expect(403, "GET credentials/crm?shared=true", Value::Null).await;
     connector.expect(403, "DELETE credentials/crm?shared=true", Value::Null).await;
-    assert_eq!(connector.get("credentials/crm?tenant=acme").await["account"], "7");
-    connector.expect(200, "DELETE credentials/crm?tenant=acme", Value::Null).await;
+    assert_eq!(connector.get("connections/crm?tenant=acme").await["account"], "7");
+
+    // Neither resource reaches what belongs to the other.
+    connector.expect(404, "GET connections/own?tenant=demo", Value::Null).await;
+    connector.expect(409, "DELETE connections/own?tenant=demo", Value::Null).await;
+    connector.expect(409, "POST connections/own/links?tenant=demo", json!({})).await;
+    root.expect(409, "GET credentials/crm?tenant=acme", Value::Null).await;
+    root.expect(409, "DELETE credentials/crm?tenant=acme", Value::Null).await;
+    for tenant in ["acme", "demo"] {
+        root.expect(409, &format!("POST credentials/crm/links?tenant={tenant}"), json!({})).await;
+    }
+    root.expect(400, "PUT credentials/crm?tenant=demo", json!({"type": "connection", "access_token": "t"})).await;
+    for (list, key, expected) in [
+        ("credentials", "name", json!(["crm", "own"])),
+        ("credentials?apps=true", "name", json!(["crm"])),
+        ("credentials?apps=false&limit=1", "name", json!(["own"])),
+        ("connections?limit=1", "tenant", json!(["acme"])),
+        ("connections?status=ready", "tenant", json!(["acme"])),
+        ("connections?status=rejected", "tenant", json!([])),
+    ] {
+        let page = root.get(list).await;
+        let found = Value::from_iter(page["items"].as_array().unwrap().iter().map(|item| item[key].clone()));
+        assert_eq!((found, &page["next"]), (expected, &Value::Null), "{list}");
+    }
+    let (_, removed) = connector.call("DELETE connections/crm?tenant=acme", Value::Null).await;
+    assert_eq!(removed["status"], "removed");
     Ok(())
 }

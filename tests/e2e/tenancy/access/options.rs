@@ -85,14 +85,14 @@ async fn application_controls_only_what_belongs_to_connections() -> anyhow::Resu
     activate_with(&harness, &root, schedules)?;
 
     let app = root.create_token("app --role connect --tenant demo");
-    let connection = json!({"type": "connection", "fields": {"key": "0123456789"}});
-    app.expect(200, "PUT credentials/crm?tenant=demo", connection.clone()).await;
+    let connection = json!({"fields": {"key": "0123456789"}});
+    app.expect(200, "PUT connections/crm?tenant=demo", connection.clone()).await;
     let change = "PATCH packs/scripted/schedules/demo";
     app.expect(200, change, json!({"name": "sync", "every_seconds": 7200})).await;
     let requests = [
         ("PUT credentials/crm?tenant=demo", bearer),
         ("PUT credentials/crm?shared=true", form),
-        ("PUT credentials/crm?tenant=other", connection),
+        ("PUT connections/crm?tenant=other", connection),
         (change, json!({"name": "sync", "every_seconds": 60})),
         (change, json!({"name": "bill", "paused": true})),
         ("PATCH packs/scripted/schedules/other", json!({"name": "sync", "paused": true})),
@@ -107,7 +107,7 @@ async fn application_controls_only_what_belongs_to_connections() -> anyhow::Resu
     sender.expect(403, "POST runs", json!({"pack": "scripted", "flow": "bill"})).await;
 
     let owner = root.create_token("owner --role admin --tenant demo");
-    owner.expect(200, "DELETE credentials/crm?tenant=demo", Value::Null).await;
+    owner.expect(200, "DELETE connections/crm?tenant=demo", Value::Null).await;
     owner.expect(200, "PUT credentials/crm?tenant=demo", json!({"type": "bearer", "token": "unchecked"})).await;
     sender.expect(409, "POST runs", json!({"pack": "scripted", "flow": "sync"})).await;
     let template = json!({"type": "template", "headers": {"x-keys": "{a}{b}"}, "secrets": {"a": "1", "b": "2"}});

@@ -116,7 +116,7 @@ impl Scene {
 
     async fn link(&self, app: &str, tenant: &str) -> anyhow::Result<String> {
         let request = json!({"origin": ORIGIN, "return_url": RETURN_URL, "create_tenant": true});
-        let line = format!("POST credentials/{app}/links?tenant={tenant}");
+        let line = format!("POST connections/{app}/links?tenant={tenant}");
         let (_, link) = self.host.call_as(&self.token, &line, request).await?;
         Ok(link["url"].as_str().with_context(|| link.to_string())?.to_owned())
     }
@@ -125,9 +125,9 @@ impl Scene {
         Consent::begin(&self.link(app, tenant).await?).await
     }
 
-    /// Returns all credentials. Each has the time at which it was last written.
+    /// Returns all credentials and connections. Each has the time at which it was last written.
     async fn credentials(&self) -> anyhow::Result<Value> {
-        self.host.get("credentials").await
+        Ok(json!([self.host.get("credentials").await?, self.host.get("connections").await?]))
     }
 
     fn token_requests(&self) -> usize {
@@ -192,7 +192,7 @@ async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()>
         "javascript:alert(1)//https://app.example/done",
     ] {
         let (line, request) =
-            ("POST credentials/crm/links?tenant=new", json!({"return_url": return_url, "create_tenant": true}));
+            ("POST connections/crm/links?tenant=new", json!({"return_url": return_url, "create_tenant": true}));
         scene.assert_refused(&scene.token, line, request, (422, "`return_url`")).await?;
     }
     assert_eq!(scene.host.call_as(ADMIN_TOKEN, "GET tenants/new", Value::Null).await?.0, 404);
@@ -203,7 +203,7 @@ async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()>
     assert_eq!(consent.redirect_uri, format!("{}/connect/crm/callback", scene.host.public_url));
     let page =
         consent.finish_with(&[("error", "<b>&status=connected"), ("return_url", "https://evil.example")]).await?;
-    let expected = format!("{RETURN_URL}?status=failed&error=provider_error&tenant=mallory&credential=crm");
+    let expected = format!("{RETURN_URL}?status=failed&error=provider_error&tenant=mallory&app=crm");
     assert_eq!(page.location().context("no redirect")?.as_str(), expected);
 
     for instance_url in [
@@ -249,15 +249,15 @@ async fn tenant_cannot_claim_anothers_account() -> anyhow::Result<()> {
     assert_eq!(outcome(&page), "invalid_account");
 
     let admin = host.cli("token create own --role admin --tenant mallory", "").await?;
-    let import = json!({"type": "connection", "refresh_token": "any", "account": "42"});
+    let import = json!({"refresh_token": "any", "account": "42"});
     let variables = json!({"variables": {"account": "42"}});
     let attempts = [
-        (&*admin, "PUT credentials/crm?tenant=mallory", import.clone(), (403, "import a grant")),
-        (&scene.token, "PUT credentials/crm?tenant=mallory", import.clone(), (403, "role")),
-        (ADMIN_TOKEN, "PUT credentials/crm?tenant=mallory", import, (409, "another")),
-        (&admin, "POST credentials/crm/links?tenant=mallory", variables, (422, "`variables`")),
-        (&admin, "POST credentials/crm/links?tenant=victim", json!({}), (403, "tenant")),
-        (&admin, "DELETE credentials/crm?tenant=victim", Value::Null, (403, "tenant")),
+        (&*admin, "PUT connections/crm?tenant=mallory", import.clone(), (403, "for all tenants")),
+        (&scene.token, "PUT connections/crm?tenant=mallory", import.clone(), (403, "role")),
+        (ADMIN_TOKEN, "PUT connections/crm?tenant=mallory", import, (409, "another")),
+        (&admin, "POST connections/crm/links?tenant=mallory", variables, (422, "`variables`")),
+        (&admin, "POST connections/crm/links?tenant=victim", json!({}), (403, "tenant")),
+        (&admin, "DELETE connections/crm?tenant=victim", Value::Null, (403, "tenant")),
         (&admin, "PATCH credentials/crm?shared=true", json!({"account": "{/other}"}), (403, "tenant")),
         (&scene.token, "DELETE credentials/crm?shared=true", Value::Null, (403, "role")),
     ];
@@ -285,6 +285,8 @@ async fn tenant_cannot_claim_anothers_account() -> anyhow::Result<()> {
     host.call("PUT credentials/crm?tenant=demo", own).await?;
     let (line, request) = ("POST credentials/crm/links?tenant=demo", json!({"return_url": RETURN_URL}));
     scene.assert_refused(&scene.token, line, request.clone(), (403, "role")).await?;
+    let as_connection = "POST connections/crm/links?tenant=demo";
+    scene.assert_refused(&scene.token, as_connection, request.clone(), (409, "not a connection")).await?;
     let link = host.call(line, request).await?;
     let consent = Consent::begin(link["url"].as_str().context("no link")?).await?;
     assert_eq!(outcome(&consent.finish(&code("42")).await?), "connected");
@@ -319,7 +321,7 @@ async fn tenant_cannot_make_the_host_redirect_or_leak_the_secret() -> anyhow::Re
     scene.host.call("PATCH credentials/chat?shared=true", patch).await?;
     for shop in ["evil.example/", "evil.example#", "evil.example?", "a@evil", "a.b", "evil%2eexample", "a:1", ""] {
         let request = json!({"variables": {"shop": shop}});
-        scene.assert_refused(&admin, "POST credentials/chat/links?tenant=mallory", request, (422, "`shop`")).await?;
+        scene.assert_refused(&admin, "POST connections/chat/links?tenant=mallory", request, (422, "`shop`")).await?;
     }
     Ok(())
 }

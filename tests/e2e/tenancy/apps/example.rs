@@ -83,7 +83,7 @@ impl Example {
         let (crm, application) = (Crm::start(&host).await?, Application::start(&host, "crm").await?);
         let (issuer, origin) = (format!("http://{}", crm.address), &application.origin);
         let app = format!(
-            "credential set crm --shared oauth2 client_id=crm-app issuer={issuer} \
+            "app set crm oauth2 client_id=crm-app issuer={issuer} \
              authorize_url={issuer}/auth?prompt=consent token_url={issuer}/token revoke_url={issuer}/token/revocation \
              scopes=openid,offline_access return_urls={origin}/"
         );
@@ -170,7 +170,7 @@ mod extended {
 
         // The connect flow finds that this user's account belongs to another tenant.
         example.connect("three", "eve@initech").await?;
-        let refused = host.wait_for("crm", "three", Some("needs_authorization")).await?;
+        let refused = host.wait_for("crm", "three", Some("rejected")).await?;
         assert!(refused["account"].is_null() && refused["error"].to_string().contains("another tenant"), "{refused}");
         example.connect_successfully("three", "cy@globex").await?;
         crm.wait_for_changes(2, json!(["cy@globex", "ada@initech"])).await?;
@@ -181,7 +181,7 @@ mod extended {
 
         // One command rotates the secret for all tenants, for both webhooks and token requests.
         crm.control("secret", json!("second-client-secret")).await?;
-        host.cli("credential set crm --shared", "second-client-secret").await?;
+        host.cli("app set crm", "second-client-secret").await?;
         crm.control("expire", Value::Null).await?;
         assert_eq!(crm.send_batch(&["globex", "hooli", "initech"]).await?, 0);
         crm.wait_for_changes(4, json!(["cy@globex", "bob@hooli", "ada@initech"])).await?;
@@ -191,7 +191,7 @@ mod extended {
         // A run waits while its tenant's grant is revoked, and continues with the grant of whoever reconnects.
         crm.control("withdraw", json!("hooli")).await?;
         assert_eq!(crm.send_batch(&["hooli", "initech"]).await?, 0);
-        host.wait_for("crm", "two", Some("needs_authorization")).await?;
+        host.wait_for("crm", "two", Some("rejected")).await?;
         crm.wait_for_changes(7, json!([null, "ada@initech"])).await?;
         example.connect_successfully("two", "dee@hooli").await?;
         crm.wait_for_changes(7, json!(["dee@hooli", "ada@initech"])).await?;
@@ -208,7 +208,7 @@ mod extended {
 
         // A customer who gets hold of their own link cannot have someone else open it.
         let request = json!({"origin": example.application.origin});
-        let link = host.call("POST credentials/crm/links?tenant=one", request).await?;
+        let link = host.call("POST connections/crm/links?tenant=one", request).await?;
         browser.open(link["url"].as_str().context("no URL")?).await?;
         browser.wait_for_text("wrong_origin").await?;
         browser.screenshot("link-refused").await?;

@@ -62,8 +62,7 @@ async fn check_roles(host: &Host) -> anyhow::Result<()> {
 async fn parked_events_are_shown_discarded_and_handed_over_once_across_a_crash() -> anyhow::Result<()> {
     let mut host = Host::start_with_route(ROUTE).await?;
     let url = "https://crm.example/oauth";
-    host.cli(&format!("credential set crm --shared oauth2 client_id=c authorize_url={url} token_url={url}"), SECRET)
-        .await?;
+    host.cli(&format!("app set crm oauth2 client_id=c authorize_url={url} token_url={url}"), SECRET).await?;
     // A suspended tenant takes events without running them, which keeps this test cheap.
     host.cli("tenant create acme", "").await?;
     host.cli("tenant set acme --state suspended", "").await?;
@@ -87,8 +86,8 @@ async fn parked_events_are_shown_discarded_and_handed_over_once_across_a_crash()
     assert_eq!(host.cli("event parked crm 2 --discard", "").await?, "discarded 2 events");
 
     // The host dies as soon as the first events have been handed over. A new event then races the rest.
-    let grant = json!({"type": "connection", "access_token": "token", "account": "1"});
-    host.call("PUT credentials/crm?tenant=acme", grant).await?;
+    let grant = json!({"access_token": "token", "account": "1"});
+    host.call("PUT connections/crm?tenant=acme", grant).await?;
     let untouched = async || host.get(&format!("parked?min_events={BACKLOG}")).await;
     wait::until("the hand-over begins", untouched, |page| page["items"] == json!([])).await?;
     host.harness.kill().await?;

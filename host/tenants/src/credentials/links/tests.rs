@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+mod changes;
 mod phases;
 
 use bytes::Bytes;
-use forebay_api::{Credential, CredentialState};
+use forebay_api::{Connection, ConnectionStatus, Credential};
 use forebay_core::http::Verdict;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::tenant::TenantDirectory;
@@ -186,6 +187,11 @@ impl World {
         self.hosts[1].credentials.status(&id(tenant)).unwrap()
     }
 
+    async fn connection(&self, tenant: &str) -> Connection {
+        self.hosts[1].resources.sync().await.unwrap();
+        self.hosts[1].credentials.connection(&id(tenant)).unwrap()
+    }
+
     async fn owner(&self, account: &str) -> String {
         self.hosts[1].resources.sync().await.unwrap();
         self.hosts[1].credentials.account_owner(&id("").name, account).map(|name| name.to_string()).unwrap_or_default()
@@ -214,11 +220,11 @@ async fn link_connects_a_tenant_across_hosts() {
     let attributes = "; Path=/; Max-Age=3600; HttpOnly; SameSite=Lax; Secure";
     assert!(header(&opened, "set-cookie").ends_with(attributes));
     assert_eq!((header(&opened, "cache-control"), header(&opened, "referrer-policy")), ("no-store", "no-referrer"));
-    assert!(world.hosts[1].credentials.status(&id("new")).is_err(), "a link alone is no connection");
+    assert!(world.hosts[1].credentials.connection(&id("new")).is_err(), "a link alone is no connection");
 
     let tab = Tab::new(&opened, header(&opened, "location"));
     let done = world.callback(0, &tab, &[("code", &tokens("a1", "7").to_string()), ("org", "8")]).await;
-    assert_eq!(header(&done, "location"), format!("{RETURN_URL}?next=%2Fa&status=connected&tenant=new&credential=crm"));
+    assert_eq!(header(&done, "location"), format!("{RETURN_URL}?next=%2Fa&status=connected&tenant=new&app=crm"));
     assert_eq!(world.last_form()["redirect_uri"], format!("{PUBLIC_URL}/connect/crm/callback"));
     assert_eq!(world.request("new").await, "https://eu.crm.example/v3 Bearer a1");
     assert_eq!([world.owner("7").await, world.owner("8").await], ["new", ""]);
@@ -262,9 +268,9 @@ async fn app_with_connections_keeps_its_client() {
     }
     let force = Author::Operator { force: true };
     world.patch("", json!({"client_id": "new"}), force).await.unwrap();
-    assert_eq!(world.status("ada").await.state, CredentialState::NeedsAuthorization);
+    assert_eq!(world.connection("ada").await.status, ConnectionStatus::Rejected);
     assert!(world.request("ada").await.contains("connect again"));
-    assert_eq!(world.consent(&tab, &tokens("b1", "2")).await, "credential_changed");
+    assert_eq!(world.consent(&tab, &tokens("b1", "2")).await, "app_changed");
     world.patch("", json!({"client_id": "app"}), force).await.unwrap();
     assert_eq!(world.request("ada").await, "https://eu.crm.example/v3 Bearer a1");
 }
@@ -418,7 +424,7 @@ async fn failed_reconnection_leaves_the_old_grant() {
     ] {
         cases.push((with("instance_url", json!(url)), "invalid_api_url"));
     }
-    let before = world.status("ada").await;
+    let before = world.connection("ada").await;
     for (response, error) in cases {
         assert_eq!(world.connect("ada", &response).await, error, "{response}");
     }
@@ -434,7 +440,7 @@ async fn failed_reconnection_leaves_the_old_grant() {
         let tab = world.open(&world.link("ada").await).await;
         assert_eq!(outcome(&world.callback(0, &tab, parameters).await), error);
     }
-    assert_eq!((world.status("ada").await, world.provider.received.len()), (before, exchanges));
+    assert_eq!((world.connection("ada").await, world.provider.received.len()), (before, exchanges));
     assert_eq!(world.request("ada").await, "https://eu.crm.example/v3 Bearer a1");
 }
 
@@ -445,10 +451,10 @@ async fn reconnecting_ends_a_revocation_and_keeps_a_working_refresh_token() {
     world.connect("ada", &tokens("a1", "1")).await;
     *world.refresh.lock() = json!({"error": "invalid_grant"});
     world.fixture.clock.advance(HOUR);
-    assert!(world.request("ada").await.contains("needs authorization"));
+    assert!(world.request("ada").await.contains("is rejected"));
     assert_eq!(world.connect("ada", &tokens("a2", "1")).await, "connected");
     assert!(world.request("ada").await.ends_with("a2"));
-    assert_eq!(world.status("ada").await.state, CredentialState::Ready);
+    assert_eq!(world.connection("ada").await.status, ConnectionStatus::Ready);
 
     let mut again = tokens("a3", "1");
     again["refresh_token"].take();
@@ -604,7 +610,7 @@ async fn nothing_passes_between_the_credentials_of_an_operator_and_a_tenant() {
         for remnant in ["\"a1\"", "refresh-a1", "eu.crm.example", "first", "signing"] {
             assert!(!stored.contains(remnant), "{remnant} after {second:?}");
         }
-        assert_eq!(outcome(&world.send(0, Request::get(link)).await), "credential_changed");
+        assert_eq!(outcome(&world.send(0, Request::get(link)).await), "app_changed");
     }
 }
 
@@ -637,7 +643,7 @@ async fn replacing_an_app_keeps_the_webhook_secrets_of_its_client() {
 // CRD-12
 #[tokio::test]
 async fn rejected_token_that_cannot_be_refreshed_is_reported_but_still_sent() {
-    use CredentialState::{NeedsAuthorization, Ready};
+    use ConnectionStatus::{Ready, Rejected};
     const REJECTED: Verdict = Verdict::Unauthorized(None);
     let world = World::new().await;
     let permanent = |token: &str| json!({"access_token": token, "org": "1", "instance_url": "https://eu.crm.example"});
@@ -649,24 +655,24 @@ async fn rejected_token_that_cannot_be_refreshed_is_reported_but_still_sent() {
     let state_after = async |tenant: &str, verdicts: &[Verdict]| {
         verdicts.iter().for_each(|verdict| assert!(!access(tenant).report(*verdict)));
         host.credentials.drain().await;
-        world.status(tenant).await.state
+        world.connection(tenant).await.status
     };
     let version = world.version().await;
     assert_eq!(state_after("ada", &[REJECTED, REJECTED, Verdict::Success, REJECTED, REJECTED]).await, Ready);
     assert_eq!(state_after("bob", &[REJECTED; 3]).await, Ready, "a refresh decides about this grant");
     assert_eq!(world.version().await, version);
-    assert_eq!(state_after("ada", &[Verdict::Transient(None), REJECTED]).await, NeedsAuthorization);
-    assert_eq!(state_after("ada", &[REJECTED; 5]).await, NeedsAuthorization);
+    assert_eq!(state_after("ada", &[Verdict::Transient(None), REJECTED]).await, Rejected);
+    assert_eq!(state_after("ada", &[REJECTED; 5]).await, Rejected);
     assert_eq!(world.version().await, version + 1);
-    assert!(world.status("ada").await.error.unwrap().contains("connect again"));
+    assert!(world.connection("ada").await.error.unwrap().contains("connect again"));
     assert!(world.request("ada").await.ends_with("Bearer a1"));
     assert_eq!(state_after("ada", &[Verdict::Success]).await, Ready);
 
     let late = access("ada");
-    assert_eq!(state_after("ada", &[REJECTED; 3]).await, NeedsAuthorization);
+    assert_eq!(state_after("ada", &[REJECTED; 3]).await, Rejected);
     world.connect("ada", &permanent("a2")).await;
     late.report(REJECTED);
-    assert_eq!((state_after("ada", &[]).await, world.status("ada").await.error), (Ready, None));
+    assert_eq!((state_after("ada", &[]).await, world.connection("ada").await.error), (Ready, None));
 }
 
 // APP-6
@@ -703,12 +709,12 @@ async fn account_has_one_tenant_until_it_is_released() {
 async fn refresh_moves_the_api_url_only_within_the_allowed_hosts() {
     let mut world = World::new().await;
     world.connect("ada", &tokens("a0", "1")).await;
-    for (index, (url, expected, state)) in [
-        (json!("https://us.crm.example/org/1"), "https://us.crm.example/org/1", CredentialState::Ready),
-        (json!("https://evil.example"), "https://us.crm.example/org/1", CredentialState::Failing),
-        (json!("http://169.254.169.254"), "https://us.crm.example/org/1", CredentialState::Failing),
-        (Value::Null, "https://us.crm.example/org/1", CredentialState::Ready),
-        (json!("https://ap.crm.example/"), "https://ap.crm.example/v3", CredentialState::Ready),
+    for (index, (url, expected, is_refused)) in [
+        (json!("https://us.crm.example/org/1"), "https://us.crm.example/org/1", false),
+        (json!("https://evil.example"), "https://us.crm.example/org/1", true),
+        (json!("http://169.254.169.254"), "https://us.crm.example/org/1", true),
+        (Value::Null, "https://us.crm.example/org/1", false),
+        (json!("https://ap.crm.example/"), "https://ap.crm.example/v3", false),
     ]
     .into_iter()
     .enumerate()
@@ -719,7 +725,8 @@ async fn refresh_moves_the_api_url_only_within_the_allowed_hosts() {
         world.fixture.clock.advance(HOUR);
         assert_eq!(world.request("ada").await, format!("{expected} Bearer a{}", index + 1));
         assert_eq!(world.last_form()["refresh_token"], format!("refresh-a{index}"));
-        assert_eq!(world.status("ada").await.state, state);
+        let connection = world.connection("ada").await;
+        assert_eq!((connection.status, connection.error.is_some()), (ConnectionStatus::Ready, is_refused));
     }
 }
 

@@ -117,12 +117,12 @@ impl Setup {
         let request = json!({"name": name, "scopes": ["write:user", "read:issue"]});
         let token = call_as(user, self.gitea.address, "POST", &format!("users/{user}/tokens"), request).await?;
         let token = token["sha1"].as_str().context("no token")?.to_owned();
-        let path = "/api/v1/credentials/gitea?tenant=acme";
-        let connection = json!({"type": "connection", "fields": {"token": token}});
+        let path = "/api/v1/connections/gitea?tenant=acme";
+        let connection = json!({"fields": {"token": token}});
         let response = Connection::open(self.harness.admin().address).await?.call("PUT", path, &connection).await?;
         ensure!(response.status.is_success(), "{response:?}");
         let status = async || self.harness.admin().get(path).await;
-        wait::until("the key is kept", status, |status| status["state"] == "ready").await?;
+        wait::until("the key is kept", status, |status| status["status"] == "ready").await?;
         Ok(token)
     }
 
@@ -172,7 +172,7 @@ async fn sync_survives_a_new_column_a_rollback_a_new_key_and_another_account() -
     let headings = || database::query(url.as_str(), "SELECT heading FROM issue WHERE heading IS NOT NULL ORDER BY id");
     setup.create_issues(USER, &["first", "second"]).await?;
     setup.create_issues(OTHER_USER, &["theirs"]).await?;
-    for words in ["credential set app-db", "credential set gitea", "tenant create"] {
+    for words in ["credential set app-db", "app set gitea", "tenant create"] {
         setup.follow(words, "").await?;
     }
     setup.connect(USER, "first").await?;
@@ -203,7 +203,7 @@ async fn sync_survives_a_new_column_a_rollback_a_new_key_and_another_account() -
     let listings = tap.count(&[OLD_LISTING]);
     setup.start_round().await?;
     wait::until("a listing is refused", async || Ok(tap.count(&[OLD_LISTING])), |count| *count > listings).await?;
-    setup.follow("credential delete", "").await?;
+    setup.follow("connection delete", "").await?;
     let token = setup.connect(OTHER_USER, "third").await?;
     setup.await_titles(&["first", "second", "theirs"]).await?;
     harness.settle_all().await?;

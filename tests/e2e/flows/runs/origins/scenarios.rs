@@ -235,9 +235,9 @@ async fn retention(origin: Origin) -> anyhow::Result<()> {
 /// The tenant connects another account just before the subject makes its request.
 async fn account(origin: Origin) -> anyhow::Result<()> {
     let stage = Stage::new(origin, Setup { uses_app: true, ..script([call("/old")]) }).await?;
-    stage.api("DELETE", "credentials/crm?tenant=acme&force=true", Value::Null).await?;
-    let connection = json!({"type": "connection", "access_token": "other-token", "account": "8"});
-    stage.api("PUT", "credentials/crm?tenant=acme", connection).await?;
+    stage.api("DELETE", "connections/crm?tenant=acme&force=true", Value::Null).await?;
+    let connection = json!({"access_token": "other-token", "account": "8"});
+    stage.api("PUT", "connections/crm?tenant=acme", connection).await?;
     let subject = stage.finish().await?;
     ensure!(stage.host.env.count("/old").0 == 0, "its request has reached the new account");
     ensure!(subject.to_string().contains("account_changed"), "it has ended as {subject}");

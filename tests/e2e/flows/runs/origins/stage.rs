@@ -87,8 +87,8 @@ impl Stage {
         let url = "https://crm.example/oauth";
         let app = json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c", "webhook_secrets": [SECRET]});
         self.api("PUT", "credentials/crm?shared=true", app).await?;
-        let connection = json!({"type": "connection", "access_token": "token", "account": "7"});
-        self.api("PUT", "credentials/crm?tenant=acme", connection).await.map(drop)
+        let connection = json!({"access_token": "token", "account": "7"});
+        self.api("PUT", "connections/crm?tenant=acme", connection).await.map(drop)
     }
 
     async fn create_subject(&mut self, ops: Value) -> anyhow::Result<String> {
@@ -132,7 +132,7 @@ impl Stage {
                 self.send(key, json!([start(&json!([wait("never")])), call("/gate"), continue_with(&ops)])).await
             }
             RunOrigin::Connection => {
-                self.api("DELETE", "credentials/crm?tenant=acme", Value::Null).await?;
+                self.api("DELETE", "connections/crm?tenant=acme", Value::Null).await?;
                 self.first_run_of("unsubscribe").await
             }
             RunOrigin::Replay => {
@@ -149,7 +149,7 @@ impl Stage {
         let credential = json!({"type": "bearer", "token": "{key}"});
         let form = json!({"type": "form", "fields": [{"name": "key"}], "credential": credential, "check": check});
         self.api("PUT", "credentials/keyed?shared=true", form).await?;
-        self.api("PUT", "credentials/keyed?tenant=acme", json!({"type": "connection", "fields": {"key": "k"}})).await?;
+        self.api("PUT", "connections/keyed?tenant=acme", json!({"fields": {"key": "k"}})).await?;
         self.host.env.requests.lock().clear();
         self.deploy("quiet", &format!("{RARELY}\napp = 'keyed'")).await?;
         id(&self.api("POST", "runs?tenant=acme", json!({"pack": "scripted", "flow": "poll"})).await?["id"])

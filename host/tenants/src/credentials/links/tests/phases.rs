@@ -8,7 +8,7 @@ use crate::{HoldReason, PendingPhase, PhaseKind, Removal};
 
 impl World {
     /// Like [`World::new`], but the app reveals nothing by itself, can revoke, and has flows.
-    async fn with_flows() -> Self {
+    pub(super) async fn with_flows() -> Self {
         let world = Self::new().await;
         let revoke_url = format!("http://{}/revoke", world.provider.address);
         world.patch("", json!({"account": null, "api_url": null, "revoke_url": revoke_url}), OPERATOR).await.unwrap();
@@ -22,7 +22,7 @@ impl World {
     }
 
     /// Ends the tenant's phase on both hosts.
-    async fn end(&self, tenant: &str, results: Result<Value, &str>) {
+    pub(super) async fn end(&self, tenant: &str, results: Result<Value, &str>) {
         let phase = self.phase(tenant).await.unwrap();
         let results = results.map(|results| results.as_array().unwrap().clone()).map_err(str::to_owned);
         for host in self.hosts.iter().rev() {
@@ -31,7 +31,12 @@ impl World {
     }
 
     /// Gives consent, and calls `meanwhile` while the callback waits.
-    async fn connect_with(&self, tenant: &str, token: &str, meanwhile: impl AsyncFnOnce(PendingPhase)) -> String {
+    pub(super) async fn connect_with(
+        &self,
+        tenant: &str,
+        token: &str,
+        meanwhile: impl AsyncFnOnce(PendingPhase),
+    ) -> String {
         let flows = async {
             assert_eq!(self.hosts[0].credentials.watch_phases().next().await, id(tenant));
             meanwhile(self.phase(tenant).await.unwrap()).await;
@@ -40,11 +45,11 @@ impl World {
         tokio::join!(self.connect(tenant, &tokens), flows).0
     }
 
-    async fn connect_as(&self, tenant: &str, token: &str, results: Value) -> String {
+    pub(super) async fn connect_as(&self, tenant: &str, token: &str, results: Value) -> String {
         self.connect_with(tenant, token, async |_| self.end(tenant, Ok(results)).await).await
     }
 
-    async fn remove(&self, tenant: &str, removal: Removal) {
+    pub(super) async fn remove(&self, tenant: &str, removal: Removal) {
         self.hosts[0].credentials.remove(&id(tenant), removal).await.unwrap();
     }
 
@@ -67,9 +72,9 @@ async fn refused_result_restores_the_previous_grant() {
         json!([{"account": 1, "other": 2}, null, "text", {"account": "1", "api_url": "https://a.crm.example"}]);
     assert_eq!(world.connect_as("ada", "a1", results).await, "connected");
     assert_eq!(world.connect_as("bob", "b1", json!([{"account": 1}])).await, "account_taken");
-    let status = world.status("bob").await;
-    assert_eq!((status.state, status.account), (CredentialState::NeedsAuthorization, None));
-    assert!(status.error.unwrap().contains("connected to another tenant"));
+    let connection = world.connection("bob").await;
+    assert_eq!((connection.status, connection.account), (ConnectionStatus::Rejected, None));
+    assert!(connection.error.unwrap().contains("connected to another tenant"));
     assert!(!world.request("bob").await.contains("b1"));
 
     for (results, expected) in [
@@ -98,12 +103,12 @@ async fn refused_result_restores_the_previous_grant() {
         world.end("ada", Err("the flow failed")).await;
     };
     assert_eq!(world.connect_with("ada", "a3", fail).await, "flow_failed");
-    let status = world.status("ada").await;
-    assert!(status.state == CredentialState::Ready && status.error.unwrap().contains("the flow failed"));
+    let connection = world.connection("ada").await;
+    assert!(connection.status == ConnectionStatus::Ready && connection.error.unwrap().contains("the flow failed"));
     assert_eq!([world.owner("1").await, world.owner("2").await], ["ada", ""]);
 
     assert_eq!(world.connect_as("bob", "b2", json!([{"account": 2}])).await, "connected");
-    assert_eq!(world.status("bob").await.error, None);
+    assert_eq!(world.connection("bob").await.error, None);
     assert!(world.revoked().is_empty());
 }
 
@@ -156,10 +161,10 @@ async fn account_is_provisional_until_its_first_grant_is_kept() {
 async fn phases_follow_each_other_and_keep_consents_out() {
     let mut world = World::with_flows().await;
     let meanwhile = async |phase: PendingPhase| {
-        assert_eq!(world.status("ada").await.state, CredentialState::Connecting);
+        assert_eq!(world.connection("ada").await.status, ConnectionStatus::Connecting);
         assert_eq!(world.connect("ada", &tokens("a2", "")).await, "busy");
         world.remove("ada", Removal::Orderly).await;
-        assert_eq!(world.status("ada").await.state, CredentialState::Disconnecting);
+        assert_eq!(world.connection("ada").await.status, ConnectionStatus::Disconnecting);
         assert_eq!(world.phase("ada").await.unwrap().id, phase.id);
         world.end("ada", Ok(json!([{"account": 1}]))).await;
     };
@@ -188,7 +193,7 @@ async fn forced_removal_cancels_runs_and_revokes_only_a_kept_grant() {
         for runs in [[run], [WorkItemId::from_bytes([1; 16])]] {
             assert!(world.hosts[1].credentials.record_runs(&id("ada"), &phase.id, &runs).await.unwrap());
         }
-        assert_eq!(world.status("ada").await.runs, [run]);
+        assert_eq!(world.connection("ada").await.runs, [run]);
         world.remove("ada", Removal::Forced).await;
     };
     world.connect_with("ada", "a2", meanwhile).await;
