@@ -139,6 +139,24 @@ async fn key_that_two_hosts_see_rejected_is_reported_once() {
     assert_eq!(world.cause("ada").await, None);
 }
 
+/// The operator's digest lists only 50 subjects.
+// APP-29
+#[tokio::test]
+async fn each_of_many_rejected_keys_is_reported() {
+    let world = World::with_form().await;
+    let tenants = Vec::from_iter((10..70).map(|number| format!("t{number}")));
+    for tenant in &tenants {
+        world.set_state(tenant, TenantState::Active).await;
+        world.enter(tenant, "a-key").await;
+    }
+    let mut application = Application::of(&world);
+    for tenant in &tenants {
+        world.respond(tenant, &[REJECTED; 3]).await;
+    }
+    let expected = Vec::from_iter(tenants.iter().map(|tenant| format!("{tenant} rejected key_rejected")));
+    assert_eq!(application.news(&world).await, expected);
+}
+
 // APP-28
 #[tokio::test]
 async fn key_that_only_sometimes_works_causes_no_flood() {
