@@ -106,6 +106,7 @@ codes! {
         Shared, "record_shared" = 0;
         State, "record_state" = 1;
         Deleted, "record_deleted" = 2;
+        Displaced, "record_displaced" = 3;
     }
     StepKind, "step kind" {
         Request, "step_request" = 0;

@@ -66,6 +66,17 @@ pub enum Succession {
     Fresh,
 }
 
+/// Whether what a run has written is there to stay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// No decision on a grant can take it back.
+    Firm,
+    /// Its grant may yet be refused, and may be another account's.
+    Provisional,
+    /// Such a grant has been refused.
+    Void,
+}
+
 /// Why work may not use an [`Account`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AccountError {
@@ -86,6 +97,11 @@ impl Account {
     /// Returns the number of the latest grant, which may not have been kept.
     pub fn last_grant(&self) -> u32 {
         self.last
+    }
+
+    /// Returns `true` if the latest grant has yet to be kept or refused.
+    pub fn is_undecided(&self) -> bool {
+        self.trial.is_some()
     }
 
     /// Numbers a new grant, which itself names `identity`. Nothing changes for other work until it is
@@ -243,6 +259,20 @@ impl Accounts {
         run.apps(pack_apps).iter().any(|app| self.has_replaced(run, app))
     }
 
+    /// Returns whether what `writer` has written is there to stay (APP-26).
+    pub fn standing(&self, writer: &AccountStamp) -> Standing {
+        let Some(app) = &writer.app else { return Standing::Firm };
+        let Some(account) = self.0.get(app) else { return Standing::Firm };
+        let grant = writer.grant(app);
+        if account.refused.iter().any(|refused| refused.number == grant && !refused.is_known_same) {
+            Standing::Void
+        } else if grant == account.last && account.trial.as_ref().is_some_and(|trial| !trial.is_known_same) {
+            Standing::Provisional
+        } else {
+            Standing::Firm
+        }
+    }
+
     /// Returns `true` if a record that `writer` has written exists for `reader`.
     ///
     /// What belongs to no app survives a change of account, because it may have nothing to do with it.
@@ -334,7 +364,13 @@ mod tests {
             let mut account = Account::default();
             connect(&mut account, old, Fresh);
             account.begin_grant(new, succession);
+            let standing = |account: &Account| {
+                let accounts = Accounts(BTreeMap::from([(name("crm"), account.clone())]));
+                accounts.standing(&accounts.stamp(Some(&AppLink::Grant(name("crm"), 2))))
+            };
+            assert_eq!(standing(&account), if stays { Standing::Firm } else { Standing::Provisional });
             account.refuse_grant();
+            assert_eq!(standing(&account), if stays { Standing::Firm } else { Standing::Void });
             assert_eq!((account.includes(2), account.check(2)), (stays, Err(AccountError::Changed)), "{account:?}");
         }
     }

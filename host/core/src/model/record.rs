@@ -32,6 +32,9 @@ pub enum RecordKind {
     State,
     /// It has no value, and tells the readers of the feed that the shared record with its key was deleted.
     Deleted,
+    /// It is the earlier value of the shared record with its key, which comes back if the grant of the connect flow
+    /// that has replaced it is not kept.
+    Displaced,
 }
 
 /// Identifies a record.

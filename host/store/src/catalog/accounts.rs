@@ -5,11 +5,13 @@
 
 use forebay_core::model::account::{Account, Accounts};
 use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, corrupt, query};
 
 use super::resources::ResourceKey;
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
+use crate::flows::records::displaced;
 use crate::handles::Resources;
 
 const SELECT: &str = "SELECT current_accounts FROM tenant WHERE name = :tenant";
@@ -40,6 +42,7 @@ pub(super) async fn save(
     key: &ResourceKey,
     version: u64,
     account: &Account,
+    now: Timestamp,
 ) -> Result<bool, SqlError> {
     let Some(tenant) = &key.tenant else { return Ok(true) };
     let app: CredentialName = key.name.parse().map_err(|_| corrupt("name", &key.name))?;
@@ -50,6 +53,9 @@ pub(super) async fn save(
         return Ok(false);
     }
     if stored.as_ref() != Some(account) {
+        if stored.as_ref().is_some_and(Account::is_undecided) {
+            displaced::settle_for_decision(tx, tenant, &accounts, now).await?;
+        }
         tx.connection.buffer(query!(UPDATE, accounts = &accounts, tenant));
         tx.authority.forget(tenant);
     }

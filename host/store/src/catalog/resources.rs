@@ -365,7 +365,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
         }
     }
     if let SetConnection { account, .. } = &op
-        && !accounts::save(tx, &key, current, account).await?
+        && !accounts::save(tx, &key, current, account, now).await?
     {
         return Ok(ResourceOutcome::Stale(current));
     }

@@ -3,13 +3,14 @@
 //! A step's call runs in the transaction that stores the step, under a lock for its tenant and pack. That also covers
 //! records which do not exist yet. A state needs no such lock, because the source's lane serializes the flows that use it.
 
+pub(crate) mod displaced;
 pub(crate) mod feed;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use forebay_api::{RawJson, RecordSummary};
-use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::account::{AccountStamp, Accounts, Standing};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::keys::digest_parts;
@@ -192,7 +193,7 @@ impl Records<'_> {
         Ok(count)
     }
 
-    /// Deletes up to `limit` expired states and tombstones, and returns how many it found.
+    /// Deletes up to `limit` expired states and tombstones, or settles displaced records. Returns how many it found.
     ///
     /// # Errors
     ///
@@ -200,9 +201,24 @@ impl Records<'_> {
     /// have been committed.
     pub async fn purge_states(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
         let now = self.store.retention_time(now).await?;
-        let expired: Vec<RecordId> = self.store.query_all(query!(EXPIRED, now, limit)).await?;
-        let found = expired.len();
-        if found > 0 {
+        let due: Vec<RecordId> = self.store.query_all(query!(EXPIRED, now, limit)).await?;
+        let found = due.len();
+        let mut expired = Vec::new();
+        let mut copies: BTreeMap<TenantName, Vec<RecordId>> = BTreeMap::new();
+        for id in due {
+            if id.kind == RecordKind::Displaced {
+                copies.entry(id.tenant.clone()).or_default().push(id);
+            } else {
+                expired.push(id);
+            }
+        }
+        for (tenant, ids) in copies {
+            let rows = ids.len();
+            self.store
+                .write_rows("purge_states", rows, move |tx| Box::pin(displaced::settle_expired(tx, tenant, ids, now)))
+                .await?;
+        }
+        if !expired.is_empty() {
             let is_expired = move |state: &Stored| state.expire_at.is_some_and(|expire_at| expire_at <= now);
             self.store
                 .write_rows("purge_states", found, move |tx| Box::pin(delete(tx, expired, now, is_expired)))
@@ -398,7 +414,7 @@ async fn delete(
         match id.kind {
             _ if !condition(record) => {}
             RecordKind::Shared => shared.entry(owner).or_default().push((id.clone(), None)),
-            RecordKind::State => locked.remove(tx, id),
+            RecordKind::State | RecordKind::Displaced => locked.remove(tx, id),
             RecordKind::Deleted => {
                 let highest = pruned.entry(owner).or_insert(0);
                 *highest = record.change_number.unwrap_or(0).max(*highest);
@@ -457,7 +473,8 @@ impl StepOnRecords<'_> {
                 let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
                 let version_of = |key: &str| Some(locked.0.get(&self.id(key)).filter(|old| is_shown(old))?.version);
                 let (response, changes) = decide_writes(writes.clone(), version_of, self.message, now);
-                let changes = changes.into_iter().map(|(key, record)| (self.id(&key), record)).collect();
+                let changes = Vec::from_iter(changes.into_iter().map(|(key, record)| (self.id(&key), record)));
+                self.preserve(tx, &current, &changes, now).await?;
                 locked.change(tx, &mut feed, changes, self.accounts, now);
                 return Ok(Ok(response));
             }
@@ -477,11 +494,14 @@ impl StepOnRecords<'_> {
                 let unseen = found.iter().filter(|(_, seen)| round.is_none_or(|round| *seen < round));
                 let ids = unseen.map(|(key, _)| self.id(key)).collect();
                 let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
-                return Ok(call.decide_deletion(&found, feed.last_round, self.bytes_max).map(|(response, keys)| {
-                    let changes = keys.iter().map(|key| (self.id(key), None)).collect();
-                    locked.change(tx, &mut feed, changes, self.accounts, now);
-                    response
-                }));
+                let (response, keys) = match call.decide_deletion(&found, feed.last_round, self.bytes_max) {
+                    Ok(decided) => decided,
+                    Err(error) => return Ok(Err(error)),
+                };
+                let changes = Vec::from_iter(keys.iter().map(|key| (self.id(key), None)));
+                self.preserve(tx, &current, &changes, now).await?;
+                locked.change(tx, &mut feed, changes, self.accounts, now);
+                return Ok(Ok(response));
             }
         };
         found.retain(is_shown);
@@ -496,6 +516,21 @@ impl StepOnRecords<'_> {
         records.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
         let next = if count < found.len() { Some(found[count - 1].0.as_str()) } else { page_end.as_deref() };
         Ok(Ok(read_response(&records, next)))
+    }
+
+    /// Keeps what `changes` replace, if they may have to be undone.
+    async fn preserve(
+        &self,
+        tx: &mut Transaction<'_>,
+        current: &Accounts,
+        changes: &[(RecordId, Option<Record>)],
+        now: Timestamp,
+    ) -> Result<(), SqlError> {
+        if current.standing(self.accounts) != Standing::Provisional {
+            return Ok(());
+        }
+        let ids = Vec::from_iter(changes.iter().map(|(id, _)| id.clone()));
+        displaced::preserve(tx, current, ids, now).await
     }
 
     /// Returns the records of `range`, and one more if there is any.
