@@ -108,7 +108,11 @@ impl FailureClass {
     pub const fn is_interruption(self) -> bool {
         matches!(
             self,
-            FailureClass::Deadline | FailureClass::ReadFailed { .. } | FailureClass::Host | FailureClass::NotRun
+            FailureClass::Deadline
+                | FailureClass::NonDeterministic
+                | FailureClass::ReadFailed { .. }
+                | FailureClass::Host
+                | FailureClass::NotRun
         )
     }
 
