@@ -138,7 +138,7 @@ impl AnsweredRun<'_> {
         );
         match result {
             RecordResult::Applied { .. } => {
-                recorder.metrics.record_outcome(tally);
+                recorder.metrics.record_outcome(result.tally(0, tally));
                 recorder.metrics.resumed_by_response.increment(1);
                 recorder.metrics.progress.record_finish(runner.monotonic());
             }

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use forebay_core::lanes::{Layout, Shape};
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{EventId, LeaseToken};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
@@ -44,7 +45,7 @@ use super::journal::StoredJournal;
 use super::leases::LeaseTable;
 use super::live_run::{LiveRun, Residents};
 use super::loader::{InputLoader, Inputs, LoadError, SMALL_BODY_BYTES, journal_memory, size_hint};
-use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
+use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes, Tally};
 use super::occupancy::Occupancy;
 use super::reads::{BatchReader, ReadBatcher, ReadTransport};
 use super::residents::{Continue, Resident, ResidentGuard};
@@ -552,7 +553,12 @@ impl Shared {
                 None
             }
         };
-        self.metrics.record_outcome(&disposition);
+        let tally = Tally::from(&disposition);
+        // Only its commit shows whether a run that changes its source has succeeded (APP-26).
+        let may_be_refused = disposition.changes().is_some_and(FlowChanges::changes_source);
+        if !may_be_refused {
+            self.metrics.record_outcome(tally);
+        }
         let head = Measured { event: row.item.event_id, times, span, log_span: Span::current() };
         let followers = self.execute_followers(&mut row, &disposition, started).await;
 
@@ -561,6 +567,9 @@ impl Shared {
         let shares = row.slot.shape.map(|shape| &self.shares[shape.index()]);
         let authority = Authority::Lease { row: &mut row, permits, successor, failed_head: policy.failed_head, shares };
         let Committed { result, finish } = self.recorder.keep_and_commit(run, &mut guard, disposition, authority).await;
+        if may_be_refused {
+            self.metrics.record_outcome(result.tally(0, tally));
+        }
         let recorded = result.items();
         match (result, handoff) {
             (RecordResult::Continued(successor), Some(handoff)) => self.hand_off(row, *successor, handoff),

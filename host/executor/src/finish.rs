@@ -34,7 +34,7 @@ use forebay_store::{
 use super::durable::Execution;
 use super::leases::LeaseGuard;
 use super::live_run::{LiveRun, Wait};
-use super::metrics::ExecutorMetrics;
+use super::metrics::{ExecutorMetrics, Tally};
 use super::residents::{Continue, ResidentGuard};
 use super::row::ClaimedRow;
 use super::slots::Slots;
@@ -66,8 +66,9 @@ pub(super) fn commit_delay_max(execution: Option<&Execution>) -> Duration {
 /// Result of recording an outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RecordResult {
-    /// The outcome is durable, along with those of this many followers.
-    Applied { followers: usize },
+    /// The outcome is durable, along with those of this many followers. The store may have refused the last of these
+    /// items, which has then failed as `account_changed`.
+    Applied { followers: usize, last_is_refused: bool },
     /// The outcome is durable and this successor was claimed with it.
     Continued(Box<ClaimedWorkItem>),
     /// The outcome is not known to be recorded: the execution has lost its lease or its answers, or a commit without a
@@ -83,10 +84,16 @@ pub(super) enum RecordResult {
 }
 
 impl RecordResult {
+    /// Returns what to count for an item whose execution has ended as `executed`. The run itself is at position 0.
+    pub(super) fn tally(&self, position: usize, executed: Tally) -> Tally {
+        let is_refused = *self == Self::Applied { followers: position, last_is_refused: true };
+        if is_refused { Tally::ACCOUNT_CHANGED } else { executed }
+    }
+
     /// Returns the number of items that are known to be recorded: the run, and the first followers of its streak.
     pub(super) fn items(&self) -> usize {
         match self {
-            Self::Applied { followers } => 1 + followers,
+            Self::Applied { followers, .. } => 1 + followers,
             Self::Continued(_) | Self::Replaced => 1,
             Self::NotRecorded | Self::Unstorable(_) | Self::Abandoned => 0,
         }
@@ -322,14 +329,19 @@ impl Recorder {
             match result {
                 Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
                 Ok(FinishOutcome::Applied | FinishOutcome::Admitted(_)) => {
-                    return RecordResult::Applied { followers: finish.followers.len() };
+                    return RecordResult::Applied { followers: finish.followers.len(), last_is_refused: false };
                 }
-                Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
+                Ok(FinishOutcome::Truncated(followers)) => {
+                    return RecordResult::Applied { followers, last_is_refused: false };
+                }
+                Ok(FinishOutcome::AccountChanged(followers)) => {
+                    return RecordResult::Applied { followers, last_is_refused: true };
+                }
                 // Without a claim the row was never processing, so `already_applied` could not tell.
                 Ok(FinishOutcome::NotRecorded) if maybe_committed && lease.is_none() => return RecordResult::Abandoned,
                 Ok(FinishOutcome::NotRecorded) if maybe_committed && already_applied(item, store).await => {
                     tracing::trace!("an unconfirmed commit had recorded the outcome");
-                    return RecordResult::Applied { followers: finish.followers.len() };
+                    return RecordResult::Applied { followers: finish.followers.len(), last_is_refused: false };
                 }
                 Ok(FinishOutcome::NotRecorded) => return RecordResult::NotRecorded,
                 // No retry is needed: the publisher records the dropped answers, and the run waits for a claim.
@@ -392,7 +404,7 @@ impl Recorder {
     /// Followers are only counted here. One that was discarded has made no attempt, and counts when it runs again.
     fn count(&self, row: &ClaimedRow, result: &RecordResult) {
         let followers = match result {
-            RecordResult::Applied { followers } => *followers,
+            RecordResult::Applied { followers, .. } => *followers,
             RecordResult::Continued(_) | RecordResult::Replaced => 0,
             RecordResult::NotRecorded => {
                 tracing::trace!("the lease was lost before the outcome was recorded");
@@ -404,8 +416,8 @@ impl Recorder {
                 return;
             }
         };
-        for (_, disposition) in &row.streak.results[..followers] {
-            self.metrics.record_outcome(disposition);
+        for (index, (_, disposition)) in row.streak.results[..followers].iter().enumerate() {
+            self.metrics.record_outcome(result.tally(index + 1, Tally::from(disposition)));
         }
         for _ in 0..=followers {
             self.metrics.progress.record_finish(self.deps.env.clock.monotonic());

@@ -130,6 +130,12 @@ enum Outcome {
     Released,
 }
 
+impl Tally {
+    /// That of a run whose result the store has refused.
+    pub(super) const ACCOUNT_CHANGED: Self =
+        Self { outcome: Outcome::Failed(FailureClass::AccountChanged), messages: 0 };
+}
+
 impl From<&Disposition> for Tally {
     fn from(disposition: &Disposition) -> Self {
         let outcome = match disposition {

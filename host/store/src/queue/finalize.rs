@@ -415,6 +415,10 @@ impl Plan<'_> {
                 taken += 1;
             }
         }
+        let last_failure = self.updates.last().and_then(|update| update.failure.as_ref());
+        if last_failure.is_some_and(|failure| failure.class == FailureClass::AccountChanged) {
+            return Ok(FinishOutcome::AccountChanged(taken));
+        }
         Ok(if taken == offered { FinishOutcome::Applied } else { FinishOutcome::Truncated(taken) })
     }
 

@@ -149,6 +149,9 @@ pub enum FinishOutcome {
     Applied,
     /// The result was committed, but only with this number of its followers. The others stay queued.
     Truncated(usize),
+    /// Like `Truncated`, but the last item that was committed has failed as `account_changed`, whatever its result was
+    /// (APP-26).
+    AccountChanged(usize),
     /// The result was committed, and the source's latest waiting item was claimed for the caller.
     Continued(Box<ClaimedWorkItem>),
     /// The result was committed, and these of [`Finish::admissions`] are admitted. The other steps are messages.
