@@ -65,8 +65,6 @@ declare global {
   /** The columns of a table, of which the falsy ones are left out. */
   type ColumnsOf<Row> = (Column<Row> | false | null | undefined)[];
   type Columns<Name extends keyof components["schemas"]> = ColumnsOf<Schema<Name>>;
-  /** Renders events with an optional column of checkboxes, or else the text `empty`. */
-  type EventTable = (rows: Schema<"EventSummary">[], empty: string, selectColumn?: Column<any>) => Node;
 
   /** An input of a form, which is named after the parameter or property that it sets. */
   type Input<Name = string> = { name: Name } & Options;

@@ -22,6 +22,15 @@ export class ApiError extends Error {
   }
 }
 
+/**
+ * Returns an error handler that yields `value` for a response with `status`, and passes on any other error.
+ * @type {<Value>(status: number, value: Value) => (error: any) => Value}
+ */
+export const orElse = (status, value) => (error) => {
+  if (error.status === status) return value;
+  throw error;
+};
+
 /** Sends a GET request. `signal` aborts it. @type {Get} */
 export function get(path, parameters, signal) {
   return request("GET", expand(path, parameters), undefined, signal, TIMEOUT_MS);

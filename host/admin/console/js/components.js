@@ -39,12 +39,23 @@ export function hrefForId(id) {
 /** Renders a link to the detail view of an ID. Its text defaults to the abbreviated ID. */
 export function idLink(id, text) {
   if (!id) return null;
+  if (!canOpen(`/${ID_ROUTES[id.slice(0, 3)]}`)) return text ?? h("span", { class: "id", title: id }, shortId(id));
   return h("a", { href: hrefForId(id), class: text ? null : "id", title: text ?? id }, text ?? shortId(id));
 }
 
 /** Renders a link to a view, or only its text if the token cannot open that view. */
 export function link(text, path, query = {}) {
   return canOpen(path) ? h("a", { href: `#${withQuery(path, query)}` }, text) : text;
+}
+
+/** Renders a link to one execution on the page of its run. @param {{ id: string }} execution */
+export function executionLink({ id }, text = shortId(id)) {
+  return h("a", { href: `#${withQuery(`/runs/${id}`, { execution: id })}`, title: id }, text);
+}
+
+/** Renders a link to the page of a tenant. */
+export function tenantLink(tenant) {
+  return link(tenant, `/tenants/${tenant}`);
 }
 
 /** Renders text with a button that copies it. */
@@ -85,7 +96,7 @@ export function aside(...notes) {
 /**
  * Renders a view's header with its title, state, description and action buttons.
  * @param {any} title
- * @param {{ state?: Node, description?: unknown, actions?: unknown[] }} [options]
+ * @param {{ state?: unknown, description?: unknown, actions?: unknown[] }} [options]
  */
 export function heading(title, { state, description, actions } = {}) {
   const buttons = (actions ?? []).filter(Boolean);
@@ -165,9 +176,20 @@ export function emptyState(text) {
   return h("p", { class: "empty" }, text);
 }
 
+/** Renders a block of text that scrolls, also with the keyboard. */
+export function codeBlock(label, text) {
+  return h("pre", { tabindex: "0", role: "group", "aria-label": label }, text);
+}
+
 /** Renders a notice. The `bad` tone is announced to screen readers as an alert. */
 export function notice(tone, ...children) {
   return h("div", { class: `notice tone-${tone}`, role: tone === "bad" ? "alert" : null }, ...children);
+}
+
+/** Renders a notice with a button beside its content. */
+export function banner(tone, content, action) {
+  const box = h("div", { class: "banner" }, h("div", null, content), action);
+  return h("div", { class: `notice tone-${tone}` }, box);
 }
 
 /** Renders a button. `kind` is its CSS class, such as `plain`, `primary` or `danger`. */
@@ -210,7 +232,7 @@ export function body(content, type) {
   const pretty = content.encoding === "utf-8" && !content.truncated ? prettyJson(content.data) : null;
   return [
     h("p", { class: "description" }, description),
-    h("pre", { tabindex: "0", "aria-label": "Body" }, pretty ?? content.data),
+    codeBlock("Body", pretty ?? content.data),
     pretty === null ? null : h("details", null, h("summary", null, "Raw"), h("pre", { tabindex: "0" }, content.data)),
   ];
 }

@@ -92,7 +92,7 @@ export function confirm({
     if (isDone) onComplete();
   });
   update();
-  (form.querySelector("input, select") ?? cancel).focus();
+  (form.querySelector("input, select, textarea") ?? cancel).focus();
   if (!prepare) return;
   submitButton.disabled = true;
   prepare(progress, closed.signal).then(

@@ -3,7 +3,7 @@
 // Untrusted text reaches the page only as text nodes or attribute values. The console never parses HTML, and the
 // Trusted Types directives in the CSP enforce this.
 
-const SVG = new Set(["svg", "path", "rect"]);
+const SVG = new Set(["svg", "path", "rect", "text"]);
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 
 /** Event handlers. They are set as properties so that `morph` can copy them. */

@@ -3,6 +3,8 @@
 // A field is `{ name, label, value, hint, placeholder, required }`, and optionally:
 // - `type`: `password`, `number`, `list` for comma-separated strings, `lines` for text with line breaks, or `json`.
 // - `options`: `[value, label]` pairs, which make it a select.
+// - `suggestions`: texts that an input offers.
+// - `rows`: the height of a `lines` or `json` field.
 // - `when(values)`: whether the field applies.
 // - `advanced`: whether it starts collapsed.
 
@@ -35,17 +37,40 @@ export function renderFields(fields) {
   ];
 }
 
-function renderField({ name, label, value, type, options, hint, placeholder, required, pattern, readonly }) {
+function renderField(field) {
+  const {
+    name,
+    label,
+    value,
+    type,
+    options,
+    suggestions,
+    rows = 3,
+    hint,
+    placeholder,
+    required,
+    pattern,
+    readonly,
+  } = field;
   const attributes = { name, placeholder, required, readonly, autocapitalize: "none", spellcheck: "false" };
   let control;
   if (options) {
     const renderOption = ([option, text]) => h("option", { value: option, selected: option === value }, text);
     control = h("select", { name }, options.map(renderOption));
   } else if (type === "lines" || type === "json") {
-    control = h("textarea", { ...attributes, rows: 3, autocomplete: "off" }, value);
+    control = h("textarea", { ...attributes, rows, class: type, autocomplete: "off" }, value);
   } else {
     const autocomplete = type === "password" ? "new-password" : "off";
-    control = h("input", { ...attributes, value, pattern, type: type === "list" ? null : type, autocomplete });
+    const list = suggestions && `dialog-${name}-suggestions`;
+    control = [
+      h("input", { ...attributes, value, pattern, type: type === "list" ? null : type, autocomplete, list }),
+      list &&
+        h(
+          "datalist",
+          { id: list },
+          suggestions.map((text) => h("option", { value: text })),
+        ),
+    ];
   }
   return h("label", { class: "field" }, h("span", null, label), control, hint ? h("small", null, hint) : null);
 }

@@ -3,7 +3,7 @@
 import { withQuery } from "./api.js";
 import { button, hint, hrefForId } from "./components.js";
 import { h } from "./dom.js";
-import { NAVIGATION, canOpen, sectionOf } from "./navigation.js";
+import { MENU, canOpen, entryOf, openSections } from "./navigation.js";
 import { caller, clearToken, isSignedIn, nextTheme, theme, version } from "./session.js";
 
 /** Renders the page shell and owns its dynamic elements. */
@@ -36,14 +36,14 @@ export class Layout {
         "header",
         { class: "top-bar" },
         brand(),
-        search(),
+        canOpen("/search") && search(),
         h("div", { class: "refresh-controls" }, this.#ready, this.#updated, this.#pause, refresh),
         this.#menu,
       ),
       h(
         "nav",
         { class: "sidebar", "aria-label": "Views" },
-        Object.entries(NAVIGATION).map(([name, sections]) => this.#group(name, sections)),
+        MENU.map((entry) => this.#link(entry)),
         footer(),
       ),
       h("div", { class: "content" }, this.#errorBanner, this.main),
@@ -58,8 +58,8 @@ export class Layout {
   /** Highlights the current navigation item and sets the page title. */
   setCurrentPage(current) {
     document.title = `${this.main.querySelector("h1").firstChild.textContent} · Forebay`;
-    for (const [path, anchor] of this.#navLinks)
-      anchor.ariaCurrent = current && sectionOf(current).path === path ? "page" : null;
+    for (const [entry, anchor] of this.#navLinks)
+      anchor.ariaCurrent = current && entryOf(current) === entry ? "page" : null;
   }
 
   /** Shows the host's readiness and the time of the last update. @param {Schema<"Readiness">} readiness */
@@ -85,15 +85,12 @@ export class Layout {
     }
   }
 
-  #group(name, sections) {
-    const links = sections.filter(({ path }) => canOpen(path)).map((section) => this.#link(section));
-    return links.length ? [hint(name), links] : null;
-  }
-
-  #link({ path, name, icon }) {
-    const image = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: icon }));
-    const anchor = h("a", { href: `#${path}`, onclick: () => this.#closeMenu() }, image, name);
-    this.#navLinks.set(path, anchor);
+  #link(entry) {
+    const [first] = openSections(entry);
+    if (!first) return null;
+    const image = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: entry.icon }));
+    const anchor = h("a", { href: `#${first.path}`, onclick: () => this.#closeMenu() }, image, entry.name);
+    this.#navLinks.set(entry, anchor);
     return anchor;
   }
 
@@ -102,6 +99,16 @@ export class Layout {
     event.preventDefault();
     this.main.focus();
   }
+}
+
+/** Renders the tabs that lead to the other sections of the same entry, if `path` is a section that has any. */
+export function sectionTabs(path) {
+  const entry = entryOf(path);
+  const sections = entry ? openSections(entry) : [];
+  if (sections.length < 2 || !sections.some((section) => section.path === path)) return null;
+  const tab = (section) =>
+    h("a", { href: `#${section.path}`, "aria-current": section.path === path && "page" }, section.name);
+  return h("nav", { class: "sections", "aria-label": "Sections" }, sections.map(tab));
 }
 
 /** Renders the logo and the product name. */
@@ -119,7 +126,7 @@ function search() {
   const input = h("input", {
     type: "search",
     name: "q",
-    placeholder: "Search by ID, tag, event type or key",
+    placeholder: "Search by tenant, ID, tag, event type or key",
     "aria-label": "Search",
     spellcheck: "false",
     autocomplete: "off",
@@ -173,7 +180,7 @@ function onKey(event, onRefresh) {
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) return;
   if (event.key === "/") {
     event.preventDefault();
-    document.querySelector(".search input").focus();
+    document.querySelector(".search input")?.focus();
   } else if (event.key === "r") {
     onRefresh();
   }

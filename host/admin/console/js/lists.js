@@ -12,12 +12,6 @@ const EMPTY_PAGES_MAX = 5;
 
 /** @type {Input<"tenant">} */
 export const TENANT_FILTER = { name: "tenant", label: "Tenant" };
-/** @type {Input<"key_kind">} */
-export const EVENT_KEY_KIND_FILTER = {
-  name: "key_kind",
-  label: "Kind of key",
-  options: ["source", "dedup", "idempotency"],
-};
 
 /** @type {Input<"since" | "until">[]} */
 export const TIME_FILTERS = [
@@ -35,17 +29,14 @@ export function filterOf(query, fields) {
 }
 
 /**
- * Fetches the next page that has matches, and keeps those for which `isListed` is true.
- * @type {<Path extends PathFor<"GET">>(
- *   get: Get, path: Path, filter: Params<"GET", Path>, isListed?: (item: any) => boolean,
- * ) => Promise<Reply<"GET", Path>>}
+ * Fetches the next page that has matches.
+ * @type {<Path extends PathFor<"GET">>(get: Get, path: Path, filter: Params<"GET", Path>) => Promise<Reply<"GET", Path>>}
  */
-export async function fetchPage(get, path, filter, isListed = () => true) {
+export async function fetchPage(get, path, filter) {
   /** @type {any} */
   let page = { next: filter.after };
   for (let requests = 0; requests < EMPTY_PAGES_MAX; requests++) {
     page = await get(path, { limit: PAGE_ROWS, ...filter, after: page.next });
-    page.items = page.items.filter(isListed);
     if (page.items.length > 0 || !page.next) break;
   }
   return page;
@@ -78,7 +69,14 @@ export function filters(path, query, allFields, fixed = {}) {
   return h(
     "form",
     // Key the form by its query so that navigation discards unsubmitted input.
-    { class: "filters", onsubmit: submit, role: "search", "data-path": path, "data-key": `filters ${query}` },
+    {
+      class: "filters",
+      onsubmit: submit,
+      role: "search",
+      "aria-label": "Filters",
+      "data-path": path,
+      "data-key": `filters ${query}`,
+    },
     fields.filter((field) => !field.more).map(render),
     h("button", { type: "submit" }, "Filter"),
     fields.some(isSet) ? h("a", { href: `#${withQuery(path, fixed)}`, class: "button" }, "Clear") : null,
@@ -94,7 +92,11 @@ export function filters(path, query, allFields, fixed = {}) {
 function control({ name, type, options, suggestions, placeholder = "any" }, value) {
   if (options) {
     const option = (state) =>
-      h("option", { value: state, selected: state === value }, stateLabel(state || placeholder));
+      h(
+        "option",
+        { value: state, selected: state === value },
+        state === "true" ? "yes" : stateLabel(state || placeholder),
+      );
     return h(
       "select",
       { name, onchange: (event) => event.currentTarget.form.requestSubmit() },

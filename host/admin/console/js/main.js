@@ -4,9 +4,9 @@ import { get, readiness } from "./api.js";
 import { button, emptyState, heading } from "./components.js";
 import { onActionComplete } from "./dialog.js";
 import { h, morph } from "./dom.js";
-import { Layout, brand } from "./layout.js";
+import { Layout, brand, sectionTabs } from "./layout.js";
 import { clearSelection, hasSelection } from "./lists.js";
-import { canOpen } from "./navigation.js";
+import { canOpen, homePath } from "./navigation.js";
 import { Refresher } from "./refresh.js";
 import { currentRoute } from "./router.js";
 import { applyTheme, mustSignIn, setCaller, storeToken } from "./session.js";
@@ -37,10 +37,10 @@ function start(caller) {
   const scrollPositions = new Map();
   const navigate = (view, hash) => {
     scrollPositions.set(renderedHash, window.scrollY);
-    // The pages of a run's steps and children are parts of one view, which stays where it is.
-    const isSameRun = hash.startsWith("#/runs/") && hash.split("?")[0] === renderedHash?.split("?")[0];
+    // The panels of these views have pages and filters of their own. The view stays where it is when one changes.
+    const isSameView = /^#\/(runs\/|operations)/.test(hash) && hash.split("?")[0] === renderedHash?.split("?")[0];
     renderedHash = hash;
-    if (isSameRun) return morph(layout.main, h("main", { id: "main", tabindex: "-1" }, view));
+    if (isSameView) return morph(layout.main, h("main", { id: "main", tabindex: "-1" }, view));
     replaceView(layout.main, view);
     // Only a history entry that is reached with Back or Forward is already marked.
     window.scrollTo(0, (history.state?.isVisited && scrollPositions.get(hash)) || 0);
@@ -48,6 +48,8 @@ function start(caller) {
   };
   const refresher = new Refresher(
     async (signal) => {
+      // The tokens of applications and of deployments cannot see the overview.
+      if (currentRoute()?.path === "/" && !canOpen("/") && homePath()) history.replaceState(null, "", `#${homePath()}`);
       const route = currentRoute();
       const hash = location.hash;
       const readinessRequest = readiness(signal);
@@ -80,7 +82,8 @@ async function render(route, signal, ready) {
   if (!route) return [heading("Page not found"), emptyState("Choose a page from the navigation.")];
   if (!canOpen(route.path)) return [heading("No access"), emptyState("This token may not view this page.")];
   const { view, id, path, query } = route;
-  return view({ id, path, query, ready, get: (path, parameters) => get(path, parameters, signal) });
+  const content = await view({ id, path, query, ready, get: (path, parameters) => get(path, parameters, signal) });
+  return [sectionTabs(path), content];
 }
 
 /** Renders a view that failed to load. A list keeps its filter form, so that a rejected value can be corrected. */

@@ -1,53 +1,52 @@
 // Client-side routing. The route is stored in the URL fragment, so views can be bookmarked and reloaded.
 
 import { audit, tokens } from "./views/access.js";
-import { credentials } from "./views/credentials.js";
+import { connections } from "./views/connections.js";
+import { apps, credentials } from "./views/credentials.js";
 import { destination, destinations } from "./views/destinations.js";
 import { event } from "./views/event.js";
 import { events } from "./views/events.js";
-import { lanes } from "./views/lanes.js";
+import { flows } from "./views/flows.js";
 import { message } from "./views/message.js";
 import { messages } from "./views/messages.js";
+import { operations } from "./views/operations.js";
 import { overview } from "./views/overview.js";
 import { packs } from "./views/packs.js";
-import { queue } from "./views/queue.js";
-import { parked, parkedEvents } from "./views/parked.js";
+import { parkedEvents } from "./views/parked.js";
 import { changes, record, records } from "./views/records.js";
 import { rejections } from "./views/rejections.js";
 import { routes } from "./views/routes.js";
 import { run } from "./views/run.js";
 import { runs } from "./views/runs.js";
 import { search } from "./views/search.js";
-import { shards } from "./views/shards.js";
-import { schedules, tenant, tenants } from "./views/tenants.js";
+import { tenant } from "./views/tenant.js";
+import { tenants } from "./views/tenants.js";
 
 /** Views by path. `:id` matches one path segment. */
 const VIEWS = {
   "/": overview,
+  "/apps": apps,
   "/audit": audit,
   "/changes": changes,
+  "/connections": connections,
   "/credentials": credentials,
   "/destinations": destinations,
   "/destinations/:id": destination,
   "/events": events,
   "/events/:id": event,
-  "/lanes": lanes,
+  "/flows": flows,
   "/messages": messages,
   "/messages/:id": message,
+  "/operations": operations,
   "/packs": packs,
-  "/queue": queue,
-  "/queue/:id": queue,
   "/record": record,
   "/records": records,
   "/rejections": rejections,
-  "/parked": parked,
   "/parked/events": parkedEvents,
   "/routes": routes,
   "/runs": runs,
   "/runs/:id": run,
-  "/schedules": schedules,
   "/search": search,
-  "/shards": shards,
   "/tenants": tenants,
   "/tenants/:id": tenant,
   "/tokens": tokens,

@@ -17,6 +17,11 @@ export function can(operation) {
   return caller.operations.includes(operation);
 }
 
+/** Returns true if the token has the role `admin`, which some uses of an operation need in addition. */
+export function isAdmin() {
+  return caller.roles.includes("admin");
+}
+
 /** Returns the tenant that the token is limited to, or null. */
 export function ownTenant() {
   return caller.tenant;

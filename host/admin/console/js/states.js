@@ -55,6 +55,7 @@ const TONES = {
   connecting: "info",
   disconnecting: "info",
   failing: "bad",
+  rejected: "bad",
   unreadable: "bad",
   // Quota levels.
   near: "warn",

@@ -15,9 +15,10 @@ export const REPLAY = {
   name: "Replay",
   verb: "replayed",
   kind: "primary",
-  subject: "event",
   noun: "run",
   states: ENDED_STATUSES,
+  // The ID of a run that has succeeded would stand for its first execution.
+  usesExecutions: true,
   submit: (ids) => post("/api/v1/runs/replay", {}, { ids }),
   description: "Runs them again in source order, on the active generation of their pack, and sends their messages.",
 };
@@ -27,24 +28,22 @@ export const CANCEL_RUNS = {
   name: "Cancel",
   verb: "cancelled",
   kind: "danger",
-  subject: "event",
   noun: "run",
-  command: "forebay run cancel",
   states: ACTIVE_STATUSES,
   // A run would otherwise start when the one ahead of it ends.
   isLastFirst: true,
   submit: (ids) => post("/api/v1/runs/cancel", {}, { ids }),
-  description: "Their pending steps fail, so that they can compensate, and their children and timers are cancelled too.",
+  description:
+    "Their pending steps fail, so that they can compensate, and their children and timers are cancelled too.",
 };
 
-/** @typedef {typeof REDRIVE & { command?: string, isLastFirst?: boolean }} Action */
+/** @typedef {typeof REDRIVE & { isLastFirst?: boolean, usesExecutions?: boolean }} Action */
 
 export const REDRIVE = {
   operation: "redrive_messages",
   name: "Redrive",
   verb: "redriven",
   kind: "primary",
-  subject: "message",
   noun: "message",
   states: ["failed"],
   submit: (ids) => post("/api/v1/messages/redrive", {}, { ids }),
@@ -56,7 +55,6 @@ export const CANCEL = {
   name: "Cancel",
   verb: "cancelled",
   kind: "danger",
-  subject: "message",
   noun: "message",
   states: ["scheduled", "retrying"],
   submit: (ids) => post("/api/v1/messages/cancel", {}, { ids }),
@@ -70,13 +68,12 @@ export const CANCEL = {
 export function applyToAll(action, filter) {
   if (!action.states.includes(stateOf(filter))) return null;
   const options = Object.entries(filter).filter(([name, value]) => value && name !== "after");
-  const flags = options.map(([name, value]) => `--${name.replace("_", "-")} ${shellQuote(value)}`);
   return bulkButton(`${action.name} all…`, action, {
     title: `${action.name} all matching ${action.noun}s`,
-    command: [action.command ?? `forebay ${action.subject} ${action.name.toLowerCase()}`, ...flags].join(" "),
+    command: [`forebay ${action.noun} ${action.name.toLowerCase()}`, ...options.map(flag)].join(" "),
     find: (progress, signal) =>
       search(
-        action.subject === "event" ? "/api/v1/events" : "/api/v1/messages",
+        action.noun === "run" ? "/api/v1/runs" : "/api/v1/messages",
         Object.fromEntries(options),
         progress,
         signal,
@@ -87,7 +84,7 @@ export function applyToAll(action, filter) {
 /**
  * Returns the button that applies `action` to the rows in a suitable state, or null if there are none.
  * @param {Action} action
- * @param {(Schema<"EventSummary"> | Schema<"MessageSummary">)[]} rows
+ * @param {(Schema<"ListedRun"> | Schema<"MessageSummary">)[]} rows
  */
 export function applyToRows(action, rows) {
   const targets = rows.filter((row) => action.states.includes(stateOf(row))).map(targetOf);
@@ -96,18 +93,29 @@ export function applyToRows(action, rows) {
   return bulkButton(`${title}…`, action, { title, find: () => targets });
 }
 
+/** Returns the command-line option for a filter. */
+function flag([name, value]) {
+  if (name === "stuck") return "--stuck";
+  if (name === "source_key") return `--key ${shellQuote(value)} --key-kind source`;
+  return `--${name.replace("_", "-")} ${shellQuote(value)}`;
+}
+
 /** Returns the status of a run or the state of a message, from a row or a filter. */
 const stateOf = (item) => item.status ?? item.state;
 
-/** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
-const targetOf = (item) => ({ position: item.position, ids: "run_ids" in item ? item.run_ids : [item.id] });
+/** @param {Schema<"ListedRun"> | Schema<"MessageSummary">} item */
+const targetOf = ({ id, position, ...item }) => ({
+  id,
+  position,
+  executionId: "flow" in item ? item.execution_id : id,
+});
 
-/** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
-const placeOf = (item) => `${item.tenant} ${"run_ids" in item ? `${item.pack} ${item.route}` : item.destination}`;
+/** @param {Schema<"ListedRun"> | Schema<"MessageSummary">} item */
+const placeOf = (item) => `${item.tenant} ${"flow" in item ? `${item.pack} ${item.flow}` : item.destination}`;
 
 /** @param {string} text @param {Action} action @param {Options} options */
 function bulkButton(text, action, { title, command, find }) {
-  const { operation, kind, description, submit, noun, verb, isLastFirst } = action;
+  const { operation, kind, description, submit, noun, verb, isLastFirst, usesExecutions } = action;
   const count = (number) => plural(number, noun, `${noun}s`);
   // Kept across submissions, so that confirming again after an error continues with the failed batch.
   let ids, offset;
@@ -121,7 +129,8 @@ function bulkButton(text, action, { title, command, find }) {
     prepare: async (progress, signal) => {
       // Lists are newest first, which decides between equal positions.
       const targets = (await find(progress, signal)).toReversed();
-      ids = targets.sort((a, b) => a.position - b.position).flatMap((target) => target.ids);
+      targets.sort((a, b) => a.position - b.position);
+      ids = targets.map((target) => (usesExecutions ? target.executionId : target.id));
       if (isLastFirst) ids.reverse();
       offset = 0;
       skipped = [];
@@ -142,7 +151,7 @@ function bulkButton(text, action, { title, command, find }) {
   });
 }
 
-/** Runs a search to its end. @param {"/api/v1/events" | "/api/v1/messages"} path */
+/** Runs a search to its end. @param {"/api/v1/runs" | "/api/v1/messages"} path */
 async function search(path, filter, progress, signal) {
   if (filter.key && !filter.key_kind) {
     throw new Error("The same key can stand for unrelated things. Select the kind of key in the search.");
@@ -154,7 +163,7 @@ async function search(path, filter, progress, signal) {
     progress(`Searching: ${targets.length} found…`);
     const page = await get(path, { ...filter, after, limit: SEARCH_PAGE_ROWS }, signal);
     for (const item of page.items) places.add(placeOf(item));
-    if (filter.key && places.size > 1) {
+    if ((filter.key || filter.source_key) && places.size > 1) {
       throw new Error("The key matches in several places, where it may mean different things. Narrow the search.");
     }
     targets.push(...page.items.map(targetOf));

@@ -1,11 +1,13 @@
-// Credential actions, including those on apps and connections.
+// Actions on credentials and apps.
 
 import { post, send } from "../api.js";
-import { button, copyable, hint, link, propertyList, time } from "../components.js";
+import { button, copyable, hint, propertyList } from "../components.js";
 import { inspect } from "../dialog.js";
 import { h } from "../dom.js";
 import { NAME_FIELD, changes, tenantField } from "../fields.js";
+import { ownTenant } from "../session.js";
 import { actionButton } from "./common.js";
+import { linkMessage, parseVariables, variablesField } from "./connections.js";
 
 const TYPES = [
   ["bearer", "Bearer token"],
@@ -14,7 +16,10 @@ const TYPES = [
   ["oauth2", "OAuth2"],
   ["aws_sigv4", "AWS access key"],
   ["template", "Template or client certificate"],
-  ["form", "Form for customers' keys"],
+];
+const APP_TYPES = [
+  ["oauth2", "OAuth2: customers give their consent"],
+  ["form", "Form: customers enter a key"],
 ];
 
 const FROM_HOST_NAME = "Leave empty to take it from the destination's host name.";
@@ -91,16 +96,14 @@ const OTHER_KEYS = {
 
 const identify = ({ name, tenant }) => (tenant ? { name, tenant } : { name, shared: true });
 const target = ({ name, tenant }) => `${name} ${tenant ? `--tenant ${tenant}` : "--shared"}`;
-const forceField = (label, careful, forced) => ({
+const BREAK_CONNECTIONS = {
   name: "force",
-  label,
+  label: "If connections would stop working",
   options: [
-    ["", careful],
-    ["true", forced],
+    ["", "Refuse"],
+    ["true", "Proceed"],
   ],
-});
-const SKIP_FLOWS = forceField("Flows", "Wait for them", "Skip them");
-const BREAK_CONNECTIONS = forceField("If connections would stop working", "Refuse", "Proceed");
+};
 
 /** Returns the keys that the user has set in `fields`. @returns {any} */
 function keysOf(fields, values) {
@@ -113,27 +116,31 @@ function keysOf(fields, values) {
 
 /** @param {Schema<"Credential">} credential */
 function savedMessage({ name, state, app }) {
-  const next = state === "needs_authorization" ? " Select “Connect” to authorize it." : "";
+  const next = !app && state === "needs_authorization" ? " Select “Authorize” next." : "";
   const redirect = app?.redirect_uri ? redirectHint(app.redirect_uri) : null;
-  return [h("p", null, `Credential ${name} is saved.${next}`), redirect];
+  return [h("p", null, `${app ? "App" : "Credential"} ${name} is saved.${next}`), redirect];
 }
 
 const redirectHint = (uri) => [h("p", null, "Register this redirect URI with the provider:"), copyable(uri)];
 
 /** Returns the button that creates or replaces a credential. */
 export function createCredential(tenant) {
-  return actionButton("New credential…", "create", {
+  const owner = tenantField(tenant, "Leave empty for a shared credential.");
+  return createButton("credential", [NAME_FIELD, owner, { name: "type", label: "Type", options: TYPES }]);
+}
+
+/** Returns the button that creates or replaces an app. */
+export function createApp() {
+  return ownTenant() ? null : createButton("app", [NAME_FIELD, { name: "type", label: "Type", options: APP_TYPES }]);
+}
+
+function createButton(noun, fields) {
+  return actionButton(`New ${noun}…`, "create", {
     operation: "set_credential",
-    title: "New credential",
-    paragraphs: ["Replaces any credential with the same name and tenant."],
+    title: `New ${noun}`,
+    paragraphs: ["Replaces any credential or app with the same name and owner."],
     label: "Save",
-    fields: [
-      NAME_FIELD,
-      tenantField(tenant, "Leave empty for an app or a shared credential."),
-      { name: "type", label: "Type", options: TYPES },
-      ...SPEC_FIELDS,
-      OTHER_KEYS,
-    ],
+    fields: [...fields, ...SPEC_FIELDS, OTHER_KEYS],
     run: async (values) => {
       const spec = { type: values.type, password: values.password, ...keysOf(SPEC_FIELDS, values) };
       return savedMessage(await send("PUT", "/api/v1/credentials/{name}", identify(values), spec));
@@ -151,7 +158,7 @@ export function changeCredential(credential) {
     operation: "patch_credential",
     title: `Edit ${name}`,
     paragraphs: ["Fields that you do not change keep their values. To rotate the secret, enter only that."],
-    command: `forebay credential set ${target(credential)}`,
+    command: app ? `forebay app set ${name}` : `forebay credential set ${target(credential)}`,
     label: "Save",
     fields: [
       ...fields,
@@ -168,52 +175,37 @@ export function changeCredential(credential) {
   });
 }
 
-/** Returns the button that deletes a credential or ends a connection. @param {Schema<"Credential">} credential */
+/** Returns the button that deletes a credential or an app. @param {Schema<"Credential">} credential */
 export function removeCredential(credential) {
-  const isConnection = credential.type === "connection";
-  const effect = isConnection
-    ? "Runs the packs' disconnect flows, and revokes the grant if the app has a revocation URL."
-    : "Messages that need it will wait.";
-  return actionButton(isConnection ? "Disconnect…" : "Remove…", "danger", {
+  const { name, app } = credential;
+  const command = app ? `forebay app delete ${name}` : `forebay credential delete ${target(credential)}`;
+  return actionButton("Remove…", "danger", {
     operation: "remove_credential",
-    title: `${isConnection ? "Disconnect from" : "Remove"} ${credential.name}`,
-    paragraphs: [effect],
-    fields: [isConnection && SKIP_FLOWS, credential.app && BREAK_CONNECTIONS].filter(Boolean),
-    command: ({ force }) => `forebay credential delete ${target(credential)}${force ? " --force" : ""}`,
+    title: `Remove ${name}`,
+    paragraphs: ["Messages that need it will wait."],
+    fields: app ? [BREAK_CONNECTIONS] : [],
+    command: ({ force }) => `${command}${force ? " --force" : ""}`,
     run: async ({ force }) => {
       await send("DELETE", "/api/v1/credentials/{name}", { ...identify(credential), force: force || undefined });
-      return isConnection ? "The tenant is being disconnected." : "The credential is removed.";
+      return `The ${app ? "app" : "credential"} is removed.`;
     },
   });
 }
 
 /** Returns the button that creates a link to the provider's consent page. @param {Schema<"Credential">} credential */
-export function authorizeCredential({ name, tenant, type, app }) {
-  if (!app && type !== "oauth2" && type !== "connection") return null;
-  const variablesField = {
-    name: "variables",
-    label: "Variables",
-    value: app?.variables.map((variable) => `${variable}=`).join(" "),
-    hint: "NAME=VALUE for each variable in the app's URLs, if it has any.",
-  };
-  return actionButton("Connect…", "primary", {
-    operation: "create_link",
-    title: `Connect ${name}`,
-    paragraphs: ["Creates a link to the provider's consent page or the app's form, which works once."],
+export function authorizeCredential(credential) {
+  if (credential.type !== "oauth2") return null;
+  return actionButton("Authorize…", "primary", {
+    operation: "create_credential_link",
+    title: `Authorize ${credential.name}`,
+    paragraphs: ["Creates a link to the provider's consent page, which works once."],
     label: "Create link",
-    fields: [...(app ? [tenantField(null, "Leave empty to authorize the shared credential.")] : []), variablesField],
-    command: (values) => `forebay credential authorize ${target({ name, tenant, ...values })} ${values.variables}`,
-    run: async (values) => {
-      const pairs = values.variables.split(/\s+/).filter(Boolean);
-      const variables = Object.fromEntries(pairs.map((pair) => pair.split("=")));
-      const owner = identify({ name, tenant, ...values });
-      const { url, expires_at, redirect_uri } = await post("/api/v1/credentials/{name}/links", owner, { variables });
-      return [
-        h("p", null, h("a", { href: url, target: "_blank", rel: "noopener" }, "Open the link"), ", or copy it:"),
-        copyable(url),
-        h("p", null, "It expires ", time(expires_at), "."),
-        redirect_uri && redirectHint(redirect_uri),
-      ];
+    fields: [variablesField()],
+    command: ({ variables }) => `forebay credential authorize ${target(credential)} ${variables}`,
+    run: async ({ variables }) => {
+      const request = { variables: parseVariables(variables) };
+      const link = await post("/api/v1/credentials/{name}/links", identify(credential), request);
+      return [linkMessage(link), link.redirect_uri && redirectHint(link.redirect_uri)];
     },
   });
 }
@@ -226,9 +218,11 @@ export function showApp({ name, app, options }) {
     propertyList([
       app.fields.length > 0
         ? ["Fields", app.fields.map(({ name, kind }) => `${name} (${kind})`).join(", ")]
-        : ["Redirect URI", app.redirect_uri ? copyable(app.redirect_uri) : hint("Set `intake.public_url` on the host.")],
+        : [
+            "Redirect URI",
+            app.redirect_uri ? copyable(app.redirect_uri) : hint("Set `intake.public_url` on the host."),
+          ],
       ["Webhooks verified with", app.webhooks_verified_with ? format(app.webhooks_verified_with) : hint("No secret")],
-      ["Connections", link("Show", "/credentials", { name })],
       ...Object.entries(options).map(([key, value]) => [key, format(value)]),
     ]);
   return button("Details", "plain", () => inspect(`App ${name}`, details));

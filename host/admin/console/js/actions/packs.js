@@ -3,6 +3,7 @@
 import { post } from "../api.js";
 import { h } from "../dom.js";
 import { plural } from "../format.js";
+import { can, isAdmin } from "../session.js";
 import { actionButton } from "./common.js";
 
 /** Number of passes after which a drain stops waiting for busy runs. */
@@ -80,9 +81,13 @@ async function drainPass(pack, request) {
 export function activateGeneration(generation) {
   const name = `${generation.pack}@${generation.generation}`;
   const { unapproved } = generation;
+  if (unapproved && !can("activate_pack.approve")) return null;
   const approveOption = unapproved ? ` --approve ${unapproved.digest}` : "";
   const approval = unapproved
-    ? ["This approves these SQL statements, which run with the login of their destination:", ...unapproved.statements.map(showStatement)]
+    ? [
+        "This approves these SQL statements, which run with the login of their destination:",
+        ...unapproved.statements.map(showStatement),
+      ]
     : [];
   return actionButton(unapproved ? "Approve and activate…" : "Activate…", "primary", {
     operation: "activate_pack",
@@ -113,6 +118,7 @@ export function rollbackPack(pack) {
 
 /** Returns the button that deactivates a pack. */
 export function deactivatePack(pack) {
+  if (!isAdmin()) return null;
   return actionButton("Deactivate…", "danger", {
     operation: "activate_pack",
     title: `Deactivate pack ${pack}`,

@@ -1,10 +1,10 @@
 // Actions on tenants, their secrets, and their settings, schedules and records of packs.
 
 import { get, send } from "../api.js";
-import { button } from "../components.js";
+import { button, idLink } from "../components.js";
 import { confirm, inspect } from "../dialog.js";
 import { NAME_FIELD, changes } from "../fields.js";
-import { can } from "../session.js";
+import { can, isAdmin } from "../session.js";
 import { actionButton, shellQuote, stateMessage } from "./common.js";
 
 /** @type {(tenant: Partial<Schema<"Tenant">>) => Fields<"PATCH", "/api/v1/tenants/{tenant}">} */
@@ -42,7 +42,7 @@ const settingFields = ({ weight, packs, storage }) => [
 
 /** Returns the button that creates a tenant. */
 export function createTenant() {
-  const settings = settingFields({ weight: 1 });
+  const settings = isAdmin() ? settingFields({ weight: 1 }) : [];
   return actionButton("New tenant…", "create", {
     operation: "set_tenant",
     title: "New tenant",
@@ -50,7 +50,7 @@ export function createTenant() {
     fields: [NAME_FIELD, ...settings],
     run: async ({ name, ...values }) => {
       // The same request would change an existing tenant.
-      const { items } = await get("/api/v1/tenants", { prefix: name, limit: 1 });
+      const { items } = isAdmin() ? await get("/api/v1/tenants", { prefix: name, limit: 1 }) : { items: [] };
       if (items[0]?.name === name) throw new Error(`Tenant ${name} already exists.`);
       return stateMessage(
         `Tenant ${name}`,
@@ -62,6 +62,7 @@ export function createTenant() {
 
 /** Returns the button that changes a tenant's weight, packs and quota. @param {Schema<"Tenant">} tenant */
 export function editTenant(tenant) {
+  if (!isAdmin()) return null;
   const fields = settingFields(tenant);
   return actionButton("Edit…", "primary", {
     operation: "set_tenant",
@@ -92,6 +93,7 @@ export function disableTenant({ name, state }) {
 
 /** @type {(name: string, next: Schema<"TenantState">, text: string, effect: string) => Node | null} */
 function setState(name, next, text, effect) {
+  if (!isAdmin()) return null;
   return actionButton(`${text}…`, "primary", {
     operation: "set_tenant",
     title: `${text} ${name}`,
@@ -199,8 +201,8 @@ export function scheduleActions(tenant, pack, schedule) {
       paragraphs: ["It starts after any run of the schedule that is in progress."],
       command: `forebay run start ${pack} ${name} --tenant ${tenant}`,
       run: async () => {
-        await send("POST", "/api/v1/runs", { tenant }, { pack, flow: name });
-        return "The run is queued.";
+        const { id } = await send("POST", "/api/v1/runs", { tenant }, { pack, flow: name });
+        return ["The run ", idLink(id), " is queued."];
       },
     }),
     actionButton(`${verb}…`, "primary", {
@@ -213,7 +215,9 @@ export function scheduleActions(tenant, pack, schedule) {
       operation: "patch_schedule",
       title: `Period of ${name} for ${tenant}`,
       label: "Save",
-      fields: [{ name: "seconds", label: "Seconds", type: "number", value: every_seconds, hint: "Empty for the pack's." }],
+      fields: [
+        { name: "seconds", label: "Seconds", type: "number", value: every_seconds, hint: "Empty for the pack's." },
+      ],
       command: ({ seconds }) => `${command} --every-seconds ${Number(seconds)}`,
       run: ({ seconds }) => change({ every_seconds: Number(seconds) }),
     }),
@@ -228,7 +232,7 @@ export function deleteRecords({ tenant, pack, kind }, prefix) {
     paragraphs: ["This includes later pages. The pack may write them again."],
     command: `forebay record delete ${pack} --prefix ${shellQuote(prefix)} --tenant ${tenant}${kind ? " --state" : ""}`,
     run: async (_, progress) => {
-      for (let total = 0; ; ) {
+      for (let total = 0; ;) {
         const { deleted, has_more } = await send("DELETE", "/api/v1/records", { tenant, pack, kind, prefix });
         total += deleted;
         if (!has_more) return `Deleted ${total}.`;

@@ -12,9 +12,9 @@ const DAY_MS = 86_400_000;
 const ROLES = [
   ["monitor", "Monitor: view runs and metrics, without payloads"],
   ["read", "Read: view data, including payloads"],
-  ["send", "Send: send, cancel and reschedule messages"],
+  ["send", "Send: start runs, and send signals and messages"],
   ["read,send", "Read and send"],
-  ["connect", "Connect: create links, and read and delete connections"],
+  ["connect", "Connect: manage customers' connections"],
   ["application", "Application: send, connect, and create and delete tenants"],
   ["deploy", "Deploy: install, activate and roll back packs"],
   ["operate", "Operate: also replay, redrive and pause"],

@@ -1,11 +1,56 @@
 // Event and run actions.
 
 import { ApiError, get, post, send } from "../api.js";
-import { badge, idLink } from "../components.js";
+import { badge, executionLink, idLink } from "../components.js";
 import { h } from "../dom.js";
+import { tenantField } from "../fields.js";
 import { parseJson } from "../format.js";
 import { can } from "../session.js";
 import { actionButton, checkApplied, shellQuote, stateMessage } from "./common.js";
+
+const newIdempotencyKey = () => `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
+
+/**
+ * Returns the button that starts a flow, and then opens the run.
+ * @param {string} pack
+ * @param {Schema<"DeclaredFlow">} flow
+ * @param {string[]} tenants The names to suggest.
+ */
+export function startRun(pack, { name: flow, scheduled }, tenants) {
+  // Confirming again after a lost response must not start a second run.
+  const idempotencyKey = newIdempotencyKey();
+  const inputFields = [
+    { name: "input", label: "Input", type: "json", rows: 8, hint: "Any JSON value. Leave empty for null." },
+    { name: "source_key", label: "Source key", hint: "Runs with the same key execute in order.", advanced: true },
+  ];
+  return actionButton("Start…", "primary", {
+    operation: "start_run",
+    title: `Start ${flow} of ${pack}`,
+    paragraphs: scheduled ? ["It starts after any run of the schedule that is in progress."] : [],
+    fields: [
+      { ...tenantField(tenants.length === 1 ? tenants[0] : null), required: true, suggestions: tenants },
+      ...(scheduled ? [] : inputFields),
+    ],
+    command: ({ tenant, input, source_key: key }) =>
+      `forebay run start ${pack} ${flow} --tenant ${tenant || "TENANT"}` +
+      (input ? ` --input ${shellQuote(input)}` : "") +
+      (key ? ` --source-key ${shellQuote(key)}` : ""),
+    run: async ({ tenant, input, source_key: key }) => {
+      const request = { pack, flow, input: parseInput(input), source_key: key || undefined };
+      const { id } = await post("/api/v1/runs", { tenant }, { ...request, idempotency_key: idempotencyKey });
+      location.hash = `/runs/${id}`;
+      return "The run has started.";
+    },
+  });
+}
+
+function parseInput(text) {
+  try {
+    return text?.trim() ? parseJson(text) : undefined;
+  } catch (error) {
+    throw new ApiError(0, "invalid", `The input is not valid JSON: ${error.message}`);
+  }
+}
 
 /** Returns the button that claims an event's run ahead of all others. @param {Schema<"EventDetail">} event */
 export function runEvent(event) {
@@ -56,7 +101,7 @@ function verificationResult({ same, differing, unknown, runs }) {
   return h("div", null, h("p", null, counts), items.length ? h("ul", null, items) : null);
 }
 
-/** Returns the button that skips a failed run to unblock its lane. @param {Schema<"Run">} item */
+/** Returns the button that skips a failed run to unblock its lane. @param {Schema<"Execution">} item */
 export function skipRun(item) {
   return actionButton("Skip…", "danger", {
     operation: "skip_run",
@@ -70,7 +115,7 @@ export function skipRun(item) {
   });
 }
 
-/** Returns the button that cancels a run and its children. @param {Schema<"Run">} item */
+/** Returns the button that cancels a run and its children. @param {Pick<Schema<"Run">, "id" | "status">} item */
 export function cancelRun(item) {
   return actionButton("Cancel…", "danger", {
     operation: "cancel_run",
@@ -97,7 +142,7 @@ export function cancelRun(item) {
 
 /**
  * Returns the button that sends one of the signals that a run waits for.
- * @param {Schema<"Run">} item
+ * @param {Schema<"Execution">} item
  * @param {Schema<"Wait">[]} waits
  */
 export function sendSignal({ tenant, pack }, waits) {
@@ -121,7 +166,7 @@ export function sendSignal({ tenant, pack }, waits) {
     run: async ({ wait, body }) => {
       const { target: name, key } = waits[wait];
       const signal = { pack, name, key: key ?? "", body: parseJson(body || "null") };
-      idempotencyKey ??= `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
+      idempotencyKey ??= newIdempotencyKey();
       const sent = await post("/api/v1/signals", { tenant }, { ...signal, idempotency_key: idempotencyKey });
       idempotencyKey = null;
       return h("p", null, "Sent as ", idLink(sent.event_id), ".");
@@ -129,14 +174,17 @@ export function sendSignal({ tenant, pack }, waits) {
   });
 }
 
-/** Returns the button that replays a finished run. @param {Schema<"Run">} item */
+/** Returns the button that replays a finished run. @param {Schema<"Execution">} item */
 export function replayRun(item) {
   let wouldRepeat = item.failure?.class === "repeated_write";
   return actionButton("Replay…", "primary", {
     operation: "replay_runs",
     title: `Replay run ${item.id}`,
     paragraphs: [
-      `Creates a new run at the end of the source's lane. Receivers get its messages in addition to those already emitted.`,
+      item.status === "failed"
+        ? "The run goes on with a new execution, at the end of its source's lane."
+        : "Creates a new run at the end of the source's lane.",
+      "Receivers get its messages in addition to those already emitted.",
     ],
     fields: [
       {
@@ -188,12 +236,12 @@ export function replayRun(item) {
       if (result.conflicts.length > 0) throw conflictError(result.skipped[0].error.message, result.conflicts[0]);
       checkApplied(result);
       const [{ run_id: id, already_replayed: alreadyReplayed }] = result.replays;
-      const child = await get("/api/v1/runs/{id}", { id });
+      const child = await get("/api/v1/executions/{id}", { id });
       return h(
         "p",
         null,
         alreadyReplayed ? "Already replayed as " : "Replayed as ",
-        idLink(child.id),
+        executionLink(child),
         ", which is ",
         badge(child.status),
         ".",

@@ -11,9 +11,9 @@ import { isSignedIn } from "../session.js";
 const TOKEN_COLUMNS = [
   ["Token", ({ name }) => name, "wide primary"],
   ["Roles", ({ roles }) => roles.join(", "), "fit"],
-  ["Tenant", ({ tenant }) => tenant ?? "(all)", "fit"],
+  ["Tenant", ({ tenant }) => tenant ?? "(all)", "name"],
   ["Created", ({ created_at }) => time(created_at), "fit"],
-  ["Created by", ({ created_by }) => created_by, "fit"],
+  ["Created by", ({ created_by }) => created_by, "name"],
   [
     "Expires",
     ({ expires_at: at }) => (at && Date.parse(at) <= now() ? badge("expired") : (time(at) ?? "never")),
@@ -52,8 +52,8 @@ const AUDIT_COLUMNS = [
   ["Time", ({ at }) => time(at), "fit"],
   ["Operation", ({ operation }) => operation, "fit primary"],
   ["Result", ({ status }) => (status ? badge(String(status), status < 400 ? "good" : "bad") : badge("unknown")), "fit"],
-  ["Actor", ({ actor, address }) => [actor, hint(address)], "fit"],
-  ["Tenant", ({ tenant }) => tenant, "fit"],
+  ["Actor", ({ actor, address }) => [actor, hint(address)], "name"],
+  ["Tenant", ({ tenant }) => tenant, "name"],
   ["Target", ({ path, details }) => [h("code", null, path.replace("/api/v1/", "")), hint(describe(details))], "wide"],
 ];
 

@@ -15,15 +15,17 @@ const REJECTION_ALERT_MS = 15 * 60_000;
  * @param {{
  *   readiness: Schema<"Readiness">,
  *   stats: { [Key in "runs" | "messages" | "requests"]: Partial<Schema<"Stats">[Key]> },
- *   failures: Reply<"GET", "/api/v1/events">,
+ *   failures: Reply<"GET", "/api/v1/runs">,
  *   lanes: Schema<"Lanes">,
  *   shards: Schema<"Shard">[],
  *   packs: Schema<"Generation">[],
  *   rejections: Reply<"GET", "/api/v1/rejections">,
  *   credentials: Reply<"GET", "/api/v1/credentials">,
+ *   connections: Reply<"GET", "/api/v1/connections">,
  * }} responses
  */
-export function collectAlerts({ readiness, stats, failures, lanes, shards, packs, rejections, credentials }) {
+export function collectAlerts(responses) {
+  const { readiness, stats, failures, lanes, shards, packs, rejections, credentials, connections } = responses;
   return [
     ...readinessAlerts(readiness),
     ...shards.flatMap(shardAlerts),
@@ -34,6 +36,7 @@ export function collectAlerts({ readiness, stats, failures, lanes, shards, packs
     ...runAlerts(stats.runs, failures),
     ...truncate(lanes.items.filter((lane) => lane.circuit !== "closed").map(circuitAlert), "circuits"),
     ...truncate(credentials.items.filter(needsAttention).map(credentialAlert), "credentials"),
+    ...connectionAlerts(connections),
     ...truncate(lanes.gates.map(gateAlert), "gates"),
   ].sort((a, b) => SEVERITY_ORDER.indexOf(a.tone) - SEVERITY_ORDER.indexOf(b.tone));
 }
@@ -60,7 +63,7 @@ function readinessAlerts({ findings }) {
       tone: severity === "warning" ? "warn" : "bad",
       label: severity === "critical" ? "not ready" : name,
       text: detail,
-      href: null,
+      href: name === "stuck runs" ? "#/runs?stuck=true" : null,
       hint: remedy,
     }));
 }
@@ -82,7 +85,7 @@ function shardAlerts(shard) {
     tone,
     label,
     text: `Shard ${shard.shard}: ${text}`,
-    href: "#/shards",
+    href: "#/operations",
     hint,
   });
   const alerts = [];
@@ -187,11 +190,11 @@ function requestAlerts({ uncertain = 0, retrying = 0 }) {
 
 /**
  * @param {Partial<Schema<"Stats">["runs"]>} counts
- * @param {Reply<"GET", "/api/v1/events">} failures
+ * @param {Reply<"GET", "/api/v1/runs">} failures
  */
 function runAlerts({ retrying = 0 }, { items, next }) {
   const list = "/runs?status";
-  const failed = items.flatMap((event) => event.run_ids).length;
+  const failed = items.length;
   const ended = next
     ? ["or more runs have failed", "or more runs have failed"]
     : ["run has failed", "runs have failed"];
@@ -216,13 +219,21 @@ function circuitAlert(lane) {
 
 /** @param {Schema<"Credential">} credential */
 function needsAttention({ state, error }) {
-  return state === "connecting" || state === "disconnecting" ? Boolean(error) : state !== "ready";
+  return state === "disconnecting" ? Boolean(error) : state !== "ready";
 }
 
 /** @param {Schema<"Credential">} credential */
-function credentialAlert({ name, tenant, state, error }) {
+function credentialAlert({ name, tenant, state, error, app }) {
   const text = `Credential ${tenant ? `${tenant}/` : ""}${name} is not ready.`;
-  return { tone: stateTone(state), label: state, text, href: "#/credentials", hint: error };
+  return { tone: stateTone(state), label: state, text, href: app ? "#/apps" : "#/credentials", hint: error };
+}
+
+/** @param {Reply<"GET", "/api/v1/connections">} rejected */
+function connectionAlerts({ items, next }) {
+  const phrases = next
+    ? ["or more connections are rejected", "or more connections are rejected"]
+    : ["connection is rejected", "connections are rejected"];
+  return countAlert("rejected", items.length, phrases, "/connections?status", "Ask the customers to reconnect.");
 }
 
 /** @param {Schema<"GateStatus">} gate */
@@ -239,7 +250,7 @@ function gateAlert(gate) {
 }
 
 function laneHref({ tenant, destination }) {
-  return `#/lanes?${new URLSearchParams({ ...(tenant ? { tenant } : {}), destination })}`;
+  return `#/operations?${new URLSearchParams({ ...(tenant ? { tenant } : {}), destination })}`;
 }
 
 /** Truncates a list of alerts and appends one that counts the rest. */

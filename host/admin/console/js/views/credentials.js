@@ -1,49 +1,61 @@
-// Credential list view, which includes apps and connections.
+// The operator's own credentials, and the apps that customers connect to. The API stores both as credentials.
 
+import { connect } from "../actions/connections.js";
 import {
   authorizeCredential,
   changeCredential,
+  createApp,
   createCredential,
   removeCredential,
   showApp,
 } from "../actions/credentials.js";
-import { badge, heading, hint, idLink, rowActions, table, time } from "../components.js";
+import { badge, heading, hint, link, rowActions, table, time } from "../components.js";
 import { TENANT_FILTER, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
 
 /** @type {Filters<"/api/v1/credentials">} */
-const FILTERS = [TENANT_FILTER, { name: "name", label: "Name" }, { name: "account", label: "Account ID" }];
+const FILTERS = [TENANT_FILTER, { name: "name", label: "Name" }];
 
 /** @type {Columns<"Credential">} */
-const COLUMNS = [
-  ["Credential", ({ name }) => name, "fit primary"],
-  ["Tenant", ({ tenant, app }) => tenant ?? (app ? "(app)" : "(shared)"), "fit"],
+const CREDENTIAL_COLUMNS = [
+  ["Credential", ({ name }) => name, "name primary"],
+  ["Tenant", ({ tenant }) => tenant ?? "(shared)", "name"],
   ["Type", ({ type }) => type, "fit"],
-  ["Account", ({ account, api_url }) => (account || api_url ? [account, hint(api_url)] : null), "fit"],
-  [
-    "State",
-    ({ state, error, runs }) => [
-      state === "ready" ? badge(state, "good") : badge(state),
-      runs.map((id) => [" ", idLink(id)]),
-      hint(error),
-    ],
-    "wide",
-  ],
+  ["State", ({ state, error }) => [badge(state), hint(error)], "wide"],
   ["Changed", ({ changed_at }) => time(changed_at), "fit"],
-  rowActions((item) => [showApp(item), authorizeCredential(item), changeCredential(item), removeCredential(item)]),
+  rowActions((item) => [authorizeCredential(item), changeCredential(item), removeCredential(item)]),
+];
+
+/** @type {Columns<"Credential">} */
+const APP_COLUMNS = [
+  ["App", ({ name }) => name, "wide primary"],
+  ["Customers", ({ type }) => (type === "form" ? "Enter a key" : "Give consent (OAuth2)"), "fit"],
+  ["Connections", ({ name }) => link("Connections", "/connections", { app: name }), "fit"],
+  ["Changed", ({ changed_at }) => time(changed_at), "fit"],
+  rowActions((item) => [showApp(item), connect(item), changeCredential(item), removeCredential(item)]),
 ];
 
 /** @param {View} view */
 export async function credentials({ path, query, get }) {
   const filter = filterOf(query, FILTERS);
-  const page = await fetchPage(get, "/api/v1/credentials", filter);
+  const page = await fetchPage(get, "/api/v1/credentials", { ...filter, apps: false });
   const empty = emptyText("credentials", query, page, "Store one, then name it in a destination.");
   return [
     heading("Credentials", {
-      description: "Added to outgoing requests by the host. They are stored encrypted and cannot be read back.",
+      description: "Your own passwords and keys, which the host adds to requests. They cannot be read back.",
       actions: [createCredential(filter.tenant)],
     }),
     filters(path, query, FILTERS),
-    table("Credentials", COLUMNS, page.items, (item) => `${item.tenant}/${item.name}`, empty),
+    table("Credentials", CREDENTIAL_COLUMNS, page.items, (item) => `${item.tenant}/${item.name}`, empty),
+    pager(path, query, page.next),
+  ];
+}
+
+/** @param {View} view */
+export async function apps({ path, query, get }) {
+  const page = await fetchPage(get, "/api/v1/credentials", { ...filterOf(query, []), apps: true });
+  return [
+    heading("Apps", { description: "Each defines how customers connect to one provider.", actions: [createApp()] }),
+    table("Apps", APP_COLUMNS, page.items, ({ name }) => name, emptyText("apps", query, page, "")),
     pager(path, query, page.next),
   ];
 }

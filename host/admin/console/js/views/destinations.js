@@ -9,7 +9,19 @@ import {
   unbindDestination,
 } from "../actions/destinations.js";
 import { pauseLane, resumeLane } from "../actions/lanes.js";
-import { badge, clip, heading, link, notice, panel, propertyList, rowActions, section, table } from "../components.js";
+import {
+  badge,
+  clip,
+  heading,
+  link,
+  notice,
+  panel,
+  propertyList,
+  rowActions,
+  section,
+  table,
+  tenantLink,
+} from "../components.js";
 import { count, duration } from "../format.js";
 import { TENANT_FILTER, fetchPage, filters, pager } from "../lists.js";
 import { ownTenant } from "../session.js";
@@ -38,14 +50,14 @@ export async function destinationTable(get, tenant) {
   ]);
   /** @type {Columns<"DestinationStatus">} */
   const columns = [
-    ["Destination", ({ name }) => link(name, `/destinations/${name}`), "clip primary"],
+    ["Destination", ({ name }) => link(name, `/destinations/${name}`), "name primary"],
     ["Status", (item) => status(item, lanes), "fit"],
     ["URL", ({ settings }) => clip(settings?.url), "clip"],
     tenant
       ? ["Subscribes to", ({ settings }) => clip(settings?.subscribe?.join(", ")), "clip"]
       : ["Defined in", origin, "fit"],
-    ["Signing secret", ({ settings }) => settings?.secret, "fit"],
-    ["Credential", ({ settings }) => settings?.credential, "fit"],
+    ["Signing secret", ({ settings }) => settings?.secret, "name"],
+    ["Credential", ({ settings }) => settings?.credential, "name"],
     ["Rate limit", ({ settings }) => settings?.rate_limit, "fit"],
   ];
   return table("Destinations", columns, items, ({ name }) => name, "No destinations yet.");
@@ -78,7 +90,7 @@ export async function destination({ id, path, query, get }) {
     settingSection(item),
     panel(
       "Latest messages",
-      [link("Lanes", "/lanes", target), link("View all", "/messages", { ...target, kind: "all" })],
+      [link("Lanes", "/operations", target), link("View all", "/messages", { ...target, kind: "all" })],
       messageTable(messages.items, "No recent messages."),
     ),
     bindings &&
@@ -137,7 +149,10 @@ function settingSection(item) {
     ["Headers", settings.headers && JSON.stringify(settings.headers)],
     ["Unknown outcomes", settings.uncertain],
     ["Ordering", settings.ordering],
-    ["In flight per lane", `${settings.in_flight_messages ?? "Adaptive number of"} messages, ${settings.in_flight_mib} MiB`],
+    [
+      "In flight per lane",
+      `${settings.in_flight_messages ?? "Adaptive number of"} messages, ${settings.in_flight_mib} MiB`,
+    ],
     ["Initial adaptive limit", settings.in_flight_initial],
     ["Weight", settings.weight],
   ]);
@@ -152,9 +167,9 @@ function guarantee(receiptDays) {
 function bindingTable(name, bindings) {
   /** @type {Columns<"Binding">} */
   const columns = [
-    ["Tenant", ({ tenant }) => link(tenant, `/tenants/${tenant}`), "fit primary"],
+    ["Tenant", ({ tenant }) => tenantLink(tenant), "name primary"],
     ["URL", ({ url }) => url, "wide"],
-    ["Credential", ({ credential }) => credential, "fit"],
+    ["Credential", ({ credential }) => credential, "name"],
     ["Rate limit", ({ rate_limit }) => rate_limit, "fit"],
     rowActions(({ tenant }) => [unbindDestination(name, tenant)]),
   ];

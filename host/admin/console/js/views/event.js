@@ -1,10 +1,11 @@
-// Event detail view: the original request, its runs and its messages.
+// Event detail view: the original request, the executions that it has caused, and their messages.
 
 import { runEvent, verifyEvent } from "../actions/work.js";
 import {
   badge,
   body,
   copyable,
+  executionLink,
   headers,
   heading,
   idLink,
@@ -16,15 +17,12 @@ import {
   time,
 } from "../components.js";
 import { h } from "../dom.js";
-import { generation, shortId } from "../format.js";
+import { generation } from "../format.js";
+import { executionActions, sourceLink } from "./execution.js";
 import { messageTable } from "./messages.js";
-import { stepSection } from "./steps.js";
-import { failureSection, resultSection, runActions, sourceLink, statusNotices } from "./run.js";
 
 /** Number of timers whose names are looked up. Older ones are listed with the messages. */
 const TIMERS_MAX = 4;
-/** Number of runs whose steps are shown. Older ones have them on their own pages. */
-const WATERFALLS_MAX = 2;
 
 /** @param {View} view */
 export async function event({ id, get }) {
@@ -45,7 +43,7 @@ export async function event({ id, get }) {
       actions: [
         last && ["queued", "retrying", "running"].includes(last.status) ? runEvent(detail) : null,
         runs.some((item) => ["succeeded", "ignored"].includes(item.status)) ? verifyEvent(detail) : null,
-        ...(last ? runActions(last) : []),
+        ...(last ? executionActions(last) : []),
       ],
     }),
     detail.runs.length > 0
@@ -56,12 +54,12 @@ export async function event({ id, get }) {
           "This event has no run, so it will not be processed. Run “forebay migrate” to create one.",
         ),
     detail.signal ? signalNotice(detail.signal) : null,
-    last ? [statusNotices(last), failureSection(last)] : null,
+    detail.signal ? null : section("Executions", executionTable(runs)),
     section(
       "Details",
       propertyList([
         ["Received", time(detail.received_at)],
-        ["Run", last && idLink(last.id)],
+        ["Run", last && idLink(last.chain_id ?? last.id)],
         ["Parent", idLink(runs[0]?.parent_id)],
         ["Route", link(`${detail.tenant}/${detail.route}`, "/events", { tenant: detail.tenant, route: detail.route })],
         ["Pack", generation(detail)],
@@ -73,11 +71,6 @@ export async function event({ id, get }) {
         ["SHA-256", h("code", null, detail.payload_sha256)],
       ]),
     ),
-    last ? resultSection(last) : null,
-    ...runs
-      .filter((item) => item.step_count > 0)
-      .slice(-WATERFALLS_MAX)
-      .map((item) => stepSection(runs.length > 1 ? `Steps of ${shortId(item.id)}` : "Steps", item)),
     timers.length ? section("Timers", timerTable(timers)) : null,
     messages.length ? section("Messages", messageTable(messages)) : null,
     detail.message_count > detail.messages.length
@@ -89,7 +82,6 @@ export async function event({ id, get }) {
           h("code", null, `forebay message show --event ${detail.id}`),
         )
       : null,
-    detail.signal ? null : section("Runs", runTable(runs)),
     h(
       "div",
       { class: "columns" },
@@ -129,16 +121,16 @@ function timerTable(timers) {
   return table("Timers", columns, timers, (timer) => timer.id);
 }
 
-function runTable(items) {
-  /** @type {Columns<"Run">} */
+function executionTable(items) {
+  /** @type {Columns<"Execution">} */
   const columns = [
-    ["Run", (item) => idLink(item.id), "fit"],
+    ["Execution", (item) => executionLink(item), "fit id"],
     ["Status", (item) => badge(item.status), "fit"],
     ["Type", (item) => (item.replay_of ? "replay" : item.work_type.replaceAll("_", " ")), "fit"],
-    ["Generation", generation, "fit"],
+    ["Generation", generation, "name"],
     ["Failures", (item) => item.failures, "number"],
     ["Failure or note", (item) => item.failure?.message ?? item.note, "wide"],
     ["Finished", (item) => time(item.finished_at), "fit"],
   ];
-  return table("Runs", columns, items, (item) => item.id, "No runs.");
+  return table("Executions", columns, items, (item) => item.id, "No executions.");
 }

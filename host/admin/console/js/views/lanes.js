@@ -1,8 +1,8 @@
-// Destination Lane view: gates, circuits and pending messages.
+// The panels of Destination Lanes: gates, circuits and pending messages.
 
 import { REDRIVE, applyToAll } from "../actions/bulk.js";
 import { closeLane, pauseLane, resumeLane, setAnyGate } from "../actions/lanes.js";
-import { badge, heading, link, notice, rowActions, section, table, time } from "../components.js";
+import { badge, hint, link, notice, panel, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, count, relative } from "../format.js";
 import { TENANT_FILTER, filters } from "../lists.js";
@@ -23,35 +23,40 @@ const LIMIT_REASONS = {
 /** @type {Filters<"/api/v1/lanes">} */
 const FILTERS = [TENANT_FILTER, { name: "destination", label: "Destination" }];
 
+/** Number of lanes that are shown until the user asks for all, so that the other panels stay within reach. */
+const LANES_SHOWN = 10;
+
 /** @param {View} view */
-export async function lanes({ path, query, get }) {
+export async function lanePanels({ path, query, get }) {
   const filter = { tenant: query.get("tenant"), destination: query.get("destination") };
-  const response = await get("/api/v1/lanes", filter);
+  const { items, gates, remote_shards: remoteShards, has_more: hasMore } = await get("/api/v1/lanes", filter);
   const isFiltered = Boolean(filter.tenant || filter.destination);
+  /** @param {Schema<"LaneView">} lane */
+  const isDegraded = ({ gate, circuit }) => Number(gate !== "open" || circuit !== "closed");
+  const sorted = items.toSorted((a, b) => isDegraded(b) - isDegraded(a));
+  const shown = query.has("all_lanes") ? sorted : sorted.slice(0, LANES_SHOWN);
+  const showAll = link(`Show all ${count(items.length)}`, path, { ...Object.fromEntries(query), all_lanes: true });
   return [
-    heading("Lanes", {
-      description:
-        "A lane queues one tenant's messages to one destination. Only lanes on this host's shards are listed.",
-      actions: [setAnyGate()],
-    }),
-    filters(path, query, FILTERS),
-    response.remote_shards.length
-      ? notice(
-          "info",
-          `This host does not own shards ${response.remote_shards.join(", ")}, so their lanes are not listed.`,
-        )
-      : null,
-    response.has_more ? notice("info", "The list is truncated. Narrow the filters to see other lanes.") : null,
-    response.gates.length ? section("Paused and closed gates", gateTable(response.gates)) : null,
-    laneTable(response.items, response.gates, isFiltered),
+    gates.length ? section("Paused and closed gates", gateTable(gates)) : null,
+    panel(
+      "Lanes",
+      [shown.length < items.length && showAll, setAnyGate()],
+      hint("A lane queues one tenant's messages to one destination. Only lanes on this host's shards are listed."),
+      filters(path, query, FILTERS),
+      remoteShards.length
+        ? notice("info", `This host does not own shards ${remoteShards.join(", ")}, so their lanes are not listed.`)
+        : null,
+      hasMore ? notice("info", "The list is truncated. Narrow the filters to see other lanes.") : null,
+      laneTable(shown, gates, isFiltered),
+    ),
   ];
 }
 
 function gateTable(gates) {
   /** @type {Columns<"GateStatus">} */
   const columns = [
-    ["Destination", (gate) => (gate.tenant ? `${gate.tenant}/${gate.destination}` : gate.destination), "fit"],
-    ["Tenant", (gate) => gate.tenant ?? "all", "fit"],
+    ["Destination", (gate) => (gate.tenant ? `${gate.tenant}/${gate.destination}` : gate.destination), "name"],
+    ["Tenant", (gate) => gate.tenant ?? "all", "name"],
     ["Gate", (gate) => badge(gate.gate), "fit"],
     ["Reason", (gate) => gate.reason, "wide"],
     ["Since", (gate) => time(gate.changed_at), "fit"],

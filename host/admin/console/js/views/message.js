@@ -1,7 +1,19 @@
 // Message detail view: status, history, headers and body.
 
 import { cancelMessage, redriveMessage, rescheduleMessage, resolveMessage } from "../actions/messages.js";
-import { badge, body, copyable, headers, heading, idLink, link, propertyList, section, time } from "../components.js";
+import {
+  badge,
+  body,
+  codeBlock,
+  copyable,
+  headers,
+  heading,
+  idLink,
+  link,
+  propertyList,
+  section,
+  time,
+} from "../components.js";
 import { h } from "../dom.js";
 import { generation, plural } from "../format.js";
 import { stateTone } from "../states.js";
@@ -28,8 +40,8 @@ export async function message({ id, get }) {
     section(
       "Message",
       propertyList([
-        ["Lane", diagnosis && link(diagnosis.lane, "/lanes", { tenant, destination })],
-        ["Shard", diagnosis && link(String(diagnosis.shard), "/shards")],
+        ["Lane", diagnosis && link(diagnosis.lane, "/operations", { tenant, destination })],
+        ["Shard", diagnosis && String(diagnosis.shard)],
         ["Adapter", detail.adapter],
         ["Event", idLink(detail.event_id)],
         ["Run", idLink(detail.run_id)],
@@ -86,7 +98,7 @@ function timeline(detail) {
       h("div", { class: "step-title" }, title),
       time(at),
       note ? h("p", null, note) : null,
-      response ? h("pre", { tabindex: "0", "aria-label": "Response" }, response) : null,
+      response ? codeBlock("Response", response) : null,
     );
   return h("ol", { class: "timeline" }, steps.map(step));
 }

@@ -12,7 +12,7 @@ import { collectAlerts } from "./alerts.js";
 import { FAILURES_MAX, failurePanel } from "./failures.js";
 import { messageTable } from "./messages.js";
 import { rewindBanners } from "./rewinds.js";
-import { FIRST_RUN_HINT, hasRun, runTable } from "./runs.js";
+import { FIRST_RUN_HINT, runTable } from "./runs.js";
 import { RANGES, fittingRange, tiles, traffic } from "./traffic.js";
 
 const RECENT_ROWS = 8;
@@ -27,24 +27,25 @@ const cache = new Map();
 
 /** @param {View} view */
 export async function overview({ get, query, ready }) {
-  const [part, lanes, latest, failures, rejections, credentials, readiness] = await Promise.all([
+  const [part, lanes, latest, failures, rejections, credentials, connections, readiness] = await Promise.all([
     can("stats") ? hostPart(get, query.get("range") ?? "") : tenantPart(get),
     get("/api/v1/lanes", { degraded: true }),
-    fetchPage(get, "/api/v1/events", { limit: 2 * RECENT_ROWS }, hasRun),
-    get("/api/v1/events", { status: "failed", limit: FAILURES_MAX }),
+    fetchPage(get, "/api/v1/runs", { limit: RECENT_ROWS }),
+    get("/api/v1/runs", { status: "failed", limit: FAILURES_MAX }),
     get("/api/v1/rejections"),
     get("/api/v1/credentials"),
+    get("/api/v1/connections", { status: "rejected" }),
     ready,
   ]);
   const empty = latest.next ? "No recent runs." : `No runs yet. ${FIRST_RUN_HINT}`;
   return [
     heading("Overview", part.heading),
     part.banners,
-    alertPanel(collectAlerts({ readiness, lanes, failures, rejections, credentials, ...part.status })),
+    alertPanel(collectAlerts({ readiness, lanes, failures, rejections, credentials, connections, ...part.status })),
     part.totals,
     failurePanel(failures),
     part.content,
-    panel("Latest runs", [link("View all", "/runs")], runTable(latest.items.slice(0, RECENT_ROWS), empty)),
+    panel("Latest runs", [link("View all", "/runs")], runTable(latest.items, empty)),
   ];
 }
 

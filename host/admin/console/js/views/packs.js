@@ -1,9 +1,10 @@
 // Pack view: generations and their unfinished work.
 
 import { activateGeneration, deactivatePack, drainGeneration, rollbackPack } from "../actions/packs.js";
-import { badge, emptyState, heading, link, notice, rowActions, table, time } from "../components.js";
+import { badge, emptyState, heading, hint, link, notice, rowActions, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, count, generation as generationName } from "../format.js";
+import { canOpen } from "../navigation.js";
 
 /** @param {View} view */
 export async function packs({ get }) {
@@ -37,8 +38,8 @@ function pack(name, generations) {
       "div",
       { class: "panel-head" },
       h("h2", null, name),
-      link("Queue", `/queue/${name}`),
-      link("Runs", "/runs", { pack: name }),
+      canOpen("/operations") && link("Queue", "/operations", { pack: name }),
+      canOpen("/runs") && link("Runs", "/runs", { pack: name }),
       h("div", { class: "actions" }, actions),
     ),
     active ? null : notice("bad", "This pack has no active generation, so its routes return 404."),
@@ -49,7 +50,9 @@ function pack(name, generations) {
       (generation) => String(generation.generation),
       "",
     ),
-    active?.unapproved ? notice("bad", "The active generation has SQL statements that are not approved. Their calls wait.") : null,
+    active?.unapproved
+      ? notice("bad", "The active generation has SQL statements that are not approved. Their calls wait.")
+      : null,
     active ? statementTable(active) : null,
   );
 }
@@ -62,10 +65,10 @@ function statementTable(generation) {
   if (!statements.length) return null;
   /** @type {Columns<"PackStatement">} */
   const columns = [
-    ["Statement", ({ name }) => name, "fit primary"],
-    ["Destination", ({ destination }) => link(destination, `/destinations/${destination}`), "fit"],
-    ["SQL", ({ definition }) => h("code", null, definition.sql), "wide"],
-    ["Business key", ({ definition: { key, key_scope } }) => key && `${key_scope}: ${key.join(", ")}`, "fit"],
+    ["Statement", ({ name }) => name, "name primary"],
+    ["Destination", ({ destination }) => link(destination, `/destinations/${destination}`), "name"],
+    ["SQL", ({ definition }) => h("code", { class: "sql" }, definition.sql), "wide"],
+    ["Business key", ({ definition: { key, key_scope } }) => key && `${key_scope}: ${key.join(", ")}`, "name"],
   ];
   const key = ({ destination, name }) => `${destination}.${name}`;
   return table(`Statements of ${generationName(generation)}`, columns, statements, key, "");
@@ -84,13 +87,16 @@ function columns(generations) {
       : null,
   ];
   return [
-    ["Generation", generationName, "fit"],
+    ["Generation", generationName, "name primary"],
     ["Stage", (generation) => badge(generation.stage), "fit"],
-    ["Version", (generation) => generation.version ?? "unknown", "fit"],
-    ["Unfinished runs", (generation) => count(generation.unfinished_runs), "number"],
-    ["Pending timers", (generation) => count(generation.pending_timers), "number"],
-    ["Component", (generation) => bytes(generation.component_bytes), "number"],
-    ["SHA-256", (generation) => h("code", { title: generation.sha256 }, generation.sha256.slice(0, 12)), "fit"],
+    ["Version", (generation) => generation.version ?? "unknown", "name"],
+    ["Unfinished", (generation) => count(generation.unfinished_runs), "number"],
+    ["Timers", (generation) => count(generation.pending_timers), "number"],
+    [
+      "SHA-256, size",
+      ({ sha256, component_bytes: size }) => [h("code", { title: sha256 }, sha256.slice(0, 12)), hint(bytes(size))],
+      "fit optional",
+    ],
     ["Installed", (generation) => time(generation.installed_at), "fit"],
     ["Activated", (generation) => time(generation.activated_at), "fit"],
     rowActions(actions),

@@ -2,18 +2,32 @@
 
 import { send } from "../api.js";
 import { actionButton, shellQuote } from "../actions/common.js";
-import { badge, body, emptyState, headers, heading, link, panel, propertyList, table, time } from "../components.js";
+import {
+  badge,
+  body,
+  emptyState,
+  headers,
+  heading,
+  hint,
+  link,
+  panel,
+  propertyList,
+  section,
+  table,
+  time,
+} from "../components.js";
 import { bytes, count, plural } from "../format.js";
 import { fetchPage, filterOf, pager } from "../lists.js";
 
+const ACCOUNTS_PER_PAGE = 10;
 const EVENTS_PER_PAGE = 10;
 
 /** @type {Columns<"ParkedAccount">} */
 const COLUMNS = [
   ["Account", ({ app, account }) => link(account || "(none)", "/parked/events", { app, account }), "wide primary"],
-  ["App", ({ app }) => app, "fit"],
-  ["Route", ({ route }) => route, "fit"],
-  ["Tenant", ({ tenant }) => tenant, "fit"],
+  ["App", ({ app }) => app, "name"],
+  ["Route", ({ route }) => route, "name"],
+  ["Tenant", ({ tenant }) => tenant, "name"],
   ["Reason", ({ reason, full }) => [badge(reason, "warn"), full && badge("full", "bad")], "fit"],
   ["Events", (parked) => count(parked.events), "number"],
   ["Size", (parked) => bytes(parked.bytes), "number"],
@@ -21,14 +35,15 @@ const COLUMNS = [
 ];
 
 /** @param {View} view */
-export async function parked({ path, query, get }) {
-  const page = await fetchPage(get, "/api/v1/parked", filterOf(query, []));
+export async function parkedPanel({ path, query, get }) {
+  const page = await fetchPage(get, "/api/v1/parked", { ...filterOf(query, []), limit: ACCOUNTS_PER_PAGE });
   const key = ({ app, account, route }) => [app, route, account].join("/");
-  return [
-    heading("Parked events", { description: "Events of apps that run once a tenant can take them." }),
+  return section(
+    "Parked events",
+    hint("Events of apps that run once a tenant can take them."),
     table("Parked events", COLUMNS, page.items, key, "No events are parked."),
     pager(path, query, page.next),
-  ];
+  );
 }
 
 /** @param {View} view */
@@ -38,7 +53,7 @@ export async function parkedEvents({ path, query, get }) {
   const page = await fetchPage(get, "/api/v1/parked/events", { app, account, after, limit: EVENTS_PER_PAGE });
   return [
     heading(account ? `Account ${account}` : "No account", {
-      description: link(`Parked events of ${app}, oldest first`, "/parked"),
+      description: link(`Parked events of ${app}, oldest first`, "/operations"),
       actions: [page.items.length > 0 && discard(app, account)],
     }),
     ...page.items.map(eventPanel),

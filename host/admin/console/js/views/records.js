@@ -2,6 +2,7 @@
 
 import { deleteRecords } from "../actions/tenants.js";
 import { deleteRecord } from "../actions/work.js";
+import { orElse } from "../api.js";
 import { badge, body, emptyState, heading, link, panel, propertyList, table, time } from "../components.js";
 import { bytes } from "../format.js";
 import { fetchPage, filters, pager } from "../lists.js";
@@ -33,7 +34,10 @@ export async function records({ path, query, get }) {
   const description = kind ? `Sources for which ${pack} keeps state` : `Records that ${pack} keeps`;
   return [
     heading(title, {
-      description: [`${description} in ${tenant}. `, kind ? null : link("Feed of changes", "/changes", { ...owner, prefix })],
+      description: [
+        `${description} in ${tenant}. `,
+        kind ? null : link("Feed of changes", "/changes", { ...owner, prefix }),
+      ],
       actions: [prefix && page.items.length > 0 ? deleteRecords(owner, prefix) : null],
     }),
     filters(path, query, FILTERS, owner),
@@ -48,7 +52,11 @@ export async function changes({ path, query, get }) {
   const page = await get("/api/v1/records/changes", { tenant, pack, prefix, cursor, limit: 100 });
   /** @type {Columns<"RecordChange">} */
   const columns = [
-    ["Key", ({ key, change }) => (change === "deleted" ? key : link(key, "/record", { tenant, pack, key })), "wide primary"],
+    [
+      "Key",
+      ({ key, change }) => (change === "deleted" ? key : link(key, "/record", { tenant, pack, key })),
+      "wide primary",
+    ],
     ["Change", ({ change }) => badge(change), "fit"],
     ["Time", ({ at }) => time(at), "fit"],
   ];
@@ -66,7 +74,7 @@ export async function record({ query, get }) {
   const { tenant, pack, kind } = owner;
   const key = query.get("key") ?? "";
   const [found, events] = await Promise.all([
-    get("/api/v1/record", { ...owner, key }).catch((error) => (error.status === 404 ? null : Promise.reject(error))),
+    get("/api/v1/record", { ...owner, key }).catch(orElse(404, null)),
     kind && fetchPage(get, "/api/v1/events", { tenant, pack, key, limit: 10 }),
   ]);
   const noun = kind ? "Source" : "Record";

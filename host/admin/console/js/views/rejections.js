@@ -11,7 +11,7 @@ const FILTERS = [TENANT_FILTER, { name: "route", label: "Route" }];
 /** @type {Columns<"Rejection">} */
 const COLUMNS = [
   ["Last seen", (entry) => time(entry.last_at), "fit"],
-  ["Route", (entry) => (entry.tenant ? `${entry.tenant}/${entry.route}` : entry.route), "fit"],
+  ["Route", (entry) => (entry.tenant ? `${entry.tenant}/${entry.route}` : entry.route), "name"],
   ["Response", (entry) => badge(`${entry.status} ${entry.reason}`, "warn"), "fit"],
   [
     "Likely cause",

@@ -2,7 +2,7 @@
 
 import { actionButton } from "../actions/common.js";
 import { send } from "../api.js";
-import { link, notice } from "../components.js";
+import { banner, link } from "../components.js";
 import { h } from "../dom.js";
 import { plural } from "../format.js";
 
@@ -16,7 +16,7 @@ export function rewindBanners({ held, tokens_suspended, items }) {
 function rewindBanner({ number, since, until, noticed_at, runs }) {
   const text = ` What it accepted from ${since} to ${until} may be lost. Have that interval resent, and check the `;
   const active = `${plural(runs, "run that was", "runs that were")} active`;
-  return banner(
+  return warning(
     "The database went back in time.",
     [text, link(active, "/runs", { active_since: since, until: noticed_at }), "."],
     actionButton("Acknowledge…", "primary", {
@@ -33,7 +33,7 @@ function rewindBanner({ number, since, until, noticed_at, runs }) {
 }
 
 function holdBanner() {
-  return banner(
+  return warning(
     "Delivery and flows are held.",
     [" Webhooks are still accepted. Cancel the runs and ", link("messages", "/messages"), " that must not repeat."],
     actionButton("Release…", "primary", {
@@ -50,7 +50,7 @@ function holdBanner() {
 }
 
 function tokensBanner() {
-  return banner(
+  return warning(
     "API tokens are suspended.",
     [" The restore may have brought back ", link("tokens", "/tokens"), " that you had revoked."],
     actionButton("Resume…", "primary", {
@@ -66,6 +66,6 @@ function tokensBanner() {
   );
 }
 
-function banner(title, text, action) {
-  return notice("warn", h("div", { class: "banner" }, h("p", null, h("strong", null, title), text), action));
+function warning(title, text, action) {
+  return banner("warn", h("p", null, h("strong", null, title), text), action);
 }

@@ -23,11 +23,11 @@ export async function routeTable(get, tenant) {
   const { items, public_url } = await get("/api/v1/routes", { tenant });
   /** @type {Columns<"Route">} */
   const columns = [
-    ["Route", (route) => link(route.name, "/events", { tenant, route: route.name }), "fit primary"],
+    ["Route", (route) => link(route.name, "/runs", { tenant, flow: route.name }), "name primary"],
     ["URL", (route) => [copyable(route.url), hint(route.problem)], "wide"],
     ["Verification", verification, "fit"],
-    ["Secret", (route) => (route.app ? `app ${route.app}` : route.secret), "fit"],
-    ["Pack", generation, "fit"],
+    ["Secret", (route) => (route.app ? `app ${route.app}` : route.secret), "name"],
+    ["Pack", generation, "name"],
   ];
   return [
     table("Routes", columns, items, (route) => route.name, `No routes are open for ${tenant}.`),

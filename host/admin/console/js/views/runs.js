@@ -1,94 +1,109 @@
-// Run list view. It searches events, each of which stands for its latest run.
+// The list of runs, with one row for each, however many executions it has had.
 
-import { aside, badge, idLink, table, time } from "../components.js";
+import { CANCEL_RUNS, REPLAY, applyToAll, applyToRows } from "../actions/bulk.js";
+import { aside, badge, heading, idLink, table, tenantLink, time } from "../components.js";
 import { h } from "../dom.js";
-import { count, elapsed, plural, relative } from "../format.js";
-import { EVENT_KEY_KIND_FILTER, TENANT_FILTER, TIME_FILTERS } from "../lists.js";
+import { count, elapsed } from "../format.js";
+import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
 import { can, ownTenant } from "../session.js";
 import { RUN_STATUSES, stateLabel } from "../states.js";
-import { eventList } from "./events.js";
-import { waitLabel } from "./run.js";
+import { waitLines } from "./waiting.js";
 
-/** @type {Filters<"/api/v1/events">} */
+/** @type {Filters<"/api/v1/runs">} */
 const FILTERS = [
   { name: "status", label: "Status", options: RUN_STATUSES },
+  TENANT_FILTER,
   { name: "pack", label: "Pack" },
-  { name: "route", label: "Flow" },
-  { name: "key", label: "Key" },
-  EVENT_KEY_KIND_FILTER,
+  { name: "flow", label: "Flow" },
   { name: "tag", label: "Tag" },
-  { ...TENANT_FILTER, more: true },
-  { name: "type", label: "Event type", more: true },
-  { name: "parent", label: "Parent run", placeholder: "run_…", more: true },
+  { name: "stuck", label: "Stuck", options: ["true"], more: true },
+  { name: "source_key", label: "Source key", more: true },
+  { name: "parent", label: "Parent", placeholder: "run_…", more: true },
   { name: "failure", label: "Failure", placeholder: "exception, rejected, …", more: true },
   ...TIME_FILTERS,
   { name: "active_since", label: "Active since (UTC)", type: "datetime-local", more: true },
 ];
 
-export const FIRST_RUN_HINT = "Send a webhook to a URL under “Routes”, or use “forebay run start”.";
-
-/** A signal is an event that starts no run. @param {Schema<"EventSummary">} event */
-export const hasRun = (event) => event.run_ids.length > 0;
+export const FIRST_RUN_HINT = "Start one under “Flows”, or send a webhook to one of the routes there.";
 
 /** @param {View} view */
-export async function runs(view) {
-  const { items } = can("list_packs") ? await view.get("/api/v1/packs") : { items: [] };
-  const suggestions = [...new Set(items.map(({ pack }) => pack))].sort();
-  return eventList(view, {
-    title: "Runs",
-    description: "The latest run of each event, newest first.",
-    fields: FILTERS.map((field) => (field.name === "pack" ? { ...field, suggestions } : field)),
-    isListed: hasRun,
-    firstHint: FIRST_RUN_HINT,
-    render: runTable,
-  });
+export async function runs({ path, query, get }) {
+  const filter = filterOf(query, FILTERS);
+  const [page, packs] = await Promise.all([
+    fetchPage(get, "/api/v1/runs", filter),
+    can("list_packs") ? get("/api/v1/packs") : { items: [] },
+  ]);
+  const suggestions = [...new Set(packs.items.map(({ pack }) => pack))].sort();
+  const fields = FILTERS.map((field) => (field.name === "pack" ? { ...field, suggestions } : field));
+  const actions = [REPLAY, CANCEL_RUNS].filter(({ operation }) => can(operation));
+  const select = actions.length
+    ? selection(page.items, (rows) => actions.map((action) => applyToRows(action, rows)))
+    : null;
+  const empty = emptyText("runs", query, page, can("list_packs") ? FIRST_RUN_HINT : "");
+  return [
+    heading("Runs", {
+      description: "What webhooks, schedules and the API have started, newest first.",
+      actions: actions.map((action) => applyToAll(action, filter)),
+    }),
+    filters(path, query, fields),
+    runTable(page.items, empty, { selectColumn: select?.column, tenant: filter.tenant }),
+    pager(path, query, page.next),
+    select?.bar,
+  ];
 }
 
-/** Renders the latest runs of events. @type {EventTable} */
-export function runTable(rows, empty, selectColumn) {
-  const hasTenants = !ownTenant() && new Set(rows.map((row) => row.tenant)).size > 1;
-  /** @type {Columns<"EventSummary">} */
+/**
+ * Renders a table of runs. Their tenants are named, unless all are known to be of `tenant`.
+ * @param {Schema<"ListedRun">[]} rows
+ * @param {string} empty
+ * @param {{ selectColumn?: Column<any>, tenant?: string | null }} [options]
+ */
+export function runTable(rows, empty, { selectColumn, tenant = ownTenant() } = {}) {
+  /** @type {Columns<"ListedRun">} */
   const columns = [
     selectColumn,
-    ["Started", (event) => time(event.started_at), "fit"],
-    [hasTenants ? "Pack, tenant" : "Pack", (event) => lines(event.pack, hasTenants && event.tenant), "stacked names-column"],
-    ["Flow", (event) => [idLink(event.run_ids[0], event.route), aside(event.type)], "clip stacked primary"],
-    ["Status", status, "fit"],
-    ["Duration", (event) => event.started_at && elapsed(event.started_at, event.finished_at), "number fit"],
-    rows.some((event) => event.progress || lastError(event)) && ["Steps", progress, "clip stacked progress-column"],
-    rows.some((event) => event.source_key || event.tags.length) && [
+    ["Started", (run) => time(run.created_at), "fit"],
+    ["Flow", (run) => [idLink(run.id, run.flow), aside(run.pack)], "name stacked primary"],
+    !tenant && !ownTenant() && ["Tenant", (run) => tenantLink(run.tenant), "name"],
+    ["Status", (run) => badge(run.status), "fit"],
+    ["Duration", (run) => elapsed(run.created_at, run.finished_at), "number fit"],
+    rows.some(runDetails) && ["Details", runDetails, "clip stacked details-column"],
+    rows.some((run) => run.source_key || run.tags.length) && [
       "Source, tags",
-      (event) => lines(event.source_key, event.tags.join(" ")),
+      (run) => lines(run.source_key, run.tags.join(" ")),
       "clip stacked optional",
     ],
+    can("show_event") && ["Event", (run) => idLink(run.event_id, "Event"), "fit optional"],
   ];
-  return table("Runs", columns, rows, (event) => event.id, empty);
+  return table("Runs", columns, rows, (run) => run.id, empty);
 }
 
-/** @param {Schema<"EventSummary">} event */
-function status({ status, failure_class: failure, replayed_at: replayedAt }) {
-  const hasFailed = status === "failed" || status === "retrying";
-  return [badge(status), aside(hasFailed && failure && stateLabel(failure), replayedAt && "replay")];
+/** Renders why a run has failed, or why it waits and how far it has come. @param {Schema<"Run">} run */
+export function runDetails({ error, waiting, progress }) {
+  const [reason, until] = waiting ? waitLines(waiting) : [];
+  if (error)
+    return lines(error.message || stateLabel(error.class), until ?? (error.message && stateLabel(error.class)));
+  return lines(reason, [until, progressText(progress)].filter(Boolean).join(" · "));
 }
 
-/** Returns why a run has failed or is being retried. @param {Schema<"EventSummary">} event */
-function lastError({ status, failure_message: failure, request_error: requestError }) {
-  return requestError ?? (status === "failed" || status === "retrying" ? failure : null);
+function progressText(progress) {
+  if (progress === null) return null;
+  const entries = progressEntries(progress);
+  return entries ? entries.map(([name, value]) => `${name}: ${value}`).join(", ") : JSON.stringify(progress);
+}
+
+/** Returns the names and formatted values of a progress, or null unless it is an object. */
+export function progressEntries(progress) {
+  if (Object.getPrototypeOf(progress) !== Object.prototype) return null;
+  const format = (value) => {
+    if (Number.isInteger(value)) return count(value);
+    return typeof value === "string" ? value : JSON.stringify(value);
+  };
+  return Object.entries(progress).flatMap(([name, value]) => (value === null ? [] : [[name, format(value)]]));
 }
 
 /** Renders up to two texts, one below the other. */
 function lines(...texts) {
   const [first, second] = texts.filter(Boolean);
   return first ? h("span", { title: texts.filter(Boolean).join("\n") }, first, aside(second)) : null;
-}
-
-/** Renders how far a run has come, and what holds it up. @param {Schema<"EventSummary">} event */
-function progress(event) {
-  const { progress } = event;
-  if (!progress) return lines(lastError(event));
-  const { step_count: total, pending_step_count: pending, waiting_for: wait } = progress;
-  const steps = `${pending === null ? "" : `${count(total - pending)} of `}${plural(total, "step", "steps")}`;
-  const verb = wait && ({ request: "retry", sleep: "ends", wait: "times out" }[wait.kind] ?? null);
-  const waiting = wait && waitLabel(wait) + (verb && wait.until ? `, ${verb} ${relative(wait.until)}` : "");
-  return lines(steps, [lastError(event), waiting].filter(Boolean).join("; "));
 }

@@ -1,35 +1,53 @@
 // Results of the search box, for text that is not an ID.
 
+import { orElse } from "../api.js";
 import { emptyState, heading, link, panel } from "../components.js";
 import { fetchPage } from "../lists.js";
+import { can, ownTenant } from "../session.js";
 import { eventTable } from "./events.js";
 import { messageTable } from "./messages.js";
 import { runTable } from "./runs.js";
+import { tenantTable } from "./tenants.js";
 
 const ROWS = 5;
-/** @type {[string, "/events" | "/messages", keyof Params<"GET", "/api/v1/events">, Function][]} */
+const TENANT_NAME = /^[a-z0-9][a-z0-9_-]{0,62}$/;
+/** @type {[title: string, "runs" | "events" | "messages", parameter: "tag" | "type" | "key", render: Function][]} */
 const SEARCHES = [
-  ["Runs with this tag", "/events", "tag", runTable],
-  ["Events of this type", "/events", "type", eventTable],
-  ["Events with this key", "/events", "key", eventTable],
-  ["Messages of this type", "/messages", "type", messageTable],
-  ["Messages with this key", "/messages", "key", messageTable],
+  ["Runs with this tag", "runs", "tag", runTable],
+  ["Events of this type", "events", "type", eventTable],
+  ["Events with this key", "events", "key", eventTable],
+  ["Messages of this type", "messages", "type", messageTable],
+  ["Messages with this key", "messages", "key", messageTable],
 ];
 
 /** @param {View} view */
 export async function search({ query, get }) {
-  const text = query.get("q");
-  const results = [];
-  for (const [title, path, parameter, render] of text ? SEARCHES : []) {
-    const filter = path === "/messages" ? { kind: /** @type {const} */ ("message") } : {};
-    const { items, next } = await fetchPage(get, `/api/v1${path}`, { [parameter]: text, limit: ROWS, ...filter });
+  const text = query.get("q") ?? "";
+  const tenants = await findTenants(get, text.toLowerCase());
+  const viewAll = tenants.length === ROWS && link("View all", "/tenants", { prefix: text.toLowerCase() });
+  const results = tenants.length > 0 ? [panel("Tenants", [viewAll], tenantTable(tenants, ""))] : [];
+  for (const [title, subject, parameter, render] of text ? SEARCHES : []) {
+    if (!can(`list_${subject}`)) continue;
+    const filter = subject === "messages" ? { kind: /** @type {const} */ ("message") } : {};
+    // A token without `read` may not search by what it could not see.
+    const request = fetchPage(get, `/api/v1/${subject}`, { [parameter]: text, limit: ROWS, ...filter });
+    const { items, next } = await request.catch(orElse(403, { items: [], next: null }));
     const more = items.length
-      ? link("View all", path, { [parameter]: text })
-      : link("Search older", path, { [parameter]: text, after: next });
+      ? link("View all", `/${subject}`, { [parameter]: text })
+      : link("Search older", `/${subject}`, { [parameter]: text, after: next });
     if (items.length || next) results.push(panel(title, [more], render(items, "No recent matches.")));
   }
   return [
-    heading("Search", { description: `Exact matches for “${text ?? ""}”.` }),
-    results.length ? results : emptyState("No run, event or message has this tag, type or key."),
+    heading("Search", { description: `Matches for “${text}”.` }),
+    results.length ? results : emptyState("No tenant has this name, and nothing has this tag, type or key."),
   ];
+}
+
+/** Finds tenants by the start of their name, or by all of it if the token cannot list them. @param {Get} get */
+async function findTenants(get, name) {
+  if (!TENANT_NAME.test(name)) return [];
+  if (can("list_tenants")) return (await fetchPage(get, "/api/v1/tenants", { prefix: name, limit: ROWS })).items;
+  if (!can("show_tenant") || (ownTenant() ?? name) !== name) return [];
+  const tenant = await get("/api/v1/tenants/{tenant}", { tenant: name }).catch(orElse(404, null));
+  return tenant ? [tenant] : [];
 }

@@ -1,28 +1,19 @@
-// Delay Shard view: ownership, progress and faults.
+// The panel of Delay Shards: ownership, progress and faults.
 
 import { checkpointShard } from "../actions/shards.js";
-import { badge, heading, hint, notice, rowActions, section, table, time } from "../components.js";
+import { badge, hint, notice, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, count, shortId } from "../format.js";
 
 /** @param {View} view */
-export async function shards({ get }) {
+export async function shardPanel({ get }) {
   const { items } = await get("/api/v1/shards");
-  const faulty = items.filter((shard) => shard.fault || shard.withdrawals.length > 0);
-  return [
-    heading("Shards", {
-      description:
-        "Each shard holds a partition of the messages until they are due, and is owned by one host at a time.",
-    }),
-    faulty.length ? section("Faults", ...faulty.flatMap(faultNotices)) : null,
-    table(
-      "Shards",
-      columns(),
-      items,
-      (shard) => String(shard.shard),
-      "No shards yet. The first host to start creates them.",
-    ),
-  ];
+  return section(
+    "Shards",
+    hint("Each shard holds a partition of the messages until they are due, and is owned by one host at a time."),
+    items.flatMap(faultNotices),
+    table("Shards", columns(), items, ({ shard }) => String(shard), "No shards yet. The first host creates them."),
+  );
 }
 
 /** Renders a notice for each of a shard's withdrawals and for its last panic. @param {Schema<"Shard">} shard */

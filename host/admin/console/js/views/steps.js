@@ -1,12 +1,13 @@
 // The steps of a run as a waterfall. A long run is shown one page at a time, with similar steps folded into one row.
 
 import { get, withQuery } from "../api.js";
-import { badge, body, button, headers, hint, idLink, panel, propertyList, time } from "../components.js";
+import { badge, body, button, codeBlock, headers, hint, idLink, panel, propertyList, time } from "../components.js";
 import { inspect } from "../dialog.js";
 import { h } from "../dom.js";
-import { bytes, count, duration, latency, now, plural } from "../format.js";
+import { absolute, bytes, count, duration, latency, now, plural } from "../format.js";
 import { can } from "../session.js";
 import { stateTone } from "../states.js";
+import { CALLBACK } from "./waiting.js";
 
 /** Number of steps in a page of the API. */
 const PAGE_STEPS = 100;
@@ -24,34 +25,64 @@ const BAR_WIDTH_MIN = 6;
 const LONG_GAP_REQUESTS = 20;
 const LONG_GAP_MS_MIN = 1_000;
 const FULL_LONG_GAPS_MAX = 8;
+/** Distance between two labels of the time axis, in a bar's coordinates. */
+const TICK_DISTANCE_MIN = 230;
+const TICKS_MAX = 4;
+
+/** @typedef {Schema<"Step"> & { statement?: string, sql?: string }} Step A request to a database has the last two. */
+
+/** The statements of the generation that was shown last. They never change. */
+let lastStatements = { key: "", destinations: /** @type {Schema<"DeclaredDestination">[]} */ ([]) };
 
 /**
- * Returns a panel with the steps of a run, or null if it has none. `query` is that of the run's view.
- * @param {string} title
- * @param {Schema<"Run">} item
+ * Returns the steps of an execution, with the SQL of those that call a statement. Like the rest of a pack's code, SQL is
+ * shown only to tokens that can list packs.
+ * @param {Get} get
+ * @param {Schema<"Execution">} item
+ * @returns {Promise<Step[]>}
  */
-export function stepSection(title, item, query = new URLSearchParams()) {
+async function withStatements(get, { pack, generation, steps }) {
+  if (!can("list_packs") || !steps.some(({ kind }) => kind === "request")) return steps;
+  const key = `${pack}@${generation}`;
+  if (lastStatements.key !== key) {
+    const { items } = await get("/api/v1/packs", { pack });
+    lastStatements = { key, destinations: items.find((item) => item.generation === generation)?.destinations ?? [] };
+  }
+  return steps.map((step) => {
+    const statements = lastStatements.destinations.find(({ name }) => name === step.target)?.statements ?? {};
+    const statement = step.path?.slice(1) ?? "";
+    if (step.kind !== "request" || !Object.hasOwn(statements, statement)) return step;
+    return { ...step, statement, sql: statements[statement].sql };
+  });
+}
+
+/**
+ * Returns a panel with the steps of an execution, or null if it has none.
+ * @param {View} view
+ * @param {Schema<"Execution">} item
+ */
+export async function stepSection({ path, query, get }, item) {
   if (item.step_count === 0) return null;
   const scale = timeScale(item.steps);
-  const rows = fold(item.steps).map((steps) =>
+  const rows = fold(await withStatements(get, item)).map((steps) =>
     steps.length === 1 ? stepRow(item, steps[0], scale) : foldedRow(item, steps, scale),
   );
   const finished = item.step_count - item.pending_step_count;
   return panel(
-    title,
+    "Steps",
     [h("span", { class: "hint" }, `${count(finished)} of ${count(item.step_count)} finished`)],
-    stepPager(item, query),
-    h("div", { class: "waterfall" }, rows),
+    stepPager(item, path, query),
+    h("div", { class: "waterfall" }, rows.length > 0 && axis(scale), rows),
     scale.gaps.length > 0 ? hint("Shaded periods are shortened.") : null,
   );
 }
 
-/** @param {Schema<"Run">} item @param {URLSearchParams} query */
-function stepPager({ id, step_count: total, steps }, query) {
+/** @param {Schema<"Execution">} item @param {string} path @param {URLSearchParams} query */
+function stepPager({ step_count: total, steps }, path, query) {
   if (steps.length === total) return null;
   const lastPage = Math.max(total - PAGE_STEPS, 0);
   const first = query.has("from_step") ? Number(query.get("from_step")) : lastPage;
-  const href = (start) => `#${withQuery(`/runs/${id}`, { ...Object.fromEntries(query), from_step: start })}`;
+  const href = (start) => `#${withQuery(path, { ...Object.fromEntries(query), from_step: start })}`;
   const page = (text, start) => h("a", { href: href(start), class: "button" }, text);
   const goTo = (event) => {
     event.preventDefault();
@@ -81,10 +112,10 @@ function stepPager({ id, step_count: total, steps }, query) {
   );
 }
 
-/** Splits steps into rows. Consecutive steps share one if nothing tells them apart. @param {Schema<"Step">[]} steps */
+/** Splits steps into rows. Consecutive steps share one if nothing tells them apart. @param {Step[]} steps */
 function fold(steps) {
   if (steps.length <= UNFOLDED_STEPS_MAX) return steps.map((step) => [step]);
-  /** @type {Schema<"Step">[][]} */
+  /** @type {Step[][]} */
   const groups = [];
   for (const step of steps.slice(0, -LAST_STEPS)) {
     const previous = groups.at(-1)?.at(-1);
@@ -95,17 +126,17 @@ function fold(steps) {
   return [...rows, ...steps.slice(-LAST_STEPS).map((step) => [step])];
 }
 
-/** @param {Schema<"Step">} step */
+/** @param {Step} step */
 const wasRetried = ({ attempts }) => attempts !== null && attempts > 1;
 
-/** @param {Schema<"Step">} step */
+/** @param {Step} step */
 function likeness(step) {
   const [label, tone] = outcome(step);
   if (wasRetried(step)) return `${label} after retries`;
   return tone === "good" || label === "withdrawn" ? "uneventful" : `${label} ${step.kind}`;
 }
 
-/** Returns when a step started and when it ended, which is now if it has not. @param {Schema<"Step">} step */
+/** Returns when a step started and when it ended, which is now if it has not. @param {Step} step */
 function span({ started_at: startedAt, finished_at: finishedAt }) {
   const start = Date.parse(startedAt);
   return [start, Math.max(start, finishedAt ? Date.parse(finishedAt) : now())];
@@ -114,7 +145,7 @@ function span({ started_at: startedAt, finished_at: finishedAt }) {
 /**
  * Maps times to positions. The scale is linear, except that long gaps are shortened, since a sleep of a day would
  * otherwise reduce every request to a line.
- * @param {Schema<"Step">[]} steps
+ * @param {Step[]} steps
  */
 function timeScale(steps) {
   const ascending = (a, b) => a - b;
@@ -141,11 +172,45 @@ function timeScale(steps) {
     const offset = offsets[index] + share * ((offsets[index + 1] ?? 0) - offsets[index]);
     return ((WIDTH - BAR_WIDTH_MIN) * offset) / (offsets.at(-1) || 1);
   };
-  return { x, gaps: gaps.flatMap((gap, index) => (isShortened(gap) ? [[times[index], times[index + 1]]] : [])) };
+  const shortenedGaps = gaps.flatMap((gap, index) => (isShortened(gap) ? [[times[index], times[index + 1]]] : []));
+  const start = times[0];
+  const end = times[times.length - 1];
+  // Round times mean nothing inside a shortened gap, so the axis then says when such gaps begin and end.
+  const candidates = shortenedGaps.length > 0 ? [start, end, ...shortenedGaps.flat()] : roundTimes(start, end);
+  const ticks = [];
+  for (const at of candidates)
+    if (ticks.every((tick) => Math.abs(x(at) - x(tick)) >= TICK_DISTANCE_MIN)) ticks.push(at);
+  return { x, start, ticks: ticks.sort(ascending), gaps: shortenedGaps };
 }
 
-/** @param {Schema<"Step">[]} steps @param {ReturnType<typeof timeScale>} scale */
-function bars(steps, { x, gaps }) {
+/** Returns the times up to `end` that are a round duration after `start`. */
+function roundTimes(start, end) {
+  const least = Math.max((end - start) / TICKS_MAX, 1);
+  const magnitude = 10 ** Math.floor(Math.log10(least));
+  const step = magnitude * ([1, 2, 5].find((factor) => factor * magnitude >= least) ?? 10);
+  return Array.from({ length: Math.floor((end - start) / step) + 1 }, (_, index) => start + index * step);
+}
+
+const formatLength = (length) => (length < 60_000 ? latency(length) : duration(length));
+
+/** Renders the time axis, which counts from the first step that is shown. @param {ReturnType<typeof timeScale>} scale */
+function axis({ x, start, ticks }) {
+  const label = (at) => {
+    const share = x(at) / WIDTH;
+    const anchor = at === start ? "start" : share > 0.9 ? "end" : "middle";
+    const position = { x: `${(100 * share).toFixed(1)}%`, y: "70%", "text-anchor": anchor };
+    return h("text", position, at === start ? "0" : `+${formatLength(at - start)}`);
+  };
+  return h(
+    "div",
+    { class: "time-axis" },
+    h("span", null, `From ${absolute(start)}`),
+    h("svg", { "aria-hidden": "true" }, ticks.map(label)),
+  );
+}
+
+/** @param {Step[]} steps @param {ReturnType<typeof timeScale>} scale */
+function bars(steps, { x, gaps, ticks }) {
   const box = ([start, end], inset) => {
     const width = Math.max(x(end) - x(start), BAR_WIDTH_MIN);
     return `M${x(start).toFixed(1)} ${inset}h${width.toFixed(1)}V${HEIGHT - inset}h-${width.toFixed(1)}z`;
@@ -159,6 +224,7 @@ function bars(steps, { x, gaps }) {
     "svg",
     { class: "bars", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
     path("gap", gaps, 0),
+    h("path", { class: "tick", d: ticks.map((at) => `M${x(at).toFixed(1)} 0V${HEIGHT}`).join("") }),
     path("bar", others.map(span), 8),
     path("bar", requests.map(span), 5),
     path("bar tone-bad", requests.flatMap((step) => step.failed_attempts).map(attemptSpan), 3),
@@ -176,7 +242,7 @@ function row(key, tone, cells, note, content) {
       h("span", { class: "step-number" }, number),
       h("span", { class: "step-name", title: h("span", null, title).textContent }, title),
       graph,
-      h("span", { class: "step-duration" }, length < 60_000 ? latency(length) : duration(length)),
+      h("span", { class: "step-duration" }, formatLength(length)),
       h("span", { class: "step-outcome" }, badges),
       note ? h("span", { class: "step-note" }, note) : null,
     ),
@@ -184,11 +250,11 @@ function row(key, tone, cells, note, content) {
   );
 }
 
-/** @param {Schema<"Run">} item @param {Schema<"Step">[]} steps */
+/** @param {Schema<"Execution">} item @param {Step[]} steps */
 function foldedRow(item, steps, scale) {
   const isUneventful = likeness(steps[0]) === "uneventful";
   const [label, tone] = isUneventful ? ["completed", "good"] : outcome(steps[0]);
-  const kinds = Map.groupBy(steps, (step) => `${step.method ?? step.kind} ${step.target}`.trim());
+  const kinds = Map.groupBy(steps, (step) => `${step.sql ? "SQL" : (step.method ?? step.kind)} ${step.target}`.trim());
   const summary = [...kinds].map(([kind, { length }]) => (kinds.size > 1 ? `${kind} × ${length}` : kind)).join(", ");
   const title = [h("strong", null, `${steps.length} steps`), " ", h("span", { class: "none" }, summary)];
   const times = steps.flatMap(span);
@@ -198,7 +264,7 @@ function foldedRow(item, steps, scale) {
   return row(`steps ${steps[0].number}`, tone, cells, null, h("div", { class: "folded" }, rows));
 }
 
-/** @param {Schema<"Run">} item @param {Schema<"Step">} step */
+/** @param {Schema<"Execution">} item @param {Step} step */
 function stepRow(item, step, scale) {
   const [label, tone] = outcome(step);
   const [start, end] = span(step);
@@ -212,11 +278,9 @@ function stepRow(item, step, scale) {
   return row(`step ${step.number}`, tone, cells, note, stepDetails(item, step));
 }
 
-/** The name of the signals that callback URLs send. */
-export const CALLBACK = "callback";
-
-/** @param {Schema<"Step">} step */
-function stepTitle({ kind, method, path, target }) {
+/** @param {Step} step */
+function stepTitle({ kind, method, path, target, statement }) {
+  if (statement) return `SQL ${statement}`;
   return {
     request: `${method} ${path === null ? "…" : path || "/"}`,
     sleep: "Sleep",
@@ -232,11 +296,13 @@ function stepTitle({ kind, method, path, target }) {
   }[kind];
 }
 
-/** Returns the label and the tone of a step. @param {Schema<"Step">} step */
-function outcome({ kind, state, status, error, refused, waiting }) {
+/** Returns the label and the tone of a step. @param {Step} step */
+function outcome({ kind, state, status, error, refused, waiting, sql }) {
   if (refused) return ["refused", "warn"];
   if (kind === "request" && state === "withdrawn") return ["aborted", "muted"];
   if (kind === "records" && status !== null) return ["conflict", "warn"];
+  // The statuses of SQL steps are the host's own, and mean nothing to someone who knows databases.
+  if (sql && state === "completed") return (status ?? 0) < 400 ? ["completed", "good"] : ["rejected", "warn"];
   if (state === "failed") return [error?.kind ?? state, "bad"];
   if (state === "completed" && status !== null) return [String(status), status < 400 ? "good" : "warn"];
   const completed = { wait: "received", start: "started", signal: "sent", timer: "fired" }[kind] ?? "completed";
@@ -247,10 +313,10 @@ function outcome({ kind, state, status, error, refused, waiting }) {
   return [label ?? waiting.state, stateTone(waiting.state)];
 }
 
-/** @param {Schema<"Run">} item @param {Schema<"Step">} step */
+/** @param {Schema<"Execution">} item @param {Step} step */
 function stepDetails(item, step) {
   const { kind, waiting, child } = step;
-  const due = { request: "Next attempt", sleep: "Wakes up" }[kind] ?? "Times out";
+  const due = kind === "sleep" ? "Wakes up" : "Times out";
   const hasContent = kind !== "sleep" && kind !== "timer" && (kind !== "wait" || step.state === "completed");
   const failures =
     (step.attempts ?? 0) - step.retries - (step.state === "completed" || waiting?.state === "publishing" ? 1 : 0);
@@ -258,14 +324,16 @@ function stepDetails(item, step) {
   return h(
     "div",
     { class: "step-details" },
+    step.sql ? codeBlock("Statement", step.sql) : null,
     propertyList([
       ["Started", time(step.started_at)],
       ["Finished", time(step.finished_at)],
-      [due, waiting?.state === "publishing" ? null : time(waiting?.eligible_at)],
+      // The time of a request's next attempt also depends on its lane, so only the run states it.
+      [due, kind === "request" ? null : time(waiting?.eligible_at)],
       ["Received", step.response_bytes > 0 ? bytes(step.response_bytes) : null],
       ["Redirected to", step.redirected_to && h("code", null, step.redirected_to)],
       ["Stored body", step.blob && [h("code", null, step.blob.id), ` (${bytes(step.blob.size)})`]],
-      ["Idempotency key", step.idempotency_key && h("code", null, step.idempotency_key)],
+      ["Idempotency key", step.sql ? null : step.idempotency_key && h("code", null, step.idempotency_key)],
       ["Message", idLink(step.message_id)],
       ["Signal", idLink(step.signal_id)],
       [kind === "continue" ? "Successor" : "Child", child && [idLink(child.id), " ", badge(child.status)]],
@@ -278,7 +346,9 @@ function stepDetails(item, step) {
       ? h(
           "p",
           null,
-          button("Inspect", "small", () => inspect(stepTitle(step), () => exchange(item, step))),
+          button(step.sql ? "Parameters and result" : "Inspect", "small", () =>
+            inspect(stepTitle(step), () => exchange(item, step)),
+          ),
         )
       : null,
   );
@@ -298,14 +368,15 @@ function attemptItem({ number, started_at: startedAt, duration_ms: length, error
 
 /**
  * Fetches what a step has sent and received. Journals can be large, so they are not polled with the view.
- * @param {Schema<"Run">} item
- * @param {Schema<"Step">} step
+ * @param {Schema<"Execution">} item
+ * @param {Step} step
  */
-async function exchange(item, { number }) {
-  if (!can("show_run.journal")) return hint("Payloads are hidden from this token.");
-  const { journal } = await get("/api/v1/runs/{id}", { id: item.id, journal: true, from_step: number });
+async function exchange(item, { number, sql }) {
+  if (!can("show_execution.journal")) return hint("Payloads are hidden from this token.");
+  const { journal } = await get("/api/v1/executions/{id}", { id: item.id, journal: true, from_step: number });
   const step = journal?.steps[0];
   if (!step) return h("p", null, "The step is no longer retained.");
+  if (sql) return sqlExchange(sql, step);
   /** @param {string} title @param {Schema<"JournalStep"> | Schema<"StepResponse">} content */
   const part = (title, content, type = "") => [
     h("h3", null, title),
@@ -326,5 +397,18 @@ async function exchange(item, { number }) {
   return [
     sent && part(sent, step, step.content_type),
     step.response ? received && part(received, step.response) : h("p", null, step.error?.message ?? "No outcome yet."),
+  ];
+}
+
+/** @param {string} sql @param {Schema<"JournalStep">} step */
+function sqlExchange(sql, { body: parameters, response, error }) {
+  return [
+    h("h3", null, "Statement"),
+    codeBlock("Statement", sql),
+    h("h3", null, "Parameters"),
+    body(parameters, null),
+    hint(/:tenant\b/.test(sql) && "The host binds `:tenant` to the name of the run's tenant."),
+    h("h3", null, response && response.status >= 400 ? "Refusal" : "Result"),
+    response ? body(response.body, null) : h("p", null, error?.message ?? "No outcome yet."),
   ];
 }

@@ -1,0 +1,64 @@
+// The connections of customers to apps.
+
+import { disconnect, reconnect } from "../actions/connections.js";
+import { badge, heading, hint, idLink, rowActions, table, tenantLink, time } from "../components.js";
+import { h } from "../dom.js";
+import { TENANT_FILTER, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
+import { ownTenant } from "../session.js";
+
+/** @type {Filters<"/api/v1/connections">} */
+const FILTERS = [
+  { name: "status", label: "Status", options: ["ready", "rejected", "connecting", "disconnecting"] },
+  TENANT_FILTER,
+  { name: "app", label: "App" },
+  { name: "account", label: "Account ID" },
+];
+
+/** @type {Partial<Record<Schema<"ConnectionCause">, string>>} */
+const CAUSES = {
+  key_rejected: "The provider no longer accepts the key.",
+  revoked: "The grant has been revoked.",
+  expired: "The grant has expired.",
+  app_changed: "The app has changed, and the grant no longer fits it.",
+};
+
+/** @param {View} view */
+export async function connections({ path, query, get }) {
+  const page = await fetchPage(get, "/api/v1/connections", filterOf(query, FILTERS));
+  const empty = emptyText("connections", query, page, "Define an app, and give a customer a link to it.");
+  return [
+    heading("Connections", { description: "Each links one customer to an app, with their own key or grant." }),
+    filters(path, query, FILTERS),
+    connectionTable(page.items, empty, ownTenant()),
+    pager(path, query, page.next),
+  ];
+}
+
+/** Renders connections. Their tenants are named, unless all are of `tenant`. @param {Schema<"Connection">[]} rows */
+export function connectionTable(rows, empty, tenant) {
+  /** @type {Columns<"Connection">} */
+  const columns = [
+    !tenant && ["Tenant", (item) => tenantLink(item.tenant), "name"],
+    ["App", ({ app }) => app, "name primary"],
+    ["Status", status, "wide"],
+    rows.some((item) => item.account || item.api_url) && [
+      "Account",
+      ({ account, api_url: url }) => (account || url ? [account, hint(url)] : null),
+      "name",
+    ],
+    ["Changed", (item) => time(item.changed_at), "fit"],
+    rowActions((item) => [item.status !== "disconnecting" && reconnect(item), disconnect(item)]),
+  ];
+  return table("Connections", columns, rows, (item) => `${item.tenant}/${item.app}`, empty);
+}
+
+/** @param {Schema<"Connection">} connection */
+function status({ status, cause, error, runs }) {
+  const problem = (cause && CAUSES[cause]) ?? error;
+  return [
+    badge(status),
+    runs.map((id) => [" ", idLink(id)]),
+    status === "rejected" && h("p", { title: error }, problem, " Ask the customer to reconnect."),
+    status !== "rejected" && hint(error),
+  ];
+}
