@@ -9,6 +9,7 @@ mod blobs;
 #[cfg(target_os = "linux")]
 mod clock;
 mod connections;
+mod console;
 #[cfg(target_os = "linux")]
 mod envelope;
 mod feed;

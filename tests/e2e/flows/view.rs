@@ -201,7 +201,7 @@ async fn console_shows_what_a_flow_waits_for(browser: &Browser, env: &TestEnv) -
     env.forebay("lane set sink paused").await?;
     let event = env.send("k", json!([call("/ok"), call("/huge"), {"call": {"to": "sink", "path": "/held"}}])).await?;
     let step = env.waiting_at(&event, 2).await?;
-    browser.open(&format!("http://{}/console/#/events/{event}", env.harness.deployment.host.admin)).await?;
+    env.open(browser, &env.item(&event, 0, |_| true).await?).await?;
     browser.wait_for_text("GET /held").await?;
     browser.click("//summary[contains(., 'GET /huge')]").await?;
     browser.wait_for_text("blob_").await?;
@@ -272,7 +272,9 @@ async fn console_shows_refusals_successors_and_records() -> anyhow::Result<()> {
     console_lists_runs_with_their_tenants_whole_names(&browser, &env).await?;
     let [continued, cancelled] = eventful_runs(&env).await?;
     env.open(&browser, &continued).await?;
-    for text in ["has continued as", "Write records", "conflict", "aborted", "fired", "Continue as child"] {
+    browser.wait_for_text("Waiting for the signal decision with the key last").await?;
+    browser.click("//a[.='First execution']").await?;
+    for text in ["Next execution", "Write records", "conflict", "aborted", "fired", "Continue as child"] {
         browser.wait_for_text(text).await?;
     }
     for (name, value) in [("Fuel", "of 50,000,000,000 between two awaits"), ("Memory", "of 64")] {

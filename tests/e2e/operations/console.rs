@@ -23,11 +23,11 @@ const VIEWS: [&str; 18] = [
     "#/runs",
     "#/events",
     "#/rejections",
-    "#/parked",
-    "#/queue",
+    "#/flows",
+    "#/connections",
     "#/messages",
-    "#/lanes",
-    "#/shards",
+    "#/operations",
+    "#/apps",
     "#/packs",
     "#/routes",
     "#/destinations",
@@ -136,7 +136,7 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     let response = harness.admin().post(&format!("/api/v1/messages/{failed}/cancel"), json!({})).await?;
     assert_eq!(response.status, StatusCode::CONFLICT);
 
-    browser.open(&format!("{}#/lanes", console_url(&harness))).await?;
+    browser.open(&format!("{}#/operations", console_url(&harness))).await?;
     browser.click_button("Pause…").await?;
     browser.fill("reason", "it's down").await?;
     browser.wait_for_text(r"forebay lane set demo/notifications paused --reason 'it'\''s down'").await?;
@@ -165,7 +165,7 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     );
 
     // Filters in the URL survive a reload.
-    browser.open(&format!("{}#/events?tenant=demo&status=succeeded", console_url(&harness))).await?;
+    browser.open(&format!("{}#/runs?tenant=demo&status=succeeded", console_url(&harness))).await?;
     browser.wait_for_text(source).await?;
     browser.reload().await?;
     browser.wait_for_text(source).await?;
@@ -199,7 +199,7 @@ async fn untrusted_content_is_escaped_in_every_view() -> anyhow::Result<()> {
     harness.settle().await?;
     let pause = json!({"destination": "sink", "gate": "paused", "reason": XSS_PAYLOAD});
     assert_eq!(harness.admin().post("/api/v1/lanes/gate", pause).await?.status, StatusCode::OK);
-    let mut views: Vec<String> = ["#/", "#/runs", "#/events", "#/lanes"].map(str::to_owned).to_vec();
+    let mut views: Vec<String> = ["#/", "#/runs", "#/events", "#/operations"].map(str::to_owned).to_vec();
     for event in &events {
         let detail = harness.admin().event(event).await?;
         views.push(format!("#/events/{event}"));
@@ -258,7 +258,7 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
     check_accessibility(&["#/"]).await
 }
 
-/// Signs in, uses the keyboard and opens every view. Checks the contrast and the phone layout of `views` and an event.
+/// Signs in, uses the keyboard and opens every view. Checks `views` and an event with axe-core and on a phone.
 async fn check_accessibility(views: &[&str]) -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let mut harness = Harness::start_with(&["github"], &format!("[admin]\ntoken = \"{TOKEN}\"\n")).await?;
@@ -272,6 +272,7 @@ async fn check_accessibility(views: &[&str]) -> anyhow::Result<()> {
     browser.open(&console_url(&harness)).await?;
     browser.wait_for_text("API token").await?;
     browser.screenshot("sign-in").await?;
+    assert_eq!(browser.find_barriers().await?, [""; 0]);
     browser.send_keys(&format!("wrong{}", Key::Enter)).await?;
     browser.wait_for_text("the token is missing, unknown or revoked").await?;
     // The browser logs each 401 as an error. No other errors are expected.
@@ -314,6 +315,7 @@ async fn check_accessibility(views: &[&str]) -> anyhow::Result<()> {
     for view in &views {
         open_view(&browser, view).await?;
         assert_eq!(browser.run(FIND_OVERFLOW).await?, json!([]), "{view}");
+        assert_eq!(browser.find_barriers().await?, [""; 0], "{view}");
         for scheme in ["light", "dark"] {
             browser.set_color_scheme(scheme).await?;
             browser.wait_until("transitions end", "return document.getAnimations().length === 0").await?;
@@ -408,8 +410,8 @@ async fn find_failures_by_flow(hundreds: usize) -> anyhow::Result<()> {
     let runs = rows(&browser, "Runs").await?;
     assert_eq!(runs.len(), 3 * hundreds);
     for run in runs {
-        let [_, _, pack, flow, status, duration, ..] = &run[..] else { panic!("{run:?}") };
-        assert!(pack == "hostile" && flow.starts_with("in-order") && status.starts_with("failed"), "{run:?}");
+        let [_, _, flow, _, status, duration, ..] = &run[..] else { panic!("{run:?}") };
+        assert!(flow == "in-order\nhostile" && status.starts_with("failed"), "{run:?}");
         assert!(duration.ends_with('s'), "{run:?}");
     }
     browser.screenshot("failures-runs").await?;
@@ -417,22 +419,14 @@ async fn find_failures_by_flow(hundreds: usize) -> anyhow::Result<()> {
     browser.click("//td/a[.='in-order']").await?;
     browser.wait_for_text("Details").await?;
     let sections = "return [...document.querySelectorAll('main h2')].map((heading) => heading.innerText)";
-    assert_eq!(browser.run(sections).await?, json!(["Input", "Error", "Details"]));
+    assert_eq!(browser.run(sections).await?, json!(["Error", "Input", "Details"]));
     assert_eq!(browser.run("return document.querySelector('[aria-label=Error]').innerText").await?, "no stock");
     browser.screenshot("failures-run").await?;
 
-    let by_key = format!("{}#/runs?status=succeeded&route=in-order&key=10", console_url(&harness));
+    let by_key = format!("{}#/runs?status=succeeded&flow=in-order&source_key=10", console_url(&harness));
     browser.open(&by_key).await?;
     browser.click_button("Replay all…").await?;
-    browser.wait_for_text("Select the kind of key").await?;
-    browser.screenshot("replay-without-kind").await?;
-    browser.click_dialog_button("Back").await?;
-    browser.open(&format!("{by_key}&key_kind=dedup")).await?;
-    browser
-        .wait_until("the kind is set", "return document.querySelector('[name=key_kind]')?.value === 'dedup'")
-        .await?;
-    browser.click_button("Replay all…").await?;
-    browser.wait_for_text("will be replayed").await?;
+    browser.wait_for_text("1 run will be replayed").await?;
     assert_page_clean(&browser, &harness).await?;
     browser.close().await
 }
@@ -466,6 +460,8 @@ async fn open_view(browser: &Browser, view: &str) -> anyhow::Result<()> {
                 browser.click_button("Menu").await?;
             }
             browser.click(&format!("//nav[@class='sidebar']/a[@href='{view}']")).await?;
+            // An entry of the menu is also the current one while another of its tabs is open.
+            browser.run("dispatchEvent(new Event('hashchange'))").await?;
             browser.wait_until(view, &format!("return {link}.ariaCurrent === 'page'")).await?;
         }
         None => {
@@ -508,6 +504,8 @@ mod extended {
         browser.wait_until("a day is shown", &format!("return {intervals} === 96")).await?;
         browser.fill("q", &format!("octo-org/repository-1{}", Key::Enter)).await?;
         browser.click("//section[contains(., 'Events with this key')]//a[.='View all']").await?;
+        browser.wait_for_text("as they have arrived").await?;
+        open_view(&browser, "#/runs?source_key=octo-org/repository-1").await?;
         browser.click("//td/input[@type='checkbox']").await?;
         submit(&browser, "Replay 1 run…", &[], "1 run replayed").await?;
         let events = harness.admin().events().await?;
@@ -545,10 +543,12 @@ mod extended {
         browser.click("//div[@class='chart-columns']/a[1]").await?;
         browser.wait_for_text("No runs match").await?;
         browser.click("//a[.='Clear']").await?;
-        browser.wait_for_text("push").await?;
+        browser.click("//td/a[.='Event']").await?;
+        browser.wait_for_text("Event push").await?;
+        open_view(browser, "#/runs").await?;
 
         // A rejected filter can be corrected, and keeps the focus.
-        browser.fill("route", &format!("github!{}", Key::Enter)).await?;
+        browser.fill("flow", &format!("github!{}", Key::Enter)).await?;
         browser.wait_for_text("not a valid route name").await?;
         browser.send_keys(&format!("{}{}", Key::Backspace, Key::Enter)).await?;
 
@@ -602,13 +602,13 @@ mod extended {
         let links =
             browser.run("return [...document.querySelectorAll('.sidebar > a')].map((link) => link.hash)").await?;
         let mut text = String::new();
-        for view in links
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-            .chain(["#/destinations/acme.hooks", "#/shards"])
-        {
+        for view in links.as_array().into_iter().flatten().filter_map(Value::as_str).chain([
+            "#/destinations/acme.hooks",
+            "#/credentials",
+            "#/routes",
+            "#/events",
+            "#/audit",
+        ]) {
             open_view(&browser, view).await?;
             let actions = "return [...document.querySelectorAll('button')].some((el) => el.innerText.endsWith('…'))";
             assert_eq!(browser.run(actions).await?, false, "{view}");

@@ -100,14 +100,14 @@ async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
     let browser = Browser::start().await?;
     let harness = Harness::start(&["hostile"]).await?;
     deliver(&harness, 4, json!({"do": "reject", "reason": "bug"})).await?;
-    browser.open(&format!("http://{}/console/#/events?status=failed", harness.deployment.host.admin)).await?;
-    browser.fill("key", "a&b#1").await?;
-    browser.click("//select[@name='key_kind']/option[@value='source']").await?;
+    browser.open(&format!("http://{}/console/#/runs?status=failed", harness.deployment.host.admin)).await?;
+    browser.click("//summary[.='More filters']").await?;
+    browser.fill("source_key", "a&b#1").await?;
     browser.click_button("Filter").await?;
     browser.wait_until("filtered", "return document.querySelectorAll('tbody tr').length === 2").await?;
     browser.click_button("Replay all…").await?;
     browser.wait_for_text("2 runs will be replayed").await?;
-    browser.wait_for_text("--key 'a&b#1'").await?;
+    browser.wait_for_text("--key 'a&b#1' --key-kind source").await?;
     browser.click_dialog_button("Replay all").await?;
     browser.wait_for_text("2 runs replayed").await?;
     browser.click_dialog_button("Close").await?;

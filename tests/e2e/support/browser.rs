@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use url::Url;
 
-use crate::support::wait;
+use crate::support::{paths, wait};
 
 const DRIVER: &str = "chromedriver";
 /// Directories searched for the driver after `PATH`.
@@ -37,7 +37,7 @@ const CHROMIUM_ARGS: [&str; 10] = [
     "--remote-debugging-pipe",
 ];
 /// Window size in pixels.
-const WIDTH: u32 = 1_300;
+const WIDTH: u32 = 1_280;
 const HEIGHT: u32 = 900;
 /// Phone viewport size in pixels.
 const PHONE: (u32, u32) = (390, 844);
@@ -111,6 +111,17 @@ impl Browser {
     pub(crate) async fn wait_until(&self, description: &str, script: &str) -> anyhow::Result<()> {
         wait::until(description, async || self.run(script).await, |value| *value == true).await?;
         Ok(())
+    }
+
+    /// Checks a page of the console and its dialogs. Returns what axe-core finds serious, and buttons that are out of view.
+    pub(crate) async fn find_barriers(&self) -> anyhow::Result<Vec<String>> {
+        if self.run("return 'checkConsole' in window").await? == false {
+            for file in ["node_modules/axe-core/axe.min.js", "check.js"] {
+                let path = needs::file("browser", paths::root().join("tests/services/axe").join(file))?;
+                self.run(&std::fs::read_to_string(path)?).await?;
+            }
+        }
+        Ok(serde_json::from_value(self.run("return checkConsole()").await?)?)
     }
 
     /// Clicks the element at `xpath`, waiting until it is clickable.
@@ -236,6 +247,8 @@ fn capabilities(profile: &TempDir) -> Capabilities {
     args.push(format!("--user-data-dir={}", profile.path().display()));
     Capabilities::from_iter([
         ("goog:chromeOptions".to_owned(), json!({"args": args})),
+        // On a busy machine, `find_barriers` can take longer than the default of 30 s.
+        ("timeouts".to_owned(), json!({"script": 300_000})),
         ("goog:loggingPrefs".to_owned(), json!({"browser": "ALL", "performance": "ALL"})),
     ])
 }

@@ -99,7 +99,7 @@ async fn pasted_token_leads_to_rows() -> anyhow::Result<()> {
     setup.call("DELETE", &format!("{issues}/1"), Value::Null).await?;
     setup.follow("pack schedule", "--pause").await?;
     let console = format!("http://{}/console/#", harness.admin().address);
-    browser.open(&format!("{console}/schedules?tenant=acme&pack=issue-sync")).await?;
+    browser.open(&format!("{console}/tenants/acme")).await?;
     browser.wait_for_text("every 600 s").await?;
     browser.screenshot("schedules").await?;
     browser.click_button("Run now…").await?;
