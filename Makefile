@@ -49,6 +49,11 @@ help:
 demo: build ## Send webhooks through a host, kill it and watch it recover (STAY=1 keeps it running)
 	@$(FOREBAY) demo $(if $(STAY),--stay)
 
+.PHONY: example
+example: build ## Run the example application, with a host, PostgreSQL and Gitea
+	@.ci/setup example
+	@PATH="$(CARGO_TARGET_DIR)/debug:$$PATH:$(PROGRAMS)/gitea/bin" npm start --silent --prefix guest-examples/issue-board
+
 # This package has no examples. Asking for them turns on the test features as `cargo test` does, so that it reuses
 # everything that is compiled here.
 .PHONY: build

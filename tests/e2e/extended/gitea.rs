@@ -2,6 +2,7 @@
 
 mod clients;
 mod connect;
+mod issue_board;
 mod issue_sync;
 
 use std::collections::BTreeSet;
