@@ -102,6 +102,9 @@ pub struct ListedRun {
     pub source_key: Option<String>,
     /// The tags that its flow has given it.
     pub tags: Vec<String>,
+    /// The last error of a request that it waits for, and that is being retried. It never quotes a response.
+    #[schema(required = true)]
+    pub request_error: Option<String>,
     /// Sort key that gives the order in which the runs of a source were first queued.
     pub position: u64,
 }

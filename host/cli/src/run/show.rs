@@ -59,8 +59,8 @@ pub(super) async fn run(id: WorkItemId, options: Options, host: &HostArguments) 
 pub(super) fn run_table(runs: &[api::ListedRun]) -> String {
     let mut table =
         Table::new(["RUN", "STARTED", "TENANT", "PACK", "FLOW", "STATUS", "WAITING", "PROGRESS", "TAGS", "ERROR"]);
-    for api::ListedRun { run, tags, .. } in runs {
-        let error = run.error.as_ref().map(ToString::to_string);
+    for api::ListedRun { run, tags, request_error, .. } in runs {
+        let error = run.error.as_ref().map(ToString::to_string).or_else(|| request_error.clone());
         table.row([
             &run.id,
             &run.created_at,

@@ -175,6 +175,17 @@ row_struct! {
     }
 }
 
+impl PendingRequest {
+    /// The error of an attempt that got a response may quote it, and so is left out.
+    fn describe_failure(&self) -> String {
+        let destination = &self.entry.destination;
+        match self.status {
+            Some(status) => format!("`{destination}` responded with {status}"),
+            None => format!("`{destination}`: {}", self.error.as_deref().unwrap_or("no response")),
+        }
+    }
+}
+
 row_struct! {
     /// A run that still lacks its payloads and its pending step.
     struct RunRow {
@@ -428,7 +439,7 @@ async fn describe(
         HashMap::<WorkItemId, PendingRequest>::from_iter(results.read_with(requests, columns!(work_item_id, request))?);
 
     let mut runs = Vec::from_iter(rows.into_iter().map(|row| row.run));
-    for StoredRun { listed: ListedRun { run, .. }, request, .. } in &mut runs {
+    for StoredRun { listed: ListedRun { run, request_error, .. }, request, .. } in &mut runs {
         if let Some(Payloads { result, progress }) = payloads.remove(&run.execution_id) {
             run.progress = progress.as_deref().map(RawJson::new);
             // It may have ended since its status was read.
@@ -438,6 +449,7 @@ async fn describe(
         }
         *request = requests.remove(&run.execution_id);
         if let Some(request) = request {
+            *request_error = request.failing_since.map(|_| request.describe_failure());
             let target = Some(request.entry.destination.to_string());
             run.waiting = Some(Waiting { reason: WaitReason::Request, target, until: None });
         } else if let Some(wait) = steps.remove(&run.execution_id) {
@@ -495,7 +507,14 @@ from_row!(|row| Run {
     execution_id,
 });
 
-from_row!(|row| ListedRun { run, event_id, source_key, tags: tags(row)?, position: row.get("lane_ordinal")? });
+from_row!(|row| ListedRun {
+    run,
+    event_id,
+    source_key,
+    tags: tags(row)?,
+    request_error: None,
+    position: row.get("lane_ordinal")?
+});
 
 from_row!(|row| RunStart { pack, flow, origin: row.get("first_origin")?, dedup_key: row.get("first_key")? });
 
