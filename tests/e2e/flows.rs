@@ -606,7 +606,7 @@ mod smoke {
         let queued = r#"forebay_stage_seconds_count{pack="scripted",stage="queued"}"#;
         env.harness.admin().wait_for_metric(queued, 1.0).await?;
         assert_eq!(env.harness.admin().metric(queued).await?, Some(1.0));
-        let path = format!("/api/v1/runs/{}?journal=true", item["id"].as_str().unwrap());
+        let path = format!("/api/v1/executions/{}?journal=true", item["id"].as_str().unwrap());
         let journal = env.harness.admin().get(&path).await?["journal"].take();
         assert_eq!(journal["steps"][1]["response"]["body"]["data"], "b");
         // The flow receives the cookie, because the destination has no credential. The API does not show its value.
@@ -662,7 +662,7 @@ mod smoke {
         env.forebay("lane set sink open").await?;
         assert_eq!(env.run("a/b", json!(["get_state"])).await?, ["12"]);
         let failed = env.finished(&env.send("a/b", json!([{"reject_unless": "never"}])).await?, 0).await?;
-        let journal = format!("/api/v1/runs/{}?journal=true", failed["id"].as_str().unwrap());
+        let journal = format!("/api/v1/executions/{}?journal=true", failed["id"].as_str().unwrap());
         assert_eq!(env.harness.admin().get(&journal).await?["journal"]["state"]["data"], "\"12\"");
         let intruder = env.send_to("other", json!({"key": "a/b", "ops": ["get_state", "delete_state"]})).await?;
         assert_eq!(env.results(&intruder).await?, [""]);

@@ -22,7 +22,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 const SILENCE: Duration = Duration::from_secs(3);
 /// The value of `message.state`.
 const CANCELLED: &str = "5";
-const CANCELLED_EVENTS: &str = "SELECT event_id FROM work_item WHERE cancellation <> 0";
+/// The origin of a run that the API has started.
+const FROM_API: u32 = 2;
 
 pub(crate) struct Replicas {
     cluster: Arc<Mutex<Cluster>>,
@@ -155,7 +156,9 @@ fn read_standby(cluster: &mut Cluster) -> anyhow::Result<HashMap<String, Row>> {
     let (standby, id) = (cluster.standby(), choose(cluster, "encode(id, 'hex')", "lower(hex(id))"));
     let events = cluster.query(standby, &format!("SELECT concat('evt_', {id}) FROM event"))?;
     let mut rows: HashMap<_, _> = events.into_iter().map(|id| (id, Row::default())).collect();
-    let cancelled = format!("SELECT concat('evt_', {id}) FROM event WHERE id IN ({CANCELLED_EVENTS})");
+    let started = format!("SELECT concat('run_', {id}) FROM work_item WHERE origin = {FROM_API}");
+    rows.extend(cluster.query(standby, &started)?.into_iter().map(|id| (id, Row::default())));
+    let cancelled = format!("{started} AND cancellation <> 0");
     rows.extend(cluster.query(standby, &cancelled)?.into_iter().map(|id| (id, Row { is_cancelled: true, due: 0 })));
     let step_key = choose(cluster, "encode(idempotency_key, 'hex')", "lower(hex(idempotency_key))");
     let steps = format!("SELECT concat('msg_', {step_key}) FROM step");

@@ -157,11 +157,9 @@ async fn hold_runs(stream: &mut Stream<'_>, label: &str) -> anyhow::Result<Vec<S
     for name in &names {
         let waiting = within(RECOVERY_TIMEOUT, async {
             loop {
-                let request =
-                    api(Method::GET, &format!("events?tenant={TENANT}&key={name}&status=waiting"), &json!({}))?;
+                let request = api(Method::GET, &format!("runs?tenant={TENANT}&source_key={name}"), &json!({}))?;
                 let page = stream.client.call(request, &[200]).await?.response.json()?;
-                // The second step of the journal is the wait.
-                if page["items"][0]["progress"]["step_count"] == 2 {
+                if page["items"][0]["waiting"]["reason"] == "signal" {
                     return Ok(());
                 }
                 env::sleep(POLL_INTERVAL).await;

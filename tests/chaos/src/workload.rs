@@ -258,11 +258,10 @@ impl<'a> Stream<'a> {
         driver.history.record(Entry::Submitted(operation));
         let request = api(Method::POST, &format!("runs?tenant={}", self.tenant), &start)?;
         let started = self.client.call(request, &[202]).await?.response.json()?;
-        let field = |name: &str| started[name].as_str().with_context(|| format!("no {name} in {started}"));
-        let run = field("id")?;
+        let run = started["id"].as_str().with_context(|| format!("no ID in {started}"))?;
         // A rollback can undo the start or the cancellation.
         let rolled_back = driver.rolled_back();
-        self.driver.acknowledge(id.clone(), field("event_id")?);
+        self.driver.acknowledge(id.clone(), run);
         if id.seq % 4 != 1 {
             self.pause().await;
         }

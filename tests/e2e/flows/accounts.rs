@@ -148,7 +148,7 @@ impl Host {
     }
 
     async fn ended(&self, run: &Value) -> anyhow::Result<Value> {
-        let path = format!("/api/v1/runs/{}", run.as_str().context("no run")?);
+        let path = format!("/api/v1/executions/{}", run.as_str().context("no run")?);
         let show = async || self.0.harness.admin().get(&path).await;
         wait::until("the run ends", show, |run| run["finished_at"].is_string()).await
     }

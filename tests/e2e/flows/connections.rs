@@ -70,7 +70,7 @@ impl Host {
     async fn pending_run(&self, tenant: &str) -> anyhow::Result<(String, Value)> {
         let status = self.status(tenant, |status| status["runs"][0].is_string()).await?;
         let (admin, id) = (self.0.harness.admin(), status["runs"][0].as_str().unwrap_or_default());
-        let run = admin.get(&format!("/api/v1/runs/{id}")).await?;
+        let run = admin.get(&format!("/api/v1/executions/{id}")).await?;
         let event = admin.event(run["event_id"].as_str().context("no event")?).await?;
         Ok((id.to_owned(), serde_json::from_str(event["body"]["data"].as_str().with_context(|| event.to_string())?)?))
     }

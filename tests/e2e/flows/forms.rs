@@ -280,7 +280,7 @@ async fn route_gets_a_secret_that_no_flow_sees() -> anyhow::Result<()> {
         |pointer: &str| json!({"call": {"method": "POST", "path": "/hooks", "registers": "hook", "pointer": pointer}});
     let event = env.send("k", json!([take("/typo"), take("/secret"), call("/hooks")])).await?;
     assert_eq!(env.results(&event).await?[0], "error uncertain");
-    let path = format!("runs/{}?journal=true", env.finished(&event, 0).await?["id"].as_str().unwrap());
+    let path = format!("executions/{}?journal=true", env.finished(&event, 0).await?["id"].as_str().unwrap());
     let journal = env.api("GET", &path, Value::Null).await?.to_string();
     assert!(journal.contains("earlier") && !journal.contains(CHOSEN) && !journal.contains(&secret), "{journal}");
     assert!(accepts(TENANT, CHOSEN).await? && accepts(TENANT, &secret).await?);

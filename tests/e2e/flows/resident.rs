@@ -203,7 +203,7 @@ impl Case {
 
         let mut journals = Vec::new();
         for run in &runs {
-            let path = format!("/api/v1/runs/{}?journal=true", run["id"].as_str().context("no ID")?);
+            let path = format!("/api/v1/executions/{}?journal=true", run["id"].as_str().context("no ID")?);
             let steps = admin.get(&path).await?["journal"]["steps"].take();
             let entries = steps.as_array().context("no steps")?.iter().enumerate().map(|(number, step)| {
                 let (response, summary) = (&step["response"], &run["steps"][number]);

@@ -11,6 +11,7 @@ mod chains;
 mod children;
 mod deploys;
 mod drill;
+mod one_id;
 mod ordinary_code;
 mod origins;
 mod repeats;
@@ -207,7 +208,7 @@ impl Host {
     }
 
     async fn exists(&self, run: &str) -> anyhow::Result<bool> {
-        Ok(http::get(self.env.harness.admin().address, &format!("/api/v1/runs/{run}")).await?.status != 404)
+        Ok(http::get(self.env.harness.admin().address, &format!("/api/v1/executions/{run}")).await?.status != 404)
     }
 
     async fn edit_database(&self, statements: &'static str) -> anyhow::Result<()> {
@@ -258,8 +259,13 @@ impl Host {
         self.env.requests.lock().iter().map(|request| request.path.replacen("/api", "", 1)).collect()
     }
 
+    async fn find_runs(&self, filter: &str) -> anyhow::Result<Vec<Value>> {
+        self.env.harness.admin().list_all("/api/v1/runs", &format!("&{filter}")).await
+    }
+
+    /// Returns exactly the execution with this ID.
     async fn show(&self, run: &str) -> anyhow::Result<Value> {
-        self.env.harness.admin().get(&format!("/api/v1/runs/{run}")).await
+        self.env.harness.admin().get(&format!("/api/v1/executions/{run}")).await
     }
 
     async fn until(&self, run: &str, description: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
@@ -274,13 +280,14 @@ impl Host {
         self.until(run, &format!("the run waits for a {kind}"), is_waiting).await
     }
 
-    /// Waits until a run has ended, which must be with this status, and returns it.
+    /// Waits until a run has ended, which must be with this status, and returns its latest execution.
     async fn ended(&self, run: &str, status: &str) -> anyhow::Result<Value> {
         let path = format!("/api/v1/runs/{run}?wait_ms=10000");
         let show = async || self.env.harness.admin().get(&path).await;
         let shown = wait::until("the run ends", show, |run| run["finished_at"].is_string()).await?;
-        ensure!(shown["status"] == status, "the run has not {status}: {shown}");
-        Ok(shown)
+        let execution = self.show(&id(&shown["execution_id"])?).await?;
+        ensure!(shown["status"] == status, "the run has not {status}: {execution}");
+        Ok(execution)
     }
 
     /// Waits until a run has succeeded, and returns the results of its operations.

@@ -183,7 +183,7 @@ async fn unusual_refusals_go_to_the_flow_within_its_limit() -> anyhow::Result<()
     for sql in statements {
         host.define(json!({"s": {"sql": sql, "types": {"v": "text", "tenant": "integer"}}})).await?;
         let event = host.env.send("k", json!([execute("s", json!({"v": "a b ("}))])).await?;
-        let path = format!("runs/{}?journal=true", host.env.finished(&event, 0).await?["id"].as_str().unwrap());
+        let path = format!("executions/{}?journal=true", host.env.finished(&event, 0).await?["id"].as_str().unwrap());
         let response = host.env.api("GET", &path, Value::Null).await?["journal"]["steps"][0]["response"].take();
         assert!(matches!(response["status"].as_u64(), Some(409 | 422)), "{sql}: {response}");
         assert!(response["body"]["bytes"].as_u64().unwrap() < 4_096, "{sql}");

@@ -48,7 +48,7 @@ impl TestEnv {
     }
 
     async fn resource(&self, id: &Value, query: &str) -> anyhow::Result<Value> {
-        self.harness.admin().get(&format!("/api/v1/runs/{}{query}", id.as_str().context("no ID")?)).await
+        self.harness.admin().get(&format!("/api/v1/executions/{}{query}", id.as_str().context("no ID")?)).await
     }
 
     async fn list(&self, query: &str) -> anyhow::Result<Value> {
@@ -90,14 +90,14 @@ async fn check_resource(settings: &str, child_count: usize) -> anyhow::Result<()
     assert_eq!(column(&run["children"], "status"), json!(["succeeded"]));
     let child = env.resource(&run["children"][0]["id"], "").await?;
     assert_eq!((&child["parent_id"], &child["result"]), (&run["id"], &json!(7)));
-    let children = env.list(&format!("parent={}", run["id"].as_str().context("no ID")?)).await?;
-    assert_eq!(column(&children, "id"), json!([child["event_id"]]));
+    let children = format!("runs?parent={}", run["id"].as_str().context("no ID")?);
+    assert_eq!(column(&env.api("GET", &children, Value::Null).await?["items"], "id"), json!([child["id"]]));
     let event = env.harness.admin().event(run["event_id"].as_str().context("no event")?).await?;
     assert_eq!((column(&event["messages"], "step"), &event["message_count"]), (json!([0]), &json!(1)));
 
-    let waiting = env.list("status=waiting").await?;
-    let progress = json!({"step_count": 6, "pending_step_count": 1, "waiting_for": run["waiting_for"][0]});
-    assert_eq!(column(&waiting, "progress"), json!([progress]));
+    let listed = env.api("GET", "runs?status=waiting", Value::Null).await?;
+    let waiting = json!({"reason": "signal", "target": "decision", "until": run["waiting_for"][0]["until"]});
+    assert_eq!(column(&listed["items"], "waiting"), json!([waiting]));
     let text = env.forebay(&format!("run show {}", run["id"].as_str().context("no ID")?)).await?;
     for expected in ["signal decision (key a) until", "3 attempts", "attempt 2 at", "withdrawn", "info  end"] {
         assert!(text.contains(expected), "{expected}: {text}");
@@ -165,13 +165,14 @@ async fn check_timers_records_and_successors(env: &TestEnv) -> anyhow::Result<()
         assert!(lines.iter().all(|line| text.contains(line)), "{text}");
     }
 
-    // A wait follows the chain, even if it ends before the last run has.
-    let last = wait::until("it waits", async || env.resource(&continued["id"], "?wait_ms=1").await, waits_for_signal);
-    let last = last.await?;
-    assert_ne!(last["id"], continued["continued_as"]);
-    assert_eq!(env.resource(&continued["id"], "").await?["last_successor"], last["id"]);
+    // A wait follows the chain, even if it ends before the last execution has.
+    let path = format!("runs/{}", continued["id"].as_str().context("no ID")?);
+    let follow = async |wait_ms: u32| env.api("GET", &format!("{path}?wait_ms={wait_ms}"), Value::Null).await;
+    let last = wait::until("it waits", async || follow(1).await, |run| run["waiting"]["reason"] == "signal").await?;
+    assert_ne!(last["execution_id"], continued["continued_as"]);
+    assert_eq!(env.resource(&continued["id"], "").await?["latest_execution"], last["execution_id"]);
     env.forebay("run signal scripted decision last --tenant demo").await?;
-    assert_eq!(env.resource(&continued["id"], "?wait_ms=60000").await?["result"], 7);
+    assert_eq!(follow(60_000).await?["result"], 7);
     let input = json!({"ops": [{"continue": {"ops": [{"sleep": 1}, {"result": 8}]}}]});
     let result = env.forebay(&format!("run start scripted child --tenant demo --wait --input {input}")).await?;
     assert!(result.lines().any(|line| line == "8"), "{result}");

@@ -67,7 +67,7 @@ async fn assert_coalesces(route: &str) -> anyhow::Result<()> {
     assert_eq!(response.status, StatusCode::OK, "{:?}", response.body);
     harness.settle().await?;
     let replay = response.json()?["replays"][0]["run_id"].as_str().unwrap_or_default().to_owned();
-    let replay = harness.admin().get(&format!("/api/v1/runs/{replay}")).await?;
+    let replay = harness.admin().get(&format!("/api/v1/executions/{replay}")).await?;
     assert_executed(&replay, lanes["s-1"][1].1);
     assert!(harness.stop().await?.success());
     Ok(())

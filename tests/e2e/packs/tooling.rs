@@ -212,7 +212,7 @@ async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
     let page = cli_json(&host, &format!("run show {run_id} --from-step 250")).await?;
     assert_eq!(numbers(&page["execution"]["steps"]), Vec::from_iter(250..350));
     for (start, end, next) in [(0, 100, Some(100)), (1_200, 1_203, None), (u32::MAX.into(), 0, None)] {
-        let page = host.admin().get(&format!("/api/v1/runs/{run_id}?journal=true&from_step={start}")).await?;
+        let page = host.admin().get(&format!("/api/v1/executions/{run_id}?journal=true&from_step={start}")).await?;
         assert_eq!(numbers(&page["journal"]["steps"]), Vec::from_iter(start..end));
         assert_eq!(page["journal"]["next_step"].as_u64(), next);
     }
@@ -228,7 +228,7 @@ async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
 async fn large_journal_is_paged_by_size_and_refused_as_a_fixture() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "steps = 33").await?;
     let event = run(&host, json!([{"forever": {"path": "/big"}}]), 1).await?;
-    let path = format!("/api/v1/runs/{}?journal=true", event["runs"][0]["id"].as_str().context("no ID")?);
+    let path = format!("/api/v1/executions/{}?journal=true", event["runs"][0]["id"].as_str().context("no ID")?);
     let journal = host.admin().get(&path).await?["journal"].take();
     assert_eq!((numbers(&journal["steps"]), journal["next_step"].as_u64()), (vec![0, 1, 2, 3], Some(4)));
     let refusal = cli(&host, &format!("event fixture {}", event["id"].as_str().context("no ID")?)).await.unwrap_err();
@@ -345,7 +345,7 @@ async fn preview_counts_the_failures_that_the_executor_finds() -> anyhow::Result
     assert_eq!(stateless["runs"][0]["note"], r#"["error failed"]"#);
     // This parent gives up because its child is cancelled, but is not cancelled itself.
     let parent = start_waiting(&host, "k", json!([{"try": {"ops": [{"child": {"ops": [wait_for("a")]}}]}}]), 1).await?;
-    let waiting = async || host.admin().get("/api/v1/events?status=waiting&route=child").await;
+    let waiting = async || host.admin().get("/api/v1/runs?flow=child").await;
     let children = wait::until("the child waits", waiting, |list| list["items"][0].is_object()).await?;
     let child = host.admin().event(text(&children["items"][0]["id"])).await?;
     cli(&host, &format!("run cancel {} --force", text(&child["runs"][0]["id"]))).await?;
@@ -528,8 +528,8 @@ mod smoke {
         let changed = start_waiting(&host, "b", json!([write("/pay{setting}"), wait_for("b")]), 2).await?;
         let child = json!({"child": {"ops": [call("/read{setting}"), wait_for("c"), {"result": 3}]}});
         let parent = start_waiting(&host, "c", json!([child]), 1).await?;
-        let waiting = async || host.admin().get("/api/v1/events?status=waiting&route=child").await;
-        wait::until("the child waits", waiting, |list| list["items"][0]["progress"]["step_count"] == 2).await?;
+        let waiting = async || host.admin().get("/api/v1/runs?flow=child").await;
+        wait::until("the child waits", waiting, |list| list["items"][0]["waiting"]["reason"] == "signal").await?;
         cli(&host, "pack install new.fpk --activate").await?;
 
         let counts =

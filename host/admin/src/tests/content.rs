@@ -110,7 +110,7 @@ async fn event_detail_includes_work_items_and_messages() {
     assert_eq!(actual["messages"][0]["id"], message.to_string());
 
     let item = actual["runs"][0]["id"].as_str().unwrap();
-    let run = get_json(&server, &format!("/api/v1/runs/{item}")).await;
+    let run = get_json(&server, &format!("/api/v1/executions/{item}")).await;
     for (field, value) in actual["runs"][0].as_object().unwrap() {
         assert_eq!(&run[field], value, "{field}");
     }
@@ -199,7 +199,7 @@ async fn only_dead_head_can_be_skipped() {
     assert_eq!((&stats["claimable"]["ready"], &stats["blocked"]), (&json!(0), &json!(1)));
     let response = server.post(&path, "").await;
     assert_eq!(response.status, 200, "{}", format_response(&response));
-    assert_eq!(response.json().unwrap()["failure"], json!({"class": "rejected", "message": "not today"}));
+    assert_eq!(response.json().unwrap()["error"], json!({"class": "rejected", "message": "not today"}));
     assert_eq!(get_json(&server, "/api/v1/stats").await["claimable"]["ready"], 1);
     let unknown = server.post("/api/v1/runs/run_00000000000000000000000000000000/skip", "").await;
     assert_eq!(unknown.status, 404);

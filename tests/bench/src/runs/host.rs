@@ -152,8 +152,8 @@ impl Client<'_> {
             if shown["status"] == "succeeded" {
                 return Ok(shown["result"].take());
             }
-            let is_hopeless = !shown["failure"].is_null() || env::has_passed(deadline);
-            ensure!(!is_hopeless, "{run} is {}: {}", shown["status"], shown["failure"]);
+            let is_hopeless = !shown["error"].is_null() || env::has_passed(deadline);
+            ensure!(!is_hopeless, "{run} is {}: {}", shown["status"], shown["error"]);
         }
     }
 }

@@ -16,11 +16,13 @@ use crate::driver::Row;
 /// What [`Durable`] records. It is read after every sync, so it is one statement, which changes threads only once.
 ///
 /// The state 3 of a work item is `processing`, and the other condition selects an index. The state 1 of a message is
-/// `publishing`.
+/// `publishing`. A client knows the event of a start, whose origin is 2, by the ID of its run.
 const DURABLE: &str = "
-    SELECT 'event', 'evt_' || lower(hex(id)), ordinal FROM event WHERE ordinal > ?
+    SELECT 'event', 'evt_' || lower(hex(id)), ordinal FROM event WHERE ordinal > ?1
     UNION ALL
-    SELECT 'message', 'msg_' || lower(hex(id)), ordinal FROM message WHERE ordinal > ?
+    SELECT 'event', 'run_' || lower(hex(id)), ordinal / 16 FROM work_item WHERE ordinal > ?1 * 16 + 15 AND origin = 2
+    UNION ALL
+    SELECT 'message', 'msg_' || lower(hex(id)), ordinal FROM message WHERE ordinal > ?2
     UNION ALL
     SELECT 'claim', 'evt_' || lower(hex(event_id)), epoch FROM work_item WHERE state IN (1, 2, 3) AND state = 3
     UNION ALL
@@ -31,7 +33,7 @@ const MOST_PROCESSING: &str =
     "SELECT pack, count(*) FROM work_item WHERE state IN (1, 2, 3) AND state = 3 GROUP BY pack ORDER BY 2 DESC";
 /// The states 4 and 5 of a message are `published` and `cancelled`.
 const PUBLISHED_BEFORE: &str = "SELECT count(*) FROM message WHERE state = 4 AND finished_at < ?";
-/// The kind 0 of a step is `request`.
+/// The kind 0 of a step is `request`, and the origin 2 of a work item is `api`.
 const ROWS: &str = "
     SELECT 'msg_' || lower(hex(id)), state = 5, due_at FROM message
     UNION ALL
@@ -39,7 +41,9 @@ const ROWS: &str = "
     UNION ALL
     SELECT 'msg_' || lower(hex(idempotency_key)), 0, 0 FROM step WHERE kind = 0
     UNION ALL
-    SELECT 'evt_' || lower(hex(id)), id IN (SELECT event_id FROM work_item WHERE cancellation <> 0), 0 FROM event";
+    SELECT 'run_' || lower(hex(id)), cancellation <> 0, 0 FROM work_item WHERE origin = 2
+    UNION ALL
+    SELECT 'evt_' || lower(hex(id)), 0, 0 FROM event";
 /// The states 4 and 5 of a work item are `done` and `dead`. An ancestry begins with the ID of the family.
 const FAMILY: &str = "
     SELECT count(*) FILTER (WHERE parent_id IS NULL), count(*) FILTER (WHERE state < 4),

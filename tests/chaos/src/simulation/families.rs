@@ -138,8 +138,8 @@ impl<'a> Operator<'a> {
         let body = json!({"pack": "chains", "flow": "round", "input": input, "idempotency_key": key});
         let request = api(Method::POST, &format!("runs?tenant={TENANT}"), &body)?;
         let run = self.client.call(request, &[200, 202]).await?.response.json()?;
-        let latest_run = run["id"].as_str().context("no run")?.to_owned();
-        let first_run = run["chain_id"].as_str().unwrap_or(&latest_run).to_owned();
+        let latest_run = run["execution_id"].as_str().context("no execution")?.to_owned();
+        let first_run = run["id"].as_str().context("no run")?.to_owned();
         Ok(Family { number, last_round, first_run, latest_run })
     }
 

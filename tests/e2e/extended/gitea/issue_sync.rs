@@ -123,7 +123,7 @@ async fn pasted_token_leads_to_rows() -> anyhow::Result<()> {
     let mut written = std::fs::read_to_string(&harness.deployment.host.log)?;
     for event in harness.admin().events().await? {
         let event = harness.admin().event(event["id"].as_str().context("no ID")?).await?;
-        let run = format!("/api/v1/runs/{}?journal=true", event["runs"][0]["id"].as_str().context("no run")?);
+        let run = format!("/api/v1/executions/{}?journal=true", event["runs"][0]["id"].as_str().context("no run")?);
         written += &json!([event, harness.admin().get(&run).await?]).to_string();
     }
     assert!(written.contains("FOREBAY_ROUTE_SECRET") && !written.contains(token) && !written.contains(&secret));

@@ -196,7 +196,7 @@ impl Cluster {
         let start = json!({"pack": "scripted", "flow": "child", "input": {"ops": ops}, "idempotency_key": name});
         let started = self.post("runs", lane_of(name).0, start).await?;
         let id = started["id"].as_str().with_context(|| started.to_string())?;
-        let call = Call { name: name.to_owned(), path: format!("/api/v1/runs/{id}"), is_interrupted: false };
+        let call = Call { name: name.to_owned(), path: format!("/api/v1/executions/{id}"), is_interrupted: false };
         let has_step = |run: &Value| run["step_count"].as_u64() > Some(0);
         until(&format!("{name} starts its step"), async || self.show(&call).await, has_step).await?;
         Ok(call)

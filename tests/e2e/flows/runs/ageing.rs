@@ -130,16 +130,15 @@ async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Res
     ageing.host.env.harness.restart().await?;
     let host = &ageing.host;
     let run = host.begin(json!([call("/500")])).await?;
-    let found = wait::until(
-        "the run is listed",
-        async || host.search("status=retrying").await,
-        |found| found.first().is_some_and(|event| event["request_error"] == "`api` responded with 500"),
-    );
-    assert_eq!(found.await?[0]["run_ids"], json!([run]));
-    assert_eq!(host.search("status=waiting").await?.len(), 0);
+    let found =
+        wait::until("the run is listed", async || host.find_runs("status=retrying").await, |runs| runs.len() == 1);
+    let found = found.await?.remove(0);
+    assert!(found["id"] == run && found["request_error"] == "`api` responded with 500", "{found}");
+    assert_eq!(host.find_runs("status=waiting").await?.len(), 0);
 
     ageing.clock.set_offset(90)?;
     await_finding(&host.env.harness, "stuck runs", "status 500").await?;
+    assert_eq!(host.find_runs("stuck=true").await?[0]["id"], run);
     host.env.await_sum("forebay_stuck_runs", "", 1).await?;
     let reports = async || {
         Ok(String::from_iter(host.env.harness.sink.received().iter().map(|sent| String::from_utf8_lossy(&sent.body))))
@@ -171,8 +170,8 @@ async fn pruned_run_keeps_its_answer_and_is_not_taken_for_one_without_steps() ->
     ageing.go_to_day(4).await?;
     assert_eq!([host.count("step").await?, host.count("run_log").await?], [2, 0], "the response and the failure stay");
     let pruned = host.show(&first).await?;
-    assert_eq!([&pruned["journal_pruned"], &pruned["last_successor"]], [&json!(true), &json!(last)]);
-    assert_eq!(host.show(&format!("{first}?wait_ms=1000")).await?["result"], 7);
+    assert_eq!([&pruned["journal_pruned"], &pruned["latest_execution"]], [&json!(true), &json!(last)]);
+    assert_eq!(host.env.api("GET", &format!("runs/{first}"), Value::Null).await?["result"], 7);
     assert_eq!(host.webhook("answering", &question).await?.body, "hello");
     for options in ["", "?from_start=true", "?dry_run=true", "?from_step=1&allow_repeats=true"] {
         let result = host.api(&format!("runs/replay{options}"), json!({"ids": [last]})).await?.json()?;
@@ -253,10 +252,10 @@ mod smoke {
             let first = host.begin(json!([tag("order:9007"), child(&json!([])), continue_with(&last)])).await?;
             let failed = host.successor(&first).await?;
             assert_eq!(host.ended(&failed, "failed").await?["tags"], json!(["order:9007", "stage:2"]));
-            let found = host.search("tag=order:9007").await?;
-            assert_eq!(Vec::from_iter(found.iter().map(|event| &event["run_ids"][0])), [&json!(failed), &json!(first)]);
+            let found = host.find_runs("tag=order:9007").await?;
+            assert!(found.len() == 1 && found[0]["id"] == first && found[0]["execution_id"] == failed, "{found:?}");
             assert!(host.env.forebay("run list --tag stage:2").await?.contains("scripted rejection"));
-            assert_eq!(host.search("tag=order:9007&tenant=other").await?.len(), 0);
+            assert_eq!(host.find_runs("tag=order:9007&tenant=other").await?.len(), 0);
             let replays = host.api("runs/replay", json!({"ids": [failed]})).await?.json()?;
             assert_eq!(host.show(&id(&replays["replays"][0]["run_id"])?).await?["tags"][0], "order:9007");
 

@@ -131,7 +131,7 @@ mod extended {
         let second = host.successor(&first).await?;
         host.age().await?;
         assert!(!host.exists(&second).await?);
-        assert_eq!(host.api("runs?tenant=demo", request).await?.json()?["chain_id"], first);
+        assert_eq!(host.api("runs?tenant=demo", request).await?.json()?["id"], first);
         host.env.forebay(&format!("run cancel {first}")).await?;
         host.await_unfinished(|count| *count == 1).await?;
         host.env.forebay(&format!("run cancel {first} --force")).await?;

@@ -51,7 +51,7 @@ impl Provider {
 impl Host {
     async fn await_runs(&self, status: &str, count: u32) -> anyhow::Result<()> {
         let filter = format!("&status={status}");
-        let list = async || self.env.harness.admin().list_all("/api/v1/events", &filter).await;
+        let list = async || self.env.harness.admin().list_all("/api/v1/runs", &filter).await;
         until(&filter, list, |events| events.len() == count as usize).await.map(drop)
     }
 
@@ -102,9 +102,9 @@ async fn resending_the_reported_interval_applies_every_effect_once() -> anyhow::
     let admin = host.env.harness.admin();
     assert!(host.env.forebay("status").await?.contains(&interval));
     let filter = format!("&active_since={}&until={}", lost.start, time(&rewind["noticed_at"])?);
-    assert_eq!((admin.list_all("/api/v1/events", &filter).await?.len(), &rewind["runs"]), (6, &json!(6)));
+    assert_eq!((admin.list_all("/api/v1/runs", &filter).await?.len(), &rewind["runs"]), (6, &json!(6)));
     let filter = format!("&active_since={}", time(&rewind["noticed_at"])?);
-    assert_eq!(admin.list_all("/api/v1/events", &filter).await?.len(), 3);
+    assert_eq!(admin.list_all("/api/v1/runs", &filter).await?.len(), 3);
 
     // The hold accepts everything, starts nothing and lets nothing expire, also after a crash.
     host.env.forebay("lane set sink open").await?;

@@ -56,7 +56,7 @@ async fn run_show_has_the_reason_of_a_refusal() -> anyhow::Result<()> {
     let start = json!({"pack": "ts-programs", "flow": "store", "input": input});
     let run = host.env.api("POST", &format!("runs?tenant={TENANT}&wait_ms=30000"), start).await?;
     let reason = "statement `add`, row 1: a check constraint is violated (constraint `counter_n_check`";
-    let failure = run["failure"].to_string();
+    let failure = run["error"].to_string();
     assert!(failure.contains(reason) && !failure.contains("987654321"), "{run}");
     let shown = host.env.forebay(&format!("run show {}", run["id"].as_str().context("no run")?)).await?;
     assert!(shown.contains(reason), "{shown}");

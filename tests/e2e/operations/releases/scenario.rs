@@ -239,7 +239,7 @@ async fn create_tenant(site: &Site) -> anyhow::Result<Value> {
 
 /// Waits until a run has the status `state`, or waits for a step of that kind.
 async fn rest(site: &Site, id: &Value, state: &str) -> anyhow::Result<Value> {
-    let path = format!("runs/{}", text(id)?);
+    let path = format!("executions/{}", text(id)?);
     let has_state = |run: &Value| run["status"] == state || run["waiting_for"][0]["kind"] == state;
     wait::until(state, async || site.get(&path).await, has_state).await
 }

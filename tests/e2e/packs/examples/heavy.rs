@@ -52,7 +52,8 @@ impl Scenario {
         follow(&harness, id, &requests, self.interrupted).await?;
         harness.kill().await?;
         harness.restart().await?;
-        let mut run = follow(&harness, id, &requests, usize::MAX).await?;
+        let latest = follow(&harness, id, &requests, usize::MAX).await?["execution_id"].take();
+        let mut run = harness.admin().get(&format!("/api/v1/executions/{}", latest.as_str().context("no ID")?)).await?;
         assert_eq!((&run["status"], &run["failures"]), (&json!("succeeded"), &json!(0)), "{}", run["failure"]);
 
         let mut requests = requests.borrow_and_update().clone();

@@ -93,12 +93,11 @@ impl Setup {
         Ok(run["id"].as_str().with_context(|| run.to_string())?.to_owned())
     }
 
-    /// Returns the last run of a round.
+    /// Returns the run of a round.
     async fn await_round(&self, id: &str) -> anyhow::Result<Value> {
         let admin = self.harness.admin();
         self.harness.settle_all().await?;
-        let run = admin.get(&format!("/api/v1/runs/{id}")).await?;
-        admin.get(&format!("/api/v1/runs/{}", run["last_successor"].as_str().unwrap_or(id))).await
+        admin.get(&format!("/api/v1/runs/{id}")).await
     }
 
     /// Runs a round that must succeed, and returns its report.

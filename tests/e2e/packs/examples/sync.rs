@@ -140,7 +140,7 @@ impl ContactSync {
         let mut runs = Vec::new();
         for event in admin.events().await? {
             let id = event["run_ids"][0].as_str().with_context(|| event.to_string())?;
-            runs.push(admin.get(&format!("/api/v1/runs/{id}")).await?);
+            runs.push(admin.get(&format!("/api/v1/executions/{id}")).await?);
         }
         runs.retain(|run| run["finished_at"].is_string());
         Ok(runs)

@@ -46,7 +46,7 @@ async fn runs_hide_the_responses_of_shared_destinations() -> anyhow::Result<()> 
     harness.sink.set_reply(Reply::Custom { status: StatusCode::OK, headers, body });
     let event = script(&harness, &root, json!([{"call": {"path": "/a"}}, {"log": "a line"}])).await?;
 
-    let (run, event) = (format!("runs/{}", id(&event["runs"][0])), format!("events/{}", id(&event)));
+    let (run, event) = (format!("executions/{}", id(&event["runs"][0])), format!("events/{}", id(&event)));
     for path in [format!("{run}?journal=true"), run.clone(), format!("{event}/fixture"), event] {
         let (status, seen) = tenant.call(&format!("GET {path}"), Value::Null).await;
         assert_eq!(status, if path.ends_with("fixture") { 403 } else { 200 }, "{path}");
@@ -121,7 +121,7 @@ async fn callback_urls_are_masked_for_tokens_that_only_read() -> anyhow::Result<
         anyhow::Ok(())
     };
     let (event, ()) = tokio::try_join!(script(&harness, &root, ops), recover)?;
-    let run = format!("runs/{}?journal=true", id(&event["runs"][0]));
+    let run = format!("executions/{}?journal=true", id(&event["runs"][0]));
     let url = root.get(&run).await["journal"]["steps"][0]["response"]["body"]["data"].take();
     let token = url.as_str().and_then(|url| url.rsplit('/').next()).unwrap();
     for path in [run, format!("events/{}", id(&event)), format!("messages/{}", id(&event["messages"][0]))] {

@@ -36,7 +36,8 @@ const POLICY: &[(&str, bool, &str)] = &[
         false,
         "metrics stats list_shards get_clock list_packs peek_queue list_bindings show_cutover list_tenants",
     ),
-    ("monitor", true, "list_rejections list_events show_event show_run list_messages show_message list_lanes"),
+    ("monitor", true, "list_rejections list_events show_event list_messages show_message list_lanes"),
+    ("monitor", true, "list_runs show_run show_execution"),
     ("monitor", true, "list_credentials show_credential list_connections show_connection list_routes"),
     ("monitor", true, "list_destinations show_destination show_tenant list_secrets list_schedules"),
     ("read", false, "list_legacy_events"),
@@ -59,8 +60,8 @@ const POLICY: &[(&str, bool, &str)] = &[
 /// The operations that a second role may call too, and that role.
 const ALSO_ADMITTED: [(&str, &str); 3] =
     [("show_tenant", "application"), ("list_packs", "deploy"), ("preview_pack", "deploy")];
-/// The operations that the role `send` may also call, but only for runs that were started through the API.
-const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
+/// The operations that the role `send` may also call, but only for runs that it may start.
+const FOR_STARTERS: [&str; 3] = ["list_runs", "show_run", "cancel_run"];
 /// The operations that the role `send` may call only for messages that no run has emitted.
 const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
 /// The operations that a tenant's token may call only for its own runs, messages and destinations.
@@ -85,7 +86,7 @@ impl Attack {
         let id = spec["operationId"].as_str().unwrap().to_owned();
         let row = match template.split('/').nth(3) {
             Some("events") => &message["event_id"],
-            Some("runs") => &message["run_id"],
+            Some("runs" | "executions") => &message["run_id"],
             _ => &message["id"],
         };
         let (mut line, mut tenant) = (format!("{} {template}?", method.to_uppercase()), String::new());
@@ -218,7 +219,10 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
             let is_starter = meets.contains("send") && FOR_STARTERS.contains(&attack.id.as_str());
             let is_advertised = advertised.as_array().unwrap().contains(&json!(attack.id));
             assert_eq!(is_advertised, may_call || is_starter, "{context}");
-            if !may_call && is_starter {
+            if !may_call && is_starter && !attack.names_row() {
+                let (_, response) = client.call(&attack.line, Value::Null).await;
+                assert_eq!(response["items"], json!([]), "{context}");
+            } else if !may_call && is_starter {
                 // The victim's run is that of a webhook.
                 let expected = if *tenant == Some("intruder") { "not_found" } else { "forbidden" };
                 let (_, response) = client.call(&attack.line, Value::Null).await;

@@ -103,7 +103,10 @@ async fn application_controls_only_what_belongs_to_connections() -> anyhow::Resu
     }
 
     let sender = root.create_token("sender --role send --tenant demo");
-    sender.expect(202, "POST runs", json!({"pack": "scripted", "flow": "sync"})).await;
+    let sync = sender.expect(202, "POST runs", json!({"pack": "scripted", "flow": "sync"})).await;
+    sender.get(&format!("runs/{}", id(&sync))).await;
+    assert!(sender.get("runs?flow=sync").await.to_string().contains(id(&sync)));
+    sender.expect(403, &format!("POST runs/{}/cancel", id(&sync)), Value::Null).await;
     sender.expect(403, "POST runs", json!({"pack": "scripted", "flow": "bill"})).await;
 
     let owner = root.create_token("owner --role admin --tenant demo");

@@ -12,7 +12,7 @@ async fn monitor_sees_runs_without_payloads() -> anyhow::Result<()> {
     let call = json!({"call": {"to": "sink", "path": "/private"}});
     let ops = json!([call, {"log": "private"}, {"respond": {"body": "private"}}, {"emit": "sink"}, "return_results"]);
     let event = script(&harness, &root, ops).await?;
-    let run = format!("runs/{}", id(&event["runs"][0]));
+    let run = format!("executions/{}", id(&event["runs"][0]));
     let message = format!("messages/{}?why=true", id(&root.get("messages").await["items"][0]));
     for arguments in ["a --role monitor", "b --role monitor,send", "c --role monitor --tenant demo"] {
         let monitor = root.create_token(arguments);
@@ -37,7 +37,9 @@ async fn reading_a_payload_is_audited() -> anyhow::Result<()> {
     for (operation, path) in [
         ("show_event", format!("events/{}", id(&event))),
         ("export_fixture", format!("events/{}/fixture", id(&event))),
-        ("show_run", format!("runs/{}?journal=true", id(&event["runs"][0]))),
+        ("show_execution", format!("executions/{}?journal=true", id(&event["runs"][0]))),
+        ("show_run", format!("runs/{}", id(&event["runs"][0]))),
+        ("list_runs", "runs?tenant=demo".to_owned()),
         ("show_message", format!("messages/{}", id(&event["messages"][0]))),
         ("show_record", "record?tenant=demo&pack=scripted&kind=state&key=k".to_owned()),
     ] {

@@ -2,7 +2,7 @@
 
 use forebay_wasm::PackFile;
 
-use super::leaks::{id, send, wait_for};
+use super::leaks::{id, script, send, wait_for};
 use super::*;
 use crate::support::harness::event_ids;
 
@@ -72,7 +72,7 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
     requests.extend([
         ("GET packs/scripted/settings/demo".to_owned(), Value::Null),
         ("PATCH packs/scripted/settings/demo".to_owned(), json!({"overrides": {"value": "a"}})),
-        (format!("GET runs/{}?journal=true", id(&run)), Value::Null),
+        (format!("GET executions/{}?journal=true", id(&run)), Value::Null),
         (format!("GET events/{}/fixture", run["event_id"].as_str().unwrap()), Value::Null),
         ("GET records?pack=scripted".to_owned(), Value::Null),
         ("DELETE record?pack=scripted&key=k".to_owned(), Value::Null),
@@ -103,13 +103,53 @@ async fn application_reaches_the_successors_of_its_own_runs_only() -> anyhow::Re
     let response = forebay_testkit::http::post(harness.deployment.host.intake, "/in/demo/ordered", &script).await?;
     let other = root.get(&format!("events/{}", event_ids(&response)?[0])).await["runs"][0].take();
     for (run, status) in [(&own, 200), (&other, 403)] {
-        let last =
-            wait_for(&root, &format!("runs/{}?wait_ms=1", id(run)), |run| run["waiting_for"][0].is_object()).await?;
-        app.expect(status, &format!("GET runs/{}", id(&last)), Value::Null).await;
+        let last = wait_for(&root, &format!("runs/{}", id(run)), |run| run["waiting"]["reason"] == "sleep").await?;
+        app.expect(status, &format!("GET runs/{}", last["execution_id"].as_str().unwrap()), Value::Null).await;
     }
     app.expect(403, &format!("POST runs/{}/cancel?force=true", id(&own)), Value::Null).await;
     app.expect(200, &format!("POST runs/{}/cancel", id(&own)), Value::Null).await;
     wait_for(&app, &format!("runs/{}?wait_ms=1000", id(&own)), |run| run["finished_at"].is_string()).await?;
+    Ok(())
+}
+
+// ACC-9, ACC-15, ACC-17, RUN-7
+#[tokio::test(flavor = "multi_thread")]
+async fn application_reads_the_error_and_progress_of_the_runs_that_it_may_start() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    offer(&harness, &root)?;
+    let app = root.create_token("app --role send");
+    let tenant = root.create_token("app --role send --tenant demo");
+    let monitor = root.create_token("monitor --role monitor");
+    let fail = json!({"seq": [{"progress": "halfway"}, {"sleep": 0}, {"reject_unless": "fixed"}]});
+    let mut runs = Vec::new();
+    for ops in [json!([fail]), json!([{"call": {"to": "sink"}}, fail])] {
+        let request = json!({"pack": "scripted", "flow": "child", "input": {"ops": ops}});
+        runs.insert(0, tenant.expect(200, "POST runs?wait_ms=60000", request).await["id"].take());
+    }
+    let webhook = script(&harness, &root, json!([fail])).await?;
+
+    // The newer run has seen the response of a shared destination.
+    for (client, expected) in [(&app, [true, true]), (&tenant, [false, true]), (&monitor, [false, false])] {
+        let listed = client.get("runs?flow=child").await;
+        for (index, is_shown) in expected.into_iter().enumerate() {
+            let run = client.get(&format!("runs/{}", runs[index].as_str().unwrap())).await;
+            for run in [&run, &listed["items"][index]] {
+                assert_eq!(run["error"]["class"], "rejected");
+                let shown = [run.to_string().contains("scripted rejection"), run["progress"] == "halfway"];
+                assert_eq!(shown, [is_shown; 2], "{run}");
+            }
+        }
+    }
+
+    // A tenant pages through its runs with cursors that name no event.
+    let first = tenant.get("runs?limit=1").await;
+    let cursor = first["next"].as_str().unwrap();
+    assert!(!cursor.contains(first["items"][0]["event_id"].as_str().unwrap()));
+    let rest = tenant.get(&format!("runs?after={cursor}")).await;
+    assert_eq!([&first["items"][0]["id"], &rest["items"][0]["id"]], [&runs[0], &runs[1]]);
+    assert!(rest["items"][1].is_null() && !app.get("runs").await.to_string().contains(id(&webhook["runs"][0])));
+    tenant.expect(400, "GET runs?after=1", Value::Null).await;
+    app.expect(403, &format!("GET executions/{}", runs[0].as_str().unwrap()), Value::Null).await;
     Ok(())
 }
 
@@ -131,19 +171,23 @@ async fn responses_show_no_more_than_the_role_may_read() -> anyhow::Result<()> {
     let body = "private".into();
     harness.sink.set_reply(Reply::Custom { status: StatusCode::BAD_GATEWAY, headers: HeaderMap::new(), body });
     let request = json!({"pack": "scripted", "flow": "child", "input": {"ops": [{"call": {"to": "sink"}}]}});
-    let path = format!("runs/{}", id(&root.expect(202, "POST runs?tenant=demo", request).await));
-    wait_for(&root, &path, |run| run["steps"][0]["failed_attempts"][0]["response"] == "private").await?;
+    let started = root.expect(202, "POST runs?tenant=demo", request).await;
+    let path = format!("runs/{}", id(&started));
+    let execution = format!("executions/{}", id(&started));
+    wait_for(&root, &execution, |run| run["steps"][0]["failed_attempts"][0]["response"] == "private").await?;
     seen.push(app.get(&path).await);
     // The pack quotes the response in its note.
     harness.sink.set_reply(Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: "private".into() });
-    wait_for(&root, &path, |run| run["note"].to_string().contains("private")).await?;
+    wait_for(&root, &execution, |run| run["note"].to_string().contains("private")).await?;
     seen.push(app.get(&path).await);
     let mut leaks = Vec::from_iter(seen.iter().map(|response| response.to_string().contains("private")));
 
     // With a callback URL, a tenant could give the approval that its run waits for.
     let run = waiting_run(&harness, &root, json!(["callback", {"wait_callback": {}}]), "wait").await?;
     let owner = root.create_token("owner --role admin --tenant demo");
-    leaks.push(!owner.get(&format!("runs/{}?journal=true", id(&run))).await.to_string().contains("/callbacks/***"));
+    leaks.push(
+        !owner.get(&format!("executions/{}?journal=true", id(&run))).await.to_string().contains("/callbacks/***"),
+    );
     assert_eq!(leaks, [false; 5]);
 
     // A message that no run has emitted is still the application's to cancel.

@@ -74,7 +74,7 @@ async fn callback_url_in_a_binary_body_is_masked() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "[intake]\npublic_url = 'https://hooks.example.com'").await?;
     let viewer = root.create_token("viewer --role read");
     let run = waiting_run(&harness, &root, json!(["callback", {"wait_callback": {}}]), "wait").await?;
-    let journal = root.get(&format!("runs/{}?journal=true", id(&run))).await;
+    let journal = root.get(&format!("executions/{}?journal=true", id(&run))).await;
     let url = journal["journal"]["steps"][0]["response"]["body"]["data"].as_str().unwrap();
     let encoded = data_encoding::BASE64.encode(&[&[0xff], url.as_bytes()].concat());
     let message = json!({"destination": "sink", "body_base64": encoded});
@@ -100,7 +100,8 @@ async fn monitor_neither_sees_nor_confirms_keys() -> anyhow::Result<()> {
     for path in [
         "events".to_owned(),
         format!("events/{}", run["event_id"].as_str().unwrap()),
-        format!("runs/{}", id(&run)),
+        "runs".to_owned(),
+        format!("executions/{}", id(&run)),
         format!("messages/{}?why=true", id(&sent["items"][0]["messages"][0])),
     ] {
         wait_for(&root, &path, |seen| seen.to_string().contains("private")).await?;
@@ -109,7 +110,13 @@ async fn monitor_neither_sees_nor_confirms_keys() -> anyhow::Result<()> {
     }
     let lanes = wait_for(&monitor, "lanes?destination=ordered", |lanes| lanes["items"][0].is_object()).await?;
     assert_eq!(lanes["items"][0]["lane"], "demo/ordered:…");
-    for search in ["events?key=private", "events?tag=private", "messages?key=private"] {
+    for search in [
+        "events?key=private",
+        "events?tag=private",
+        "runs?tag=private",
+        "runs?source_key=private",
+        "messages?key=private",
+    ] {
         monitor.expect(403, &format!("GET {search}"), Value::Null).await;
     }
     Ok(())

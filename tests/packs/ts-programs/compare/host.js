@@ -141,8 +141,12 @@ async function inPack(id, { input, stalled }) {
       .then((response) => response.json())
       .catch(() => undefined);
     if (!run?.finished_at) continue;
-    const isCutShort = JSON.stringify(run.logs).includes("the run has ended without waiting");
-    return { ...(run.result ? { result: run.result } : { error: errorOf(JSON.stringify(run.failure)) }), isCutShort };
+    const execution = await fetch(`http://${admin}/api/v1/executions/${run.execution_id}`)
+      .then((response) => response.json())
+      .catch(() => undefined);
+    if (!execution?.logs) continue;
+    const isCutShort = JSON.stringify(execution.logs).includes("the run has ended without waiting");
+    return { ...(run.result ? { result: run.result } : { error: errorOf(JSON.stringify(run.error)) }), isCutShort };
   }
 }
 

@@ -167,7 +167,7 @@ async fn year_leaves_nothing_that_grows() -> anyhow::Result<()> {
             println!("day {day}: {:.0} MiB at {}", ageing.memory_mib()?, Env::system().now());
         }
     }
-    let last = id(&ageing.host.show(&chain).await?["last_successor"])?;
+    let last = id(&ageing.host.show(&chain).await?["latest_execution"])?;
     assert!(ageing.host.show(&last).await?["generation"].as_u64() >= Some(LAST_SAMPLE.into()), "the chain goes on");
     assert_eq!(ageing.host.env.count("/woken").1, LAST_SAMPLE as usize - 30);
     let [(_, early), (_, late)] = samples;

@@ -75,7 +75,7 @@ async fn export_is_copied(client: &Client<'_>, job: String) -> anyhow::Result<()
 async fn cancelled_export_aborts_its_job(client: &Client<'_>, job: String) -> anyhow::Result<()> {
     let run = start(client, "export", &job, json!({"query": job})).await?;
     let path = format!("runs/{}", run.as_str().context("no run ID")?);
-    client.get(&path, |run| run["waiting_for"][0]["kind"] == "sleep").await?;
+    client.get(&path, |run| run["waiting"]["reason"] == "sleep").await?;
     client.command(&format!("{path}/cancel"), json!({})).await?;
     client.result(&run, "cancelled").await?;
     let aborts = client.services.writes(&format!("/salesforce/services/data/v62.0/jobs/query/{job}"), "Aborted");
