@@ -230,31 +230,6 @@ pub(crate) async fn runs(
     Ok(runs)
 }
 
-/// Hides the failure messages of a list that the runs themselves would hide.
-pub(crate) async fn failures(
-    deps: &AdminDeps,
-    caller: &Caller,
-    events: &mut [api::EventSummary],
-) -> Result<(), ApiError> {
-    if caller.has_role(Role::Read) && caller.tenant.is_none() {
-        return Ok(());
-    }
-    let failed = events.iter().filter(|event| event.failure_message.is_some());
-    let ids = Vec::from_iter(failed.filter_map(|event| event.run_ids.first().copied()));
-    let mut messages = HashMap::new();
-    for mut item in deps.store.queries().work_items(ids).await? {
-        run(deps, caller, &mut item);
-        if caller.only_monitors() {
-            run_payloads(&mut item);
-        }
-        messages.extend(item.failure.map(|failure| (item.id, failure.message)));
-    }
-    for event in events {
-        event.failure_message = event.run_ids.first().and_then(|id| messages.remove(id));
-    }
-    Ok(())
-}
-
 pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::ExecutionDetail) {
     if !caller.has_role(Role::Read) {
         detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };

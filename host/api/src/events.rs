@@ -41,8 +41,6 @@ pub struct EventSummary {
     pub signal: Option<Signal>,
     /// What that run waits for, if it is queued.
     pub queued_for: Option<QueueReason>,
-    /// When that run was created. For a replay, this is later than `received_at`.
-    pub started_at: Option<Timestamp>,
     /// When that run ended.
     pub finished_at: Option<Timestamp>,
     /// Number of times that run has been claimed.
@@ -51,8 +49,6 @@ pub struct EventSummary {
     pub replayed_at: Option<Timestamp>,
     /// Class of the run's most recent failure.
     pub failure_class: Option<FailureClass>,
-    /// Message of that failure.
-    pub failure_message: Option<String>,
     /// Tags of the run.
     pub tags: Vec<String>,
     /// The latest run or, with a `status` of `failed` or `retrying`, all matching runs, including those of timers. A

@@ -100,7 +100,6 @@ async fn list(
     page.next = page.next.map(|id| EventId::from_bytes(cipher.encrypt(id.as_bytes())));
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
     page.items.iter_mut().for_each(|event| redact::event_keys(&caller, event));
-    redact::failures(&deps, &caller, &mut page.items).await?;
     Ok(Paged(page.into()))
 }
 
