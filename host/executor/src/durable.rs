@@ -300,7 +300,7 @@ impl Execution {
         Ok(without_output(failure.message, false, changes))
     }
 
-    /// Returns the progress that the flow has set last, unless the stored one may be newer (PRG-2).
+    /// Returns the progress that the flow has set last, unless the stored one may be newer (RPT-2).
     ///
     /// A replay sets all earlier values again. It has passed the stored one once it waits or ends by itself, because it
     /// is deterministic.

@@ -1,4 +1,4 @@
-//! Collects a guest's log lines, tags and progress until they are stored with its run (RUN-4, TAG-1, PRG-1).
+//! Collects a guest's log lines, tags and progress until they are stored with its run (RUN-4, TAG-1, RPT-1).
 
 use std::sync::Arc;
 

@@ -237,6 +237,7 @@ async fn new_account_starts_afresh_and_leaves_the_old_records() -> anyhow::Resul
     host.signal("late").await?;
     assert_eq!(env.results(&writer).await?[1], "error refused");
     assert_eq!(env.finished(&counter, 0).await?["failure"]["class"], "account_changed");
+    env.await_sum("forebay_executions_total", "account_changed", 1).await?;
     let create = json!({"write_records": [{"key": "r/2", "value": 1, "if_unchanged": true}]});
     let list = json!({"list_records": {"prefix": "r/", "limit": 1}});
     let round = |ops: Value| json!({"round": {"prefix": "r/", "ops": ops}});
@@ -301,6 +302,28 @@ async fn failed_reconnect_of_the_same_account_hides_no_records() -> anyhow::Resu
     host.settled().await?;
     host.set_connect_flow(json!([put_record("cursor"), {"reject_unless": "never"}])).await?;
     host.enter("crm", "another-key", json!({"id": "a"})).await?;
+    host.settled().await?;
+    assert_eq!(host.tick("poll", json!([{"get_records": ["cursor"]}])).await?, ["records cursor=1"]);
+    Ok(())
+}
+
+// APP-26
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_connect_of_another_account_loses_no_records() -> anyhow::Result<()> {
+    let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
+    host.set_connect_flow(json!([])).await?;
+    host.connect("crm", "a").await?;
+    host.settled().await?;
+    host.tick("poll", json!([put_record("cursor")])).await?;
+    host.disconnect().await?;
+    host.settled().await?;
+    let overwrite = json!({"write_records": [{"key": "cursor", "value": 2}]});
+    host.set_connect_flow(json!([overwrite, {"reject_unless": "never"}])).await?;
+    host.enter("crm", "key-of-b", json!({"id": "b"})).await?;
+    host.settled().await?;
+
+    host.set_connect_flow(json!([])).await?;
+    host.connect("crm", "a").await?;
     host.settled().await?;
     assert_eq!(host.tick("poll", json!([{"get_records": ["cursor"]}])).await?, ["records cursor=1"]);
     Ok(())

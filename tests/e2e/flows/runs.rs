@@ -14,6 +14,7 @@ mod drill;
 mod one_id;
 mod ordinary_code;
 mod origins;
+mod progress;
 mod repeats;
 mod restores;
 mod scenarios;

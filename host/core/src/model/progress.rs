@@ -1,4 +1,4 @@
-//! The progress that a flow reports to the application (PRG-1).
+//! The progress that a flow reports to the application (RPT-1).
 
 use bytes::Bytes;
 
@@ -48,7 +48,7 @@ impl Progress {
 mod tests {
     use super::*;
 
-    // PRG-1
+    // RPT-1
     #[test]
     fn progress_is_bounded_json() {
         let text = |bytes: usize| format!("\"{}\"", "x".repeat(bytes - 2)).into_bytes();

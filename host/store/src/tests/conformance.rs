@@ -42,6 +42,7 @@ mod long_runs;
 mod materializing;
 mod parking;
 mod peeking;
+mod progress;
 mod projections;
 mod publishing;
 mod quotas;

@@ -97,3 +97,17 @@ test("a cursor that repeats fails the round", async () => {
     await assert.rejects(createHost({ page }).run({}), /the listing repeats itself/);
   }
 });
+
+// RPT-3
+test("a round reports its progress after each page", async () => {
+  async function page(ctx, cursor = 0) {
+    await ctx.sleep(hours(1));
+    return { records: [{ id: cursor }, {}], next: cursor < 2 && cursor + 1, total: 6 };
+  }
+  const { host } = createHost({ page });
+  const run = await host.begin(event({ json: {} }));
+  await host.advance(hours(2.5));
+  assert.deepEqual(run.progress, { pass: 1, pages: 2, records: 4, skipped: 2, total: 6 });
+  await run.finish();
+  assert.deepEqual(run.progress, { pass: 1, pages: 3, records: 6, skipped: 3, total: 6 });
+});

@@ -255,3 +255,27 @@ test("a rejection fails the flow unless it is handled by the end", async () => {
   await host.flow(event({ json: true }));
   await assert.rejects(host.flow(event({ json: false })), /status 404/);
 });
+
+// RPT-1
+test("progress is no step, and stays with the run and its ID", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      await ctx.sleep(1);
+      ctx.progress({ done: 1 });
+      return ctx.continueAs("next");
+    },
+    flows: {
+      async next(ctx) {
+        await ctx.sleep(days(1));
+        ctx.progress({ done: 2 });
+        ctx.progress("x".repeat(1_023));
+      },
+    },
+  });
+  const run = await host.begin(event({}));
+  assert.equal(run.progress, undefined);
+  await host.advance(5);
+  assert.deepEqual([run.progress, run.successor.id, run.successor.steps], [{ done: 1 }, run.id, ["sleep"]]);
+  await assert.rejects(run.finish(), /the progress is 1025 bytes/);
+  assert.deepEqual(run.progress, { done: 2 });
+});

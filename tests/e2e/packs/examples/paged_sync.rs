@@ -104,6 +104,8 @@ impl Setup {
     async fn round(&self) -> anyhow::Result<Value> {
         let mut run = self.await_round(&self.begin_round().await?).await?;
         ensure!(run["status"] == "succeeded", "{run}");
+        let progress = &run["progress"];
+        ensure!(progress["pages"].as_u64() > Some(0) && progress["skipped"] == run["result"]["skipped"], "{run}");
         Ok(run["result"].take())
     }
 
@@ -360,7 +362,7 @@ async fn unusable_records_are_reported_in_rust() -> anyhow::Result<()> {
     untidy_data(RUST).await
 }
 
-// SYN-1, SYN-3, SYN-4
+// SYN-1, SYN-3, SYN-4, RPT-3
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs node postgres"]
 async fn newer_state_wins_and_only_deletions_delete_in_typescript() -> anyhow::Result<()> {

@@ -63,6 +63,29 @@ async fn runs_hide_the_responses_of_shared_destinations() -> anyhow::Result<()> 
     Ok(())
 }
 
+// ACC-9, ACC-17
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_is_hidden_if_it_may_quote_a_shared_destination() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    let monitor = root.create_token("monitor --role monitor");
+    let progress = json!({"progress": "private"});
+    let call = json!({"call": {"to": "sink"}});
+    // The successor has no step that would show where its progress comes from.
+    let inherited = json!([call, progress, {"continue": {"ops": []}}]);
+    for (ops, is_shown) in [(json!([progress]), true), (json!([call, progress]), false), (inherited, false)] {
+        let event = script(&harness, &root, ops).await?;
+        let run = format!("runs/{}", id(&event["runs"][0]));
+        let ended = wait_for(&root, &run, |run| run["status"] == "succeeded").await?;
+        for path in [format!("executions/{}", ended["execution_id"].as_str().unwrap()), run] {
+            assert_eq!(root.get(&path).await["progress"], "private", "{path}");
+            assert_eq!(tenant.get(&path).await["progress"] == "private", is_shown, "{path}");
+            assert_eq!(monitor.get(&path).await["progress"], Value::Null, "{path}");
+        }
+    }
+    Ok(())
+}
+
 // CRD-1, CRD-9
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_of_an_excerpt_neither_confirms_a_guess_nor_reveals_a_secret() -> anyhow::Result<()> {

@@ -204,3 +204,20 @@ fn cancellation_follows_requests_in_flight_and_allows_compensation() {
     assert_eq!(Vec::from_iter(host.requests().iter().map(|request| &*request.path)), ["/hold", "/release"]);
     assert_eq!(host.elapsed(), SECOND * 5);
 }
+
+// RPT-1
+#[test]
+fn progress_passes_to_a_successor() {
+    let mut host = TestHost::new();
+    assert_eq!(host.progress::<u32>(), None);
+    let output = flow!(host, 0, |ctx| {
+        let page: u32 = ctx.event().json()?;
+        if page == 2 {
+            return Ok(());
+        }
+        ctx.progress(&page)?;
+        ctx.continue_as("test", &(page + 1))
+    });
+    assert!(output.is_ok(), "{output:?}");
+    assert_eq!(host.progress::<u32>(), Some(1));
+}

@@ -1,5 +1,6 @@
 //! Steps that read and write records.
 
+use forebay_core::model::account::{Account, AppLink, Succession};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::record::{Record, RecordCall, RecordId, RecordKind, RecordRange, RecordWrite};
 use forebay_core::model::step::Operation;
@@ -291,4 +292,133 @@ async fn deletion_of_a_prefix_spares_the_keys_around_it() {
     perform(&fixture, write(["a", "a/1", "a/2", "b"].map(|key| (key, Some("1"), None)))).await;
     assert_eq!(fixture.store.records().delete_prefix(&record_id("a/"), 9, START).await.unwrap(), 2);
     assert_eq!(keys(&perform(&fixture, list("", None, 9)).await), ["a", "b"]);
+}
+
+/// A tenant that has the account `a` at the app `crm`.
+struct Connected<'f> {
+    fixture: &'f Fixture,
+    account: Account,
+}
+
+impl<'f> Connected<'f> {
+    async fn new(fixture: &'f Fixture) -> Self {
+        let mut connected = Self { fixture, account: Account::default() };
+        connected.account.begin_grant(Some("a"), Succession::Fresh);
+        connected.account.keep_grant(Some("a".to_owned()));
+        connected.save().await;
+        connected
+    }
+
+    async fn save(&self) {
+        let key = ResourceKey::new(CREDENTIAL_KIND, Some(&tenant()), "crm");
+        let account = Box::new(self.account.clone());
+        let op = ResourceOp::SetConnection { document: "{}".to_owned(), unique_key: None, account, change: None };
+        let change = ResourceChange { key, op, expected: None, count_max: None, now: self.fixture.now() };
+        let outcome = self.fixture.store.resources().change(change).await.unwrap();
+        assert!(matches!(outcome, ResourceOutcome::Applied(_)), "{outcome:?}");
+    }
+
+    /// Begins a grant whose account only its connect flow can tell.
+    async fn begin_grant(&mut self, succession: Succession) {
+        self.account.begin_grant(None, succession);
+        self.save().await;
+    }
+
+    async fn perform_as(&self, link: AppLink, operation: Operation) -> Value {
+        let fixture = self.fixture;
+        let event = fixture.event(&format!("{:?}", fixture.entropy()), None, "{}");
+        let id = event.work_item_id;
+        fixture.store.work().enqueue(Webhook { app: Some(link), ..fixture.webhook(vec![event]) }).await.unwrap();
+        Execution::claim(fixture, id).await.start([operation]).suspend().await;
+        serde_json::from_str(&outcomes(fixture, id).await[0]).unwrap()
+    }
+
+    async fn as_account(&self, operation: Operation) -> Value {
+        self.perform_as(AppLink::Current("crm".parse().unwrap()), operation).await
+    }
+
+    async fn as_connect_flow(&self, operation: Operation) -> Value {
+        self.perform_as(AppLink::Grant("crm".parse().unwrap(), self.account.last_grant()), operation).await
+    }
+
+    async fn copies(&self) -> i64 {
+        self.fixture.assert_counters_match().await;
+        let mut connection = RawConnection::open(self.fixture).await;
+        connection.count("SELECT count(*) FROM pack_record WHERE kind = {record_displaced}").await
+    }
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn refused_grant_leaves_the_records_of_the_present_account() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    for succession in [Succession::Renewal, Succession::Fresh] {
+        let names = ["changed", "deleted", "rewritten", "same", "swept"];
+        crm.as_account(write(names.map(|key| (key, Some("1"), None)))).await;
+        let mut expected = crm.as_account(list("", None, 9)).await;
+        crm.begin_grant(succession).await;
+        for value in ["22", "333"] {
+            crm.as_connect_flow(write(["changed", "new", "rewritten"].map(|key| (key, Some(value), None)))).await;
+        }
+        crm.as_connect_flow(write([("deleted", None, None), ("same", Some("1"), None)])).await;
+        let range = RecordRange { prefix: "swept".to_owned(), after: None, limit: 9 };
+        crm.as_connect_flow(operation(&RecordCall::Delete { range, round: None })).await;
+        let version = crm.as_account(set("rewritten", "4")).await["version"].take();
+        expected["records"][2] = json!({"key": "rewritten", "version": version, "value": 4});
+
+        crm.account.refuse_grant();
+        crm.save().await;
+        assert_eq!(crm.as_account(list("", None, 9)).await, expected, "{succession:?}");
+        assert_eq!(crm.copies().await, 0);
+        let feed = fixture.store.records().changes(&record_id("changed"), FeedCursor::default(), 99).await.unwrap();
+        assert_eq!(feed.unwrap().items[0].value.as_ref().unwrap().to_string(), "1");
+    }
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn kept_grant_keeps_what_its_connect_flow_has_written() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    for (identity, value) in [("a", 2), ("b", 3)] {
+        crm.as_account(set("hook", "1")).await;
+        crm.begin_grant(Succession::Fresh).await;
+        crm.as_connect_flow(set("hook", &value.to_string())).await;
+        assert_eq!(crm.copies().await, 1);
+        crm.account.keep_grant(Some(identity.to_owned()));
+        crm.save().await;
+        assert_eq!(crm.as_account(get(&["hook"])).await["records"][0]["value"], value);
+        assert_eq!(crm.copies().await, 0);
+    }
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn retention_restores_what_does_not_fit_in_the_refusal() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let names = Vec::from_iter((0..1_001).map(|number| number.to_string()));
+    let fill = |value| names.chunks(1_000).map(move |keys| write(keys.iter().map(|key| (&**key, Some(value), None))));
+    for operation in fill("1") {
+        crm.as_account(operation).await;
+    }
+    crm.begin_grant(Succession::Fresh).await;
+    for operation in fill("2") {
+        crm.as_connect_flow(operation).await;
+    }
+    let purge =
+        async |days: i64| fixture.store.records().purge_states(9, START.shifted(days * 86_400_000)).await.unwrap();
+    assert_eq!((purge(1).await, crm.copies().await), (9, 1_001), "the grant is undecided");
+
+    crm.account.refuse_grant();
+    crm.save().await;
+    assert_eq!(crm.copies().await, 1);
+    assert_eq!((purge(2).await, crm.copies().await), (1, 0));
+    let page = crm.as_account(list("", None, 1_000)).await;
+    assert_eq!(keys(&page).len(), 1_000);
+    assert_eq!(crm.as_account(get(&["999"])).await["records"][0]["value"], 1);
 }
