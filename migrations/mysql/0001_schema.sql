@@ -280,6 +280,7 @@ CREATE TABLE work_item (
     has_timers            BIGINT NOT NULL DEFAULT 0,
     allows_repeats        BIGINT NOT NULL DEFAULT 0,
     is_skipped            BIGINT NOT NULL DEFAULT 0,
+    stuck_steps           BIGINT NOT NULL DEFAULT 0,
     same_writes_below     BIGINT NOT NULL DEFAULT 0,
     inherited_steps       BIGINT NOT NULL DEFAULT 0,
     uncopied_step         BIGINT,

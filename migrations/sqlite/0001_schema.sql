@@ -374,6 +374,8 @@ CREATE TABLE work_item (
     allows_repeats        INTEGER NOT NULL DEFAULT 0,
     -- 1 if an operator has skipped the dead item.
     is_skipped            INTEGER NOT NULL DEFAULT 0,
+    -- The number of steps that it had when the application was last told that it is stuck.
+    stuck_steps           INTEGER NOT NULL DEFAULT 0,
     -- A write below this number matches its stored step even if its content differs, as an operator has decided.
     same_writes_below     INTEGER NOT NULL DEFAULT 0,
     -- For a replay, it began with its parent's steps below this number.
@@ -795,6 +797,7 @@ CREATE TABLE message (
     work_item_id        BLOB,
     -- The message's own type, if it has one.
     event_type          TEXT,
+    -- For a notification, `_` and the tenant that it is about.
     tenant              TEXT NOT NULL,
     -- A destination name, or `timer:<pack>`.
     destination         TEXT NOT NULL,
@@ -1166,7 +1169,7 @@ CREATE TABLE incident (
     -- Empty for a shared credential.
     tenant      TEXT NOT NULL,
     kind        TEXT NOT NULL,
-    -- Name of the pack, destination or credential.
+    -- Name of the destination or credential.
     subject     TEXT NOT NULL,
     -- Occurrences that have not been reported yet.
     count       INTEGER NOT NULL,

@@ -181,7 +181,11 @@ pub(crate) async fn check_wholes(
     if caller.is_operator() {
         return Ok(rows.iter().map(|_| Ok(())).collect());
     }
-    let check = |(row, pack): (&RowId, Option<PackName>)| match (row, pack) {
+    let owners = deps.store.queries().owners(rows).await?;
+    let check = |((row, pack), owner): ((&RowId, Option<PackName>), Option<TenantName>)| match (row, pack) {
+        _ if owner.as_ref().is_some_and(TenantName::is_reserved) => Err(ApiError::Forbidden(
+            "this message is a notification, so changing it needs the role `operate` for all tenants".to_owned(),
+        )),
         (_, None) => Ok(()),
         // Moving a timer or failing a request steers the run, which is more than an application may do even to its own.
         (RowId::Message(_), Some(_)) if !caller.has_role(Role::Operate) => Err(ApiError::Forbidden(
@@ -189,7 +193,7 @@ pub(crate) async fn check_wholes(
         )),
         (_, Some(pack)) => check_pack(deps, caller, &pack),
     };
-    Ok(rows.iter().zip(deps.store.queries().packs_of(rows).await?).map(check).collect())
+    Ok(rows.iter().zip(deps.store.queries().packs_of(rows).await?).zip(owners).map(check).collect())
 }
 
 /// Fails if the caller's tenant does not have `pack`, which is the operator's and reaches the operator's destinations.

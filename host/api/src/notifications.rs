@@ -123,6 +123,19 @@ impl Notification {
         self.into()
     }
 
+    /// Returns the time of the change.
+    pub fn timestamp(&self) -> Timestamp {
+        match self {
+            Self::RunFailed { timestamp, .. }
+            | Self::RunStuck { timestamp, .. }
+            | Self::RunEnded { timestamp, .. }
+            | Self::ConnectionReady { timestamp, .. }
+            | Self::ConnectionRejected { timestamp, .. }
+            | Self::ConnectionRemoved { timestamp, .. }
+            | Self::NotificationsDropped { timestamp, .. } => *timestamp,
+        }
+    }
+
     /// Returns the tenant that it is about.
     pub fn tenant(&self) -> &TenantName {
         match self {

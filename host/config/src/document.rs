@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use forebay_core::lanes::{Envelope, WEIGHT_MAX};
 use forebay_core::model::destination::Destinations;
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::operational_events::OperationalEventOptions;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use super::admin::AdminConfig;
 use super::forward::{RawForward, check_destinations};
+use super::notifications::RawNotifications;
 use super::objects::{CheckpointsConfig, ObjectsConfig, RawObjects};
 use super::operational_events::RawOperationalEvents;
 use super::sections::{
@@ -57,6 +58,7 @@ pub(super) struct RawConfig {
     memory: MemoryConfig,
     compiler: CompilerConfig,
     log: LogConfig,
+    notifications: RawNotifications,
     operational_events: RawOperationalEvents,
     shutdown: ShutdownConfig,
     forward: BTreeMap<String, RawForward>,
@@ -134,6 +136,8 @@ pub struct Config {
     pub compiler: CompileLimits,
     /// Log format and level.
     pub log: LogConfig,
+    /// The destination of notifications, if they are enabled.
+    pub notifications: Option<DestinationName>,
     /// Settings of operational events, if they are enabled.
     pub operational_events: Option<OperationalEventOptions>,
     /// Graceful shutdown settings.
@@ -215,6 +219,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     raw.admin.check(&mut report);
     raw.log.check(&mut report);
     let envelope = raw.envelope.check(&mut report);
+    let notifications = raw.notifications.check(&mut report);
     let operational_events = raw.operational_events.check(&tenants, &mut report);
     let objects = raw.objects.check(raw.publish.ca_file.clone(), &mut report);
     let limits = in_flight_max(&raw.publish, &raw.memory);
@@ -248,6 +253,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         memory: raw.memory,
         compiler: raw.compiler.limits(),
         log: raw.log,
+        notifications,
         operational_events,
         shutdown: raw.shutdown,
         destinations,
@@ -283,6 +289,9 @@ fn check_tenants(names: Vec<String>, report: &mut Report) -> Vec<TenantName> {
     let mut seen = BTreeSet::new();
     for name in names {
         match name.parse::<TenantName>() {
+            Ok(tenant) if tenant.is_reserved() => {
+                report.reject("tenants", format_args!("contains `{tenant}`, which must start with a letter or digit"));
+            }
             Ok(tenant) if seen.contains(&tenant) => {
                 report.reject("tenants", format_args!("contains `{tenant}` twice"));
             }

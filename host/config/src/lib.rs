@@ -13,6 +13,7 @@
 mod admin;
 mod document;
 mod forward;
+mod notifications;
 mod objects;
 mod operational_events;
 mod reference;

@@ -143,6 +143,17 @@ fn operational_events_need_a_sender_among_several_tenants() {
     assert_eq!([load_events("a,b", "ops"), load_events("a", "ops@b"), load_events("a", "@a")], [None, None, None]);
 }
 
+// NTF-3
+#[test]
+fn notifications_need_a_shared_destination_and_their_owners_are_no_tenants() {
+    let load_destination = |name: &str| load("", &[("FOREBAY_NOTIFICATIONS_DESTINATION", name)]);
+    assert_eq!(load_destination("app").unwrap().notifications.unwrap().as_str(), "app");
+    for invalid in ["acme.hooks", "timer:shop", "app@default"] {
+        assert!(load_destination(invalid).is_err(), "{invalid}");
+    }
+    assert!(load("tenants = ['_acme']", &[]).is_err());
+}
+
 #[test]
 fn parses_destination() {
     let file = "[destinations.crm]\nurl = 'https://crm.example/hooks?a=b'\nsecret = 'crm-signing'\nuncertain = 'hold'\n\
@@ -175,7 +186,7 @@ fn unknown_keys_report_line_and_suggestion() {
               forebay.toml line 4: `inbound.worker_per_pack` is not a known key; did you mean `inbound.workers_per_pack`?
               forebay.toml line 5: `flows` is not a known key; did you mean `flow`?
               forebay.toml line 9: `destinations.crm.deadline` is not a known key; did you mean `destinations.crm.deadline_ms`?
-              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, compiler, database, destinations, envelope, flow, forward, inbound, intake, log, memory, objects, operational_events, proxy, publish, quota, retention, shutdown, store, tenants, timeline
+              forebay.toml line 10: `zebra` is not a known key; expected one of admin, checkpoints, compiler, database, destinations, envelope, flow, forward, inbound, intake, log, memory, notifications, objects, operational_events, proxy, publish, quota, retention, shutdown, store, tenants, timeline
               ignoring unknown environment variable FOREBAY_INBOUND_WORKER_PER_PACK; did you mean `FOREBAY_INBOUND_WORKERS_PER_PACK`?
               ignoring unknown environment variable FOREBAY_DESTINATIONS_CRM_URL: destinations are set in the configuration file
               ignoring unknown environment variable FOREBAY_FOO"#]],

@@ -213,6 +213,7 @@ impl DestinationRegistry {
         let DestinationDeps { configured, configured_tenants, in_flight_max, secrets, store, .. } = &self.shared.deps;
         let stored = store.destinations().list(None).await?;
         let mut findings = check(configured, &stored, *in_flight_max, configured_tenants, secrets);
+        findings.extend(self.check_notifications());
         let current = self.shared.current.borrow();
         for (pack, declared) in referenced.into_iter().filter(|(_, declared)| current.get(&declared.name).is_none()) {
             let detail = format!("pack `{pack}` emits to unknown destination `{}`", declared.name);
@@ -221,6 +222,31 @@ impl DestinationRegistry {
             findings.push(Finding::warning(CHECK, detail).with_remedy(remedy));
         }
         Ok(findings)
+    }
+
+    /// Returns the destination of this host's notifications, if it sends any.
+    pub fn notification_destination(&self) -> Option<DestinationName> {
+        self.shared.deps.store.messages().notification_destination()
+    }
+
+    /// Returns why this host cannot deliver signed notifications, if it stores any (NTF-5).
+    pub fn check_notifications(&self) -> Option<Finding> {
+        const NAME: &str = "notifications";
+        let DestinationDeps { configured_tenants, secrets, .. } = &self.shared.deps;
+        let name = self.notification_destination()?;
+        let current = Arc::clone(&self.shared.current.borrow());
+        let Some(destination) = current.get(&name).filter(|destination| destination.http().is_some()) else {
+            let detail = format!("`notifications.destination` is `{name}`, but there is no such HTTP destination");
+            let remedy = format!("they wait until you run: forebay destination set {name} url=URL secret=NAME");
+            return Some(Finding::failure(NAME, detail).with_remedy(remedy));
+        };
+        if destination.signing_secret().is_none() {
+            let detail = format!("destination `{name}` has no `secret`, so its receiver cannot verify them");
+            return Some(Finding::warning(NAME, detail).with_remedy("give it one"));
+        }
+        // No tenant's own secret applies to a notifier, so any one stands for all.
+        let reason = check_secret(destination, &configured_tenants.first()?.notifier(), secrets).err()?;
+        Some(Finding::failure(NAME, reason).with_remedy("put the secret into the secrets directory, for all tenants"))
     }
 
     /// Describes a destination that is configured, has a stored `row`, or both.

@@ -18,6 +18,7 @@ use forebay_publisher::destinations::DestinationRegistry;
 use forebay_publisher::{Databases, Publisher};
 use forebay_store::Store;
 use forebay_supervisor::operational_events::OperationalEvents;
+use forebay_supervisor::stuck_runs::StuckRunSearch;
 use forebay_supervisor::{RetentionTask, Supervisor, SupervisorDeps, Watchdog, history};
 use forebay_tenants::{Credentials, Tenants, TokenClients};
 use forebay_timeline::Timeline;
@@ -64,6 +65,7 @@ struct Components {
     supervisor: Option<Supervisor>,
     retention: Option<Service>,
     operational_events: Option<AbortOnDropHandle<()>>,
+    stuck_runs: Option<AbortOnDropHandle<()>>,
     watchdog: Option<AbortOnDropHandle<()>>,
     guest_runtime: Option<GuestRuntime>,
 }
@@ -172,6 +174,8 @@ impl RunningApp {
     pub(super) async fn start(&mut self, launcher: &Launcher) -> Result<(), StartError> {
         let Launcher { config, directories, env, .. } = launcher;
         let store = self.store.clone();
+        // The admin listener opens next, and a request to it can already end a run.
+        store.messages().set_notification_destination(config.notifications.clone());
         let retention = RetentionTask::new(options::retention(config, &store), store.clone(), env.clone());
         let rejections = RejectionLog::default();
         self.start_monitoring(launcher, retention.clone(), rejections.clone());
@@ -207,6 +211,11 @@ impl RunningApp {
         let watchdog = Watchdog::new(supervisor, timeline.clone());
         self.started.watchdog = Some(AbortOnDropHandle::new(env::spawn("watchdog", watchdog.run())));
         self.start_retention(retention, &shared, options::erasure_grace(config, &store));
+        if config.notifications.is_some() {
+            checks::log(shared.registry.check_notifications().as_slice());
+            let search = StuckRunSearch::new(store.clone(), timeline.clone(), shared.registry.clone(), env.clone());
+            self.started.stuck_runs = Some(AbortOnDropHandle::new(env::spawn("stuck runs", search.run())));
+        }
         if let Some(options) = config.operational_events.clone() {
             let credentials = Arc::clone(tenants.credentials());
             let task = OperationalEvents { options, store, timeline, credentials, env: env.clone() };
@@ -426,6 +435,7 @@ impl RunningApp {
         self.launcher = None;
         self.stage.send_replace(Stage::Stopping);
         self.started.operational_events = None;
+        self.started.stuck_runs = None;
         self.started.watchdog = None;
         self.started.checks = None;
         // The shards stop as early as possible, because a request that begins later has less of the timeout left.

@@ -134,7 +134,9 @@ pub use operations::retention::{
 };
 pub use operations::watchdog::Overview;
 pub use operations::watchdog::messages::{MessageScan, ShardProgress, WatchedMessage};
-pub use operations::watchdog::runs::{LastTick, QueueEnd, QueueProgress, RunCount, StuckRuns, WaitingCursor};
+pub use operations::watchdog::runs::{
+    LastTick, QueueEnd, QueueProgress, RunCount, STUCK_AFTER, StuckRuns, WaitingCursor,
+};
 pub use queue::claim::{CLAIM_ROWS_MAX, ClaimRequest, ProcessingRows, Renewal};
 pub use queue::compat::{LegacyScan, SchedulerLease};
 pub use queue::drain::{DRAIN_ROWS_MAX, DrainTarget, TimerForecast};

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_api::Notification;
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, HostId, LeaseToken, MessageId, ReceiptId, WorkItemId};
@@ -33,6 +34,7 @@ use super::{
     TENANT_KIND, TenantShares, TransactionTimeouts, Webhook,
 };
 use super::{Heartbeat, Membership, Presence, ShardLease, StoreError};
+use forebay_sql::query;
 use forebay_sql::read_pool::ReadConnection;
 
 /// Initial time of the manual clock.
@@ -364,6 +366,15 @@ impl Fixture {
             action: Some(NewAction { name: name.to_owned(), pack: pack(), generation: GENERATION }),
             ..self.message("sink", due_at)
         }
+    }
+
+    /// Returns the stored notifications with the IDs of their messages, oldest first.
+    pub async fn notifications(&self) -> Vec<(MessageId, Notification)> {
+        let select = query!("SELECT id FROM message WHERE substr(tenant, 1, 1) = '_' ORDER BY ordinal");
+        let ids: Vec<MessageId> = self.store.query_all(select).await.unwrap();
+        let mut payloads = self.store.messages().payloads(&ids).await.unwrap();
+        payloads.sort_by_cached_key(|payload| ids.iter().position(|id| *id == payload.id));
+        payloads.into_iter().map(|payload| (payload.id, serde_json::from_slice(&payload.body).unwrap())).collect()
     }
 
     /// Stores `messages` by enqueuing, claiming and finishing a WorkItem that emits them.

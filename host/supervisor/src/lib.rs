@@ -45,6 +45,7 @@ mod routes;
 mod schedules;
 mod start;
 mod statements;
+pub mod stuck_runs;
 mod sweeper;
 mod tasks;
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Operational events: messages that tell the operator about dead and stuck work, stopped deliveries, lost
-//! authorizations and storage quotas.
+//! Operational events: messages that tell the operator about failed messages, stopped deliveries, lost
+//! authorizations, rewinds and storage quotas. The application learns about runs and connections from notifications.
 //!
 //! The store counts failures as they are committed. Once per interval, every host adds the conditions that it sees and
 //! offers a report of everything pending, with one message per kind. The store accepts one report per interval.
@@ -21,7 +21,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::operational_events::OperationalEventOptions;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
-use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError, StuckRuns};
+use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
 use forebay_tenants::{Credentials, Listing};
 use forebay_timeline::Timeline;
 use serde_json::{Value, json};
@@ -62,10 +62,7 @@ impl OperationalEvents {
     }
 
     async fn report(&self) -> Result<(), StoreError> {
-        let stuck = self.store.watchdog().stuck_runs(self.env.now()).await?;
-        let mut conditions =
-            [self.stopped_deliveries().await?, self.lost_authorizations().await, self.quotas()].concat();
-        conditions.extend(stuck.iter().map(stuck_key));
+        let conditions = [self.stopped_deliveries().await?, self.lost_authorizations().await, self.quotas()].concat();
         self.store.incidents().raise(conditions, REPEAT_INTERVAL, self.env.now()).await?;
         let pending = self.store.incidents().pending().await?;
         if pending.incidents.is_empty() {
@@ -74,10 +71,8 @@ impl OperationalEvents {
         let rewinds = self.store.rewinds().list().await?.items;
         let now = self.env.now();
         let mut incidents: Vec<_> = pending.incidents.iter().filter(|(key, _)| !self.is_own(key)).collect();
-        let messages = incidents
-            .chunk_by_mut(|a, b| a.0.kind == b.0.kind)
-            .map(|kind| self.message(kind, &rewinds, &stuck, now))
-            .collect();
+        let messages =
+            incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, &rewinds, now)).collect();
         let items = vec![SendItem { key: None, messages }];
         let request = SendRequest { tenant: self.options.tenant.clone(), items, now };
         self.store.incidents().report(pending, request, self.options.interval).await.map(drop)
@@ -93,9 +88,9 @@ impl OperationalEvents {
             let is_unknown = lane.blocked_by == Some(BlockReason::Capability) && !lane.destination.is_owned();
             let endpoint = (lane.tenant, lane.destination);
             if lane.pending > 0 && (is_unknown || gone.contains(&endpoint)) {
-                keys.push(IncidentKey::new(IncidentKind::BlockedDestination, endpoint.0, endpoint.1));
+                keys.push(IncidentKey::of_lane(IncidentKind::BlockedDestination, &endpoint.0, &endpoint.1));
             } else if matches!(lane.circuit.as_str(), "open" | "half_open") {
-                keys.push(IncidentKey::new(IncidentKind::OpenCircuit, endpoint.0, endpoint.1));
+                keys.push(IncidentKey::of_lane(IncidentKind::OpenCircuit, &endpoint.0, &endpoint.1));
             }
         }
         Ok(keys)
@@ -125,37 +120,25 @@ impl OperationalEvents {
 
     /// Returns `true` if the incident concerns the lane that carries operational events.
     fn is_own(&self, key: &IncidentKey) -> bool {
-        !matches!(key.kind, IncidentKind::DeadWorkItem | IncidentKind::LostAuthorization | IncidentKind::Quota)
+        !matches!(key.kind, IncidentKind::LostAuthorization | IncidentKind::Quota)
             && key.tenant == self.options.tenant.as_str()
             && key.subject == self.options.destination.as_str()
     }
 
-    fn message(
-        &self,
-        incidents: &mut [Incident<'_>],
-        rewinds: &[Rewind],
-        stuck: &[StuckRuns],
-        now: Timestamp,
-    ) -> NewMessage {
+    fn message(&self, incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> NewMessage {
         let id = MessageId::new(now, self.env.id_entropy());
         let destination = self.options.destination.clone();
-        let body = body(incidents, rewinds, stuck, now).to_string();
+        let body = body(incidents, rewinds, now).to_string();
         let message = NewMessage::new(id, destination, "application/json", body.into(), now);
         NewMessage { headers: vec![type_header(incidents[0].0.kind.into())], ..message }
     }
 }
 
-fn stuck_key(group: &StuckRuns) -> IncidentKey {
-    IncidentKey::new(IncidentKind::StuckRun, &group.tenant, &group.destination)
-}
-
 /// Describes one or more incidents of the same kind, largest first.
-fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], stuck: &[StuckRuns], now: Timestamp) -> Value {
+fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> Value {
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
     let IncidentKey { kind, tenant, subject } = incidents[0].0;
     let (title, field, command) = match kind {
-        IncidentKind::DeadWorkItem => ("Failed runs", "pack", "run list --status failed"),
-        IncidentKind::StuckRun => ("Destinations on which runs are stuck", "destination", "run list --status retrying"),
         IncidentKind::DeadMessage => ("Failed messages", "destination", "message show --state failed"),
         IncidentKind::UncertainMessage => {
             ("Uncertain messages and requests", "destination", "message show --state uncertain")
@@ -167,19 +150,13 @@ fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], stuck: &[StuckRuns],
         IncidentKind::Quota => ("Tenants near or over their storage quota", "level", "tenant show"),
     };
     let item = |(key, occurrences): &Incident<'_>| {
-        let mut item = json!({
+        json!({
             "tenant": (!key.tenant.is_empty()).then_some(&key.tenant),
             field: key.subject,
             "count": occurrences.count,
             "since": occurrences.since.to_string(),
             "example": occurrences.example,
-        });
-        if let Some(group) = stuck.iter().find(|group| stuck_key(group) == **key) {
-            item["example"] = json!(group.runs.first());
-            item["runs"] = json!(group.runs.len());
-            item["last_error"] = json!(group.last_error);
-        }
-        item
+        })
     };
     let items: Vec<_> = incidents.iter().take(ITEMS_MAX).map(item).collect();
     let count: i64 = incidents.iter().map(|(_, occurrences)| occurrences.count).sum();
@@ -210,8 +187,7 @@ mod tests {
         let since = Timestamp::default();
         let key = |count| IncidentKey::new(IncidentKind::DeadMessage, format!("t{count}"), "crm");
         let all: Vec<_> = (1..=100).map(|count| (key(count), Occurrences { count, since, example: None })).collect();
-        let body =
-            body(&mut all.iter().map(|(key, occurrences)| (key, occurrences)).collect::<Vec<_>>(), &[], &[], since);
+        let body = body(&mut all.iter().map(|(key, occurrences)| (key, occurrences)).collect::<Vec<_>>(), &[], since);
         assert!(
             body["text"].as_str().unwrap().starts_with("Failed messages: 5050 (destination crm in t100, and 99 more)")
         );

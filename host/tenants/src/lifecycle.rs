@@ -81,6 +81,9 @@ impl ResourceCache {
     /// `create`, and [`TenantError::Conflict`] while it is being deleted. After [`TenantError::Store`], the change may
     /// have been stored anyway.
     pub async fn update_tenant(&self, tenant: &TenantName, update: &TenantUpdate) -> Result<(), TenantError> {
+        if tenant.is_reserved() {
+            return Err(TenantError::Invalid(format!("the name `{tenant}` must start with a letter or digit")));
+        }
         if update.state == Some(TenantState::Deleting) {
             return Err(TenantError::Invalid("`state` must be `active`, `suspended` or `disabled`".to_owned()));
         }

@@ -503,7 +503,8 @@ impl Schedule {
     ) {
         let state = &self.lanes[number];
         let lane = batch.lane(number);
-        let is_deleted = self.is_transient(&lane.name) && !self.tenants.serves(&lane.name.tenant);
+        let is_served = lane.name.tenant.is_reserved() || self.tenants.serves(&lane.name.tenant);
+        let is_deleted = self.is_transient(&lane.name) && !is_served;
         if is_deleted {
             // The lane will never be served, so nothing else would remove its stale entries.
             self.reconciliation.request_next(number);

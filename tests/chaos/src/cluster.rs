@@ -129,6 +129,7 @@ impl Cluster {
         let mut settings = format!(
             "{SETTINGS}admin.token = '{ADMIN_TOKEN}'\n\
              operational_events = {{ destination = '{OPERATIONS}@{TENANT}', interval_seconds = 1 }}\n\
+             notifications.destination = '{OPERATIONS}'\n\
              objects.location = {dir:?}\n"
         );
         if campaign.has_faults() {

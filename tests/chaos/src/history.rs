@@ -132,7 +132,7 @@ pub(crate) enum Entry {
     },
     /// Time has passed. Without this, a wait would be judged only when it ends.
     Waited {},
-    /// Work has failed for good, according to an operational event or to the database of a simulation.
+    /// Work has failed for good, according to a notification or to the database of a simulation.
     RunsFailed(String),
     OutageBegan(Outage),
     OutageEnded(Outage),

@@ -36,7 +36,7 @@ const FLAKY_PERIOD_MS: i64 = 30_000;
 const WORKERS: usize = 2;
 const SERVICE_TIME_MS: i64 = 200;
 
-/// The destination of operational events.
+/// The destination of operational events and notifications.
 pub(crate) const OPERATIONS: &str = "operations";
 
 pub(crate) struct RecordingReceiver {
@@ -145,12 +145,10 @@ fn respond_to_other(request: &ReceivedRequest, history: &History) -> Option<Repl
         if event["type"] == "forebay.database.rewound" {
             history.record(Entry::RewindReported { key: request.id.clone() });
         }
-        if event["type"] == "forebay.run.failed" {
-            for item in event["data"]["items"].as_array().into_iter().flatten() {
-                if item["tenant"].as_str().is_some_and(|tenant| !tenant.starts_with(HOSTILE_PREFIX)) {
-                    history.record(Entry::RunsFailed(item.to_string()));
-                }
-            }
+        if event["type"] == "forebay.run.failed"
+            && event["data"]["tenant"].as_str().is_some_and(|tenant| !tenant.starts_with(HOSTILE_PREFIX))
+        {
+            history.record(Entry::RunsFailed(event["data"].to_string()));
         }
         return Some(Reply::OK);
     }

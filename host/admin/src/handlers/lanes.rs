@@ -123,7 +123,7 @@ async fn check_target(
     };
     let missing_resource = if !services.timeline.can_deliver_to(destination) && !has_pending().await? {
         format!("destination `{destination}`")
-    } else if let Some(tenant) = tenant.filter(|tenant| !services.supervisor.serves(tenant)) {
+    } else if let Some(tenant) = tenant.filter(|tenant| !tenant.is_reserved() && !services.supervisor.serves(tenant)) {
         format!("tenant `{tenant}`")
     } else {
         return Ok(());

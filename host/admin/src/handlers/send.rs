@@ -175,10 +175,15 @@ pub(super) async fn receive<T: Send + 'static>(
 /// operator's signature, credential and network access (ACC-3).
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
+    let notifications = services.destinations.notification_destination();
     for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {
         let NewMessage { destination, headers, ordering_key, idempotency_key, .. } = message;
         if destination.owner() == caller.tenant {
             continue;
+        }
+        // A signature does not cover the headers, so the receiver could not tell such a body from a notification.
+        if notifications.as_ref() == Some(&*destination) {
+            return caller.require_host("send to the destination of notifications");
         }
         // The operator's messages would wait for its delay and its retries. The destination's `ordering` is not consulted,
         // because it can change.

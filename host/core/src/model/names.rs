@@ -33,6 +33,14 @@ fn check_name(text: &str) -> Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err(SYNTAX_HINT) }
 }
 
+/// Also accepts the name of a [notifier](TenantName::notifier), because messages and lanes can have one.
+fn check_tenant_name(text: &str) -> Result<(), &'static str> {
+    if text.len() > NAME_BYTES_MAX {
+        return Err(SYNTAX_HINT);
+    }
+    check_name(text.strip_prefix(NOTIFIER_PREFIX).unwrap_or(text))
+}
+
 /// Also rejects a pasted key, which would otherwise appear in every "missing secret" error.
 fn check_secret_name(text: &str) -> Result<(), &'static str> {
     if may_be_credential(text) {
@@ -113,7 +121,7 @@ macro_rules! name {
 
 name!(
     /// Name of a tenant, which has its own events, secrets and share of every queue.
-    TenantName, "tenant"
+    TenantName, "tenant", check_tenant_name, format!("({NAME_PATTERN}|{NOTIFIER_PREFIX}[a-z0-9][a-z0-9_-]{{0,61}})")
 );
 name!(
     /// Name of a pack.
@@ -152,6 +160,26 @@ name!(
     /// A type, or a prefix followed by `*`.
     TypePattern, "type pattern", check_type_pattern, "([*]|[!-)+-~]{1,128}[*]?)"
 );
+
+/// Starts the names that no tenant can be given.
+const NOTIFIER_PREFIX: char = '_';
+
+impl TenantName {
+    /// Returns the owner of the notifications about this tenant, such as `_acme` (NTF-3).
+    ///
+    /// A name of the maximum length loses its last character, so two tenants can share one notifier.
+    #[must_use]
+    pub fn notifier(&self) -> Self {
+        let mut name = format!("{NOTIFIER_PREFIX}{self}");
+        name.truncate(NAME_BYTES_MAX);
+        Self(name.into())
+    }
+
+    /// Returns `true` for the name of a [notifier](Self::notifier), which can be neither configured nor created.
+    pub fn is_reserved(&self) -> bool {
+        self.0.starts_with(NOTIFIER_PREFIX)
+    }
+}
 
 impl From<&SignalName> for RouteName {
     /// Returns the route of the Events of signals that arrive on no route.
@@ -286,9 +314,22 @@ mod tests {
         for valid in ["a", "0", "github", "acme-2_eu", &"x".repeat(63)] {
             assert_eq!(valid.parse::<TenantName>().unwrap().as_str(), valid);
         }
-        for invalid in ["", "-a", "_a", "A", "a/b", "a.b", "ä", "a b", &"x".repeat(64)] {
+        for invalid in ["", "-a", "_", "__a", "A", "a/b", "a.b", "ä", "a b", &"x".repeat(64)] {
             assert!(invalid.parse::<TenantName>().is_err(), "{invalid:?}");
         }
+    }
+
+    // NTF-3
+    #[test]
+    fn notifier_is_a_reserved_name_that_owns_no_destination() {
+        for name in ["acme", &"x".repeat(63)] {
+            let tenant: TenantName = name.parse().unwrap();
+            let notifier = tenant.notifier();
+            assert!(notifier.is_reserved() && !tenant.is_reserved());
+            assert_eq!(notifier.as_str().parse::<TenantName>().unwrap(), notifier);
+            assert!(DestinationName::within(Some(&notifier), "hooks").is_err());
+        }
+        assert!("_a".parse::<PackName>().is_err());
     }
 
     #[test]

@@ -12,6 +12,9 @@ use crate::named_enum;
 /// Maximum [`Usage::backlog`] of a tenant that has no quota of rows.
 pub const BACKLOG_MAX: u64 = 10_000_000;
 
+/// Maximum number of unfinished notifications about a tenant that was created at runtime (NTF-4).
+pub const NOTIFICATION_BACKLOG_MAX: u64 = 10_000;
+
 /// Largest quota that can be set, in MiB.
 pub const QUOTA_MIB_MAX: u64 = 1_000_000_000;
 /// Largest quota that can be set, in rows.
@@ -30,7 +33,7 @@ pub struct Usage {
     pub rows: i64,
     /// Uncompressed size of their bodies, headers, journals, documents and contents.
     pub bytes: i64,
-    /// Unfinished messages from the send API. They are also among the `rows`.
+    /// Unfinished messages from the send API, or unfinished notifications. They are also among the `rows`.
     pub backlog: i64,
     /// The part of `bytes` that is in the object store.
     pub blob_bytes: i64,

@@ -7,6 +7,7 @@ pub(crate) mod emitted;
 pub(crate) mod feeds;
 pub(crate) mod incidents;
 pub(crate) mod milestone;
+pub(crate) mod notifications;
 pub(crate) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use self::emitted::EmittedMessage;
 use self::feeds::FeedUpdates;
 use self::incidents::IncidentDeltas;
 use self::milestone::Milestone;
+use self::notifications::PendingNotifications;
 use self::usage::UsageByTenant;
 use super::clock_steps::LatestStep;
 use super::outages::Outages;
@@ -117,6 +119,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) resources_changed: bool,
     /// Failures to report to the operator.
     pub(crate) incidents: IncidentDeltas,
+    /// Changes to report to the application.
+    pub(crate) notifications: PendingNotifications,
     /// Changes to what the tenants store.
     pub(crate) usage: UsageByTenant,
     /// The latest step of the clock that has been accepted.
@@ -161,6 +165,7 @@ impl<'c> Transaction<'c> {
             gates_changed: false,
             resources_changed: false,
             incidents: IncidentDeltas::default(),
+            notifications: PendingNotifications::default(),
             usage: UsageByTenant::default(),
             latest_step: None,
             database_time: OnceLock::new(),

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_core::lanes::ShardEpoch;
+use forebay_core::model::names::DestinationName;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use forebay_sql::gauges::Level;
@@ -71,6 +72,7 @@ pub(crate) struct Writer {
     pub(crate) notifiers: Notifiers,
     pub(crate) partitions: watch::Sender<Partitions>,
     pub(crate) tenants: watch::Sender<TenantDirectory>,
+    pub(crate) notification_destination: watch::Sender<Option<DestinationName>>,
     pub(crate) host_share: parking_lot::Mutex<HostShare>,
     /// [`Membership::confirmed_epochs`](crate::Membership::confirmed_epochs), as of the latest heartbeat.
     pub(crate) peer_epochs: parking_lot::Mutex<BTreeSet<ShardEpoch>>,
@@ -178,6 +180,7 @@ impl Writer {
             outages: Outages::new(deps.env.clone()),
             partitions: watch::Sender::default(),
             tenants: watch::Sender::default(),
+            notification_destination: watch::Sender::default(),
             wal_alarm: wal_checkpoint::Alarm::default(),
             sync_failure: SyncFailure::default(),
             horizon: Arc::new(Horizon::new(deps.env.clone())),
@@ -198,6 +201,7 @@ impl Writer {
             shard_count: deps.shards,
             partitions: self.partitions.subscribe(),
             tenants: self.tenants.subscribe(),
+            notification_destination: self.notification_destination.subscribe(),
             outages: self.outages.clone(),
             read_pool: deps.read_pool,
             notifiers: self.notifiers.clone(),

@@ -4,6 +4,7 @@ pub(crate) mod actions;
 pub(crate) mod attempts;
 pub(crate) mod bodies;
 pub(crate) mod feed;
+pub(crate) mod notifications;
 pub(crate) mod outbox;
 pub(crate) mod rejected;
 pub(crate) mod send;

@@ -8,6 +8,7 @@
 
 pub(crate) mod messages;
 pub(crate) mod runs;
+mod stuck;
 
 use std::time::Duration;
 

@@ -177,6 +177,7 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: &[UnfinishedRun], now: Timest
         tx.count_work_item(&row.scope, Some(row.run.state), WorkState::Dead);
         tx.effects.end(row.id(), Ending::DeadLettered, now);
         tx.milestones.push((row.id(), Milestone::Ended));
+        tx.notifications.end(row.id());
     }
     tx.connection.buffer_exact(rows.iter().map(|row| {
         let Relative { ordinal, state, .. } = row.run;

@@ -47,7 +47,6 @@ use super::tags::{self, TagChange};
 use crate::catalog::blobs::references;
 use crate::commit::transaction::effects::Ending;
 use crate::commit::transaction::emitted::EmittedMessage;
-use crate::commit::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Results, Scope, Transaction};
 use crate::delivery::messages::transitions::{MessageSet, OwnerRequest};
@@ -567,9 +566,8 @@ async fn write(
     for update in &updates {
         tx.count_concluded(&update.row.scope, Some(update.row.state), update.state, update.conclusion);
         tx.usage.add(&update.row.tenant, update.usage_change());
-        if let (WorkState::Dead, Some(at)) = (update.state, update.finished_at) {
-            let key = IncidentKey::new(IncidentKind::DeadWorkItem, &update.row.tenant, &update.row.scope.pack);
-            tx.incidents.count(key, update.row.id, at);
+        if update.may_notify() {
+            tx.notifications.end(update.row.id);
         }
         if update.state.is_terminal() {
             tx.milestones.push((update.row.id, Milestone::Ended));
@@ -737,6 +735,13 @@ impl ItemUpdate {
             Some(stored) if (now + delay / 2..=due).contains(&stored) => Some(stored),
             _ => Some(due),
         }
+    }
+
+    /// Returns `false` if no notification can result, so that a webhook that succeeds costs no further query.
+    fn may_notify(&self) -> bool {
+        let may_be_from_api = matches!(self.row.origin, RunOrigin::Api | RunOrigin::Successor | RunOrigin::Replay);
+        let has_successor = self.changes.as_ref().is_some_and(|run| run.changes.has_successor());
+        self.state == WorkState::Dead || (self.state == WorkState::Done && may_be_from_api && !has_successor)
     }
 
     fn goes_on_waiting(&self) -> bool {

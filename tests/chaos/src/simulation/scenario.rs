@@ -216,6 +216,7 @@ impl Scenario {
             format!("admin.token = '{ADMIN_TOKEN}'"),
             format!("objects.location = {objects:?}"),
             format!("operational_events = {{ destination = '{OPERATIONS}@{TENANT}', interval_seconds = 1 }}"),
+            format!("notifications.destination = '{OPERATIONS}'"),
             format!("intake.requests_max = {requests}"),
             format!("inbound.queue_profile = '{profile}'"),
             format!("publish.in_flight_max = {in_flight}"),

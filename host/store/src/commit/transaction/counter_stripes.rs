@@ -6,7 +6,7 @@
 //! Each generation of a pack has counters of its own, and claims read those of the whole pack. Retention therefore
 //! folds the counters of inactive generations too, and removes those that are zero.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
@@ -33,6 +33,10 @@ const USAGE: &str = "
     SELECT tenant, stripe, stored_rows, stored_bytes, backlog, blob_bytes
     FROM usage_counter WHERE stripe >= :shared_stripes
     ORDER BY tenant, stripe LIMIT :limit";
+
+const USAGE_OF: &str = "
+    SELECT tenant, stripe, stored_rows, stored_bytes, backlog, blob_bytes
+    FROM {batch} {join} usage_counter ON tenant = :tenant";
 
 const DELETE_USAGE: &str = "
     DELETE FROM usage_counter
@@ -93,6 +97,29 @@ async fn fold_work_items(connection: &mut Connection<'_>, generations: Generatio
         connection.buffer(query!(DELETE_WORK_ITEMS, pack, work_type, generation, state, conclusion));
     }
     Ok(is_full)
+}
+
+/// Removes the counters of those `notifiers` whose last message this transaction deletes. No erasure would remove them.
+pub(crate) async fn remove_emptied(tx: &mut Transaction<'_>, notifiers: BTreeSet<TenantName>) -> Result<(), SqlError> {
+    if notifiers.is_empty() {
+        return Ok(());
+    }
+    let rows = tx.connection.query(notifiers.iter().map(|tenant| query!(USAGE_OF, tenant))).await?;
+    let mut stripes: BTreeMap<TenantName, BTreeMap<i64, Usage>> = BTreeMap::new();
+    for (tenant, stripe, amount) in rows.all::<(TenantName, i64, Usage)>(columns!(tenant, stripe, usage))? {
+        stripes.entry(tenant).or_default().insert(stripe, amount);
+    }
+    for (tenant, amounts) in &stripes {
+        if amounts.values().map(|amount| amount.rows).sum::<i64>() + tx.usage.get(tenant).rows != 0 {
+            continue;
+        }
+        // The amounts move into the transaction's own change, which they cancel. A stripe that is in use stays correct.
+        for (&stripe, &amount) in amounts {
+            tx.usage.add(tenant, amount);
+            tx.connection.buffer([usage::add(tenant, stripe, -amount), query!(DELETE_USAGE, tenant, stripe)]);
+        }
+    }
+    Ok(())
 }
 
 /// Moves all counts to stripe 0. It only adds and subtracts, so it is correct while the stripes are in use.

@@ -13,7 +13,7 @@ use strum::FromRepr;
 
 use super::Transaction;
 
-const LAST_STEPS: &str = "
+pub(crate) const LAST_STEPS: &str = "
     SELECT :id AS id, (SELECT {max}(number) FROM step WHERE work_item_id = :id) AS last_step FROM {batch}";
 
 /// The work that a transaction's requests leave to `runs`.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 
 use forebay_core::model::ids::MessageId;
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_sql::row::Column;
@@ -13,12 +14,6 @@ use strum::{EnumString, IntoStaticStr};
 /// Kind of problem. Converts to the type of its operational event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, EnumString)]
 pub enum IncidentKind {
-    /// A pack's WorkItem failed for good.
-    #[strum(serialize = "forebay.run.failed")]
-    DeadWorkItem,
-    /// Runs wait for requests to a destination that keep failing.
-    #[strum(serialize = "forebay.run.stuck")]
-    StuckRun,
     /// A message to a destination failed for good.
     #[strum(serialize = "forebay.message.failed")]
     DeadMessage,
@@ -47,9 +42,9 @@ pub enum IncidentKind {
 pub struct IncidentKey {
     /// Kind of problem.
     pub kind: IncidentKind,
-    /// The affected tenant. Empty for a shared credential and for the database.
+    /// The affected tenant. Empty for a shared credential, for notifications and for the database.
     pub tenant: String,
-    /// Name of the pack, destination, credential or quota level, or the identity of the store.
+    /// Name of the destination, credential or quota level, or the identity of the store.
     pub subject: String,
 }
 
@@ -57,6 +52,11 @@ impl IncidentKey {
     /// Creates a key.
     pub fn new(kind: IncidentKind, tenant: impl Display, subject: impl Display) -> Self {
         Self { kind, tenant: tenant.to_string(), subject: subject.to_string() }
+    }
+
+    /// Creates the key of a problem with delivery. All notifications share one, because they share their receiver.
+    pub fn of_lane(kind: IncidentKind, tenant: &TenantName, destination: &DestinationName) -> Self {
+        Self::new(kind, if tenant.is_reserved() { "" } else { tenant.as_str() }, destination)
     }
 }
 
@@ -67,7 +67,7 @@ pub struct Occurrences {
     pub count: i64,
     /// Start of the incident. If failures continue during a report, it keeps its start and its example.
     pub since: Timestamp,
-    /// ID of the first WorkItem or message that failed.
+    /// ID of the first message that failed.
     pub example: Option<String>,
 }
 
@@ -92,8 +92,8 @@ pub(crate) struct IncidentDeltas {
 }
 
 impl IncidentDeltas {
-    /// Counts the failure of the WorkItem or message `id`.
-    pub(crate) fn count(&mut self, key: IncidentKey, id: impl Display, at: Timestamp) {
+    /// Counts the failure of the message `id`.
+    fn count(&mut self, key: IncidentKey, id: MessageId, at: Timestamp) {
         self.add(key, Occurrences { count: 1, since: at, example: Some(id.to_string()) });
     }
 
@@ -109,10 +109,10 @@ impl IncidentDeltas {
         failed: HashMap<MessageId, (IncidentKind, Timestamp)>,
     ) -> Result<(), SqlError> {
         let rows = connection.query(failed.keys().map(|&id| query!(RECIPIENTS, id))).await?;
-        let rows: Vec<(MessageId, String, String)> = rows.all(columns!(id, tenant, destination))?;
-        for (id, tenant, subject) in rows {
+        let rows: Vec<(MessageId, TenantName, DestinationName)> = rows.all(columns!(id, tenant, destination))?;
+        for (id, tenant, destination) in rows {
             let (kind, at) = failed[&id];
-            self.count(IncidentKey { kind, tenant, subject }, id, at);
+            self.count(IncidentKey::of_lane(kind, &tenant, &destination), id, at);
         }
         Ok(())
     }

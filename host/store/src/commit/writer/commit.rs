@@ -27,6 +27,7 @@ use super::task::{Task, TaskDeps};
 use crate::LeaseClock;
 use crate::commit::clock_steps;
 use crate::commit::transaction::{Transaction, TxClock, TxContext};
+use crate::delivery::messages::notifications;
 use crate::error::StoreError;
 
 const CONFLICTS: &str = "forebay_store_conflicts_total";
@@ -35,6 +36,7 @@ const CONFLICTS: &str = "forebay_store_conflicts_total";
 pub fn describe_metrics() {
     describe_counter!("forebay_store_deferrals_total", "Webhooks and finishes resubmitted because their lane was busy");
     describe_counter!(CONFLICTS, "Transactions retried because of a conflict");
+    describe_counter!(notifications::DROPPED, "Notifications dropped because their tenant's share was full");
     forebay_sql::gauges::describe();
     crate::operations::health::describe();
     crate::commit::rewind::describe();
@@ -201,6 +203,7 @@ impl Task {
         let env = self.deps.env.clone();
         let partitions = self.deps.partitions.borrow().clone();
         let tenants = self.deps.tenants.borrow().clone();
+        let notification_destination = self.deps.notification_destination.borrow().clone();
         let outages = self.deps.outages.clone();
         #[cfg(any(test, feature = "test-util"))]
         let fault = self.deps.faults.take_fault();
@@ -217,17 +220,13 @@ impl Task {
         let mut connection = conn.connection();
         connection.begin();
         let witness = witness.begin(&mut connection);
-        let clock = if connection.engine().is_server() && lease_clock == LeaseClock::Database {
-            connection.request_time();
-            TxClock::Database { sent_at: env.clock.monotonic(), env: env.clone() }
-        } else {
-            TxClock::Host { step_ms: env.time().step_ms() }
-        };
+        let clock = request_clock(&mut connection, lease_clock, &env);
         let context = TxContext { shard_count, stripe, clock };
         let mut tx = Transaction::new(connection, sequences, context, pending.conflicts);
         tx.authority = authority;
         tx.partitions = partitions;
         tx.tenants = tenants;
+        tx.notifications.destination = notification_destination;
         tx.outages = Some(outages);
         let result =
             apply(&mut pending.group, &mut tx, retry, &env).await.inspect_err(|error| sync_failure.observe(error));
@@ -278,6 +277,15 @@ impl Task {
         }
         Ok(changes)
     }
+}
+
+/// Chooses the clock of a transaction that has just begun, and asks the database for its time if that is needed.
+fn request_clock(connection: &mut Connection<'_>, lease_clock: LeaseClock, env: &Env) -> TxClock {
+    if connection.engine().is_server() && lease_clock == LeaseClock::Database {
+        connection.request_time();
+        return TxClock::Database { sent_at: env.clock.monotonic(), env: env.clone() };
+    }
+    TxClock::Host { step_ms: env.time().step_ms() }
 }
 
 /// Applies the requests of `group`. Returns the new history if the transaction also accepts a step of the clock.

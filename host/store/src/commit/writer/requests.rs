@@ -14,11 +14,11 @@ use super::operation::{self, Command, Operation, Output};
 use crate::commit::rewind::Beat;
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::feeds::FeedSegment;
-use crate::delivery::messages::outbox;
 use crate::delivery::messages::send::{self, SendOutcome, SendRequest, Sender};
 use crate::delivery::messages::sequencer::{self, Sequence};
 use crate::delivery::messages::transitions::{MessageSet, OwnerRequest};
 use crate::delivery::messages::{Admission, AdmissionRequest, OutcomeRecord};
+use crate::delivery::messages::{notifications, outbox};
 use crate::delivery::rate_limits::{self, RateReservation};
 use crate::delivery::shards::checkpoints::{self, CheckpointRequest, CheckpointRow};
 use crate::delivery::shards::hosts::{self, Heartbeat, Membership};
@@ -303,6 +303,8 @@ impl Group {
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         tx.inspections +=
             self.claims.results.iter().filter(|claimed| claimed.as_ref().is_ok_and(Vec::is_empty)).count();
+        // Even a claim can end a run, by finding that a legacy worker has given it up.
+        notifications::store(tx, &mut shards).await?;
         tx.uses_shards = shards.is_loaded();
         // No query may follow. It would send these writes ahead of the commit, and a stalled host would hold the rows.
         shards.save(tx);

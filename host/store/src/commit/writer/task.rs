@@ -14,6 +14,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::model::names::DestinationName;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env, spawn_thread};
 use forebay_sql::gauges::Level;
@@ -58,6 +59,7 @@ pub(crate) struct TaskDeps {
     pub(crate) shard_count: u16,
     pub(crate) partitions: watch::Receiver<Partitions>,
     pub(crate) tenants: watch::Receiver<TenantDirectory>,
+    pub(crate) notification_destination: watch::Receiver<Option<DestinationName>>,
     pub(crate) outages: Outages,
     pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) notifiers: Notifiers,

@@ -211,7 +211,9 @@ pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
-    if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant) {
+    if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant)
+        && !tenant.is_reserved()
+    {
         let mut senders = vec![tenant.clone()];
         retain_existing(&mut tx.connection, &mut senders, |sender| sender).await?;
         if senders.is_empty() {

@@ -147,6 +147,7 @@ async fn end(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, mode: CancelMode, n
         tx.count_concluded(&run.scope, Some(run.state), WorkState::Done, Conclusion::Cancelled);
         tx.effects.end(run.id, ending, now);
         tx.milestones.push((run.id, Milestone::Ended));
+        tx.notifications.end(run.id);
     }
     tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| query!(END, ordinal, state, now)));
     promotion::leave(tx, runs.iter().map(|run| (run.ordinal, run.lanes)).collect()).await

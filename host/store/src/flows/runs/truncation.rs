@@ -65,7 +65,8 @@ const UNRECEIVE: &str = "
 
 const SHRINK: &str = "
     UPDATE work_item
-    SET journal_bytes = journal_bytes - :bytes, response_step = CASE WHEN response_step < :steps THEN response_step END
+    SET journal_bytes = journal_bytes - :bytes, response_step = CASE WHEN response_step < :steps THEN response_step END,
+        stuck_steps = least(stuck_steps, :steps)
     WHERE id = :id";
 
 row_struct! {

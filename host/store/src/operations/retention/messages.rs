@@ -3,7 +3,7 @@
 //! A shard's feed consists of its message rows, so `shard_trim` records the highest deleted sequence number. An index
 //! behind that watermark may have missed a terminal state and must be rebuilt.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use forebay_api::DeletedRows;
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -18,7 +18,7 @@ use super::sorted_unique;
 use crate::body::BodyTable;
 use crate::body::PART_BYTES;
 use crate::catalog::blobs::references;
-use crate::commit::transaction::Transaction;
+use crate::commit::transaction::{Transaction, counter_stripes};
 use crate::delivery::messages::attempts;
 use crate::delivery::messages::sequencer::TRIM;
 use crate::flows::timers;
@@ -129,6 +129,10 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
         let seq = watermarks.entry(message.shard).or_default();
         *seq = message.seq.max(*seq);
     }
+    let notifiers = BTreeSet::from_iter(
+        candidates.iter().map(|message| &message.tenant).filter(|name| name.is_reserved()).cloned(),
+    );
+    counter_stripes::remove_emptied(tx, notifiers).await?;
     let ordinals: Vec<i64> = candidates.iter().map(|message| message.ordinal).collect();
     let with_failures = candidates.iter().filter(|message| message.logged_attempts > 0);
     let with_failures: Vec<i64> = with_failures.map(|message| message.ordinal).collect();

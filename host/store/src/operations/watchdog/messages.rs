@@ -22,7 +22,7 @@ pub(crate) const OPEN: &str = "
     FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
     ORDER BY seq LIMIT :limit";
 
-const OPEN_MYSQL: &str = "
+pub(super) const OPEN_MYSQL: &str = "
     SELECT {message_entry}, admitted_at, queued_at
     FROM message {index:message_open} WHERE shard = :shard AND open_seq > :after
     ORDER BY open_seq LIMIT :limit";

@@ -23,7 +23,7 @@ const WAITING_ROWS_MAX: usize = 32;
 /// Number of generations with nothing but waiting and blocked runs that one call checks. Each deploy can leave one.
 const DORMANT_SCOPES_MAX: usize = 1;
 /// Time for which a request must have been failing before its run counts as stuck.
-pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(60);
+pub const STUCK_AFTER: Duration = Duration::from_secs(60);
 /// Number of timeouts of a write after which its run counts as stuck, however soon that is (HTP-5).
 pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 2;
 /// Number of failing requests that are read to find the stuck runs.

@@ -177,7 +177,10 @@ pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now:
     }
     let lanes = tx.connection.query(rows.iter().map(|row| query!(LANES, ordinal = row.item))).await?;
     let items: Vec<(i64, WorkItemId, LaneIds)> = lanes.all(columns!(ordinal, id, lanes))?;
-    tx.milestones.extend(items.iter().map(|&(_, id, _)| (id, Milestone::Ended)));
+    for &(_, id, _) in &items {
+        tx.milestones.push((id, Milestone::Ended));
+        tx.notifications.end(id);
+    }
     for row in &rows {
         tx.count_concluded(&row.scope, Some(row.state), row.status.work_state(), row.status.conclusion());
     }

@@ -1,14 +1,17 @@
 //! Incidents are reported once, at a bounded rate.
 
+use forebay_core::model::message::AfterAttempt;
+
+use super::publishing::{acquire, admit, record, shard};
 use super::*;
 use crate::{IncidentKey, IncidentKind, PendingIncidents, SendItem, SendRequest};
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
-async fn fail_item(fixture: &Fixture, key: &str) {
-    fixture.deliver(key, None).await;
-    let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
-    fixture.finish(&fixture.claim(1).await[0], dead).await;
+async fn fail_message(fixture: &Fixture, lease: ShardLease) {
+    let id = fixture.emit(vec![fixture.message("sink", START)]).await[0];
+    admit(fixture, lease, id, 1).await;
+    assert!(record(fixture, lease, id, 1, AfterAttempt::Dead).await);
 }
 
 /// Returns the pending incidents after checking their counts.
@@ -32,10 +35,12 @@ async fn report(fixture: &Fixture, pending: PendingIncidents) -> bool {
 #[tokio::test]
 async fn each_failure_is_reported_once() {
     let fixture = start().await;
-    fail_item(&fixture, "a").await;
-    fail_item(&fixture, "b").await;
+    let lease = acquire(&fixture, shard(&fixture)).await;
+    fail_message(&fixture, lease).await;
+    fail_message(&fixture, lease).await;
     let first = pending(&fixture, &[2]).await;
-    fail_item(&fixture, "during the report").await;
+    // This one fails during the report.
+    fail_message(&fixture, lease).await;
     assert!(report(&fixture, first.clone()).await);
     let second = pending(&fixture, &[1]).await;
     assert!(!report(&fixture, second.clone()).await, "the interval has not passed");

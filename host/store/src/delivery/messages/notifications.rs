@@ -1,0 +1,212 @@
+//! Notifications: messages that tell the application about changes to runs and connections.
+//!
+//! A notification about a tenant is an ordinary message of that tenant's [notifier](TenantName::notifier). It therefore
+//! has a lane and a usage counter of its own, and ignores the tenant's tokens, state, quota and erasure.
+//!
+//! Invariants:
+//! - A notification is stored by the transaction that commits its change, and its ID derives from that change (NTF-1).
+//! - Nothing here refuses a change. If the tenant's share is full, the notification is dropped, and a later one says
+//!   so (NTF-4).
+//! - Only runs and connections cause notifications, so one never causes another.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::time::Duration;
+
+use forebay_api::{Notification, RunNotice, TenantNotice};
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::message::{MessageState, NewMessage, type_header};
+use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
+use forebay_core::model::origin::RunOrigin;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::run_status::RunStatus;
+use forebay_core::model::step::StepErrorKind;
+use forebay_core::model::storage::{BACKLOG_MAX, NOTIFICATION_BACKLOG_MAX};
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, query, row_struct};
+use metrics::counter;
+
+use super::outbox;
+use crate::commit::transaction::Transaction;
+use crate::commit::transaction::emitted::EmittedMessage;
+use crate::commit::transaction::notifications::message_id;
+use crate::commit::transaction::usage::UsageByTenant;
+use crate::delivery::shards::ShardSet;
+use crate::handles::Messages;
+
+pub(crate) const DROPPED: &str = "forebay_notifications_dropped_total";
+
+/// The notifications of a tenant that are dropped within one such period share a report.
+const DROP_PERIOD_MS: i64 = 60_000;
+/// Time for which that report waits. It exceeds the period by more than a transaction can last.
+const DROP_REPORT_DELAY: Duration = Duration::from_secs(120);
+
+/// The first WorkItem of a chain is kept for as long as any other (RET-6). It may be the replay of a finished run, and the
+/// runs of timers share their Event, so the origin is that of its Event's original WorkItem.
+const SUBJECTS: &str = "
+    SELECT work_item.id, coalesce(work_item.chain_id, work_item.id) AS run_id, work_item.tenant, work_item.pack,
+        coalesce(event.chain_route, event.route) AS flow, {run_status} AS status, work_item.failure_class,
+        work_item.finished_at,
+        (SELECT original.origin FROM work_item AS head {index:work_item_id}
+            {join} event AS head_event ON head_event.id = head.event_id
+            {join} work_item AS original {index:PRIMARY} ON original.ordinal = head_event.ordinal * 16 + 1
+            WHERE head.id = coalesce(work_item.chain_id, work_item.id) AND head.work_type = {connector_event}
+        ) AS started_by,
+        (SELECT step.error_kind FROM step {join} work_item AS parent {index:work_item_id} ON parent.id = step.work_item_id
+            WHERE step.work_item_id = work_item.parent_id AND step.number = work_item.parent_step
+                AND parent.state < {done}
+        ) AS parent_error
+    FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
+    {join} event ON event.id = work_item.event_id";
+
+const STATES: &str = "SELECT id, state FROM {batch} {join} message ON id = :id";
+
+row_struct! {
+    /// A WorkItem, as a notification describes it.
+    pub(crate) struct Subject {
+        pub(crate) id: WorkItemId,
+        run_id: WorkItemId,
+        tenant: TenantName,
+        pack: PackName,
+        flow: RouteName,
+        status: RunStatus,
+        failure_class: Option<FailureClass>,
+        finished_at: Option<Timestamp>,
+        /// What has started its chain, unless that is a timer.
+        started_by: Option<RunOrigin>,
+        /// The error that an unfinished parent has received from it.
+        parent_error: Option<StepErrorKind>,
+    }
+}
+
+impl Subject {
+    /// Reads the WorkItems with the changes that the transaction has made. Omits those whose Events have been erased.
+    pub(crate) async fn load(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) -> Result<Vec<Self>, SqlError> {
+        let mut subjects: Vec<Self> = tx.connection.query_all(ids.into_iter().map(|id| query!(SUBJECTS, id))).await?;
+        subjects.sort_unstable_by_key(|subject| subject.id);
+        Ok(subjects)
+    }
+
+    pub(crate) fn into_notice(self, cause: Option<&str>) -> RunNotice {
+        let Self { tenant, run_id, pack, flow, status, .. } = self;
+        RunNotice { tenant, run_id, pack, flow, status, cause: cause.map(str::to_owned) }
+    }
+
+    /// Returns the notification that the end of this WorkItem deserves, if any (NTF-2).
+    fn into_ending(self) -> Option<(MessageId, Notification)> {
+        let timestamp = self.finished_at?;
+        // A run that ends in the same way after a rewind gets the same ID, which the receiver may already know.
+        let id = message_id(self.id.time(), &format!("{} {}", self.id, self.status));
+        if self.status == RunStatus::Failed {
+            // The parent either handles the error, or fails with it.
+            if self.parent_error == Some(StepErrorKind::Failed) {
+                return None;
+            }
+            let cause = self.failure_class.map(FailureClass::as_str);
+            return Some((id, Notification::RunFailed { timestamp, data: self.into_notice(cause) }));
+        }
+        if self.started_by != Some(RunOrigin::Api) {
+            return None;
+        }
+        Some((id, Notification::RunEnded { timestamp, data: self.into_notice(None) }))
+    }
+}
+
+impl Messages<'_> {
+    /// Makes all later writes of this host store their notifications for `destination`. With `None`, they store none.
+    pub fn set_notification_destination(self, destination: Option<DestinationName>) {
+        self.store.writer.notification_destination.send_replace(destination);
+    }
+
+    /// Returns the destination of this host's notifications, if it sends any.
+    pub fn notification_destination(self) -> Option<DestinationName> {
+        self.store.writer.notification_destination.borrow().clone()
+    }
+}
+
+/// Stores the notifications that the transaction has collected. It must have applied all of its requests.
+pub(crate) async fn store(tx: &mut Transaction<'_>, shards: &mut ShardSet) -> Result<(), SqlError> {
+    let Some(destination) = tx.notifications.destination.clone() else { return Ok(()) };
+    let ended = take(&mut tx.notifications.ended);
+    let mut notifications = take(&mut tx.notifications.complete);
+    if !ended.is_empty() {
+        notifications.extend(Subject::load(tx, ended).await?.into_iter().filter_map(Subject::into_ending));
+    }
+    if notifications.is_empty() {
+        return Ok(());
+    }
+    let notifiers = BTreeSet::from_iter(notifications.iter().map(|(_, notification)| notification.tenant().notifier()));
+    let mut usage = UsageByTenant::load(&mut tx.connection, notifiers.iter()).await?;
+    let mut messages = Vec::new();
+    let mut dropped = BTreeMap::new();
+    for (id, notification) in notifications {
+        let tenant = notification.tenant();
+        // A configured tenant is the operator's own, and may have all of the traffic.
+        let share = if tx.tenants.is_configured(tenant) { BACKLOG_MAX } else { NOTIFICATION_BACKLOG_MAX };
+        let message = new_message(id, &notification, &destination);
+        if usage.get(&message.tenant).backlog < share.cast_signed() {
+            usage.add(&message.tenant, message.usage());
+            messages.push(message);
+        } else {
+            counter!(DROPPED).increment(1);
+            dropped.entry(tenant.clone()).or_insert((id, notification.timestamp()));
+        }
+    }
+    messages.extend(report_drops(tx, dropped, &destination).await?);
+    outbox::emit(tx, shards, messages).await
+}
+
+/// Returns the reports that these tenants still need. Each is given with the ID and time of a dropped notification.
+///
+/// The application lists a tenant again when it gets the report, so no attempt to send that may precede a drop.
+async fn report_drops(
+    tx: &mut Transaction<'_>,
+    dropped: BTreeMap<TenantName, (MessageId, Timestamp)>,
+    destination: &DestinationName,
+) -> Result<Vec<EmittedMessage>, SqlError> {
+    let mut reports = BTreeMap::new();
+    for (tenant, (dropped_id, timestamp)) in dropped {
+        let period = Timestamp::from_millis(tx.time(timestamp).now.as_millis() / DROP_PERIOD_MS * DROP_PERIOD_MS);
+        let shared_id = message_id(period, &format!("dropped {tenant}"));
+        let report = Notification::NotificationsDropped { timestamp, data: TenantNotice { tenant } };
+        reports.insert(shared_id, (dropped_id, report));
+    }
+    if reports.is_empty() {
+        return Ok(Vec::new());
+    }
+    let rows = tx.connection.query(reports.keys().map(|&id| query!(STATES, id))).await?;
+    let states = BTreeMap::<MessageId, MessageState>::from_iter(rows.all(columns!(id, state))?);
+    let mut messages = Vec::new();
+    for (shared_id, (dropped_id, report)) in reports {
+        let id = match states.get(&shared_id) {
+            None => shared_id,
+            Some(MessageState::Scheduled) => continue,
+            // The clock has been set back, or an operator has sent or cancelled the report.
+            Some(_) => dropped_id,
+        };
+        let mut emitted = new_message(id, &report, destination);
+        emitted.message.due_at = emitted.now + DROP_REPORT_DELAY;
+        emitted.message.due_after = Some(DROP_REPORT_DELAY);
+        messages.push(emitted);
+    }
+    Ok(messages)
+}
+
+fn new_message(id: MessageId, notification: &Notification, destination: &DestinationName) -> EmittedMessage {
+    let now = notification.timestamp();
+    let body = serde_json::to_vec(notification).expect("a notification has only strings");
+    let message = NewMessage::new(id, destination.clone(), "application/json", body.into(), now);
+    EmittedMessage {
+        event_id: None,
+        work_item_id: None,
+        key: None,
+        tenant: notification.tenant().notifier(),
+        accounts: AccountStamp::default(),
+        queue_class: QueueClass::Default,
+        message: NewMessage { headers: vec![type_header(notification.type_name())], ..message },
+        admitted_in: None,
+        now,
+    }
+}

@@ -1,0 +1,127 @@
+//! The task that notifies the application of stuck runs (NTF-2). A host runs it only if it sends notifications.
+//!
+//! Every host cycles through the failing requests. The requests behind an open circuit or a rejected credential have had
+//! no attempt, and only the owner of their shard knows why they wait, so it cycles through that shard's messages too.
+//!
+//! Invariants:
+//! - A round reads a bounded number of pages, and the next continues where it has stopped, so no run is passed over.
+//! - The store decides whether a run has been reported. The task can be cancelled at any point.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use forebay_api::LaneView;
+use forebay_core::lanes::BlockReason;
+use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::ids::{EventId, ShardId};
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::Env;
+use forebay_publisher::destinations::DestinationRegistry;
+use forebay_store::{STUCK_AFTER, Store, StoreError};
+use forebay_timeline::Timeline;
+
+/// Pause between two rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of pages that a round reads of the failing requests, and again of each shard with a blocked lane.
+const ROUND_PAGES_MAX: usize = 40;
+
+/// A tenant and a destination.
+type Endpoint = (TenantName, DestinationName);
+
+/// The state of the search for stuck runs.
+pub struct StuckRunSearch {
+    store: Store,
+    timeline: Timeline,
+    destinations: DestinationRegistry,
+    env: Env,
+    failing_cursor: Option<EventId>,
+    shard_cursors: BTreeMap<ShardId, i64>,
+    /// The first of the consecutive rounds that have found each endpoint blocked.
+    blocked_since: BTreeMap<(ShardId, Endpoint), Timestamp>,
+}
+
+impl StuckRunSearch {
+    /// Creates a search that begins with the oldest requests.
+    pub fn new(store: Store, timeline: Timeline, destinations: DestinationRegistry, env: Env) -> Self {
+        Self {
+            store,
+            timeline,
+            destinations,
+            env,
+            failing_cursor: None,
+            shard_cursors: BTreeMap::new(),
+            blocked_since: BTreeMap::new(),
+        }
+    }
+
+    /// Runs forever.
+    pub async fn run(mut self) {
+        loop {
+            self.store.pause(ROUND_INTERVAL).await;
+            if let Err(error) = self.round().await {
+                tracing::warn!(%error, "failed to look for stuck runs; retrying");
+            }
+        }
+    }
+
+    async fn round(&mut self) -> Result<(), StoreError> {
+        for _ in 0..ROUND_PAGES_MAX {
+            let watchdog = self.store.watchdog();
+            self.failing_cursor = watchdog.notify_of_failing_requests(self.failing_cursor, self.env.now()).await?;
+            if self.failing_cursor.is_none() {
+                break;
+            }
+        }
+        let blocked = self.blocked_endpoints().await;
+        self.shard_cursors.retain(|shard, _| blocked.contains_key(shard));
+        for (shard, endpoints) in blocked {
+            for _ in 0..ROUND_PAGES_MAX {
+                let after = self.shard_cursors.get(&shard).copied();
+                let next = self.store.watchdog().notify_of_blocked_requests(shard, &endpoints, after, self.env.now());
+                let Some(next) = next.await? else {
+                    self.shard_cursors.remove(&shard);
+                    break;
+                };
+                self.shard_cursors.insert(shard, next);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the endpoints of this host's shards that have been blocked for [`STUCK_AFTER`]. Without that delay, a short
+    /// outage would make a whole backlog stuck.
+    async fn blocked_endpoints(&mut self) -> BTreeMap<ShardId, BTreeSet<Endpoint>> {
+        let shards = self.timeline.inspect().await;
+        let now = self.env.now();
+        let previous = std::mem::take(&mut self.blocked_since);
+        let mut blocked: BTreeMap<ShardId, BTreeSet<Endpoint>> = BTreeMap::new();
+        for lane in shards.into_iter().flat_map(|(_, lanes)| lanes) {
+            tokio::task::coop::consume_budget().await;
+            if !self.is_blocked(&lane) {
+                continue;
+            }
+            let key = (lane.shard, (lane.tenant, lane.destination));
+            // A time from the future means that the clock was set back.
+            let since = previous.get(&key).map_or(now, |since| now.min(*since));
+            if now.since(since) >= STUCK_AFTER {
+                blocked.entry(key.0).or_default().insert(key.1.clone());
+            }
+            self.blocked_since.insert(key, since);
+        }
+        blocked
+    }
+
+    /// Returns `true` if a fault keeps the lane from sending. A backlog, a rate limit or an operator's pause is none.
+    fn is_blocked(&self, lane: &LaneView) -> bool {
+        if lane.pending == 0 || lane.gate != Gate::Open || lane.tenant.is_reserved() {
+            return false;
+        }
+        if lane.blocked_by == Some(BlockReason::Capability) || matches!(lane.circuit.as_str(), "open" | "half_open") {
+            return true;
+        }
+        let destinations = self.destinations.subscribe().borrow().clone();
+        let destination = destinations.get(&lane.destination);
+        destination.is_some_and(|destination| self.destinations.tenants().problem(&lane.tenant, destination).is_some())
+    }
+}
