@@ -428,6 +428,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: forebay_notifications_dropped_total{job="forebay", instance="a"}
+        values: 0+0x40 5+0x30
+    alert_rule_test:
+      - {alertname: ForebayNotificationsDropped, eval_time: 30m}
+      - alertname: ForebayNotificationsDropped
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Notifications are dropped, because too many are undelivered
+              description: Run `forebay lane show`, and check the application that receives them.
+
+  - interval: 1m
+    input_series:
       - series: forebay_stuck_runs{job="forebay", instance="a"}
         values: 2+0x5 0+0x20 1+0x60
       - series: forebay_retention_lag_seconds{job="forebay", instance="a"}

@@ -154,6 +154,13 @@ groups:
           summary: Runs wait for requests that keep failing
           description: Run `forebay run list --status retrying` for their last errors.
 
+      - alert: ForebayNotificationsDropped
+        expr: sum by (job) (increase(forebay_notifications_dropped_total[30m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Notifications are dropped, because too many are undelivered
+          description: Run `forebay lane show`, and check the application that receives them.
+
       - alert: ForebayRetentionBehind
         expr: max by (job) (max_over_time(forebay_retention_lag_seconds[5m])) > 3600
         for: 30m

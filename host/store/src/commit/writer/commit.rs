@@ -37,6 +37,8 @@ pub fn describe_metrics() {
     describe_counter!("forebay_store_deferrals_total", "Webhooks and finishes resubmitted because their lane was busy");
     describe_counter!(CONFLICTS, "Transactions retried because of a conflict");
     describe_counter!(notifications::DROPPED, "Notifications dropped because their tenant's share was full");
+    // An alert on the increase would miss the first drops if the series began with them.
+    counter!(notifications::DROPPED).increment(0);
     forebay_sql::gauges::describe();
     crate::operations::health::describe();
     crate::commit::rewind::describe();
