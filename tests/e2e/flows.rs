@@ -17,6 +17,7 @@ mod forms;
 mod http_rules;
 mod keys;
 mod monitoring;
+mod notifications;
 mod presets;
 mod resident;
 mod runs;

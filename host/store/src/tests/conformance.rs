@@ -40,6 +40,7 @@ mod lanes;
 mod listing;
 mod long_runs;
 mod materializing;
+mod notifications;
 mod parking;
 mod peeking;
 mod progress;

@@ -119,11 +119,10 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-// FND-3
+// FND-3, NTF-2
 #[tokio::test(flavor = "multi_thread")]
 async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Result<()> {
-    let mut ageing =
-        AgeingHost::prepare("", "[operational_events]\ndestination = 'sink@demo'\ninterval_seconds = 1").await?;
+    let mut ageing = AgeingHost::prepare("", "[notifications]\ndestination = 'sink'").await?;
     crate::support::harness::edit_config(&ageing.host.env.harness, |text| {
         text.replace("attempts_max = 4", "attempts_max = 1000")
     })?;
@@ -144,7 +143,7 @@ async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Res
         Ok(String::from_iter(host.env.harness.sink.received().iter().map(|sent| String::from_utf8_lossy(&sent.body))))
     };
     let report = wait::until("it is reported", reports, |bodies| bodies.contains("forebay.run.stuck")).await?;
-    assert!(report.contains(&run) && report.contains("status 500"), "{report}");
+    assert!(report.contains(&run) && report.contains(r#""cause":"failing""#), "{report}");
     host.api(&format!("runs/{run}/cancel?force=true"), json!({})).await?;
     host.env.await_sum("forebay_stuck_runs", "", 0).await
 }

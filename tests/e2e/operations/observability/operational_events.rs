@@ -29,10 +29,6 @@ async fn reported(host: &Harness, kind: &str, expected: u64) -> anyhow::Result<V
     Ok(events[events.len() - 1]["data"]["items"][0].clone())
 }
 
-async fn fail_flow(host: &Harness, key: usize) -> anyhow::Result<()> {
-    start_flow(host, &key.to_string(), json!([{"reject_unless": "never"}])).await
-}
-
 async fn send(host: &Harness, destination: &str, count: usize) -> anyhow::Result<()> {
     let messages = vec![json!({"destination": destination, "body": 1}); count];
     let response = host.admin().post("/api/v1/messages?tenant=demo", json!({"messages": messages})).await?;
@@ -43,23 +39,21 @@ async fn send(host: &Harness, destination: &str, count: usize) -> anyhow::Result
 // OBS-7
 #[tokio::test(flavor = "multi_thread")]
 async fn storm_before_a_crash_is_one_event_whose_failure_causes_no_more() -> anyhow::Result<()> {
-    let mut host = Harness::start(&["scripted"]).await?;
-    for key in 0..30 {
-        fail_flow(&host, key).await?;
-    }
+    let mut host = Harness::start(&[]).await?;
+    host.sink.set_reply(Reply::Status(StatusCode::BAD_REQUEST));
+    send(&host, "sink", 30).await?;
     host.settle().await?;
     host.kill().await?;
     let config = &host.deployment.host.config;
     std::fs::write(config, std::fs::read_to_string(config)? + SETTINGS)?;
-    host.sink.set_reply(Reply::Status(StatusCode::BAD_REQUEST));
     host.restart().await?;
-    assert_eq!(reported(&host, "run.failed", 30).await?["count"], 30);
+    assert_eq!(reported(&host, "message.failed", 30).await?["count"], 30);
     host.settle().await?;
 
     // The first event is now dead, so this report would include it.
-    fail_flow(&host, 30).await?;
-    reported(&host, "run.failed", 31).await?;
-    assert_eq!(host.admin().messages().await?.len(), 2);
+    send(&host, "sink", 1).await?;
+    reported(&host, "message.failed", 31).await?;
+    assert_eq!(host.admin().messages().await?.len(), 31 + 2);
     Ok(())
 }
 
@@ -104,11 +98,6 @@ mod smoke {
         for (destination, count) in [("down", 100), ("rejects", 100), ("holds", 1)] {
             send(host, destination, count).await?;
         }
-        for key in 0..10 {
-            fail_flow(&hosts[key % hosts.len()], key).await?;
-        }
-        let item = reported(host, "run.failed", 10).await?;
-        assert!(item["pack"] == "scripted" && item["tenant"] == "demo", "{item}");
         let item = reported(host, "message.failed", 100).await?;
         let example = host.admin().get(&format!("/api/v1/messages/{}", item["example"].as_str().unwrap())).await?;
         assert!(item["destination"] == "rejects" && example["state"] == "failed", "{item} {example}");
@@ -116,8 +105,8 @@ mod smoke {
         assert_eq!(reported(host, "circuit.open", 1).await?["destination"], "down");
 
         // A later report repeats nothing.
-        fail_flow(host, 10).await?;
-        for (kind, total) in [("run.failed", 11), ("message.failed", 100), ("circuit.open", 1)] {
+        send(&hosts[hosts.len() - 1], "rejects", 1).await?;
+        for (kind, total) in [("message.failed", 101), ("message.uncertain", 1), ("circuit.open", 1)] {
             reported(host, kind, total).await?;
         }
         Ok(())

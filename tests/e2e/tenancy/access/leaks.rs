@@ -171,6 +171,36 @@ async fn operational_events_are_hidden_from_the_tenant_that_sends_them() -> anyh
     Ok(())
 }
 
+// NTF-3
+#[tokio::test(flavor = "multi_thread")]
+async fn notifications_belong_to_the_operator() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "[notifications]\ndestination = 'notifications'").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    let application = root.create_token("backend --role application");
+    root.expect(200, "PUT destinations/notifications/bindings/demo", json!({})).await;
+    assert_eq!(root.cli("lane set _demo/notifications paused").0, 0);
+    script(&harness, &root, json!([{"reject_unless": "never"}])).await?;
+    let listed = wait_for(&root, "messages?tenant=_demo", |list| list["items"][0].is_object()).await?;
+    let message = format!("messages/{}", id(&listed["items"][0]));
+
+    assert_eq!(tenant.get("messages").await["items"], json!([]));
+    tenant.expect(403, "GET messages?tenant=_demo", Value::Null).await;
+    tenant.expect(404, &format!("GET {message}"), Value::Null).await;
+    tenant.expect(404, &format!("POST {message}/cancel"), Value::Null).await;
+    assert_ne!(tenant.cli("lane set _demo/notifications open").0, 0);
+    let forged = json!({"destination": "notifications", "body": {"type": "forebay.run.failed"}});
+    tenant.expect(403, "POST messages", forged.clone()).await;
+    application.expect(403, &format!("POST {message}/cancel"), Value::Null).await;
+    application.expect(403, &format!("POST {message}/reschedule"), json!({"delay_ms": 1})).await;
+    let batch = application.expect(200, "POST messages/cancel", json!({"ids": [id(&listed["items"][0])]})).await;
+    assert_eq!(batch["skipped"][0]["error"]["code"], "forbidden");
+    root.expect(404, "POST messages?tenant=_demo", forged).await;
+    assert_ne!(root.cli("token create spy --role read --tenant _demo").0, 0);
+
+    assert_eq!(root.cli("lane set _demo/notifications open").0, 0);
+    wait_for(&root, &message, |message| message["state"] == "published").await.map(drop)
+}
+
 // ACC-10
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_pack_cannot_be_put_to_work() -> anyhow::Result<()> {

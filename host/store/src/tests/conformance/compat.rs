@@ -168,6 +168,7 @@ async fn legacy_outcomes_converge_and_advance_the_lane() {
     let mut test = Cutover::mixed().await;
     let [a, b, c, d, e] = test.deliver(Coalescing::None, ["a", "b", "c", "d", "e"]).await;
     assert_eq!(test.stats().await, "{Ready: 5}, exact 1, cheap 5");
+    test.fixture.store.messages().set_notification_destination(Some("app".parse().unwrap()));
     for (key, status) in [("a", "processed"), ("b", "skipped"), ("c", "dead")] {
         test.set(key, status).await;
     }
@@ -178,6 +179,7 @@ async fn legacy_outcomes_converge_and_advance_the_lane() {
         let item = test.fixture.store.queries().work_item(id).await.unwrap().unwrap();
         assert_eq!((item.state, item.attempt, item.status == RunStatus::Ignored), (state, 0, id == b));
     }
+    assert_eq!(test.fixture.notifications().await.len(), 2, "the two dead runs have failed like any other");
     let replay = test.fixture.replay_first(c).await;
     assert_eq!(test.fixture.drain().await, [e, replay]);
     assert_eq!(test.count("execution_owner = 'event'").await, 3);
