@@ -214,7 +214,8 @@ impl Resources<'_> {
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn change(self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
         let removes_tenant = change.key.kind == TENANT_KIND && change.op == ResourceOp::Remove;
-        let rows = if removes_tenant { TENANT_REMOVAL_ROWS } else { 1 };
+        let notifies = self.store.messages().notification_destination().is_some();
+        let rows = if removes_tenant && notifies { TENANT_REMOVAL_ROWS } else { 1 };
         self.store.write_rows("change_resource", rows, move |tx| Box::pin(apply(tx, change))).await
     }
 
