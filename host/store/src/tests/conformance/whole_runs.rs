@@ -165,13 +165,15 @@ async fn run_has_its_status_while_an_earlier_execution_is_kept() {
     let replay = Replay { includes_cancelled: true, ..fixture.replay_request(child) };
     let child = replay.child;
     assert_eq!(fixture.store.work().replay(vec![replay]).await.unwrap(), [ReplayOutcome::Replayed(child)]);
+    Execution::claim(&fixture, child).await.start([SLEEP]).suspend().await;
     for _ in 0..3 {
         purge_everything(&fixture).await;
         assert_eq!(run(&fixture, first).await.status, RunStatus::Cancelled);
     }
     assert!(fixture.store.queries().work_item(middle).await.unwrap().is_none());
 
-    Execution::claim(&fixture, child).await.complete("1").await;
+    cancel(&fixture, child, CancelMode::Force).await;
+    wind_down(&fixture).await;
     for _ in 0..3 {
         purge_everything(&fixture).await;
         assert!(fixture.store.queries().run(first).await.unwrap().is_none(), "it must never appear to have succeeded");
@@ -202,8 +204,6 @@ async fn latest_execution_outlasts_those_in_between() {
 #[tokio::test]
 async fn cost_of_finding_a_run_is_independent_of_its_length() {
     let fixture = start_measured().await;
-    let mut raw = RawConnection::open(&fixture).await;
-    raw.add_history(1_000).await;
     let (_, first) = fixture.deliver("first", None).await;
     let mut latest = first;
     let mut costs = Vec::new();
