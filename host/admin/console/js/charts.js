@@ -32,7 +32,13 @@ export function timeChart(title, { unit, columns, series, style, scale, format, 
   const column = ({ title: period, tick, href }, x) =>
     h(
       "a",
-      { href, tabindex: "-1", class: x < columns.length / 2 ? "early" : "late", "data-tick": tick },
+      {
+        href,
+        tabindex: "-1",
+        "aria-label": period,
+        class: x < columns.length / 2 ? "early" : "late",
+        "data-tick": tick,
+      },
       h(
         "div",
         { class: "tooltip" },
@@ -58,7 +64,7 @@ export function timeChart(title, { unit, columns, series, style, scale, format, 
     ),
     h(
       "div",
-      { class: "chart", role: "img", "aria-label": summary },
+      { class: "chart", role: "group", "aria-label": summary },
       h(
         "div",
         { class: "axis" },

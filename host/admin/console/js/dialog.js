@@ -73,7 +73,7 @@ export function confirm({
   const form = h(
     "form",
     { onsubmit: submit, oninput: update, onchange: update },
-    h("h2", { id: "dialog-title" }, title),
+    h("h2", { id: "dialog-title", tabindex: "-1" }, title),
     paragraphs.map((text) => h("p", null, text)),
     renderFields(fields),
     command ? h("p", { class: "command" }, h("span", null, "Equivalent command"), commandElement) : null,
@@ -93,6 +93,8 @@ export function confirm({
   });
   update();
   (form.querySelector("input, select, textarea") ?? cancel).focus();
+  // A long dialog begins at its top. Otherwise, the focus would skip what is to be approved.
+  if (dialog.scrollTop > 0) form.querySelector("h2").focus();
   if (!prepare) return;
   submitButton.disabled = true;
   prepare(progress, closed.signal).then(

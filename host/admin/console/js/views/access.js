@@ -11,7 +11,7 @@ import { isSignedIn } from "../session.js";
 const TOKEN_COLUMNS = [
   ["Token", ({ name }) => name, "wide primary"],
   ["Roles", ({ roles }) => roles.join(", "), "fit"],
-  ["Tenant", ({ tenant }) => tenant ?? "(all)", "name"],
+  ["Tenant", ({ tenant }) => tenant ?? "(all)", "name tenant-column"],
   ["Created", ({ created_at }) => time(created_at), "fit"],
   ["Created by", ({ created_by }) => created_by, "name"],
   [
@@ -53,7 +53,7 @@ const AUDIT_COLUMNS = [
   ["Operation", ({ operation }) => operation, "fit primary"],
   ["Result", ({ status }) => (status ? badge(String(status), status < 400 ? "good" : "bad") : badge("unknown")), "fit"],
   ["Actor", ({ actor, address }) => [actor, hint(address)], "name"],
-  ["Tenant", ({ tenant }) => tenant, "name"],
+  ["Tenant", ({ tenant }) => tenant, "name tenant-column"],
   ["Target", ({ path, details }) => [h("code", null, path.replace("/api/v1/", "")), hint(describe(details))], "wide"],
 ];
 

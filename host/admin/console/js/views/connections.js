@@ -38,7 +38,7 @@ export async function connections({ path, query, get }) {
 export function connectionTable(rows, empty, tenant) {
   /** @type {Columns<"Connection">} */
   const columns = [
-    !tenant && ["Tenant", (item) => tenantLink(item.tenant), "name"],
+    !tenant && ["Tenant", (item) => tenantLink(item.tenant), "name tenant-column"],
     ["App", ({ app }) => app, "name primary"],
     ["Status", status, "wide"],
     rows.some((item) => item.account || item.api_url) && [

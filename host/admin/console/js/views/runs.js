@@ -64,14 +64,14 @@ export function runTable(rows, empty, { selectColumn, tenant = ownTenant() } = {
     selectColumn,
     ["Started", (run) => time(run.created_at), "fit"],
     ["Flow", (run) => [idLink(run.id, run.flow), aside(run.pack)], "name stacked primary"],
-    !tenant && !ownTenant() && ["Tenant", (run) => tenantLink(run.tenant), "name"],
+    !tenant && !ownTenant() && ["Tenant", (run) => tenantLink(run.tenant), "name tenant-column"],
     ["Status", (run) => badge(run.status), "fit"],
     ["Duration", (run) => elapsed(run.created_at, run.finished_at), "number fit"],
     rows.some(runDetails) && ["Details", runDetails, "clip stacked details-column"],
     rows.some((run) => run.source_key || run.tags.length) && [
       "Source, tags",
       (run) => lines(run.source_key, run.tags.join(" ")),
-      "clip stacked optional",
+      "clip stacked optional source-column",
     ],
     can("show_event") && ["Event", (run) => idLink(run.event_id, "Event"), "fit optional"],
   ];

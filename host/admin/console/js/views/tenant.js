@@ -160,8 +160,7 @@ async function schedulePanel(get, tenant, packs) {
   schedules.sort((a, b) => Number(a.app === null) - Number(b.app === null));
   const rows = await Promise.all(
     schedules.map(async (schedule, index) => {
-      const filter = { tenant, pack: schedule.pack, flow: schedule.name, limit: 1 };
-      const page = index < LAST_RUNS_MAX ? await get("/api/v1/runs", filter) : null;
+      const page = index < LAST_RUNS_MAX ? await findLastRun(get, tenant, schedule) : null;
       return { schedule, last: page?.items[0], hasNeverRun: page?.items.length === 0 && !page.next };
     }),
   );
@@ -188,6 +187,16 @@ async function schedulePanel(get, tenant, packs) {
   ];
   const key = ({ schedule }) => `${schedule.pack} ${schedule.name}`;
   return section("Syncs and schedules", table("Syncs and schedules", columns, rows, key));
+}
+
+/** @param {Get} get */
+async function findLastRun(get, tenant, { pack, name }) {
+  const page = await get("/api/v1/runs", { tenant, pack, flow: name, limit: 1 });
+  // Before the first tick, a connect flow may have begun the sync, with the schedule's name as its source key.
+  const canSearchKeys = can("show_execution.journal");
+  return page.items.length === 0 && canSearchKeys
+    ? get("/api/v1/runs", { tenant, pack, source_key: name, limit: 1 })
+    : page;
 }
 
 /** @param {View} view @param {string[]} packs */
