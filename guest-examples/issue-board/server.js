@@ -25,7 +25,7 @@ const app = express();
 // Notifications from Forebay
 
 app.post("/notifications", express.raw({ type: "*/*" }), async (request, response) => {
-  const notification = await forebay.notifications.verify(request.headers, request.body);
+  const notification = await forebay.notifications.verify(request.headers, request.body ?? "");
   const account = await accounts.findByTenant(notification.data.tenant);
   if (account) await handle(account, notification);
   changes.emit(notification.data.tenant);
@@ -135,6 +135,8 @@ app.get("/events", async (request, response) => {
   const closed = new AbortController();
   const { signal } = closed;
   response.type("text/event-stream").on("close", () => closed.abort());
+  // Once it has the headers, the browser opens another stream by itself after any error.
+  response.flushHeaders();
 
   const watched = new Set();
   async function watch(id) {
@@ -150,7 +152,6 @@ app.get("/events", async (request, response) => {
     const state = await load(account);
     response.write(`data: ${JSON.stringify(views.parts(state))}\n\n`);
     for (const run of state.runs) {
-      // After an error, the browser opens another stream by itself.
       if (!hasEnded(run) && !watched.has(run.id)) watch(run.id).catch(() => response.destroy());
     }
   }

@@ -89,7 +89,8 @@ function showRun({ flow, status, progress, waiting, result, error, created_at, f
   return html`
     <span>${TITLES[flow]} ${showTime(created_at)}</span>
     ${!finished_at && html`<span>${isBlocked ? "waiting for you to reconnect" : "in progress"}</span>`}
-    ${!finished_at && total > 0 && html`<small>${done} of ${total}</small><progress value="${done}" max="${total}"></progress>`}
+    ${!finished_at && total > 0 && html`
+      <small>${done} of ${total}</small><progress value="${done}" max="${total}"></progress>`}
     ${result && html`<small>${result.closed ?? result.saved} issues</small>`}
     ${finished_at && html`<span class="${status}">${status}</span>`}
     ${error && html`<small class="detail">${error.message}</small>`}`;

@@ -11,7 +11,9 @@ const DEBIAN = "/usr/lib/postgresql";
 
 /** Starts the server, and returns the application's URL. Both logins, `board` and `forebay`, have `password`. */
 export async function startPostgres(port, password) {
-  const program = (name) => (existsSync(DEBIAN) ? join(DEBIAN, readdirSync(DEBIAN).at(-1), "bin", name) : name);
+  const versions = existsSync(DEBIAN) ? readdirSync(DEBIAN) : [];
+  const bin = versions.map((version) => join(DEBIAN, version, "bin")).findLast((path) => existsSync(`${path}/initdb`));
+  const program = (name) => join(bin ?? "", name);
   const home = join(directory, "postgres");
   const options = { cwd: home };
   mkdirSync(home, { mode: 0o700 });
