@@ -410,9 +410,9 @@ async fn find_failures_by_flow(hundreds: usize) -> anyhow::Result<()> {
     let runs = rows(&browser, "Runs").await?;
     assert_eq!(runs.len(), 3 * hundreds);
     for run in runs {
-        let [_, _, flow, _, status, duration, ..] = &run[..] else { panic!("{run:?}") };
+        let [_, _, flow, _, status, ..] = &run[..] else { panic!("{run:?}") };
         assert!(flow == "in-order\nhostile" && status.starts_with("failed"), "{run:?}");
-        assert!(duration.ends_with('s'), "{run:?}");
+        assert!(status.ends_with('s'), "no duration: {run:?}");
     }
     browser.screenshot("failures-runs").await?;
 
@@ -543,8 +543,8 @@ mod extended {
         browser.click("//div[@class='chart-columns']/a[1]").await?;
         browser.wait_for_text("No runs match").await?;
         browser.click("//a[.='Clear']").await?;
-        browser.click("//td/a[.='Event']").await?;
-        browser.wait_for_text("Event push").await?;
+        browser.click("//nav[@aria-label='Sections']/a[.='Events']").await?;
+        browser.wait_for_text("push").await?;
         open_view(browser, "#/runs").await?;
 
         // A rejected filter can be corrected, and keeps the focus.

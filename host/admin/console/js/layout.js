@@ -89,7 +89,9 @@ export class Layout {
     const [first] = openSections(entry);
     if (!first) return null;
     const image = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: entry.icon }));
-    const anchor = h("a", { href: `#${first.path}`, onclick: () => this.#closeMenu() }, image, entry.name);
+    // A tenant's token has the routes, but not the flows that the entry is named after.
+    const name = first === entry.sections[0] ? entry.name : first.name;
+    const anchor = h("a", { href: `#${first.path}`, onclick: () => this.#closeMenu() }, image, name);
     this.#navLinks.set(entry, anchor);
     return anchor;
   }

@@ -22,6 +22,11 @@ export function isAdmin() {
   return caller.roles.includes("admin");
 }
 
+/** Returns true if the token may see payloads, and so may search by keys. */
+export function canRead() {
+  return can("show_execution.journal");
+}
+
 /** Returns the tenant that the token is limited to, or null. */
 export function ownTenant() {
   return caller.tenant;

@@ -58,7 +58,7 @@ function status({ status, cause, error, runs }) {
   return [
     badge(status),
     runs.map((id) => [" ", idLink(id)]),
-    status === "rejected" && h("p", { title: error }, problem, " Ask the customer to reconnect."),
+    status === "rejected" && h("p", { class: "hint", title: error }, problem, " Ask the customer to reconnect."),
     status !== "rejected" && hint(error),
   ];
 }

@@ -11,6 +11,7 @@ import {
 } from "../actions/credentials.js";
 import { badge, heading, hint, link, rowActions, table, time } from "../components.js";
 import { TENANT_FILTER, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
+import { ownTenant } from "../session.js";
 
 /** @type {Filters<"/api/v1/credentials">} */
 const FILTERS = [TENANT_FILTER, { name: "name", label: "Name" }];
@@ -53,9 +54,10 @@ export async function credentials({ path, query, get }) {
 /** @param {View} view */
 export async function apps({ path, query, get }) {
   const page = await fetchPage(get, "/api/v1/credentials", { ...filterOf(query, []), apps: true });
+  const empty = ownTenant() ? "Only tokens for all tenants can see apps." : emptyText("apps", query, page, "");
   return [
     heading("Apps", { description: "Each defines how customers connect to one provider.", actions: [createApp()] }),
-    table("Apps", APP_COLUMNS, page.items, ({ name }) => name, emptyText("apps", query, page, "")),
+    table("Apps", APP_COLUMNS, page.items, ({ name }) => name, empty),
     pager(path, query, page.next),
   ];
 }

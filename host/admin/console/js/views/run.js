@@ -75,8 +75,8 @@ function waitNotice({ tenant }, waiting, latest) {
   const key = reason === "signal" && latest?.waiting_for.find((wait) => wait.target === target)?.key;
   const content = [
     h("p", null, h("strong", null, text), key && target !== CALLBACK ? [" with the key ", h("code", null, key)] : null),
-    reason === "connection_rejected" && h("p", null, "Ask the customer to reconnect. The run then goes on by itself."),
-    reason === "connection_missing" && h("p", null, "Ask the customer to connect. The run then goes on by itself."),
+    reason === "connection_rejected" && h("p", null, "Ask the customer to reconnect, so that the run can go on."),
+    reason === "connection_missing" && h("p", null, "Ask the customer to connect, so that the run can go on."),
     until && h("p", null, event[0].toUpperCase(), event.slice(1), ": ", time(until)),
   ];
   const label = reason === "connection_rejected" ? "Reconnect" : "Connect";

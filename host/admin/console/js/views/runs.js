@@ -65,15 +65,13 @@ export function runTable(rows, empty, { selectColumn, tenant = ownTenant() } = {
     ["Started", (run) => time(run.created_at), "fit"],
     ["Flow", (run) => [idLink(run.id, run.flow), aside(run.pack)], "name stacked primary"],
     !tenant && !ownTenant() && ["Tenant", (run) => tenantLink(run.tenant), "name tenant-column"],
-    ["Status", (run) => badge(run.status), "fit"],
-    ["Duration", (run) => elapsed(run.created_at, run.finished_at), "number fit"],
+    ["Status", (run) => [badge(run.status), aside(elapsed(run.created_at, run.finished_at))], "fit stacked"],
     rows.some(runDetails) && ["Details", runDetails, "clip stacked details-column"],
     rows.some((run) => run.source_key || run.tags.length) && [
       "Source, tags",
       (run) => lines(run.source_key, run.tags.join(" ")),
       "clip stacked optional source-column",
     ],
-    can("show_event") && ["Event", (run) => idLink(run.event_id, "Event"), "fit optional"],
   ];
   return table("Runs", columns, rows, (run) => run.id, empty);
 }

@@ -3,7 +3,7 @@
 import { orElse } from "../api.js";
 import { emptyState, heading, link, panel } from "../components.js";
 import { fetchPage } from "../lists.js";
-import { can, ownTenant } from "../session.js";
+import { can, canRead, ownTenant } from "../session.js";
 import { eventTable } from "./events.js";
 import { messageTable } from "./messages.js";
 import { runTable } from "./runs.js";
@@ -27,11 +27,10 @@ export async function search({ query, get }) {
   const viewAll = tenants.length === ROWS && link("View all", "/tenants", { prefix: text.toLowerCase() });
   const results = tenants.length > 0 ? [panel("Tenants", [viewAll], tenantTable(tenants, ""))] : [];
   for (const [title, subject, parameter, render] of text ? SEARCHES : []) {
-    if (!can(`list_${subject}`)) continue;
+    const isAllowed = { tag: canRead() || can("start_run"), type: true, key: canRead() }[parameter];
+    if (!isAllowed || !can(`list_${subject}`)) continue;
     const filter = subject === "messages" ? { kind: /** @type {const} */ ("message") } : {};
-    // A token without `read` may not search by what it could not see.
-    const request = fetchPage(get, `/api/v1/${subject}`, { [parameter]: text, limit: ROWS, ...filter });
-    const { items, next } = await request.catch(orElse(403, { items: [], next: null }));
+    const { items, next } = await fetchPage(get, `/api/v1/${subject}`, { [parameter]: text, limit: ROWS, ...filter });
     const more = items.length
       ? link("View all", `/${subject}`, { [parameter]: text })
       : link("Search older", `/${subject}`, { [parameter]: text, after: next });

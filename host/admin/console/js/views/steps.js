@@ -160,7 +160,7 @@ function timeScale(steps) {
   // The lower bound keeps the milliseconds between two steps from filling the chart.
   const full = Math.max(LONG_GAP_MS_MIN / 4, ...short, short.reduce((sum, gap) => sum + gap, 0) / 4);
   const shortened = full * Math.min(1, FULL_LONG_GAPS_MAX / (gaps.length - short.length));
-  const isShortened = (gap) => isLong(gap) && shortened > 0 && gap > shortened;
+  const isShortened = (gap) => gaps.length > 1 && isLong(gap) && shortened > 0 && gap > shortened;
   const offsets = [0];
   for (const gap of gaps) offsets.push(offsets[offsets.length - 1] + (isShortened(gap) ? shortened : gap));
   const x = (at) => {
@@ -186,7 +186,8 @@ function timeScale(steps) {
 /** Returns the times up to `end` that are a round duration after `start`. */
 function roundTimes(start, end) {
   const least = Math.max((end - start) / TICKS_MAX, 1);
-  const magnitude = 10 ** Math.floor(Math.log10(least));
+  const unit = [86_400_000, 3_600_000, 60_000].find((length) => 2 * least > length) ?? 1;
+  const magnitude = unit * 10 ** Math.max(Math.floor(Math.log10(least / unit)), 0);
   const step = magnitude * ([1, 2, 5].find((factor) => factor * magnitude >= least) ?? 10);
   return Array.from({ length: Math.floor((end - start) / step) + 1 }, (_, index) => start + index * step);
 }

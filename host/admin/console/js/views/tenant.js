@@ -31,7 +31,7 @@ import { h } from "../dom.js";
 import { bytes, count, relative } from "../format.js";
 import { fetchPage, pager } from "../lists.js";
 import { canOpen } from "../navigation.js";
-import { can } from "../session.js";
+import { can, canRead } from "../session.js";
 import { connectionTable } from "./connections.js";
 import { destinationTable } from "./destinations.js";
 import { routeTable } from "./routes.js";
@@ -193,8 +193,7 @@ async function schedulePanel(get, tenant, packs) {
 async function findLastRun(get, tenant, { pack, name }) {
   const page = await get("/api/v1/runs", { tenant, pack, flow: name, limit: 1 });
   // Before the first tick, a connect flow may have begun the sync, with the schedule's name as its source key.
-  const canSearchKeys = can("show_execution.journal");
-  return page.items.length === 0 && canSearchKeys
+  return page.items.length === 0 && canRead()
     ? get("/api/v1/runs", { tenant, pack, source_key: name, limit: 1 })
     : page;
 }
