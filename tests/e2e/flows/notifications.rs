@@ -54,6 +54,7 @@ async fn notifications_wait_for_their_destination_and_ignore_the_state_of_their_
     let env = TestEnv::start_with(API_FLOWS, "[notifications]\ndestination = 'app'\n").await?;
     let hosts = [env.harness.admin().address];
     await_finding(&env.harness, "notifications", "no such HTTP destination").await?;
+    env.api("PATCH", "tenants/acme", json!({})).await?;
     env.api("PATCH", "tenants/acme", json!({"state": "suspended"})).await?;
     let failed = start_run(&hosts, "acme", "1", json!([{"reject_unless": "a value of the provider"}])).await?;
     let ended = start_run(&hosts, "acme", "2", json!([{"result": "a value of the provider"}])).await?;
@@ -122,15 +123,22 @@ async fn start_hosts_with_app() -> anyhow::Result<(TestEnv, Receiver)> {
     let settings = destination("crm", crm.address, "credential = 'crm'\nretry_initial_ms = 20\nretry_max_ms = 200");
     let mut env = TestEnv::prepare(API_FLOWS, &(settings + SETTINGS)).await?;
     env.edit_manifest("\"sink\"", "'crm'")?;
-    env.start_hosts().await?;
-    let app = json!({"type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"}});
+    // Unlike `start_hosts`, this keeps the short leases, for which every kill has to wait.
+    let first = &mut env.harness.deployment.host;
+    first.env.extend([("FOREBAY_DATABASE_URL", create_database_url()), ("FOREBAY_STORE_SHARDS", "2".to_owned())]);
+    let mut peer = Harness::prepare(&[], "").await?;
+    let second = &mut peer.deployment.host;
+    second.config.clone_from(&first.config);
+    second.packs.clone_from(&first.packs);
+    second.env.clone_from(&first.env);
+    env.harness.restart().await?;
+    peer.restart().await?;
+    env.peer = Some(peer);
+    let app = json!({
+        "type": "form", "fields": [{"name": "key"}], "check": format!("http://{}/me", crm.address),
+        "credential": {"type": "bearer", "token": "{key}"},
+    });
     env.api("PUT", "credentials/crm?shared=true", app).await?;
-    // The helper's long lease would make each kill cost 15 s.
-    for host in [&mut env.harness].into_iter().chain(&mut env.peer) {
-        host.deployment.host.env.retain(|(name, _)| *name != "FOREBAY_TIMELINE_LEASE_SECONDS");
-        host.stop().await?;
-        host.restart().await?;
-    }
     Ok((env, crm))
 }
 
