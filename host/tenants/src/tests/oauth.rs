@@ -281,7 +281,7 @@ async fn new_secret_of_an_app_ends_the_backoff_of_its_connections() {
     cluster.set("", app("wrong")).await;
     cluster.set("acme", json!({"type": "connection", "refresh_token": "r0"})).await;
     for _ in 0..2 {
-        assert!(cluster.header_after(Duration::ZERO).await.contains("needs authorization"));
+        assert!(cluster.header_after(Duration::ZERO).await.contains("is rejected"));
     }
     cluster.set("", app("right")).await;
     assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
