@@ -3,7 +3,7 @@
 //! An operation runs its search to the end, sorts the matches into source order and submits them in batches. The
 //! selection is fixed before the first change, so work that fails again is not picked up twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
@@ -201,9 +201,12 @@ impl Bulk {
         for (index, batch) in targets.chunks(api::BATCH_IDS_MAX).enumerate() {
             progress(&format!("{} of {} checked", index * api::BATCH_IDS_MAX, targets.len()));
             let ids = Vec::from_iter(batch.iter().map(|target| target.id.clone()));
-            let api::Replays { result, conflicts, unchecked, .. } = options.forecast(&self.client, ids).await?;
-            let is_cleared = |target: &&Target| result.skipped.iter().all(|skipped| skipped.id != target.id);
-            cleared.extend(batch.iter().filter(is_cleared).cloned());
+            let api::Replays { result, replays, conflicts, unchecked } = options.forecast(&self.client, ids).await?;
+            // A run that has succeeded stays in the list after its replay, which is a run of its own.
+            report.matched -= replays.len();
+            let mut excluded = BTreeSet::from_iter(replays.iter().map(|replay| replay.replay_of.to_string()));
+            excluded.extend(result.skipped.iter().map(|skipped| skipped.id.clone()));
+            cleared.extend(batch.iter().filter(|target| !excluded.contains(&target.id)).cloned());
             report.skip(result.skipped);
             report.conflicts.extend(conflicts);
             report.conflicts.truncate(api::REPORTED_CONFLICTS_MAX);
