@@ -126,7 +126,7 @@ async fn untrusted_text_cannot_forge_log_lines_or_control_a_terminal() -> anyhow
             && !output.contains(['\r', '\u{2028}', '\u{9b}', '\u{202e}'])
     };
     assert_eq!(outputs.each_ref().map(is_safe), [true; 3], "{outputs:?}");
-    assert_eq!(serde_json::from_str::<Value>(&outputs[2])?["logs"]["lines"][0]["message"], text);
+    assert_eq!(serde_json::from_str::<Value>(&outputs[2])?["execution"]["logs"]["lines"][0]["message"], text);
     Ok(())
 }
 

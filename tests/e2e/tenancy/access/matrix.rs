@@ -111,7 +111,7 @@ impl Attack {
             }
         }
         let body = match spec["requestBody"]["content"]["application/json"].get("schema") {
-            Some(schema) if schema["properties"]["ids"].is_object() => json!({"ids": [row]}),
+            Some(schema) if schema["$ref"].as_str().is_some_and(|name| name.ends_with("Ids")) => json!({"ids": [row]}),
             Some(_) if id == "set_gate" => json!({"tenant": VICTIM, "destination": "sink", "gate": "closed"}),
             Some(_) if id == "resolve_message" => json!({"as": "retry"}),
             // The empty token is refused only after the caller's rights have been checked.

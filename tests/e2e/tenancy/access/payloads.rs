@@ -54,7 +54,7 @@ async fn reading_a_payload_is_audited() -> anyhow::Result<()> {
     let path = harness.deployment.host.data.join("forebay.sqlite");
     let mut database = SqliteConnection::connect(&format!("sqlite://{}", path.display())).await?;
     sqlx::raw_sql("DROP TABLE audit_entry").execute(&mut database).await?;
-    let unrecorded = format!("GET runs/{}", id(&event["runs"][0]));
+    let unrecorded = format!("GET executions/{}", id(&event["runs"][0]));
     viewer.expect(503, &unrecorded, Value::Null).await;
     root.expect(200, &unrecorded, Value::Null).await;
     Ok(())
