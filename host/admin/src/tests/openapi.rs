@@ -98,7 +98,8 @@ async fn documented_parameters_are_accepted_and_bounded() {
                 // While the host is starting, only requests that need nothing but the store succeed.
                 let expected = match (method.as_str(), path.as_str()) {
                     (_, "/api/v1/record" | "/api/v1/records") => 404,
-                    ("GET", path) if path != "/api/v1/tenants" => 200,
+                    (_, "/api/v1/tenants" | "/api/v1/connections") => 503,
+                    ("GET", _) => 200,
                     _ => 503,
                 };
                 assert_eq!(
