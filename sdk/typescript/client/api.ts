@@ -1,19 +1,19 @@
 // Generated from docs/reference/openapi.json. CONTRIBUTING.md says how to regenerate it.
 
 export const ROUTES = {
+  list_connections: ["GET", "/api/v1/connections"],
+  remove_connection: ["DELETE", "/api/v1/connections/{app}"],
+  show_connection: ["GET", "/api/v1/connections/{app}"],
+  set_connection: ["PUT", "/api/v1/connections/{app}"],
+  create_connection_link: ["POST", "/api/v1/connections/{app}/links"],
   send_messages: ["POST", "/api/v1/messages"],
-  start_run: ["POST", "/api/v1/runs"],
   list_runs: ["GET", "/api/v1/runs"],
+  start_run: ["POST", "/api/v1/runs"],
   show_run: ["GET", "/api/v1/runs/{id}"],
   cancel_run: ["POST", "/api/v1/runs/{id}/cancel"],
   send_signal: ["POST", "/api/v1/signals"],
   delete_tenant: ["DELETE", "/api/v1/tenants/{tenant}"],
   set_tenant: ["PATCH", "/api/v1/tenants/{tenant}"],
-  list_connections: ["GET", "/api/v1/connections"],
-  show_connection: ["GET", "/api/v1/connections/{app}"],
-  remove_connection: ["DELETE", "/api/v1/connections/{app}"],
-  set_connection: ["PUT", "/api/v1/connections/{app}"],
-  create_connection_link: ["POST", "/api/v1/connections/{app}/links"],
 } as const;
 
 /** The error codes of the client's operations. */
@@ -45,15 +45,75 @@ export type ErrorCode =
 
 export interface components {
     schemas: {
+        /** A tenant's connection to an app. Its keys and tokens are never returned. */
         Connection: {
+            /** The customer's account ID at the provider, if it is known. */
             account: string | null;
-            app: string;
-            cause: string | null;
+            /** The base URL of the customer's API, if it is known. */
+            api_url: string | null;
+            /** Name of the app. */
+            app: components["schemas"]["CredentialName"];
+            /** Why it is `rejected`. Null in any other status. */
+            cause: components["schemas"]["ConnectionCause"] | null;
+            /** When it last changed, which includes the refresh of a token. */
+            changed_at: components["schemas"]["Timestamp"];
+            /** When the customer last gave consent or a key. */
+            connected_at: components["schemas"]["Timestamp"] | null;
+            /** The latest problem, in words. A `ready` connection can have one, such as an outage of the token endpoint. */
             error: string | null;
-            /** @enum {string} */
-            status: "connecting" | "ready" | "rejected" | "disconnecting" | "removed";
-            tenant: string;
+            /** The runs that it waits for while it is connecting or disconnecting. */
+            runs: components["schemas"]["RunId"][];
+            /** Whether the connection works. */
+            status: components["schemas"]["ConnectionStatus"];
+            /** Tenant name. */
+            tenant: components["schemas"]["TenantName"];
         };
+        /**
+         * Why a connection has become ready or rejected, or has been removed.
+         * @enum {string}
+         */
+        ConnectionCause: "connected" | "account_changed" | "recovered" | "not_kept" | "key_rejected" | "revoked" | "expired" | "app_changed" | "disconnected" | "tenant_deleted";
+        /** What connects a tenant without a link: the `fields` of a form. Instead, an admin can import a grant that was obtained elsewhere with the app's client. */
+        ConnectionGrant: {
+            /** To import: an access token that does not expire. */
+            access_token?: string | null;
+            /** To import: the customer's account ID. */
+            account?: string | null;
+            /** To import: the base URL of the customer's API. */
+            api_url?: string | null;
+            /** What a customer has entered for an app of the type `form`. It is checked, and the connect flows run. */
+            fields?: {
+                [key: string]: string;
+            };
+            /** To import: the refresh token. Nothing else may use it afterwards. */
+            refresh_token?: string | null;
+            /** To import: values for the variables in the app's URLs. */
+            variables?: {
+                [key: string]: string;
+            };
+        };
+        /** The connection that a notification is about. */
+        ConnectionNotice: {
+            /** Its app. */
+            app: components["schemas"]["CredentialName"];
+            /** Why it has changed. */
+            cause: components["schemas"]["ConnectionCause"];
+            /** Its tenant. */
+            tenant: components["schemas"]["TenantName"];
+        };
+        /** One page of results. */
+        ConnectionPage: {
+            /** Results on this page. */
+            items: components["schemas"]["Connection"][];
+            /** Cursor to pass as `after` for the next page, or null on the last page. */
+            next: string | null;
+        };
+        /**
+         * Whether a connection works.
+         * @enum {string}
+         */
+        ConnectionStatus: "connecting" | "ready" | "rejected" | "disconnecting" | "removed";
+        CredentialName: string;
         DestinationName: string;
         /** Progress of a tenant's deletion. */
         Erasure: {
@@ -91,92 +151,127 @@ export interface components {
         };
         /** Request for a link. */
         LinkRequest: {
-            /** Create the tenant if it does not exist. */
+            /** Create the tenant if it does not exist. The default is `false`. */
             create_tenant?: boolean;
             /** If set, the link only works from a page at this origin, such as `https://app.example.com`. A customer then cannot pass it to a victim. */
             origin?: string | null;
-            /** Where the browser goes afterwards: one of the credential's `return_urls`, optionally with a query. The host adds `status`, `error`, `tenant` and `credential`. Without it, the host shows the result on a page of its own. */
+            /** Where the browser goes afterwards: one of the app's `return_urls`, optionally with a query. The host adds `status`, `error`, `tenant` and `app`. Without it, the host shows the result on a page of its own. */
             return_url?: string | null;
-            /** Values for the variables in the credential's URLs, such as `shop`. For a form, these fix some of the fields that are not secret. */
+            /** Values for the variables in the app's URLs, such as `shop`. For a form, these fix some of the fields that are not secret. */
             variables?: {
                 [key: string]: string;
             };
         };
+        /** A run in a list. */
         ListedRun: components["schemas"]["Run"] & {
-            event_id: string;
+            /** ID of the event of its latest execution. */
+            event_id: components["schemas"]["EventId"];
+            /**
+             * Format: uint64
+             * Sort key that gives the order in which the runs of a source were first queued.
+             */
+            position: number;
+            /** The last error of a request that it waits for, and that is being retried. It never quotes a response. */
+            request_error: string | null;
+            /** Its source key, if it has one. */
+            source_key: string | null;
+            /** The tags that its flow has given it. */
+            tags: string[];
+        };
+        /** One page of results. */
+        ListedRunPage: {
+            /** Results on this page. */
+            items: components["schemas"]["ListedRun"][];
+            /** Cursor to pass as `after` for the next page, or null on the last page. */
+            next: string | null;
         };
         MessageId: string;
         MessageType: string;
-        Notification: {
-            data: {
-                cause: string | null;
-                flow: string;
-                pack: string;
-                run_id: string;
-                status: components["schemas"]["RunStatus"];
-                tenant: string;
-            };
-            timestamp: string;
-            /** @enum {string} */
-            type: "forebay.run.failed";
-        } | {
-            data: {
-                cause: string | null;
-                flow: string;
-                pack: string;
-                run_id: string;
-                status: components["schemas"]["RunStatus"];
-                tenant: string;
-            };
-            timestamp: string;
-            /** @enum {string} */
-            type: "forebay.run.stuck";
-        } | {
-            data: {
-                cause: string | null;
-                flow: string;
-                pack: string;
-                run_id: string;
-                status: components["schemas"]["RunStatus"];
-                tenant: string;
-            };
-            timestamp: string;
-            /** @enum {string} */
-            type: "forebay.run.ended";
-        } | {
-            data: {
-                app: string;
-                cause: string;
-                tenant: string;
-            };
-            timestamp: string;
-            /** @enum {string} */
+        /** A change that the application is told about. The header `webhook-id` is the same in every attempt to deliver it.  Notifications can arrive in any order. Read the run or the connection for its present state. */
+        Notification: components["schemas"]["NotificationRunFailed"] | components["schemas"]["NotificationRunStuck"] | components["schemas"]["NotificationRunEnded"] | components["schemas"]["NotificationConnectionReady"] | components["schemas"]["NotificationConnectionRejected"] | components["schemas"]["NotificationConnectionRemoved"] | components["schemas"]["NotificationNotificationsDropped"];
+        /** A connection can be used. */
+        NotificationConnectionReady: {
+            /** The connection. */
+            data: components["schemas"]["ConnectionNotice"];
+            /** When it changed. */
+            timestamp: components["schemas"]["Timestamp"];
+            /**
+             * discriminator enum property added by openapi-typescript
+             * @enum {string}
+             */
             type: "forebay.connection.ready";
-        } | {
-            data: {
-                app: string;
-                cause: string;
-                tenant: string;
-            };
-            timestamp: string;
-            /** @enum {string} */
+        };
+        /** The customer has to connect again. */
+        NotificationConnectionRejected: {
+            /** The connection. */
+            data: components["schemas"]["ConnectionNotice"];
+            /** When it changed. */
+            timestamp: components["schemas"]["Timestamp"];
+            /**
+             * discriminator enum property added by openapi-typescript
+             * @enum {string}
+             */
             type: "forebay.connection.rejected";
-        } | {
-            data: {
-                app: string;
-                cause: string;
-                tenant: string;
-            };
-            timestamp: string;
-            /** @enum {string} */
+        };
+        /** A connection no longer exists. */
+        NotificationConnectionRemoved: {
+            /** The connection. */
+            data: components["schemas"]["ConnectionNotice"];
+            /** When it was removed. */
+            timestamp: components["schemas"]["Timestamp"];
+            /**
+             * discriminator enum property added by openapi-typescript
+             * @enum {string}
+             */
             type: "forebay.connection.removed";
-        } | {
-            data: {
-                tenant: string;
-            };
-            timestamp: string;
-            /** @enum {string} */
+        };
+        /** Too many notifications about a tenant were waiting, so some were dropped. List its runs and connections again. */
+        NotificationNotificationsDropped: {
+            /** The tenant. */
+            data: components["schemas"]["TenantNotice"];
+            /** When the first of them was dropped. */
+            timestamp: components["schemas"]["Timestamp"];
+            /**
+             * discriminator enum property added by openapi-typescript
+             * @enum {string}
+             */
             type: "forebay.notifications.dropped";
+        };
+        /** A run that was started through the API has ended, other than by failing. */
+        NotificationRunEnded: {
+            /** The run. */
+            data: components["schemas"]["RunNotice"];
+            /** When it ended. */
+            timestamp: components["schemas"]["Timestamp"];
+            /**
+             * discriminator enum property added by openapi-typescript
+             * @enum {string}
+             */
+            type: "forebay.run.ended";
+        };
+        /** A run has failed for good. The failure of a child is left to a parent that waits for it. */
+        NotificationRunFailed: {
+            /** The run. */
+            data: components["schemas"]["RunNotice"];
+            /** When it failed. */
+            timestamp: components["schemas"]["Timestamp"];
+            /**
+             * discriminator enum property added by openapi-typescript
+             * @enum {string}
+             */
+            type: "forebay.run.failed";
+        };
+        /** A run waits for a request that keeps failing, or that cannot be sent. */
+        NotificationRunStuck: {
+            /** The run. */
+            data: components["schemas"]["RunNotice"];
+            /** When that was noticed. */
+            timestamp: components["schemas"]["Timestamp"];
+            /**
+             * discriminator enum property added by openapi-typescript
+             * @enum {string}
+             */
+            type: "forebay.run.stuck";
         };
         PackName: string;
         /**
@@ -185,24 +280,48 @@ export interface components {
          */
         QuotaLevel: "ok" | "near" | "reached" | "overrun" | "runaway";
         RouteName: string;
+        /** A job: what a start, a webhook, a schedule or a timer has caused. It keeps its ID when its flow continues as a new execution, and when it is replayed after a failure. */
         Run: {
-            created_at: string;
+            /** When it was started. */
+            created_at: components["schemas"]["Timestamp"];
+            /** Why it has failed, or why its flow will be tried again. */
             error: components["schemas"]["Failure"] | null;
-            execution_id: string;
-            finished_at: string | null;
-            flow: string;
-            id: string;
-            pack: string;
+            /** ID of its latest execution, which has the steps and the log. */
+            execution_id: components["schemas"]["RunId"];
+            /** When it ended. */
+            finished_at: components["schemas"]["Timestamp"] | null;
+            /** Name of the flow, schedule or route with which it began. */
+            flow: components["schemas"]["RouteName"];
+            /** Run ID (`run_…`). */
+            id: components["schemas"]["RunId"];
+            /** Pack name. */
+            pack: components["schemas"]["PackName"];
+            /** The value that the flow has last reported as its progress. */
             progress: unknown;
+            /** The value that the flow has returned. In a list, it is null if it exceeds 4 KiB. */
             result: unknown;
+            /** What it is doing, or how it has ended. Only a run that has failed can go on, if it is replayed. */
             status: components["schemas"]["RunStatus"];
-            tenant: string;
-            waiting: {
-                /** @enum {string} */
-                reason: "queued" | "earlier_run" | "hold" | "sleep" | "signal" | "child" | "request" | "retry" | "rate_limit" | "destination_paused" | "destination_failing" | "uncertain" | "connection_missing" | "connection_rejected";
-                target: string | null;
-                until: string | null;
-            } | null;
+            /** Tenant name. */
+            tenant: components["schemas"]["TenantName"];
+            /** What it waits for. Null while its flow is executing, and once it has ended. */
+            waiting: components["schemas"]["Waiting"] | null;
+        };
+        RunId: string;
+        /** The run that a notification is about. */
+        RunNotice: {
+            /** The class of the error if it has failed. If it is stuck, `failing`, `timing_out` or `blocked`. Otherwise null. */
+            cause: string | null;
+            /** The flow, route or schedule with which it began. */
+            flow: components["schemas"]["RouteName"];
+            /** Its pack. */
+            pack: components["schemas"]["PackName"];
+            /** The ID that its start has returned. */
+            run_id: components["schemas"]["RunId"];
+            /** Its status after the change. */
+            status: components["schemas"]["RunStatus"];
+            /** Its tenant. */
+            tenant: components["schemas"]["TenantName"];
         };
         /**
          * What a run is doing, or how it has ended.
@@ -231,8 +350,11 @@ export interface components {
              * Delay in milliseconds from the time of storage. Alternative to `due_at`.
              */
             delay_ms?: number | null;
+            /** Destination name. If unset, each destination that subscribes to `type` gets a copy. */
             destination?: components["schemas"]["DestinationName"] | null;
+            /** Due time in RFC 3339 format, at most ten years ahead. Defaults to now. */
             due_at?: components["schemas"]["Timestamp"] | null;
+            /** Time in RFC 3339 format from which the message is no longer sent. */
             expire_at?: components["schemas"]["Timestamp"] | null;
             /** Up to 63 additional request headers. `authorization` and those that the host sets are not allowed. */
             headers?: {
@@ -242,6 +364,7 @@ export interface components {
             idempotency_key?: string | null;
             /** On an ordered destination, messages with the same key are delivered in order. 1 to 255 bytes. */
             ordering_key?: string | null;
+            /** Message type, such as `invoice.paid`. Sent as the `forebay-event-type` header. */
             type?: components["schemas"]["MessageType"] | null;
         };
         /** Response to `POST /api/v1/messages`. */
@@ -284,7 +407,9 @@ export interface components {
             event_id: components["schemas"]["EventId"];
         };
         SignalName: string;
+        /** Response to `POST /api/v1/runs`. */
         StartedRun: components["schemas"]["Run"] & {
+            /** Whether the idempotency key was already known. If so, no run was started. */
             duplicate: boolean;
         };
         /** Request body of `POST /api/v1/runs`. */
@@ -304,6 +429,7 @@ export interface components {
         Tenant: {
             /** Whether the tenant is in this host's configuration file, and so cannot be deleted. */
             configured: boolean;
+            /** Progress of the deletion, if there is one. */
             erasure: components["schemas"]["Erasure"] | null;
             /** Tenant name. */
             name: components["schemas"]["TenantName"];
@@ -320,6 +446,11 @@ export interface components {
             weight: number;
         };
         TenantName: string;
+        /** The tenant that a notification is about. */
+        TenantNotice: {
+            /** Its name. */
+            tenant: components["schemas"]["TenantName"];
+        };
         /** Changes to a tenant. An omitted key is unchanged, and null resets a key other than `state` to its default. */
         TenantSettings: {
             /** The installed packs whose routes and schedules apply. Defaults to all, including future ones. */
@@ -334,6 +465,7 @@ export interface components {
              * Quota of stored rows. Defaults to `quota.stored_rows`, or to none for a tenant in the configuration file.
              */
             quota_rows?: number | null;
+            /** `suspended` holds the tenant's messages, steps, timers and schedules, but accepts its input. `disabled` also holds its runs, and refuses its webhooks, sends and tokens. `active` releases everything. */
             state?: components["schemas"]["TenantState"] | null;
             /**
              * Format: uint32
@@ -383,6 +515,20 @@ export interface components {
         };
         /** Format: date-time */
         Timestamp: string;
+        /** What a run waits for. If it waits for several steps, this is a request that is failing, or else the first step. */
+        Waiting: {
+            /** Why it waits. */
+            reason: components["schemas"]["WaitReason"];
+            /** Name of the signal, of the child's flow, of the request's destination, or of the app that has no working connection. */
+            target: string | null;
+            /** The end of a sleep, the timeout of a wait for a signal or child, or the time of the next attempt, if it is known. */
+            until: components["schemas"]["Timestamp"] | null;
+        };
+        /**
+         * Why a run waits.
+         * @enum {string}
+         */
+        WaitReason: "queued" | "earlier_run" | "hold" | "sleep" | "signal" | "child" | "request" | "retry" | "rate_limit" | "destination_paused" | "destination_failing" | "uncertain" | "connection_missing" | "connection_rejected";
     };
     responses: never;
     parameters: never;
@@ -394,9 +540,18 @@ export interface operations {
     list_connections: {
         parameters: {
             query?: {
+                /** Return only the connection that has this account. Requires `app`. */
+                account?: string;
+                /** Pagination cursor: the `next` value of the previous page. */
                 after?: string;
+                /** Filter by app. */
+                app?: components["schemas"]["CredentialName"];
+                /** Maximum number of items. A short or empty page is not necessarily the last. */
                 limit?: number;
-                tenant?: string;
+                /** Filter by status. */
+                status?: components["schemas"]["ConnectionStatus"];
+                /** Filter by tenant. */
+                tenant?: components["schemas"]["TenantName"];
             };
             header?: never;
             path?: never;
@@ -409,18 +564,16 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": {
-                        items: components["schemas"]["Connection"][];
-                        next: string | null;
-                    };
+                    "application/json": components["schemas"]["ConnectionPage"];
                 };
             };
         };
     };
     show_connection: {
         parameters: {
-            query?: {
-                tenant?: string;
+            query: {
+                /** The tenant of the connection. */
+                tenant: components["schemas"]["TenantName"];
             };
             header?: never;
             path: {
@@ -442,8 +595,9 @@ export interface operations {
     };
     set_connection: {
         parameters: {
-            query?: {
-                tenant?: string;
+            query: {
+                /** The tenant of the connection. */
+                tenant: components["schemas"]["TenantName"];
             };
             header?: never;
             path: {
@@ -453,11 +607,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": {
-                    fields: {
-                        [key: string]: string;
-                    };
-                };
+                "application/json": components["schemas"]["ConnectionGrant"];
             };
         };
         responses: {
@@ -473,8 +623,11 @@ export interface operations {
     };
     remove_connection: {
         parameters: {
-            query?: {
-                tenant?: string;
+            query: {
+                /** Cancel the connection's flows instead of waiting for them. */
+                force?: boolean;
+                /** The tenant of the connection. */
+                tenant: components["schemas"]["TenantName"];
             };
             header?: never;
             path: {
@@ -496,8 +649,9 @@ export interface operations {
     };
     create_connection_link: {
         parameters: {
-            query?: {
-                tenant?: string;
+            query: {
+                /** The tenant of the connection. */
+                tenant: components["schemas"]["TenantName"];
             };
             header?: never;
             path: {
@@ -550,12 +704,34 @@ export interface operations {
     list_runs: {
         parameters: {
             query?: {
+                /** Select runs that had not ended before this time. With `until`, these were active in between. */
+                active_since?: components["schemas"]["Timestamp"];
+                /** Pagination cursor: the `next` value of the previous page. */
                 after?: string;
-                flow?: string;
+                /** Filter by the class of the most recent failure of the latest execution. */
+                failure?: components["schemas"]["FailureClass"];
+                /** Filter by the flow, schedule or route with which the run began. */
+                flow?: components["schemas"]["RouteName"];
+                /** Maximum number of items. A short or empty page is not necessarily the last. */
                 limit?: number;
-                pack?: string;
+                /** Filter by pack. */
+                pack?: components["schemas"]["PackName"];
+                /** Select the children of this execution. */
+                parent?: components["schemas"]["RunId"];
+                /** Return items created at or after this time. */
+                since?: components["schemas"]["Timestamp"];
+                /** Filter by source key. The role `monitor` is not enough for this. */
+                source_key?: string;
+                /** Filter by status. */
                 status?: components["schemas"]["RunStatus"];
-                tenant?: string;
+                /** Select the runs whose request has been failing for a minute, or keeps timing out. */
+                stuck?: boolean;
+                /** Select runs that have this tag. The role `monitor` is not enough for this. */
+                tag?: string;
+                /** Filter by tenant. */
+                tenant?: components["schemas"]["TenantName"];
+                /** Return items created before this time. */
+                until?: components["schemas"]["Timestamp"];
             };
             header?: never;
             path?: never;
@@ -568,10 +744,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": {
-                        items: components["schemas"]["ListedRun"][];
-                        next: string | null;
-                    };
+                    "application/json": components["schemas"]["ListedRunPage"];
                 };
             };
         };
@@ -615,12 +788,6 @@ export interface operations {
     show_run: {
         parameters: {
             query?: {
-                /** Return the page of `children` that begins at this step. */
-                from_child?: number;
-                /** Return the page that begins at this step, in `steps` and in the journal. */
-                from_step?: number;
-                /** Include the state that the run saw, and the complete requests and responses of a page of its steps. */
-                journal?: boolean;
                 /** Wait up to this many milliseconds for the run to end. The response can come earlier, so check its `status`. */
                 wait_ms?: number;
             };
