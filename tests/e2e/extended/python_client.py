@@ -89,7 +89,7 @@ def check_completeness():
 def set_up(client):
     """Does what an operator does, and returns the application's token."""
     with open("jobs.fpk", "rb") as file:
-        expect(models.InstallResponse, install_pack.sync(client=client, body=File(file)))
+        expect(models.InstallResponse, install_pack.sync(client=client, body=File(file), activate=True))
     form = {
         "type": "form",
         "fields": [{"name": "key"}],
@@ -157,13 +157,14 @@ def run_jobs(client):
 
 
 def read_everything(client, document):
-    """Parses the response to each of the operator's reads that needs no argument."""
-    for methods in document["paths"].values():
-        read = methods.get("get")
-        if read and not any(parameter["required"] for parameter in read.get("parameters", [])):
-            module = sys.modules[f"forebay_client.api.{read['tags'][0]}.{read['operationId']}"]
-            response = module.sync_detailed(client=client)
-            assert response.status_code == 200 and response.parsed is not None, response
+    """Parses the response to each of the operator's reads that needs no argument but a tenant."""
+    for read in [methods["get"] for methods in document["paths"].values() if "get" in methods]:
+        parameters = {parameter["name"]: parameter["required"] for parameter in read.get("parameters", [])}
+        if any(required and name != "tenant" for name, required in parameters.items()):
+            continue
+        module = sys.modules[f"forebay_client.api.{read['tags'][0]}.{read['operationId']}"]
+        response = module.sync_detailed(client=client, **({"tenant": TENANT} if "tenant" in parameters else {}))
+        assert response.status_code == 200 and response.parsed is not None, response
     assert "forebay_" in expect(str, metrics.sync(client=client))
 
 
