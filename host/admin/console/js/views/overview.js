@@ -2,7 +2,7 @@
 
 import { withQuery } from "../api.js";
 import { bar } from "../charts.js";
-import { badge, heading, hint, link, panel, section } from "../components.js";
+import { badge, heading, hint, link, panel, section, withCode } from "../components.js";
 import { h } from "../dom.js";
 import { count, now } from "../format.js";
 import { fetchPage } from "../lists.js";
@@ -110,7 +110,7 @@ async function tenantPart(get) {
 
 function alertPanel(items) {
   const row = ({ tone, label, text, href, hint: advice }) =>
-    h("li", null, badge(label, tone), h(href ? "a" : "span", { href }, text), hint(advice));
+    h("li", null, badge(label, tone), h(href ? "a" : "span", { href }, withCode(text)), hint(advice));
   const list = (rows) => h("ul", { class: "alerts" }, rows.map(row));
   const healthy = { tone: "good", label: "healthy", text: "Nothing needs attention" };
   const rest = items.slice(ALERTS_SHOWN);

@@ -87,9 +87,8 @@ function columns(generations) {
       : null,
   ];
   return [
-    ["Generation", generationName, "name primary"],
+    ["Generation", (generation) => [generationName(generation), hint(generation.version)], "name primary"],
     ["Stage", (generation) => badge(generation.stage), "fit"],
-    ["Version", (generation) => generation.version ?? "unknown", "name"],
     ["Unfinished", (generation) => count(generation.unfinished_runs), "number"],
     ["Timers", (generation) => count(generation.pending_timers), "number"],
     [
