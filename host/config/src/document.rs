@@ -219,8 +219,8 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     raw.admin.check(&mut report);
     raw.log.check(&mut report);
     let envelope = raw.envelope.check(&mut report);
-    let notifications = raw.notifications.check(&mut report);
     let operational_events = raw.operational_events.check(&tenants, &mut report);
+    let notifications = raw.notifications.check(operational_events.as_ref(), &mut report);
     let objects = raw.objects.check(raw.publish.ca_file.clone(), &mut report);
     let limits = in_flight_max(&raw.publish, &raw.memory);
     let destinations =

@@ -8,7 +8,7 @@ use forebay_toml_schema::units::Seconds;
 use forebay_toml_schema::{Report, section};
 
 section! {
-    /// Digests for the operator about failed messages, open circuits and credentials that need reconnecting.
+    /// Digests for the operator about failed messages, open circuits and unusable credentials.
     pub(super) struct RawOperationalEvents {
         /// Name of the shared destination that receives them. If `tenants` lists several, add the one that sends them,
         /// as in `ops@acme`. If unset, this host sends none.

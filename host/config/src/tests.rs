@@ -152,6 +152,7 @@ fn notifications_need_a_shared_destination_and_their_owners_are_no_tenants() {
         assert!(load_destination(invalid).is_err(), "{invalid}");
     }
     assert!(load("tenants = ['_acme']", &[]).is_err());
+    assert!(load("notifications.destination = 'app'\noperational_events.destination = 'app'", &[]).is_err());
 }
 
 #[test]

@@ -26,7 +26,7 @@ use crate::driver::Listeners;
 use crate::failover::Replicas;
 use crate::history::{Campaign, Engine};
 use crate::machine::Machine;
-use crate::receiver::OPERATIONS;
+use crate::receiver::{APPLICATION, OPERATIONS};
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, deploy, within};
 
 /// Part of the line that a host logs when the database has lost commits.
@@ -129,7 +129,7 @@ impl Cluster {
         let mut settings = format!(
             "{SETTINGS}admin.token = '{ADMIN_TOKEN}'\n\
              operational_events = {{ destination = '{OPERATIONS}@{TENANT}', interval_seconds = 1 }}\n\
-             notifications.destination = '{OPERATIONS}'\n\
+             notifications.destination = '{APPLICATION}'\n\
              objects.location = {dir:?}\n"
         );
         if campaign.has_faults() {
@@ -147,7 +147,9 @@ impl Cluster {
             settings += &soak.settings(receiver);
             packs.push(soak.typescript_pack.clone());
         }
-        for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact"), (OPERATIONS, "none")] {
+        for (name, ordering) in
+            [("api", "none"), ("delayed", "none"), ("ordered", "exact"), (OPERATIONS, "none"), (APPLICATION, "none")]
+        {
             // Steps go to all shards, because otherwise one host could happen to send everything.
             let partitions = if name == "api" && !campaign.has_faults() { PARTITIONS } else { 1 };
             let extra = format!("ordering = '{ordering}'\npartitions = {partitions}\n{RETRIES}");

@@ -36,8 +36,10 @@ const FLAKY_PERIOD_MS: i64 = 30_000;
 const WORKERS: usize = 2;
 const SERVICE_TIME_MS: i64 = 200;
 
-/// The destination of operational events and notifications.
+/// The destination of operational events.
 pub(crate) const OPERATIONS: &str = "operations";
+/// The destination of notifications.
+pub(crate) const APPLICATION: &str = "application";
 
 pub(crate) struct RecordingReceiver {
     server: Receiver,
@@ -140,7 +142,7 @@ impl RecordingReceiver {
 
 /// Answers a request that is not an effect of the workload.
 fn respond_to_other(request: &ReceivedRequest, history: &History) -> Option<Reply> {
-    if request.path.ends_with(OPERATIONS) {
+    if request.path.ends_with(OPERATIONS) || request.path.ends_with(APPLICATION) {
         let event: Value = serde_json::from_slice(&request.body).unwrap_or_default();
         if event["type"] == "forebay.database.rewound" {
             history.record(Entry::RewindReported { key: request.id.clone() });

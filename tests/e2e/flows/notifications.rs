@@ -82,6 +82,21 @@ async fn notifications_wait_for_their_destination_and_ignore_the_state_of_their_
     Ok(())
 }
 
+// NTF-3
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_pack_nor_an_application_can_send_to_the_destination_of_notifications() -> anyhow::Result<()> {
+    let env = TestEnv::start_with(API_FLOWS, "[notifications]\ndestination = 'sink'\n").await?;
+    let admin = env.harness.admin();
+    let forged = json!({"destination": "sink", "body": {"type": "forebay.run.failed"}});
+    env.api("POST", &format!("messages?tenant={TENANT}"), forged).await?;
+    start_run(&[admin.address], TENANT, "1", json!([call_sink(), {"emit": "sink"}])).await?;
+    await_notifications(&env.harness, "run.ended", 1).await?;
+    let failed = async || admin.list_all("/api/v1/messages", "&state=failed").await;
+    wait::until("both messages have failed", failed, |messages| messages.len() == 2).await?;
+    assert_eq!(received::messages(&env.harness.sink).len(), 1);
+    Ok(())
+}
+
 // NTF-4
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_of_one_tenant_do_not_wait_for_those_of_another() -> anyhow::Result<()> {

@@ -13,7 +13,7 @@ use super::outage::{self, Outage};
 use crate::client::ADMIN_TOKEN;
 use crate::cluster::{RETRIES, SETTINGS};
 use crate::history::{FaultKind, Feature, Language};
-use crate::receiver::OPERATIONS;
+use crate::receiver::{APPLICATION, OPERATIONS};
 use crate::workload::{FEATURES, Workload};
 
 /// The number of executors of a pack, unless `inbound.workers_per_pack` is set.
@@ -216,7 +216,7 @@ impl Scenario {
             format!("admin.token = '{ADMIN_TOKEN}'"),
             format!("objects.location = {objects:?}"),
             format!("operational_events = {{ destination = '{OPERATIONS}@{TENANT}', interval_seconds = 1 }}"),
-            format!("notifications.destination = '{OPERATIONS}'"),
+            format!("notifications.destination = '{APPLICATION}'"),
             format!("intake.requests_max = {requests}"),
             format!("inbound.queue_profile = '{profile}'"),
             format!("publish.in_flight_max = {in_flight}"),
@@ -229,7 +229,7 @@ impl Scenario {
         lines.extend(drain_budget.map(|rows| format!("inbound.max_processing_rows = {rows}")));
         lines.extend(self.settings.iter().cloned());
         let lane = in_flight_per_lane.map(|limit| format!("in_flight_messages = {limit}")).unwrap_or_default();
-        for (name, ordering) in DESTINATIONS.into_iter().chain([(OPERATIONS, "none")]) {
+        for (name, ordering) in DESTINATIONS.into_iter().chain([(OPERATIONS, "none"), (APPLICATION, "none")]) {
             // Steps time out only in outages. These quick retries would use up the few sends of a write (HTP-5).
             let deadline_ms = if name == "api" { 300_000 } else { 2_000 };
             let extra = format!("ordering = '{ordering}'\ndeadline_ms = {deadline_ms}\n{lane}\n{RETRIES}");
