@@ -287,7 +287,8 @@ async fn plain_key_under_the_name_of_an_app_is_an_account() -> anyhow::Result<()
     let key = json!({"type": "bearer", "token": "key-of-a"});
     env.api("PUT", &format!("credentials/crm?tenant={TENANT}"), key).await?;
     env.await_requests("/api/first", 1).await?;
-    host.switch_to("b").await?;
+    env.api("DELETE", &format!("credentials/crm?tenant={TENANT}"), Value::Null).await?;
+    host.connect("crm", "b").await?;
     host.signal("old").await?;
     assert_eq!(env.results(&old).await?[2], "error refused");
     Ok(())
