@@ -31,7 +31,7 @@ Replacing an app keeps its webhook_secrets, unless you give new ones or change i
 Examples:
   forebay app set hubspot preset=hubspot client_id=ID scopes=oauth < client-secret
   forebay app set hubspot return_urls=https://app.example/connected
-  forebay app set crm form fields=@fields.json credential=@credential.json check=/me";
+  forebay app set crm form fields=@fields.json credential=@credential.json check=URL";
 
 const DELETE_HELP: &str = "\
 Examples:
