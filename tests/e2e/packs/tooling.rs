@@ -345,10 +345,9 @@ async fn preview_counts_the_failures_that_the_executor_finds() -> anyhow::Result
     assert_eq!(stateless["runs"][0]["note"], r#"["error failed"]"#);
     // This parent gives up because its child is cancelled, but is not cancelled itself.
     let parent = start_waiting(&host, "k", json!([{"try": {"ops": [{"child": {"ops": [wait_for("a")]}}]}}]), 1).await?;
-    let waiting = async || host.admin().get("/api/v1/runs?flow=child").await;
+    let waiting = async || host.admin().get("/api/v1/runs?flow=child&status=waiting").await;
     let children = wait::until("the child waits", waiting, |list| list["items"][0].is_object()).await?;
-    let child = host.admin().event(text(&children["items"][0]["id"])).await?;
-    cli(&host, &format!("run cancel {} --force", text(&child["runs"][0]["id"]))).await?;
+    cli(&host, &format!("run cancel {} --force", text(&children["items"][0]["id"]))).await?;
     assert_eq!(ended(&host, &parent).await?["runs"][0]["failure"]["class"], "rejected");
 
     let preview = cli_json(&host, "pack preview new.fpk").await?;
