@@ -417,7 +417,7 @@ async fn find_failures_by_flow(hundreds: usize) -> anyhow::Result<()> {
     browser.screenshot("failures-runs").await?;
 
     browser.click("//td/a[.='in-order']").await?;
-    browser.wait_for_text("Details").await?;
+    browser.wait_for_text("Run in-order").await?;
     let sections = "return [...document.querySelectorAll('main h2')].map((heading) => heading.innerText)";
     assert_eq!(browser.run(sections).await?, json!(["Error", "Input", "Details"]));
     assert_eq!(browser.run("return document.querySelector('[aria-label=Error]').innerText").await?, "no stock");
