@@ -452,7 +452,7 @@ impl Engine {
         if let Err(reason) = send_deadline.remaining() {
             return Some(AttemptResult::Aborted(reason.to_string()).into());
         }
-        // Packs, forwards and the send API all pass here. With its signature, any of them could forge a notification (NTF-3).
+        // Packs, forwards and the send API all pass here. Any of them could otherwise forge a notification (NTF-3).
         if !tenant.is_reserved() && self.store.messages().notification_destination().as_ref() == Some(destination) {
             let error = format!("destination `{destination}` is reserved for notifications: send this to another");
             return Some(AttemptResult::invalid(error).into());
