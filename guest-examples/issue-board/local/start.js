@@ -36,7 +36,7 @@ async function start() {
     check: answers(`${url(admin)}/readyz`),
   });
   const output = await run("sh", ["setup.sh"], {
-    env: { ...env, FOREBAY_ADMIN_URL: url(admin), DB_PASSWORD: password, GITEA_URL: url(gitea) },
+    env: { ...env, FOREBAY_ADMIN_URL: url(admin), DB_PASSWORD: password, GITEA_API: `${url(gitea)}/api/v1` },
   });
 
   // The application gets only these variables, and so no admin token.
