@@ -19,7 +19,7 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
 use forebay_platform::env::Env;
-use forebay_store::{EnqueueOutcome, RowId, ScheduleId, Webhook};
+use forebay_store::{EnqueueOutcome, ScheduleId, Store, Webhook};
 use forebay_supervisor::SchedulePlanner;
 use forebay_tenants::ResourceCache;
 use http::{HeaderMap, StatusCode};
@@ -106,7 +106,7 @@ async fn start(
     };
     let id = match new_run {
         Some(id) => id,
-        None => waits.read(&caller, original_run(deps.clone(), event)).await?,
+        None => waits.read(&caller, original_run(deps.store.clone(), event)).await?,
     };
     // The run has started, so a request that may not wait is answered at once instead of being refused.
     if let Some(duration) = wait
@@ -124,15 +124,17 @@ async fn start(
     Ok((status, Extension(audit), Json(api::StartedRun { run, duplicate: new_run.is_none() })).into_response())
 }
 
-async fn original_run(deps: AdminDeps, event: EventId) -> Result<WorkItemId, ApiError> {
-    if let Some(run) = deps.store.runs().original_run(event).await? {
+/// Returns the run that an earlier request with the same idempotency key has started.
+async fn original_run(store: Store, event: EventId) -> Result<WorkItemId, ApiError> {
+    // Retention deletes a run's latest execution one pass before its first, whose Event owns the key.
+    if let Some(run) = store.runs().original_run(event).await?
+        && store.queries().run_start(run).await?.is_some()
+    {
         return Ok(run);
     }
-    if deps.store.retention().is_erased(event).await? {
-        let message = "the idempotency key was already used for a run that has been erased, and starts no other";
-        return Err(ApiError::new(codes::IDEMPOTENCY_CONFLICT, message));
-    }
-    Err(deps.not_found(RowId::Event(event)))
+    let fate = if store.retention().is_erased(event).await? { "erased" } else { "deleted by retention" };
+    let message = format!("the idempotency key was already used for a run that has been {fate}, and starts no other");
+    Err(ApiError::new(codes::IDEMPOTENCY_CONFLICT, message))
 }
 
 async fn signal(
@@ -306,7 +308,7 @@ mod tests {
     use forebay_admission::ActiveGeneration;
     use forebay_core::model::pack::GenerationNumber;
     use forebay_core::model::tenant::TenantDirectory;
-    use forebay_store::testing::Fixture;
+    use forebay_store::testing::{Fixture, RawConnection, done};
     use serde_json::json;
 
     use super::*;
@@ -338,6 +340,24 @@ mod tests {
         assert_eq!(webhook.events[0].body, r#"{"b": 1.0,"a":12345678901234567890123}"#);
         assert_eq!((webhook.route.as_str(), webhook.generation), ("export", GenerationNumber(3)));
         assert_eq!(parser.signal(br#"{"pack":"jobs","name":"go"}"#).unwrap().events[0].body, "null");
+    }
+
+    // RUN-1
+    #[tokio::test]
+    async fn key_of_a_run_whose_latest_execution_is_deleted_is_a_conflict() {
+        let fixture = Fixture::new().await;
+        let (event, run) = fixture.deliver("first", None).await;
+        let item = fixture.claim(1).await.pop().unwrap();
+        fixture.finish(&item, done(vec![])).await;
+        assert_eq!(original_run(fixture.store.clone(), event).await.unwrap(), run);
+
+        // This is what remains of a run after retention has deleted its successors.
+        let mut raw = RawConnection::open(&fixture).await;
+        raw.execute("UPDATE work_item SET is_continued = 1").await;
+        raw.close().await;
+        let error = original_run(fixture.store.clone(), event).await.unwrap_err();
+        assert_eq!(error.code(), codes::IDEMPOTENCY_CONFLICT);
+        assert!(error.to_string().contains("deleted by retention"), "{error}");
     }
 
     // RUN-1, SIG-1
