@@ -201,6 +201,7 @@ mod tests {
         let cases = [
             (Some(BlockReason::LanePaused), Some(500), later, WaitReason::DestinationPaused),
             (Some(BlockReason::CircuitOpen), Some(500), later, WaitReason::DestinationFailing),
+            (Some(BlockReason::Capability), None, None, WaitReason::DestinationFailing),
             (Some(BlockReason::RetryBackoff), Some(500), later, WaitReason::Retry),
             (Some(BlockReason::RetryBackoff), Some(429), later, WaitReason::RateLimit),
             (Some(BlockReason::Recovering), None, later, WaitReason::Retry),

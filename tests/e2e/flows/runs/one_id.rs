@@ -80,6 +80,15 @@ async fn every_host_says_why_a_request_waits() -> anyhow::Result<()> {
 }
 
 // RUN-6
+#[tokio::test(flavor = "multi_thread")]
+async fn run_says_that_the_outcome_of_its_write_is_uncertain() -> anyhow::Result<()> {
+    let host = Host { env: TestEnv::start_with("", "uncertain = 'hold'").await?, pack: "scripted", peer: None };
+    let run = host.begin(json!([post("/hangup")])).await?;
+    assert_eq!(host.waits_for(&run, "uncertain").await?["target"], "api");
+    Ok(())
+}
+
+// RUN-6
 #[apply(one_host_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn run_says_that_its_connection_is_missing_or_rejected() -> anyhow::Result<()> {
