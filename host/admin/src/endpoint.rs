@@ -228,12 +228,16 @@ impl Endpoint {
     async fn authorize(&self, caller: &Caller, parts: &mut Parts) -> Result<Option<TenantName>, ApiError> {
         let Self { operation, deps, .. } = self;
         operation.check(caller).map_err(denied)?;
-        let needs_tenant = caller.tenant.is_some() || operation.audit.is_some();
+        let changes_connection = operation.role == Some(Role::Connect);
+        let needs_tenant = caller.tenant.is_some() || operation.audit.is_some() || changes_connection;
         let tenant = if needs_tenant {
             scope::confine(deps, operation.scope, caller, parts).await.map_err(denied)?
         } else {
             None
         };
+        if changes_connection && let Some(tenant) = &tenant {
+            scope::check_connector(deps, caller, tenant).map_err(denied)?;
+        }
         // The caller may have been admitted only for the runs that applications start. A list selects those itself.
         if operation.limited_role == Some(Role::Send)
             && operation.scope == Scope::Run

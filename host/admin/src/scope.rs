@@ -206,6 +206,20 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
     caller.require_host(&format!("use pack `{pack}`, which the tenant does not have"))
 }
 
+/// Keeps an application from the operator's own connections, such as when a user signs up as `default` (ACC-20).
+///
+/// An operator who wants it to connect a tenant of the configuration limits its token to that tenant, or adds `connect`.
+pub(crate) fn check_connector(deps: &AdminDeps, caller: &Caller, tenant: &TenantName) -> Result<(), ApiError> {
+    let is_trusted = caller.tenant.is_some() || caller.roles.contains(&Role::Connect) || caller.has_role(Role::Admin);
+    if is_trusted || !deps.services()?.resources().tenants().is_configured(tenant) {
+        return Ok(());
+    }
+    Err(ApiError::Forbidden(format!(
+        "tenant `{tenant}` is in the host's configuration, so changing its connections needs a token that is limited \
+         to it, or also has the role `connect`"
+    )))
+}
+
 /// Returns `true` if the role `send` suffices for a request about the run `id` (ACC-15).
 ///
 /// It reads all runs that it could have started, but cancels only those of offered flows. The runs of a schedule are the

@@ -55,6 +55,9 @@ async fn application_creates_and_deletes_only_customers() -> anyhow::Result<()> 
     let requests = [
         ("PATCH tenants/demo", json!({})),
         ("DELETE tenants/demo", Value::Null),
+        ("PUT connections/crm?tenant=demo", json!({"fields": {"key": "k"}})),
+        ("DELETE connections/crm?tenant=demo", Value::Null),
+        ("POST connections/crm/links?tenant=demo", json!({"create_tenant": true})),
         ("GET tenants", Value::Null),
         ("PUT destinations/sink/bindings/acme", json!({})),
         ("POST tokens", json!({"name": "wider", "roles": ["admin"]})),

@@ -168,7 +168,7 @@ async fn snapshot(root: &Client) -> Vec<Value> {
     snapshot
 }
 
-// ACC-1, ACC-2, APP-9
+// ACC-1, ACC-2, ACC-20, APP-9
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     let (harness, root) = start(&["github"], "").await?;
@@ -237,6 +237,9 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
                 assert!(!response.to_string().contains(VICTIM), "{context}: {response}");
             } else if role == "application" && !meets.contains("admin") {
                 // The victim is a tenant of the configuration.
+                assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
+            } else if role == "connect" && tenant.is_none() && meets.ends_with("application") {
+                // The role `application` alone does not reach the connections of such a tenant.
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
             } else if FOR_OWN_MESSAGES.contains(&attack.id.as_str()) && !meets.contains("operate") {
                 // The victim's message is part of a run.
