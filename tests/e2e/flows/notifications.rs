@@ -88,11 +88,11 @@ async fn neither_a_pack_nor_an_application_can_send_to_the_destination_of_notifi
     let env = TestEnv::start_with(API_FLOWS, "[notifications]\ndestination = 'sink'\n").await?;
     let admin = env.harness.admin();
     let forged = json!({"destination": "sink", "body": {"type": "forebay.run.failed"}});
-    env.api("POST", &format!("messages?tenant={TENANT}"), forged).await?;
+    assert_eq!(env.try_api("POST", &format!("messages?tenant={TENANT}"), forged).await?.status, 403);
     start_run(&[admin.address], TENANT, "1", json!([call_sink(), {"emit": "sink"}])).await?;
     await_notifications(&env.harness, "run.ended", 1).await?;
     let failed = async || admin.list_all("/api/v1/messages", "&state=failed").await;
-    wait::until("both messages have failed", failed, |messages| messages.len() == 2).await?;
+    wait::until("the pack's message has failed", failed, |messages| messages.len() == 1).await?;
     assert_eq!(received::messages(&env.harness.sink).len(), 1);
     Ok(())
 }

@@ -175,15 +175,10 @@ pub(super) async fn receive<T: Send + 'static>(
 /// operator's signature, credential and network access (ACC-3).
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
-    let notifications = services.destinations.notification_destination();
     for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {
         let NewMessage { destination, headers, ordering_key, idempotency_key, .. } = message;
         if destination.owner() == caller.tenant {
             continue;
-        }
-        // A signature does not cover the headers, so the receiver could not tell such a body from a notification.
-        if notifications.as_ref() == Some(&*destination) {
-            return caller.require_host("send to the destination of notifications");
         }
         // The operator's messages would wait for its delay and its retries. The destination's `ordering` is not consulted,
         // because it can change.
@@ -274,6 +269,12 @@ impl Sender {
         let exists = self.services.destinations.is_configured(name) || resources.has_destination(name);
         if !exists || !name.is_usable_by(&self.tenant) {
             return Err(ApiError::NotFound(format!("messages[{index}]: destination `{name}`")));
+        }
+        // The publisher would fail the message, long after the sender has been told that it is accepted (NTF-3).
+        if self.services.destinations.notification_destination().as_ref() == Some(name) {
+            return Err(ApiError::Forbidden(format!(
+                "messages[{index}]: destination `{name}` is reserved for notifications: send this to another"
+            )));
         }
         Ok(vec![name.clone()])
     }
