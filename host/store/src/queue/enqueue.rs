@@ -200,6 +200,8 @@ impl EncodedWebhook {
         self.cause.clone().unwrap_or(match self.webhook.kind {
             WebhookKind::Provider | WebhookKind::Signal(_) => Origin::Route { is_mirror },
             WebhookKind::App => Origin::App { is_mirror },
+            // The API has asked for this tick, so the application is told of its end (NTF-2).
+            WebhookKind::Tick if self.webhook.reused_key == ReusedKey::Refuse => Origin::Api,
             WebhookKind::Tick => Origin::Schedule,
             WebhookKind::Start => Origin::Api,
             WebhookKind::Connection => Origin::Connection,

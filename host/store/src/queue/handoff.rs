@@ -8,6 +8,7 @@
 //! - Under route ordering, the items are consecutive in the route lane too, so the successor overtakes no other source.
 
 use forebay_core::model::lane::count_superseded;
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
@@ -103,6 +104,11 @@ pub(crate) async fn supersede(
         }
         let WaitingItem { candidate, .. } = waiting.remove(count);
         verdicts.transfer(tx, waiting[..count].iter().map(|older| older.candidate.ordinal).collect());
+        for older in &waiting[..count] {
+            if older.candidate.origin == RunOrigin::Api {
+                tx.notifications.end(older.candidate.id);
+            }
+        }
         let superseded = waiting.drain(..count).map(|WaitingItem { candidate: older, .. }| SupersededItem {
             ordinal: older.ordinal,
             id: older.id,

@@ -6,12 +6,14 @@ use forebay_api::{ConnectionCause, ConnectionNotice, Notification};
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::pack::{Coalescing, ReusedKey};
 use forebay_core::model::retention::DAY;
 use forebay_core::model::storage::{NOTIFICATION_BACKLOG_MAX, StorageQuota, Usage};
 use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
 use futures_util::future::join_all;
 use serde_json::json;
 
+use super::coalescing::finish_with_successor;
 use super::execution::{
     Execution, SLEEP, call, cancel, children, commit_group, fire, run_with, spawn, start_with_shard, steps, successor,
 };
@@ -142,6 +144,33 @@ async fn run_from_the_api_is_reported_when_its_chain_ends_and_again_after_a_repl
         [notice(run, "ended push succeeded -"), notice(again, "ended push succeeded -")]
     );
     fixture.assert_counters_match().await;
+}
+
+// NTF-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn tick_from_the_api_is_reported_even_if_it_is_superseded() {
+    let (fixture, _) = start_notifying().await;
+    let tick = async |key: &str, reused_key: ReusedKey| {
+        let event = fixture.event(key, Some("sync"), "{}");
+        let id = event.work_item_id;
+        let coalescing = Coalescing::LatestBySource;
+        let webhook = Webhook { kind: WebhookKind::Tick, coalescing, reused_key, ..fixture.webhook(vec![event]) };
+        fixture.store.work().enqueue(webhook).await.unwrap();
+        id
+    };
+    let scheduled = Execution::claim(&fixture, tick("a", ReusedKey::NewEvent).await).await.item;
+    tick("b", ReusedKey::NewEvent).await;
+    let superseded = tick("c", ReusedKey::Refuse).await;
+    let requested = tick("d", ReusedKey::Refuse).await;
+    let FinishOutcome::Continued(next) = finish_with_successor(&fixture, &scheduled).await else {
+        panic!("expected a successor")
+    };
+    assert_eq!(finish_with_successor(&fixture, &next).await, FinishOutcome::Applied);
+    assert_eq!(
+        about_runs(&fixture).await,
+        [notice(superseded, "ended push ignored -"), notice(requested, "ended push succeeded -")]
+    );
 }
 
 // NTF-2
