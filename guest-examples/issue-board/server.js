@@ -40,8 +40,10 @@ async function handle(account, { id, type, timestamp, data }) {
       id, account.id, text, timestamp,
     ]);
 
-  if (type === "forebay.run.failed") await tell(`${views.TITLES[data.flow]} has failed.`);
-  if (type === "forebay.run.stuck") await tell(`${views.TITLES[data.flow]} is delayed.`);
+  // Any run can fail or get stuck, including one that the pack has started by itself.
+  const title = views.TITLES[data.flow] ?? "A background job";
+  if (type === "forebay.run.failed") await tell(`${title} has failed.`);
+  if (type === "forebay.run.stuck") await tell(`${title} is delayed.`);
   if (type === "forebay.connection.rejected" && (await statusOf(tenant)) === "rejected") {
     await tell("Gitea has rejected your token. Please reconnect.");
   }

@@ -89,6 +89,8 @@ pub struct RunNotice {
     pub tenant: TenantName,
     /// The ID that its start has returned.
     pub run_id: WorkItemId,
+    /// The run from which it descends through children and timers, or else `run_id`.
+    pub root_run_id: WorkItemId,
     /// Its pack.
     pub pack: PackName,
     /// The flow, route or schedule with which it began.

@@ -71,7 +71,8 @@ async fn notifications_wait_for_their_destination_and_ignore_the_state_of_their_
     {
         let found = await_notifications(&env.harness, kind, 1).await?;
         let data = json!({
-            "tenant": "acme", "run_id": run, "pack": "scripted", "flow": "child", "status": status, "cause": cause,
+            "tenant": "acme", "run_id": run, "root_run_id": run, "pack": "scripted", "flow": "child",
+            "status": status, "cause": cause,
         });
         assert_eq!(
             found,

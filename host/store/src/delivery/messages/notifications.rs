@@ -17,6 +17,7 @@ use forebay_api::{Notification, RunNotice, TenantNotice};
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::message::{MessageState, NewMessage, type_header};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::origin::RunOrigin;
@@ -48,7 +49,7 @@ const DROP_REPORT_DELAY: Duration = Duration::from_secs(120);
 const SUBJECTS: &str = "
     SELECT work_item.id, coalesce(work_item.chain_id, work_item.id) AS run_id, work_item.tenant, work_item.pack,
         coalesce(event.chain_route, event.route) AS flow, {run_status} AS status, work_item.failure_class,
-        work_item.finished_at,
+        work_item.finished_at, work_item.ancestry,
         (SELECT original.origin FROM work_item AS head {index:work_item_id}
             {join} event AS head_event ON head_event.id = head.event_id
             {join} work_item AS original {index:PRIMARY} ON original.ordinal = head_event.ordinal * 16 + 1
@@ -74,6 +75,7 @@ row_struct! {
         status: RunStatus,
         failure_class: Option<FailureClass>,
         finished_at: Option<Timestamp>,
+        ancestry: Option<Ancestry>,
         /// What has started its chain, unless that is a timer.
         started_by: Option<RunOrigin>,
         /// The error that an unfinished parent has received from it.
@@ -90,8 +92,9 @@ impl Subject {
     }
 
     pub(crate) fn into_notice(self, cause: Option<&str>) -> RunNotice {
-        let Self { tenant, run_id, pack, flow, status, .. } = self;
-        RunNotice { tenant, run_id, pack, flow, status, cause: cause.map(str::to_owned) }
+        let Self { tenant, run_id, pack, flow, status, ancestry, .. } = self;
+        let root_run_id = ancestry.and_then(|ancestry| ancestry.chains().first().copied()).unwrap_or(run_id);
+        RunNotice { tenant, run_id, root_run_id, pack, flow, status, cause: cause.map(str::to_owned) }
     }
 
     /// Returns the notification that the end of this WorkItem deserves, if any (NTF-2).

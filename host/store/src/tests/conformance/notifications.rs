@@ -96,7 +96,8 @@ async fn failure_and_its_notification_are_committed_together() {
     assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::NotRecorded);
     let notifications = fixture.notifications().await;
     let data = json!({
-        "tenant": "acme", "run_id": item.id, "pack": "github", "flow": "push", "status": "failed", "cause": "trap",
+        "tenant": "acme", "run_id": item.id, "root_run_id": item.id, "pack": "github", "flow": "push",
+        "status": "failed", "cause": "trap",
     });
     let bodies = Vec::from_iter(notifications.iter().map(|(_, body)| json!(body)));
     assert_eq!(bodies, [json!({"type": "forebay.run.failed", "timestamp": START, "data": data})]);
@@ -307,6 +308,28 @@ async fn run_is_reported_again_only_for_a_request_that_it_starts_later() {
     }
     search_failing(&fixture).await;
     assert_eq!(about_runs(&fixture).await[1..], [notice(run, "stuck push retrying timing_out")]);
+}
+
+// NTF-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn stuck_descendant_names_the_run_that_the_application_has_started() {
+    let (fixture, lease) = start_notifying().await;
+    let job = start_through_api(&fixture).await;
+    Execution::claim(&fixture, job).await.start([successor(None)]).complete("null").await;
+    let mut run = children(&fixture, job).await[0];
+    for _ in 0..2 {
+        Execution::claim(&fixture, run).await.start([call(None)]).suspend().await;
+        run = children(&fixture, run).await[0];
+    }
+    Execution::claim(&fixture, run).await.start([request().into()]).suspend().await;
+    let id = steps(&fixture, run).await[0].message;
+    fail_attempts(&fixture, lease, &[id]).await;
+    fixture.advance(MINUTE);
+    search_failing(&fixture).await;
+    let notifications = fixture.notifications().await;
+    let [(_, Notification::RunStuck { data, .. })] = &notifications[..] else { panic!("{notifications:?}") };
+    assert_eq!((data.run_id, data.root_run_id), (run, job));
 }
 
 // NTF-2
