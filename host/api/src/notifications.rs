@@ -97,7 +97,8 @@ pub struct RunNotice {
     pub flow: RouteName,
     /// Its status after the change.
     pub status: RunStatus,
-    /// The class of the error if it has failed. If it is stuck, `failing`, `timing_out` or `blocked`. Otherwise null.
+    /// The class of the error if it has failed. If it is stuck, `failing`, `rate_limited`, `timing_out` or `blocked`.
+    /// Otherwise null.
     pub cause: Option<String>,
 }
 

@@ -112,7 +112,7 @@ impl StuckRunSearch {
         blocked
     }
 
-    /// Returns `true` if a fault keeps the lane from sending. A backlog, a rate limit or an operator's pause is none.
+    /// Returns `true` if a fault keeps the lane from sending. A backlog, throttling or an operator's pause is none.
     fn is_blocked(&self, lane: &LaneView) -> bool {
         if lane.pending == 0 || lane.gate != Gate::Open || lane.tenant.is_reserved() {
             return false;

@@ -28,8 +28,10 @@ use crate::{ShardId, StoreError};
 /// Number of messages that one call reads, which also bounds the runs that its transaction locks.
 const PAGE_ROWS: usize = 256;
 
+const TOO_MANY_REQUESTS: u16 = 429;
+
 const FAILING: &str = "
-    SELECT failing_event AS event_id, id, work_item_id, step, failing_since, unfinished_writes
+    SELECT failing_event AS event_id, id, work_item_id, step, status, failing_since, unfinished_writes
     FROM message {indexed_by:message_failing_event}
     WHERE failing_event IS NOT NULL AND failing_event > :after ORDER BY failing_event LIMIT :limit";
 
@@ -49,6 +51,7 @@ row_struct! {
         id: MessageId,
         work_item_id: WorkItemId,
         step: StepTag,
+        status: Option<u16>,
         failing_since: Timestamp,
         unfinished_writes: u32,
     }
@@ -59,6 +62,7 @@ row_struct! {
 #[strum(serialize_all = "snake_case")]
 enum Cause {
     Failing,
+    RateLimited,
     TimingOut,
     Blocked,
 }
@@ -97,10 +101,12 @@ impl Watchdog<'_> {
         for request in &page {
             let cause = if request.unfinished_writes >= STUCK_AFTER_TIMEOUTS {
                 Cause::TimingOut
-            } else if now.since(request.failing_since) >= STUCK_AFTER {
-                Cause::Failing
-            } else {
+            } else if now.since(request.failing_since) < STUCK_AFTER {
                 continue;
+            } else if request.status == Some(TOO_MANY_REQUESTS) {
+                Cause::RateLimited
+            } else {
+                Cause::Failing
             };
             stuck.push(StuckRequest {
                 message: request.id,

@@ -332,6 +332,23 @@ async fn stuck_descendant_names_the_run_that_the_application_has_started() {
     assert_eq!((data.run_id, data.root_run_id), (run, job));
 }
 
+// NTF-2, FND-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn rate_limit_that_lasts_has_its_own_cause() {
+    let (fixture, lease) = start_notifying().await;
+    let run = run_with(&fixture, [request().into()]).await;
+    let id = steps(&fixture, run).await[0].message;
+    admit(&fixture, lease, id, 1).await;
+    let throttled = OutcomeRecord { status: Some(429), ..outcome(id, 1, 1, AfterAttempt::RetryAt(START)) };
+    fixture.store.messages().record_outcomes(lease, vec![throttled], fixture.now()).await.unwrap();
+    search_failing(&fixture).await;
+    assert_eq!(about_runs(&fixture).await, []);
+    fixture.advance(MINUTE);
+    search_failing(&fixture).await;
+    assert_eq!(about_runs(&fixture).await, [notice(run, "stuck push retrying rate_limited")]);
+}
+
 // NTF-2
 #[apply(all_engines)]
 #[tokio::test]
