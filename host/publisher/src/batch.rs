@@ -44,7 +44,7 @@ use super::aborts::Aborts;
 use super::adapter::CAPABILITY_LOST;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
 use super::answer::{self, Recipient};
-use super::attempt_result::{AttemptReport, AttemptResult, RetryState};
+use super::attempt_result::{AttemptReport, AttemptResult, GONE, RetryState, describe_failure};
 use super::backoffs::BackoffWriter;
 use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
@@ -380,6 +380,10 @@ impl Engine {
             is_unrelated: true,
             ..AttemptResult::no_response("the request was aborted").into()
         });
+        // The application may mean that one user is gone. No tenant could open the gate of a notifier again (NTF-3).
+        if report.result == AttemptResult::Gone && claim.message.tenant.is_reserved() {
+            report.result = AttemptResult::Failed { status: Some(GONE), error: describe_failure(GONE) };
+        }
         let mut policy = claim.route.policy;
         // In both cases a request that may have arrived is not wanted again.
         if reports_uncertain || is_aborted {

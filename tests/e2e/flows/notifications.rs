@@ -98,6 +98,20 @@ async fn neither_a_pack_nor_an_application_can_send_to_the_destination_of_notifi
     Ok(())
 }
 
+// NTF-3
+#[tokio::test(flavor = "multi_thread")]
+async fn notification_that_is_answered_with_410_is_retried() -> anyhow::Result<()> {
+    let env = TestEnv::start_with(API_FLOWS, SETTINGS).await?;
+    let admin = env.harness.admin();
+    env.harness.sink.set_reply(Reply::Status(StatusCode::GONE));
+    start_run(&[admin.address], TENANT, "1", json!([])).await?;
+    await_notifications(&env.harness, "run.ended", 1).await?;
+    env.harness.sink.set_reply(Reply::OK);
+    let published = async || admin.list_all("/api/v1/messages", "&state=published").await;
+    wait::until("its lane has not been paused", published, |found| !found.is_empty()).await?;
+    Ok(())
+}
+
 // NTF-4
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_of_one_tenant_do_not_wait_for_those_of_another() -> anyhow::Result<()> {
