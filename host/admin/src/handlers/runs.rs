@@ -194,8 +194,11 @@ async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> 
     let run = resource(deps, caller, id).await?;
     if !skipped {
         let status = run.status.as_str();
-        let message =
-            format!("only a failed run that blocks its lane can be skipped, and this one's status is `{status}`");
+        let message = if run.status == api::RunStatus::Failed {
+            "the run has failed but blocks no lane, so there is nothing to skip".to_owned()
+        } else {
+            format!("only a failed run that blocks its lane can be skipped, and this one's status is `{status}`")
+        };
         return Err(ApiError::in_state(codes::NOT_SKIPPABLE, status, message));
     }
     Ok(Json(run))

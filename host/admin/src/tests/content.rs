@@ -201,6 +201,8 @@ async fn only_dead_head_can_be_skipped() {
     assert_eq!(response.status, 200, "{}", format_response(&response));
     assert_eq!(response.json().unwrap()["error"], json!({"class": "rejected", "message": "not today"}));
     assert_eq!(get_json(&server, "/api/v1/stats").await["claimable"]["ready"], 1);
+    let repeated = format_response(&server.post(&path, "").await);
+    assert!(repeated.starts_with("409") && repeated.contains("blocks no lane"), "{repeated}");
     let unknown = server.post("/api/v1/runs/run_00000000000000000000000000000000/skip", "").await;
     assert_eq!(unknown.status, 404);
 }
