@@ -241,10 +241,13 @@ impl Endpoint {
         // The caller may have been admitted only for the runs that applications start. A list selects those itself.
         if operation.limited_role == Some(Role::Send)
             && operation.scope == Scope::Run
-            && let Err(error) = caller.check(operation.role, operation.scope)
+            && caller.check(operation.role, operation.scope).is_err()
             && !scope::admits_starter(deps, scope::run_in_path(deps, parts).await?, &parts.method).await?
         {
-            return Err(denied(error));
+            let reason = "the role `send` does not allow this for the run: it reads and cancels only runs that the API \
+                          has started for a flow in the active pack's `api.flows`, and reads those of connections' \
+                          schedules";
+            return Err(denied(ApiError::Forbidden(reason.to_owned())));
         }
         Ok(tenant)
     }

@@ -116,6 +116,10 @@ async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyho
     assert!(listed.contains(run) && listed.contains("scripted rejection") && !listed.contains(other), "{listed}");
     assert_eq!(app.cli(&format!("run show {other}")).0, 1);
     assert_eq!(app.cli(&format!("run replay {run}")).0, 1);
+
+    activate_with(&harness, &root, "api = { signals = ['go'] }")?;
+    let withdrawn = app.expect(403, &format!("GET runs/{run}"), Value::Null).await;
+    assert!(withdrawn.to_string().contains("api.flows"), "{withdrawn}");
     Ok(())
 }
 
