@@ -168,6 +168,18 @@ async fn snapshot(root: &Client) -> Vec<Value> {
     snapshot
 }
 
+async fn assert_unauthorized(attacks: &[Attack], invalid: &[Client]) {
+    // Wrong tokens are answered slowly, so these requests overlap.
+    let requests = attacks.iter().flat_map(|attack| invalid.iter().map(move |client| (attack, client)));
+    for batch in Vec::from_iter(requests).chunks(24) {
+        for (code, (attack, _)) in
+            join_all(batch.iter().map(|(attack, client)| attack.refusal(client))).await.iter().zip(batch)
+        {
+            assert!(code == "unauthorized" || code == "too_many_failures", "{}: {code}", attack.id);
+        }
+    }
+}
+
 // ACC-1, ACC-2, ACC-20, APP-9
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
@@ -196,15 +208,7 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
     attacks.retain(|attack| attack.policy().0 != "public");
     assert!(attacks.len() > 60);
 
-    // Wrong tokens are answered slowly, so these requests overlap.
-    let requests = attacks.iter().flat_map(|attack| invalid.iter().map(move |client| (attack, client)));
-    for batch in Vec::from_iter(requests).chunks(24) {
-        for (code, (attack, _)) in
-            join_all(batch.iter().map(|(attack, client)| attack.refusal(client))).await.iter().zip(batch)
-        {
-            assert!(code == "unauthorized" || code == "too_many_failures", "{}: {code}", attack.id);
-        }
-    }
+    assert_unauthorized(&attacks, &invalid).await;
 
     let mut permitted = Vec::new();
     for attack in &attacks {
