@@ -30,7 +30,9 @@ impl Console {
             false => Reply::OK,
         })
         .await?;
-        let settings = destination("crm", crm.address, "credential = 'crm'\nretry_initial_ms = 20\nretry_max_ms = 50");
+        // The backoff grows, so that a job with a rejected key does not use up its attempts during a test.
+        let keys = "credential = 'crm'\nretry_initial_ms = 20\nretry_max_ms = 60000";
+        let settings = destination("crm", crm.address, keys);
         let mut env = TestEnv::prepare(MANIFEST, &settings).await?;
         env.edit_manifest("\"sink\"", "'crm'")?;
         env.harness.restart().await?;
