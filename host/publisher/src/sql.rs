@@ -229,7 +229,9 @@ impl SqlAttempt<'_> {
         let executed = match timeout_at(deadline, self.execute(&mut reservation)).await {
             Ok(Ok(executed)) => executed,
             Ok(Err(error @ ConnectError::Denied)) => return AttemptResult::Denied(error.to_string()).into(),
-            Ok(Err(error @ ConnectError::Refused(_))) => return AttemptResult::Misconfigured(error.to_string()).into(),
+            Ok(Err(error @ (ConnectError::NoAccount(_) | ConnectError::Refused(_)))) => {
+                return AttemptResult::Misconfigured(error.to_string()).into();
+            }
             Ok(Err(error @ ConnectError::Unreachable(_))) => return AttemptResult::not_sent(error.to_string()).into(),
             // If it is the server that hangs, the next login fails, and that opens the circuit.
             Err(_elapsed) => {

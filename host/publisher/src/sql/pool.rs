@@ -15,7 +15,6 @@ use forebay_platform::env;
 use forebay_platform::outbound::Counted;
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_sql::destination::{Account, CallError, ConnectError, ReceiptProblem, ServerAddress, Session};
-use forebay_sql::{Class, SqlError};
 use forebay_tenants::Tenants;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
@@ -148,7 +147,7 @@ impl Pool {
     fn account(&self) -> Result<Option<Account>, ConnectError> {
         match self.tenants.database_account(&self.destination) {
             Ok(account) => Ok(account.map(|(user, password)| Account { user, password })),
-            Err(hold) => Err(ConnectError::Refused(SqlError::new(Class::Unusable, hold.reason.to_string()))),
+            Err(hold) => Err(ConnectError::NoAccount(hold.reason.to_string())),
         }
     }
 

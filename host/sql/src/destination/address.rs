@@ -50,6 +50,9 @@ pub enum ConnectError {
     /// The guard has denied an address.
     #[error("the database's address is not allowed: add its network to `publish.allow_networks`")]
     Denied,
+    /// The destination's credential is missing or unusable, so no login was tried. The message says what to do.
+    #[error("{0}")]
+    NoAccount(String),
     /// The server has refused the account.
     #[error("the database has refused the login (the log says why): check the destination's `credential` and `url`")]
     Refused(#[source] SqlError),
@@ -62,7 +65,7 @@ impl ConnectError {
     /// Returns the message for an operator.
     pub fn explain(&self) -> String {
         match self {
-            Self::Denied => self.to_string(),
+            Self::Denied | Self::NoAccount(_) => self.to_string(),
             Self::Refused(error) | Self::Unreachable(error) => error.to_string(),
         }
     }
