@@ -75,12 +75,14 @@ pub(super) fn take_successor(
     let Ok(output) = result else { return Ok(None) };
     let Some(types::Successor { flow, input }) = output.successor.take() else { return Ok(None) };
     if output.value.is_some() || output.ignored {
-        return Err(bad_output("a flow that continues as a new run cannot also have a result, or ignore its event"));
+        return Err(bad_output(
+            "a flow that continues as a new execution cannot also have a result, or ignore its event",
+        ));
     }
     // Only the runs that the host has started for a connection may use its grant (APP-11).
     let mut connection_flows = manifest.connections.iter().flat_map(|flows| flows.names());
     if matches!(event.trigger, types::Trigger::Start) && connection_flows.any(|name| name.as_str() == event.route) {
-        return Err(bad_output("the flow of a connection cannot continue as a new run: start a child instead"));
+        return Err(bad_output("the flow of a connection cannot continue as a new execution: start a child instead"));
     }
     let source_key = event.source_key.clone();
     validate_child(steps::Child { flow, input, source_key }, Relation::Successor, manifest).map(Some)

@@ -190,7 +190,7 @@ async fn flow_of_a_connection_cannot_continue() -> anyhow::Result<()> {
     host.status(TENANT, |status| status["status"] == "rejected").await?;
     let event = host.0.api("GET", "events?route=subscribe", Value::Null).await?["items"][0].take();
     let run = host.0.finished(event["id"].as_str().context("no event")?, 0).await?;
-    assert!(run["failure"].to_string().contains("cannot continue as a new run"), "{run}");
+    assert!(run["failure"].to_string().contains("cannot continue as a new execution"), "{run}");
     Ok(())
 }
 

@@ -246,7 +246,7 @@ fn format_status(run: &api::Execution) -> Option<String> {
     let failure = run.failure.as_ref().map(ToString::to_string).unwrap_or_default();
     Some(match run.status {
         RunStatus::Succeeded => match (&run.result, run.result_bytes) {
-            _ if run.continued_as.is_some() => format!("continued as a new run{note}"),
+            _ if run.continued_as.is_some() => format!("continued as a new execution{note}"),
             (Some(result), _) => format!("succeeded{note}\nresult: {}", format_body(result.to_string().as_bytes())),
             (None, 0) => format!("succeeded{note}"),
             (None, bytes) => format!("succeeded{note}\nresult: {bytes} bytes; see `forebay run show {}`", run.id),

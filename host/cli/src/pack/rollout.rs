@@ -44,8 +44,8 @@ pub(super) const ACTIVATE_HELP: &str = "\
 The host first loads the generation and has each database prepare its SQL statements. Nothing changes if it cannot \
 be loaded or a statement is rejected. Other hosts that share the database switch within seconds.
 
-Runs and timers that have not started move to it, and so does the next run of each chain, if it has their flow, or their \
-route with the same keys, ordering and use of state. The command says what stays, and why.
+Runs and timers that have not started move to it, and so does the next execution of each run, if it has their flow, or \
+their route with the same keys, ordering and use of state. The command says what stays, and why.
 
 PACK@previous rolls back to the latest earlier generation that was active. PACK@none closes the pack's routes: \
 webhooks then get a 404, which most providers do not retry.

@@ -101,7 +101,7 @@ pub enum StepKind {
     Records,
     /// A timer of the flow's code has fired while other steps were outstanding.
     Timer,
-    /// Continues as a new run.
+    /// Continues as a new execution.
     Continue,
 }
 
