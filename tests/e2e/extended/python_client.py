@@ -1,11 +1,11 @@
 """Uses the package `forebay_client`, which python_client.rs has generated, against a host.
 
-Arguments: the host's URL, its admin token, and the address at which it expects the destination `app`.
+Arguments: the host's URL, its admin token, the address at which it expects the destination `app`, and the secret
+that signs notifications.
 """
 
 import datetime
 import importlib
-import json
 import pkgutil
 import queue
 import sys
@@ -31,8 +31,9 @@ from forebay_client.api.packs import install_pack
 from forebay_client.api.runs import cancel_run, list_runs, send_signal, show_run, start_run
 from forebay_client.api.tenants import delete_tenant, set_tenant
 from forebay_client.types import File
+from standardwebhooks import Webhook
 
-URL, ADMIN_TOKEN, ADDRESS = sys.argv[1:]
+URL, ADMIN_TOKEN, ADDRESS, SECRET = sys.argv[1:]
 TENANT = "acme"
 KEY = "a-key-that-works"
 WAIT_SECONDS = 60
@@ -47,7 +48,7 @@ class Peer(BaseHTTPRequestHandler):
         self.respond(200 if self.headers["authorization"] == f"Bearer {KEY}" else 401)
 
     def do_POST(self):
-        notifications.put(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+        notifications.put((self.rfile.read(int(self.headers["content-length"])), dict(self.headers)))
         self.respond(200)
 
     def respond(self, status):
@@ -67,8 +68,9 @@ def connect(token):
 
 
 def next_notification(kind):
-    """Returns the data of the next notification, which must be of this kind."""
-    return kind.from_dict(notifications.get(timeout=WAIT_SECONDS)).data
+    """Returns the data of the next notification, which must be signed and of this kind."""
+    body, headers = notifications.get(timeout=WAIT_SECONDS)
+    return kind.from_dict(Webhook(SECRET).verify(body, headers)).data
 
 
 def check_completeness():

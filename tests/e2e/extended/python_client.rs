@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use forebay_testkit::deployment::destination;
+use forebay_testkit::deployment::{DESTINATION_SECRET, destination};
 use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use forebay_wasm::PackFile;
@@ -45,6 +45,7 @@ async fn generated_client_is_complete_and_serves_an_application() -> anyhow::Res
     let used = Command::new(&python)
         .arg(paths::root().join("tests/e2e/extended/python_client.py"))
         .args([format!("http://{}", harness.deployment.host.admin), ADMIN_TOKEN.to_owned(), address.to_string()])
+        .arg(DESTINATION_SECRET)
         .env("PYTHONPATH", &directory)
         .current_dir(&directory)
         .kill_on_drop(true)
