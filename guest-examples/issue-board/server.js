@@ -12,8 +12,8 @@ const { ORIGIN, PORT } = process.env;
 const pack = "issue-board";
 
 const forebay = new Forebay({
-  url: process.env.FOREBAY_URL,
-  token: process.env.FOREBAY_TOKEN,
+  url: process.env.FOREBAY_ADMIN_URL,
+  token: process.env.APPLICATION_TOKEN,
   notificationSecret: process.env.NOTIFICATION_SECRET,
 });
 

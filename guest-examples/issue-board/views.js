@@ -14,6 +14,12 @@ const html = (strings, ...values) => new Html(String.raw({ raw: strings }, ...va
 /** What users call the flows. */
 export const TITLES = { sync: "Syncing issues", close: "Closing issues" };
 
+/** What users read after a failure. The run's `error.message` is written for developers. */
+const ADVICE = {
+  sync: "We will try again within an hour.",
+  close: "Check that the repository and its issues still exist.",
+};
+
 const page = (menu, error, content) => String(html`<!doctype html>
   <html lang="en">
   <meta name="viewport" content="width=device-width">
@@ -93,7 +99,7 @@ function showRun({ flow, status, progress, waiting, result, error, created_at, f
       <small>${done} of ${total}</small><progress value="${done}" max="${total}"></progress>`}
     ${result && html`<small>${result.closed ?? result.saved} issues</small>`}
     ${finished_at && html`<span class="${status}">${status}</span>`}
-    ${error && html`<small class="detail">${error.message}</small>`}`;
+    ${error && html`<small class="detail">${ADVICE[flow]}</small>`}`;
 }
 
 const showRepository = ({ name, open, total }) => html`

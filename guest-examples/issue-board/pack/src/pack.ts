@@ -45,6 +45,7 @@ export default connector({
         if (response.status === 404) throw Failure.reject(`${repository}#${number} no longer exists`);
         await issues.save(ctx, response.json<Issue>());
       }
+      ctx.progress({ records: numbers.length, total: numbers.length });
       return { closed: numbers.length };
     },
   },

@@ -80,12 +80,14 @@ async function story() {
   await closeAll("handbook");
   await shows("#runs", /^Closing issues \S+ UTC 10 issues succeeded/);
   await shows("#repositories", /handbook 0 of 10 open/);
+  const [closed] = (await (await admin(`runs?tenant=${tenant}&flow=close`)).json()).items;
+  assert.deepEqual(closed.progress, { records: 10, total: 10 });
   assert.deepEqual(await gitea("GET", "repos/ada/handbook/issues?state=open"), []);
 
   console.log("be told of a failure");
   await gitea("DELETE", "repos/ada/prototype");
   await closeAll("prototype");
-  await shows("#runs", /^Closing issues \S+ UTC failed ada\/prototype#1 no longer exists/);
+  await shows("#runs", /^Closing issues \S+ UTC failed Check that the repository/);
   await shows("#notices", /^Closing issues has failed/);
 
   console.log("be told of a revoked key");
