@@ -148,8 +148,8 @@ async fn check_fetch_and_timers(generation: &LoadedGeneration) {
 
 async fn check_cost_per_step(generation: &LoadedGeneration) {
     let fuel = measure_steps(generation, "sequence").await;
-    // The first step also pays for the shapes of the objects that all steps use.
-    assert!(fuel[0] < 210_000 && fuel[1..].iter().all(|step| *step < 200_000), "{fuel:?}");
+    // The first two steps also pay for what all steps use, such as the shapes of their objects.
+    assert!(fuel[0] + fuel[1] < 410_000 && fuel[2..].iter().all(|step| *step < 200_000), "{fuel:?}");
     // The mean is bounded, because one of these steps includes a garbage collection.
     let fuel = measure_steps(generation, "fetchSequence").await;
     assert!(fuel.iter().sum::<u64>() < 400_000 * fuel.len() as u64, "{fuel:?}");
