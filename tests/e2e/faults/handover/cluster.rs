@@ -66,7 +66,7 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn is_step(&self) -> bool {
-        self.path.contains("/runs/")
+        self.path.contains("/executions/")
     }
 
     pub(super) fn destination(&self) -> &str {

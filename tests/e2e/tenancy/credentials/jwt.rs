@@ -37,7 +37,7 @@ impl Setup {
 
     async fn admin(&self, method: &str, path: &str, body: Value) -> anyhow::Result<Value> {
         let mut connection = Connection::open(self.host.deployment.host.admin).await?;
-        let response = connection.call(method, &format!("/api/v1/credentials/{path}"), &body).await?;
+        let response = connection.call(method, &format!("/api/v1/{path}"), &body).await?;
         let text = String::from_utf8_lossy(&response.body);
         ensure!(response.status.is_success() && !text.contains("PRIVATE KEY"), "{text}");
         Ok(response.json().unwrap_or_default())
@@ -46,7 +46,7 @@ impl Setup {
     /// Sets the credential `api` of `owner`, which is a query.
     async fn set(&self, owner: &str, mut spec: Value) -> anyhow::Result<()> {
         spec["type"] = "oauth2".into();
-        self.admin("PUT", &format!("api?{owner}"), spec).await.map(drop)
+        self.admin("PUT", &format!("credentials/api?{owner}"), spec).await.map(drop)
     }
 
     /// Calls the API from a flow, and returns whom the API takes it for.
@@ -112,7 +112,7 @@ async fn check_installations(setup: &Setup) -> anyhow::Result<()> {
     fixed["installation_id"] = "900".into();
     setup.set("tenant=demo", fixed).await?;
     assert_eq!(setup.caller().await?, "installation 900");
-    setup.admin("DELETE", "api?tenant=demo", json!({})).await?;
+    setup.admin("DELETE", "credentials/api?tenant=demo", json!({})).await?;
 
     app["client_secret"] = "secret".into();
     for (key, path) in [("authorize_url", "new"), ("token_url", "token"), ("installations_url", "user/installations")] {
@@ -120,9 +120,9 @@ async fn check_installations(setup: &Setup) -> anyhow::Result<()> {
     }
     setup.set("shared=true", app).await?;
     assert_eq!(install(setup, 900).await?.headers["forebay-error"], "token_request_failed", "it is not the user's");
-    assert!(setup.admin("GET", "api?tenant=demo", json!({})).await.is_err());
+    assert!(setup.admin("GET", "connections/api?tenant=demo", json!({})).await.is_err());
     assert!(install(setup, 142).await?.status.is_success());
-    assert_eq!(setup.admin("GET", "api?tenant=demo", json!({})).await?["account"], "142");
+    assert_eq!(setup.admin("GET", "connections/api?tenant=demo", json!({})).await?["account"], "142");
     assert_eq!(setup.caller().await?, "installation 142");
     Ok(())
 }
@@ -130,7 +130,7 @@ async fn check_installations(setup: &Setup) -> anyhow::Result<()> {
 /// Opens a link, and comes back from the provider with a valid code and this installation ID.
 async fn install(setup: &Setup, installation_id: u32) -> anyhow::Result<HttpResponse> {
     let intake = setup.host.deployment.host.intake;
-    let link = setup.admin("POST", "api/links?tenant=demo", json!({})).await?;
+    let link = setup.admin("POST", "connections/api/links?tenant=demo", json!({})).await?;
     let opened = get(intake, url::split_origin(link["url"].as_str().context("no link")?).1).await?;
     let state = opened.headers["location"].to_str()?.split(['?', '&']).find(|pair| pair.starts_with("state="));
     let query = format!("code=the-code&installation_id={installation_id}&{}", state.context("no state")?);
