@@ -310,12 +310,14 @@ export interface components {
         RunId: string;
         /** The run that a notification is about. */
         RunNotice: {
-            /** The class of the error if it has failed. If it is stuck, `failing`, `timing_out` or `blocked`. Otherwise null. */
+            /** The class of the error if it has failed. If it is stuck, `failing`, `rate_limited`, `timing_out` or `blocked`. Otherwise null. */
             cause: string | null;
             /** The flow, route or schedule with which it began. */
             flow: components["schemas"]["RouteName"];
             /** Its pack. */
             pack: components["schemas"]["PackName"];
+            /** The run from which it descends through children and timers, or else `run_id`. */
+            root_run_id: components["schemas"]["RunId"];
             /** The ID that its start has returned. */
             run_id: components["schemas"]["RunId"];
             /** Its status after the change. */
