@@ -28,6 +28,9 @@ use self::bindings::forebay::connector::diagnostics;
 use self::bindings::forebay::connector::types::{Event, Failure, HttpRequest, HttpResponse, Output, Read, Reading};
 use self::values::{Lower, Wit};
 
+// Cargo alone would compile QuickJS without the patches in `quickjs/`, and so produce a different engine.
+const _: &str = env!("QUICKJS_IS_PATCHED", "build the engine with `make binaries`, which patches QuickJS");
+
 /// Name of the global through which JavaScript and the engine reach each other.
 const GLOBAL: &str = "forebayEngine";
 
