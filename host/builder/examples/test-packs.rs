@@ -8,7 +8,7 @@ use forebay_builder::testing::{Language, common_packs, pack, pack_path};
 
 /// The packs that `make test` uses. One that is missing here only makes its first test slower.
 const FIRST_TIER: &[&str] =
-    &["chains", "github", "hello", "hostile", "hubspot", "ledger", "lookup", "scripted", "ts-scripted"];
+    &["chains", "github", "hello", "hostile", "hubspot", "ledger", "lookup", "scripted", "steps", "ts-scripted"];
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);

@@ -11,6 +11,8 @@
 //! part of a test binary because it needs tokio's paused clock, which must stay out of the release binary. See
 //! `docs/reference/reliability.md`.
 
+mod allocations;
+mod allocator;
 mod database;
 mod disk;
 mod families;

@@ -28,6 +28,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
+use super::allocator::IS_OUTSIDE_HOST;
 use super::hash_keys;
 use super::network::Network;
 use super::scenario::{Scenario, Timing};
@@ -121,6 +122,7 @@ impl Machine {
             polls: Mutex::default(),
         });
         env::simulate(machine);
+        IS_OUTSIDE_HOST.set(true);
         machine
     }
 
@@ -251,9 +253,11 @@ pub(super) fn current_task() -> Option<Arc<str>> {
 }
 
 fn as_task<T>(task: Option<(Arc<Process>, Arc<str>)>, action: impl FnOnce() -> T) -> T {
+    let was_outside = IS_OUTSIDE_HOST.replace(task.is_none());
     let previous = CURRENT.replace(task);
     let output = action();
     CURRENT.set(previous);
+    IS_OUTSIDE_HOST.set(was_outside);
     output
 }
 

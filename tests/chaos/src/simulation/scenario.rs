@@ -72,7 +72,7 @@ pub(super) struct Limits {
 }
 
 /// The longest time that each kind of work takes. Each duration is drawn anew.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Timing {
     pub(super) commit_ms_max: u64,
     pub(super) sync_ms_max: u64,
@@ -153,6 +153,19 @@ impl Scenario {
 
     /// Returns the scenario of an outage: the default limits, on a sound machine and network.
     pub(super) fn of_outage(outage: Outage) -> Self {
+        let timing = Timing {
+            commit_ms_max: 1,
+            sync_ms_max: 4,
+            guest_ms_max: 2,
+            network_ms_max: 1,
+            reordering: 0.1,
+            ..Timing::default()
+        };
+        Self { timing, outage: Some(outage), ..Self::instant() }
+    }
+
+    /// Returns the default limits, without faults or clients, on a machine and a network that take no time.
+    pub(super) fn instant() -> Self {
         Self {
             limits: Limits {
                 requests: 256,
@@ -162,21 +175,13 @@ impl Scenario {
                 in_flight: 512,
                 in_flight_per_lane: None,
             },
-            timing: Timing {
-                commit_ms_max: 1,
-                sync_ms_max: 4,
-                guest_ms_max: 2,
-                handoff_ms_max: 0,
-                network_ms_max: 1,
-                reordering: 0.1,
-                preemption: 0.0,
-            },
+            timing: Timing::default(),
             cores: 2,
             network_loss: 0.0,
             rounds: Vec::new(),
             lasts_days: false,
             has_families: false,
-            outage: Some(outage),
+            outage: None,
             tenants: &[],
             clients: Vec::new(),
             pause_ms_max: 0,

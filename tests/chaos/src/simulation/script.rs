@@ -65,12 +65,17 @@ pub(super) enum Mode {
 
 /// Simulates `seed` with its files in `dir`, writes the report there, and ends the process.
 pub(super) fn run(seed: u64, outage: Option<Outage>, mode: Mode, dir: &Path) -> ! {
-    libc::THREAD_SEED.store(seed, Ordering::Relaxed);
     let dir = dir.to_owned();
+    run_on_paused_clock(seed, async move || simulate(seed, outage, mode, &dir).await)
+}
+
+/// Runs `main`, which must end the process, on the runtime of a simulation.
+pub(super) fn run_on_paused_clock(seed: u64, main: impl AsyncFnOnce() -> anyhow::Result<()> + Send + 'static) -> ! {
+    libc::THREAD_SEED.store(seed, Ordering::Relaxed);
     // This thread already has the keys of its hash maps.
     let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-        runtime.block_on(simulate(seed, outage, mode, &dir))
+        runtime.block_on(main())
     });
     panic!("the simulation did not start: {:?}", thread.map(|thread| thread.join()))
 }
