@@ -170,7 +170,7 @@ mod extended {
 
     use forebay_core::lanes::Envelope;
     use forebay_platform::env;
-    use forebay_testkit::cgroup::MemoryLimit;
+    use forebay_testkit::cgroup::Cgroup;
     use futures_util::future::try_join_all;
 
     use super::*;
@@ -220,7 +220,7 @@ mod extended {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs cgroups postgres mariadb"]
     async fn hostile_servers_on_all_adapters_leave_a_host_of_512_mib_serving() -> anyhow::Result<()> {
-        let limit = MemoryLimit::new(512)?;
+        let limit = Cgroup::with_memory(512)?;
         let mut healthy = BTreeMap::new();
         let mut hostile = BTreeMap::new();
         for adapter in ADAPTERS {
