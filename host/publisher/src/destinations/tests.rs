@@ -241,6 +241,18 @@ fn destination_or_preset_gives_the_starting_limit() {
     }
 }
 
+// LAN-9, STP-17
+#[test]
+fn only_an_exact_limit_keeps_steps_on_one_shard() {
+    for (setting, keeps_steps_local) in [("in_flight_initial", true), ("in_flight_messages", false)] {
+        let document = format!(r#"{{"url":"https://a.example/","{setting}":512}}"#);
+        let host = InFlightMax { messages: 2_048, bytes: 64 << 20 };
+        let destination = parse_destination(&"api".parse().unwrap(), &document, host).unwrap();
+        assert_eq!(destination.limits.messages, 512, "{setting}");
+        assert_eq!(destination.spread().keeps_steps_local, keeps_steps_local, "{setting}");
+    }
+}
+
 // HTP-9, HTP-11
 #[test]
 fn settings_that_would_reach_too_far_are_refused() {
