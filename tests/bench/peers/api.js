@@ -1,10 +1,10 @@
-// The API that the steps of every system call. It answers with 1 KB of JSON, and checks each request.
+// The API that the steps of every system call. It answers with JSON, and checks each request.
 //
 //   node api.js PORT
 //
 // A response has a token that the flow cannot compute, and the next request must repeat it. `GET /progress` returns what
-// the API has seen, and `POST /behavior` takes the `Behavior` of `workload.rs`. This file needs no packages, because the
-// benchmark's smoke test runs without the peers.
+// the API has seen, `GET /completions/ID` waits for the last step of a flow, and `POST /behavior` takes the `Behavior` of
+// `workload.rs`. This file needs no packages, because the benchmark's smoke test runs without the peers.
 import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
@@ -13,7 +13,9 @@ const RESPONSE_BYTES = 1024;
 /** How long a flow whose ID starts with `slow` waits for each response. */
 const SLOW_MS = 10_000;
 
-const push = JSON.parse(readFileSync(new URL("../../data/cases/github/push.json", import.meta.url)));
+const readEvent = (name) => readFileSync(new URL(`../../data/cases/github/${name}.json`, import.meta.url), "utf8");
+const push = JSON.parse(readEvent("push"));
+const events = ["pull_request", "workflow_run", "issues"].map(readEvent).join();
 const salt = randomBytes(8).toString("hex");
 const tokenFor = (id, step) => (step === 0 ? "" : `${salt}-${id}-${step}`);
 
@@ -21,6 +23,9 @@ const tokenFor = (id, step) => (step === 0 ? "" : `${salt}-${id}-${step}`);
 const madeSteps = new Map();
 /** The flow of each ordering key that has started its steps and not finished them. */
 const activeFlows = new Map();
+/** The flows that have made all of their steps, and the responses that wait for others to do so. */
+const completedFlows = new Set();
+const awaitedFlows = new Map();
 /** The time of each flow's latest response, once there is a `behavior`. */
 const answerTimes = {};
 const progress = {
@@ -51,7 +56,8 @@ const listItem = (id, token) => JSON.stringify({ id, name: `check-${id}`, state:
 
 /** Only the last item of a list has the token, so that a flow has to parse all of them. */
 function responseFor(token) {
-  if (behavior?.list_length) return `{"items":[${listStart}${listItem(behavior.list_length, token)}]}`;
+  if (behavior?.body.list) return `{"items":[${listStart}${listItem(behavior.body.list, token)}]}`;
+  if (behavior?.body === "events") return `{"events":[${events}],"token":"${token}"}`;
   return `{"token":"${token}",${fields}`.padEnd(RESPONSE_BYTES - 2, "It passed. ") + '"}';
 }
 
@@ -79,6 +85,14 @@ function record({ id, key, steps, step, commit, repository, token }) {
   if (id.startsWith("slow")) return;
   progress.completed++;
   progress.completed_at_ns = now();
+  completedFlows.add(id);
+  awaitedFlows.get(id)?.end();
+  awaitedFlows.delete(id);
+}
+
+function awaitCompletion(id, response) {
+  if (completedFlows.has(id)) response.end();
+  else awaitedFlows.set(id, response);
 }
 
 function respond(response, status, body) {
@@ -127,13 +141,14 @@ function handleStep(url, text, response) {
 const server = createServer((request, response) => {
   if (request.url === "/progress") return respond(response, 200, JSON.stringify(progress));
   if (request.url === "/answer-times") return respond(response, 200, JSON.stringify(answerTimes));
+  if (request.url.startsWith("/completions/")) return awaitCompletion(request.url.split("/")[2], response);
   let text = "";
   request.setEncoding("utf8");
   request.on("data", (chunk) => (text += chunk));
   request.on("end", () => {
     if (request.url === "/behavior") {
       behavior = JSON.parse(text);
-      listStart = Array.from({ length: behavior.list_length - 1 }, (_, id) => `${listItem(id, "")},`).join("");
+      listStart = Array.from({ length: behavior.body.list - 1 }, (_, id) => `${listItem(id, "")},`).join("");
       return respond(response, 200, "{}");
     }
     try {

@@ -5,6 +5,7 @@
 
 mod baseline;
 mod claim;
+mod cluster;
 mod disk_probe;
 mod drain;
 mod drr;
@@ -21,6 +22,7 @@ mod peers;
 mod queue;
 mod report;
 mod runs;
+mod scale_out;
 mod slow_clients;
 mod tenant_scale;
 mod tenants;
@@ -42,6 +44,7 @@ Examples:
   forebay-bench intake --pack github.fpk --seconds 30
   forebay-bench flow --pack github.fpk
   forebay-bench peers --rows five-steps --systems rust,restate --rounds 1
+  forebay-bench scale-out --pack ts-steps.fpk --cases records
   forebay-bench waiting --pack steps.fpk
   forebay-bench runs --pack scripted.fpk --parts signals,answers
   forebay-bench edit-loop
@@ -73,6 +76,8 @@ enum Benchmark {
     Flow(flow::Arguments),
     /// Compare Forebay with Restate and DBOS on flows with and without steps
     Peers(peers::Arguments),
+    /// Measure how throughput grows with the number of hosts, each of which has a CPU quota
+    ScaleOut(scale_out::Arguments),
     /// Measure what runs that await a slow API cost the host and another tenant
     Waiting(waiting::Arguments),
     /// Measure waits for signals, a fan-out to children, and routes that answer
@@ -139,6 +144,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::SlowClients(args) => slow_clients::run(args, env).await,
         Benchmark::Flow(args) => flow::run(args, env).await,
         Benchmark::Peers(args) => peers::run(args, env).await,
+        Benchmark::ScaleOut(args) => scale_out::run(args, env).await,
         Benchmark::Waiting(args) => waiting::run(args, env).await,
         Benchmark::Runs(args) => runs::run(args, env).await,
         Benchmark::EditLoop(args) => edit_loop::run(args, env).await,

@@ -23,11 +23,12 @@ use forebay_testkit::database::{self, DatabaseServer};
 use self::measure::{Measurement, Sample};
 pub(crate) use self::rows::KEYS;
 use self::rows::{ROWS, Row, System};
-pub(crate) use self::systems::api_settings;
-use self::systems::{Build, Running};
+use self::systems::Running;
+pub(crate) use self::systems::{api_settings, postmaster, start_postgres};
 use self::table::{Report, RowReport, SystemReport};
-pub(crate) use self::usage::cpu_time;
-pub(crate) use self::workload::{Api, Intake, POLL_INTERVAL, Pushes};
+pub(crate) use self::usage::{DatabaseWork, cpu_time};
+pub(crate) use self::workload::{Api, Behavior, Intake, POLL_INTERVAL, Pushes, tenant_name};
+use crate::cluster::Build;
 use crate::queue::Database;
 use crate::report::{Machine, read};
 
@@ -67,7 +68,7 @@ pub(super) struct Arguments {
     json: bool,
 }
 
-fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
+pub(crate) fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }
 
@@ -150,7 +151,7 @@ impl<'a> Bench<'a> {
             eprintln!("warning: the temporary directory is in memory, so syncs cost nothing; set TMPDIR to a disk");
         }
         let needs_postgres = rows.iter().any(|report| report.row.database == Database::Postgres);
-        let postgres = if needs_postgres { Some(systems::start_postgres()?) } else { None };
+        let postgres = if needs_postgres { Some(start_postgres()?) } else { None };
         Ok(Self { args, builds, postgres, env })
     }
 
@@ -171,7 +172,7 @@ impl<'a> Bench<'a> {
         };
         let running = tokio::time::timeout(START_TIMEOUT, start).await.context("the system did not start")??;
         let mut pids = running.pids()?;
-        pids.extend(postgres.map(systems::postmaster).transpose()?);
+        pids.extend(postgres.map(postmaster).transpose()?);
         let measurement = Measurement {
             row,
             system: &running,
@@ -204,9 +205,7 @@ fn find_build(args: &Arguments, system: System, pack: &str) -> anyhow::Result<Bu
     } else {
         (host_binary(args.binary.as_deref())?, &args.packs)
     };
-    let pack = packs.join(pack).with_extension("fpk");
-    ensure!(pack.is_file(), "{} is missing: `make bench NAME=peers` builds it", pack.display());
-    Ok(Build { binary, pack, cache: tempfile::tempdir()? })
+    Build::new(binary, packs.join(pack).with_extension("fpk"))
 }
 
 /// Returns `binary`, or else the host beside this program.

@@ -1,6 +1,6 @@
 //! Measures one row on one running system. Every system goes through the same code.
 
-use std::cell::Cell;
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -18,7 +18,8 @@ use crate::report::median;
 const FIRST_BATCH_FLOWS: u64 = 64;
 /// Limits the steps of the warm-up's flows, so that it takes no longer for rows with long flows.
 const WARM_UP_STEPS_MAX: u32 = 5;
-const MEMORY_INTERVAL: Duration = Duration::from_millis(200);
+/// For each sample, the kernel walks the page tables of the system's processes, which takes CPU time from them.
+const MEMORY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The result of one measurement.
 #[derive(Debug, Clone, Serialize)]
@@ -27,6 +28,7 @@ pub(super) struct Sample {
     pub(super) value: f64,
     pub(super) flows: u64,
     pub(super) cpu_ms_per_flow: f64,
+    /// Proportional memory, which counts a shared page once.
     pub(super) peak_memory_mib: u64,
     /// Steps that reached the API more than once.
     pub(super) repeated_steps: u64,
@@ -72,20 +74,15 @@ pub(super) struct Measurement<'a> {
 impl Measurement<'_> {
     /// Warms the system up, measures it and verifies its work. Never returns if the system stalls.
     pub(super) async fn run(&self) -> anyhow::Result<Sample> {
-        let peak_memory_mib = Cell::new(0);
-        let sample_memory = || peak_memory_mib.set(peak_memory_mib.get().max(usage::memory_mib(&self.pids)));
-        let watch_memory = async {
-            loop {
-                env::sleep(MEMORY_INTERVAL).await;
-                sample_memory();
+        let mut measurement = pin!(self.measure());
+        let mut peak_memory_mib = 0;
+        loop {
+            let result = tokio::time::timeout(MEMORY_INTERVAL, &mut measurement).await;
+            peak_memory_mib = peak_memory_mib.max(usage::memory_mib(&self.pids)?);
+            if let Ok(sample) = result {
+                return Ok(Sample { peak_memory_mib, ..sample? });
             }
-        };
-        let sample = tokio::select! {
-            result = self.measure() => result?,
-            never = watch_memory => never,
-        };
-        sample_memory();
-        Ok(Sample { peak_memory_mib: peak_memory_mib.get(), ..sample })
+        }
     }
 
     /// Returns a sample without its memory.
@@ -118,7 +115,6 @@ impl Measurement<'_> {
 
     fn pushes(&self, name: &'static str, steps: u32) -> Pushes {
         let mut pushes = Pushes::new(name, steps, self.row.keys);
-        pushes.tenants = self.row.tenants;
         pushes.is_parallel = self.row.flow == Flow::Parallel;
         pushes
     }

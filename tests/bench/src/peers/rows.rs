@@ -3,13 +3,13 @@
 use clap::ValueEnum;
 use serde::Serialize;
 
-use super::workload::{Behavior, Capacity};
+use super::workload::{Behavior, Body, Capacity};
 use crate::queue::Database;
 
 /// Number of ordering keys.
 pub(crate) const KEYS: u64 = 512;
 
-pub(super) const ROWS: [Row; 25] = [
+pub(super) const ROWS: [Row; 23] = [
     // An API that answers at once.
     Row::throughput("no-steps", 0),
     Row { keys: 1, ..Row::throughput("one-key", 0) },
@@ -27,16 +27,14 @@ pub(super) const ROWS: [Row; 25] = [
     Row::fixed("api", 5, Traffic::burst(2_000, 200)),
     Row::fixed("steady", 5, Traffic { flows_per_second: Some(40), ..Traffic::burst(800, 500) }),
     Row::fixed("llm", 2, Traffic::burst(500, 5_000)),
-    Row::fixed("llm-limit", 2, Traffic { configured_limit: Some(512), ..Traffic::burst(500, 5_000) }),
+    Row::fixed("llm-limit", 2, Traffic { initial_limit: Some(512), ..Traffic::burst(500, 5_000) }),
     Row { flow: Flow::Clients, ..Row::fixed("clients", 2, Traffic::burst(1_500, 100)) },
-    Row::fixed("pages", 20, Traffic::burst(200, 100).with_list_of(500)),
+    Row { flow: Flow::Clients, ..Row::fixed("clients-49k", 2, Traffic::burst(1_500, 100).with_body(Body::Events)) },
+    Row::fixed("pages", 20, Traffic::burst(200, 100).with_body(Body::List(500))),
     Row { flow: Flow::Parallel, ..Row::fixed("fanout", 1_000, Traffic::burst(4, 100)) },
     Row::fixed("calm", 5, Traffic { flows_per_second: Some(20), ..Traffic::burst(200, 20) }),
     Row::fixed("narrow", 2, Traffic::burst(1_000, 100).with_capacity(Capacity::RefusesBeyond(20))).without_peer(),
     Row::fixed("small", 2, Traffic::burst(400, 500).with_capacity(Capacity::QueuesBeyond(10))).without_peer(),
-    Row::hosts("hosts-1", 1),
-    Row::hosts("hosts-3", 3),
-    Row::hosts("hosts-8", 8),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
@@ -106,7 +104,6 @@ pub(super) struct Row {
     pub(super) flow: Flow,
     pub(super) steps: u32,
     pub(super) keys: u64,
-    pub(super) tenants: u64,
     pub(super) database: Database,
     pub(super) hosts: usize,
     /// `None` if the number of flows follows the system's speed, and the API answers at once.
@@ -125,18 +122,18 @@ pub(super) struct Traffic {
     /// Number of flows that precede them, with an API that answers at once.
     pub(super) warm_up_flows: u64,
     pub(super) api: Behavior,
-    /// The destination's `in_flight_messages`. All other rows have default settings.
-    pub(super) configured_limit: Option<u32>,
+    /// The destination's `in_flight_initial`. All other rows have default settings.
+    pub(super) initial_limit: Option<u32>,
 }
 
 impl Traffic {
     pub(super) const fn burst(flows: u64, delay_ms: u32) -> Self {
-        let api = Behavior { delay_ms, list_length: 0, capacity: None };
-        Self { flows, flows_per_second: None, warm_up_flows: 400, api, configured_limit: None }
+        let api = Behavior::with_delay(delay_ms);
+        Self { flows, flows_per_second: None, warm_up_flows: 400, api, initial_limit: None }
     }
 
-    const fn with_list_of(self, list_length: u32) -> Self {
-        Self { api: Behavior { list_length, ..self.api }, ..self }
+    const fn with_body(self, body: Body) -> Self {
+        Self { api: Behavior { body, ..self.api }, ..self }
     }
 
     pub(super) const fn with_capacity(self, capacity: Capacity) -> Self {
@@ -152,7 +149,6 @@ impl Row {
             flow: Flow::Sequential,
             steps,
             keys: KEYS,
-            tenants: 1,
             database: Database::Sqlite,
             hosts: 1,
             traffic: None,
@@ -168,10 +164,6 @@ impl Row {
     pub(super) const fn fixed(name: &'static str, steps: u32, traffic: Traffic) -> Self {
         let metric = if traffic.flows_per_second.is_some() { Metric::FlowTime } else { Metric::Duration };
         Self { metric, keys: traffic.flows, traffic: Some(traffic), ..Self::throughput(name, steps) }
-    }
-
-    const fn hosts(name: &'static str, hosts: usize) -> Self {
-        Self { tenants: 48, ..Self::fixed(name, 5, Traffic::burst(1_500, 20)).on_postgres(hosts).without_peer() }
     }
 
     const fn on_postgres(self, hosts: usize) -> Self {

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use forebay_platform::env::{self, Env};
 use forebay_testkit::database::{self, DatabaseServer, Product, ServerOptions};
-use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED};
+use forebay_testkit::deployment::LOOPBACK_ALLOWED;
 use forebay_testkit::http::{Connection, get, post};
-use forebay_testkit::process::{HostProcess, free_address};
+use forebay_testkit::process::free_address;
 use http::Request;
 use http_body_util::Full;
 use serde_json::json;
@@ -17,15 +17,7 @@ use tokio::process::Command;
 
 use super::rows::{Flow, Row};
 use super::workload::{Api, Intake, POLL_INTERVAL, Server, node, scripts_dir, tenant_name};
-use crate::flow::wait_until_balanced;
-
-/// A host binary and a pack that was built for it.
-pub(super) struct Build {
-    pub(super) binary: PathBuf,
-    pub(super) pack: PathBuf,
-    /// Holds the compiled pack, so that only the first start compiles it.
-    pub(super) cache: TempDir,
-}
+use crate::cluster::{Build, Cluster};
 
 /// A system that is ready for pushes. Dropping it kills its processes.
 pub(super) struct Running {
@@ -35,7 +27,7 @@ pub(super) struct Running {
 
 #[expect(clippy::large_enum_variant, reason = "only one system runs at a time")]
 enum Kind {
-    Forebay { hosts: Vec<(HostProcess, Deployment)> },
+    Forebay(Cluster),
     Restate { server: Server, service: Application, admin: SocketAddr, _data: TempDir },
     Dbos { application: Application, url: String },
 }
@@ -65,11 +57,10 @@ pub(crate) fn api_settings(api: &Api) -> String {
 
 /// Returns the configuration of a host that runs `row`.
 fn host_config(row: &Row, database_url: Option<&str>, api: &Api) -> String {
-    let tenants = Vec::from_iter((0..row.tenants).map(tenant_name));
-    let mut config = format!("tenants = {tenants:?}\n{LOOPBACK_ALLOWED}");
-    match row.traffic.and_then(|traffic| traffic.configured_limit) {
+    let mut config = format!("tenants = [{:?}]\n{LOOPBACK_ALLOWED}", tenant_name(0));
+    match row.traffic.and_then(|traffic| traffic.initial_limit) {
         Some(limit) => {
-            config += &format!("in_flight_max = {}\n{}in_flight_messages = {limit}\n", 2 * limit, api_settings(api));
+            config += &format!("in_flight_max = {}\n{}in_flight_initial = {limit}\n", 2 * limit, api_settings(api));
         }
         None => config += &api_settings(api),
     }
@@ -85,7 +76,7 @@ fn host_config(row: &Row, database_url: Option<&str>, api: &Api) -> String {
 }
 
 /// Starts a PostgreSQL server that counts its statements.
-pub(super) fn start_postgres() -> anyhow::Result<DatabaseServer> {
+pub(crate) fn start_postgres() -> anyhow::Result<DatabaseServer> {
     let arguments = vec!["--shared_preload_libraries=pg_stat_statements".to_owned()];
     DatabaseServer::start_with(
         Product::Postgres,
@@ -106,7 +97,7 @@ pub(super) fn ensure_peers_installed() -> anyhow::Result<()> {
 }
 
 /// Returns the process ID of a PostgreSQL server.
-pub(super) fn postmaster(server: &DatabaseServer) -> anyhow::Result<u32> {
+pub(crate) fn postmaster(server: &DatabaseServer) -> anyhow::Result<u32> {
     let text = std::fs::read_to_string(server.data_dir().join("postmaster.pid"))?;
     Ok(text.lines().next().unwrap_or_default().parse()?)
 }
@@ -120,18 +111,10 @@ impl Running {
         api: &Api,
         env: &Env,
     ) -> anyhow::Result<Self> {
-        let mut hosts = Vec::new();
-        let mut intakes = Vec::new();
-        for _ in 0..row.hosts {
-            let deployment = Deployment::new(build.binary.clone(), vec![build.pack.clone()], "")?;
-            std::fs::write(&deployment.host.config, host_config(row, url, api))?;
-            std::fs::create_dir(&deployment.host.data)?;
-            std::os::unix::fs::symlink(build.cache.path(), deployment.host.data.join("cache"))?;
-            intakes.push(Intake { address: deployment.host.intake, path: "/in/{tenant}/steps".to_owned() });
-            hosts.push((deployment.host.start(env).await?, deployment));
-        }
-        wait_until_balanced(&hosts[0].1.host, row.hosts, env).await?;
-        Ok(Self { intakes, kind: Kind::Forebay { hosts } })
+        let config = host_config(row, url, api);
+        let deployments = (0..row.hosts).map(|_| build.deploy(&config)).collect::<anyhow::Result<_>>()?;
+        let cluster = Cluster::start(deployments, env).await?;
+        Ok(Self { intakes: cluster.intakes(), kind: Kind::Forebay(cluster) })
     }
 
     pub(super) async fn restate(row: &Row, api: &Api) -> anyhow::Result<Self> {
@@ -172,9 +155,7 @@ impl Running {
     /// Returns the system's processes, without the database server.
     pub(super) fn pids(&self) -> anyhow::Result<Vec<u32>> {
         match &self.kind {
-            Kind::Forebay { hosts } => {
-                hosts.iter().map(|(host, _)| Ok(host.pid()?.as_raw_nonzero().get().cast_unsigned())).collect()
-            }
+            Kind::Forebay(cluster) => cluster.pids(),
             Kind::Restate { server, service, .. } => Ok(vec![server.pid()?, service.server.pid()?]),
             Kind::Dbos { application, .. } => Ok(vec![application.server.pid()?]),
         }
@@ -184,24 +165,19 @@ impl Running {
     ///
     /// A peer counts a flow when its function returns, and Forebay only when that is committed.
     pub(super) async fn finished(&self) -> anyhow::Result<u64> {
-        let count = match &self.kind {
-            Kind::Forebay { hosts } => {
-                let host = &hosts[0].1.host;
-                let stats = get(host.admin, "/api/v1/stats").await?.json()?;
-                ensure!(stats["runs"]["failed"] == 0, "a run has failed:\n{}", host.log_tail());
-                stats["runs"]["succeeded"].as_u64()
-            }
+        match &self.kind {
+            Kind::Forebay(cluster) => cluster.succeeded().await,
             Kind::Restate { service: application, .. } | Kind::Dbos { application, .. } => {
-                get(application.progress, "/").await?.json()?["finished"].as_u64()
+                let progress = get(application.progress, "/").await?.json()?;
+                progress["finished"].as_u64().context("the system did not report its progress")
             }
-        };
-        count.context("the system did not report its progress")
+        }
     }
 
     /// Returns the number of flows that succeeded according to the system's durable records.
     pub(super) async fn succeeded(&self) -> anyhow::Result<u64> {
         match &self.kind {
-            Kind::Forebay { .. } => self.finished().await,
+            Kind::Forebay(cluster) => cluster.succeeded().await,
             Kind::Restate { admin, .. } => {
                 let query = "SELECT count(*) AS flows FROM sys_invocation_status WHERE completion_result = 'success'";
                 let request = Request::post("/query")
@@ -221,23 +197,14 @@ impl Running {
 
     /// Returns how often Forebay's hosts have replayed a run, or `None` for a peer.
     pub(super) async fn replays(&self) -> anyhow::Result<Option<u64>> {
-        let Kind::Forebay { hosts } = &self.kind else { return Ok(None) };
-        let mut replays = 0;
-        for (_, deployment) in hosts {
-            let metrics = get(deployment.host.admin, "/metrics").await?.body;
-            for line in std::str::from_utf8(&metrics)?.lines() {
-                if line.starts_with("forebay_resumptions_total") && line.contains(r#"via="replay""#) {
-                    replays += line.rsplit(' ').next().unwrap_or_default().parse::<u64>()?;
-                }
-            }
-        }
-        Ok(Some(replays))
+        let Kind::Forebay(cluster) = &self.kind else { return Ok(None) };
+        cluster.replays().await.map(Some)
     }
 
     /// Returns the end of the log of the process that runs the flows.
     pub(super) fn log_tail(&self) -> String {
         match &self.kind {
-            Kind::Forebay { hosts } => hosts[0].1.host.log_tail(),
+            Kind::Forebay(cluster) => cluster.log_tail(),
             Kind::Restate { service: application, .. } | Kind::Dbos { application, .. } => {
                 application.server.log_tail()
             }
@@ -247,12 +214,7 @@ impl Running {
     /// Kills the processes and waits for them, so that they do not disturb the next measurement.
     pub(super) async fn stop(self) -> anyhow::Result<()> {
         match self.kind {
-            Kind::Forebay { hosts } => {
-                for (host, _deployment) in hosts {
-                    host.kill().await?;
-                }
-                Ok(())
-            }
+            Kind::Forebay(cluster) => cluster.kill().await,
             Kind::Restate { server, service, _data, .. } => {
                 server.kill().await?;
                 service.server.kill().await

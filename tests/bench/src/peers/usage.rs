@@ -1,9 +1,8 @@
 //! CPU time and memory of process trees, from `/proc`, and the work of a PostgreSQL server.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use forebay_testkit::database::DatabaseServer;
 use serde::Serialize;
 
@@ -23,20 +22,21 @@ pub(crate) fn cpu_time(roots: &[u32]) -> Duration {
     TICK * with_descendants(roots).into_iter().map(ticks).sum::<u32>()
 }
 
-/// Returns the resident memory of the processes and their descendants.
+/// Returns the proportional memory (PSS) of the processes and their descendants.
 ///
-/// Processes of one program share its files and shared memory, so only their largest use of those counts.
-pub(super) fn memory_mib(roots: &[u32]) -> u64 {
-    let mut private_kib = 0;
-    let mut shared_kib = BTreeMap::<String, u64>::new();
+/// It divides each page among its mappings. Resident memory would count a pack's image once for each sandbox, and
+/// PostgreSQL's buffers once for each connection.
+pub(super) fn memory_mib(roots: &[u32]) -> anyhow::Result<u64> {
+    let mut total_kib = 0;
     for pid in with_descendants(roots) {
-        let status = read(&format!("/proc/{pid}/status"));
-        let kib = |name| field(&status, name).trim_end_matches(" kB").parse::<u64>().unwrap_or(0);
-        private_kib += kib("RssAnon");
-        let shared = shared_kib.entry(field(&status, "Name").to_owned()).or_default();
-        *shared = (*shared).max(kib("RssFile") + kib("RssShmem"));
+        let rollup = read(&format!("/proc/{pid}/smaps_rollup"));
+        match field(&rollup, "Pss").trim_end_matches(" kB").parse::<u64>() {
+            Ok(kib) => total_kib += kib,
+            // A descendant may have exited since it was listed.
+            Err(_) => ensure!(!roots.contains(&pid), "process {pid} has exited, or its `smaps_rollup` is unreadable"),
+        }
     }
-    (private_kib + shared_kib.values().sum::<u64>()) / 1_024
+    Ok(total_kib / 1_024)
 }
 
 /// Follows the children of main threads, which is where PostgreSQL forks. The other systems start no processes.
@@ -53,16 +53,16 @@ fn with_descendants(roots: &[u32]) -> Vec<u32> {
 
 /// What a PostgreSQL server does for its clients. This includes their polls.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct DatabaseWork {
+pub(crate) struct DatabaseWork {
     /// Including those that begin and end transactions.
-    pub(super) statements: f64,
+    pub(crate) statements: f64,
     /// Transactions that have written or locked a row.
-    pub(super) commits: f64,
+    pub(crate) commits: f64,
 }
 
 impl DatabaseWork {
     /// Returns the totals of `server`, which must have loaded `pg_stat_statements`.
-    pub(super) fn so_far(server: &DatabaseServer) -> anyhow::Result<Self> {
+    pub(crate) fn so_far(server: &DatabaseServer) -> anyhow::Result<Self> {
         // A transaction gets an ID only when it writes. The counters of `pg_stat_database` lag by up to ten seconds.
         let sql = "CREATE EXTENSION IF NOT EXISTS pg_stat_statements;
             SELECT sum(calls) FROM pg_stat_statements; SELECT txid_current()";
@@ -71,7 +71,7 @@ impl DatabaseWork {
     }
 
     /// Divides the work since `before` among `flows`.
-    pub(super) fn per_flow(self, before: Self, flows: u64) -> Self {
+    pub(crate) fn per_flow(self, before: Self, flows: u64) -> Self {
         Self {
             statements: (self.statements - before.statements) / flows as f64,
             commits: (self.commits - before.commits) / flows as f64,

@@ -90,13 +90,30 @@ pub(crate) struct Api {
 
 /// How the API answers. At first, it answers at once with 1 KB.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct Behavior {
+pub(crate) struct Behavior {
     /// The mean time for serving a request. It varies by a quarter either way.
     pub(super) delay_ms: u32,
-    /// If this is not zero, a response is a list of that many objects.
-    pub(super) list_length: u32,
+    pub(super) body: Body,
     /// `None` if the API serves any number of requests at once.
     pub(super) capacity: Option<Capacity>,
+}
+
+impl Behavior {
+    pub(crate) const fn with_delay(delay_ms: u32) -> Self {
+        Self { delay_ms, body: Body::Status, capacity: None }
+    }
+}
+
+/// The JSON in the API's responses.
+#[derive(Debug, Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Body {
+    /// A commit status of 1 KB.
+    Status,
+    /// Three real events from GitHub, which have 49 KB together.
+    Events,
+    /// A list of this many small objects.
+    List(u32),
 }
 
 /// The number of requests that the API serves at once, and what it does with further ones.
@@ -142,7 +159,7 @@ impl Api {
         Ok(progress)
     }
 
-    pub(super) async fn set_behavior(&self, behavior: &Behavior) -> anyhow::Result<()> {
+    pub(crate) async fn set_behavior(&self, behavior: &Behavior) -> anyhow::Result<()> {
         let response = post(self.address, "/behavior", &serde_json::to_value(behavior)?).await?;
         ensure!(response.status.is_success(), "the API did not change its behavior: {:?}", response.body);
         Ok(())
@@ -193,22 +210,33 @@ pub(crate) struct Pushes {
     steps: u32,
     keys: u64,
     /// Number of tenants that take turns.
-    pub(super) tenants: u64,
+    pub(crate) tenants: u64,
     /// Whether a flow starts all of its steps at once.
     pub(super) is_parallel: bool,
+    /// Whether a flow writes a record before its steps. The peers have no records.
+    pub(crate) writes_record: bool,
     /// The least time from one push to the next.
     pub(super) interval: Duration,
     sent: AtomicU64,
 }
 
 /// Returns the name of a tenant of the workload.
-pub(super) fn tenant_name(number: u64) -> String {
+pub(crate) fn tenant_name(number: u64) -> String {
     format!("tenant-{number}")
 }
 
 impl Pushes {
     pub(crate) fn new(name: &'static str, steps: u32, keys: u64) -> Self {
-        Self { name, steps, keys, tenants: 1, is_parallel: false, interval: Duration::ZERO, sent: AtomicU64::new(0) }
+        Self {
+            name,
+            steps,
+            keys,
+            tenants: 1,
+            is_parallel: false,
+            writes_record: false,
+            interval: Duration::ZERO,
+            sent: AtomicU64::new(0),
+        }
     }
 
     /// Sends `count` pushes over many connections, each with one request in flight. Returns their IDs, each with the
@@ -235,6 +263,33 @@ impl Pushes {
         Ok(try_join_all(connections.map(send_on_connection)).await?.concat())
     }
 
+    /// Keeps `flows` in flight at each intake: as one makes its last step, another starts, until `duration` has passed.
+    /// Returns the number of all pushes so far.
+    pub(crate) async fn keep_in_flight(
+        &self,
+        flows: u16,
+        intakes: &[Intake],
+        api: &Api,
+        duration: Duration,
+    ) -> anyhow::Result<u64> {
+        let end = now() + duration;
+        let run_one_by_one = async |intake: &Intake| {
+            let mut api_connection = Connection::open(api.address).await?;
+            let mut connection = Connection::open(intake.address).await?;
+            loop {
+                let number = self.next_number();
+                self.send_one(number, &mut connection, intake).await?;
+                let completion = Request::get(format!("/completions/{}", self.id(number))).header("host", "localhost");
+                api_connection.send(completion.body(Full::default())?).await?;
+                if now() >= end {
+                    return anyhow::Ok(());
+                }
+            }
+        };
+        try_join_all(intakes.iter().cycle().take(usize::from(flows) * intakes.len()).map(run_one_by_one)).await?;
+        Ok(self.sent.load(Ordering::Relaxed))
+    }
+
     fn next_number(&self) -> u64 {
         self.sent.fetch_add(1, Ordering::Relaxed)
     }
@@ -249,8 +304,10 @@ impl Pushes {
         let key = format!("{}-{}", self.name, number % self.keys);
         let path = intake.path.replace("{key}", &key).replace("{tenant}", &tenant_name(number % self.tenants));
         let parallel = if self.is_parallel { r#""parallel":true,"# } else { "" };
+        let record = if self.writes_record { r#""record":true,"# } else { "" };
         loop {
-            let body = format!(r#"{{"id":"{id}","key":"{key}","steps":{},{parallel}{}"#, self.steps, &PUSH[1..]);
+            let body =
+                format!(r#"{{"id":"{id}","key":"{key}","steps":{},{parallel}{record}{}"#, self.steps, &PUSH[1..]);
             let request = Request::post(&path)
                 .header("host", "localhost")
                 .header("content-type", "application/json")

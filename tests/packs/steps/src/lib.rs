@@ -12,6 +12,9 @@ forebay_sdk::export!(Steps);
 impl Connector for Steps {
     async fn run(ctx: &Context) -> Result<(), Failure> {
         let push: Push = ctx.event().json()?;
+        if push.record {
+            ctx.records().put(&push.key, &push.after).await?;
+        }
         if push.parallel {
             try_join_all((0..push.steps).map(|step| send(ctx, &push, step, None))).await?;
             return Ok(());
@@ -38,6 +41,9 @@ struct Push {
     steps: u32,
     #[serde(default)]
     parallel: bool,
+    /// Set only by `forebay-bench scale-out`, which has no peers.
+    #[serde(default)]
+    record: bool,
     after: String,
     repository: Repository,
 }

@@ -8,6 +8,8 @@ interface Push {
   key: string;
   steps: number;
   parallel?: boolean;
+  /** Set only by `forebay-bench scale-out`, which has no peers. */
+  record?: boolean;
   after: string;
   repository: { full_name: string };
 }
@@ -20,11 +22,12 @@ interface Created {
 
 export default connector({
   async run(ctx) {
-    const { id, key, steps, parallel, after, repository } = ctx.event.json<Push>();
+    const { id, key, steps, parallel, record, after, repository } = ctx.event.json<Push>();
     const send = (step: number, token: string | null) => {
       const status = { id, key, steps, step, commit: after, repository: repository.full_name, token };
       return ctx.destination("api").post("/statuses", { json: status });
     };
+    if (record) await ctx.records.put(key, after);
     if (parallel) {
       await Promise.all(Array.from({ length: steps }, (_, step) => send(step, null)));
       return;
