@@ -90,8 +90,11 @@ impl Case {
     }
 
     fn host_config(self, database_url: &str, api: &Api) -> String {
-        let configured = if self == Self::RuntimeTenant { 0 } else { self.tenants() };
-        let tenants = Vec::from_iter((0..configured).map(tenant_name));
+        let tenants = match self {
+            // A configuration needs a tenant. This one gets no flows.
+            Self::RuntimeTenant => vec!["idle".to_owned()],
+            _ => Vec::from_iter((0..self.tenants()).map(tenant_name)),
+        };
         // The default depends on the machine, and a destination may have only half of it.
         let in_flight_max = 4 * CONFIGURED_LIMIT;
         let mut config = format!("tenants = {tenants:?}\n[database]\nurl = {database_url:?}\n");
