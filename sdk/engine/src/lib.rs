@@ -6,6 +6,7 @@
 //!
 //! `make binaries` builds this crate into `sdk/runtime/engine.wasm`.
 
+mod arena;
 mod imports;
 mod jobs;
 mod keys;

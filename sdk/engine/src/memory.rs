@@ -1,10 +1,12 @@
-//! Ends the call when the host refuses more memory, as Node.js ends its process.
+//! The allocator of QuickJS and of this crate. A run takes its memory from the [`Arena`], and then from the system.
 //!
-//! QuickJS would throw, but it cannot always create the error, and drops one that arises between two promises.
+//! It ends the call when the host refuses more memory, as Node.js ends its process. QuickJS would throw, but it cannot
+//! always create the error, and drops one that arises between two promises.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::arena::Arena;
 use crate::progress;
 
 struct Allocator;
@@ -12,22 +14,44 @@ struct Allocator;
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-// SAFETY: every function passes its arguments and its result on unchanged.
+/// It is opened when the snapshot is complete.
+pub(crate) static ARENA: Arena = Arena::closed();
+
+// SAFETY: every block returns to the allocator that it came from, with the layout that it was allocated with.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        or_abort(unsafe { System.alloc(layout) })
+        match ARENA.allocate(layout) {
+            Some(block) => block.as_ptr(),
+            None => or_abort(unsafe { System.alloc(layout) }),
+        }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        or_abort(unsafe { System.alloc_zeroed(layout) })
+        let Some(block) = ARENA.allocate(layout) else {
+            return or_abort(unsafe { System.alloc_zeroed(layout) });
+        };
+        unsafe { block.write_bytes(0, layout.size()) };
+        block.as_ptr()
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        or_abort(unsafe { System.realloc(block, layout, size) })
+        if !ARENA.contains(block) {
+            return or_abort(unsafe { System.realloc(block, layout, size) });
+        }
+        unsafe {
+            let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+            moved.copy_from_nonoverlapping(block, size.min(layout.size()));
+            ARENA.free(block, layout);
+            moved
+        }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        unsafe { System.dealloc(block, layout) }
+        if ARENA.contains(block) {
+            unsafe { ARENA.free(block, layout) }
+        } else {
+            unsafe { System.dealloc(block, layout) }
+        }
     }
 }
 

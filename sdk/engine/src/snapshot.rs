@@ -4,11 +4,23 @@
 //! functions take their input from a buffer, and replace it with their result or with the text of their error.
 
 use std::cell::RefCell;
+use std::ffi::c_int;
 
+use rquickjs::qjs::JSContext;
 use rquickjs::{CatchResultExt, CaughtError, Coerced, Ctx, Module, Result};
 
 use crate::bindings::forebay::connector::clock;
+use crate::memory::ARENA;
 use crate::{CONTEXT, progress};
+
+/// The part of the arena that QuickJS divides into small blocks by itself.
+const REGION_BYTES: usize = 95 * 1024;
+
+// See `quickjs/freeze.h`.
+unsafe extern "C" {
+    fn JS_PrepareFreeze(context: *mut JSContext) -> c_int;
+    fn JS_Freeze(context: *mut JSContext, region_size: usize) -> c_int;
+}
 
 thread_local! {
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
@@ -36,7 +48,9 @@ extern "C" fn quickjs_compile() -> bool {
     transform(|ctx, source| Module::declare(ctx.clone(), "bundle.js", source)?.write(Default::default()))
 }
 
-/// Evaluates the bytecode of a module, and returns whether that has succeeded. It fails once the clock passes `deadline`.
+/// Evaluates the bytecode of a module and freezes the result. Returns whether that has succeeded.
+///
+/// It fails once the clock passes `deadline`.
 #[unsafe(no_mangle)]
 extern "C" fn quickjs_load(deadline: i64) -> bool {
     let runtime = CONTEXT.with(|context| context.runtime().clone());
@@ -48,7 +62,26 @@ extern "C" fn quickjs_load(deadline: i64) -> bool {
         module.eval()?.1.finish().map(|()| Vec::new())
     });
     CONTEXT.with(|context| progress::start_reporting(context));
+    if has_succeeded {
+        // SAFETY: an instance loads one module, which has returned.
+        unsafe { freeze() };
+    }
     has_succeeded
+}
+
+/// Separates what exists now, which all runs share, from what each of them allocates.
+///
+/// # Safety
+///
+/// This must be called only once, and not from JavaScript.
+unsafe fn freeze() {
+    let context = CONTEXT.with(|context| context.as_raw().as_ptr());
+    // Neither function can fail, because our allocator never returns null.
+    unsafe {
+        assert_eq!(JS_PrepareFreeze(context), 0);
+        ARENA.open();
+        assert_eq!(JS_Freeze(context, REGION_BYTES), 0);
+    }
 }
 
 fn transform(apply: impl FnOnce(&Ctx<'_>, Vec<u8>) -> Result<Vec<u8>>) -> bool {
