@@ -40,8 +40,8 @@ impl Context {
 
     /// Has one of the `flows` in `pack.toml` take over when this flow returns: `return ctx.continue_as("sync", &page)`.
     ///
-    /// The new run has an empty journal, the same source, and this run's place in the lane. Whoever awaits this run
-    /// gets the result of the last one, so this one must set none. A cancelled run does not continue.
+    /// The run goes on in a new execution with an empty journal, and keeps its ID, source and place in the lane. Its
+    /// result is that of the last execution, so this one must set none. A cancelled run does not continue.
     pub fn continue_as(&self, flow: &str, input: &impl Serialize) -> Result<(), Failure> {
         self.output_mut().successor = Some(Successor { flow: flow.to_owned(), input: write_json(input)?.into() });
         Ok(())

@@ -67,8 +67,8 @@
 //! | Answer the request | [`ctx.respond(response)`](Context::respond) | `()` |
 //!
 //! [`Context::flow`] and [`Context::handle`] dispatch the runs that the API or a parent has started.
-//! [`Context::continue_as`] goes on in a new run, with an empty journal. [`Context::sync`] builds a paged sync from
-//! these steps.
+//! [`Context::continue_as`] goes on in a new execution, with an empty journal. [`Context::sync`] builds a paged sync
+//! from these steps.
 //!
 //! # Numbers
 //!

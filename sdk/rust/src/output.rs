@@ -25,7 +25,7 @@ pub struct Output {
     pub state: StateChange,
     /// Whether the event was ignored, with the note as the reason.
     pub ignored: bool,
-    /// The run that [takes over](crate::Context::continue_as).
+    /// The execution that [takes over](crate::Context::continue_as).
     pub successor: Option<Successor>,
 }
 

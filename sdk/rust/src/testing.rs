@@ -306,7 +306,7 @@ impl TestHost {
         self.steps(&["start", "call"]).map(child).collect()
     }
 
-    /// Returns the runs as which flows have [continued](crate::Context::continue_as) so far.
+    /// Returns the executions as which flows have [continued](crate::Context::continue_as) so far.
     pub fn successors(&self) -> Vec<Successor> {
         let continued = self.runs().iter().filter(|run| !run["successor"].is_null());
         let steps = continued.filter_map(|run| list(&run["steps"]).last());

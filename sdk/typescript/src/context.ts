@@ -187,8 +187,8 @@ export class Context<State = unknown> {
   }
 
   /**
-   * Makes the run continue as a new run of one of the pack's `flows`, with an empty journal. Return the result of this
-   * call. The new run keeps the source and its turn, and whoever waits for this run gets the last run's result.
+   * Continues the run in a new execution of one of the pack's `flows`, with an empty journal. Return the result of this
+   * call. The run keeps its ID, its source and its turn, and its result is that of the last execution.
    */
   continueAs(flow: string, input?: unknown): undefined {
     this.#changeOutput("continueAs").successor = { flow: toText(flow), input: encodeJson(input, "input") };

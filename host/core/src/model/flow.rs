@@ -79,7 +79,7 @@ impl FlowChanges {
         (self != Self::default()).then(|| Box::new(self))
     }
 
-    /// Returns `true` if the run continues as a new one, which takes its place in its lanes.
+    /// Returns `true` if the run continues in a new execution, which takes its place in its lanes.
     pub fn has_successor(&self) -> bool {
         let mut effects = self.journal.iter().flat_map(|update| &update.effects);
         effects.any(|effect| matches!(effect, Effect::Child { child, .. } if child.relation == Relation::Successor))

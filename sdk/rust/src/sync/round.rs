@@ -1,4 +1,4 @@
-//! The rounds of a sync. Each run deals with one page, and passes its position to the next.
+//! The rounds of a sync. Each execution deals with one page, and passes its position to the next.
 
 use std::collections::BTreeSet;
 

@@ -154,7 +154,7 @@ test("a run that has queued sees the real time", async () => {
 });
 
 // CHD-4
-test("a flow continues as a new run any number of times, and its caller gets the last result", async () => {
+test("a flow continues in a new execution any number of times, and its caller gets the last result", async () => {
   const page = (ctx) => (ctx.event.json() < 25 ? ctx.continueAs("page", ctx.event.json() + 1) : "last");
   const host = new TestHost({ run: (ctx) => ctx.call("page", 1), flows: { page } });
   assert.deepEqual([await resultOf(host), host.runs.length], ["last", 26]);
