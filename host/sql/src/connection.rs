@@ -24,6 +24,12 @@ const SQLITE_SCRIPT_MAX: usize = 16;
 
 const SELECT_NOW: &str = "SELECT {now}";
 
+#[cfg(feature = "test-util")]
+thread_local! {
+    /// The number of statements that the tasks of this thread have sent, without those that a [`Session`] adds.
+    pub static STATEMENTS_SENT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// The future of a request. It does not hold the iterator of queries, which would keep callers from being `Send`.
 type Pending<'a, T> = BoxFuture<'a, Result<T, SqlError>>;
 
@@ -31,12 +37,10 @@ type Pending<'a, T> = BoxFuture<'a, Result<T, SqlError>>;
 pub struct Connection<'c> {
     target: Target<'c>,
     buffered: Vec<Command<'static>>,
-    /// Position in `buffered` of the query for `time`.
-    time_query: Option<usize>,
+    /// The query of [`Connection::open_with`] until it is sent, and then its results.
+    opening: Option<Query>,
+    opening_rows: Rows,
     time: Option<Timestamp>,
-    /// A query to send at the end of the next request, and then its rows.
-    appended: Option<Query>,
-    appended_rows: Rows,
     has_sent_change: bool,
     /// If a test sets this, it receives the text of every statement that is sent.
     #[cfg(feature = "test-util")]
@@ -64,10 +68,9 @@ impl<'c> Connection<'c> {
         Self {
             target,
             buffered: Vec::new(),
-            time_query: None,
+            opening: None,
+            opening_rows: Rows::default(),
             time: None,
-            appended: None,
-            appended_rows: Rows::default(),
             has_sent_change: false,
             #[cfg(feature = "test-util")]
             sent: None,
@@ -107,10 +110,7 @@ impl Connection<'_> {
     /// Begins a transaction with the next request.
     pub fn begin(&mut self) {
         match &mut self.target {
-            Target::Sqlite(..) => {
-                self.buffered.insert(0, Command::Begin);
-                self.time_query = self.time_query.map(|position| position + 1);
-            }
+            Target::Sqlite(..) => self.buffered.insert(0, Command::Begin),
             Target::Server(session) => session.begin(),
         }
     }
@@ -122,6 +122,8 @@ impl Connection<'_> {
     /// [`CommitError::BeforeCommit`] if nothing was committed, and [`CommitError::DuringCommit`] if the outcome is
     /// unknown.
     pub async fn commit(&mut self) -> Result<(), CommitError> {
+        // Nobody is left to read its rows.
+        self.opening = None;
         self.run(vec![Command::Commit]).await.map(drop)
     }
 
@@ -132,8 +134,7 @@ impl Connection<'_> {
     /// Fails if the connection is lost or the database rejects the rollback. The buffer is discarded either way.
     pub async fn rollback(&mut self) -> Result<(), SqlError> {
         let unsent = std::mem::take(&mut self.buffered);
-        self.time_query = None;
-        self.appended = None;
+        self.opening = None;
         match &mut self.target {
             Target::Sqlite(..) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
             Target::Sqlite(..) => self.execute_raw("ROLLBACK").await,
@@ -141,32 +142,26 @@ impl Connection<'_> {
         }
     }
 
-    /// Reads the database's clock with the next request.
-    pub fn request_time(&mut self) {
-        self.time_query = Some(self.buffered.len());
-        self.buffer(query!(SELECT_NOW));
+    /// Sends `query` with the first request of the transaction that has just begun. It must return at least one row, with
+    /// the database's clock in the column `database_now`.
+    pub(crate) fn open_with(&mut self, query: Query) {
+        self.opening = Some(query);
     }
 
-    /// Returns the result of [`Connection::request_time`], once a request has been sent.
+    /// Returns the database's time, once a transaction that has a [witness](crate::witness) has sent a request.
     pub fn time(&self) -> Option<Timestamp> {
         self.time
     }
 
-    /// Sends `query` at the end of the next request, which must not be a commit. There it does not decide when the
-    /// transaction takes its snapshot.
-    pub(crate) fn append_to_next_request(&mut self, query: Query) {
-        self.appended = Some(query);
-    }
-
-    /// Returns the rows of [`Connection::append_to_next_request`]. If there has been no request, the query is sent by
-    /// itself, so that buffered writes still travel with the commit.
-    pub(crate) async fn appended_rows(&mut self) -> Result<Rows, SqlError> {
-        if self.appended.is_some() {
-            let held = (std::mem::take(&mut self.buffered), self.time_query.take());
+    /// Returns the rows of [`Connection::open_with`]. If there has been no request, the query is sent by itself, so that
+    /// buffered writes still travel with the commit.
+    pub(crate) async fn opening_rows(&mut self) -> Result<Rows, SqlError> {
+        if self.opening.is_some() {
+            let held = std::mem::take(&mut self.buffered);
             self.flush().await?;
-            (self.buffered, self.time_query) = held;
+            self.buffered = held;
         }
-        Ok(std::mem::take(&mut self.appended_rows))
+        Ok(std::mem::take(&mut self.opening_rows))
     }
 
     /// Returns `true` if a write other than [upkeep](Query::upkeep) has been sent or buffered.
@@ -301,11 +296,11 @@ impl Connection<'_> {
         Box::pin(async move {
             let mut all = std::mem::take(&mut self.buffered);
             let buffered = all.len();
-            let clock = self.time_query.take();
             all.extend(commands);
             self.has_sent_change = self.has_sent_change || all.iter().any(Command::is_change);
-            let requested = all.len();
-            all.extend(Command::from_queries(self.appended.take()));
+            let opening = self.opening.take().map(|query| insert_opening(&mut all, query, self.engine()));
+            #[cfg(feature = "test-util")]
+            STATEMENTS_SENT.set(STATEMENTS_SENT.get() + all.len());
             #[cfg(feature = "test-util")]
             if let Some(sent) = &mut self.sent {
                 sent.extend(all.iter().map(|command| command.text().to_owned()));
@@ -314,16 +309,27 @@ impl Connection<'_> {
                 Target::Sqlite(connection, is_busy) => request(is_busy, Box::pin(run_sqlite(connection, all))).await?,
                 Target::Server(session) => session.run(all).await?,
             };
-            if let Some(row) = clock.and_then(|index| outputs[index].rows.first()) {
-                self.time = Some(row.read().map_err(CommitError::DuringCommit)?);
-            }
-            if outputs.len() > requested {
-                self.appended_rows = Output::rows(outputs.split_off(requested));
+            if let Some(position) = opening {
+                let rows = outputs.remove(position).rows;
+                let time = rows.first().map(|row| row.get("database_now")).transpose();
+                self.time = time.map_err(CommitError::BeforeCommit)?;
+                self.opening_rows = Rows(rows);
             }
             outputs.drain(..buffered);
             Ok(outputs)
         })
     }
+}
+
+/// Adds the query of [`Connection::open_with`] to a request, and returns its position.
+fn insert_opening(commands: &mut Vec<Command<'_>>, query: Query, engine: Engine) -> usize {
+    if engine == Engine::Postgres {
+        commands.insert(0, Command::Opening { query, guard: None });
+        return 0;
+    }
+    // At the end, it does not decide when the transaction takes its snapshot.
+    commands.push(Command::Query { query, expected_rows: None });
+    commands.len() - 1
 }
 
 /// Awaits the `response` of an SQLite connection's thread, and sets `is_busy` meanwhile.

@@ -30,9 +30,13 @@ const POSTGRES_END: &str = "
         AND CAST(date_part('epoch', backend_start) * 1000000 AS int8) <= :seen_at
         AND CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) = :started_at";
 
+/// Also makes the transaction wait for its WAL to be flushed. A setting for the whole session would override a stricter
+/// level that the server is given later.
 const POSTGRES_GUARD: &str = "
-    SELECT 1 / CAST(current_setting('transaction_read_only') = 'off'
-        AND CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) = :started_at AS int4)";
+    SELECT num_nulls(
+        1 / CAST(current_setting('transaction_read_only') = 'off'
+            AND CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) = :started_at AS int4),
+        CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END)";
 
 /// Overrides the two settings that would hide rows from the inspection or leave its writes uncommitted. OceanBase
 /// refuses a limit above `i64::MAX`.
@@ -85,6 +89,11 @@ impl Node {
     /// Inspects the server behind `driver`, which must be closed if there is a [`Node::defect`].
     pub(crate) async fn inspect(driver: &mut Driver) -> Result<Self, SqlError> {
         if driver.engine() == Engine::Postgres { Self::postgres(driver).await } else { Self::mysql(driver).await }
+    }
+
+    /// Returns `true` if a pooler may exchange the server's session between two transactions.
+    pub(crate) fn is_pooled(&self) -> bool {
+        self.route.is_some_and(|route| route != Route::Direct)
     }
 
     async fn postgres(driver: &mut Driver) -> Result<Self, SqlError> {

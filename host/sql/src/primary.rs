@@ -172,7 +172,7 @@ impl Primary {
         *self.changes.borrow()
     }
 
-    /// Connects to the primary and executes `setup`.
+    /// Connects to the primary and executes `setup`, unless the connection leads through a pooler.
     ///
     /// # Errors
     ///
@@ -282,7 +282,8 @@ async fn admit(node: &Node, driver: &mut Driver, setup: &[String]) -> Result<Opt
     if let Some(defect) = &node.defect {
         return Ok(Some(Failure::Refused(defect.clone())));
     }
-    if !setup.is_empty() {
+    // Behind a pooler, the settings would stay with a session that other clients get.
+    if !setup.is_empty() && !node.is_pooled() {
         let response = driver.send(Request::Script(setup.join(";"))).await;
         if let Some(error) = response.error {
             let statement = setup.get(response.outputs.len()).map_or("", String::as_str);

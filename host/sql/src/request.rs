@@ -26,6 +26,11 @@ pub(crate) enum Command<'a> {
     Setup(&'a str),
     /// A statement that fails if the server is not the primary.
     Guard(Query),
+    /// The first read of a transaction on PostgreSQL, in whose statement the session can put its guard.
+    Opening {
+        query: Query,
+        guard: Option<Box<Query>>,
+    },
     Query {
         query: Query,
         /// Number of rows that the statement must match.
@@ -62,7 +67,7 @@ impl Command<'_> {
             Self::Begin => "BEGIN IMMEDIATE",
             Self::Commit => "COMMIT",
             Self::Setup(text) => text,
-            Self::Guard(query) | Self::Query { query, .. } => query.text(),
+            Self::Guard(query) | Self::Opening { query, .. } | Self::Query { query, .. } => query.text(),
         }
     }
 
@@ -79,12 +84,16 @@ impl Command<'_> {
         matches!(self, Self::Query { query, .. } if query.is_write())
     }
 
+    pub(crate) fn is_search(&self) -> bool {
+        matches!(self, Self::Query { query, .. } if query.is_search())
+    }
+
     /// Returns `true` for a statement of the session that has neither a plan nor a result, such as `BEGIN`.
     pub(crate) fn is_utility(&self) -> bool {
         match self {
             Self::Begin | Self::Commit => true,
             Self::Setup(text) => !text.starts_with("SELECT"),
-            Self::Guard(_) | Self::Query { .. } => false,
+            Self::Guard(_) | Self::Opening { .. } | Self::Query { .. } => false,
         }
     }
 
@@ -95,7 +104,7 @@ impl Command<'_> {
     pub(crate) fn expected_rows(&self) -> Option<usize> {
         match self {
             Self::Query { expected_rows, .. } => *expected_rows,
-            Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) => None,
+            Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) | Self::Opening { .. } => None,
         }
     }
 
@@ -110,7 +119,7 @@ impl Command<'_> {
     /// [`Command::explain`] recognizes.
     pub(crate) fn render(&self, sql: &mut String, engine: Engine) {
         match self {
-            Self::Guard(query) | Self::Query { query, .. } => query.render(sql, engine),
+            Self::Guard(query) | Self::Opening { query, .. } | Self::Query { query, .. } => query.render(sql, engine),
             Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
         }
         sql.push(';');
@@ -126,7 +135,17 @@ impl Command<'_> {
             sql.push_str("WITH matched_rows AS (");
         }
         match self {
-            Self::Guard(query) | Self::Query { query, .. } => query.bind(sql, &mut parameters),
+            Self::Opening { query, guard: Some(guard) } => {
+                // The condition depends on no row, so it is evaluated once, before any is read.
+                sql.push_str("SELECT * FROM (");
+                query.bind(sql, &mut parameters);
+                sql.push_str(") AS opening WHERE (");
+                guard.bind(sql, &mut parameters);
+                sql.push_str(") IS NOT NULL");
+            }
+            Self::Guard(query) | Self::Opening { query, .. } | Self::Query { query, .. } => {
+                query.bind(sql, &mut parameters)
+            }
             Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
         }
         if let Some(rows) = self.expected_rows() {
@@ -141,7 +160,9 @@ impl Command<'_> {
     /// Like [`Command::render`], for SQLite. Moves the values to `arguments`.
     pub(crate) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
         match self {
-            Self::Guard(query) | Self::Query { query, .. } => query.prepare(sql, arguments),
+            Self::Guard(query) | Self::Opening { query, .. } | Self::Query { query, .. } => {
+                query.prepare(sql, arguments)
+            }
             Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
         }
         sql.push(';');
@@ -153,7 +174,9 @@ impl Command<'_> {
 
     /// Converts an error that occurred after `completed` of this command's statements.
     fn explain(&self, engine: Engine, completed: usize, error: SqlError) -> SqlError {
-        if matches!(self, Self::Guard(_)) && matches!(error.code(), Some("1690" | "22012")) {
+        if matches!(self, Self::Guard(_) | Self::Opening { guard: Some(_), .. })
+            && matches!(error.code(), Some("1690" | "22012"))
+        {
             return SqlError::new(Class::NotPrimary, "the server is read-only or no longer the primary");
         }
         // OceanBase quotes a duplicate binary key as raw bytes. Whatever the error was, it has stopped the request before

@@ -19,7 +19,7 @@ use crate::session::{Session, SessionOptions};
 use crate::timeouts::TransactionTimeouts;
 use crate::url::{DatabaseUrl, Options};
 
-/// Settings for every PostgreSQL transaction. Queue tables change size faster than their statistics, and every
+/// Settings for every PostgreSQL session. Queue tables change size faster than their statistics, and every
 /// statement is written for index lookups in a fixed join order, so the planner is given no alternatives. Its plans
 /// then do not depend on the values, and can be kept.
 const POSTGRES_SETTINGS: [(&str, &str); 8] = [
@@ -32,10 +32,6 @@ const POSTGRES_SETTINGS: [(&str, &str); 8] = [
     ("join_collapse_limit", "1"),
     ("jit", "off"),
 ];
-
-/// Makes a transaction wait for its WAL to be flushed, without weakening a stricter level.
-const POSTGRES_DURABLE_COMMIT: &str =
-    "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
 
 /// Session variables for the MySQL family. Each is set if the server has it.
 const MYSQL_SETTINGS: [(&str, &str); 12] = [
@@ -89,6 +85,13 @@ pub enum Isolation {
     ReadCommitted,
     /// `REPEATABLE READ`. Used for materialization, which resolves conflicts with locking reads.
     Snapshot,
+}
+
+/// What a session is used for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Reads,
+    Writes(Isolation),
 }
 
 /// Connection settings and capabilities of a database server.
@@ -185,19 +188,15 @@ impl Server {
     ///
     /// Fails if no primary accepts the connection, or if it rejects the session's settings.
     pub async fn connect(&self, isolation: Isolation) -> Result<Session, SqlError> {
-        Session::connect(Arc::new(self.session_options(isolation))).await
+        Session::connect(Arc::new(self.session_options(Purpose::Writes(isolation)))).await
     }
 
     pub(crate) fn read_options(&self) -> SessionOptions {
-        SessionOptions {
-            repeatable: true,
-            request_timeout: QUERY_TIMEOUT,
-            ..self.session_options(Isolation::ReadCommitted)
-        }
+        SessionOptions { repeatable: true, request_timeout: QUERY_TIMEOUT, ..self.session_options(Purpose::Reads) }
     }
 
     /// The idle timeout makes the server release the locks of a host that stops in the middle of a transaction.
-    fn session_options(&self, isolation: Isolation) -> SessionOptions {
+    fn session_options(&self, purpose: Purpose) -> SessionOptions {
         let mut options = SessionOptions {
             engine: self.engine,
             packet_bytes: self.packet_bytes(),
@@ -207,24 +206,20 @@ impl Server {
         let idle = self.timeouts.idle.map(|idle| idle.as_secs());
         let send = idle.map(|idle| idle.max(SEND_TIMEOUT_MIN_SECONDS));
         if self.engine == Engine::Postgres {
-            // One statement does the work of many `SET LOCAL`s. `num_nulls` keeps the values out of the response.
-            let set = |name: &str, value: &str| format!("set_config('{name}', '{value}', true)");
-            let statement = |calls: &[String]| format!("SELECT num_nulls({})", calls.join(", "));
-            let mut calls = Vec::from(POSTGRES_SETTINGS.map(|(name, value)| set(name, value)));
-            // A lone request is a transaction too, in which a host can be cut off between two statements.
-            calls.extend(idle.map(|seconds| set("idle_in_transaction_session_timeout", &format!("{seconds}s"))));
-            options.on_autocommit.push(statement(&calls));
-            calls.push(POSTGRES_DURABLE_COMMIT.to_owned());
-            calls.push(set("lock_timeout", &format!("{lock_wait}s")));
-            calls.extend(send.map(|seconds| set("tcp_user_timeout", &format!("{seconds}s"))));
-            options.on_begin.push(statement(&calls));
+            let mut settings = Vec::from(POSTGRES_SETTINGS.map(|(name, value)| (name, value.to_owned())));
+            // A lone request can be a transaction too, in which a host is cut off between two statements.
+            settings.extend(idle.map(|seconds| ("idle_in_transaction_session_timeout", format!("{seconds}s"))));
+            settings.extend(send.map(|seconds| ("tcp_user_timeout", format!("{seconds}s"))));
+            // A read waits only for the lock on a whole table, and has its own timeout.
+            if purpose != Purpose::Reads {
+                settings.push(("lock_timeout", format!("{lock_wait}s")));
+            }
+            options.on_connect.push(postgres_setup(&settings, "false"));
+            options.behind_pooler = Some(postgres_setup(&settings, "true"));
             return options;
         }
-        let level = match isolation {
-            Isolation::ReadCommitted => "READ COMMITTED",
-            Isolation::Snapshot if self.is_oceanbase() => "READ COMMITTED",
-            Isolation::Snapshot => "REPEATABLE READ",
-        };
+        let has_snapshot = purpose == Purpose::Writes(Isolation::Snapshot) && !self.is_oceanbase();
+        let level = if has_snapshot { "REPEATABLE READ" } else { "READ COMMITTED" };
         let settings = MYSQL_SETTINGS.iter().filter(|(name, _)| self.variables.contains_key(*name));
         options.on_connect.extend(settings.map(|(name, value)| format!("SET SESSION {name} = {value}")));
         let switches = self.variables.get("optimizer_switch").and_then(Option::as_deref).unwrap_or_default();
@@ -250,6 +245,12 @@ impl Server {
         }
         options
     }
+}
+
+/// Returns one statement that does the work of many `SET`s. `num_nulls` keeps the values out of the response.
+fn postgres_setup(settings: &[(&str, String)], is_local: &str) -> String {
+    let set = |(name, value): &(&str, String)| format!("set_config('{name}', '{value}', {is_local})");
+    format!("SELECT num_nulls({})", Vec::from_iter(settings.iter().map(set)).join(", "))
 }
 
 /// Applies pending migrations to the database at `url`.
@@ -317,7 +318,7 @@ mod tests {
         let url: DatabaseUrl = "mysql://forebay@localhost/forebay".parse().unwrap();
         let variables = HashMap::from([("innodb_snapshot_isolation".to_owned(), Some("ON".to_owned()))]);
         let server = Server { engine: url.engine(), primary: Primary::new(&url), variables, timeouts: REPAIR_TIMEOUTS };
-        let statements = server.session_options(Isolation::Snapshot).on_connect;
+        let statements = server.session_options(Purpose::Writes(Isolation::Snapshot)).on_connect;
         assert!(statements.iter().any(|sql| sql == "SET SESSION innodb_snapshot_isolation = OFF"));
     }
 }

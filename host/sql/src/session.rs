@@ -42,15 +42,14 @@ const END_LONE_REQUEST: &str = "END";
 pub(crate) struct SessionOptions {
     pub(crate) primary: Arc<Primary>,
     pub(crate) engine: Engine,
-    /// Sent after connecting. Empty on PostgreSQL, where a pooler may change the backend between transactions.
+    /// Sent after connecting, unless a pooler may change PostgreSQL's backend between transactions.
     pub(crate) on_connect: Vec<String>,
+    /// Takes the place of `on_connect` behind such a pooler, in every transaction.
+    pub(crate) behind_pooler: Option<String>,
     /// Starts a transaction.
     pub(crate) on_begin: Vec<String>,
     /// Precedes a commit or a rollback.
     pub(crate) on_end: Vec<String>,
-    /// Precedes every request outside a transaction. On PostgreSQL it begins one, without which neither the settings nor
-    /// the guard would apply to the statements that follow.
-    pub(crate) on_autocommit: Vec<String>,
     /// Size of the largest request that the server accepts.
     pub(crate) packet_bytes: u64,
     /// Whether requests have no effects, and can be repeated if the connection turns out to be closed.
@@ -68,9 +67,9 @@ impl SessionOptions {
             primary,
             engine,
             on_connect: Vec::new(),
+            behind_pooler: None,
             on_begin: vec![begin.to_owned()],
             on_end: Vec::new(),
-            on_autocommit: if engine == Engine::Postgres { vec!["BEGIN".to_owned()] } else { Vec::new() },
             packet_bytes: u64::MAX,
             repeatable: false,
             request_timeout: Duration::MAX,
@@ -160,7 +159,7 @@ impl Session {
     }
 
     /// Executes `commands`, of which the last may be a commit, and returns the output of each.
-    pub(crate) async fn run(&mut self, commands: Vec<Command<'_>>) -> Result<Vec<Output>, CommitError> {
+    pub(crate) async fn run(&mut self, mut commands: Vec<Command<'_>>) -> Result<Vec<Output>, CommitError> {
         if self.begins {
             self.rollback().await.map_err(CommitError::BeforeCommit)?;
             self.begins = true;
@@ -168,11 +167,14 @@ impl Session {
             return Ok(Vec::new());
         }
         let options = Arc::clone(&self.options);
-        let sends_begin = self.engine() == Engine::Postgres && self.state == State::Idle;
+        let searches = self.engine() == Engine::Postgres && commands.iter().any(Command::is_search);
+        let mut sends_begin = self.engine() == Engine::Postgres
+            && self.state == State::Idle
+            && (self.begins || !self.needs_no_transaction(&commands));
         let mut all = match self.state {
             State::Idle => {
                 self.state = if std::mem::take(&mut self.begins) { State::Open } else { State::Idle };
-                self.prelude(&options)
+                self.prelude(&options, sends_begin)
             }
             State::Open => Vec::new(),
             State::Failed => {
@@ -180,10 +182,13 @@ impl Session {
                 return Err(CommitError::BeforeCommit(SqlError::new(Class::Other, message)));
             }
         };
+        if let Some(Command::Opening { guard, .. }) = commands.first_mut()
+            && let Some(Command::Guard(query)) = all.pop_if(|command| matches!(command, Command::Guard(_)))
+        {
+            *guard = Some(Box::new(query));
+        }
         let mut first = all.len();
         let count = commands.len();
-        let searches = self.engine() == Engine::Postgres
-            && commands.iter().any(|command| matches!(command, Command::Query { query, .. } if query.is_search()));
         all.extend(searches.then_some(Command::Setup(PLAN_FOR_VALUES)));
         all.extend(commands);
         let commits = all.pop_if(|command| matches!(command, Command::Commit)).is_some();
@@ -200,8 +205,13 @@ impl Session {
                 if matches!(error.class(), Class::Disconnected | Class::NotPrimary))
         {
             self.link = options.primary.connect(&options.on_connect).await.map_err(CommitError::BeforeCommit)?;
-            let commands = all.split_off(first);
-            all = self.prelude(&options);
+            let mut commands = all.split_off(first);
+            // The new connection may lead through a pooler.
+            if self.engine() == Engine::Postgres && !sends_begin {
+                sends_begin = true;
+                commands.push(Command::Setup(END_LONE_REQUEST));
+            }
+            all = self.prelude(&options, sends_begin);
             first = all.len();
             all.extend(commands);
             result = self.send_all(&all, sends_begin).await;
@@ -221,6 +231,14 @@ impl Session {
         Ok(result?.into_iter().skip(first + usize::from(searches)).take(count).collect())
     }
 
+    /// Returns `true` if PostgreSQL can execute a lone request without a transaction around it. Only a transaction keeps a
+    /// write from following a failed guard, keeps a pooler on one backend, and ends the settings of a search.
+    fn needs_no_transaction(&self, commands: &[Command<'_>]) -> bool {
+        let is_plain_read =
+            |command: &Command<'_>| !command.is_write() && !command.is_utility() && !command.is_search();
+        self.options.repeatable && !self.link.node.is_pooled() && commands.iter().all(is_plain_read)
+    }
+
     /// Galera can roll a transaction back between two statements of a request without reporting it, and then runs the
     /// remaining ones. With `autocommit` off they cannot commit by themselves, and the loss of a savepoint reveals the
     /// rollback. `COMMIT` is a request of its own, because nothing could reveal a rollback just before it.
@@ -233,14 +251,20 @@ impl Session {
     }
 
     /// Returns the statements that start a transaction if one has just been opened, and otherwise a lone request.
-    fn prelude<'o>(&mut self, options: &'o SessionOptions) -> Vec<Command<'o>> {
+    fn prelude<'o>(&mut self, options: &'o SessionOptions, sends_begin: bool) -> Vec<Command<'o>> {
         let begins = self.state == State::Open;
         let mut prelude = Vec::new();
         if self.is_galera() {
             prelude.push(Command::Setup(if begins { "SET autocommit = 0" } else { "SET autocommit = 1" }));
         }
-        let setup = if begins { &options.on_begin } else { &options.on_autocommit };
-        prelude.extend(setup.iter().map(|sql| Command::Setup(sql)));
+        if begins {
+            prelude.extend(options.on_begin.iter().map(|sql| Command::Setup(sql)));
+        } else if sends_begin {
+            prelude.push(Command::Setup("BEGIN"));
+        }
+        if self.link.node.is_pooled() {
+            prelude.extend(options.behind_pooler.as_deref().map(Command::Setup));
+        }
         if self.engine() == Engine::Postgres && self.busy >= REPLAN_AFTER {
             self.busy = Duration::ZERO;
             prelude.push(Command::Setup("DISCARD PLANS"));

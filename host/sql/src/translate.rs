@@ -153,7 +153,9 @@ impl Translator<'_> {
             ([.., "{union_all}"], None) if self.engine == Engine::Postgres => {
                 self.joins_batch = true;
                 self.text("SELECT found.* FROM (").batch().text(") AS batch, LATERAL (");
-                self.copy(0..end - 1).text(LATERAL_END);
+                // No offset may follow a locking clause that follows a limit. The lock has the same effect on the plan.
+                let is_locking = tokens.ends_with(&["SKIP", "LOCKED", "{union_all}"]);
+                self.copy(0..end - 1).text(if is_locking { ") AS found" } else { LATERAL_END });
             }
             ([.., "{union_all}"], None) => self.rows("", " UNION ALL ", |this| {
                 this.text("SELECT * FROM (").copy(0..end - 1).text(") AS part");

@@ -27,6 +27,11 @@ use crate::row::Rows;
 
 const COMMITS: &str = "SELECT slot, latest FROM commit_witness WHERE writer = :writer";
 
+/// Like [`COMMITS`], with the time that a transaction goes by. The join yields that even if the rows are lost.
+const OPENING: &str = "
+    SELECT {now} AS database_now, coalesce(slot, 0) AS slot, coalesce(latest, 0) AS latest
+    FROM (SELECT 1 AS present) AS single_row LEFT JOIN commit_witness ON writer = :writer";
+
 /// An abandoned attempt may commit after its successor, and must not move the row back.
 const ADVANCE: &str = "
     UPDATE commit_witness SET latest = greatest(latest, :number), change_count = change_count + :changes
@@ -206,11 +211,12 @@ pub struct PendingCommit {
 }
 
 impl WitnessSlot {
-    /// Joins the transaction that `connection` has just begun. A server reads the rows with its first request.
+    /// Joins the transaction that `connection` has just begun. A server reads the rows with its first request, and
+    /// with them [its clock](Connection::time).
     pub fn begin(&self, connection: &mut Connection<'_>) -> WitnessCheck {
         let expected = connection.engine().is_server().then(|| self.witness.get());
         if let Some(expected) = &expected {
-            connection.append_to_next_request(expected.query());
+            connection.open_with(query!(OPENING, writer = expected.writer));
         }
         WitnessCheck { slot: self.clone(), expected }
     }
@@ -253,7 +259,7 @@ impl WitnessCheck {
     pub async fn seal(self, connection: &mut Connection<'_>) -> Result<PendingCommit, SqlError> {
         let Self { slot, expected } = self;
         if let Some(expected) = expected
-            && !expected.is_in(&StoredCommits::decode(connection.appended_rows().await?)?)
+            && !expected.is_in(&StoredCommits::decode(connection.opening_rows().await?)?)
         {
             connection.rollback().await?;
             slot.verify(connection).await?;

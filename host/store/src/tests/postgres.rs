@@ -38,7 +38,6 @@ async fn no_write_follows_a_failed_begin() {
 
     proxy.garble_next(b"BEGIN");
     connection.begin();
-    connection.request_time();
     connection.buffer(insert().upkeep());
     assert!(matches!(connection.commit().await, Err(CommitError::BeforeCommit(_))));
     connection.rollback().await.unwrap();
@@ -64,6 +63,23 @@ async fn statement_that_cannot_be_sent_stops_the_commit() {
     connection.buffer([query!(INSERT, name = "stray", created_at = 0_i64), Query::unchecked("SELECT '\0'")]);
     connection.commit().await.unwrap_err();
     assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM tenant WHERE name = 'stray'").await, 0);
+}
+
+#[apply(postgres_and_pgbouncer)]
+#[tokio::test]
+async fn settings_apply_to_every_request_of_the_store_and_to_no_other_client() {
+    const SETTING: &str = "SELECT current_setting('enable_seqscan')";
+    let url = create_database_url();
+    let fixture = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
+    // PgBouncer lends its sessions in turn.
+    for _ in 0..8 {
+        let read = fixture.store.query_one::<String, _>(query!(SETTING)).await;
+        let written = fixture
+            .store
+            .write("setting", |tx| Box::pin(async { tx.connection.query_one::<String, _>(query!(SETTING)).await }));
+        assert_eq!([read.unwrap(), written.await.unwrap()], ["off", "off"]);
+        assert_eq!(database::query(&url, SETTING).unwrap(), ["on"]);
+    }
 }
 
 // SQL-11

@@ -107,7 +107,6 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     let requests = || fixture.options.database_url.as_ref().map(DatabaseUrl::round_trips);
     let before = requests();
     connection.begin();
-    connection.request_time();
     connection.buffer((0..300).map(|n| query!(INSERT_ALL, name = format!("n-{n}"), created_at = 0_i64)));
     connection.buffer_exact((0..300).map(|n| swap(n, 0)));
     let mut batch = ReadBatch::default();
@@ -117,7 +116,6 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     let results = batch.fetch(&mut connection).await.unwrap();
     assert!(results.read::<i64, _>(empty).unwrap().is_empty());
     assert_eq!((results.affected(swapped), results.read::<i64, _>(sum).unwrap()), (2, vec![302]));
-    assert!(connection.time().is_some());
     connection.buffer_exact(swap(0, 2));
     connection.commit().await.unwrap();
     // On PostgreSQL, the writes of the first request wait for `BEGIN`.

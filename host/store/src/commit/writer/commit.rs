@@ -222,7 +222,7 @@ impl Task {
         let mut connection = conn.connection();
         connection.begin();
         let witness = witness.begin(&mut connection);
-        let clock = request_clock(&mut connection, lease_clock, &env);
+        let clock = choose_clock(&connection, lease_clock, &env);
         let context = TxContext { shard_count, stripe, clock };
         let mut tx = Transaction::new(connection, sequences, context, pending.conflicts);
         tx.authority = authority;
@@ -281,10 +281,9 @@ impl Task {
     }
 }
 
-/// Chooses the clock of a transaction that has just begun, and asks the database for its time if that is needed.
-fn request_clock(connection: &mut Connection<'_>, lease_clock: LeaseClock, env: &Env) -> TxClock {
+/// Chooses the clock of a transaction that has just begun. The database's time arrives with the witness.
+fn choose_clock(connection: &Connection<'_>, lease_clock: LeaseClock, env: &Env) -> TxClock {
     if connection.engine().is_server() && lease_clock == LeaseClock::Database {
-        connection.request_time();
         return TxClock::Database { sent_at: env.clock.monotonic(), env: env.clone() };
     }
     TxClock::Host { step_ms: env.time().step_ms() }
