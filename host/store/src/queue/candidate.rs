@@ -12,18 +12,31 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
-use forebay_sql::{Query, query, row_struct};
+use forebay_sql::{Engine, Query, query, row_struct};
 
 use crate::commit::transaction::{Scope, Transaction};
+
+/// Defines a statement that every claim executes for each of its ranges, and a second form for all ranges at once.
+///
+/// That form is for PostgreSQL, where starting a statement costs more than these seeks. SQLite would need another call of
+/// its thread for it, and not every server of the MySQL family locks the rows of a derived table.
+macro_rules! for_each_range {
+    ($(#[$documentation:meta])* $one:ident, $all:ident = $text:literal) => {
+        $(#[$documentation])*
+        pub(crate) const $one: &str = $text;
+        const $all: &str = concat!($text, " {union_all}");
+    };
+}
 
 /// Makes a delayed item a candidate among the ready ones.
 const MAKE_READY: &str = "
     UPDATE work_item {index:PRIMARY} SET state = {ready}, sort_key = lane_ordinal
     FROM {batch} WHERE ordinal = :ordinal AND state = {delayed} AND generation = :generation AND epoch = :epoch";
 
-/// Selects a range's earliest lease expiry, its earliest due time, and its last tenant with ready rows.
-pub(crate) const BOUNDS: &str = "
-    SELECT
+for_each_range! {
+    /// Selects a range's earliest lease expiry, its earliest due time, and its last tenant with ready rows.
+    BOUNDS, BOUNDS_OF_ALL = "
+    SELECT :position AS range_position,
         (SELECT {min}(sort_key) FROM work_item {index:work_item_claim}
         WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
             AND state IN ({claimable}) AND state = {processing} AND ready_tenant = '') AS expires_at,
@@ -32,10 +45,12 @@ pub(crate) const BOUNDS: &str = "
             AND state IN ({claimable}) AND state = {delayed} AND ready_tenant = '') AS due_at,
         (SELECT {max}(ready_tenant) FROM work_item {index:work_item_claim}
         WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
-            AND state IN ({claimable}) AND state = {ready}) AS last_tenant";
+            AND state IN ({claimable}) AND state = {ready}) AS last_tenant"
+}
 
-/// Locks the first ready rows of a range.
-pub(crate) const READY: &str = "
+for_each_range! {
+    /// Locks the first ready rows of a range.
+    READY, READY_OF_ALL = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
         created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
         source_lane_id, origin, seed_key, accounts, crashes, {is_outdated} AS is_outdated,
@@ -45,7 +60,8 @@ pub(crate) const READY: &str = "
     WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
         AND state IN ({claimable}) AND state = {ready}
         AND (projection_key IS NULL OR projection_active_key IS NOT NULL)
-    ORDER BY ready_tenant, sort_key, run_after, created_at, id LIMIT :limit FOR UPDATE SKIP LOCKED";
+    ORDER BY ready_tenant, sort_key, run_after, created_at, id LIMIT :limit FOR UPDATE SKIP LOCKED"
+}
 
 /// Locks the first ready rows of one tenant. If the order named `ready_tenant`, MariaDB would sort, and so lock, all of
 /// the tenant's rows.
@@ -100,14 +116,25 @@ pub(super) struct Range {
 }
 
 impl Range {
-    pub(super) fn bounds(&self) -> Query {
-        let Scope { ref pack, work_type, generation } = self.scope;
-        query!(BOUNDS, pack, work_type, generation, class = self.class)
+    /// The row of the result repeats `position`.
+    pub(super) fn bounds(&self, engine: Engine, position: usize) -> Query {
+        let Self { scope: Scope { ref pack, work_type, generation }, class } = *self;
+        if engine == Engine::Postgres {
+            return query!(BOUNDS_OF_ALL, pack, work_type, generation, class, position);
+        }
+        query!(BOUNDS, pack, work_type, generation, class, position)
     }
 
-    pub(super) fn lock_ready(&self, limit: usize) -> Query {
-        let Scope { ref pack, work_type, generation } = self.scope;
-        query!(READY, pack, work_type, generation, class = self.class, limit)
+    pub(super) fn lock_ready(&self, engine: Engine, limit: usize) -> Query {
+        let Self { scope: Scope { ref pack, work_type, generation }, class } = *self;
+        if engine == Engine::Postgres {
+            return query!(READY_OF_ALL, pack, work_type, generation, class, limit);
+        }
+        query!(READY, pack, work_type, generation, class, limit)
+    }
+
+    pub(super) fn contains(&self, row: &Candidate) -> bool {
+        self.class == row.class && self.scope == row.scope
     }
 
     pub(super) fn lock_ready_of(&self, tenant: &TenantName, limit: usize) -> Query {

@@ -18,7 +18,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
-use forebay_sql::{ReadBatch, SqlError, columns, query};
+use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
 
 use super::budget::BudgetRead;
 use super::candidate::{BY_ID, Candidate, Range, make_ready};
@@ -140,6 +140,16 @@ async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<V
     Ok(candidates)
 }
 
+row_struct! {
+    /// The row of [`Range::bounds`].
+    struct Bounds {
+        range_position: u32,
+        expires_at: Option<i64>,
+        due_at: Option<i64>,
+        last_tenant: Option<TenantName>,
+    }
+}
+
 /// The result of a claim's first round trip.
 #[derive(Default)]
 struct ClaimCandidates {
@@ -162,27 +172,25 @@ impl ClaimCandidates {
             Some(rows_max) if !request.stale_only => Some(BudgetRead::request(&mut reads, &request.pack, rows_max)),
             Some(_) | None => None,
         };
-        let mut handles = Vec::with_capacity(ranges.len());
-        for range in &ranges {
-            let page = reads.add(range.lock_ready(found.new_claims_max));
-            let bounds = reads.add(range.bounds());
-            handles.push((page, bounds));
-        }
+        let engine = tx.connection.engine();
+        let pages = reads.add(ranges.iter().map(|range| range.lock_ready(engine, found.new_claims_max)));
+        let bounds = reads.add(ranges.iter().enumerate().map(|(position, range)| range.bounds(engine, position)));
         let results = reads.fetch(&mut tx.connection).await?;
         if let Some(budget) = budget {
             found.new_claims_max = found.new_claims_max.min(budget.reserve(tx, &results)?);
         }
-        for (range, (page, bounds)) in ranges.into_iter().zip(handles) {
+        let mut ready: Vec<Candidate> = results.read(pages)?;
+        let mut bounds: Vec<Bounds> = results.read(bounds)?;
+        bounds.sort_unstable_by_key(|bounds| bounds.range_position);
+        for (range, Bounds { expires_at, due_at, last_tenant, .. }) in ranges.into_iter().zip(bounds) {
             let time = tx.time(request.now);
-            let (expiry, due_at, last_tenant): (Option<i64>, Option<i64>, Option<TenantName>) =
-                results.read_with(bounds, columns!(expires_at, due_at, last_tenant))?.pop().unwrap_or_default();
-            if expiry.is_some_and(|until| lease_expired(until, time.lease.as_millis())) {
+            if expires_at.is_some_and(|until| lease_expired(until, time.lease.as_millis())) {
                 found.stale.push(range.clone());
             }
             if due_at.is_some_and(|at| at <= time.now.as_millis()) {
                 found.due.push(range.clone());
             }
-            let rows = results.read(page)?;
+            let rows = Vec::from_iter(ready.extract_if(.., |row| range.contains(row)));
             found.has_locked_rows |= rows.is_empty() && last_tenant.is_some();
             found.ready.push(range, rows, last_tenant);
         }

@@ -293,7 +293,7 @@ async fn claim_statements_do_not_read_events() {
 
     let sent = tx.connection.sent.take().unwrap();
     for expected in [BOUNDS, READY, EXPIRED, TENANTS_AFTER, READY_OF_TENANT, BY_ID, claiming::ACQUIRE] {
-        assert!(sent.iter().any(|text| text == expected), "the claims did not execute {expected}");
+        assert!(sent.iter().any(|text| text.starts_with(expected)), "the claims did not execute {expected}");
     }
     for text in sent {
         let mut words = text.split(|character: char| !character.is_alphanumeric() && character != '_');
